@@ -1,6 +1,7 @@
 //! The parts of the `covey` binary.
 //!
-//! - [`app`], [`config`] and `discovery`: start, reload and shutdown; settings; DNS and Kubernetes.
+//! - [`app`] connects the parts of a [`gateway`], and starts and stops them. No other module imports it.
+//! - [`config`], `reload`, `discovery` and [`lifecycle`]: settings and their changes; DNS and Kubernetes; readiness.
 //! - [`http`]: listeners, TLS, API keys and limits.
 //! - `proxy`, [`picker`] and [`indexer`]: three front ends of the router in the library [`covey`].
 //! - [`admin`] and [`cli`]: the admin server; the command line and the clients of that server.
@@ -15,6 +16,8 @@ pub mod admin;
 pub mod app;
 #[cfg(feature = "server")]
 pub mod cli;
+#[cfg(feature = "server")]
+mod clock;
 #[cfg(feature = "command-line")]
 pub mod command_line;
 #[cfg(feature = "server")]
@@ -26,15 +29,21 @@ mod discovery;
 #[cfg(feature = "fuzzing")]
 pub mod fuzzing;
 #[cfg(feature = "server")]
+pub mod gateway;
+#[cfg(feature = "server")]
 pub mod http;
 #[cfg(feature = "server")]
 pub mod indexer;
+#[cfg(feature = "server")]
+pub mod lifecycle;
 #[cfg(feature = "server")]
 pub mod picker;
 #[cfg(feature = "server")]
 pub mod program;
 #[cfg(feature = "server")]
 mod proxy;
+#[cfg(feature = "server")]
+mod reload;
 pub use covey_status as status;
 #[cfg(feature = "server")]
 pub mod telemetry;

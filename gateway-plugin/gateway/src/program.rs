@@ -10,7 +10,7 @@ use std::process::ExitCode;
 
 use crate::cli::args::{Cli, Command, WorkersCommand};
 use crate::command_line::{self, COULD_NOT_RUN, exit_code};
-use crate::config::{Config, LogFormat};
+use crate::config::{Config, ConfigSource, LogFormat};
 use crate::telemetry::ACCESS_TARGET;
 #[cfg(feature = "otel")]
 use crate::telemetry::otel;
@@ -123,7 +123,7 @@ fn query<E: Display>(
 }
 
 /// Runs a gateway or a picker with the configuration that `load` returns. If `checked` is set, this only checks the configuration.
-fn serve(name: &str, checked: Option<PathBuf>, load: app::ConfigSource) -> ExitCode {
+fn serve(name: &str, checked: Option<PathBuf>, load: ConfigSource) -> ExitCode {
     let fail = |error: &dyn Display| {
         eprintln!("covey {name}: {error}");
         ExitCode::from(COULD_NOT_RUN)

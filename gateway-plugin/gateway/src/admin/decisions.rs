@@ -11,8 +11,8 @@ use axum::response::{IntoResponse, Response};
 use serde::{Deserialize, Serialize};
 
 use super::printable::printable;
-use crate::app::Gateway;
-use crate::telemetry::DecisionShown;
+use crate::gateway::Gateway;
+use crate::telemetry::DecisionView;
 
 /// Number of decisions listed by default.
 const LISTED: usize = 20;
@@ -27,10 +27,10 @@ pub struct DecisionsReport {
     /// Name of the gateway.
     pub gateway: String,
     /// Decisions, oldest first. A request has one for each worker that was tried.
-    pub decisions: Vec<DecisionShown>,
+    pub decisions: Vec<DecisionView>,
 }
 
-fn report(gateway: &Gateway, decisions: Vec<DecisionShown>) -> Response {
+fn report(gateway: &Gateway, decisions: Vec<DecisionView>) -> Response {
     let gateway = gateway.router().config().mesh.name.to_string();
     Json(DecisionsReport { gateway, decisions }).into_response()
 }

@@ -11,10 +11,10 @@ use covey::fleet::{ModelCard, Models};
 use serde::{Deserialize, Serialize};
 
 use super::Assessment;
-use crate::app::Gateway;
-use crate::app::clock::unix_ms;
+use crate::clock::unix_ms;
 use crate::config::Config;
 use crate::dashboard::History;
+use crate::gateway::Gateway;
 use crate::status::{Incident, PoolDetails, SelfCheckView, WorkerDetails};
 
 /// Predictions of a gateway.
@@ -48,7 +48,9 @@ impl DoctorReport {
         Self {
             incidents: assessment.incidents,
             t_ms: assessment.t_ms,
-            warnings: warnings.chain(gateway.refused_workers()).collect(),
+            warnings: warnings
+                .chain(gateway.lifecycle.refused_workers())
+                .collect(),
             models_without_workers: without_workers(&config, roster.models()),
             models: PoolDetails::of_all(router),
             checks: roster

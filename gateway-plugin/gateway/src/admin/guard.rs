@@ -11,8 +11,8 @@ use axum::http::{HeaderMap, HeaderName, Method, StatusCode};
 use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
 
-use crate::app::Gateway;
 use crate::config::Config;
+use crate::gateway::Gateway;
 
 /// Rejects a request that is not allowed, with the reason.
 pub(super) async fn protect(

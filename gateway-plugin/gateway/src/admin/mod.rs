@@ -34,9 +34,10 @@ pub use doctor::DoctorReport;
 pub use report::{MeshReport, Quantiles};
 pub use rollout::Rollout;
 
-use crate::app::{Gateway, Readiness};
 use crate::dashboard::{self, History};
-use crate::telemetry::metrics;
+use crate::gateway::Gateway;
+use crate::lifecycle::Readiness;
+use crate::telemetry::metrics::{self, Scrape};
 
 /// Returns the router of the admin port.
 pub(crate) fn router(gateway: Arc<Gateway>, history: &Arc<History>) -> Router {
@@ -90,7 +91,7 @@ async fn reload(State(gateway): State<Arc<Gateway>>) -> Response {
 }
 
 async fn readyz(State(gateway): State<Arc<Gateway>>) -> Response {
-    let (readiness, text) = gateway.readiness_text();
+    let (readiness, text) = gateway.lifecycle.readiness_text();
     let status = if readiness == Readiness::Ready {
         StatusCode::OK
     } else {
@@ -108,23 +109,30 @@ async fn serve_metrics(
         .get(ACCEPT)
         .and_then(|value| value.to_str().ok())
         .unwrap_or_default();
-    let text = metrics::text(&gateway, gateway.status().await, history.latest());
-    if accepted.contains("application/openmetrics-text") {
-        (
-            [(
-                CONTENT_TYPE,
-                "application/openmetrics-text; version=1.0.0; charset=utf-8",
-            )],
-            text,
-        )
-            .into_response()
+    let is_open = accepted.contains("application/openmetrics-text");
+    let content_type = if is_open {
+        "application/openmetrics-text; version=1.0.0; charset=utf-8"
     } else {
-        (
-            [(CONTENT_TYPE, "text/plain; version=0.0.4; charset=utf-8")],
-            metrics::classic(&text),
-        )
-            .into_response()
-    }
+        "text/plain; version=0.0.4; charset=utf-8"
+    };
+    let scrape = Scrape {
+        status: gateway.status().await,
+        snapshot: history.latest(),
+        covey: Arc::clone(gateway.covey()),
+        telemetry: Arc::clone(&gateway.telemetry),
+        lifecycle: Arc::clone(&gateway.lifecycle),
+        budgets: Arc::clone(&gateway.frontend.budgets),
+        keys: gateway.frontend.keys.usage(),
+        #[cfg(feature = "otel")]
+        exports_spans: gateway.config().traces.is_some(),
+    };
+    let text = metrics::text(scrape);
+    let text = if is_open {
+        text
+    } else {
+        metrics::classic(&text)
+    };
+    ([(CONTENT_TYPE, content_type)], text).into_response()
 }
 
 async fn serve_feeds(State(gateway): State<Arc<Gateway>>) -> Response {

@@ -11,8 +11,8 @@ use covey_mesh::net::{LinkFailure, NetSnapshot, RefusalCause, SavedState, WireVe
 use covey_mesh::status::Status;
 use strum::VariantArray as _;
 
-use crate::app::Gateway;
 use crate::config::{ClientProtocol, Service};
+use crate::gateway::Gateway;
 use crate::status::own::{OwnProblems, RecentIncrease, problem, shared_settings, short_hash};
 use crate::status::text::plural;
 use crate::status::{IncidentKind, SECRETS_SETTING, VERSION_SETTING};
@@ -28,30 +28,30 @@ pub(super) struct OwnReport {
 impl OwnReport {
     /// Returns the present results, settings and problems.
     pub(super) fn stats(&mut self, gateway: &Gateway, status: &Status) -> RoutingStats {
-        let (counters, sums) = (gateway.counters(), gateway.counters().token_sums());
+        let counters = gateway.counters();
         let net = gateway.mesh().metrics();
         let mut others = links(gateway, status, &net);
         others.extend(self.restart(&net, gateway.router().clock().now_us()));
-        others.extend(gateway.rotation.lock().problem());
+        others.extend(gateway.reloader.rotation.lock().problem());
         others.extend(state(&gateway.mesh().saved_state()));
-        let failed = gateway.failed_lookups.current();
+        let failed = gateway.services.failed_lookups.current();
         for (service, error) in &failed {
             let kind = IncidentKind::DiscoveryFailed;
             others.push(problem(kind, &service.name, &[], error));
         }
         let expects_workers = expects_workers(gateway, &failed);
         let setting = |(name, value): (&str, String)| (name.into(), short_text(&value));
-        let models = counters.pools.lock().stats();
+        let models = gateway.telemetry.pools.lock().stats();
         RoutingStats {
-            measured: sums.requests,
+            measured: counters.measured_requests.get(),
             // Workers can report any number.
-            prompt_tokens: sums.prompt.min(SEQ_MAX),
-            predicted_tokens: sums.predicted.min(SEQ_MAX),
-            cached_tokens: sums.cached.min(SEQ_MAX),
+            prompt_tokens: counters.prompt_tokens.get().min(SEQ_MAX),
+            predicted_tokens: counters.predicted_tokens.get().min(SEQ_MAX),
+            cached_tokens: counters.cached_tokens.get().min(SEQ_MAX),
             in_flight: counters.in_flight(),
             outcomes: Outcome::VARIANTS
                 .iter()
-                .map(|of| (of.name().to_owned(), counters.outcome_count(*of)))
+                .map(|of| (of.name().to_owned(), counters.decisions.get(of.name())))
                 .collect(),
             models,
             settings: settings(gateway).into_iter().map(setting).collect(),
@@ -94,14 +94,14 @@ fn settings(gateway: &Gateway) -> Vec<(&'static str, String)> {
     settings.push(("workers", format!("{} ({hash})", counts.join(" and "))));
     let version = format!("{} ({})", env!("CARGO_PKG_VERSION"), WireVersions::local());
     settings.push((VERSION_SETTING, version));
-    let secrets = gateway.rotation.lock().fingerprints();
+    let secrets = gateway.reloader.rotation.lock().fingerprints();
     settings.extend(secrets.map(|fingerprints| (SECRETS_SETTING, fingerprints)));
     settings
 }
 
 /// Returns whether a lack of workers is a problem. It is none while the first lookups run, or for an indexer, which serves no requests.
 fn expects_workers(gateway: &Gateway, failed: &BTreeMap<Service, String>) -> bool {
-    let (config, found) = (gateway.config(), gateway.found.lock());
+    let (config, found) = (gateway.config(), gateway.services.found.lock());
     let has_none = |service: &Service| {
         failed.contains_key(service) || found.get(service).is_some_and(BTreeMap::is_empty)
     };

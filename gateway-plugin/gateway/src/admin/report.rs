@@ -9,10 +9,11 @@ use serde::{Deserialize, Serialize};
 use strum::VariantArray as _;
 
 use super::{Assessment, Rollout};
-use crate::app::clock::unix_ms;
-use crate::app::{Gateway, Readiness};
+use crate::clock::unix_ms;
 use crate::dashboard::History;
+use crate::gateway::Gateway;
 use crate::http::Fault;
+use crate::lifecycle::Readiness;
 use crate::status::{PoolDetails, WorkerDetails};
 use crate::telemetry::Latency;
 
@@ -31,7 +32,7 @@ pub struct Quantiles {
 
 impl Quantiles {
     fn of(latency: &Latency) -> Self {
-        let (count, _, [p50, p99, max]) = latency.quantiles([0.5, 0.99, 1.0]);
+        let (count, [p50, p99, max]) = latency.quantiles([0.5, 0.99, 1.0]);
         Self {
             count,
             p50,
@@ -144,10 +145,10 @@ impl MeshReport {
             gateway.router().link(),
             gateway.mesh().metrics(),
         );
-        let (readiness, sums) = (gateway.readiness(), counters.token_sums());
+        let readiness = gateway.readiness();
         Self {
             version: env!("CARGO_PKG_VERSION").to_owned(),
-            uptime_s: gateway.uptime().as_secs(),
+            uptime_s: gateway.lifecycle.uptime().as_secs(),
             ready: readiness == Readiness::Ready,
             ready_reason: readiness.reason(),
             status: status.clone(),
@@ -159,21 +160,21 @@ impl MeshReport {
             workers: WorkerDetails::of_all(gateway.router(), &history.overdue_workers()),
             outcomes: Outcome::VARIANTS
                 .iter()
-                .map(|o| (o.name().to_owned(), counters.outcome_count(*o)))
+                .map(|o| (o.name().to_owned(), counters.decisions.get(o.name())))
                 .collect(),
             errors: Fault::VARIANTS
                 .iter()
-                .map(|f| (f.name().to_owned(), counters.fault_count(*f)))
+                .map(|f| (f.name().to_owned(), counters.errors.get(f.name())))
                 .collect(),
             in_flight: counters.in_flight(),
-            retries: counters.retry_count(),
-            client_aborts: counters.client_gone_count(),
+            retries: counters.retries.get(),
+            client_aborts: counters.client_aborts.get(),
             placements: link.placements(),
             ops_dropped: link.dropped(),
-            measured_requests: sums.requests,
-            prompt_tokens: sums.prompt,
-            predicted_tokens: sums.predicted,
-            cached_tokens: sums.cached,
+            measured_requests: counters.measured_requests.get(),
+            prompt_tokens: counters.prompt_tokens.get(),
+            predicted_tokens: counters.predicted_tokens.get(),
+            cached_tokens: counters.cached_tokens.get(),
             lookup_us: Quantiles::of(&counters.lookup),
 
             propagation_ms: net.propagation_ms.into(),

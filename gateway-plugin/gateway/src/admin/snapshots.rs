@@ -16,9 +16,9 @@ use tokio::time::{MissedTickBehavior, interval, sleep};
 use tracing::error;
 
 use super::own_report::OwnReport;
-use crate::app::Gateway;
-use crate::app::clock::unix_ms;
+use crate::clock::unix_ms;
 use crate::dashboard::History;
+use crate::gateway::Gateway;
 use crate::status::{
     LAST_SEEN_MS_MAX, ModelView, SnapshotBuilder, SnapshotInput, Source, Viewer, WorkerIndex,
     WorkerView,

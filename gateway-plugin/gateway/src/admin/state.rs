@@ -12,7 +12,7 @@ use covey_crdt::id::WorkerId;
 use covey_mesh::inspection::{AfterStored, Hex64, Page, Query as MeshQuery};
 use serde::Deserialize;
 
-use crate::app::Gateway;
+use crate::gateway::Gateway;
 
 /// Query of `/mesh/state`: the last worker of the previous page.
 #[derive(Debug, Deserialize)]

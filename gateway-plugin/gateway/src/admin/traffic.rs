@@ -13,8 +13,8 @@ use axum::http::header::CONTENT_TYPE;
 use axum::response::{IntoResponse, Response};
 use futures_util::{StreamExt as _, stream};
 
-use crate::app::Gateway;
 use crate::config::ClientProtocol;
+use crate::gateway::Gateway;
 use crate::traffic::recorders::{Message, RECORDERS_MAX};
 
 /// Streams the requests that arrive from now on. 409: this is an indexer. 503: there are too many recorders.
@@ -23,7 +23,7 @@ pub(super) async fn serve_start(State(gateway): State<Arc<Gateway>>) -> Response
         let reason = "an indexer sees no requests: record gateways or pickers\n";
         return (StatusCode::CONFLICT, reason).into_response();
     }
-    let Some(recorder) = gateway.recorders.start() else {
+    let Some(recorder) = gateway.telemetry.recorders.start() else {
         let reason = format!("{RECORDERS_MAX} recordings are running already: stop one of them\n");
         return (StatusCode::SERVICE_UNAVAILABLE, reason).into_response();
     };
@@ -41,5 +41,5 @@ pub(super) async fn serve_start(State(gateway): State<Arc<Gateway>>) -> Response
 
 /// Stops the recording with this number. Its stream ends after the requests in flight.
 pub(super) async fn serve_stop(State(gateway): State<Arc<Gateway>>, Json(id): Json<u64>) {
-    gateway.recorders.stop(id);
+    gateway.telemetry.recorders.stop(id);
 }

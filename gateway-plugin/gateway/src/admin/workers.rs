@@ -15,9 +15,9 @@ use serde::Deserialize;
 use tokio::task::spawn_blocking;
 use tokio::time::sleep;
 
-use crate::app::Gateway;
 use crate::config::ClientProtocol;
-use crate::picker::endpoint;
+use crate::config::endpoint;
+use crate::gateway::Gateway;
 
 /// Time limit until a change is in the replica of this gateway.
 const APPLIED_MAX: Duration = Duration::from_secs(1);

@@ -15,13 +15,13 @@ use tokio::task::{JoinHandle, JoinSet, spawn_blocking};
 use tokio::time::{sleep, timeout};
 use tracing::{info, warn};
 
-use super::gateway::{ConfigSource, Gateway};
 use crate::admin;
-use crate::config::{ClientProtocol, Config, flag_of};
+use crate::config::{ClientProtocol, Config, ConfigSource, flag_of};
 use crate::dashboard::History;
 use crate::discovery;
-use crate::http::listener::serve as serve_clients;
-use crate::http::port::Port;
+use crate::gateway::Gateway;
+use crate::http::listener::Listener;
+use crate::{indexer, picker};
 
 /// Reason why a gateway could not be started. Nothing runs.
 #[derive(Debug, thiserror::Error)]
@@ -108,36 +108,29 @@ pub async fn start(config: Config, source: ConfigSource) -> Result<Running, RunE
     }
     let gateway = Arc::new(Gateway::new(config, source, Arc::new(covey)));
     let mut watchers = JoinSet::new();
-    watchers.spawn(super::rotation::watch(Arc::clone(&gateway)));
-    watchers.spawn(discovery::watch(Arc::clone(&gateway)));
+    let (reloader, services) = (Arc::clone(&gateway.reloader), Arc::clone(&gateway.services));
+    watchers.spawn(Arc::clone(&reloader).watch_secrets());
+    watchers.spawn(discovery::watch(services, move || reloader.use_found()));
     let history = Arc::new(History::default());
     watchers.spawn(admin::snapshots::record(
         Arc::clone(&gateway),
         Arc::clone(&history),
     ));
     let (stop, stop_admin) = (watch::Sender::new(false), watch::Sender::new(false));
-    let port = match gateway.config().protocol {
-        ClientProtocol::Gateway => Port::Clients,
-        ClientProtocol::Picker { .. } => Port::Envoy,
-        ClientProtocol::Indexer => Port::Router,
-    };
-    let clients = tokio::spawn(serve_clients(
-        clients,
-        Arc::clone(&gateway),
-        stop.subscribe(),
-        port,
-    ));
+    let clients = serve_clients(&gateway, clients, &stop);
     if let Some(health) = health {
-        watchers.spawn(serve_clients(
-            health,
-            Arc::clone(&gateway),
-            stop_admin.subscribe(),
-            Port::Health,
-        ));
+        let listener = Listener {
+            uses_tls: false,
+            connections: gateway.frontend.budgets.operator_connections(),
+            ..listener(&gateway, &stop_admin)
+        };
+        let server =
+            picker::health_server(Arc::clone(&listener.config), Arc::clone(&gateway.lifecycle));
+        watchers.spawn(listener.serve(health, server));
     }
     let admin = tokio::spawn(admin::server::serve(
         admin_listener,
-        gateway.budgets.operator_connections(),
+        gateway.frontend.budgets.operator_connections(),
         admin::router(Arc::clone(&gateway), &history),
         stop_admin.subscribe(),
     ));
@@ -153,6 +146,35 @@ pub async fn start(config: Config, source: ConfigSource) -> Result<Running, RunE
         admin,
         watchers,
     })
+}
+
+fn serve_clients(
+    gateway: &Gateway,
+    socket: TcpListener,
+    stop: &watch::Sender<bool>,
+) -> JoinHandle<()> {
+    let (listener, frontend) = (listener(gateway, stop), Arc::clone(&gateway.frontend));
+    let server = match gateway.config().protocol {
+        ClientProtocol::Gateway => return tokio::spawn(listener.serve(socket, frontend)),
+        ClientProtocol::Picker { .. } => picker::server(frontend),
+        ClientProtocol::Indexer => indexer::server(
+            Arc::clone(&frontend.config),
+            Arc::clone(gateway.covey()),
+            Arc::clone(&frontend.budgets),
+        ),
+    };
+    tokio::spawn(listener.serve(socket, server))
+}
+
+fn listener(gateway: &Gateway, stop: &watch::Sender<bool>) -> Listener {
+    Listener {
+        config: Arc::clone(&gateway.frontend.config),
+        uses_tls: true,
+        connections: gateway.frontend.budgets.connections.clone(),
+        own_responses: gateway.frontend.budgets.own_responses.clone(),
+        counters: Arc::clone(&gateway.telemetry.counters),
+        stopped: stop.subscribe(),
+    }
 }
 
 async fn bind(setting: &'static str, address: SocketAddr) -> Result<TcpListener, RunError> {
@@ -229,7 +251,7 @@ impl Running {
     /// connections, because load balancers need some seconds to stop sending. Then the listener closes, requests in flight end,
     /// and the gateway leaves the mesh. Returns whether all requests ended within the drain timeout.
     pub async fn stop(mut self, delay: Duration) -> bool {
-        self.gateway.drain();
+        self.gateway.lifecycle.drain();
         sleep(delay).await;
         self.stop.send_replace(true);
         let drained = timeout(
@@ -247,7 +269,7 @@ impl Running {
             self.clients.abort();
             let _ = (&mut self.clients).await;
         }
-        self.gateway.recorders.stop_all();
+        self.gateway.telemetry.recorders.stop_all();
         self.watchers.shutdown().await;
         let covey = Arc::clone(self.gateway.covey());
         if !spawn_blocking(move || covey.leave()).await.unwrap_or(false) {

@@ -58,7 +58,7 @@ impl Default for MeshSettings {
 /// [`ConfigError`] if a setting is wrong, or a file cannot be used.
 pub(super) fn parse(settings: &MeshSettings) -> Result<(Mesh, bool), ConfigError> {
     let cluster = settings.cluster.clone();
-    let Some(files) = SecretFiles::of(settings) else {
+    let Some(files) = secret_files(settings) else {
         if !settings.seeds.is_empty() {
             let problem = "a mesh needs a secret that all gateways share: (umask 077; head -c 32 /dev/urandom | base64 > mesh.secret)";
             return Err(ConfigError::new("mesh.secret_file", problem));
@@ -153,5 +153,14 @@ fn is_remote(seed: &str) -> bool {
     split_seed(seed).is_some_and(|(host, _)| match host.parse::<IpAddr>() {
         Ok(ip) => !ip.is_loopback(),
         Err(_) => !is_localhost(host),
+    })
+}
+
+/// Returns `None` if the mesh is off.
+pub(super) fn secret_files(settings: &MeshSettings) -> Option<SecretFiles> {
+    Some(SecretFiles {
+        secret: settings.secret_file.clone()?,
+        accepted: settings.accepted_secret_files.clone(),
+        hash_key: settings.hash_key_file.clone(),
     })
 }

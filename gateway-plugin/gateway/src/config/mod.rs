@@ -7,6 +7,7 @@
 //! Not here: flags (`cli`), whether ports are free (`app`).
 
 mod discovery;
+mod endpoint;
 mod error;
 mod mesh;
 mod models;
@@ -27,6 +28,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use arc_swap::ArcSwap;
 use axum::http::{HeaderName, HeaderValue};
 use covey::{IpNet, Transfer};
 use covey_crdt::hash::HashKey;
@@ -37,6 +39,7 @@ use rustls::ServerConfig;
 use tracing_subscriber::EnvFilter;
 
 pub use self::discovery::{AddressState, Addresses, Found, Service, WorkerList};
+pub(crate) use self::endpoint::endpoint;
 pub use self::error::ConfigError;
 pub(crate) use self::error::{NO_ADDRESS, flag_of};
 pub(crate) use self::secret_files::MeshKeys;
@@ -46,10 +49,15 @@ pub use self::settings::{
     Discovery, LimitSettings, LogFormat, LogSettings, Settings, WorkerSettings,
 };
 pub use self::traces::Traces;
-use crate::picker::endpoint;
 
 /// Maximum number of decisions that a gateway keeps.
 const DECISIONS_MAX: usize = 100_000;
+
+/// Reads the configuration again.
+pub type ConfigSource = Box<dyn Fn() -> Result<Config, ConfigError> + Send + Sync>;
+
+/// The current configuration. A reload replaces it.
+pub(crate) type SharedConfig = Arc<ArcSwap<Config>>;
 
 /// The configuration of a gateway.
 #[derive(Clone, Debug)]
@@ -127,33 +135,7 @@ impl Config {
     /// # Errors
     /// [`ConfigError`] with the setting, the problem and the solution.
     pub fn new(settings: &Settings) -> Result<Self, ConfigError> {
-        if !(1..=BLOCK_UNITS_MAX).contains(&settings.block_bytes) {
-            return Err(ConfigError::new(
-                "block_bytes",
-                "must be 1 to 65536; the default is 256",
-            ));
-        }
-        if settings.listen == settings.admin_listen && settings.listen.port() != 0 {
-            let problem = format!(
-                "{} is also `listen`; choose different ports",
-                settings.listen
-            );
-            return Err(ConfigError::new("admin_listen", problem));
-        }
-        if settings.engines.capacity_tokens == Some(0) {
-            let problem =
-                "must be at least 1; without this setting, the workers report their capacity";
-            return Err(ConfigError::new("engines.capacity_tokens", problem));
-        }
-        tokens::check_costs(&settings.engines)?;
-        if settings.decisions > DECISIONS_MAX {
-            return Err(ConfigError::new(
-                "decisions",
-                "must be at most 100000; 0 keeps none",
-            ));
-        }
-        EnvFilter::try_new(&settings.log.filter)
-            .map_err(|error| ConfigError::new("log.filter", error))?;
+        check_values(settings)?;
         let (mesh, has_remote_peers) = mesh::parse(&settings.mesh)?;
         let list = WorkerList::new(settings, has_remote_peers)?;
         let covey = covey::Config {
@@ -168,7 +150,7 @@ impl Config {
             admin_listen: settings.admin_listen,
             aliases: models::aliases(&settings.aliases, &covey)?,
             covey,
-            secret_files: SecretFiles::of(&settings.mesh),
+            secret_files: mesh::secret_files(&settings.mesh),
             workers: list,
             dns_server: settings.dns_server,
             kubeconfig: settings.kubeconfig.clone(),
@@ -373,6 +355,37 @@ impl Config {
             .map(|(name, _)| name)
             .collect()
     }
+}
+
+/// Checks the settings that are used as they are.
+fn check_values(settings: &Settings) -> Result<(), ConfigError> {
+    if !(1..=BLOCK_UNITS_MAX).contains(&settings.block_bytes) {
+        return Err(ConfigError::new(
+            "block_bytes",
+            "must be 1 to 65536; the default is 256",
+        ));
+    }
+    if settings.listen == settings.admin_listen && settings.listen.port() != 0 {
+        let problem = format!(
+            "{} is also `listen`; choose different ports",
+            settings.listen
+        );
+        return Err(ConfigError::new("admin_listen", problem));
+    }
+    if settings.engines.capacity_tokens == Some(0) {
+        let problem = "must be at least 1; without this setting, the workers report their capacity";
+        return Err(ConfigError::new("engines.capacity_tokens", problem));
+    }
+    tokens::check_costs(&settings.engines)?;
+    if settings.decisions > DECISIONS_MAX {
+        return Err(ConfigError::new(
+            "decisions",
+            "must be at most 100000; 0 keeps none",
+        ));
+    }
+    EnvFilter::try_new(&settings.log.filter)
+        .map_err(|error| ConfigError::new("log.filter", error))?;
+    Ok(())
 }
 
 /// Returns the settings of the library, without the mesh.

@@ -1,6 +1,6 @@
 //! [`SecretFiles`]: the files with the secrets and the hash key of the mesh.
 //!
-//! Not here: reading them again while the gateway runs (`app::rotation`).
+//! Not here: reading them again while the gateway runs (`reload::rotation`).
 
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
@@ -10,16 +10,15 @@ use covey_crdt::hash::HashKey;
 use covey_mesh::net::{ACCEPTED_SECRETS_MAX, SecretError, derive_hash_key, load_secret};
 
 use super::error::ConfigError;
-use super::mesh::MeshSettings;
 
 const ACCEPTED: &str = "mesh.accepted_secret_files";
 
 /// The paths of the files.
 #[derive(Clone, Debug)]
 pub struct SecretFiles {
-    secret: PathBuf,
-    accepted: Vec<PathBuf>,
-    hash_key: Option<PathBuf>,
+    pub(super) secret: PathBuf,
+    pub(super) accepted: Vec<PathBuf>,
+    pub(super) hash_key: Option<PathBuf>,
 }
 
 /// The content of the files.
@@ -32,15 +31,6 @@ pub(crate) struct MeshKeys {
 }
 
 impl SecretFiles {
-    /// Returns `None` if the mesh is off.
-    pub(super) fn of(settings: &MeshSettings) -> Option<Self> {
-        Some(Self {
-            secret: settings.secret_file.clone()?,
-            accepted: settings.accepted_secret_files.clone(),
-            hash_key: settings.hash_key_file.clone(),
-        })
-    }
-
     /// Reads all files.
     pub(crate) fn read(&self) -> Result<MeshKeys, ConfigError> {
         if self.accepted.len() > ACCEPTED_SECRETS_MAX {

@@ -14,7 +14,7 @@ use hickory_resolver::{Resolver, TokioResolver};
 use tokio::time::{sleep, timeout};
 use tracing::warn;
 
-use crate::app::gateway::Gateway;
+use super::services::Services;
 use crate::config::{AddressState, Addresses, Discovery, Service};
 
 /// Shortest and longest pause between two lookups. In between, the records determine it.
@@ -23,18 +23,18 @@ const PAUSE: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Looks up the service until the task is aborted. A response without addresses is ignored, because servers have temporary gaps.
-pub(super) async fn watch(gateway: Arc<Gateway>, service: Service) {
-    let lookup = gateway.failed_lookups.start(&service);
+pub(super) async fn watch(services: Arc<Services>, service: Service) {
+    let lookup = services.failed_lookups.start(&service);
     let mut has_failed = false;
     loop {
         let pause = match timeout(
             LOOKUP_TIMEOUT,
-            look_up(gateway.config().dns_server, &service),
+            look_up(services.config.load_full().dns_server, &service),
         )
         .await
         {
             Ok(Ok((addresses, valid_until))) if !addresses.is_empty() => {
-                gateway.found(&service, addresses);
+                services.record(&service, addresses);
                 lookup.succeed();
                 has_failed = false;
                 valid_until.saturating_duration_since(Instant::now())
@@ -52,7 +52,14 @@ pub(super) async fn watch(gateway: Arc<Gateway>, service: Service) {
                     );
                 }
                 // With cold starts, a service can be scaled to zero.
-                if is_empty && !gateway.config().covey.cold_start_timeout.is_zero() {
+                if is_empty
+                    && !services
+                        .config
+                        .load_full()
+                        .covey
+                        .cold_start_timeout
+                        .is_zero()
+                {
                     lookup.succeed();
                 } else {
                     lookup.fail(why);

@@ -25,7 +25,7 @@ use tokio::time::{Instant, sleep, timeout};
 use tracing::{debug, info, warn};
 
 use super::lookup::Lookup;
-use crate::app::gateway::Gateway;
+use super::services::Services;
 use crate::config::{AddressState, Addresses, Discovery, Service};
 
 /// Time after which the API server ends a watch, in seconds. The watch continues immediately. A lost connection is detected five seconds
@@ -46,10 +46,10 @@ const EXPIRED: u16 = 410;
 const ACTIVE_PORTS: &str = "inference.networking.k8s.io/active-ports";
 
 /// Watches the service until the task is aborted.
-pub(super) async fn watch(gateway: Arc<Gateway>, service: Service) {
-    let lookup = gateway.failed_lookups.start(&service);
+pub(super) async fn watch(services: Arc<Services>, service: Service) {
+    let lookup = services.failed_lookups.start(&service);
     let client = loop {
-        match client(gateway.config().kubeconfig.as_deref()).await {
+        match client(services.config.load_full().kubeconfig.as_deref()).await {
             Ok(client) => break client,
             Err(error) => {
                 let why =
@@ -68,7 +68,7 @@ pub(super) async fn watch(gateway: Arc<Gateway>, service: Service) {
         .unwrap_or(client.default_namespace())
         .to_owned();
     if service.discovery == Discovery::Pool {
-        return watch_pool(gateway, &service, client.clone(), name, &namespace).await;
+        return watch_pool(services, &service, client.clone(), name, &namespace).await;
     }
     let slices = Api::<EndpointSlice>::namespaced(client, &namespace);
     let selector = watcher::Config::default().labels(&format!("kubernetes.io/service-name={name}"));
@@ -77,7 +77,7 @@ pub(super) async fn watch(gateway: Arc<Gateway>, service: Service) {
         slices,
         selector,
         |slice| of_slice(slice, &service),
-        |slices| gateway.found(&service, union(slices)),
+        |slices| services.record(&service, union(slices)),
     )
     .await;
 }
@@ -280,7 +280,7 @@ struct TargetPort {
 }
 
 async fn watch_pool(
-    gateway: Arc<Gateway>,
+    services: Arc<Services>,
     service: &Service,
     client: Client,
     name: &str,
@@ -299,7 +299,7 @@ async fn watch_pool(
     };
     let mut pods = JoinSet::new();
     let mut known: Option<Option<Pool>> = None;
-    let start = || gateway.failed_lookups.start(service);
+    let start = || services.failed_lookups.start(service);
     let existence = start();
     follow(start(), pools, selector, read, |pools| {
         let pool = pools.values().next().cloned().flatten();
@@ -309,7 +309,7 @@ async fn watch_pool(
         pods = JoinSet::new();
         match &pool {
             Some(pool) => pods.spawn(watch_pods(
-                Arc::clone(&gateway),
+                Arc::clone(&services),
                 service.clone(),
                 client.clone(),
                 namespace.to_owned(),
@@ -320,7 +320,7 @@ async fn watch_pool(
                 existence.fail(format!(
                     "namespace {namespace} has no valid InferencePool {name}"
                 ));
-                gateway.found(service, Addresses::new());
+                services.record(service, Addresses::new());
                 return known = Some(None);
             }
         };
@@ -331,7 +331,7 @@ async fn watch_pool(
 }
 
 async fn watch_pods(
-    gateway: Arc<Gateway>,
+    services: Arc<Services>,
     service: Service,
     client: Client,
     namespace: String,
@@ -356,11 +356,11 @@ async fn watch_pods(
     let selector = watcher::Config::default().labels(&labels.join(","));
     let pods = Api::<Pod>::namespaced(client, &namespace);
     follow(
-        gateway.failed_lookups.start(&service),
+        services.failed_lookups.start(&service),
         pods,
         selector,
         |pod| of_pod(&pod, &ports),
-        |pods| gateway.found(&service, union(pods)),
+        |pods| services.record(&service, union(pods)),
     )
     .await;
 }

@@ -18,7 +18,6 @@ use serde_json::json;
     PartialOrd,
     Ord,
     Hash,
-    strum::EnumCount,
     strum::IntoStaticStr,
     strum::VariantArray,
 )]

@@ -4,7 +4,6 @@
 
 use std::collections::HashMap;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Instant;
 
 use arc_swap::ArcSwap;
@@ -16,28 +15,18 @@ use tokio::sync::Notify;
 use super::fault::Fault;
 use super::headers::API_KEY;
 use crate::config::{ApiKey, Secret};
-use crate::telemetry::tokens::TokenCounts;
+use crate::telemetry::counters::KeyCounters;
 
 /// Use of a key since the gateway started.
 #[derive(Debug)]
-pub struct KeyUsage {
-    /// Name of the key.
-    pub name: String,
-    requests: AtomicU64,
-    rejected: AtomicU64,
-    in_flight: AtomicU64,
+pub(crate) struct KeyUsage {
+    pub(crate) name: String,
+    pub(crate) counters: KeyCounters,
     /// Number of requests that the limit per minute allows now, and the time of this value.
     allowance: Mutex<(f64, Instant)>,
-    pub(crate) tokens: Mutex<TokenCounts>,
 }
 
 impl KeyUsage {
-    /// Returns the number of accepted requests, of rejected ones, and of those in flight.
-    #[must_use]
-    pub fn counts(&self) -> [u64; 3] {
-        [&self.requests, &self.rejected, &self.in_flight].map(|count| count.load(Ordering::Relaxed))
-    }
-
     fn takes_turn(&self, per_minute: u32) -> bool {
         let mut allowance = self.allowance.lock();
         let per_minute = f64::from(per_minute);
@@ -51,14 +40,17 @@ impl KeyUsage {
 
 /// A request in flight with a key.
 #[derive(Debug)]
-pub(crate) struct KeyGuard {
-    pub(crate) key: Arc<ApiKey>,
-    usage: Arc<KeyUsage>,
+pub(crate) struct KeyGuard(Key);
+
+impl KeyGuard {
+    pub(crate) const fn settings(&self) -> &Arc<ApiKey> {
+        &self.0.settings
+    }
 }
 
 impl Drop for KeyGuard {
     fn drop(&mut self) {
-        self.usage.in_flight.fetch_sub(1, Ordering::Relaxed);
+        self.0.usage.counters.in_flight.dec();
     }
 }
 
@@ -71,9 +63,27 @@ pub(crate) struct Keys {
 
 /// A key and its use.
 #[derive(Clone, Debug)]
-struct Key {
+pub(crate) struct Key {
     settings: Arc<ApiKey>,
-    usage: Arc<KeyUsage>,
+    pub(crate) usage: Arc<KeyUsage>,
+}
+
+impl Key {
+    /// Counts a request, unless a limit of the key is reached.
+    pub(crate) fn enter(self) -> Result<KeyGuard, Fault> {
+        let others = self.usage.counters.in_flight.inc().unsigned_abs();
+        let guard = KeyGuard(self);
+        let Self { settings, usage } = &guard.0;
+        let per_minute = settings.requests_per_minute;
+        if others >= settings.requests_max
+            || per_minute.is_some_and(|limit| !usage.takes_turn(limit))
+        {
+            usage.counters.rejected.inc();
+            return Err(Fault::KeyLimit);
+        }
+        usage.counters.requests.inc();
+        Ok(guard)
+    }
 }
 
 impl Keys {
@@ -123,12 +133,8 @@ impl Keys {
         }
     }
 
-    /// Returns the use of the key that a request has, also if one of its limits is reached.
-    pub(crate) fn usage_of(&self, headers: &HeaderMap) -> Option<Arc<KeyUsage>> {
-        self.find(headers).ok()?.map(|key| key.usage)
-    }
-
-    fn find(&self, headers: &HeaderMap) -> Result<Option<Key>, Fault> {
+    /// Returns the key of a request, or `None` if no key is configured.
+    pub(crate) fn find(&self, headers: &HeaderMap) -> Result<Option<Key>, Fault> {
         let keys = self.by_secret.load();
         if keys.is_empty() {
             return Ok(None);
@@ -136,44 +142,12 @@ impl Keys {
         let key = presented(headers).and_then(|text| keys.get(&Secret::new(text)));
         key.cloned().map(Some).ok_or(Fault::InvalidKey)
     }
-
-    /// Returns the guard of a request, or `None` if no key is configured.
-    ///
-    /// # Errors
-    /// [`Fault::InvalidKey`] if the request has no valid key, [`Fault::KeyLimit`] if a limit of the key is reached.
-    pub(crate) fn enter(&self, headers: &HeaderMap) -> Result<Option<KeyGuard>, Fault> {
-        let Some(Key {
-            settings: key,
-            usage,
-        }) = &self.find(headers)?
-        else {
-            return Ok(None);
-        };
-        usage.in_flight.fetch_add(1, Ordering::Relaxed);
-        let guard = KeyGuard {
-            key: Arc::clone(key),
-            usage: Arc::clone(usage),
-        };
-        let is_allowed = usage.in_flight.load(Ordering::Relaxed) <= key.requests_max
-            && key
-                .requests_per_minute
-                .is_none_or(|per_minute| usage.takes_turn(per_minute));
-        if !is_allowed {
-            usage.rejected.fetch_add(1, Ordering::Relaxed);
-            return Err(Fault::KeyLimit);
-        }
-        usage.requests.fetch_add(1, Ordering::Relaxed);
-        Ok(Some(guard))
-    }
 }
 
 fn new_usage(key: &ApiKey) -> KeyUsage {
     KeyUsage {
         name: key.name.clone(),
-        requests: AtomicU64::new(0),
-        rejected: AtomicU64::new(0),
-        tokens: Mutex::default(),
-        in_flight: AtomicU64::new(0),
+        counters: KeyCounters::default(),
         allowance: Mutex::new((
             f64::from(key.requests_per_minute.unwrap_or_default()),
             Instant::now(),

@@ -2,14 +2,13 @@
 
 pub(crate) mod budget;
 pub(crate) mod budgets;
-mod client_connection;
 pub(crate) mod connections;
 pub(crate) mod fault;
+pub(crate) mod grpc;
 pub(crate) mod headers;
 pub(crate) mod keys;
 pub(crate) mod listener;
 pub(crate) mod outbox;
-pub(crate) mod port;
 pub(crate) mod request_id;
 pub(crate) mod routes;
 pub(crate) mod streams;
@@ -17,4 +16,3 @@ pub(crate) mod supervisor;
 pub(crate) mod upload;
 
 pub use fault::Fault;
-pub use keys::KeyUsage;

@@ -21,6 +21,7 @@ use tokio::time::{Instant, Sleep, sleep_until};
 use super::budget::{Budget, Share};
 use super::fault::Fault;
 use super::supervisor::{self, Supervised};
+use crate::telemetry::counters::Counters;
 
 /// Memory of a stream and its task, without the response.
 const STREAM_BYTES: usize = 4 << 10;
@@ -45,20 +46,16 @@ pub(crate) struct Outbox {
     budget: Budget,
     connection: u64,
     bytes: AtomicUsize,
-    on_slow_client: Box<dyn Fn() + Send + Sync>,
+    counters: Arc<Counters>,
 }
 
 impl Outbox {
-    pub(crate) fn new(
-        budget: Budget,
-        connection: u64,
-        on_slow_client: impl Fn() + Send + Sync + 'static,
-    ) -> Arc<Self> {
+    pub(crate) fn new(budget: Budget, connection: u64, counters: Arc<Counters>) -> Arc<Self> {
         Arc::new(Self {
             budget,
             connection,
             bytes: AtomicUsize::new(0),
-            on_slow_client: Box::new(on_slow_client),
+            counters,
         })
     }
 
@@ -134,7 +131,11 @@ impl<B> Delivery<B> {
             if let Some(head_bytes) = self.head_bytes.take()
                 && !unwritten.reserve(STREAM_BYTES + head_bytes + data.len())
             {
-                (unwritten.outbox.on_slow_client)();
+                unwritten
+                    .outbox
+                    .counters
+                    .errors
+                    .inc(Fault::SlowClient.name());
                 return Err(Fault::SlowClient.name().into());
             }
             if unwritten.chunks == 0 {
@@ -277,7 +278,7 @@ impl Supervised for Unwritten {
             .get_or_insert_with(|| Box::pin(sleep_until(deadline)));
         timer.as_mut().reset(deadline);
         ready!(timer.as_mut().poll(cx));
-        (self.outbox.on_slow_client)();
+        self.outbox.counters.errors.inc(Fault::SlowClient.name());
         Poll::Ready(())
     }
 }

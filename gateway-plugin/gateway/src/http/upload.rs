@@ -97,7 +97,8 @@ fn capacity_for(received: usize, body_bytes: Option<u64>) -> usize {
 /// [`Fault::BodyIncomplete`] if the client disconnects or sends nothing for a minute, [`Fault::BodyTooLarge`], or
 /// [`Fault::Overloaded`] if the body can be neither kept nor forwarded.
 pub(crate) async fn receive(
-    (budgets, client): (&Budgets, u64),
+    budgets: &Budgets,
+    client: u64,
     bytes_max: u64,
     mut incoming: Incoming,
 ) -> Result<Upload<Buffer>, (Fault, Incoming)> {
@@ -124,9 +125,7 @@ pub(crate) async fn receive(
             };
             let pieces = [buffer.freeze(), piece].into();
             return Ok(Upload::Streamed(Streamed::new(
-                pieces,
-                (incoming, bytes_left),
-                place,
+                pieces, incoming, bytes_left, place,
             )));
         }
     }
@@ -163,7 +162,7 @@ struct Rest {
 }
 
 impl Streamed {
-    fn new(pieces: VecDeque<Bytes>, (incoming, bytes_left): (Incoming, u64), place: Share) -> Self {
+    fn new(pieces: VecDeque<Bytes>, incoming: Incoming, bytes_left: u64, place: Share) -> Self {
         Self(Arc::new(Mutex::new(Rest {
             pieces,
             incoming,

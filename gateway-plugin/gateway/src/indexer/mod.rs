@@ -13,13 +13,12 @@ mod upload;
 
 use std::cmp::Reverse;
 use std::collections::HashSet;
-use std::convert::Infallible;
 use std::future::{Ready, ready};
 use std::sync::Arc;
 
 use axum::http::{Request, Response};
 use covey::fleet::{ModelCard, Models, Pool};
-use covey::{Client, RoutingMode};
+use covey::{Client, Covey, RoutingMode};
 use covey_crdt::hash::BlockHash;
 use covey_crdt::keyspace::Keyspace;
 use http_body_util::Full;
@@ -30,7 +29,9 @@ use tonic::server::{Grpc, UnaryService};
 use tonic_prost::ProstCodec;
 
 use self::upload::MESSAGE_BYTES_MAX;
-use crate::app::gateway::Gateway;
+use crate::config::SharedConfig;
+use crate::http::budgets::Budgets;
+use crate::http::grpc::{GrpcServer, SMALL_WINDOW_BYTES};
 
 const SERVICE: &str = "kv_indexer.v1.KVIndexer";
 
@@ -73,34 +74,48 @@ pub struct PrefixResponse {
     pub blocks_read: u32,
 }
 
-/// Handles a call.
-pub(crate) async fn call(
-    gateway: Arc<Gateway>,
+/// Returns the server for routers.
+pub(crate) fn server(
+    config: SharedConfig,
+    covey: Arc<Covey>,
+    budgets: Arc<Budgets>,
+) -> Arc<GrpcServer> {
+    Arc::new(GrpcServer {
+        config,
+        window_bytes: SMALL_WINDOW_BYTES,
+        has_requests: true,
+        handler: Box::new(move |request| {
+            Box::pin(call(Arc::clone(&covey), Arc::clone(&budgets), request))
+        }),
+    })
+}
+
+async fn call(
+    covey: Arc<Covey>,
+    budgets: Arc<Budgets>,
     request: Request<Incoming>,
-) -> Result<Response<Body>, Infallible> {
+) -> Response<Body> {
     let path = request.uri().path();
-    Ok(
-        match path.strip_prefix('/').and_then(|path| path.split_once('/')) {
-            Some((SERVICE, "MatchExternalKvPrefix")) => match_prefix(gateway, request)
-                .await
-                .unwrap_or_else(Status::into_http),
-            Some((SERVICE, method)) => {
-                let reason = "the coverage comes from the KV events of the engines, so only MatchExternalKvPrefix exists";
-                Status::unimplemented(format!("{method:.200} is not supported: {reason}"))
-                    .into_http()
-            }
-            Some(_) | None => {
-                Status::unimplemented(format!("the indexer has no method {path:.200}")).into_http()
-            }
-        },
-    )
+    match path.strip_prefix('/').and_then(|path| path.split_once('/')) {
+        Some((SERVICE, "MatchExternalKvPrefix")) => match_prefix(covey, &budgets, request)
+            .await
+            .unwrap_or_else(Status::into_http),
+        Some((SERVICE, method)) => {
+            let reason = "the coverage comes from the KV events of the engines, so only MatchExternalKvPrefix exists";
+            Status::unimplemented(format!("{method:.200} is not supported: {reason}")).into_http()
+        }
+        Some(_) | None => {
+            Status::unimplemented(format!("the indexer has no method {path:.200}")).into_http()
+        }
+    }
 }
 
 async fn match_prefix(
-    gateway: Arc<Gateway>,
+    covey: Arc<Covey>,
+    budgets: &Budgets,
     request: Request<Incoming>,
 ) -> Result<Response<Body>, Status> {
-    let (budgets, client) = (&gateway.budgets, Client::ANONYMOUS.id);
+    let client = Client::ANONYMOUS.id;
     let in_flight = budgets.requests.take_one(client);
     let _in_flight = in_flight.ok_or_else(|| Status::unavailable("limits.requests is reached"))?;
     let (head, body) = request.into_parts();
@@ -108,11 +123,11 @@ async fn match_prefix(
     let grpc = Grpc::new(ProstCodec::<PrefixResponse, PrefixRequest>::default());
     let mut grpc = grpc.max_decoding_message_size(MESSAGE_BYTES_MAX);
     Ok(grpc
-        .unary(Match(gateway), Request::from_parts(head, Full::new(body)))
+        .unary(Match(covey), Request::from_parts(head, Full::new(body)))
         .await)
 }
 
-struct Match(Arc<Gateway>);
+struct Match(Arc<Covey>);
 
 impl UnaryService<PrefixRequest> for Match {
     type Response = PrefixResponse;
@@ -123,8 +138,7 @@ impl UnaryService<PrefixRequest> for Match {
     }
 }
 
-fn find(gateway: &Gateway, request: &PrefixRequest) -> Result<PrefixResponse, Status> {
-    let covey = gateway.covey();
+fn find(covey: &Covey, request: &PrefixRequest) -> Result<PrefixResponse, Status> {
     let hashes = match request.max_blocks {
         0 => &request.hashes[..],
         max => &request.hashes[..request.hashes.len().min(max as usize)],
@@ -133,7 +147,7 @@ fn find(gateway: &Gateway, request: &PrefixRequest) -> Result<PrefixResponse, St
         .iter()
         .map(|hash| BlockHash(hash.cast_unsigned()))
         .collect();
-    let (router, roster) = (gateway.router(), gateway.router().roster());
+    let (router, roster) = (covey.router(), covey.router().roster());
     let mut holders = Vec::new();
     // Before the first event of an engine, no worker has a block.
     for keyspace in keyspaces(roster.models()) {

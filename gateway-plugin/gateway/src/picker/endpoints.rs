@@ -6,36 +6,30 @@ use std::net::{IpAddr, SocketAddr};
 
 use prost_types::Struct;
 use prost_types::value::Kind;
-use url::{Host, Url};
 
 use super::messages::Metadata;
+use crate::config::endpoint;
 
 /// Namespace and key of the selected endpoints: a list in the order of preference.
-pub(super) const SELECTED: (&str, &str) = ("envoy.lb", "x-gateway-destination-endpoint");
+pub(super) const SELECTED: MetadataKey = MetadataKey {
+    namespace: "envoy.lb",
+    key: "x-gateway-destination-endpoint",
+};
 /// Namespace and key of the endpoint that served the request.
-const SERVED: (&str, &str) = ("envoy.lb", "x-gateway-destination-endpoint-served");
+const SERVED: MetadataKey = MetadataKey {
+    namespace: "envoy.lb",
+    key: "x-gateway-destination-endpoint-served",
+};
 /// Namespace and key of the endpoints that are allowed.
-const SUBSET: (&str, &str) = (
-    "envoy.lb.subset_hint",
-    "x-gateway-destination-endpoint-subset",
-);
+const SUBSET: MetadataKey = MetadataKey {
+    namespace: "envoy.lb.subset_hint",
+    key: "x-gateway-destination-endpoint-subset",
+};
 
-/// Returns the address of a worker, or `None` if its URL has a host name or a path: Envoy needs an address.
-pub(crate) fn endpoint(url: &str) -> Option<SocketAddr> {
-    // Each request calls this for several workers, and parsing a URL allocates.
-    if let Some(address) = url
-        .strip_prefix("http://")
-        .and_then(|address| address.parse().ok())
-    {
-        return Some(address);
-    }
-    let url = Url::parse(url).ok().filter(|url| url.path() == "/")?;
-    let ip = match url.host()? {
-        Host::Ipv4(ip) => IpAddr::V4(ip),
-        Host::Ipv6(ip) => IpAddr::V6(ip),
-        Host::Domain(_) => return None,
-    };
-    Some(SocketAddr::new(ip, url.port_or_known_default()?))
+/// The place of a value in Envoy's metadata.
+pub(super) struct MetadataKey {
+    namespace: &'static str,
+    pub(super) key: &'static str,
 }
 
 /// Returns the workers that Envoy can use: those in its subset, and in any case only those with an address. Operators
@@ -113,7 +107,7 @@ pub(super) fn served(metadata: Option<&Metadata>) -> Option<SocketAddr> {
     }
 }
 
-fn value<'a>(metadata: &'a Metadata, (namespace, key): (&str, &str)) -> Option<&'a Kind> {
+fn value(metadata: &Metadata, MetadataKey { namespace, key }: MetadataKey) -> Option<&Kind> {
     metadata
         .filter_metadata
         .get(namespace)?
@@ -128,12 +122,12 @@ pub(super) fn selected(endpoints: &str) -> Struct {
     let text = |text: &str| prost_types::Value {
         kind: Some(Kind::StringValue(text.to_owned())),
     };
-    let fields = [(SELECTED.1.to_owned(), text(endpoints))].into();
+    let fields = [(SELECTED.key.to_owned(), text(endpoints))].into();
     let inner = prost_types::Value {
         kind: Some(Kind::StructValue(Struct { fields })),
     };
     Struct {
-        fields: [(SELECTED.0.to_owned(), inner)].into(),
+        fields: [(SELECTED.namespace.to_owned(), inner)].into(),
     }
 }
 
@@ -144,9 +138,9 @@ mod tests {
     use super::*;
 
     fn metadata(kind: Kind) -> Metadata {
-        let fields = [(SUBSET.1.to_owned(), Value { kind: Some(kind) })].into();
+        let fields = [(SUBSET.key.to_owned(), Value { kind: Some(kind) })].into();
         Metadata {
-            filter_metadata: [(SUBSET.0.to_owned(), Struct { fields })].into(),
+            filter_metadata: [(SUBSET.namespace.to_owned(), Struct { fields })].into(),
         }
     }
 

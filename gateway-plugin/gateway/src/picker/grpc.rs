@@ -2,7 +2,6 @@
 //!
 //! Not here: connections (`clients`), the handling of a request (`process`).
 
-use std::convert::Infallible;
 use std::future::{Ready, ready};
 use std::sync::Arc;
 use std::time::Duration;
@@ -21,9 +20,11 @@ use super::messages::{
     HealthCheckRequest, HealthCheckResponse, ProcessingRequest, ProcessingResponse, ServingStatus,
 };
 use super::process::Exchange;
-use crate::app::gateway::{Gateway, Readiness};
+use crate::config::SharedConfig;
+use crate::http::grpc::{GrpcServer, SMALL_WINDOW_BYTES};
 use crate::http::outbox::Kind;
-use crate::http::port::Port;
+use crate::lifecycle::{Lifecycle, Readiness};
+use crate::proxy::frontend::Frontend;
 
 /// Name of the service that Envoy calls.
 const EXT_PROC: &str = "envoy.service.ext_proc.v3.ExternalProcessor";
@@ -40,42 +41,52 @@ const REPLIES_MAX: usize = 16;
 const CHECK_BYTES_MAX: usize = 256;
 const CHECK_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Handles a call. The port for health checks has no TLS, so it serves nothing else.
-pub(crate) async fn call(
-    gateway: Arc<Gateway>,
-    request: Request<Incoming>,
-    port: Port,
-) -> Result<Response<Body>, Infallible> {
-    let path = request.uri().path();
-    Ok(
-        match path.strip_prefix('/').and_then(|path| path.split_once('/')) {
-            Some((EXT_PROC, "Process")) if port == Port::Envoy => {
-                let grpc =
-                    Grpc::new(ProstCodec::<ProcessingResponse, ProcessingRequest>::default());
-                let grpc = grpc
-                    .max_decoding_message_size(MESSAGE_BYTES_MAX)
-                    .max_encoding_message_size(MESSAGE_BYTES_MAX);
-                let mut response = { grpc }.streaming(Process(gateway), request).await;
-                response.extensions_mut().insert(Kind::Replies);
-                response
-            }
-            Some(("grpc.health.v1.Health", "Check")) => {
-                let mut grpc =
-                    Grpc::new(ProstCodec::default()).max_decoding_message_size(CHECK_BYTES_MAX);
-                let response = timeout(CHECK_TIMEOUT, grpc.unary(Check(gateway), request)).await;
-                response.unwrap_or_else(|_| {
-                    Status::deadline_exceeded("the message is incomplete").into_http()
-                })
-            }
-            Some(_) | None => {
-                Status::unimplemented(format!("this port of the picker has no method {path:.200}"))
-                    .into_http()
-            }
-        },
-    )
+/// Returns the server for Envoy.
+pub(crate) fn server(frontend: Arc<Frontend>) -> Arc<GrpcServer> {
+    Arc::new(GrpcServer {
+        config: Arc::clone(&frontend.config),
+        // A request that waits must not stop the others of its connection.
+        window_bytes: i32::MAX as u32,
+        has_requests: true,
+        handler: Box::new(move |request| Box::pin(call(Arc::clone(&frontend), request))),
+    })
 }
 
-struct Process(Arc<Gateway>);
+/// Returns the server for health checks. Their port has no TLS, so it serves nothing else.
+pub(crate) fn health_server(config: SharedConfig, lifecycle: Arc<Lifecycle>) -> Arc<GrpcServer> {
+    Arc::new(GrpcServer {
+        config,
+        window_bytes: SMALL_WINDOW_BYTES,
+        has_requests: false,
+        handler: Box::new(move |request| Box::pin(check(Arc::clone(&lifecycle), request))),
+    })
+}
+
+async fn call(frontend: Arc<Frontend>, request: Request<Incoming>) -> Response<Body> {
+    let path = request.uri().path().strip_prefix('/');
+    if path.and_then(|path| path.split_once('/')) != Some((EXT_PROC, "Process")) {
+        return check(Arc::clone(&frontend.lifecycle), request).await;
+    }
+    let mut grpc = Grpc::new(ProstCodec::<ProcessingResponse, ProcessingRequest>::default())
+        .max_decoding_message_size(MESSAGE_BYTES_MAX)
+        .max_encoding_message_size(MESSAGE_BYTES_MAX);
+    let mut response = grpc.streaming(Process(frontend), request).await;
+    response.extensions_mut().insert(Kind::Replies);
+    response
+}
+
+async fn check(lifecycle: Arc<Lifecycle>, request: Request<Incoming>) -> Response<Body> {
+    let path = request.uri().path();
+    if path != "/grpc.health.v1.Health/Check" {
+        let message = format!("this port of the picker has no method {path:.200}");
+        return Status::unimplemented(message).into_http();
+    }
+    let mut grpc = Grpc::new(ProstCodec::default()).max_decoding_message_size(CHECK_BYTES_MAX);
+    let response = timeout(CHECK_TIMEOUT, grpc.unary(Check(lifecycle), request)).await;
+    response.unwrap_or_else(|_| Status::deadline_exceeded("the message is incomplete").into_http())
+}
+
+struct Process(Arc<Frontend>);
 
 impl StreamingService<ProcessingRequest> for Process {
     type Response = ProcessingResponse;
@@ -89,7 +100,7 @@ impl StreamingService<ProcessingRequest> for Process {
     }
 }
 
-struct Check(Arc<Gateway>);
+struct Check(Arc<Lifecycle>);
 
 impl UnaryService<HealthCheckRequest> for Check {
     type Response = HealthCheckResponse;

@@ -22,5 +22,4 @@ mod process;
 mod received;
 mod replies;
 
-pub(crate) use self::endpoints::endpoint;
-pub(crate) use self::grpc::call;
+pub(crate) use self::grpc::{health_server, server};

@@ -5,24 +5,26 @@ use std::sync::Arc;
 
 use axum::http::{HeaderMap, Method, Response, StatusCode};
 use bytes::Bytes;
-use covey::{Api, Client, Dispatch, End, Lease, Request, Router};
+use covey::{Client, Dispatch, End, Lease, Request, Router};
 use tokio::time::Instant;
 use tracing::Instrument as _;
 
-use super::endpoints::{self, Subset, endpoint};
+use super::endpoints::{self, Subset};
 use super::received::Received;
 use super::replies::Selected;
-use crate::app::gateway::Gateway;
+use crate::config::endpoint;
 use crate::http::fault::Fault;
 use crate::http::routes::{self, Endpoint, Route};
 use crate::http::upload::Buffer;
+use crate::proxy::context::RequestContext;
 use crate::proxy::forward::{rejected, upstream_headers};
-use crate::proxy::observer::{Context, Observer};
+use crate::proxy::frontend::Frontend;
+use crate::proxy::observer::Observer;
 use crate::proxy::request::{self, Head, Prepared};
 use crate::proxy::rules::{Rules, transfer_headers};
 use crate::proxy::{models, reset};
-use crate::telemetry::record::Record;
-use crate::telemetry::trace::{self, Trace};
+use crate::telemetry::record::RequestRecord;
+use crate::telemetry::spans;
 
 /// Header with endpoints that are allowed, for tests of the extension. It applies if the operator enables it and the
 /// metadata contain none.
@@ -54,22 +56,20 @@ pub(super) struct Forwarded {
 /// Selects the workers of a request. The error is the picker's own response to the client. `keeps_body` states that
 /// the body stays in memory, because it has to be sent back.
 pub(super) async fn pick(
-    gateway: &Arc<Gateway>,
-    record: &Record,
+    frontend: &Arc<Frontend>,
+    record: &Arc<RequestRecord>,
     mut received: Received,
     keeps_body: bool,
 ) -> Result<(Picked, Selected, Forwarded), Box<Response<String>>> {
-    let (config, router) = (gateway.config(), gateway.router());
+    let (config, router) = (frontend.config.load_full(), &frontend.router);
     let route = routes::of(&received.path, &config.allowed_paths);
-    let context = enter(gateway, record, route, &received.headers)?;
-    if let Some(response) = own_response(gateway, route, &received).await {
+    let context = RequestContext::enter(frontend, record, Client::ANONYMOUS, None);
+    let context = context.map_err(|fault| record.refuse(fault))?;
+    if let Some(response) = own_response(frontend, route, &received).await {
         return Err(Box::new(response));
     }
     let read = read(&context, &mut received).await;
-    let (mut request, mut body) = read.map_err(|fault| context.refuse(fault))?;
-    if let Some(us) = request.prompt.tokenize_us {
-        gateway.counters().tokenize.record_us(us);
-    }
+    let (mut request, mut body) = read.map_err(|fault| context.record.refuse(fault))?;
     let given = received
         .headers
         .get(TEST_SUBSET)
@@ -78,16 +78,16 @@ pub(super) async fn pick(
     let subset = Subset::of(received.metadata.as_ref())
         .or_else(|| given.map(|given| Subset::parse([given])));
     request.subset = Some(endpoints::usable(subset));
-    record.requested(router.roster().models(), &gateway.recorders, &request);
+    record.requested(router.roster().models(), &request);
     let mut dispatch = router.dispatch(request);
     let has_media = dispatch.has_encoders() && body.pieces.iter().any(|piece| has_media(piece));
     if !keeps_body && !body.is_edited {
         body.pieces.clear();
     }
-    let span = context.trace.route_span();
+    let span = context.record.spans.route();
     let lease = dispatch.lease().instrument(span.clone()).await;
     let mut lease = lease.map_err(|rejection| context.reject(&rejection))?;
-    trace::record_decision(&span, lease.decision());
+    spans::record_decision(&span, lease.decision());
     // llm-d's sidecar at the decode worker sends the request to these workers first.
     let before = [
         dispatch.prefill(&mut lease).ok().flatten(),
@@ -106,7 +106,7 @@ pub(super) async fn pick(
     };
     let observer = Observer::new(&context, lease);
     for lease in before.iter().flatten() {
-        context.record(lease.decision());
+        record.sent(lease.decision());
     }
     let deadline = dispatch
         .first_token_timeout()
@@ -124,15 +124,18 @@ pub(super) async fn pick(
 }
 
 /// Applies the rules to the body, and reads it.
-async fn read(context: &Context, received: &mut Received) -> Result<(Request, Forwarded), Fault> {
-    let (gateway, config) = (&context.gateway, context.gateway.config());
+async fn read(
+    context: &RequestContext,
+    received: &mut Received,
+) -> Result<(Request, Forwarded), Fault> {
+    let (frontend, config) = (&context.frontend, context.frontend.config.load_full());
     let rules = Rules {
         endpoint: Endpoint::of(&received.path),
         key: None,
         has_several_keys: false,
         removes_transfers: !config.allows_transfer_fields,
         // If Envoy does not send the body, the picker cannot apply the rule.
-        has_prefill_workers: gateway.router().roster().has_transfers() && received.buffer.is_some(),
+        has_prefill_workers: frontend.router.roster().has_transfers() && received.buffer.is_some(),
     };
     let whole = received.buffer.take_if(|_| received.overflow.is_none());
     let head = Head {
@@ -201,34 +204,9 @@ impl Picked {
     }
 }
 
-/// Counts the request as in flight.
-fn enter(
-    gateway: &Arc<Gateway>,
-    record: &Record,
-    route: Route,
-    headers: &HeaderMap,
-) -> Result<Context, Box<Response<String>>> {
-    let Some(in_flight) =
-        gateway
-            .counters()
-            .enter(&gateway.budgets.requests, Client::ANONYMOUS, None)
-    else {
-        gateway.counters().fault(Fault::Overloaded);
-        record.rejected(Fault::Overloaded);
-        return Err(Box::new(Fault::Overloaded.response()));
-    };
-    Ok(Context {
-        gateway: Arc::clone(gateway),
-        id: record.id(),
-        request_record: record.clone(),
-        trace: Trace::new(route.api().map_or("other", Api::path), headers),
-        in_flight: Arc::new(in_flight),
-    })
-}
-
 /// Answers the requests that concern all workers, which Envoy would send to one of them, and those for unlisted paths.
 async fn own_response(
-    gateway: &Gateway,
+    frontend: &Frontend,
     route: Route,
     received: &Received,
 ) -> Option<Response<String>> {
@@ -236,25 +214,26 @@ async fn own_response(
         Route::Models if received.method == Method::GET => {
             let id = routes::model_id(&received.path);
             models::answer(
-                &gateway.router().roster(),
+                &frontend.router.roster(),
                 id.as_deref(),
-                gateway.started_unix(),
+                frontend.lifecycle.started_unix,
             )
         }
         Route::Reset => {
-            let headers = upstream_headers(&gateway.config(), &received.headers, route);
-            let head = (received.method.clone(), received.target.clone(), headers);
+            let headers = upstream_headers(&frontend.config.load_full(), &received.headers, route);
             Some(
                 reset::broadcast(
-                    gateway.router(),
-                    gateway.upstream(),
-                    head,
+                    &frontend.router,
+                    &frontend.upstream,
+                    received.method.clone(),
+                    received.target.clone(),
+                    headers,
                     Bytes::copy_from_slice(received.start()),
                 )
                 .await,
             )
         }
-        Route::Rejected if !gateway.config().conformance_testing => {
+        Route::Rejected if !frontend.config.load().conformance_testing => {
             Some(rejected(&received.method, &received.path))
         }
         Route::Models | Route::Healthz | Route::Readyz | Route::Forward(_) | Route::Rejected => {

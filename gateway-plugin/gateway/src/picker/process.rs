@@ -29,22 +29,22 @@ use super::messages::{
 use super::pick::{Picked, pick};
 use super::received::Received;
 use super::replies;
-use crate::app::gateway::Gateway;
 use crate::http::fault::Fault;
 use crate::http::routes;
-use crate::telemetry::record::Record;
+use crate::proxy::frontend::Frontend;
+use crate::telemetry::record::RequestRecord;
 
 /// Envoy has closed the stream.
 struct Closed;
 
 /// One HTTP request.
 pub(super) struct Exchange {
-    gateway: Arc<Gateway>,
+    frontend: Arc<Frontend>,
     replies: Sender<Result<ProcessingResponse, Status>>,
     request_mode: BodyMode,
     response_mode: BodyMode,
     /// Present from the head of the request to the end of the response.
-    record: Option<Record>,
+    record: Option<Arc<RequestRecord>>,
     /// The request, until a worker is selected.
     received: Option<Received>,
     /// Size of the part of the request body that has arrived.
@@ -57,11 +57,11 @@ pub(super) struct Exchange {
 
 impl Exchange {
     pub(super) fn new(
-        gateway: Arc<Gateway>,
+        frontend: Arc<Frontend>,
         replies: Sender<Result<ProcessingResponse, Status>>,
     ) -> Self {
         Self {
-            gateway,
+            frontend,
             replies,
             request_mode: BodyMode::FullDuplexStreamed,
             response_mode: BodyMode::FullDuplexStreamed,
@@ -147,9 +147,13 @@ impl Exchange {
         metadata: Option<Metadata>,
     ) -> Result<(), Closed> {
         let received = Received::new(head, metadata);
-        let id = self.gateway.request_ids().of(&received.headers);
-        let route = routes::of(&received.path, &self.gateway.config().allowed_paths);
-        self.record = Some(self.gateway.record(&id, route, &received.headers));
+        let route = routes::of(&received.path, &self.frontend.config.load().allowed_paths);
+        self.record = Some(RequestRecord::start(
+            &self.frontend.telemetry,
+            route.api(),
+            &received.headers,
+            None,
+        ));
         self.check_size(received.announced_bytes().unwrap_or_default())
             .await?;
         if head.end_of_stream {
@@ -188,7 +192,7 @@ impl Exchange {
             };
         };
         let is_last = body.end_of_stream;
-        let has_memory = received.add(&self.gateway.budgets.memory, body.body);
+        let has_memory = received.add(&self.frontend.budgets.memory, body.body);
         if !is_streamed {
             let Some(received) = self.received.take() else {
                 return Ok(());
@@ -228,10 +232,9 @@ impl Exchange {
 
     /// Rejects the request if its body is too large.
     async fn check_size(&self, body_bytes: u64) -> Result<(), Closed> {
-        if body_bytes <= self.gateway.config().limits.body_size {
+        if body_bytes <= self.frontend.config.load().limits.body_size {
             return Ok(());
         }
-        self.gateway.counters().fault(Fault::BodyTooLarge);
         self.record
             .iter()
             .for_each(|record| record.rejected(Fault::BodyTooLarge));
@@ -259,7 +262,7 @@ impl Exchange {
         let (replies, record) = (self.replies.clone(), self.record.clone().ok_or(Closed)?);
         let keeps_body = self.request_mode == BodyMode::FullDuplexStreamed;
         let picked = tokio::select! {
-            picked = pick(&self.gateway, &record, received, keeps_body) => picked,
+            picked = pick(&self.frontend, &record, received, keeps_body) => picked,
             () = replies.closed() => return Err(Closed),
         };
         match picked {

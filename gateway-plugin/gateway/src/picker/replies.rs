@@ -59,7 +59,7 @@ pub(super) struct Selected {
 
 /// Returns the reply with the selected workers, and with a new body if Envoy has buffered one that was edited.
 pub(super) fn selected(selected: &Selected, body: Option<Vec<u8>>) -> CommonReply {
-    let mut set = vec![header(SELECTED.1, selected.endpoints.clone())];
+    let mut set = vec![header(SELECTED.key, selected.endpoints.clone())];
     set.extend(
         selected
             .rank

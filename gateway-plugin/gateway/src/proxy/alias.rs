@@ -12,7 +12,7 @@ use serde_json::value::RawValue;
 const NAME_BYTES_MAX: usize = 4 << 10;
 
 #[derive(Deserialize)]
-struct Request<'a> {
+struct ModelField<'a> {
     #[serde(borrow)]
     model: &'a RawValue,
 }
@@ -34,7 +34,7 @@ fn find<'a>(
     if aliases.is_empty() {
         return None;
     }
-    let value = serde_json::from_slice::<Request<'_>>(body)
+    let value = serde_json::from_slice::<ModelField<'_>>(body)
         .ok()?
         .model
         .get();

@@ -133,14 +133,14 @@ impl Idle {
 
 /// The body of a response. At its end, its connection is kept for another request. If it is dropped before, the connection is
 /// closed, and the engine stops generating.
-pub(crate) struct Received {
+pub(crate) struct ResponseBody {
     incoming: Incoming,
     /// `None` after the end.
     origin: Option<(WorkerAddress, Connection)>,
     idle: Arc<Idle>,
 }
 
-impl Received {
+impl ResponseBody {
     pub(crate) fn new(
         incoming: Incoming,
         address: WorkerAddress,
@@ -169,7 +169,7 @@ impl Received {
     }
 }
 
-impl Body for Received {
+impl Body for ResponseBody {
     type Data = Bytes;
     type Error = hyper::Error;
 

@@ -11,7 +11,7 @@ use hyper::upgrade::{OnUpgrade, Upgraded};
 use tokio::time::sleep;
 
 use super::body::{ClientBody, Response};
-use super::connection::Received;
+use super::connection::ResponseBody;
 use super::observer::Observer;
 use super::outgoing::Outgoing;
 use super::prefill::{Cause, Prefilled};
@@ -31,7 +31,7 @@ enum Rest {
     /// The whole body.
     Ended(Bytes),
     /// The part of the body that was read, and the remainder.
-    Body(Vec<u8>, Received),
+    Body(Vec<u8>, ResponseBody),
     /// A WebSocket session.
     Upgraded { client: OnUpgrade, worker: Upgraded },
 }
@@ -57,7 +57,8 @@ impl Failed {
 /// Sends the request to the worker of `observer`. If it is a decode worker, `prefilled` is its prompt.
 pub(super) async fn exchange(
     upstream: &Upstream,
-    (dispatch, outgoing): (&Dispatch, &Outgoing),
+    dispatch: &Dispatch,
+    outgoing: &Outgoing,
     prefilled: Option<&mut Prefilled>,
     mut observer: Observer,
 ) -> Result<Response, Fault> {
@@ -71,7 +72,7 @@ pub(super) async fn exchange(
     };
     let started = tokio::select! {
         biased;
-        started = start(upstream, (dispatch, outgoing), prefilled, &mut observer) => started,
+        started = start(upstream, dispatch, outgoing, prefilled, &mut observer) => started,
         () = silence.expired() => Err(Failed::new(Fault::Silent, "it sent nothing and answered no probe")),
         () = timed_out => Err(Failed::new(Fault::FirstTokenTimeout, "it sent no token within limits.first_token_timeout")),
     };
@@ -105,7 +106,8 @@ pub(super) async fn exchange(
 /// Sends the request, and waits until its response can no longer be replaced by another one.
 async fn start(
     upstream: &Upstream,
-    (dispatch, outgoing): (&Dispatch, &Outgoing),
+    dispatch: &Dispatch,
+    outgoing: &Outgoing,
     mut prefilled: Option<&mut Prefilled>,
     observer: &mut Observer,
 ) -> Result<(Parts, Rest), Failed> {
@@ -159,7 +161,7 @@ async fn upgraded(
 }
 
 /// Returns the next part of a body; `None` at its end.
-async fn read(body: &mut Received) -> Result<Option<Bytes>, Failed> {
+async fn read(body: &mut ResponseBody) -> Result<Option<Bytes>, Failed> {
     let frame = body
         .frame()
         .await
@@ -172,7 +174,7 @@ async fn read(body: &mut Received) -> Result<Option<Bytes>, Failed> {
 /// head of a stream before they receive the KV blocks.
 async fn first_after_transfer(
     status: StatusCode,
-    body: &mut Received,
+    body: &mut ResponseBody,
     prefilled: &mut Prefilled,
 ) -> Result<Option<Bytes>, Failed> {
     let first = tokio::select! {

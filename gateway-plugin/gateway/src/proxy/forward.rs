@@ -8,54 +8,48 @@ use std::sync::Arc;
 use axum::http::request::Parts;
 use axum::http::{HeaderMap, Method, Request, StatusCode, Version};
 use bytes::Bytes;
-use covey::{Api, Client, Decision, Dispatch, Failure};
+use covey::{Client, Decision, Dispatch, Failure};
 use hyper::body::Incoming;
 use tracing::{Instrument as _, debug};
 
 use super::body::Response;
+use super::context::RequestContext;
 use super::exchange::exchange;
-use super::observer::{Context, Observer};
+use super::frontend::Frontend;
+use super::observer::Observer;
 use super::outgoing::Outgoing;
 use super::prefill::Prefilled;
 use super::request::{self, Head};
 use super::rules::Rules;
 use super::worker_body::WorkerBody;
 use super::{cors, models, prefill, reset, websocket};
-use crate::app::gateway::{Gateway, Readiness};
 use crate::config::Config;
 use crate::http::connections::Slot;
 use crate::http::fault::{Fault, error, text};
 use crate::http::headers::{self, Authorization};
-use crate::http::keys::KeyGuard;
+use crate::http::keys::Key;
 use crate::http::routes::{self, Endpoint, Route};
 use crate::http::upload::{self, Buffer, Upload};
-use crate::telemetry::trace::{self, Trace};
+use crate::lifecycle::{Lifecycle, Readiness};
+use crate::telemetry::record::RequestRecord;
+use crate::telemetry::spans;
 
 /// Handles any request of a client on the connection that has `slot`.
 pub(crate) async fn handle(
-    gateway: Arc<Gateway>,
+    frontend: &Arc<Frontend>,
     slot: &Slot,
     request: Request<Incoming>,
 ) -> Response {
-    let config = gateway.config();
+    let config = frontend.config.load_full();
     let origin = cors::origin(request.headers(), &config.cors_origins);
     let preflight = origin.as_ref().and_then(|_| cors::preflight(&request));
     let mut response = match preflight {
         Some(response) => response,
         None => match routes::of(request.uri().path(), &config.allowed_paths) {
             Route::Healthz => text(StatusCode::OK, "ok\n".to_owned()),
-            Route::Readyz => readyz(&gateway),
-            route @ (Route::Forward(_) | Route::Models | Route::Reset) => {
-                forward(&gateway, slot, route, request).await
-            }
-            Route::Rejected => {
-                let id = gateway.request_ids().of(request.headers());
-                let response: Response = rejected(request.method(), request.uri().path());
-                gateway
-                    .record(&id, Route::Rejected, request.headers())
-                    .responded(response.status().as_u16());
-                discard_unadmitted(request);
-                response
+            Route::Readyz => readyz(&frontend.lifecycle),
+            route @ (Route::Forward(_) | Route::Models | Route::Reset | Route::Rejected) => {
+                forward(frontend, slot, route, request).await
             }
         },
     };
@@ -72,8 +66,8 @@ fn discard_unadmitted(request: Request<Incoming>) {
     }
 }
 
-fn readyz(gateway: &Gateway) -> Response {
-    let (readiness, lines) = gateway.readiness_text();
+fn readyz(lifecycle: &Lifecycle) -> Response {
+    let (readiness, lines) = lifecycle.readiness_text();
     let status = if readiness == Readiness::Ready {
         StatusCode::OK
     } else {
@@ -97,60 +91,48 @@ pub(crate) fn rejected<B: From<String>>(method: &Method, path: &str) -> axum::ht
 }
 
 async fn forward(
-    gateway: &Arc<Gateway>,
+    frontend: &Arc<Frontend>,
     slot: &Slot,
     route: Route,
     request: Request<Incoming>,
 ) -> Response {
-    let trace = Trace::new(route.api().map_or("other", Api::path), request.headers());
-    let id = gateway.request_ids().of(request.headers());
-    let record = gateway.record(&id, route, request.headers());
-    let key = gateway.keys.enter(request.headers());
-    let enter = |key: Option<KeyGuard>| {
+    let key = frontend.keys.find(request.headers());
+    let usage = key
+        .iter()
+        .flatten()
+        .next()
+        .map(|key| Arc::clone(&key.usage));
+    let record = RequestRecord::start(&frontend.telemetry, route.api(), request.headers(), usage);
+    let enter = |key: Option<Key>| {
+        let key = key.map(Key::enter).transpose()?;
         let client = key
             .as_ref()
-            .map_or(Client::ANONYMOUS, |guard| guard.key.client());
+            .map_or(Client::ANONYMOUS, |key| key.settings().client());
         slot.protect(client.id);
-        let in_flight = gateway
-            .counters()
-            .enter(&gateway.budgets.requests, client, key);
-        in_flight.ok_or(Fault::Overloaded)
+        RequestContext::enter(frontend, &record, client, key)
     };
-    let mut response = match key.and_then(enter) {
-        Ok(in_flight) => {
-            let (gateway, in_flight) = (Arc::clone(gateway), Arc::new(in_flight));
-            serve(
-                &Context {
-                    gateway,
-                    id: id.clone(),
-                    trace: trace.clone(),
-                    request_record: record.clone(),
-                    in_flight,
-                },
-                route,
-                request,
-            )
-            .await
-        }
-        Err(fault) => {
-            gateway.counters().fault(fault);
-            trace.record_rejection(fault);
-            record.rejected(fault);
+    let entered = if route == Route::Rejected {
+        Err(rejected(request.method(), request.uri().path()))
+    } else {
+        key.and_then(enter).map_err(|fault| record.refuse(fault))
+    };
+    let mut response = match entered {
+        Ok(context) => serve(&context, route, request).await,
+        Err(response) => {
             discard_unadmitted(request);
-            fault.response()
+            response
         }
     };
     response
         .headers_mut()
-        .insert(headers::REQUEST_ID, headers::value(id.as_str()));
-    trace.record_status(response.status().as_u16());
+        .insert(headers::REQUEST_ID, headers::value(record.id.as_str()));
     record.responded(response.status().as_u16());
     response
 }
 
-async fn serve(context: &Context, route: Route, request: Request<Incoming>) -> Response {
-    let gateway = &context.gateway;
-    let (config, router) = (gateway.config(), gateway.router());
+async fn serve(context: &RequestContext, route: Route, request: Request<Incoming>) -> Response {
+    let frontend = &context.frontend;
+    let (config, router) = (frontend.config.load_full(), &frontend.router);
     let (parts, body) = request.into_parts();
     let model_id = routes::model_id(parts.uri.path()).filter(|_| route == Route::Models);
     if route == Route::Models
@@ -158,20 +140,20 @@ async fn serve(context: &Context, route: Route, request: Request<Incoming>) -> R
         && let Some(response) = models::answer(
             &router.roster(),
             model_id.as_deref(),
-            gateway.started_unix(),
+            frontend.lifecycle.started_unix,
         )
     {
         return response;
     }
     let body = match receive(context, &config, body).await {
         Ok(body) => body,
-        Err(fault) => return context.refuse(fault),
+        Err(fault) => return context.record.refuse(fault),
     };
     let unread = match &body {
         Upload::Whole(_) => None,
         Upload::Streamed(body) => Some(body.clone()),
     };
-    let response = answer(context, &config, (route, parts), body).await;
+    let response = answer(context, &config, route, parts, body).await;
     if let Some(body) = unread.filter(|body| !body.is_taken()) {
         upload::discard(WorkerBody::Streamed(body), Arc::clone(&context.in_flight));
     }
@@ -180,35 +162,39 @@ async fn serve(context: &Context, route: Route, request: Request<Incoming>) -> R
 
 /// Answers a request whose body has arrived, as far as there is memory for it.
 async fn answer(
-    context: &Context,
+    context: &RequestContext,
     config: &Config,
-    (route, parts): (Route, Parts),
+    route: Route,
+    parts: Parts,
     body: Upload<Buffer>,
 ) -> Response {
-    let Context { gateway, trace, .. } = context;
-    let router = gateway.router();
+    let frontend = &context.frontend;
+    let router = &frontend.router;
     if route == Route::Reset {
         let body = match body {
             Upload::Whole(buffer) => buffer.freeze(),
             Upload::Streamed(body) => body.start(),
         };
         let headers = upstream_headers(config, &parts.headers, route);
-        let head = (parts.method.clone(), path_and_query(&parts), headers);
-        return reset::broadcast(router, gateway.upstream(), head, body).await;
+        let path = path_and_query(&parts);
+        return reset::broadcast(
+            router,
+            &frontend.upstream,
+            parts.method,
+            path,
+            headers,
+            body,
+        )
+        .await;
     }
-    let (request, outgoing) = match prepare(context, config, (route, parts), body).await {
+    let (request, outgoing) = match prepare(context, config, route, parts, body).await {
         Ok(prepared) => prepared,
-        Err(fault) => return context.refuse(fault),
+        Err(fault) => return context.record.refuse(fault),
     };
-    context
-        .request_record
-        .requested(router.roster().models(), &gateway.recorders, &request);
+    context.record.requested(router.roster().models(), &request);
     if matches!(outgoing.body, Upload::Streamed(_)) && !is_routable_unread(&request, config, router)
     {
-        return context.refuse(Fault::Overloaded);
-    }
-    if let Some(us) = request.prompt.tokenize_us {
-        gateway.counters().tokenize.record_us(us);
+        return context.record.refuse(Fault::Overloaded);
     }
     debug!(
         hashing_us = request.prompt.hashing_us,
@@ -216,20 +202,18 @@ async fn answer(
         "request received"
     );
     let (mut response, decision) = send(context, router.dispatch(request), &outgoing).await;
-    if let Some(decision) = decision {
-        if config.exposes_decisions {
-            label(&mut response, &decision);
-        }
-        trace.record_decision(&decision);
+    if let Some(decision) = decision.filter(|_| config.exposes_decisions) {
+        label(&mut response, &decision);
     }
     response
 }
 
 /// Creates the requests for the router and for workers.
 async fn prepare(
-    context: &Context,
+    context: &RequestContext,
     config: &Config,
-    (route, mut parts): (Route, Parts),
+    route: Route,
+    mut parts: Parts,
     body: Upload<Buffer>,
 ) -> Result<(covey::Request, Outgoing), Fault> {
     let rules = Rules {
@@ -237,7 +221,7 @@ async fn prepare(
         key: context.in_flight.key().cloned(),
         has_several_keys: config.covey.has_several_clients,
         removes_transfers: !config.allows_transfer_fields,
-        has_prefill_workers: context.gateway.router().roster().has_transfers(),
+        has_prefill_workers: context.frontend.router.roster().has_transfers(),
     };
     rules.edit_headers(&mut parts.headers);
     let (upgrade, mut path) = (websocket::upgrade(&mut parts), path_and_query(&parts));
@@ -247,7 +231,7 @@ async fn prepare(
         headers: &parts.headers,
         session_header: config.session_header.as_ref(),
     };
-    let _rendering = upgrade.is_none().then(|| context.trace.render_span());
+    let _rendering = upgrade.is_none().then(|| context.record.spans.render());
     let (request, body) = match body {
         // A handshake has no body. One that is sent anyway would evade the rules.
         _ if upgrade.is_some() => {
@@ -277,13 +261,13 @@ async fn prepare(
 }
 
 async fn receive(
-    context: &Context,
+    context: &RequestContext,
     config: &Config,
     body: Incoming,
 ) -> Result<Upload<Buffer>, Fault> {
-    let receiving = context.trace.receive_span();
-    let client = (&context.gateway.budgets, context.in_flight.client().id);
-    let body = upload::receive(client, config.limits.body_size, body).await;
+    let receiving = context.record.spans.receive();
+    let (budgets, client) = (&context.frontend.budgets, context.in_flight.client.id);
+    let body = upload::receive(budgets, client, config.limits.body_size, body).await;
     let body = body.map_err(|(fault, rest)| {
         if fault != Fault::BodyIncomplete {
             upload::discard(rest, Arc::clone(&context.in_flight));
@@ -291,7 +275,7 @@ async fn receive(
         fault
     })?;
     if let Upload::Whole(buffer) = &body {
-        trace::end_receive(receiving, buffer.bytes.len());
+        spans::end_receive(receiving, buffer.bytes.len());
     }
     Ok(body)
 }
@@ -329,14 +313,18 @@ pub(crate) fn upstream_headers(config: &Config, client: &HeaderMap, route: Route
 
 /// Sends the request to a worker, and to others as long as the router allows it. Returns the last response.
 async fn send(
-    context: &Context,
+    context: &RequestContext,
     mut dispatch: Dispatch,
     outgoing: &Outgoing,
 ) -> (Response, Option<Decision>) {
     // The response of a worker that has rejected the request. The client gets it if no other worker is left.
     let mut last = None;
     loop {
-        let (result, decision, failure) = match attempt(context, &mut dispatch, outgoing).await {
+        let Attempted {
+            result,
+            decision,
+            failure,
+        } = match attempt(context, &mut dispatch, outgoing).await {
             Ok(attempted) => attempted,
             Err(rejection) => return last.unwrap_or_else(|| (context.reject(&rejection), None)),
         };
@@ -344,10 +332,7 @@ async fn send(
             failure.is_some_and(|failure| outgoing.can_repeat() && dispatch.retry(failure));
         match (result, is_retried) {
             (Ok(response), false) => return (response, Some(decision)),
-            (Ok(response), true) => {
-                context.gateway.counters().fault(Fault::Busy);
-                last = Some((response, Some(decision)));
-            }
+            (Ok(response), true) => last = Some((response, Some(decision))),
             (Err(_), true) => {}
             (Err(fault), false) => {
                 return last
@@ -358,17 +343,24 @@ async fn send(
     }
 }
 
-/// Sends the request to the next worker. Returns the result, the decision, and the failure if another worker could
-/// serve the request.
+/// The result of one attempt.
+struct Attempted {
+    result: Result<Response, Fault>,
+    decision: Decision,
+    /// Present if another worker could serve the request.
+    failure: Option<Failure>,
+}
+
+/// Sends the request to the next worker.
 async fn attempt(
-    context: &Context,
+    context: &RequestContext,
     dispatch: &mut Dispatch,
     outgoing: &Outgoing,
-) -> Result<(Result<Response, Fault>, Decision, Option<Failure>), covey::Rejection> {
-    let span = context.trace.route_span();
+) -> Result<Attempted, covey::Rejection> {
+    let span = context.record.spans.route();
     let mut lease = dispatch.lease().instrument(span.clone()).await?;
     let mut decision = Decision::clone(lease.decision());
-    trace::record_decision(&span, &decision);
+    spans::record_decision(&span, &decision);
     drop(span);
     let mut prefilled = prefill::start(context, dispatch, outgoing, &mut lease).await?;
     if let Some(Prefilled {
@@ -385,14 +377,18 @@ async fn attempt(
             .is_some_and(|left| left.is_zero())
     {
         // The prefill worker has used up the time. The decode worker is not at fault.
-        context.gateway.counters().fault(Fault::FirstTokenTimeout);
-        context.request_record.rejected(Fault::FirstTokenTimeout);
-        return Ok((Err(Fault::FirstTokenTimeout), decision, None));
+        context.record.rejected(Fault::FirstTokenTimeout);
+        return Ok(Attempted {
+            result: Err(Fault::FirstTokenTimeout),
+            decision,
+            failure: None,
+        });
     }
     let observer = Observer::new(context, lease);
     let result = exchange(
-        context.gateway.upstream(),
-        (dispatch, outgoing),
+        &context.frontend.upstream,
+        dispatch,
+        outgoing,
         prefilled.as_mut(),
         observer,
     )
@@ -405,7 +401,11 @@ async fn attempt(
         Err(Fault::Transfer) => prefilled.map(|prefilled| prefilled.failure()),
         Err(_) => None,
     };
-    Ok((result, decision, failure))
+    Ok(Attempted {
+        result,
+        decision,
+        failure,
+    })
 }
 
 fn label(response: &mut Response, decision: &Decision) {

@@ -14,10 +14,14 @@
 
 mod alias;
 pub(crate) mod body;
+mod client_connection;
 mod connection;
+pub(crate) mod context;
 mod cors;
 mod exchange;
 pub(crate) mod forward;
+pub(crate) mod frontend;
+mod in_flight;
 pub(crate) mod models;
 pub(crate) mod observer;
 mod outgoing;

@@ -28,7 +28,8 @@ use tokio::sync::oneshot;
 use tokio::time::timeout;
 use tracing::warn;
 
-use super::observer::{Context, Observer};
+use super::context::RequestContext;
+use super::observer::Observer;
 use super::outgoing::Outgoing;
 use super::silence::SilenceTimeout;
 use super::upstream::Upstream;
@@ -54,6 +55,14 @@ pub(super) struct Prefilled {
     api: Api,
     /// Whether the prefill worker has failed while the decode worker has the request; `None` with vLLM, where it has ended before.
     failed: Option<Failed>,
+}
+
+/// The client's request, from which those for both workers are made.
+struct Original<'a> {
+    outgoing: &'a Outgoing,
+    api: Api,
+    /// The body without its closing brace.
+    open: Bytes,
 }
 
 /// Cause of an error that a decode worker reports.
@@ -126,7 +135,7 @@ impl Prefilled {
 /// # Errors
 /// [`Rejection`] if the decode worker cannot compute the prompt itself, and no prefill worker can.
 pub(super) async fn start(
-    context: &Context,
+    context: &RequestContext,
     dispatch: &mut Dispatch,
     outgoing: &Outgoing,
     decode: &mut Lease,
@@ -146,45 +155,30 @@ pub(super) async fn start(
     let Some(open) = without_end(bytes) else {
         return Ok(None);
     };
-    match context.gateway.router().config().transfer {
+    let original = Original {
+        outgoing,
+        api,
+        open,
+    };
+    match context.frontend.router.config().transfer {
         Transfer::Vllm => {
-            let (whole, size) = (
-                bytes.clone(),
-                (
-                    bytes.len(),
-                    context.gateway.router().is_slow_to_read(None, bytes.len()),
-                ),
-            );
-            let edit = context
-                .gateway
-                .readers()
-                .run(context, size, move || one_token(&whole, api));
+            let whole = bytes.clone();
+            let edit = context.read_body(None, bytes.len(), move || one_token(&whole, api));
             let Some(for_prefill) = edit.await else {
                 return Ok(None);
             };
-            Ok(ask_vllm(
-                context,
-                dispatch,
-                (outgoing, api),
-                (for_prefill, open),
-                decode,
-            )
-            .await)
+            Ok(ask_vllm(context, dispatch, original, for_prefill, decode).await)
         }
         Transfer::Sglang => match dispatch.prefill(decode)? {
             Some(lease) => {
                 // The worker can need minutes to detect that the client has disconnected. The request counts until then,
                 // but not against the key's `max_requests`.
-                let (counters, requests) = (
-                    context.gateway.counters(),
-                    &context.gateway.budgets.requests,
-                );
-                let in_flight = counters.enter(requests, context.in_flight.client(), None);
-                let context = Context {
-                    in_flight: Arc::new(in_flight.ok_or(Rejection::QueueFull)?),
+                let in_flight = context.frontend.enter(context.in_flight.client, None);
+                let context = RequestContext {
+                    in_flight: in_flight.ok_or(Rejection::QueueFull)?,
                     ..context.clone()
                 };
-                Ok(ask_sglang(&context, (outgoing, api, open), lease))
+                Ok(ask_sglang(&context, original, lease))
             }
             None => Ok(None),
         },
@@ -258,10 +252,14 @@ struct Description<'a> {
 }
 
 async fn ask_vllm(
-    context: &Context,
+    context: &RequestContext,
     dispatch: &mut Dispatch,
-    (outgoing, api): (&Outgoing, Api),
-    (body, open): (Vec<Bytes>, Bytes),
+    Original {
+        outgoing,
+        api,
+        open,
+    }: Original<'_>,
+    body: Vec<Bytes>,
     decode: &mut Lease,
 ) -> Option<Prefilled> {
     loop {
@@ -269,7 +267,7 @@ async fn ask_vllm(
         let (decision, spec) = (Arc::clone(lease.decision()), lease.worker().spec());
         let request = outgoing.request(&spec, Some(body.clone())).ok()?;
         let sending = send(
-            context.gateway.upstream(),
+            &context.frontend.upstream,
             request,
             Observer::new(context, lease),
             || true,
@@ -359,8 +357,12 @@ async fn send(
 /// Sends the client's request to a prefill worker of SGLang. It runs until its end, also if the response of the decode
 /// worker ends before.
 fn ask_sglang(
-    context: &Context,
-    (outgoing, api, open): (&Outgoing, Api, Bytes),
+    context: &RequestContext,
+    Original {
+        outgoing,
+        api,
+        open,
+    }: Original<'_>,
     lease: Lease,
 ) -> Option<Prefilled> {
     let (decision, spec) = (Arc::clone(lease.decision()), lease.worker().spec());
@@ -375,12 +377,12 @@ fn ask_sglang(
     let room = room() / ranks * ranks + u64::from(spec.rank().unwrap_or_default());
     let fields = json!({"bootstrap_host": host, "bootstrap_port": spec.bootstrap_port, "bootstrap_room": room});
     let fields = fields.to_string().trim_matches(['{', '}']).to_owned();
-    let (body, gateway) = (with_fields(open, &fields), Arc::clone(&context.gateway));
+    let (body, frontend) = (with_fields(open, &fields), Arc::clone(&context.frontend));
     let request = outgoing.request(&spec, Some(body.clone())).ok()?;
     let observer = Observer::new(context, lease);
     let (sender, failed) = oneshot::channel();
     tokio::spawn(async move {
-        let result = send(gateway.upstream(), request, observer, || {
+        let result = send(&frontend.upstream, request, observer, || {
             !sender.is_closed()
         })
         .await;

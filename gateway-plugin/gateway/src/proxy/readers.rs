@@ -13,7 +13,7 @@ use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 use tokio::task::spawn_blocking;
 
-use super::observer::Context;
+use super::in_flight::InFlight;
 
 /// Size up to which any body is read in a fraction of [`SLOW`].
 const TINY_BYTES_MAX: usize = 8 << 10;
@@ -28,11 +28,19 @@ pub(crate) struct Readers {
     threads: usize,
     permits: Arc<Semaphore>,
     /// Has an entry for each API key that has used the threads.
-    clients: Mutex<Table<u64, Client>>,
+    clients: Mutex<Table<u64, ClientState>>,
+}
+
+/// A body that has to be read.
+pub(super) struct Job<'a> {
+    pub(super) in_flight: &'a Arc<InFlight>,
+    pub(super) body_bytes: usize,
+    pub(super) is_slow: bool,
+    pub(super) has_several_keys: bool,
 }
 
 #[derive(Debug)]
-struct Client {
+struct ClientState {
     permits: Arc<Semaphore>,
     slow_until: Instant,
 }
@@ -50,19 +58,18 @@ impl Default for Readers {
 }
 
 impl Readers {
-    /// Runs the work on a body of `body_bytes`: at once, unless it `is_slow` or its client has just sent a slow one.
-    pub(crate) async fn run<T: Send + 'static>(
+    /// Runs the work on a body: at once, unless it is slow or its client has just sent a slow one.
+    pub(super) async fn run<T: Send + 'static>(
         &self,
-        context: &Context,
-        (body_bytes, is_slow): (usize, bool),
+        job: Job<'_>,
         work: impl FnOnce() -> T + Send + 'static,
     ) -> T {
-        if body_bytes <= TINY_BYTES_MAX && !is_slow {
+        if job.body_bytes <= TINY_BYTES_MAX && !job.is_slow {
             return work();
         }
-        let (client, start) = (context.in_flight.client().id, Instant::now());
-        let is_penalized = |client: &Client| start < client.slow_until;
-        if !is_slow && !self.clients.lock().get(&client).is_some_and(is_penalized) {
+        let (client, start) = (job.in_flight.client.id, Instant::now());
+        let is_penalized = |client: &ClientState| start < client.slow_until;
+        if !job.is_slow && !self.clients.lock().get(&client).is_some_and(is_penalized) {
             let (result, time) = (work(), start.elapsed());
             if time >= SLOW {
                 self.with(client, |client| client.slow_until = start + time * PENALTY);
@@ -70,8 +77,9 @@ impl Readers {
             return result;
         }
         // Its own permit comes first, so that a client has few places in the queue for the threads.
-        let is_shared = context.gateway.config().covey.has_several_clients;
-        let own = is_shared.then(|| self.with(client, |it| Arc::clone(&it.permits)));
+        let own = job
+            .has_several_keys
+            .then(|| self.with(client, |it| Arc::clone(&it.permits)));
         let own = match own {
             Some(own) => own.acquire_owned().await.ok(),
             None => None,
@@ -79,7 +87,7 @@ impl Readers {
         let held = (
             own,
             Arc::clone(&self.permits).acquire_owned().await,
-            Arc::clone(&context.in_flight),
+            Arc::clone(job.in_flight),
         );
         let done = spawn_blocking(move || {
             let _held = held;
@@ -93,10 +101,14 @@ impl Readers {
         }
     }
 
-    fn with<T>(&self, client: u64, act: impl FnOnce(&mut Client) -> T) -> T {
-        act(self.clients.lock().entry(client).or_insert_with(|| Client {
-            permits: Arc::new(Semaphore::new(self.threads / 2)),
-            slow_until: Instant::now(),
-        }))
+    fn with<T>(&self, client: u64, act: impl FnOnce(&mut ClientState) -> T) -> T {
+        act(self
+            .clients
+            .lock()
+            .entry(client)
+            .or_insert_with(|| ClientState {
+                permits: Arc::new(Semaphore::new(self.threads / 2)),
+                slow_until: Instant::now(),
+            }))
     }
 }

@@ -17,7 +17,7 @@ use http_body::{Body as _, Frame, SizeHint};
 use parking_lot::Mutex;
 use tokio::time::{Instant, Sleep, sleep_until};
 
-use super::connection::Received;
+use super::connection::ResponseBody;
 use super::observer::Observer;
 use super::silence::SilenceTimeout;
 use crate::http::budget::Share;
@@ -35,7 +35,7 @@ const LAG_MAX: Duration = Duration::from_secs(5);
 pub(crate) struct Relay(Arc<Mutex<State>>);
 
 struct State {
-    incoming: Received,
+    incoming: ResponseBody,
     observer: Observer,
     silence: SilenceTimeout,
     source: Source,
@@ -68,7 +68,7 @@ impl Relay {
     /// Creates the body of a response whose `first` part was observed already.
     pub(crate) fn new(
         first: Vec<u8>,
-        incoming: Received,
+        incoming: ResponseBody,
         mut observer: Observer,
         silence: SilenceTimeout,
     ) -> Self {

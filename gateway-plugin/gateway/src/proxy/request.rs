@@ -13,7 +13,7 @@ use covey::{Request, Router, Work};
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::alias;
-use super::observer::Context;
+use super::context::RequestContext;
 use super::rules::{Checked, Rules};
 use crate::http::fault::Fault;
 use crate::http::upload::Buffer;
@@ -53,7 +53,7 @@ pub(crate) struct Prepared {
 /// # Errors
 /// The [`Fault`] of a rule that cannot be applied.
 pub(crate) async fn prepare(
-    context: &Context,
+    context: &RequestContext,
     rules: &Rules,
     head: &Head<'_>,
     mut buffer: Buffer,
@@ -64,21 +64,18 @@ pub(crate) async fn prepare(
     {
         return Err(Fault::BodyUnreadable);
     }
-    let (gateway, own_rules, api) = (
-        Arc::clone(&context.gateway),
+    let (frontend, own_rules, api) = (
+        Arc::clone(&context.frontend),
         rules.clone(),
         rules.endpoint.api,
     );
-    let size = (
-        buffer.bytes.len(),
-        gateway.router().is_slow_to_read(api, buffer.bytes.len()),
-    );
+    let body_bytes = buffer.bytes.len();
     let work = move || {
-        alias::resolve(&mut buffer.bytes, &gateway.config.load().aliases);
+        alias::resolve(&mut buffer.bytes, &frontend.config.load().aliases);
         let object = Object::parse(&buffer.bytes);
         let mut checked = own_rules.check(&buffer.bytes, object.as_ref())?;
         let edited_from = checked.edit.is_some().then_some(buffer.bytes.len());
-        let router = gateway.router();
+        let router = &frontend.router;
         let read = |body: &[u8], object: Option<Object<'_>>| {
             // A fault in reading a prompt must not fail its request (I11).
             let request = catch_unwind(AssertUnwindSafe(|| {
@@ -103,8 +100,8 @@ pub(crate) async fn prepare(
             checked,
         ))
     };
-    let (mut prepared, checked) = context.gateway.readers().run(context, size, work).await?;
-    complete(&mut prepared.request, context, (rules, head), checked)?;
+    let (mut prepared, checked) = context.read_body(api, body_bytes, work).await?;
+    complete(&mut prepared.request, context, rules, head, checked)?;
     Ok(prepared)
 }
 
@@ -113,7 +110,7 @@ pub(crate) async fn prepare(
 /// # Errors
 /// [`Fault::Overloaded`] if a rule needs the whole body, or if there are several keys.
 pub(crate) fn of_start(
-    context: &Context,
+    context: &RequestContext,
     rules: &Rules,
     head: &Head<'_>,
     start: &[u8],
@@ -122,8 +119,8 @@ pub(crate) fn of_start(
     if rules.has_several_keys || rules.needs_body(start) {
         return Err(Fault::Overloaded);
     }
-    let mut request = context.gateway.router().read(rules.endpoint.api, start);
-    complete(&mut request, context, (rules, head), Checked::default())?;
+    let mut request = context.frontend.router.read(rules.endpoint.api, start);
+    complete(&mut request, context, rules, head, Checked::default())?;
     Ok(request)
 }
 
@@ -132,7 +129,7 @@ pub(crate) fn of_start(
 /// # Errors
 /// [`Fault::NotIsolated`] if its messages could evade a rule.
 pub(super) fn of_websocket(
-    context: &Context,
+    context: &RequestContext,
     rules: &Rules,
     head: &Head<'_>,
     model: Option<String>,
@@ -140,8 +137,8 @@ pub(super) fn of_websocket(
     if rules.forbids_websockets() {
         return Err(Fault::NotIsolated);
     }
-    let mut request = context.gateway.router().read(None, b"");
-    complete(&mut request, context, (rules, head), Checked::default())?;
+    let mut request = context.frontend.router.read(None, b"");
+    complete(&mut request, context, rules, head, Checked::default())?;
     request.model = model;
     // Unlike other GET requests, a session loads an engine.
     if request.work != Work::Administration {
@@ -153,17 +150,18 @@ pub(super) fn of_websocket(
 /// Adds the properties of the key, the path and the headers.
 fn complete(
     request: &mut Request,
-    context: &Context,
-    (rules, head): (&Rules, &Head<'_>),
+    context: &RequestContext,
+    rules: &Rules,
+    head: &Head<'_>,
     checked: Checked,
 ) -> Result<(), Fault> {
-    request.client = context.in_flight.client();
+    request.client = context.in_flight.client;
     if let Some(key) = rules.key.as_ref().filter(|_| !checked.has_priority) {
         request.priority = key.priority;
     }
     request.stored_response = request.stored_response.take().or(checked.previous_response);
     apply_head(request, head, rules.endpoint.work);
-    if rules.ignores_salt(|| engine(context.gateway.router(), request)) {
+    if rules.ignores_salt(|| engine(&context.frontend.router, request)) {
         return Err(Fault::NotIsolated);
     }
     Ok(())

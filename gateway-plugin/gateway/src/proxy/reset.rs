@@ -32,7 +32,9 @@ const RESPONSE_BYTES_MAX: usize = 64 << 10;
 pub(crate) async fn broadcast<B: From<String>>(
     router: &Router,
     upstream: &Upstream,
-    (method, path, headers): (Method, String, HeaderMap),
+    method: Method,
+    path: String,
+    headers: HeaderMap,
     body: Bytes,
 ) -> Response<B> {
     let query = path.split_once('?').map_or("", |(_, query)| query);

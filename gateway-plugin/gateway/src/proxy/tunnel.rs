@@ -48,8 +48,13 @@ impl Tunnel {
                 let _ = to_worker.shutdown().await;
             });
             let mut downstream = pin!(async {
-                let watchers = (&mut self.observer, &mut self.silence);
-                let _ = copy_observed(&mut from_worker, &mut to_client, watchers).await;
+                let _ = copy_observed(
+                    &mut from_worker,
+                    &mut to_client,
+                    &mut self.observer,
+                    &mut self.silence,
+                )
+                .await;
                 let _ = to_client.shutdown().await;
             });
             let _ = tokio::select! {
@@ -66,7 +71,8 @@ impl Tunnel {
 async fn copy_observed(
     worker: &mut (impl AsyncRead + Unpin),
     client: &mut (impl AsyncWrite + Unpin),
-    (observer, silence): (&mut Observer, &mut SilenceTimeout),
+    observer: &mut Observer,
+    silence: &mut SilenceTimeout,
 ) -> io::Result<()> {
     let mut buffer = vec![0; BUFFER_BYTES];
     loop {

@@ -16,13 +16,13 @@ use hyper_util::client::legacy::connect::HttpConnector;
 use rustls::{ClientConfig, RootCertStore};
 use tower::Service as _;
 
-use super::connection::{Connection, Idle, Received};
+use super::connection::{Connection, Idle, ResponseBody};
 use super::worker_body::WorkerBody;
 use crate::http::fault::Fault;
 
 /// A request that got no response.
 #[derive(Debug)]
-pub(crate) struct Failure {
+pub(crate) struct SendError {
     /// [`Fault::Connect`] and [`Fault::Resources`]: nothing was sent. [`Fault::Broken`]: the worker may have the request.
     pub(crate) fault: Fault,
     pub(crate) detail: String,
@@ -58,11 +58,11 @@ impl Upstream {
     /// Sends a request to the worker in its URI and returns the response.
     ///
     /// # Errors
-    /// [`Failure`] if there is no response.
+    /// [`SendError`] if there is no response.
     pub(crate) async fn send(
         &self,
         mut request: Request<WorkerBody>,
-    ) -> Result<Response<Received>, Failure> {
+    ) -> Result<Response<ResponseBody>, SendError> {
         let uri = std::mem::take(request.uri_mut());
         request.headers_mut().insert(HOST, host(&uri));
         *request.uri_mut() = uri
@@ -80,8 +80,9 @@ impl Upstream {
             };
             let mut error = match connection.send(request).await {
                 Ok(response) => {
-                    return Ok(response
-                        .map(|incoming| Received::new(incoming, address, connection, &self.idle)));
+                    return Ok(response.map(|incoming| {
+                        ResponseBody::new(incoming, address, connection, &self.idle)
+                    }));
                 }
                 Err(error) => error,
             };
@@ -94,7 +95,7 @@ impl Upstream {
                     } else {
                         Fault::Broken
                     };
-                    return Err(Failure {
+                    return Err(SendError {
                         fault,
                         detail: causes(&error.into_error()),
                     });
@@ -103,14 +104,14 @@ impl Upstream {
         }
     }
 
-    async fn connect(&self, uri: Uri) -> Result<Connection, Failure> {
+    async fn connect(&self, uri: Uri) -> Result<Connection, SendError> {
         let failure = |error: &(dyn Error + 'static)| {
             let fault = if is_local(error) {
                 Fault::Resources
             } else {
                 Fault::Connect
             };
-            Failure {
+            SendError {
                 fault,
                 detail: causes(error),
             }

@@ -1,285 +1,324 @@
-//! Counters of the server.
+//! The metrics of requests: in total, by model and by API key.
 //!
-//! Not here: their names in metrics (`metrics::names`), the counters of the library and the mesh.
+//! To add one, declare a field, and update it in [`Counters::count`]. Its doc comment becomes its description.
+//! Upholds I9: only names that workers or settings provide become labels, and their number is bounded.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::{Duration, Instant};
 
-use covey::Client;
-use covey::router::{Outcome, Shadow};
-use hdrhistogram::Histogram;
+use covey::Role;
+use covey::router::Outcome;
 use parking_lot::Mutex;
-use strum::EnumCount as _;
+use prometheus_client::metrics::counter::Counter;
+use prometheus_client::metrics::gauge::Gauge;
+use prometheus_client::metrics::histogram::Histogram;
+use strum::VariantArray as _;
 
-use super::model_counters::ModelCounters;
-use crate::config::ApiKey;
-use crate::http::budget::{Budget, Share};
+use super::attempt::{Attempt, Ending};
+use super::metric_set::{CounterBy, Latency, metric_set};
+use super::summary::Summary;
 use crate::http::fault::Fault;
-use crate::http::keys::KeyGuard;
-use crate::status::own::PoolCounters;
 
-/// Sums of predicted and reported tokens. Only requests with a report of cached tokens are included.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct TokenSums {
-    /// Number of requests.
-    pub requests: u64,
-    /// Prompt tokens that the workers reported.
-    pub prompt: u64,
-    /// Prompt tokens predicted to be cached.
-    pub predicted: u64,
-    /// Prompt tokens reported as cached.
-    pub cached: u64,
-}
+/// Label of requests whose model does not exist or was not read.
+pub(super) const UNKNOWN: &str = "(unknown)";
+/// Label of the models beyond [`MODELS_MAX`].
+const OTHER: &str = "(other)";
+const MODELS_MAX: usize = 1_024;
+/// Time after its last request for which a model that no longer exists keeps its series.
+const RETENTION: Duration = Duration::from_secs(3_600);
 
-/// A histogram of durations in microseconds.
-#[derive(Debug)]
-pub struct Latency {
-    histogram: Mutex<(Histogram<u64>, u64)>,
-}
+/// Upper bounds of the time to first token, in seconds. A cold start takes minutes.
+const FIRST_TOKEN_BOUNDS: [f64; 16] = [
+    0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 0.75, 1.0, 2.5, 5.0, 10.0, 20.0, 60.0, 180.0, 600.0,
+];
+/// Upper bounds of the time per output token, in seconds.
+const PER_TOKEN_BOUNDS: [f64; 13] = [
+    0.0025, 0.005, 0.01, 0.015, 0.02, 0.03, 0.05, 0.075, 0.1, 0.15, 0.25, 0.5, 1.0,
+];
+const LOOKUP_BOUNDS: [f64; 12] = [
+    2e-6, 5e-6, 10e-6, 15e-6, 20e-6, 30e-6, 50e-6, 75e-6, 100e-6, 250e-6, 0.001, 0.01,
+];
+const TOKENIZE_BOUNDS: [f64; 10] = [
+    50e-6, 100e-6, 250e-6, 500e-6, 0.001, 0.0025, 0.005, 0.01, 0.05, 0.25,
+];
+const WAITED_BOUNDS: [f64; 12] = [
+    0.001, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 10.0, 60.0,
+];
 
-/// Largest duration that a histogram distinguishes, in microseconds.
-const LATENCY_US_MAX: u64 = 60_000_000;
+const CLASSES: [&str; 5] = ["1xx", "2xx", "3xx", "4xx", "5xx"];
+const SOURCES: [&str; 2] = ["reported", "estimated"];
+/// Workers can report any number, which must not make a sum wrap.
+const TOKENS_MAX: u64 = 1 << 32;
 
-impl Default for Latency {
-    fn default() -> Self {
-        let histogram = Histogram::new_with_max(LATENCY_US_MAX, 3)
-            .expect("three digits up to a minute are allowed");
-        Self {
-            histogram: Mutex::new((histogram, 0)),
-        }
+metric_set! {
+    /// The metrics of all requests.
+    pub struct Counters {
+        /// Requests in flight
+        #[name = "covey_gateway_requests_in_flight"]
+        in_flight: Gauge,
+        /// Routing decisions by outcome; a retried request has several
+        #[name = "covey_gateway_decisions"]
+        decisions: CounterBy = CounterBy::new("outcome", Outcome::VARIANTS.iter().map(|it| it.name())),
+        /// Failed requests and attempts, by reason
+        #[name = "covey_gateway_errors"]
+        errors: CounterBy = CounterBy::new("reason", Fault::VARIANTS.iter().map(|it| it.name())),
+        /// Responses of workers by status class
+        #[name = "covey_upstream_responses"]
+        responses: CounterBy = CounterBy::new("class", CLASSES),
+        /// Requests sent to a second worker
+        #[name = "covey_gateway_retries"]
+        retries: Counter,
+        /// Clients that disconnected before the end of the response
+        #[name = "covey_gateway_client_aborts"]
+        client_aborts: Counter,
+        /// Responses in a compression that the gateway cannot read
+        #[name = "covey_gateway_answers_unread"]
+        unread_responses: Counter,
+        /// Decisions in shadow mode: the mesh would select the same worker, or another one
+        #[name = "covey_gateway_shadow_requests"]
+        shadow_requests: CounterBy = CounterBy::new("outcome", ["same", "other"]),
+        /// Predicted cached tokens in shadow mode: of the selected workers, and of those that the mesh would select
+        #[name = "covey_gateway_shadow_tokens"]
+        shadow_tokens: CounterBy = CounterBy::new("role", ["selected", "mesh"]),
+        /// Duration of a decision: hashing, lookup and selection
+        #[name = "covey_gateway_lookup_seconds"]
+        lookup: Latency = Latency::new(LOOKUP_BOUNDS),
+        /// Time to convert a request to token ids
+        #[name = "covey_gateway_tokenize_seconds"]
+        tokenize: Histogram = Histogram::new(TOKENIZE_BOUNDS),
+        /// Waiting time of requests that had to wait in the gateway
+        #[name = "covey_gateway_waited_seconds"]
+        waited: Histogram = Histogram::new(WAITED_BOUNDS),
+        /// Requests whose worker reported cached tokens
+        #[name = "covey_cache_measured_requests"]
+        measured_requests: Counter,
+        /// Prompt tokens of the measured requests
+        #[name = "covey_cache_prompt_tokens"]
+        prompt_tokens: Counter,
+        /// Of these, tokens that were predicted to be cached
+        #[name = "covey_cache_predicted_tokens"]
+        predicted_tokens: Counter,
+        /// Of these, tokens that the worker reported as cached
+        #[name = "covey_cache_reported_tokens"]
+        cached_tokens: Counter,
     }
 }
 
-impl Latency {
-    /// Adds one duration.
-    pub fn record_us(&self, us: u64) {
-        let mut guard = self.histogram.lock();
-        let (histogram, sum) = &mut *guard;
-        histogram.saturating_record(us);
-        *sum = sum.saturating_add(us);
-    }
-
-    /// Returns the count, the sum in microseconds, and the values at these quantiles.
-    #[must_use]
-    pub fn quantiles<const N: usize>(&self, quantiles: [f64; N]) -> (u64, u64, [u64; N]) {
-        let guard = self.histogram.lock();
-        let (histogram, sum) = &*guard;
-        (
-            histogram.len(),
-            *sum,
-            quantiles.map(|q| {
-                if histogram.is_empty() {
-                    0
-                } else {
-                    histogram.value_at_quantile(q)
-                }
-            }),
-        )
-    }
-
-    /// Returns the number of durations in each bucket. `upper_us` contains the upper bounds in ascending order. Longer durations are not
-    /// included.
-    #[must_use]
-    pub fn buckets<const N: usize>(&self, upper_us: [u64; N]) -> [u64; N] {
-        let guard = self.histogram.lock();
-        let mut below = 0;
-        upper_us.map(|upper| {
-            let count = guard.0.count_between(below, upper);
-            below = upper + 1;
-            count
-        })
+metric_set! {
+    /// The metrics of one API key. Its limits update the first three.
+    pub(crate) struct KeyCounters {
+        /// Accepted requests by API key
+        #[name = "covey_gateway_key_requests"]
+        requests: Counter,
+        /// Requests beyond the limits of their API key
+        #[name = "covey_gateway_key_rejected"]
+        rejected: Counter,
+        /// Requests in flight by API key
+        #[name = "covey_gateway_key_requests_in_flight"]
+        in_flight: Gauge,
+        /// Prompt tokens by API key: reported by workers, or estimated
+        #[name = "covey_gateway_key_prompt_tokens"]
+        prompt_tokens: CounterBy = CounterBy::new("source", SOURCES),
+        /// Prompt tokens that workers reported as cached, by API key
+        #[name = "covey_gateway_key_cached_tokens"]
+        cached_tokens: Counter,
+        /// Output tokens by API key: reported by workers, or estimated
+        #[name = "covey_gateway_key_output_tokens"]
+        output_tokens: CounterBy = CounterBy::new("source", SOURCES),
     }
 }
 
-/// All counters of the server.
-#[derive(Debug, Default)]
-pub struct Counters {
-    outcomes: [AtomicU64; Outcome::COUNT],
-    faults: [AtomicU64; Fault::COUNT],
-    statuses: [AtomicU64; 5],
-    retries: AtomicU64,
-    client_gone: AtomicU64,
-    in_flight: AtomicU64,
-    unmeasured: AtomicU64,
-    sums: [AtomicU64; 4],
-    shadows: [AtomicU64; 4],
-    /// Time for hashing, lookup and selection.
-    pub lookup: Latency,
-    /// Time for converting requests to token ids.
-    pub tokenize: Latency,
-    /// Time in the gateway's queue. Requests that did not wait are not included.
-    pub waited: Latency,
-    /// Requests, tokens and latencies by model.
-    pub(crate) models: ModelCounters,
-    /// Results by pool, for the dashboards of all gateways.
-    pub(crate) pools: Mutex<PoolCounters>,
+metric_set! {
+    /// The metrics of one model that also exist for [`UNKNOWN`].
+    pub(super) struct ModelRequests {
+        /// Ended requests by model and status; 499: the client disconnected
+        #[name = "covey_model_requests"]
+        by_status: CounterBy<u16> = CounterBy::new("status", []),
+    }
 }
 
-fn add(counter: &AtomicU64, n: u64) {
-    counter.fetch_add(n, Ordering::Relaxed);
-}
-
-fn read(counter: &AtomicU64) -> u64 {
-    counter.load(Ordering::Relaxed)
+metric_set! {
+    /// The other metrics of one model.
+    pub(super) struct ModelResults {
+        /// Time from the arrival of a streaming request to its first generated token
+        #[name = "covey_model_time_to_first_token_seconds"]
+        first_token: Histogram = Histogram::new(FIRST_TOKEN_BOUNDS),
+        /// Mean time between the output tokens of a streaming request
+        #[name = "covey_model_time_per_output_token_seconds"]
+        per_output_token: Histogram = Histogram::new(PER_TOKEN_BOUNDS),
+        /// Cached tokens that this gateway knew of only through other gateways, by model
+        #[name = "covey_model_through_mesh_tokens"]
+        through_mesh_tokens: Counter,
+        /// Prompt tokens by model: reported by workers, or estimated
+        #[name = "covey_model_prompt_tokens"]
+        prompt_tokens: CounterBy = CounterBy::new("source", SOURCES),
+        /// Prompt tokens that workers reported as cached, by model
+        #[name = "covey_model_cached_tokens"]
+        cached_tokens: Counter,
+        /// Output tokens by model: reported by workers, or estimated
+        #[name = "covey_model_output_tokens"]
+        output_tokens: CounterBy = CounterBy::new("source", SOURCES),
+    }
 }
 
 impl Counters {
-    /// Counts a routed request.
-    pub fn routed(&self, outcome: Outcome) {
-        add(&self.outcomes[outcome as usize], 1);
-    }
-
-    /// Counts a fault.
-    pub fn fault(&self, fault: Fault) {
-        add(&self.faults[fault as usize], 1);
-    }
-
-    /// Counts a worker's response by its status code.
-    pub fn upstream_status(&self, status: u16) {
-        if let Some(counter) = usize::from(status / 100)
-            .checked_sub(1)
-            .and_then(|class| self.statuses.get(class))
-        {
-            add(counter, 1);
-        }
-    }
-
-    /// Counts a request that is sent to another worker.
-    pub fn retried(&self) {
-        add(&self.retries, 1);
-    }
-
-    /// Counts a client that disconnected before the response was complete.
-    pub fn client_gone(&self) {
-        add(&self.client_gone, 1);
-    }
-
-    /// Counts a response that was forwarded, but that the gateway could not read, for example because it is compressed.
-    pub fn unmeasured(&self) {
-        add(&self.unmeasured, 1);
-    }
-
-    /// Adds the tokens of a request with a report of cached tokens.
-    pub fn usage(&self, prompt: u64, predicted: u64, cached: u64) {
-        for (counter, n) in self.sums.iter().zip([1, prompt, predicted, cached]) {
-            add(counter, n);
-        }
-    }
-
-    /// Counts a choice of the mesh that was only reported.
-    pub fn shadow(&self, is_same: bool, shadow: &Shadow) {
-        let requests = [u64::from(is_same), u64::from(!is_same)];
-        for (counter, n) in self.shadows.iter().zip(
-            requests
-                .into_iter()
-                .chain([shadow.selected_tokens, shadow.predicted_tokens]),
-        ) {
-            add(counter, n);
-        }
-    }
-
-    /// Counts a request as in flight until the guard is dropped. Returns `None` if its client has used its share of
-    /// `requests`.
-    pub(crate) fn enter(
-        self: &Arc<Self>,
-        requests: &Budget,
-        client: Client,
-        key: Option<KeyGuard>,
-    ) -> Option<InFlight> {
-        let share = requests.take_one(client.id)?;
-        add(&self.in_flight, 1);
-        Some(InFlight {
-            counters: Arc::clone(self),
-            client,
-            key,
-            _share: share,
-        })
-    }
-
-    /// Returns the number of routed requests with this outcome.
-    #[must_use]
-    pub fn outcome_count(&self, outcome: Outcome) -> u64 {
-        read(&self.outcomes[outcome as usize])
-    }
-
-    /// Returns the number of faults of this kind.
-    #[must_use]
-    pub fn fault_count(&self, fault: Fault) -> u64 {
-        read(&self.faults[fault as usize])
-    }
-
-    /// Returns the numbers of the workers' responses by status class, 1xx to 5xx.
-    #[must_use]
-    pub fn status_counts(&self) -> [u64; 5] {
-        self.statuses.each_ref().map(read)
-    }
-
-    /// Returns the number of requests that were sent to another worker.
-    #[must_use]
-    pub fn retry_count(&self) -> u64 {
-        read(&self.retries)
-    }
-
-    /// Returns the number of clients that disconnected before the response was complete.
-    #[must_use]
-    pub fn client_gone_count(&self) -> u64 {
-        read(&self.client_gone)
-    }
-
-    /// Returns the number of responses that the gateway could not read.
-    #[must_use]
-    pub fn unmeasured_count(&self) -> u64 {
-        read(&self.unmeasured)
-    }
-
     /// Returns the number of requests in flight.
     #[must_use]
     pub fn in_flight(&self) -> u64 {
-        read(&self.in_flight)
+        self.in_flight.get().unsigned_abs()
     }
 
-    /// Returns the numbers of reported choices that were equal to the selected worker and that were not, and the predicted cached tokens of
-    /// the selected workers and of the reported ones.
-    #[must_use]
-    pub fn shadow_counts(&self) -> [u64; 4] {
-        self.shadows.each_ref().map(read)
+    /// Adds a request that has ended to all metrics.
+    pub(super) fn count(
+        &self,
+        summary: &Summary<'_>,
+        models: &CountersByModel,
+        key: Option<&KeyCounters>,
+    ) {
+        let facts = summary.facts;
+        for attempt in &facts.attempts {
+            self.count_decision(attempt);
+            self.count_result(attempt, summary);
+        }
+        if let Some(fault) = facts.rejection {
+            self.errors.inc(fault.name());
+        } else if facts
+            .attempts
+            .iter()
+            .any(|attempt| attempt.ending() == Some(Ending::Aborted))
+        {
+            self.client_aborts.inc();
+        }
+        if let Some(us) = facts.tokenize_us {
+            self.tokenize.observe(us as f64 / 1e6);
+        }
+        let ModelCounters { requests, results } =
+            &*models.of(facts.model.as_deref().unwrap_or(UNKNOWN));
+        requests.by_status.inc(summary.status);
+        if let Some(time) = summary.first_token {
+            results.first_token.observe(time.as_secs_f64());
+        }
+        if let Some(time) = summary.per_output_token {
+            results.per_output_token.observe(time.as_secs_f64());
+        }
+        self.count_tokens(summary, results, key);
     }
 
-    /// Returns the sums of predicted and reported tokens.
-    #[must_use]
-    pub fn token_sums(&self) -> TokenSums {
-        let [requests, prompt, predicted, cached] = self.sums.each_ref().map(read);
-        TokenSums {
-            requests,
-            prompt,
-            predicted,
-            cached,
+    fn count_decision(&self, Attempt { decision, .. }: &Attempt) {
+        // Coverage does not affect the selection of a decode worker.
+        if decision.role != Role::Decode {
+            self.decisions.inc(decision.outcome.name());
+        }
+        if let Some(shadow) = &decision.shadow {
+            let is_same = shadow.worker == decision.chosen.worker;
+            self.shadow_requests
+                .inc(if is_same { "same" } else { "other" });
+            self.shadow_tokens
+                .inc_by("selected", shadow.selected_tokens);
+            self.shadow_tokens.inc_by("mesh", shadow.predicted_tokens);
+        }
+        self.lookup.record_us(decision.lookup_us);
+        if decision.role.generates() && decision.attempt > 1 {
+            self.retries.inc();
+        } else if decision.role.generates() && !decision.waited.is_zero() {
+            self.waited.observe(decision.waited.as_secs_f64());
+        }
+    }
+
+    fn count_result(&self, attempt: &Attempt, summary: &Summary<'_>) {
+        let Some(result) = attempt.result.get() else {
+            return;
+        };
+        let class = result
+            .status
+            .and_then(|status| CLASSES.get(usize::from(status / 100).checked_sub(1)?));
+        if let Some(class) = class {
+            self.responses.inc(class);
+        }
+        let is_retried = attempt.decision.role.generates()
+            && summary
+                .generating
+                .is_some_and(|last| !std::ptr::eq(last, attempt));
+        let busy = (is_retried && result.ending.is_refusal()).then_some(Fault::Busy);
+        if let Some(fault) = result.ending.fault().or(busy) {
+            self.errors.inc(fault.name());
+        }
+        if result.is_unread {
+            self.unread_responses.inc();
+        }
+    }
+
+    fn count_tokens(&self, summary: &Summary<'_>, model: &ModelResults, key: Option<&KeyCounters>) {
+        let tokens = summary.tokens;
+        let source = SOURCES[usize::from(tokens.is_estimated)];
+        let [prompt, cached, output] = [tokens.prompt, tokens.cached, tokens.output]
+            .map(|count| count.unwrap_or(0).min(TOKENS_MAX));
+        model.prompt_tokens.inc_by(source, prompt);
+        model.cached_tokens.inc_by(cached);
+        model.output_tokens.inc_by(source, output);
+        model
+            .through_mesh_tokens
+            .inc_by(summary.for_pool().through_mesh_tokens());
+        if let Some(key) = key {
+            key.prompt_tokens.inc_by(source, prompt);
+            key.cached_tokens.inc_by(cached);
+            key.output_tokens.inc_by(source, output);
+        }
+        // Each report is compared with its own prediction, also if a later attempt has replaced it.
+        for attempt in &summary.facts.attempts {
+            if let Some(usage) = attempt.result.get().and_then(|result| result.usage)
+                && let Some(cached) = usage.cached_tokens
+            {
+                self.measured_requests.inc();
+                self.prompt_tokens
+                    .inc_by(usage.prompt_tokens.min(TOKENS_MAX));
+                self.predicted_tokens
+                    .inc_by(attempt.decision.chosen.predicted_tokens);
+                self.cached_tokens.inc_by(cached.min(TOKENS_MAX));
+            }
         }
     }
 }
 
-/// A request in flight. Dropping it ends the count.
-#[derive(Debug)]
-pub(crate) struct InFlight {
-    counters: Arc<Counters>,
-    client: Client,
-    key: Option<KeyGuard>,
-    _share: Share,
+/// The metrics of one model.
+#[derive(Debug, Default)]
+pub(super) struct ModelCounters {
+    pub(super) requests: ModelRequests,
+    pub(super) results: ModelResults,
 }
 
-impl InFlight {
-    pub(crate) const fn client(&self) -> Client {
-        self.client
+/// The metrics of all models that had requests, each with the time of its last one.
+#[derive(Debug, Default)]
+pub(super) struct CountersByModel(Mutex<BTreeMap<String, (Arc<ModelCounters>, Instant)>>);
+
+impl CountersByModel {
+    fn of(&self, model: &str) -> Arc<ModelCounters> {
+        let (now, mut models) = (Instant::now(), self.0.lock());
+        let has_room = models.len() < MODELS_MAX || model == UNKNOWN;
+        let (counters, used) = match models.get_mut(model) {
+            Some(known) => known,
+            None => models
+                .entry(if has_room { model } else { OTHER }.to_owned())
+                .or_insert_with(|| (Arc::default(), now)),
+        };
+        *used = now;
+        Arc::clone(counters)
     }
 
-    pub(crate) fn key(&self) -> Option<&Arc<ApiKey>> {
-        self.key.as_ref().map(|guard| &guard.key)
-    }
-}
-
-impl Drop for InFlight {
-    fn drop(&mut self) {
-        self.counters.in_flight.fetch_sub(1, Ordering::Relaxed);
+    /// Returns the metrics, and drops those of models that were removed long ago.
+    pub(super) fn all(
+        &self,
+        exists: impl Fn(&str) -> bool,
+    ) -> BTreeMap<String, Arc<ModelCounters>> {
+        let mut models = self.0.lock();
+        models.retain(|model, (_, used)| {
+            model == UNKNOWN || exists(model) || used.elapsed() < RETENTION
+        });
+        models
+            .iter()
+            .map(|(model, (counters, _))| (model.clone(), Arc::clone(counters)))
+            .collect()
     }
 }
 
@@ -288,27 +327,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn buckets_and_quantiles_match_the_recorded_durations() {
-        let latency = Latency::default();
-        assert_eq!(latency.quantiles([0.5]), (0, 0, [0]));
-        for us in [1, 5, 10, 11, 100, 999, u64::MAX / 2] {
-            latency.record_us(us);
+    fn adapters_that_come_and_go_cause_a_bounded_number_of_series() {
+        let models = CountersByModel::default();
+        for nth in 0..MODELS_MAX + 50 {
+            models
+                .of(&format!("adapter-{nth}"))
+                .results
+                .cached_tokens
+                .inc();
         }
-        assert_eq!(latency.buckets([10, 100, 1000]), [3, 2, 1]);
-        let (count, _, [half]) = latency.quantiles([0.5]);
-        assert_eq!((count, half), (7, 11));
-    }
-
-    #[test]
-    fn a_request_is_in_flight_until_its_guard_is_dropped() {
-        let counters = Arc::new(Counters::default());
-        let (amount, is_shared) = (1, false);
-        let requests = Budget::new(covey::Limit { amount, is_shared });
-        let enter = || counters.enter(&requests, Client::ANONYMOUS, None);
-        let guard = enter();
-        assert!(guard.is_some() && enter().is_none());
-        assert_eq!(counters.in_flight(), 1);
-        drop(guard);
-        assert_eq!(counters.in_flight(), 0);
+        let all = models.all(|_| false);
+        assert_eq!(
+            (all.len(), all[OTHER].results.cached_tokens.get()),
+            (MODELS_MAX + 1, 50)
+        );
     }
 }

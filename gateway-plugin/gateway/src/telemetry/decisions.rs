@@ -4,21 +4,17 @@
 //! prompts. Not here: the routes (`admin::decisions`), the text for operators (`admin::explain`). Upholds I9: at most
 //! [`Decisions::capacity`] decisions are stored, and the oldest ones are replaced.
 
-mod entry;
-mod shown;
+mod view;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use arc_swap::ArcSwapOption;
 
-use crate::http::request_id::RequestId;
-use covey::Decision;
-
-pub(crate) use self::entry::{Ending, Entry};
-pub use self::shown::{
-    AnswerShown, CandidateShown, DecisionShown, ShadowShown, SourcesShown, ViewShown,
+pub use self::view::{
+    AnswerView, CandidateView, DecisionView, IndexVersion, ShadowView, SourcesView,
 };
+use super::attempt::Attempt;
 
 /// Maximum number of decisions that are returned for one request ID. Clients can use an ID for many requests.
 const PER_REQUEST_MAX: usize = 32;
@@ -26,7 +22,7 @@ const PER_REQUEST_MAX: usize = 32;
 /// The last decisions.
 #[derive(Debug)]
 pub struct Decisions {
-    slots: Box<[ArcSwapOption<Entry>]>,
+    slots: Box<[ArcSwapOption<Attempt>]>,
     /// Number of decisions since the start.
     count: AtomicU64,
 }
@@ -46,43 +42,40 @@ impl Decisions {
         self.slots.len()
     }
 
-    /// Stores a decision. If the capacity is 0, this returns `None`.
-    pub(crate) fn store(&self, id: &RequestId, decision: &Arc<Decision>) -> Option<Arc<Entry>> {
-        if self.slots.is_empty() {
-            return None;
+    /// Stores an attempt at its start, unless the capacity is 0.
+    pub(super) fn store(&self, attempt: &Arc<Attempt>) {
+        if !self.slots.is_empty() {
+            let nth = self.count.fetch_add(1, Ordering::Relaxed);
+            self.slots[(nth % self.slots.len() as u64) as usize].store(Some(Arc::clone(attempt)));
         }
-        let entry = Arc::new(Entry::new(id.clone(), Arc::clone(decision)));
-        let nth = self.count.fetch_add(1, Ordering::Relaxed);
-        self.slots[(nth % self.slots.len() as u64) as usize].store(Some(Arc::clone(&entry)));
-        Some(entry)
     }
 
     /// Returns the decisions about a request, oldest first. There is one for each worker that was tried.
     #[must_use]
-    pub fn of_request(&self, id: &str) -> Vec<DecisionShown> {
-        self.latest(PER_REQUEST_MAX, |entry| entry.request_id.as_str() == id)
+    pub fn of_request(&self, id: &str) -> Vec<DecisionView> {
+        self.latest(PER_REQUEST_MAX, |attempt| attempt.request_id.as_str() == id)
     }
 
     /// Returns the last decisions, oldest first. If a worker is given, only decisions for it are returned.
     #[must_use]
-    pub fn last(&self, worker: Option<&str>, count: usize) -> Vec<DecisionShown> {
-        self.latest(count, |entry| {
-            worker.is_none_or(|worker| entry.decision.chosen.worker.to_string() == worker)
+    pub fn last(&self, worker: Option<&str>, count: usize) -> Vec<DecisionView> {
+        self.latest(count, |attempt| {
+            worker.is_none_or(|worker| attempt.decision.chosen.worker.to_string() == worker)
         })
     }
 
-    fn latest(&self, count: usize, is_included: impl Fn(&Entry) -> bool) -> Vec<DecisionShown> {
+    fn latest(&self, count: usize, is_included: impl Fn(&Attempt) -> bool) -> Vec<DecisionView> {
         let (end, capacity) = (self.count.load(Ordering::Relaxed), self.slots.len() as u64);
         let newest_first = (end.saturating_sub(capacity)..end).rev();
-        let entries =
+        let attempts =
             newest_first.filter_map(|nth| self.slots[(nth % capacity) as usize].load_full());
-        let mut shown: Vec<_> = entries
-            .filter(|entry| is_included(entry))
+        let mut views: Vec<_> = attempts
+            .filter(|attempt| is_included(attempt))
             .take(count)
-            .map(|entry| entry.shown())
+            .map(|attempt| view::of(&attempt))
             .collect();
-        shown.reverse();
-        shown
+        views.reverse();
+        views
     }
 }
 

@@ -1,20 +1,31 @@
-//! Records of requests for operators: counters, metrics, traces, the access log and the log of decisions.
+//! Records of requests for operators.
+//!
+//! ```text
+//! front end ─▶ RequestRecord ── at its end ──▶ Summary ─▶ counters, results of pools, span, access log, `covey trace`
+//!                 └─ Attempt ◀── log of decisions
+//! ```
+//! A new metric of requests is a field in `counters`. One that reads the state of another part is a call in `metrics`.
 
+pub(crate) mod attempt;
 pub(crate) mod counters;
 pub(crate) mod decisions;
 pub(crate) mod log_limit;
+mod metric_set;
 pub(crate) mod metrics;
-pub(crate) mod model_counters;
 #[cfg(feature = "otel")]
 pub mod otel;
+mod page;
 pub(crate) mod record;
-pub(crate) mod tokens;
-pub(crate) mod trace;
+pub(crate) mod spans;
+pub(crate) mod summary;
 
-pub use counters::{Counters, Latency, TokenSums};
+pub use counters::Counters;
 pub use decisions::{
-    AnswerShown, CandidateShown, DecisionShown, Decisions, ShadowShown, SourcesShown, ViewShown,
+    AnswerView, CandidateView, DecisionView, Decisions, IndexVersion, ShadowView, SourcesView,
 };
-pub use record::ACCESS_TARGET;
-#[cfg(feature = "otel")]
-pub(crate) use trace::DECISION_TARGET;
+pub use metric_set::{CounterBy, Latency};
+
+/// Target of the lines of the access log.
+pub const ACCESS_TARGET: &str = "covey::access";
+/// Target of all spans of decisions.
+pub(crate) const DECISION_TARGET: &str = "covey::decision";

@@ -1,7 +1,6 @@
 //! [`Sample`]: a request that a trace records, from its arrival to its end.
 
 use std::sync::Arc;
-use std::time::{Duration, Instant};
 
 use covey::fleet::ModelCard;
 use covey::{Client, Lease, Request, Work};
@@ -10,7 +9,7 @@ use covey_mesh::inspection::Hex64;
 
 use super::TracedRequest;
 use super::recorders::{Recorders, Tap};
-use crate::telemetry::tokens::Tokens;
+use crate::telemetry::summary::Summary;
 
 /// A recorded request in flight.
 pub(crate) struct Sample {
@@ -53,24 +52,19 @@ impl Sample {
     }
 
     /// Passes the request to its recorders.
-    pub(crate) fn send(
-        self,
-        arrived: Instant,
-        status: u16,
-        tokens: Tokens,
-        first_token: Option<Duration>,
-    ) {
+    pub(crate) fn send(self, summary: &Summary<'_>) {
+        let tokens = summary.tokens;
         let line = TracedRequest {
-            status,
+            status: summary.status,
             prompt_tokens: tokens.prompt.unwrap_or(self.line.prompt_tokens),
             output_tokens: tokens.output,
             is_estimated: tokens.is_estimated || tokens.prompt.is_none(),
             cached_tokens: tokens.cached,
-            ttft_us: first_token.map(|time| time.as_micros() as u64),
+            ttft_us: summary.first_token.map(|time| time.as_micros() as u64),
             ..self.line
         };
         for tap in self.taps {
-            tap.send(arrived, &line, &self.chain);
+            tap.send(summary.arrived, &line, &self.chain);
         }
     }
 }

@@ -5,8 +5,9 @@ use std::sync::Arc;
 
 use clap::Parser;
 use covey::{Router, Worker};
-use covey_gateway::app::{ConfigSource, Running, start};
+use covey_gateway::app::{Running, start};
 use covey_gateway::cli::args::{Cli, Command};
+use covey_gateway::config::ConfigSource;
 use covey_gateway::http::Fault;
 use serde_json::{Value, json};
 
@@ -183,7 +184,7 @@ impl TestGateway {
     }
 
     pub(crate) fn faults(&self, fault: Fault) -> u64 {
-        self.running.gateway().counters().fault_count(fault)
+        self.running.gateway().counters().errors.get(fault.name())
     }
 
     pub(crate) fn placements(&self) -> u64 {

@@ -164,7 +164,7 @@ async fn a_reset_cancels_its_request_and_no_other() {
     assert_eq!(text(kept).await, delta("one") + DONE);
     let counters = gateway.running.gateway().counters();
     until("all have ended", || counters.in_flight() == 0).await;
-    assert_eq!(counters.client_gone_count(), 2);
+    assert_eq!(counters.client_aborts.get(), 2);
 }
 
 #[tokio::test]
@@ -184,7 +184,7 @@ async fn a_reset_during_an_upload_is_not_a_fault_of_the_worker() {
     let counters = gateway.running.gateway().counters();
     until("it has ended", || counters.in_flight() == 0).await;
     assert_eq!(gateway.faults(Fault::Broken), 0);
-    assert_eq!(counters.client_gone_count(), 1);
+    assert_eq!(counters.client_aborts.get(), 1);
 }
 
 #[tokio::test]

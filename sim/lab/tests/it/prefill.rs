@@ -115,7 +115,7 @@ async fn the_decode_worker_gets_the_description_of_the_blocks_unchanged() {
     assert_eq!(gateway.chat(&chat_body("hello", false)).await.status(), 200);
     assert_eq!((prefill.requests().len(), decode.requests().len()), (2, 3));
     assert_eq!(
-        gateway.running.gateway().counters().token_sums().cached,
+        gateway.running.gateway().counters().cached_tokens.get(),
         2 * 640,
         "as the prefill worker reports"
     );

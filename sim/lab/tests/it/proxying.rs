@@ -155,7 +155,10 @@ async fn the_prompt_of_a_compressed_response_is_placed_and_the_response_is_not()
         worker.requests()[0].header("accept-encoding"),
         Some("identity")
     );
-    assert_eq!(gateway.running.gateway().counters().unmeasured_count(), 1);
+    assert_eq!(
+        gateway.running.gateway().counters().unread_responses.get(),
+        1
+    );
     assert_eq!(gateway.placements(), 1);
 }
 
@@ -286,9 +289,9 @@ async fn several_choices_tools_images_and_deep_nesting_pass_through() {
         "only {} requests were forwarded",
         worker.requests().len()
     );
-    let sums = gateway.running.gateway().counters().token_sums();
+    let counters = gateway.running.gateway().counters();
     assert_eq!(
-        sums.requests,
+        counters.measured_requests.get(),
         worker.requests().len() as u64,
         "every event contains the usage, which is counted once for each request"
     );

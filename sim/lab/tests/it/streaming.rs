@@ -50,7 +50,7 @@ async fn pieces_are_forwarded_immediately_and_unchanged() {
         [": ping\n\n", &delta("one"), &delta("two"), DONE].concat()
     );
     until("the response is published", || gateway.placements() == 2).await;
-    assert_eq!(gateway.running.gateway().counters().client_gone_count(), 0);
+    assert_eq!(gateway.running.gateway().counters().client_aborts.get(), 0);
 }
 
 #[tokio::test]
@@ -68,7 +68,7 @@ async fn a_disconnect_during_a_stream_cancels_the_request_and_is_counted() {
     .await;
     let counters = gateway.running.gateway().counters();
     until("the request has ended", || {
-        counters.in_flight() == 0 && counters.client_gone_count() == 1
+        counters.in_flight() == 0 && counters.client_aborts.get() == 1
     })
     .await;
     // The engine has cached the output so far, so the chain is published with it.
@@ -96,7 +96,7 @@ async fn a_disconnect_before_the_first_byte_cancels_the_request() {
         .await;
         let counters = gateway.running.gateway().counters();
         until("the request has ended", || {
-            counters.in_flight() == 0 && counters.client_gone_count() == 1
+            counters.in_flight() == 0 && counters.client_aborts.get() == 1
         })
         .await;
         assert_eq!(gateway.placements(), 0);

@@ -217,7 +217,7 @@ async fn estimates_without_events_are_close_in_every_turn_of_a_conversation() {
         "{report}"
     );
     assert_eq!(
-        gateway.running.gateway().counters().token_sums().requests,
+        gateway.running.gateway().counters().measured_requests.get(),
         8
     );
 }

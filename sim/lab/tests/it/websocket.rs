@@ -89,7 +89,7 @@ async fn a_session_passes_bytes_both_ways_and_is_in_flight_until_it_closes() {
         until("the worker sees the end", || worker.hangups() == nth + 1).await;
         until("the session has ended", || counters.in_flight() == 0).await;
     }
-    assert_eq!(counters.client_gone_count(), 0);
+    assert_eq!(counters.client_aborts.get(), 0);
     assert_eq!(gateway.faults(Fault::Broken), 0);
 }
 

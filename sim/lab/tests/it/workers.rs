@@ -33,10 +33,10 @@ async fn a_dead_worker_fails_no_request_and_is_marked_unhealthy_immediately() {
     }
     let counters = gateway.running.gateway().counters();
     assert!(
-        counters.retry_count() <= 1,
+        counters.retries.get() <= 1,
         "unhealthy after the first failure"
     );
-    assert_eq!(counters.retry_count(), gateway.faults(Fault::Connect));
+    assert_eq!(counters.retries.get(), gateway.faults(Fault::Connect));
     assert_eq!(gateway.workers()[0].health().is_up(), Some(false));
     assert_eq!(gateway.placements(), 6, "only accepted requests are placed");
 }
@@ -66,8 +66,8 @@ async fn a_request_that_a_busy_worker_rejects_is_sent_to_another_one() {
             "{status}: rejected requests are not placed"
         );
         let counters = gateway.running.gateway().counters();
-        assert!(counters.retry_count() >= 1, "{status}");
-        assert_eq!(counters.retry_count(), gateway.faults(Fault::Busy));
+        assert!(counters.retries.get() >= 1, "{status}");
+        assert_eq!(counters.retries.get(), gateway.faults(Fault::Busy));
         assert_eq!(
             gateway.workers()[0].health().is_up(),
             Some(true),

@@ -5,7 +5,7 @@ use std::fmt::Write as _;
 use covey::index::with_commas as number;
 
 use crate::admin::decisions::DecisionsReport;
-use crate::telemetry::{AnswerShown, CandidateShown, DecisionShown, SourcesShown};
+use crate::telemetry::{AnswerView, CandidateView, DecisionView, SourcesView};
 
 pub(super) fn text(report: &DecisionsReport) -> String {
     let decisions: Vec<String> = report
@@ -16,8 +16,8 @@ pub(super) fn text(report: &DecisionsReport) -> String {
     decisions.join("\n")
 }
 
-fn decision(gateway: &str, decision: &DecisionShown) -> String {
-    let DecisionShown {
+fn decision(gateway: &str, decision: &DecisionView) -> String {
+    let DecisionView {
         chosen,
         view,
         policy,
@@ -89,7 +89,7 @@ fn decision(gateway: &str, decision: &DecisionShown) -> String {
 }
 
 /// Returns the rows that most decisions do not have.
-fn unusual_rows(decision: &DecisionShown) -> Vec<(&'static str, String)> {
+fn unusual_rows(decision: &DecisionView) -> Vec<(&'static str, String)> {
     let mut rows = Vec::new();
     if decision.waited_ms > 0 {
         let ms = number(decision.waited_ms);
@@ -110,8 +110,8 @@ fn unusual_rows(decision: &DecisionShown) -> Vec<(&'static str, String)> {
 }
 
 /// Returns a table of the compared workers, the best first.
-fn candidates(decision: &DecisionShown) -> String {
-    let mut rows: Vec<(&CandidateShown, &str)> = vec![(&decision.chosen, "selected")];
+fn candidates(decision: &DecisionView) -> String {
+    let mut rows: Vec<(&CandidateView, &str)> = vec![(&decision.chosen, "selected")];
     rows.extend(decision.runners_up.iter().map(|other| (other, "")));
     rows.sort_by_key(|(candidate, mark)| (candidate.score, mark.is_empty()));
     let width = rows
@@ -150,7 +150,7 @@ fn candidates(decision: &DecisionShown) -> String {
     out
 }
 
-fn sources_text(sources: &SourcesShown) -> String {
+fn sources_text(sources: &SourcesView) -> String {
     let [placed, pending, events] = [
         sources.placed_tokens,
         sources.pending_tokens,
@@ -169,7 +169,7 @@ fn sources_text(sources: &SourcesShown) -> String {
     }
 }
 
-fn events_text(sources: &SourcesShown) -> String {
+fn events_text(sources: &SourcesView) -> String {
     if let Some(advice) = &sources.unknown_rule {
         return format!("not used: {advice}");
     }
@@ -198,7 +198,7 @@ fn role_text(role: &str) -> &'static str {
     }
 }
 
-fn reason_text(decision: &DecisionShown) -> &'static str {
+fn reason_text(decision: &DecisionView) -> &'static str {
     match decision.reason.as_str() {
         "holder" => "it has a useful part of the prompt cached, and the lowest score",
         "lighter" => {
@@ -238,7 +238,7 @@ fn coverage_text(outcome: &str) -> &'static str {
     }
 }
 
-fn response_text(answer: &AnswerShown) -> String {
+fn response_text(answer: &AnswerView) -> String {
     let state = match answer.state.as_str() {
         "waiting" => "not started".to_owned(),
         "answering" => "in progress".to_owned(),
@@ -254,7 +254,7 @@ fn response_text(answer: &AnswerShown) -> String {
     state + &first.unwrap_or_default()
 }
 
-fn reported_text(decision: &DecisionShown) -> String {
+fn reported_text(decision: &DecisionView) -> String {
     let answer = &decision.answer;
     let Some(cached) = answer.reported_cached_tokens else {
         return "no cached tokens reported (vLLM reports them with --enable-prompt-tokens-details)"

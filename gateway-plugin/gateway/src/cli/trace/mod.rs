@@ -21,7 +21,7 @@ use self::stream::Stream;
 use super::args::TraceArgs;
 use super::client::{ToolError, read_token};
 use crate::admin::printable::printable;
-use crate::app::clock::unix_ms;
+use crate::clock::unix_ms;
 use crate::traffic::{Header, VERSION};
 
 /// Longest wait for the requests that are in flight at the end of a recording.

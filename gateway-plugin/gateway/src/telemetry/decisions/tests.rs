@@ -1,6 +1,6 @@
 //! Order and bound of the stored decisions, and the result of a request while it progresses.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use axum::http::{HeaderMap, HeaderValue};
 use covey_crdt::id::WorkerId;
@@ -9,15 +9,16 @@ use super::*;
 use crate::http::fault::Fault;
 use crate::http::headers;
 use crate::http::request_id::RequestIds;
+use crate::telemetry::attempt::{AttemptResult, Ending, Tokens};
 use covey::index::Version;
 use covey::router::{Candidate, Outcome, Reason, Terms};
-use covey::{ModelName, Policy, Role};
+use covey::{Decision, ModelName, Policy, Role};
 
 fn worker(name: &str) -> WorkerId {
     WorkerId::new(name, 0).expect("a name")
 }
 
-fn store(ring: &Decisions, id: &str, to: &str) -> Option<Arc<Entry>> {
+fn store(ring: &Decisions, id: &str, to: &str) -> Arc<Attempt> {
     let mut client = HeaderMap::new();
     client.insert(
         headers::REQUEST_ID,
@@ -66,10 +67,15 @@ fn store(ring: &Decisions, id: &str, to: &str) -> Option<Arc<Entry>> {
         view_age: Duration::from_millis(3),
         lookup_us: 21,
     };
-    ring.store(&RequestIds::new(1).of(&client), &Arc::new(decision))
+    let attempt = Arc::new(Attempt::new(
+        RequestIds::new(1).of(&client),
+        Arc::new(decision),
+    ));
+    ring.store(&attempt);
+    attempt
 }
 
-fn names(shown: &[DecisionShown]) -> Vec<&str> {
+fn names(shown: &[DecisionView]) -> Vec<&str> {
     shown.iter().map(|one| one.request_id.as_str()).collect()
 }
 
@@ -85,7 +91,7 @@ fn the_last_decisions_are_found_in_order_by_request_and_by_worker() {
         ("r4", "a"),
         ("r5", "b"),
     ] {
-        assert!(store(&ring, id, to).is_some());
+        store(&ring, id, to);
     }
     assert_eq!(
         names(&ring.last(None, 20)),
@@ -103,25 +109,33 @@ fn the_last_decisions_are_found_in_order_by_request_and_by_worker() {
     );
     assert!(ring.of_request("r1").is_empty());
     let none = Decisions::new(0);
-    assert!(store(&none, "r1", "a").is_none());
+    store(&none, "r1", "a");
     assert!(none.last(None, 20).is_empty());
 }
 
 #[test]
-fn each_part_of_the_result_is_shown_immediately_and_never_replaced() {
+fn each_part_of_the_result_is_shown_immediately() {
     let ring = Decisions::new(4);
-    let entry = store(&ring, "r1", "a").expect("stored");
+    let attempt = store(&ring, "r1", "a");
     let answer = || ring.of_request("r1").remove(0).answer;
     assert_eq!(
         (answer().state.as_str(), answer().ttft_ms),
         ("waiting", None)
     );
-    entry.response_started();
+    attempt.first_token.get_or_init(Instant::now);
     assert!(answer().state == "answering" && answer().ttft_ms.is_some());
-    entry.record_usage(1_000, Some(896));
-    entry.record_usage(1_000, None);
-    entry.record_end(Ending::Failed(Fault::Broken));
-    entry.record_end(Ending::Completed);
+    attempt.result.get_or_init(|| AttemptResult {
+        ending: Ending::Failed(Fault::Broken),
+        ended: Instant::now(),
+        status: Some(200),
+        last_token: None,
+        usage: Some(covey::response::Usage {
+            prompt_tokens: 1_000,
+            cached_tokens: Some(896),
+        }),
+        tokens: Tokens::default(),
+        is_unread: false,
+    });
     let answer = answer();
     assert_eq!(
         (answer.state.as_str(), answer.fault.as_deref()),

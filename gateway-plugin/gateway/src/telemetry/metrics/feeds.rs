@@ -7,8 +7,7 @@ use std::fmt::Error;
 
 use covey_mesh::feed::{FeedHealth, FeedReport, Role};
 
-use super::page::Page;
-use crate::telemetry::metrics::mesh_names;
+use crate::telemetry::page::Page;
 
 const ROLES: [Role; 2] = [Role::Publisher, Role::Standby];
 const STATES: [FeedHealth; 4] = [
@@ -29,7 +28,12 @@ pub(super) fn write(page: &mut Page<'_>, feeds: &[(Role, FeedReport)]) -> Result
         .iter()
         .flat_map(|role| STATES.iter().map(|state| (*role, *state)));
     let states = states.map(|(role, state)| (role.name(), state.name(), count(role, state)));
-    page.gauges_by_two(mesh_names::FEED_STATE, ["role", "state"], states)?;
+    page.gauges_by_two(
+        "covey_feed_state",
+        "Feeds that this gateway reads, by role and state",
+        ["role", "state"],
+        states,
+    )?;
     let lags = ROLES.iter().filter_map(|role| {
         let current = feeds
             .iter()
@@ -39,13 +43,18 @@ pub(super) fn write(page: &mut Page<'_>, feeds: &[(Role, FeedReport)]) -> Result
             current.filter_map(|(_, report)| report.lag_ms).max()? as f64 / 1e3,
         ))
     });
-    page.gauges(mesh_names::FEED_LAG, "role", lags)
+    page.gauges(
+        "covey_feed_lag_seconds",
+        "Longest delay between the creation of an event and its reading",
+        "role",
+        lags,
+    )
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::telemetry::metrics::page::written;
+    use crate::telemetry::page;
 
     #[test]
     fn feeds_are_counted_by_role_and_state_with_the_longest_known_delay() {
@@ -61,7 +70,7 @@ mod tests {
             (Role::Standby, of(FeedHealth::Gap, None)),
             (Role::Leaving, of(FeedHealth::Exact, Some(70_000))),
         ];
-        let text = written(move |page| write(page, &feeds));
+        let text = page::written(move |page| write(page, &feeds));
         for sample in [
             "covey_feed_state{role=\"publisher\",state=\"exact\"} 2",
             "covey_feed_state{role=\"publisher\",state=\"stale\"} 1",

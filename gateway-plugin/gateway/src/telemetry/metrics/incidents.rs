@@ -6,9 +6,8 @@ use std::fmt::Error;
 
 use strum::VariantArray as _;
 
-use super::names;
-use super::page::Page;
 use crate::status::{Incident, IncidentKind, MeshSnapshot, Serving};
+use crate::telemetry::page::Page;
 
 /// Largest number of characters in the label `where`.
 const WHERE_CHARS_MAX: usize = 200;
@@ -18,7 +17,8 @@ pub(super) fn write(page: &mut Page<'_>, recent: Option<&MeshSnapshot>) -> Resul
     let serving = recent.map_or(Serving::Unknown, |snapshot| snapshot.serving.word);
     let words = Serving::VARIANTS.iter();
     page.one_of(
-        names::SERVING,
+        "covey_serving_verdict",
+        "1 for the verdict about the requests of the whole mesh",
         "word",
         words.map(|each| (each.name(), *each == serving)),
     )?;
@@ -35,11 +35,22 @@ pub(super) fn write(page: &mut Page<'_>, recent: Option<&MeshSnapshot>) -> Resul
             oldest.push((kind.name(), location(*kind, incident), incident.since_ms));
         }
     }
-    page.gauges_by_two(names::INCIDENTS, ["kind", "severity"], counts)?;
+    page.gauges_by_two(
+        "covey_incident_active",
+        "Current incidents of the whole mesh, as this gateway sees them; absent \
+         if they are unknown",
+        ["kind", "severity"],
+        counts,
+    )?;
     let starts = oldest
         .iter()
         .map(|(kind, location, ms)| (*kind, location.as_str(), *ms as f64 / 1e3));
-    page.gauges_by_two(names::INCIDENT_START, ["kind", "where"], starts)
+    page.gauges_by_two(
+        "covey_incident_start_timestamp_seconds",
+        "Start and location of the oldest current incident of a kind",
+        ["kind", "where"],
+        starts,
+    )
 }
 
 /// Returns the location as the value of a label.
@@ -59,7 +70,7 @@ fn location(kind: IncidentKind, incident: &Incident) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::telemetry::metrics::page;
+    use crate::telemetry::page;
 
     fn samples(snapshot: Option<MeshSnapshot>) -> Vec<String> {
         let text = page::written(move |page| write(page, snapshot.as_ref()));

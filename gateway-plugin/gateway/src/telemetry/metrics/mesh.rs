@@ -9,26 +9,72 @@ use covey_mesh::status::{Phase, Status};
 use strum::VariantArray as _;
 
 use super::incidents;
-use super::page::{Page, flag};
 use crate::status::{MeshSnapshot, SILENT_MS_MAX, Verdict, phase_name};
-use crate::telemetry::metrics::mesh_names;
-use crate::telemetry::metrics::names::Named;
+use crate::telemetry::page::{Page, flag};
 use covey::router::{DELAY_BOUNDS_MS, MeshEventCounts};
 
-/// Kinds of mesh events that have a counter without labels.
-const COUNTED: [(Named, &str); 12] = [
-    (mesh_names::PEERS_REFUSED, "other_cluster"),
-    (mesh_names::MISMATCHES, "digest_mismatch"),
-    (mesh_names::PULLED_LOGS, "pulled_logs"),
-    (mesh_names::REPAIRS_DEFERRED, "repair_deferred"),
-    (mesh_names::REPAIR_REPLIES, "repair_replies"),
-    (mesh_names::FEED_OPS, "feed_ops"),
-    (mesh_names::FEED_HASHES, "feed_hashes"),
-    (mesh_names::FEED_GENERATIONS, "generations"),
-    (mesh_names::FEED_CONFLICTS, "feed_conflicts"),
-    (mesh_names::FEED_TAKEN_OVER, "taken_over"),
-    (mesh_names::FEED_OPS_DROPPED, "feed_ops_dropped"),
-    (mesh_names::FEED_FETCHED, "fetched_feed_bytes"),
+/// Counters without labels: name, description, and the kind of mesh event.
+const COUNTED: [(&str, &str, &str); 12] = [
+    (
+        "covey_mesh_peers_refused",
+        "Peers of another cluster that were refused",
+        "other_cluster",
+    ),
+    (
+        "covey_mesh_digest_mismatches",
+        "Clean peers with the same ops and another digest; must be 0",
+        "digest_mismatch",
+    ),
+    (
+        "covey_mesh_pulled_logs",
+        "Logs requested from a peer because of a gap",
+        "pulled_logs",
+    ),
+    (
+        "covey_mesh_repairs_deferred",
+        "Repair requests that a busy donor deferred",
+        "repair_deferred",
+    ),
+    (
+        "covey_mesh_repair_replies",
+        "Replies received in completed repair sessions",
+        "repair_replies",
+    ),
+    (
+        "covey_feed_ops_applied",
+        "Ops of feeds applied from other gateways",
+        "feed_ops",
+    ),
+    (
+        "covey_feed_hashes_applied",
+        "Block hashes that these ops added or removed",
+        "feed_hashes",
+    ),
+    (
+        "covey_feed_generations",
+        "New generations of feeds, after lost events or a conflict",
+        "generations",
+    ),
+    (
+        "covey_feed_conflicts",
+        "Peers with another state at the same position of a feed; must be 0",
+        "feed_conflicts",
+    ),
+    (
+        "covey_feed_taken_over",
+        "Ops published by this gateway as standby",
+        "taken_over",
+    ),
+    (
+        "covey_feed_ops_dropped",
+        "Ops of feeds dropped: the feed moved to another gateway, or a queue was full",
+        "feed_ops_dropped",
+    ),
+    (
+        "covey_feed_fetched_bytes",
+        "Bytes of complete feeds received from peers",
+        "fetched_feed_bytes",
+    ),
 ];
 
 /// Kinds of mesh events that are values of labels below, or that the driver counts. All other kinds are values of one counter.
@@ -64,17 +110,26 @@ pub(super) fn write(
         .filter(|_| silent_ms <= SILENT_MS_MAX)
         .map_or(Verdict::Unknown, |snapshot| snapshot.verdict.word);
     page.one_of(
-        mesh_names::VERDICT,
+        "covey_mesh_verdict",
+        "1 for the verdict about the mesh",
         "word",
         Verdict::VARIANTS
             .iter()
             .map(|each| (each.name(), *each == verdict)),
     )?;
     if verdict != Verdict::Unknown {
-        page.gauge(mesh_names::CONVERGED, flag(verdict == Verdict::Converged))?;
+        page.gauge(
+            "covey_mesh_converged",
+            "1 if the verdict is converged; absent if it is unknown",
+            flag(verdict == Verdict::Converged),
+        )?;
     }
     if let Some(ms) = snapshot.and_then(|snapshot| snapshot.verdict.converged_ms) {
-        page.gauge(mesh_names::LAST_CONVERGED, ms as f64 / 1e3)?;
+        page.gauge(
+            "covey_mesh_last_converged_timestamp_seconds",
+            "Time of the last verdict converged",
+            ms as f64 / 1e3,
+        )?;
     }
     let groups = snapshot.and_then(|snapshot| {
         snapshot
@@ -84,24 +139,42 @@ pub(super) fn write(
             .max()
     });
     if let Some(last) = groups.filter(|_| verdict != Verdict::Unknown) {
-        page.gauge(mesh_names::STATE_GROUPS, f64::from(last) + 1.0)?;
+        page.gauge(
+            "covey_mesh_state_groups",
+            "Number of different states among the gateways; normally 1",
+            f64::from(last) + 1.0,
+        )?;
     }
-    page.gauge(mesh_names::SILENT, silent.as_secs_f64())?;
+    node(page, status, silent)
+}
+
+fn node(page: &mut Page<'_>, status: &Status, silent: Duration) -> Result<(), Error> {
+    page.gauge(
+        "covey_mesh_silent_seconds",
+        "Seconds since the mesh thread responded; above 1, routing uses load alone",
+        silent.as_secs_f64(),
+    )?;
     let phases = [Phase::Joining, Phase::Clean, Phase::Dirty];
     page.one_of(
-        mesh_names::PHASE,
+        "covey_mesh_phase",
+        "1 for the phase of the replica",
         "phase",
         phases.map(|phase| (phase_name(phase), status.phase == phase)),
     )?;
     if !status.clock.is_empty() {
         page.one_of(
-            mesh_names::CLOCK_STATE,
+            "covey_mesh_clock_state",
+            "1 for the state of this clock; a gateway that is ahead publishes nothing",
             "state",
             ["good", "ahead", "behind"].map(|word| (word, status.clock == word)),
         )?;
     }
     if let Some(ms) = status.clock_ahead_ms {
-        page.gauge(mesh_names::CLOCK_AHEAD, ms as f64 / 1e3)?;
+        page.gauge(
+            "covey_mesh_clock_ahead_seconds",
+            "Offset of this clock from the median of all gateways",
+            ms as f64 / 1e3,
+        )?;
     }
     replica(page, status)
 }
@@ -113,19 +186,55 @@ fn is_recent(snapshot: &MeshSnapshot) -> bool {
 }
 
 fn replica(page: &mut Page<'_>, status: &Status) -> Result<(), Error> {
-    for (named, value) in [
-        (mesh_names::WORKERS, status.workers),
-        (mesh_names::HOLDERS, status.holders),
-        (mesh_names::BLOCKS, status.blocks),
-        (mesh_names::OPS_HELD, status.ops_held),
-        (mesh_names::LOG_BYTES, status.log_bytes),
-        (mesh_names::REPLICA_IDS, status.replica_ids),
-        (mesh_names::NAME_SHARED, u64::from(status.shares_name)),
-        (mesh_names::REPAIRING, u64::from(status.repairing)),
+    for (name, help, value) in [
+        (
+            "covey_mesh_workers",
+            "Workers in the replica",
+            status.workers,
+        ),
+        (
+            "covey_mesh_holders",
+            "Holders with coverage",
+            status.holders,
+        ),
+        (
+            "covey_mesh_blocks",
+            "Covered blocks, over all holders",
+            status.blocks,
+        ),
+        (
+            "covey_mesh_ops_held",
+            "Ops that wait for earlier ops, chain content or the clock",
+            status.ops_held,
+        ),
+        (
+            "covey_mesh_log_bytes",
+            "Size of the retained logs",
+            status.log_bytes,
+        ),
+        (
+            "covey_mesh_replica_ids",
+            "Replica IDs in the vector",
+            status.replica_ids,
+        ),
+        (
+            "covey_mesh_name_shared",
+            "1 while another live gateway has the same name",
+            u64::from(status.shares_name),
+        ),
+        (
+            "covey_mesh_repairing",
+            "1 during a repair session of this gateway",
+            u64::from(status.repairing),
+        ),
     ] {
-        page.gauge(named, value as f64)?;
+        page.gauge(name, help, value as f64)?;
     }
-    page.counter(mesh_names::OPS_APPLIED, status.ops_applied)
+    page.counter(
+        "covey_mesh_ops_applied",
+        "Ops applied under this replica ID",
+        status.ops_applied,
+    )
 }
 
 /// Writes the counters of events since the process started.
@@ -138,32 +247,41 @@ pub(super) fn events(page: &mut Page<'_>, mesh_events: &MeshEventCounts) -> Resu
             .filter(move |(kind, ..)| *kind == of)
             .map(|(_, reason, count)| (*reason, *count))
     };
-    for (named, kind) in COUNTED {
-        page.counter(named, of(kind))?;
+    for (name, help, kind) in COUNTED {
+        page.counter(name, help, of(kind))?;
     }
     page.counters(
-        mesh_names::OPS_RECEIVED,
+        "covey_mesh_ops_received",
+        "Ops received from peers: applied, or already known (duplicate)",
         "use",
         [
             ("applied", of("applied")),
             ("duplicate", of("duplicate_ops")),
         ],
     )?;
-    page.counters(mesh_names::OPS_UNPUBLISHED, "reason", by_reason("dropped"))?;
     page.counters(
-        mesh_names::REPAIRS_STARTED,
+        "covey_mesh_ops_unpublished",
+        "Local ops that were not published, by reason",
+        "reason",
+        by_reason("dropped"),
+    )?;
+    page.counters(
+        "covey_mesh_repairs_started",
+        "Repair sessions started by this gateway, by reason",
         "reason",
         by_reason("repair_started"),
     )?;
     let done = [("done", of("repair_done"))];
     page.counters(
-        mesh_names::REPAIRS_ENDED,
+        "covey_mesh_repairs_ended",
+        "Results of these sessions: done, or the reason for the abort",
         "outcome",
         done.into_iter().chain(by_reason("repair_aborted")),
     )?;
     let (all, new) = (of("repair_segments"), of("repair_segments_new"));
     page.counters(
-        mesh_names::REPAIR_SEGMENTS,
+        "covey_mesh_repair_segments",
+        "Segments received in completed repair sessions: new, or already known",
         "use",
         [("new", new), ("known", all.saturating_sub(new))],
     )?;
@@ -173,25 +291,36 @@ pub(super) fn events(page: &mut Page<'_>, mesh_events: &MeshEventCounts) -> Resu
         ("content", "repair_content_bytes"),
     ];
     page.counters(
-        mesh_names::REPAIR_BYTES,
+        "covey_mesh_repair_bytes",
+        "Bytes of completed repair sessions: requests, replies, chain content",
         "part",
         parts.map(|(part, kind)| (part, of(kind))),
     )?;
+    other_events(page, mesh_events)
+}
+
+fn other_events(page: &mut Page<'_>, mesh_events: &MeshEventCounts) -> Result<(), Error> {
     let is_other =
-        |of: &str| !LABELLED.contains(&of) && !COUNTED.iter().any(|(_, kind)| *kind == of);
+        |of: &str| !LABELLED.contains(&of) && !COUNTED.iter().any(|(.., kind)| *kind == of);
     let others = mesh_events
         .counts
         .iter()
         .filter(|(kind, ..)| is_other(kind))
         .copied();
-    page.counters_by_two(mesh_names::MESH_EVENTS, ["what", "why"], others)?;
+    page.counters_by_two(
+        "covey_mesh_events",
+        "Events of the mesh without a separate counter, by kind and reason",
+        ["what", "why"],
+        others,
+    )?;
     let bounds = DELAY_BOUNDS_MS
         .iter()
         .map(|ms| *ms as f64 / 1e3)
         .chain([f64::INFINITY]);
     let buckets: Vec<(f64, u64)> = bounds.zip(mesh_events.delays).collect();
     page.histogram(
-        mesh_names::PROPAGATION,
+        "covey_mesh_propagation_seconds",
+        "Time from the creation of an op on a peer to its application here",
         mesh_events.delay_ms_sum as f64 / 1e3,
         mesh_events.delays.iter().sum(),
         &buckets,
@@ -206,7 +335,7 @@ mod tests {
     #[test]
     fn all_listed_kinds_of_events_exist() {
         let mesh_events = MeshEventCounters::default().snapshot();
-        for kind in COUNTED.iter().map(|(_, kind)| kind).chain(&LABELLED) {
+        for kind in COUNTED.iter().map(|(.., kind)| kind).chain(&LABELLED) {
             assert!(
                 mesh_events.counts.iter().any(|(known, ..)| known == kind),
                 "there are no mesh events of the kind {kind}"

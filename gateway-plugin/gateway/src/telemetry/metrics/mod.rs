@@ -1,16 +1,14 @@
 //! All metrics of a gateway as text. Unknown values are absent, not 0 (I12).
 //!
-//! Not here: names and descriptions (`names`, `mesh_names`).
+//! To add a metric of some state, write it with its name and description in the file of its subject. Metrics that
+//! requests update are declared in [`super::counters`].
 
 mod driver;
 mod feeds;
 mod gateway;
 mod incidents;
 mod mesh;
-mod mesh_names;
 mod models;
-mod names;
-mod page;
 mod peers;
 mod predictions;
 mod process;
@@ -18,32 +16,65 @@ mod process;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use covey::Covey;
 use covey_mesh::status::Status;
 
-use crate::app::Gateway;
+use super::counters::{Counters, KeyCounters};
+use super::page;
+use super::record::Telemetry;
+use crate::http::budgets::Budgets;
+use crate::http::keys::KeyUsage;
+use crate::lifecycle::Lifecycle;
 use crate::status::MeshSnapshot;
 
+/// The parts of a gateway that one scrape reads.
+pub(crate) struct Scrape {
+    pub(crate) covey: Arc<Covey>,
+    pub(crate) telemetry: Arc<Telemetry>,
+    pub(crate) lifecycle: Arc<Lifecycle>,
+    pub(crate) budgets: Arc<Budgets>,
+    pub(crate) keys: Vec<Arc<KeyUsage>>,
+    pub(crate) status: Arc<Status>,
+    pub(crate) snapshot: Option<Arc<MeshSnapshot>>,
+    #[cfg(feature = "otel")]
+    pub(crate) exports_spans: bool,
+}
+
 /// Returns all metrics as OpenMetrics text.
-pub(crate) fn text(
-    gateway: &Arc<Gateway>,
-    status: Arc<Status>,
-    snapshot: Option<Arc<MeshSnapshot>>,
-) -> String {
-    let gateway = Arc::clone(gateway);
+pub(crate) fn text(scrape: Scrape) -> String {
     page::written(move |page| {
-        let (silent, net) = (gateway.mesh().silent_for(), gateway.mesh().metrics());
-        gateway::write(page, &gateway)?;
-        models::requests(page, gateway.router(), &gateway.counters().models)?;
-        models::demand(page, gateway.router())?;
-        models::keys(page, &gateway.keys())?;
-        predictions::write(page, &gateway)?;
+        let Scrape {
+            covey,
+            telemetry,
+            status,
+            snapshot,
+            ..
+        } = &scrape;
+        let (router, silent, net) = (
+            covey.router(),
+            covey.mesh().silent_for(),
+            covey.mesh().metrics(),
+        );
+        gateway::write(page, &scrape.lifecycle, &scrape.budgets, router)?;
+        gateway::workers(page, covey)?;
+        #[cfg(feature = "otel")]
+        if scrape.exports_spans {
+            gateway::spans(page)?;
+        }
+        Counters::write(page, [([], &*telemetry.counters)].into_iter())?;
+        let keys = scrape.keys.iter();
+        KeyCounters::write(page, keys.map(|key| ([("key", &*key.name)], &key.counters)))?;
+        models::requests(page, router, &telemetry.models)?;
+        models::demand(page, router)?;
+        predictions::write(page, router)?;
         page.gauge(
-            mesh_names::ENABLED,
-            page::flag(gateway.router().config().mesh.net.is_some()),
+            "covey_mesh_enabled",
+            "1 if the mesh is on, 0 if the gateway is alone",
+            page::flag(router.config().mesh.net.is_some()),
         )?;
-        mesh::write(page, &status, silent, snapshot.as_deref())?;
-        peers::write(page, &status, &net.links, silent)?;
-        let view = gateway.mesh().view();
+        mesh::write(page, status, silent, snapshot.as_deref())?;
+        peers::write(page, status, &net.links, silent)?;
+        let view = covey.mesh().view();
         let feeds = view
             .gateways
             .first()
@@ -55,15 +86,16 @@ pub(crate) fn text(
                 .map(|feed| (feed.value.role, feed.value.report))
                 .collect::<Vec<_>>(),
         )?;
-        mesh::events(page, &gateway.router().mesh_events())?;
-        if gateway.router().config().mesh.state.is_some() {
-            driver::saved_state(page, &gateway.mesh().saved_state())?;
+        mesh::events(page, &router.mesh_events())?;
+        if router.config().mesh.state.is_some() {
+            driver::saved_state(page, &covey.mesh().saved_state())?;
         }
         driver::write(page, &net)
     })
 }
 
 /// Converts OpenMetrics text to the older text format of Prometheus, in which the comments of a counter have its full name.
+/// The library's encoder for that format spells the label `le` differently, so the series would depend on the format.
 pub(crate) fn classic(open: &str) -> String {
     let types = open
         .lines()

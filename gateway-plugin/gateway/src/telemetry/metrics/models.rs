@@ -1,4 +1,4 @@
-//! Metrics by model, and tokens by API key.
+//! Metrics by model.
 
 use std::collections::BTreeMap;
 use std::fmt::Error;
@@ -7,17 +7,14 @@ use std::sync::Arc;
 use covey::fleet::{ModelCard, Pool};
 use covey::{ANY_MODEL, Router};
 
-use super::names::{self, Named};
-use super::page::Page;
-use crate::http::KeyUsage;
-use crate::telemetry::model_counters::{ModelCounters, UNKNOWN};
-use crate::telemetry::tokens::{SOURCES, TokenCounts};
+use crate::telemetry::counters::{CountersByModel, ModelRequests, ModelResults, UNKNOWN};
+use crate::telemetry::page::Page;
 
 /// Writes the counters and histograms of the requests.
 pub(super) fn requests(
     page: &mut Page<'_>,
     router: &Router,
-    counters: &ModelCounters,
+    counters: &CountersByModel,
 ) -> Result<(), Error> {
     let roster = router.roster();
     let exists = |id: &str| {
@@ -26,79 +23,25 @@ pub(super) fn requests(
             .find(Some(id))
             .is_some_and(|model| model.card().id() == id)
     };
-    let mut models = counters.snapshot(exists);
+    let mut models = counters.all(exists);
     // A rate includes the first requests only if the series existed before them.
     for model in roster.models().iter() {
         models
             .entry(model.card().id())
             .or_default()
             .requests
-            .entry(200)
-            .or_default();
+            .by_status
+            .inc_by(200, 0);
     }
-    let each = || {
-        models
-            .iter()
-            .map(|(model, counts)| (model.as_str(), counts))
-    };
-    let requests: Vec<_> = each()
-        .flat_map(|(model, counts)| {
-            counts
-                .requests
-                .iter()
-                .map(move |(status, n)| (model, status.to_string(), *n))
-        })
-        .collect();
-    let requests = requests
+    let each = models
         .iter()
-        .map(|(model, status, n)| (*model, status.as_str(), *n));
-    page.counters_by_two(names::MODEL_REQUESTS, ["model", "status"], requests)?;
-    let served = || each().filter(|(model, _)| *model != UNKNOWN);
-    page.histograms(
-        names::MODEL_FIRST_TOKEN,
-        "model",
-        served().map(|(model, counts)| (model, &counts.first_token)),
+        .map(|(model, counters)| ([("model", model.as_str())], counters));
+    ModelRequests::write(
+        page,
+        each.clone().map(|(labels, it)| (labels, &it.requests)),
     )?;
-    let per_token = served().map(|(model, counts)| (model, &counts.per_output_token));
-    page.histograms(names::MODEL_PER_OUTPUT_TOKEN, "model", per_token)?;
-    let through_mesh = served().map(|(model, counts)| (model, counts.through_mesh_tokens));
-    page.counters(names::MODEL_THROUGH_MESH, "model", through_mesh)?;
-    let sums: Vec<_> = served()
-        .map(|(model, counts)| (model, counts.tokens))
-        .collect();
-    tokens(page, names::MODEL_TOKENS, "model", &sums)
-}
-
-/// Writes the tokens by API key.
-pub(super) fn keys(page: &mut Page<'_>, keys: &[Arc<KeyUsage>]) -> Result<(), Error> {
-    let sums: Vec<_> = keys
-        .iter()
-        .map(|key| (key.name.as_str(), *key.tokens.lock()))
-        .collect();
-    tokens(page, names::KEY_TOKENS, "key", &sums)
-}
-
-fn tokens(
-    page: &mut Page<'_>,
-    [prompt, cached, output]: [Named; 3],
-    label: &str,
-    sums: &[(&str, TokenCounts)],
-) -> Result<(), Error> {
-    let by_source = |of: fn(&TokenCounts) -> [u64; 2]| {
-        sums.iter().flat_map(move |(name, sums)| {
-            SOURCES
-                .into_iter()
-                .zip(of(sums))
-                .map(|(source, n)| (*name, source, n))
-        })
-    };
-    page.counters_by_two(prompt, [label, "source"], by_source(|sums| sums.prompt))?;
-    page.counters(
-        cached,
-        label,
-        sums.iter().map(|(name, sums)| (*name, sums.cached)),
-    )?;
-    page.counters_by_two(output, [label, "source"], by_source(|sums| sums.output))
+    let known = each.filter(|([(_, model)], _)| *model != UNKNOWN);
+    ModelResults::write(page, known.map(|(labels, it)| (labels, &it.results)))
 }
 
 /// Writes the workers of each model, and the requests that wait for them.
@@ -130,22 +73,30 @@ pub(super) fn demand(page: &mut Page<'_>, router: &Router) -> Result<(), Error> 
         *cold.entry(label).or_default() += requests;
     }
     page.gauges(
-        names::MODEL_COLD_START,
+        "covey_model_cold_start_requests",
+        "Requests that wait because their model has no healthy worker",
         "model",
         cold.iter().map(|(model, n)| (model.as_str(), *n as f64)),
     )?;
     let workers = workers
         .iter()
         .map(|(model, state, n)| (model.as_str(), *state, *n as f64));
-    page.gauges_by_two(names::MODEL_WORKERS, ["model", "state"], workers)?;
+    page.gauges_by_two(
+        "covey_model_workers",
+        "Workers of the model that are eligible, and that are not",
+        ["model", "state"],
+        workers,
+    )?;
     let of = |pool: &Arc<Pool>| (ModelCard::base(pool.name()).id(), pool.waiting() as f64);
     let waiting: Vec<_> = roster.models().pools().map(of).collect();
     page.gauge(
-        names::WAITING,
+        "covey_gateway_waiting_requests",
+        "Requests that wait in the gateway because all engines are full",
         waiting.iter().fold(0.0, |sum, (_, n)| sum + n),
     )?;
     page.gauges(
-        names::MODEL_WAITING,
+        "covey_model_waiting_requests",
+        "Requests that wait because all engines of the pool are full",
         "model",
         waiting.iter().map(|(model, n)| (model.as_str(), *n)),
     )

@@ -9,10 +9,8 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use covey_mesh::net::LinkSnapshot;
 use covey_mesh::status::{PeerStatus, Status};
 
-use super::page::{Page, flag, seconds};
 use crate::status::SILENT_MS_MAX;
-use crate::telemetry::metrics::mesh_names;
-use crate::telemetry::metrics::names::Named;
+use crate::telemetry::page::{Page, flag, seconds};
 
 struct Peers<'a> {
     /// Peers that have not left.
@@ -39,7 +37,12 @@ pub(super) fn write(
         ("unlinked", count(|peer| !peer.linked && !peer.left)),
         ("left", count(|peer| peer.left)),
     ];
-    page.gauges(mesh_names::PEERS, "state", states)?;
+    page.gauges(
+        "covey_mesh_peers",
+        "Other gateways by state",
+        "state",
+        states,
+    )?;
     let now = SystemTime::now()
         .duration_since(UNIX_EPOCH)
         .unwrap_or_default();
@@ -65,66 +68,118 @@ impl Peers<'_> {
     fn each(
         &self,
         page: &mut Page<'_>,
-        named: Named,
+        name: &'static str,
+        help: &str,
         value: impl Fn(&PeerStatus) -> Option<f64>,
     ) -> Result<(), Error> {
         let values = self
             .present
             .iter()
             .filter_map(|peer| Some((peer.name.as_str(), value(peer)?)));
-        page.gauges(named, "peer", values)
+        page.gauges(name, help, "peer", values)
     }
 
     fn times(&self, page: &mut Page<'_>) -> Result<(), Error> {
-        self.each(page, mesh_names::EXCHANGE_TIME, |peer| {
-            Some(self.at - ms(peer.last_seen_ms?))
-        })?;
-        self.each(page, mesh_names::REPLICATED, |peer| {
-            Some(self.at - ms(peer.lag_ms?))
-        })
+        self.each(
+            page,
+            "covey_mesh_last_seen_timestamp_seconds",
+            "Time of the last exchange with a peer",
+            |peer| Some(self.at - ms(peer.last_seen_ms?)),
+        )?;
+        self.each(
+            page,
+            "covey_mesh_replicated_timestamp_seconds",
+            "Time up to which all ops of the peer are applied here",
+            |peer| Some(self.at - ms(peer.lag_ms?)),
+        )
     }
 
     fn gauges(&self, page: &mut Page<'_>) -> Result<(), Error> {
-        self.each(page, mesh_names::LINKED, |peer| Some(flag(peer.linked)))?;
-        self.each(page, mesh_names::EXCHANGE_AGE, |peer| {
-            peer.last_seen_ms.map(ms)
-        })?;
-        self.each(page, mesh_names::LAG, |peer| {
-            peer.lag_ops.map(|ops| ops as f64)
-        })?;
-        self.each(page, mesh_names::LAG_SECONDS, |peer| peer.lag_ms.map(ms))?;
-        self.each(page, mesh_names::PEER_LAG, |peer| {
-            peer.their_lag_ops.map(|ops| ops as f64)
-        })?;
-        self.each(page, mesh_names::PEER_LAG_SECONDS, |peer| {
-            peer.their_lag_ms.map(ms)
-        })?;
-        self.each(page, mesh_names::EXCHANGE_RTT, |peer| {
-            peer.rtt_us.map(seconds)
-        })?;
-        self.each(page, mesh_names::CLOCK_OFFSET, |peer| {
-            peer.offset_ms.map(|ms| ms as f64 / 1e3)
-        })
+        self.each(
+            page,
+            "covey_mesh_peer_linked",
+            "1 if the peer is connected",
+            |peer| Some(flag(peer.linked)),
+        )?;
+        self.each(
+            page,
+            "covey_mesh_last_seen_seconds",
+            "Seconds since the last exchange with a peer",
+            |peer| peer.last_seen_ms.map(ms),
+        )?;
+        self.each(
+            page,
+            "covey_mesh_lag_ops",
+            "Ops that the peer has and this gateway is missing",
+            |peer| peer.lag_ops.map(|ops| ops as f64),
+        )?;
+        self.each(
+            page,
+            "covey_mesh_lag_seconds",
+            "Time for which this gateway has been missing ops of the peer",
+            |peer| peer.lag_ms.map(ms),
+        )?;
+        self.each(
+            page,
+            "covey_mesh_peer_lag_ops",
+            "Ops that this gateway has and the peer is missing",
+            |peer| peer.their_lag_ops.map(|ops| ops as f64),
+        )?;
+        self.each(
+            page,
+            "covey_mesh_peer_lag_seconds",
+            "Time for which the peer has been missing ops of this gateway",
+            |peer| peer.their_lag_ms.map(ms),
+        )?;
+        self.each(
+            page,
+            "covey_mesh_exchange_rtt_seconds",
+            "Round-trip time of the last exchange with a peer",
+            |peer| peer.rtt_us.map(seconds),
+        )?;
+        self.each(
+            page,
+            "covey_mesh_peer_clock_offset_seconds",
+            "Offset of the clock of a peer from this one",
+            |peer| peer.offset_ms.map(|ms| ms as f64 / 1e3),
+        )
     }
 
     fn connections(&self, page: &mut Page<'_>) -> Result<(), Error> {
-        self.each(page, mesh_names::LINK_RTT, |peer| {
-            Some(seconds(self.link(peer)?.rtt_us))
-        })?;
-        self.each(page, mesh_names::LINK_WINDOW, |peer| {
-            Some(self.link(peer)?.congestion_window_bytes as f64)
-        })?;
-        self.each(page, mesh_names::LINK_QUEUED, |peer| {
-            Some(self.link(peer)?.queued_bytes as f64)
-        })?;
-        self.each(page, mesh_names::LINK_AGE, |peer| {
-            Some(ms(self.link(peer)?.up_ms))
-        })?;
+        self.each(
+            page,
+            "covey_mesh_peer_quic_rtt_seconds",
+            "Smoothed round-trip time of the connection with a peer",
+            |peer| Some(seconds(self.link(peer)?.rtt_us)),
+        )?;
+        self.each(
+            page,
+            "covey_mesh_peer_congestion_window_bytes",
+            "Congestion window of the connection with a peer",
+            |peer| Some(self.link(peer)?.congestion_window_bytes as f64),
+        )?;
+        self.each(
+            page,
+            "covey_mesh_peer_queued_bytes",
+            "Bytes in the send queues to a peer",
+            |peer| Some(self.link(peer)?.queued_bytes as f64),
+        )?;
+        self.each(
+            page,
+            "covey_mesh_peer_connection_age_seconds",
+            "Age of the present connection with a peer",
+            |peer| Some(ms(self.link(peer)?.up_ms)),
+        )?;
         let lost = self
             .present
             .iter()
             .filter_map(|peer| Some((peer.name.as_str(), self.link(peer)?.packets_lost)));
-        page.counters(mesh_names::LINK_LOST, "peer", lost)
+        page.counters(
+            "covey_mesh_peer_packets_lost",
+            "Packets lost on the present connection with a peer",
+            "peer",
+            lost,
+        )
     }
 
     /// Returns the connection of the present replica ID. An older replica ID with the same name can be connected for a moment.

@@ -11,46 +11,57 @@ use covey::index::UnknownRule;
 use covey::router::ERROR_BUCKETS_TOKENS;
 use strum::VariantArray as _;
 
-use super::page::{Page, flag};
-use crate::app::Gateway;
-use crate::telemetry::metrics::names;
+use crate::telemetry::page::{Page, flag};
 
-/// Upper bounds of the histogram of tokenization, microseconds.
-const TOKENIZE_BUCKETS_US: [u64; 10] = [
-    50, 100, 250, 500, 1_000, 2_500, 5_000, 10_000, 50_000, 250_000,
-];
 const OUTCOMES: [&str; 3] = ["exact", "over", "under"];
 
-pub(super) fn write(page: &mut Page<'_>, gateway: &Gateway) -> Result<(), Error> {
-    page.latency(
-        names::TOKENIZE,
-        &gateway.counters().tokenize,
-        TOKENIZE_BUCKETS_US,
-    )?;
+pub(super) fn write(page: &mut Page<'_>, router: &Router) -> Result<(), Error> {
     page.gauge(
-        names::TOKENIZER_CACHE,
-        gateway.router().config().tokens.cached_bytes() as f64,
+        "covey_gateway_tokenizer_cache_bytes",
+        "Size of the cache of token ids",
+        router.config().tokens.cached_bytes() as f64,
     )?;
-    page.counters(names::UNTOKENIZED, "reason", gateway.router().untokenized())?;
-    let pending = gateway.router().pending_prompts();
-    page.gauge(names::PENDING, pending.current as f64)?;
-    page.counter(names::PENDING_DROPPED, pending.dropped)?;
-    write_curves(page, gateway.router())?;
-    write_pools(page, &gateway.router().roster())?;
-    let outcomes = gateway.router().predictions();
+    page.counters(
+        "covey_gateway_untokenized_requests",
+        "Requests looked up by text for lack of token ids, by reason",
+        "reason",
+        router.untokenized(),
+    )?;
+    let pending = router.pending_prompts();
+    page.gauge(
+        "covey_gateway_pending_prompts",
+        "Prompts that this gateway announces until their placements arrive",
+        pending.current as f64,
+    )?;
+    page.counter(
+        "covey_gateway_dropped_pending_prompts",
+        "Pending prompts that were dropped at the bound of a key or worker",
+        pending.dropped,
+    )?;
+    write_curves(page, router)?;
+    write_pools(page, &router.roster())?;
+    write_accuracy(page, router)
+}
+
+fn write_accuracy(page: &mut Page<'_>, router: &Router) -> Result<(), Error> {
+    let outcomes = router.predictions();
     let missing = UnknownRule::VARIANTS.iter().map(|unknown| unknown.name());
     page.counters(
-        names::UNKNOWN_LANES,
+        "covey_gateway_unknown_lanes_requests",
+        "Requests routed without KV events because the lanes of their worker \
+         are not fully known, by what is missing",
         "why",
         missing.zip(outcomes.unknown_rules),
     )?;
     page.counters(
-        names::PREDICTIONS,
+        "covey_gateway_prediction_requests",
+        "Predictions by token ids: exact, too high (over), too low (under)",
         "outcome",
         OUTCOMES.into_iter().zip(outcomes.requests),
     )?;
     page.counters(
-        names::PREDICTION_TOKENS,
+        "covey_gateway_prediction_tokens",
+        "Tokens predicted and reported, only predicted, only reported",
         "outcome",
         OUTCOMES.into_iter().zip(outcomes.tokens),
     )?;
@@ -62,7 +73,8 @@ pub(super) fn write(page: &mut Page<'_>, gateway: &Gateway) -> Result<(), Error>
     let [_, over, under] = outcomes.tokens;
     let count = outcomes.errors.iter().sum();
     page.histogram(
-        names::PREDICTION_ERROR,
+        "covey_gateway_prediction_error_tokens",
+        "Tokens between prediction and report",
         (over + under) as f64,
         count,
         &buckets,
@@ -72,7 +84,7 @@ pub(super) fn write(page: &mut Page<'_>, gateway: &Gateway) -> Result<(), Error>
         (diagnosis.requests > 0).then(|| (worker.id().to_string(), diagnosis.mismatch))
     };
     let judged: Vec<(String, Option<Mismatch>)> =
-        gateway.router().roster().workers().filter_map(of).collect();
+        router.roster().workers().filter_map(of).collect();
     let gauges = judged.iter().flat_map(|(worker, found)| {
         Mismatch::ALL.map(|mismatch| {
             (
@@ -82,7 +94,12 @@ pub(super) fn write(page: &mut Page<'_>, gateway: &Gateway) -> Result<(), Error>
             )
         })
     });
-    page.gauges_by_two(names::WORKER_MISMATCH, ["worker", "why"], gauges)
+    page.gauges_by_two(
+        "covey_worker_prediction_mismatch",
+        "1 for the probable cause of wrong predictions",
+        ["worker", "why"],
+        gauges,
+    )
 }
 
 /// Writes what the gateway has learned about each pool.
@@ -92,7 +109,12 @@ fn write_pools(page: &mut Page<'_>, roster: &Roster) -> Result<(), Error> {
     let sizes = pools
         .iter()
         .map(|(model, pool)| (model.as_str(), pool.bytes_per_token()));
-    page.gauges(names::MODEL_TOKEN_SIZE, "model", sizes)?;
+    page.gauges(
+        "covey_model_token_size_bytes",
+        "Mean size of a token in the texts of the pool, learned from reports",
+        "model",
+        sizes,
+    )?;
     let checks = pools.iter().flat_map(|(model, pool)| {
         pool.checks().map(|(kind, result)| {
             let cause = result.state.cause();
@@ -104,7 +126,13 @@ fn write_pools(page: &mut Page<'_>, roster: &Roster) -> Result<(), Error> {
             (labels, flag(cause.is_none()))
         })
     });
-    page.gauges_by(names::MODEL_SELF_CHECK, ["model", "kind", "why"], checks)
+    page.gauges_by(
+        "covey_model_self_check_passed",
+        "1 if KV events overrule placements for this kind of request; else 0, \
+         with the likely cause",
+        ["model", "kind", "why"],
+        checks,
+    )
 }
 
 /// Writes the cache curves that are known.
@@ -115,11 +143,22 @@ fn write_curves(page: &mut Page<'_>, router: &Router) -> Result<(), Error> {
     let actual = curves
         .iter()
         .map(|(model, curve)| (model.as_str(), curve.actual));
-    page.gauges(names::POOL_HIT_RATIO, "model", actual)?;
+    page.gauges(
+        "covey_pool_hit_ratio",
+        "Share of the recent prompts of all gateways that their workers had, by the placements",
+        "model",
+        actual,
+    )?;
     let sizes = CURVE_SIZES.map(|size| size.to_string());
     let points = curves.iter().flat_map(|(model, curve)| {
         let points = sizes.iter().zip(curve.hit_ratios);
         points.map(move |(size, ratio)| (model.as_str(), size.as_str(), ratio))
     });
-    page.gauges_by_two(names::POOL_CACHE_CURVE, ["model", "size"], points)
+    page.gauges_by_two(
+        "covey_pool_cache_curve_hit_ratio",
+        "Hit ratio of the same prompts with one pooled LRU cache; the size is a \
+         multiple of the pool's capacity",
+        ["model", "size"],
+        points,
+    )
 }

@@ -80,6 +80,7 @@ mod tests {
         assert_eq!(boot_unix_seconds("cpu 1\nbtime 17\n"), Some(17.0));
     }
 
+    #[cfg(target_os = "linux")]
     #[test]
     fn this_process_has_plausible_values() {
         let now = std::time::SystemTime::now()

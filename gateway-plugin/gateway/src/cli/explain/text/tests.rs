@@ -1,12 +1,12 @@
 //! The text of a complete decision, and its variants.
 
 use super::*;
-use crate::telemetry::ViewShown;
+use crate::telemetry::IndexVersion;
 
-fn candidate(worker: &str, predicted_tokens: u64, queued_tokens: u64) -> CandidateShown {
+fn candidate(worker: &str, predicted_tokens: u64, queued_tokens: u64) -> CandidateView {
     let uncached_tokens = 12_040 - predicted_tokens;
     let evicted_tokens = uncached_tokens / 4;
-    CandidateShown {
+    CandidateView {
         worker: worker.to_owned(),
         predicted_tokens,
         queued_tokens,
@@ -18,8 +18,8 @@ fn candidate(worker: &str, predicted_tokens: u64, queued_tokens: u64) -> Candida
     }
 }
 
-fn hit() -> DecisionShown {
-    DecisionShown {
+fn hit() -> DecisionView {
+    DecisionView {
         role: "both".to_owned(),
         request_id: "r-17".to_owned(),
         attempt: 1,
@@ -29,26 +29,26 @@ fn hit() -> DecisionShown {
         reason: "holder".to_owned(),
         outcome: "hit".to_owned(),
         looked_up_by: "tokens".to_owned(),
-        sources: SourcesShown {
+        sources: SourcesView {
             placed_tokens: 11_900,
             event_tokens: 11_264,
             events_overrule: true,
             kind: "chat".to_owned(),
             self_check: Some("passed".to_owned()),
-            ..SourcesShown::default()
+            ..SourcesView::default()
         },
         prompt_tokens: 12_040,
         waited_ms: 0,
         chosen: candidate("w1", 11_264, 1_200),
         runners_up: vec![candidate("w0", 4_096, 300), candidate("w3", 0, 0)],
         shadow: None,
-        view: ViewShown {
+        view: IndexVersion {
             replica_id: 1,
             changes: 1_284,
             age_ms: 2,
         },
         lookup_us: 31,
-        answer: AnswerShown {
+        answer: AnswerView {
             state: "completed".to_owned(),
             fault: None,
             status: None,
@@ -59,9 +59,9 @@ fn hit() -> DecisionShown {
     }
 }
 
-type Change = fn(&mut DecisionShown);
+type Change = fn(&mut DecisionView);
 
-fn shown(decision: DecisionShown) -> String {
+fn shown(decision: DecisionView) -> String {
     text(&DecisionsReport {
         gateway: "gw-a".to_owned(),
         decisions: vec![decision],

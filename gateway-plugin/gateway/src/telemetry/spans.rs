@@ -9,20 +9,19 @@ use covey_crdt::id::WorkerId;
 use tracing::field::{Empty, display};
 use tracing::{Span, debug_span};
 
+use super::DECISION_TARGET;
+use super::attempt::{Attempt, Ending};
+use super::summary::Summary;
 use crate::http::fault::Fault;
 use covey::Decision;
-use covey::router::End;
 
-/// Target of all spans of decisions.
-pub(crate) const DECISION_TARGET: &str = "covey::decision";
-
-/// Trace of one request. Clones share the span of the request, which ends with the last of them.
-#[derive(Clone, Debug)]
-pub(crate) struct Trace {
+/// The span of one request, from which those of its stages start.
+#[derive(Debug)]
+pub(crate) struct Spans {
     request: Span,
 }
 
-impl Trace {
+impl Spans {
     /// Starts the span of a request. If the client sent a `traceparent`, the span belongs to its trace.
     pub(crate) fn new(route: &'static str, headers: &HeaderMap) -> Self {
         let request = debug_span!(
@@ -39,18 +38,18 @@ impl Trace {
     }
 
     /// Starts the span for receiving the request body.
-    pub(crate) fn receive_span(&self) -> Span {
+    pub(crate) fn receive(&self) -> Span {
         debug_span!(target: DECISION_TARGET, parent: &self.request, "receive", covey.body_bytes = Empty)
     }
 
     /// Starts the span for rendering and hashing the prompt.
-    pub(crate) fn render_span(&self) -> Span {
+    pub(crate) fn render(&self) -> Span {
         debug_span!(target: DECISION_TARGET, parent: &self.request, "render")
     }
 
     /// Starts the span for selecting a worker. Spans inside the decision become its children if it is entered. The span of the
     /// request must not be entered: for OpenTelemetry, a span ends when it is exited.
-    pub(crate) fn route_span(&self) -> Span {
+    pub(crate) fn route(&self) -> Span {
         debug_span!(
             target: DECISION_TARGET, parent: &self.request, "route", covey.worker = Empty, covey.outcome = Empty,
             covey.reason = Empty, covey.prompt_tokens = Empty, covey.predicted_tokens = Empty,
@@ -60,7 +59,7 @@ impl Trace {
     }
 
     /// Starts the span for waiting until a worker sends the first output or fails.
-    pub(crate) fn first_byte_span(&self, worker: &WorkerId) -> Span {
+    pub(crate) fn first_byte(&self, worker: &WorkerId) -> Span {
         debug_span!(
             target: DECISION_TARGET, parent: &self.request, "first_byte", otel.kind = "client",
             otel.status_code = Empty, covey.worker = %worker, covey.fault = Empty,
@@ -68,48 +67,51 @@ impl Trace {
     }
 
     /// Starts the span for the rest of the response.
-    pub(crate) fn answer_span(&self) -> Span {
+    pub(crate) fn answer(&self) -> Span {
         debug_span!(target: DECISION_TARGET, parent: &self.request, "answer", otel.status_code = Empty, covey.fault = Empty)
     }
 
-    /// Records the decision that led to the client's response.
-    pub(crate) fn record_decision(&self, decision: &Decision) {
-        record_decision(&self.request, decision);
-    }
-
-    /// Records the number of cached prompt tokens that the worker reported.
-    pub(crate) fn record_cached_tokens(&self, cached_tokens: u64) {
-        self.request
-            .record("covey.reported_tokens", signed(cached_tokens));
-    }
-
-    /// Records the status code that the client receives.
-    pub(crate) fn record_status(&self, status: u16) {
-        self.request
-            .record("http.response.status_code", i64::from(status));
-        if status >= 500 {
-            self.request.record("otel.status_code", "ERROR");
+    /// Adds the result to the span of the request.
+    pub(super) fn end(&self, summary: &Summary<'_>) {
+        let span = &self.request;
+        if span.is_disabled() {
+            return;
         }
-    }
-
-    /// Records that the gateway rejected the request.
-    pub(crate) fn record_rejection(&self, fault: Fault) {
-        self.request.record("covey.fault", fault.name());
-    }
-
-    /// Records the end of a response that has started.
-    pub(crate) fn record_end(&self, end: End) {
-        let name = match end {
-            End::Completed => "completed",
-            End::Aborted => "aborted",
-            End::Failed => "failed",
-        };
-        self.request.record("covey.end", name);
-    }
-
-    /// Records that a response failed after its start. No other worker can continue it.
-    pub(crate) fn record_failure(&self, fault: Fault) {
-        record_failure(&self.request, fault);
+        if let Some(attempt) = summary.generating {
+            let mut decision = Decision::clone(&attempt.decision);
+            // The cache of the prefill worker is the one that counts.
+            let computing = &summary.prefill.unwrap_or(attempt).decision;
+            (decision.outcome, decision.chosen.predicted_tokens) =
+                (computing.outcome, computing.chosen.predicted_tokens);
+            record_decision(span, &decision);
+        }
+        let started = summary
+            .generating
+            .filter(|attempt| attempt.first_token.get().is_some());
+        let end = started.and_then(Attempt::ending).map(|ending| {
+            if ending == Ending::Unread {
+                Ending::Completed
+            } else {
+                ending
+            }
+        });
+        let texts = [
+            ("covey.end", end.map(Ending::name)),
+            ("covey.fault", summary.fault.map(Fault::name)),
+            (
+                "otel.status_code",
+                (summary.status >= 500).then_some("ERROR"),
+            ),
+        ];
+        for (field, text) in texts.into_iter().filter(|(_, text)| text.is_some()) {
+            span.record(field, text);
+        }
+        if let Some(tokens) = summary.tokens.cached {
+            span.record("covey.reported_tokens", signed(tokens));
+        }
+        if let Some((status, _)) = summary.facts.responded {
+            span.record("http.response.status_code", i64::from(status));
+        }
     }
 }
 

@@ -22,14 +22,15 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::Notify;
 use tracing::debug;
 
-use super::connections::Slot;
-use super::outbox::{Delivery, Kind, Outbox};
-use super::streams::Streams;
-use super::supervisor::supervised;
-use crate::app::gateway::Gateway;
-use crate::proxy::body::ClientBody;
-use crate::proxy::forward;
-use crate::proxy::tunnel::Tunnel;
+use super::body::ClientBody;
+use super::forward;
+use super::frontend::Frontend;
+use super::tunnel::Tunnel;
+use crate::http::connections::Slot;
+use crate::http::listener::Protocol;
+use crate::http::outbox::{Delivery, Kind, Outbox};
+use crate::http::streams::Streams;
+use crate::http::supervisor::supervised;
 
 /// Time in which a client must send the head of its next request. It is longer than the idle time
 /// of common load balancers (60 s), so that they close idle connections, not the gateway.
@@ -50,8 +51,8 @@ const CONNECTION_WINDOW_BYTES: u32 = 16 * STREAM_WINDOW_BYTES;
 const SEND_BUFFER_BYTES: usize = 64 << 10;
 
 /// State that the requests of one connection share.
-pub(super) struct ClientConnection {
-    gateway: Arc<Gateway>,
+struct ClientConnection {
+    frontend: Arc<Frontend>,
     slot: Arc<Slot>,
     outbox: Arc<Outbox>,
     streams: Streams,
@@ -61,18 +62,18 @@ pub(super) struct ClientConnection {
     tunnel: Mutex<Option<Box<Tunnel>>>,
 }
 
-impl ClientConnection {
-    /// Serves a connection until it ends. After `stopped` has completed, it ends with its last
-    /// request or with its WebSocket session.
-    pub(super) async fn serve(
-        gateway: Arc<Gateway>,
+impl Protocol for Frontend {
+    const HAS_IDLE_TIMEOUT: bool = true;
+
+    async fn serve(
+        self: Arc<Self>,
+        stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
         slot: Arc<Slot>,
         outbox: Arc<Outbox>,
-        stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
-        stopped: impl Future<Output = ()>,
+        stopped: impl Future<Output = ()> + Send,
     ) {
-        let this = Arc::new(Self {
-            gateway,
+        let this = Arc::new(ClientConnection {
+            frontend: self,
             slot,
             outbox,
             streams: Streams::default(),
@@ -86,7 +87,9 @@ impl ClientConnection {
             tunnel.run().await;
         }
     }
+}
 
+impl ClientConnection {
     async fn serve_requests(
         self: &Arc<Self>,
         stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
@@ -128,12 +131,7 @@ impl ClientConnection {
             self.streams.disable_timeout();
         }
         // Boxed, so that a response that waits for its client does not keep the memory of this future.
-        let mut response = Box::pin(forward::handle(
-            Arc::clone(&self.gateway),
-            &self.slot,
-            request,
-        ))
-        .await;
+        let mut response = Box::pin(forward::handle(&self.frontend, &self.slot, request)).await;
         if is_http2 && is_head {
             // hyper omits the body only with HTTP/1.1.
             *response.body_mut() = ClientBody::Whole(None);
@@ -146,7 +144,7 @@ impl ClientConnection {
         };
         if let Some(tunnel) = response.body_mut().take_tunnel() {
             *self.tunnel.lock() = Some(tunnel);
-        } else if self.gateway.is_draining() {
+        } else if self.frontend.lifecycle.is_draining() {
             // The client opens its next connection to another gateway.
             if is_http2 {
                 self.go_away.notify_one();
@@ -158,7 +156,7 @@ impl ClientConnection {
         if !is_http2 {
             return Ok(response.map(Delivery::direct));
         }
-        let timeout = self.gateway.config.load().limits.send_timeout;
+        let timeout = self.frontend.config.load().limits.send_timeout;
         Ok(self.outbox.send(response, kind, timeout))
     }
 }

@@ -3,22 +3,14 @@
 //! The files are polled, because Kubernetes replaces a mounted file by changing a link above it. The hash key never changes while
 //! a gateway runs. Not here: the effect of new secrets on links (`covey-mesh`).
 
-use std::sync::Arc;
-use std::time::Duration;
-
 use covey_crdt::hash::HashKey;
 use covey_mesh::input::Problem;
 use covey_mesh::net::{Mesh, Secrets};
-use tokio::task::spawn_blocking;
-use tokio::time::sleep;
 use tracing::{info, warn};
 
-use super::Gateway;
 use crate::config::{ClientProtocol, Config, MeshKeys};
 use crate::status::own::problem;
 use crate::status::{IncidentKind, SecretProblem};
-
-const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The secrets that the mesh uses, and what is wrong with their files.
 pub(crate) struct Rotation {
@@ -35,7 +27,7 @@ pub(crate) struct Rotation {
 
 impl Rotation {
     /// Creates the state of a gateway whose mesh has started with `config`.
-    pub(super) fn new(config: &Config) -> Self {
+    pub(crate) fn new(config: &Config) -> Self {
         let mesh = &config.covey.mesh;
         let net = mesh.net.as_ref();
         Self {
@@ -65,7 +57,7 @@ impl Rotation {
 
     /// Applies the result of a poll if the previous poll had the same one. A single poll can see a file that is half written, or
     /// one file before an update and another one after it. It could then drop a secret that peers still present.
-    fn on_poll(&mut self, mesh: &Mesh, read: Result<MeshKeys, String>) {
+    pub(super) fn on_poll(&mut self, mesh: &Mesh, read: Result<MeshKeys, String>) {
         if self.last_read.as_ref() != Some(&read) {
             (self.last_read, self.is_last_read_applied) = (Some(read), false);
         } else if !self.is_last_read_applied {
@@ -73,7 +65,7 @@ impl Rotation {
         }
     }
 
-    fn apply(&mut self, mesh: &Mesh, read: Result<MeshKeys, String>) {
+    pub(super) fn apply(&mut self, mesh: &Mesh, read: Result<MeshKeys, String>) {
         let applied = read.as_ref().map_err(String::clone).and_then(|keys| {
             let secrets = Secrets::new(&keys.secret, &keys.accepted);
             let secrets = secrets.map_err(|error| error.to_string())?;
@@ -112,36 +104,5 @@ impl Rotation {
             (true, false) => is_rotating.then_some(SecretProblem::DerivedKey),
             (false, _) => is_changed.then_some(SecretProblem::KeyFileChanged),
         }
-    }
-}
-
-impl Gateway {
-    /// Reads the secret files; `None` if the mesh is off. The caller holds the lock `reloading`, so that the paths stay current.
-    fn read_secrets(&self) -> Option<Result<MeshKeys, String>> {
-        self.mesh().bound_address()?;
-        let read = self.config().secret_files.as_ref()?.read();
-        Some(read.map_err(|error| error.to_string()))
-    }
-
-    /// Applies the secret files at once, as part of a reload.
-    pub(super) fn reload_secrets(&self) {
-        if let Some(read) = self.read_secrets() {
-            self.rotation.lock().apply(self.mesh(), read);
-        }
-    }
-}
-
-/// Polls the secret files until the task is aborted.
-pub(super) async fn watch(gateway: Arc<Gateway>) {
-    loop {
-        sleep(POLL_INTERVAL).await;
-        let gateway = Arc::clone(&gateway);
-        let _ = spawn_blocking(move || {
-            let _lock = gateway.reloading.lock();
-            if let Some(read) = gateway.read_secrets() {
-                gateway.rotation.lock().on_poll(gateway.mesh(), read);
-            }
-        })
-        .await;
     }
 }

@@ -1,13 +1,18 @@
 //! JSON form of a decision. The admin port returns it, and `covey explain` reads it. Unknown fields are ignored, so that both can have
 //! different versions.
-//!
-//! Not here: the stored form (`entry`).
 
+use std::time::Duration;
+
+use covey::fleet::CheckState;
+use covey::index::Version;
+use covey::router::Candidate;
 use serde::{Deserialize, Serialize};
+
+use crate::telemetry::attempt::{Attempt, Ending};
 
 /// A worker that was compared.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct CandidateShown {
+pub struct CandidateView {
     /// ID of the worker.
     pub worker: String,
     /// Prompt tokens that the worker was predicted to have cached.
@@ -32,7 +37,7 @@ pub struct CandidateShown {
 
 /// The cached tokens of the prompt at the selected worker, by each source of coverage.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct SourcesShown {
+pub struct SourcesView {
     /// By placements.
     pub placed_tokens: u64,
     /// By pending prompts.
@@ -59,7 +64,7 @@ pub struct SourcesShown {
 
 /// The choice that the mesh would have made.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ShadowShown {
+pub struct ShadowView {
     /// ID of the worker.
     pub worker: String,
     /// Prompt tokens that this worker was predicted to have cached.
@@ -70,7 +75,7 @@ pub struct ShadowShown {
 
 /// Version of the index that was used for the decision.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ViewShown {
+pub struct IndexVersion {
     /// Number of the replica ID of the gateway's mesh member, from 1.
     pub replica_id: u64,
     /// Number of changes applied under this replica ID.
@@ -81,7 +86,7 @@ pub struct ViewShown {
 
 /// Result of the request.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct AnswerShown {
+pub struct AnswerView {
     /// `waiting`, `answering`, `completed`, `aborted` (by the client), `failed`, `refused`, or `unread` (complete, but the gateway could
     /// not read all of it).
     pub state: String,
@@ -99,7 +104,7 @@ pub struct AnswerShown {
 
 /// A routing decision.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct DecisionShown {
+pub struct DecisionView {
     /// ID of the request.
     pub request_id: String,
     /// Number of the attempt, from 1. Each attempt uses another worker.
@@ -118,26 +123,123 @@ pub struct DecisionShown {
     pub looked_up_by: String,
     /// The sources of the prediction for the selected worker.
     #[serde(default)]
-    pub sources: SourcesShown,
+    pub sources: SourcesView,
     /// Length of the prompt in tokens.
     pub prompt_tokens: u64,
     /// Time in the gateway's queue, because requests waited in every engine, in milliseconds.
     #[serde(default)]
     pub waited_ms: u64,
     /// The selected worker.
-    pub chosen: CandidateShown,
+    pub chosen: CandidateView,
     /// The part of the request that this worker processes: `both` for all of it, `prefill` or `decode`.
     #[serde(default)]
     pub role: String,
     /// The other workers that were compared.
-    pub runners_up: Vec<CandidateShown>,
+    pub runners_up: Vec<CandidateView>,
     /// The choice of the mesh, if it is only reported.
     #[serde(default)]
-    pub shadow: Option<ShadowShown>,
+    pub shadow: Option<ShadowView>,
     /// Version of the index.
-    pub view: ViewShown,
+    pub view: IndexVersion,
     /// Time for hashing, lookup and selection, in microseconds.
     pub lookup_us: u64,
     /// Result of the request.
-    pub answer: AnswerShown,
+    pub answer: AnswerView,
+}
+
+/// Returns the present state of an attempt.
+pub(super) fn of(attempt: &Attempt) -> DecisionView {
+    let decided = &attempt.decision;
+    let view = |candidate: &Candidate| CandidateView {
+        worker: candidate.worker.to_string(),
+        predicted_tokens: candidate.predicted_tokens,
+        queued_tokens: candidate.terms.queued,
+        uncached_tokens: candidate.terms.uncached,
+        evicted_tokens: candidate.terms.evicted,
+        delay_tokens: candidate.terms.delay,
+        busy_tokens: candidate.terms.busy,
+        score: candidate.score,
+    };
+    let Version {
+        replica_id,
+        changes,
+    } = decided.version;
+    DecisionView {
+        request_id: attempt.request_id.to_string(),
+        attempt: decided.attempt as usize,
+        unix_ms: attempt.unix_ms,
+        age_ms: millis(attempt.started.elapsed()),
+        policy: decided.policy.name().to_owned(),
+        reason: decided.reason.name().to_owned(),
+        outcome: decided.outcome.name().to_owned(),
+        looked_up_by: if decided.prediction.is_estimate {
+            "bytes"
+        } else {
+            "tokens"
+        }
+        .to_owned(),
+        sources: sources(attempt),
+        prompt_tokens: decided.prompt_tokens,
+        waited_ms: millis(decided.waited),
+        chosen: view(&decided.chosen),
+        role: decided.role.name().to_owned(),
+        runners_up: decided.runners_up.iter().map(view).collect(),
+        shadow: decided.shadow.as_ref().map(|shadow| ShadowView {
+            worker: shadow.worker.to_string(),
+            predicted_tokens: shadow.predicted_tokens,
+            selected_tokens: shadow.selected_tokens,
+        }),
+        view: IndexVersion {
+            replica_id,
+            changes,
+            age_ms: millis(decided.view_age),
+        },
+        lookup_us: decided.lookup_us,
+        answer: answer(attempt),
+    }
+}
+
+fn sources(attempt: &Attempt) -> SourcesView {
+    let (prediction, check) = (&attempt.decision.prediction, attempt.decision.check);
+    SourcesView {
+        placed_tokens: prediction.placed_tokens,
+        pending_tokens: prediction.pending_tokens,
+        event_tokens: prediction.stored.tokens,
+        limits: prediction
+            .stored
+            .limits()
+            .map(|limit| limit.to_string())
+            .collect(),
+        unknown_rule: prediction
+            .stored
+            .unknown
+            .map(|unknown| unknown.advice().to_owned()),
+        events_overrule: prediction.events_overrule,
+        lowered_tokens: prediction.claimed_tokens - prediction.tokens,
+        kind: attempt.decision.kind.to_string(),
+        self_check: check.map(|check| check.name().to_owned()),
+        cause: check
+            .and_then(CheckState::cause)
+            .map(|cause| cause.to_string()),
+    }
+}
+
+fn answer(attempt: &Attempt) -> AnswerView {
+    let (first_token, result) = (attempt.first_token.get(), attempt.result.get());
+    let (ending, usage) = (attempt.ending(), result.and_then(|result| result.usage));
+    let pending = first_token.map_or("waiting", |_| "answering");
+    AnswerView {
+        state: ending.map_or(pending, Ending::name).to_owned(),
+        fault: ending
+            .and_then(Ending::fault)
+            .map(|fault| fault.name().to_owned()),
+        status: result.and_then(|result| result.status.filter(|_| result.ending.is_refusal())),
+        ttft_ms: first_token.map(|at| millis(*at - attempt.started)),
+        reported_prompt_tokens: usage.map(|usage| usage.prompt_tokens),
+        reported_cached_tokens: usage.and_then(|usage| usage.cached_tokens),
+    }
+}
+
+fn millis(time: Duration) -> u64 {
+    u64::try_from(time.as_millis()).unwrap_or(u64::MAX)
 }

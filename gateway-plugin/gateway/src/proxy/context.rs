@@ -1,0 +1,69 @@
+//! [`RequestContext`]: the state that all attempts of one request share.
+
+use std::sync::Arc;
+
+use axum::http::Response;
+use covey::{Api, Client, Rejection};
+use tracing::{debug, warn};
+
+use super::frontend::Frontend;
+use super::in_flight::InFlight;
+use super::readers::Job;
+use crate::http::fault::{self, Fault};
+use crate::http::keys::KeyGuard;
+use crate::telemetry::log_limit::LogLimit;
+use crate::telemetry::record::RequestRecord;
+
+/// A request that is within the limits.
+#[derive(Clone)]
+pub(crate) struct RequestContext {
+    pub(crate) frontend: Arc<Frontend>,
+    /// Dropped before `in_flight`, so that the metrics have a request that is no longer in flight.
+    pub(crate) record: Arc<RequestRecord>,
+    pub(super) in_flight: Arc<InFlight>,
+}
+
+impl RequestContext {
+    /// Admits a request, unless its client has used its share of `limits.requests`.
+    pub(crate) fn enter(
+        frontend: &Arc<Frontend>,
+        record: &Arc<RequestRecord>,
+        client: Client,
+        key: Option<KeyGuard>,
+    ) -> Result<Self, Fault> {
+        Ok(Self {
+            in_flight: frontend.enter(client, key).ok_or(Fault::Overloaded)?,
+            frontend: Arc::clone(frontend),
+            record: Arc::clone(record),
+        })
+    }
+
+    /// Runs work on a body of this API and size, on another thread if it could delay other requests.
+    pub(super) fn read_body<T: Send + 'static>(
+        &self,
+        api: Option<Api>,
+        body_bytes: usize,
+        work: impl FnOnce() -> T + Send + 'static,
+    ) -> impl Future<Output = T> {
+        let job = Job {
+            in_flight: &self.in_flight,
+            body_bytes,
+            is_slow: self.frontend.router.is_slow_to_read(api, body_bytes),
+            has_several_keys: self.frontend.config.load().keys.len() > 1,
+        };
+        self.frontend.readers.run(job, work)
+    }
+
+    /// Records that the router has rejected the request, and returns its response.
+    pub(crate) fn reject<B: From<String>>(&self, rejection: &Rejection) -> Response<B> {
+        let (fault, request_id) = (Fault::from(rejection), self.record.id.as_str());
+        static LINES: LogLimit = LogLimit::new();
+        if fault == Fault::NoWorker && LINES.allows() {
+            warn!(request_id, "a request failed: {rejection}");
+        } else {
+            debug!(request_id, "a request was rejected: {rejection}");
+        }
+        self.record.rejected(fault);
+        fault::rejected(rejection)
+    }
+}

@@ -1,0 +1,35 @@
+//! [`Frontend`]: the parts that the proxy and the picker need for a request.
+
+use std::sync::Arc;
+
+use covey::{Client, Router};
+
+use super::in_flight::InFlight;
+use super::readers::Readers;
+use super::upstream::Upstream;
+use crate::config::SharedConfig;
+use crate::http::budgets::Budgets;
+use crate::http::keys::{KeyGuard, Keys};
+use crate::lifecycle::Lifecycle;
+use crate::telemetry::record::Telemetry;
+
+/// The state that all requests share.
+pub(crate) struct Frontend {
+    pub(crate) config: SharedConfig,
+    pub(crate) router: Arc<Router>,
+    pub(crate) lifecycle: Arc<Lifecycle>,
+    pub(crate) keys: Arc<Keys>,
+    pub(crate) budgets: Arc<Budgets>,
+    pub(crate) telemetry: Arc<Telemetry>,
+    pub(crate) upstream: Upstream,
+    pub(crate) readers: Readers,
+}
+
+impl Frontend {
+    /// Counts a request as in flight. Returns `None` if its client has used its share of `limits.requests`.
+    pub(super) fn enter(&self, client: Client, key: Option<KeyGuard>) -> Option<Arc<InFlight>> {
+        let share = self.budgets.requests.take_one(client.id)?;
+        let gauge = self.telemetry.counters.in_flight.clone();
+        Some(Arc::new(InFlight::new(client, key, share, gauge)))
+    }
+}

@@ -1,0 +1,141 @@
+//! [`Reloader`]: applies new settings, secrets and addresses of workers to a running gateway. Requests in flight
+//! continue.
+
+mod rotation;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use covey::Covey;
+use parking_lot::Mutex;
+use tokio::task::spawn_blocking;
+use tokio::time::sleep;
+use tracing::{info, warn};
+
+pub(crate) use self::rotation::Rotation;
+use crate::config::{Config, ConfigError, ConfigSource, MeshKeys, SharedConfig};
+use crate::discovery::Services;
+use crate::http::budgets::Budgets;
+use crate::http::keys::Keys;
+
+const SECRETS_POLL_INTERVAL: Duration = Duration::from_millis(500);
+
+/// The only writer of the configuration, and of the parts that depend on it.
+pub(crate) struct Reloader {
+    /// Its lock makes all changes take turns.
+    pub(crate) source: Mutex<ConfigSource>,
+    pub(crate) config: SharedConfig,
+    pub(crate) covey: Arc<Covey>,
+    pub(crate) keys: Arc<Keys>,
+    pub(crate) budgets: Arc<Budgets>,
+    pub(crate) services: Arc<Services>,
+    pub(crate) rotation: Mutex<Rotation>,
+}
+
+impl Reloader {
+    /// Reads the configuration again, which may read large files. Returns the settings that need a restart.
+    pub(crate) fn reload(&self) -> Result<Vec<&'static str>, ConfigError> {
+        let source = self.source.lock();
+        let result = source().and_then(|new| self.apply(new));
+        // Also after an error in another setting, because a revocation must not wait.
+        if let Some(read) = self.read_secrets() {
+            self.rotation.lock().apply(self.covey.mesh(), read);
+        }
+        match &result {
+            Ok(fixed) if fixed.is_empty() => info!("configuration reloaded"),
+            Ok(fixed) => warn!(
+                settings = fixed.join(", "),
+                "configuration reloaded; these settings need a restart"
+            ),
+            Err(error) => warn!("the configuration is invalid, nothing has changed: {error}"),
+        }
+        result
+    }
+
+    fn apply(&self, new: Config) -> Result<Vec<&'static str>, ConfigError> {
+        let old = self.config.load_full();
+        let fixed = old.fixed_differences(&new);
+        let found = self.services.found.lock().clone();
+        let workers = new.workers.replacing(&old.covey, &found)?;
+        let covey = covey::Config {
+            workers,
+            ..new.covey.clone()
+        };
+        let reconfigured = self.covey.reconfigure(covey.clone());
+        reconfigured.map_err(|error| ConfigError::new("configuration", error))?;
+        self.keys.replace(&new.keys);
+        self.budgets.configure(&new);
+        self.config.store(Arc::new(Config {
+            listen: old.listen,
+            admin_listen: old.admin_listen,
+            covey: covey::Config {
+                workers: covey.workers,
+
+                // Without the settings that need a restart.
+                ..(*self.covey.router().config()).clone()
+            },
+            decisions: old.decisions,
+            log: old.log.clone(),
+            traces: old.traces.clone(),
+            protocol: old.protocol,
+            test_hooks: old.test_hooks,
+            ..new
+        }));
+        self.services.reloaded.notify_one();
+        Ok(fixed)
+    }
+
+    /// Uses the addresses of the services. Nothing happens if the workers are the same.
+    pub(crate) fn use_found(&self) -> Result<(), ConfigError> {
+        let _lock = self.source.lock();
+        let config = self.config.load_full();
+        let found = self.services.found.lock().clone();
+        let workers = config.workers.replacing(&config.covey, &found)?;
+        if workers != config.covey.workers {
+            let (count, drained) = (
+                workers.len(),
+                workers.iter().filter(|worker| worker.is_drained).count(),
+            );
+            let covey = covey::Config {
+                workers,
+                ..config.covey.clone()
+            };
+            self.covey
+                .reconfigure(covey.clone())
+                .map_err(|error| ConfigError::new("workers", error))?;
+            self.config.store(Arc::new(Config {
+                covey,
+                ..(*config).clone()
+            }));
+            info!(
+                workers = count,
+                not_ready = drained,
+                "the workers have changed"
+            );
+        }
+        Ok(())
+    }
+
+    /// Polls the secret files until the task is aborted.
+    pub(crate) async fn watch_secrets(self: Arc<Self>) {
+        loop {
+            sleep(SECRETS_POLL_INTERVAL).await;
+            let this = Arc::clone(&self);
+            let _ = spawn_blocking(move || {
+                // With the lock, the paths stay current.
+                let _lock = this.source.lock();
+                if let Some(read) = this.read_secrets() {
+                    this.rotation.lock().on_poll(this.covey.mesh(), read);
+                }
+            })
+            .await;
+        }
+    }
+
+    /// Returns `None` if the mesh is off.
+    fn read_secrets(&self) -> Option<Result<MeshKeys, String>> {
+        self.covey.mesh().bound_address()?;
+        let read = self.config.load_full().secret_files.as_ref()?.read();
+        Some(read.map_err(|error| error.to_string()))
+    }
+}
