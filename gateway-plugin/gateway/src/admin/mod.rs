@@ -13,6 +13,7 @@ mod rollout;
 pub(crate) mod server;
 pub(crate) mod snapshots;
 mod state;
+#[cfg(debug_assertions)]
 mod test_hooks;
 mod traffic;
 mod workers;
@@ -41,6 +42,7 @@ use crate::telemetry::metrics::{self, Scrape};
 
 /// Returns the router of the admin port.
 pub(crate) fn router(gateway: Arc<Gateway>, history: &Arc<History>) -> Router {
+    #[cfg(debug_assertions)]
     let tested = gateway.config().test_hooks.then(|| gateway.mesh().clone());
     let guard = from_fn_with_state(Arc::clone(&gateway), guard::protect);
     let info = dashboard::Info {
@@ -77,8 +79,9 @@ pub(crate) fn router(gateway: Arc<Gateway>, history: &Arc<History>) -> Router {
         .route("/readyz", get(readyz))
         .with_state(gateway)
         .merge(dashboard::router(info, Arc::clone(history), None));
-    let hooks = tested.map(test_hooks::router).unwrap_or_default();
-    router.merge(hooks).layer(guard)
+    #[cfg(debug_assertions)]
+    let router = router.merge(tested.map(test_hooks::router).unwrap_or_default());
+    router.layer(guard)
 }
 
 /// Reads the configuration again. Returns the settings that need a restart, or 422 with the error.

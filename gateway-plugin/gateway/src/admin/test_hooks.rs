@@ -1,6 +1,6 @@
 //! Faults of the mesh thread for tests with real processes, which show that requests are not affected (I11).
 //!
-//! Only a gateway with the hidden flag `--test-hooks` has these routes. It requires an admin port on loopback.
+//! Only a debug build with the hidden flag `--test-hooks` has these routes. It requires an admin port on loopback.
 
 use std::time::Duration;
 

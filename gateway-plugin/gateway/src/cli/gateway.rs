@@ -120,6 +120,12 @@ impl GatewayArgs {
 
     pub(super) fn config(&self, settings: &Settings) -> Result<Config, ConfigError> {
         let config = Config::new(settings)?;
+        if self.test_hooks && !cfg!(debug_assertions) {
+            return Err(ConfigError::new(
+                "--test-hooks",
+                "only a debug build has them",
+            ));
+        }
         if self.test_hooks && !config.admin_listen.ip().is_loopback() {
             return Err(ConfigError::new(
                 "--test-hooks",

@@ -11,9 +11,9 @@ pub(super) enum Fault {
     Kill,
     /// Cut the network between a gateway and the others for 10 seconds
     Cut,
-    /// Let the mesh thread of a gateway panic
+    /// Let the mesh thread of a gateway panic (needs a debug build of covey)
     Panic,
-    /// Let the mesh thread of a gateway stall
+    /// Let the mesh thread of a gateway stall (needs a debug build of covey)
     Stall,
     /// Kill the gateway that reads the KV events of an engine for the mesh
     KillSubscriber,
