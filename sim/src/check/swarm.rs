@@ -8,10 +8,11 @@ use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::ops::Range;
 use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Mutex, Once, PoisonError};
+use std::sync::Once;
 use std::time::Instant;
 
+use parking_lot::Mutex;
+use rayon::prelude::*;
 use rustix::time::{ClockId, clock_gettime};
 
 use crate::check::coverage_counters;
@@ -32,7 +33,7 @@ const SLOWEST: usize = 5;
 pub struct Batch {
     /// The seeds.
     pub seeds: Range<u64>,
-    /// Number of threads, at least 1.
+    /// Number of threads; 0 for one on each core.
     pub jobs: usize,
     /// No seed starts after this time.
     pub until: Option<Instant>,
@@ -122,43 +123,35 @@ pub fn swarm_by(
     run: &(impl Fn(&Plan, Option<Box<dyn Tracer>>) -> Outcome + Sync),
     each: impl Fn(u64, bool) + Sync,
 ) -> Report {
-    let next = AtomicU64::new(batch.seeds.start);
     let report = Mutex::new(Report::default());
-    let work = || {
-        loop {
-            let seed = next.fetch_add(1, Ordering::Relaxed);
-            if seed >= batch.seeds.end || batch.until.is_some_and(|until| Instant::now() >= until) {
-                return;
-            }
-            let before_s = thread_cpu_s();
-            let plan = Plan::from_seed(seed);
-            let mut outcome = run_guarded(&plan, None, run);
-            let mut events = outcome.core_events;
-            let twice = batch.twice_every > 0 && seed.is_multiple_of(batch.twice_every);
-            if twice {
-                let again = run_guarded(&plan, None, run);
-                events += again.core_events;
-                outcome
-                    .violations
-                    .extend(difference(&plan, &outcome, &again, run));
-            }
-            let failed = !outcome.violations.is_empty();
-            let cpu_s = thread_cpu_s() - before_s;
-            let mut report = report.lock().unwrap_or_else(PoisonError::into_inner);
-            report.twice += u64::from(twice);
-            report.events += events;
-            report.cpu_s += cpu_s;
-            report.add(seed, outcome);
-            drop(report);
-            each(seed, failed);
+    let run_seed = |seed: u64| {
+        let before_s = thread_cpu_s();
+        let plan = Plan::from_seed(seed);
+        let mut outcome = run_guarded(&plan, None, run);
+        let mut events = outcome.core_events;
+        let twice = batch.twice_every > 0 && seed.is_multiple_of(batch.twice_every);
+        if twice {
+            let again = run_guarded(&plan, None, run);
+            events += again.core_events;
+            outcome
+                .violations
+                .extend(difference(&plan, &outcome, &again, run));
         }
+        let failed = !outcome.violations.is_empty();
+        let cpu_s = thread_cpu_s() - before_s;
+        let mut report = report.lock();
+        report.twice += u64::from(twice);
+        report.events += events;
+        report.cpu_s += cpu_s;
+        report.add(seed, outcome);
+        drop(report);
+        each(seed, failed);
     };
-    std::thread::scope(|scope| {
-        for _ in 0..batch.jobs.max(1) {
-            scope.spawn(work);
-        }
-    });
-    report.into_inner().unwrap_or_else(PoisonError::into_inner)
+    let has_time = |_: &u64| batch.until.is_none_or(|until| Instant::now() < until);
+    // The bridge starts seeds in their order, so a batch that stops early has no gaps.
+    let seeds = batch.seeds.clone().take_while(has_time).par_bridge();
+    on_threads(batch.jobs, || seeds.for_each(run_seed));
+    report.into_inner()
 }
 
 /// Runs `work` so that its parallel iterators use `jobs` threads; 0 means one for each core.

@@ -6,13 +6,14 @@
 
 use std::collections::{BTreeSet, VecDeque};
 use std::fmt;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use bytes::Bytes;
 use covey_crdt::digest::Digest;
 use covey_mesh::class::Class;
 use covey_mesh::input::MonoTime;
 use covey_mesh::mesh_event::MeshEvent;
+use parking_lot::Mutex;
 
 use crate::scenario::Plan;
 
@@ -105,13 +106,13 @@ impl Collector {
     /// Returns the stored events and removes them from all clones of the collector.
     #[must_use]
     pub fn take(&self) -> Collected {
-        std::mem::take(&mut self.0.lock().unwrap_or_else(PoisonError::into_inner))
+        std::mem::take(&mut self.0.lock())
     }
 }
 
 impl Tracer for Collector {
     fn step(&mut self, step: Step) {
-        let Collected(steps) = &mut *self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let Collected(steps) = &mut *self.0.lock();
         if steps.len() >= STEPS_MAX {
             steps.pop_front();
         }

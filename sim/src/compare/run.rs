@@ -1,9 +1,9 @@
 //! [`compare`]: runs a scenario with each method and seed, in parallel. The order of the runs does not change a result.
 
 use std::cmp::Reverse;
-use std::sync::OnceLock;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::collections::BTreeMap;
 
+use rayon::prelude::*;
 use serde::Serialize;
 
 use super::Method;
@@ -100,23 +100,14 @@ fn run_all(
             method_of(*run).has_mesh(),
         ))
     });
-    let done: Vec<OnceLock<_>> = order.iter().map(|_| OnceLock::new()).collect();
-    let next = AtomicUsize::new(0);
-    let work = || {
-        while let Some(&run) = order.get(next.fetch_add(1, Ordering::Relaxed)) {
-            let plan = scenario.plan_of(method_of(run), (run % seeds) as u64);
-            let seed = plan.seed;
-            let results = measure(scenario, plan, |world| on_tick(run, world))
-                .map(|results| SeedResults { seed, results })
-                .map_err(|why| format!("{} with seed {seed}: {why}", method_of(run)));
-            done[run].get_or_init(|| results);
-        }
-    };
-    let cores = std::thread::available_parallelism().map_or(1, usize::from);
-    std::thread::scope(|scope| {
-        for _ in 0..cores.min(order.len()) {
-            scope.spawn(work);
-        }
+    // Unlike a parallel iterator of the list, the bridge starts the runs in this order.
+    let done = order.into_iter().par_bridge().map(|run| {
+        let plan = scenario.plan_of(method_of(run), (run % seeds) as u64);
+        let seed = plan.seed;
+        let results = measure(scenario, plan, |world| on_tick(run, world))
+            .map(|results| SeedResults { seed, results })
+            .map_err(|why| format!("{} with seed {seed}: {why}", method_of(run)));
+        (run, results)
     });
-    done.into_iter().filter_map(OnceLock::into_inner).collect()
+    done.collect::<BTreeMap<_, _>>().into_values().collect()
 }

@@ -4,19 +4,14 @@
 use std::path::Path;
 
 use covey_sim::scenario::presets::{Results, SMALL, run};
+use rayon::prelude::*;
 
 #[test]
 fn small_scenarios_are_within_their_limits_and_have_the_committed_results() {
-    let all: Vec<Results> = std::thread::scope(|scope| {
-        let (one, other) = SMALL.split_at(SMALL.len() / 2);
-        let half = scope.spawn(|| {
-            one.iter()
-                .map(|scenario| run(scenario, |_| {}))
-                .collect::<Vec<_>>()
-        });
-        let other: Vec<_> = other.iter().map(|scenario| run(scenario, |_| {})).collect();
-        half.join().unwrap().into_iter().chain(other).collect()
-    });
+    let all: Vec<Results> = SMALL
+        .par_iter()
+        .map(|scenario| run(scenario, |_| {}))
+        .collect();
     for (scenario, results) in SMALL.iter().zip(&all) {
         assert_eq!(
             results.missed(&scenario.limits),

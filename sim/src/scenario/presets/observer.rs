@@ -2,12 +2,13 @@
 //!
 //! Not here: the results (`results`).
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use bytes::Bytes;
 use covey_mesh::class::Class;
 use covey_mesh::input::MonoTime;
 use covey_mesh::mesh_event::{DropReason, MeshEvent};
+use parking_lot::{Mutex, MutexGuard};
 
 use super::results::Repair;
 use crate::check::trace::{Step, Tracer};
@@ -59,7 +60,7 @@ pub(super) struct Observer(Arc<Mutex<Measured>>);
 
 impl Observer {
     pub(super) fn lock(&self) -> MutexGuard<'_, Measured> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 }
 

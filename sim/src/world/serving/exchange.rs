@@ -1,8 +1,8 @@
 //! [`Exchange`]: one request at a real router. It makes the same calls as the proxy.
 
 use std::fmt::Write as _;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::task::{Context, Poll, Wake, Waker};
 
 use covey::kv_events::Scope;
@@ -10,6 +10,7 @@ use covey::request::RequestKey;
 use covey::{Api, Client, Decision, Dispatch, End, Failure, Lease, Rejection, Router, WorkerId};
 use covey_crdt::hash::{BlockHash, HashKey};
 use covey_crdt::keyspace::Keyspace;
+use parking_lot::Mutex;
 
 use crate::workload::Request;
 use covey_engine::Job;
@@ -37,7 +38,7 @@ struct Waiter {
 
 impl Wake for Waiter {
     fn wake(self: Arc<Self>) {
-        let mut woken = self.woken.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut woken = self.woken.lock();
         woken.push(self.nth);
         self.is_woken.store(true, Ordering::Relaxed);
     }

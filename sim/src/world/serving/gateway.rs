@@ -1,8 +1,8 @@
 //! [`Gateway`]: the real router of one simulated gateway, with the product's default settings, and its connection to the node.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 
 use covey::router::{MeshHost, Sink};
 use covey::{Clock, Config, Router, WorkerSpec};
@@ -10,6 +10,7 @@ use covey_crdt::id::{ReplicaId, WorkerId};
 use covey_mesh::host::Host;
 use covey_mesh::input::Local;
 use covey_mesh::load_sample::LoadSample;
+use parking_lot::Mutex;
 
 use super::stats::Stats;
 
@@ -46,7 +47,7 @@ struct InboxSink(Arc<Inbox>);
 
 impl Sink for InboxSink {
     fn submit(&self, op: Local) -> bool {
-        let mut ops = self.0.ops.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut ops = self.0.ops.lock();
         ops.push(op);
         true
     }
@@ -108,11 +109,7 @@ impl Gateway {
 
     /// Returns the ops that the router has submitted since the last call.
     pub(super) fn take_ops(&self) -> Vec<Local> {
-        let mut ops = self
-            .inbox
-            .ops
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner);
+        let mut ops = self.inbox.ops.lock();
         std::mem::take(&mut ops)
     }
 

@@ -1,6 +1,5 @@
 //! The course of a request: its arrival at a gateway, the selection of a worker, retries, and the response.
 
-use std::sync::PoisonError;
 use std::task::Poll;
 
 use covey::Failure;
@@ -96,8 +95,7 @@ impl World {
     /// Continues the requests that their routers have admitted.
     pub(super) fn continue_woken(&mut self) {
         loop {
-            let woken = self.service().woken.lock();
-            let woken = std::mem::take(&mut *woken.unwrap_or_else(PoisonError::into_inner));
+            let woken = std::mem::take(&mut *self.service().woken.lock());
             if woken.is_empty() {
                 return;
             }

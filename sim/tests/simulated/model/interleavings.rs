@@ -11,11 +11,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{Hash, Hasher};
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::Arc;
 
 use covey_mesh::class::Class;
 use covey_sim::check::invariants::Violation;
 use covey_sim::check::oracle::Oracle;
+use parking_lot::{Mutex, MutexGuard};
 use stateright::{Model, Property};
 
 use super::cluster::{Cluster, NODES};
@@ -85,17 +86,17 @@ impl Interleavings {
     }
 
     pub(crate) fn turns(&self) -> MutexGuard<'_, Turns> {
-        self.turns.lock().expect("no turn panicked")
+        self.turns.lock()
     }
 
     /// Returns the number of states that were found to converge.
     pub(crate) fn converged(&self) -> usize {
-        self.converged.lock().expect("no turn panicked").len()
+        self.converged.lock().len()
     }
 
     /// Returns the reason why a state does not converge.
     pub(crate) fn diverged(&self) -> Option<String> {
-        self.diverged.lock().expect("no turn panicked").clone()
+        self.diverged.lock().clone()
     }
 
     /// Describes a history.
@@ -150,13 +151,7 @@ impl Interleavings {
     /// Returns whether the nodes converge if all links are replaced now.
     fn converges(&self, state: &State) -> bool {
         let nodes = state.nodes();
-        if !state.violations.is_empty()
-            || self
-                .converged
-                .lock()
-                .expect("no turn panicked")
-                .contains(&nodes)
-        {
+        if !state.violations.is_empty() || self.converged.lock().contains(&nodes) {
             return true;
         }
         let all = state
@@ -173,16 +168,9 @@ impl Interleavings {
             }
         }
         match cluster.settle() {
-            Ok(()) => self
-                .converged
-                .lock()
-                .expect("no turn panicked")
-                .insert(nodes),
+            Ok(()) => self.converged.lock().insert(nodes),
             Err(why) => {
-                self.diverged
-                    .lock()
-                    .expect("no turn panicked")
-                    .get_or_insert(why);
+                self.diverged.lock().get_or_insert(why);
                 false
             }
         }
