@@ -6,8 +6,6 @@ use clap::ValueEnum;
 use covey::Policy;
 use serde::{Deserialize, Serialize};
 
-use super::rules::Rule;
-
 /// A way to route requests.
 #[derive(
     Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, ValueEnum,
@@ -65,24 +63,6 @@ impl Method {
             | Self::Dynamo
             | Self::Smg
             | Self::Dualmap => None,
-        }
-    }
-
-    /// Returns the rule of a rival.
-    pub(super) const fn rule(self) -> Option<Rule> {
-        match self {
-            Self::Lmetric => Some(Rule::LMetric),
-            Self::Smetric => Some(Rule::SMetric),
-            Self::LlmD | Self::LlmDSyncer => Some(Rule::LlmD),
-            Self::Dynamo => Some(Rule::Dynamo),
-            Self::Smg => Some(Rule::Smg),
-            Self::Dualmap => Some(Rule::DualMap),
-            Self::Mesh
-            | Self::MeshEvents
-            | Self::NoMesh
-            | Self::Sticky
-            | Self::LeastLoad
-            | Self::RoundRobin => None,
         }
     }
 }

@@ -11,7 +11,7 @@ use super::rules::{Query, Rule, WorkerState};
 use super::{Method, PrefixLru};
 use crate::kernel::Random;
 use crate::scenario::{EnginePlan, Plan, Serving};
-use crate::workload::Request;
+use crate::workload::ClientRequest;
 use covey_engine::{Engine, Job};
 
 /// Number of requests that DualMap assumes at least, so that the first prefixes do not count as hot.
@@ -55,7 +55,7 @@ impl Rival {
             indexes: vec![vec![PrefixLru::new(blocks as usize); plan.workers]; plan.nodes],
             unsent: Vec::new(),
         });
-        let rule = serving.method.rule()?;
+        let rule = Rule::of(serving.method)?;
         let counted = if rule == Rule::Dynamo {
             plan.workers
         } else {
@@ -76,7 +76,7 @@ impl Rival {
     pub(crate) fn select<'a>(
         &mut self,
         gateway: usize,
-        request: &Request,
+        request: &ClientRequest,
         job: &Job,
         engines: impl Iterator<Item = (usize, &'a Engine)>,
     ) -> Option<usize> {
@@ -127,14 +127,14 @@ impl Rival {
     }
 
     /// Records that a worker has accepted a request.
-    pub(crate) fn record_start(&mut self, worker: usize, request: &Request) {
+    pub(crate) fn record_start(&mut self, worker: usize, request: &ClientRequest) {
         if let Some(active) = self.active.get_mut(worker) {
             active.add(prompt_blocks(request, self.block_tokens));
         }
     }
 
     /// Records the end of a request that a worker has accepted.
-    pub(crate) fn record_end(&mut self, worker: usize, request: &Request) {
+    pub(crate) fn record_end(&mut self, worker: usize, request: &ClientRequest) {
         if let Some(active) = self.active.get_mut(worker) {
             active.remove(prompt_blocks(request, self.block_tokens));
         }
@@ -178,7 +178,7 @@ impl Uses {
 }
 
 /// Returns the IDs of the whole blocks of a prompt.
-fn prompt_blocks(request: &Request, block_tokens: u32) -> &[u64] {
+fn prompt_blocks(request: &ClientRequest, block_tokens: u32) -> &[u64] {
     let whole = (request.prompt_tokens / block_tokens) as usize;
     &request.blocks[..whole.min(request.blocks.len())]
 }

@@ -7,6 +7,7 @@ use std::cmp::Reverse;
 
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
+use super::Method;
 use crate::scenario::EnginePlan;
 use covey_engine::Backlog;
 
@@ -76,6 +77,24 @@ impl Query<'_> {
 }
 
 impl Rule {
+    /// Returns the rule of a rival.
+    pub(super) const fn of(method: Method) -> Option<Self> {
+        match method {
+            Method::Lmetric => Some(Self::LMetric),
+            Method::Smetric => Some(Self::SMetric),
+            Method::LlmD | Method::LlmDSyncer => Some(Self::LlmD),
+            Method::Dynamo => Some(Self::Dynamo),
+            Method::Smg => Some(Self::Smg),
+            Method::Dualmap => Some(Self::DualMap),
+            Method::Mesh
+            | Method::MeshEvents
+            | Method::NoMesh
+            | Method::Sticky
+            | Method::LeastLoad
+            | Method::RoundRobin => None,
+        }
+    }
+
     /// Returns the number of the selected worker; `None` if there is none.
     pub(super) fn select(self, query: &Query<'_>, workers: &[WorkerState]) -> Option<usize> {
         let selected = match self {

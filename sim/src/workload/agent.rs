@@ -28,7 +28,7 @@ impl AgentRequests {
     /// # Panics
     /// If `api` has no conversations.
     #[must_use]
-    pub fn new(api: Api, model: &str, bytes: usize, (seed, index): (u64, u64)) -> Self {
+    pub fn new(api: Api, model: &str, bytes: usize, seed: u64, index: u64) -> Self {
         let mut random = Random::new(seed, "tools");
         let tools: Value = (0..TOOLS).map(|nth| tool(api, nth, &mut random)).collect();
         let mut random = Random::new(seed, &format!("agent {index}"));
@@ -144,7 +144,7 @@ mod tests {
     #[test]
     fn requests_are_valid_json_of_about_the_given_size() {
         for api in [Api::Chat, Api::Messages, Api::Responses] {
-            let mut requests = AgentRequests::new(api, "m", 50_000, (1, 0));
+            let mut requests = AgentRequests::new(api, "m", 50_000, 1, 0);
             let body = requests.next_body();
             assert!((50_000..60_000).contains(&body.len()), "{}", body.len());
             assert!(serde_json::from_str::<Value>(&body).is_ok());

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use super::{Request, Requests};
+use super::{ClientRequest, Requests};
 use crate::kernel::Random;
 
 /// Tokens in a block. A gateway's default block of text has the same size.
@@ -173,7 +173,7 @@ impl Shape {
 
     /// Draws the requests of one session. Sessions with different numbers share at most a prefix.
     #[must_use]
-    pub fn session(&self, number: u64, random: &mut Random) -> Vec<Request> {
+    pub fn session(&self, number: u64, random: &mut Random) -> Vec<ClientRequest> {
         let mut list = Vec::new();
         let outline = self.outline(0.0, random);
         outline.append(&mut list, self, number, None);
@@ -228,13 +228,19 @@ impl Shape {
 
 impl Outline {
     /// Appends the requests. The first one waits for the response to the request `after`, or for the start of the run.
-    fn append(&self, list: &mut Vec<Request>, shape: &Shape, session: u64, after: Option<usize>) {
+    fn append(
+        &self,
+        list: &mut Vec<ClientRequest>,
+        shape: &Shape,
+        session: u64,
+        after: Option<usize>,
+    ) {
         let grown = |turn: &TurnOutline| turn.message_tokens + turn.output_tokens;
         let all_tokens = shape.shared + self.turns.iter().map(grown).sum::<u64>();
-        let blocks = block_ids((self.prefix, shape.shared), session, all_tokens);
+        let blocks = block_ids(shape, self.prefix, session, all_tokens);
         let (mut tokens, mut after) = (shape.shared, after);
         for (nth, turn) in self.turns.iter().enumerate() {
-            list.push(Request {
+            list.push(ClientRequest {
                 at_us: (turn.pause_s * 1e6) as u64,
                 after,
                 session: Some(session),
@@ -242,7 +248,7 @@ impl Outline {
                 blocks: Arc::clone(&blocks),
                 prompt_tokens: (tokens + turn.message_tokens) as u32,
                 output_tokens: turn.output_tokens as u32,
-                ..Request::default()
+                ..ClientRequest::default()
             });
             (tokens, after) = (tokens + grown(turn), Some(list.len() - 1));
         }
@@ -301,10 +307,10 @@ pub fn closed_loop(
 }
 
 /// Returns the IDs of the whole blocks of a session. Those of the shared prefix depend on its number, the others on the session.
-fn block_ids((prefix, shared_tokens): (u64, u64), session: u64, tokens: u64) -> Arc<[u64]> {
+fn block_ids(shape: &Shape, prefix: u64, session: u64, tokens: u64) -> Arc<[u64]> {
     let block_tokens = u64::from(BLOCK_TOKENS);
     let id = |nth: u64| {
-        let owner = if nth < shared_tokens / block_tokens {
+        let owner = if nth < shape.shared / block_tokens {
             prefix << 1
         } else {
             session << 1 | 1
@@ -344,7 +350,8 @@ mod tests {
     #[test]
     fn each_client_of_a_closed_loop_has_one_request_at_a_time() {
         let list = closed_loop(Kind::CodingAgents, 32, 24, 60_000, 1).list;
-        let count = |holds: fn(&Request) -> bool| list.iter().filter(|one| holds(one)).count();
+        let count =
+            |holds: fn(&ClientRequest) -> bool| list.iter().filter(|one| holds(one)).count();
         assert_eq!(count(|request| !request.is_followup), 32);
         assert_eq!(count(|request| request.after.is_none()), 24);
         let mut awaited: Vec<_> = list.iter().filter_map(|request| request.after).collect();

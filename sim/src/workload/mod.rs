@@ -21,7 +21,7 @@ pub use agent::AgentRequests;
 pub use corpus::{FILES, SYSTEM_PROMPT};
 pub use generate::{Kind, Shape};
 pub use recording::{Recording, RecordingConfig};
-pub use request::{Request, Requests};
+pub use request::{ClientRequest, Requests};
 pub use session::{Message, Prompts, Session, Turn, Workload};
 pub use source::Source;
 

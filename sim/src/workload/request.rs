@@ -1,4 +1,4 @@
-//! [`Request`]: a request of a simulated client. It has lengths and block IDs, and no text.
+//! [`ClientRequest`]: a request of a simulated client. It has lengths and block IDs, and no text.
 
 use std::sync::Arc;
 
@@ -10,12 +10,12 @@ pub struct Requests {
     /// Tokens in a block, at least 2.
     pub block_tokens: u32,
     /// A request that waits for another one follows it in the list.
-    pub list: Vec<Request>,
+    pub list: Vec<ClientRequest>,
 }
 
 /// One request.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Request {
+pub struct ClientRequest {
     /// Arrival in microseconds since the start; with `after`, since the end of the response to that request.
     pub at_us: u64,
     /// Index of the earlier request whose response the client waits for.
@@ -35,7 +35,7 @@ pub struct Request {
     pub output_tokens: u32,
 }
 
-impl Request {
+impl ClientRequest {
     /// Returns the job of an engine for this request, which is the `nth` of its workload.
     #[must_use]
     pub fn job(&self, nth: u64, block_tokens: u32) -> Job {

@@ -97,7 +97,7 @@ impl Workload {
 
 impl Session {
     fn new(index: usize, outline: &Outline, shape: &Shape, seed: u64) -> Self {
-        let mut writer = Writer {
+        let mut writer = TextGenerator {
             random: Random::new(seed, &format!("text {index}")),
             session: index,
             line: 0,
@@ -157,14 +157,14 @@ fn user(content: String) -> Message {
 }
 
 /// Generates the text of a session.
-struct Writer {
+struct TextGenerator {
     random: Random,
     session: usize,
     /// Number of quoted lines. Each line has its number, so that repeated quotes are different.
     line: usize,
 }
 
-impl Writer {
+impl TextGenerator {
     fn turn(&mut self, nth: usize, outline: &TurnOutline) -> Turn {
         let messages = if nth == 0 {
             self.task(outline.message_tokens)

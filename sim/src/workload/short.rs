@@ -5,7 +5,7 @@
 
 use std::sync::Arc;
 
-use super::{Request, Requests};
+use super::{ClientRequest, Requests};
 use crate::kernel::Random;
 
 /// Tokens in a block.
@@ -38,14 +38,14 @@ fn block_id(session: u64, at: u64) -> u64 {
 
 /// Returns a request whose prompt and response are a prefix of a random conversation.
 #[must_use]
-pub fn turn(random: &mut Random) -> Request {
+pub fn turn(random: &mut Random) -> ClientRequest {
     let session = random.below(SESSIONS);
-    Request {
+    ClientRequest {
         session: Some(session),
         blocks: conversation(session, BLOCKS_MAX),
         prompt_tokens: random.between(1, DEPTH_MAX * u64::from(BLOCK_TOKENS)) as u32,
         output_tokens: random.between(1, OUTPUT_TOKENS_MAX) as u32,
-        ..Request::default()
+        ..ClientRequest::default()
     }
 }
 

@@ -16,7 +16,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use super::lines::Lines;
-use super::{Request, Requests};
+use super::{ClientRequest, Requests};
 use crate::kernel::Random;
 
 /// Longest prompt or response. The simulator holds the tokens of a request in memory.
@@ -117,7 +117,7 @@ impl Trace {
                         0 => Arc::clone(&request.blocks),
                         _ => request.blocks.iter().map(id).collect(),
                     });
-                list.push(Request {
+                list.push(ClientRequest {
                     blocks: Arc::clone(blocks),
                     session: request.session.map(|session| session ^ mask),
                     ..request.clone()
@@ -153,7 +153,7 @@ impl From<Trace> for PathBuf {
 }
 
 /// Sorts the requests by their times, moves the first one to time 0, and marks follow-ups.
-fn order(list: &mut [Request]) {
+fn order(list: &mut [ClientRequest]) {
     list.sort_by_key(|request| request.at_us);
     let start_us = list.first().map_or(0, |first| first.at_us);
     let mut sessions = HashSet::new();
@@ -164,7 +164,7 @@ fn order(list: &mut [Request]) {
 }
 
 /// Distributes requests with equal times randomly until the next recorded time. Some traces have a resolution of seconds.
-fn spread(list: &mut [Request], seed: u64) {
+fn spread(list: &mut [ClientRequest], seed: u64) {
     let mut random = Random::new(seed, "trace ticks");
     let mut times: Vec<_> = list.iter().map(|request| request.at_us).collect();
     times.dedup();

@@ -7,7 +7,7 @@ use covey_mesh::input::Member;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::feeds::SubscriberSignal;
-use super::serving::Signal;
+use super::serving::signal::Signal;
 use crate::kernel::network::{Frame, Route};
 use crate::scenario::Cut;
 

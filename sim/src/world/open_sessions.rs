@@ -11,7 +11,7 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 use crate::kernel::Random;
 use crate::scenario::Plan;
 use crate::workload::generate::BLOCK_TOKENS;
-use crate::workload::{Request, Shape};
+use crate::workload::{ClientRequest, Shape};
 
 /// Number of different shared prefixes (system prompts).
 const PREFIXES: u64 = 8;
@@ -35,7 +35,7 @@ pub(super) struct OpenSessions {
 #[derive(Debug)]
 struct Session {
     /// The turns that are not placed yet.
-    turns: vec::IntoIter<Request>,
+    turns: vec::IntoIter<ClientRequest>,
     worker: usize,
 }
 

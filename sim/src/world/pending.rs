@@ -95,7 +95,7 @@ impl World {
         let announced = self.announced.get(&of).map_or(&[][..], Vec::as_slice);
         let found = slot
             .peer_pending
-            .set(slot.name.as_str(), of, hashes, announced);
+            .set(slot.name.as_str(), of.0, of.1, hashes, announced);
         self.outcome.violations.extend(found);
     }
 

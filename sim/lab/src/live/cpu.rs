@@ -129,7 +129,7 @@ async fn measure_all(args: &CpuArgs) -> Result<Vec<(String, Vec<Run>)>, String> 
     for (kilobytes, divisor) in CONVERSATIONS {
         for api in [Api::Chat, Api::Messages, Api::Responses] {
             let conversation =
-                |index| AgentRequests::new(api, MODEL, kilobytes * 1_000, (seed, index));
+                |index| AgentRequests::new(api, MODEL, kilobytes * 1_000, seed, index);
             let conversations: Vec<_> = (0..args.clients as u64).map(conversation).collect();
             let turns = args.requests.div_ceil(divisor * args.clients);
             let mut runs = Vec::new();

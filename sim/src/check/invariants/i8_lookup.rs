@@ -91,8 +91,8 @@ impl ReadIndex {
         prompts: &[Prompt],
     ) -> Result<Vec<Hit>, Violation> {
         let _retry = self.writer.publish();
-        let number = self.workers.find(indexed.worker).map(|cell| cell.no());
-        i8_reuse::check((&self.index.load(), number), indexed, engines, prompts)
+        let number = self.workers.find(indexed.worker).map(|worker| worker.no());
+        i8_reuse::check(&self.index.load(), number, indexed, engines, prompts)
     }
 
     fn count_change(&mut self) {
@@ -141,7 +141,7 @@ impl ReadIndex {
             let seen = self
                 .workers
                 .find(worker)
-                .map_or_else(Load::default, |cell| reading.others(cell.no()));
+                .map_or_else(Load::default, |worker| reading.others(worker.no()));
             (seen != sum).then(|| {
                 format!("{name}: the index has {seen:?} on {worker}, the registers have {sum:?}")
             })

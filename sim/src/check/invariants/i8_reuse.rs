@@ -32,7 +32,8 @@ pub struct IndexedFeed<'a> {
 /// # Errors
 /// If the feed was never the cache of the engine (I7), or a prediction differs.
 pub(super) fn check(
-    (reading, number): (&Reading, Option<WorkerNo>),
+    reading: &Reading,
+    number: Option<WorkerNo>,
     IndexedFeed { name, worker, feed }: IndexedFeed<'_>,
     engines: &EngineStates<'_>,
     prompts: &[Prompt],

@@ -69,7 +69,8 @@ impl PeerPending {
     pub fn set(
         &mut self,
         name: &str,
-        (peer, worker): (ReplicaId, WorkerId),
+        peer: ReplicaId,
+        worker: WorkerId,
         hashes: PendingHashes,
         announced: &[PendingSet],
     ) -> Option<Violation> {
@@ -118,7 +119,7 @@ impl PeerPending {
     ) -> Option<Violation> {
         let mut expected: BTreeMap<BlockHash, BTreeSet<_>> = BTreeMap::new();
         for (worker, hashes) in self.0.values().flatten() {
-            let number = workers.find(worker).map(|cell| cell.no());
+            let number = workers.find(worker).map(|worker| worker.no());
             for hash in hashes.iter() {
                 expected.entry(*hash).or_default().insert(number);
             }
@@ -154,7 +155,7 @@ mod tests {
     fn set(seen: &mut PeerPending, nth: usize, numbers: Range<u64>) -> Option<&'static str> {
         let id = WorkerId::new(&format!("w{nth}"), 0).expect("a name");
         let announced = [0..300, 300..310].map(PendingSet::Generated);
-        let found = seen.set("gw-0", (PEER, id), sorted(numbers), &announced);
+        let found = seen.set("gw-0", PEER, id, sorted(numbers), &announced);
         found.map(|violation| violation.invariant)
     }
 
@@ -170,7 +171,7 @@ mod tests {
     #[test]
     fn outdated_sets_are_found_in_the_host_and_in_the_index() {
         let (mut seen, mut index) = (PeerPending::default(), ReadIndex::new(ReplicaId(1)));
-        let _unannounced = seen.set("gw-0", (PEER, worker(0)), sorted(2..5), &[]);
+        let _unannounced = seen.set("gw-0", PEER, worker(0), sorted(2..5), &[]);
         let is_current = |numbers| {
             let set = PendingSet::Generated(numbers);
             seen.is_current(PEER, &OwnPending::from([(worker(0), set)]))

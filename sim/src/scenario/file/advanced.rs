@@ -4,7 +4,8 @@ use std::fmt::Write as _;
 
 use serde_json::{Map, Value};
 
-use super::error::{Invalid, deserialize};
+use super::decode::deserialize;
+use super::error::Invalid;
 use crate::scenario::Plan;
 
 /// Fields of a plan that are keys at the top level of a file.

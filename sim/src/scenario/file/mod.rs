@@ -4,6 +4,7 @@
 //! [`START_MS`] earlier. `gateway-plugin/docs/simulator.md` documents each key, and a test compares that page with this module.
 
 mod advanced;
+mod decode;
 mod error;
 mod expect;
 mod faults;
@@ -84,8 +85,8 @@ impl Scenario {
         let value: Value =
             toml::from_str(text).map_err(|error| FileError::syntax(path, text, &error))?;
         let folder = path.parent().unwrap_or(Path::new(""));
-        error::check_values(&value)
-            .and_then(|()| error::deserialize::<Keys>(value))
+        decode::check_values(&value)
+            .and_then(|()| decode::deserialize::<Keys>(value))
             .and_then(|keys| plan::scenario(&keys, folder, overrides))
             .map_err(|invalid: Invalid| invalid.in_file(path, text))
     }

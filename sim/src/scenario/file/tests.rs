@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use super::error::keys_of;
+use super::decode::keys_of;
 use super::expect::ExpectKeys;
 use super::keys::{EngineKeys, FaultKeys, NetworkKeys, WorkloadKeys};
 use super::*;

@@ -12,7 +12,7 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::TOKENS_MAX;
 use crate::workload::lines::Lines;
-use crate::workload::{Request, Requests};
+use crate::workload::{ClientRequest, Requests};
 
 /// Tokens in a simulated block. A gateway's default block of text has about this size.
 const BLOCK_TOKENS: u32 = 64;
@@ -96,7 +96,7 @@ fn select(recorded: &mut Vec<Recorded>, warnings: &mut Vec<String>) {
     }
 }
 
-fn requests(recorded: &[Recorded], tree: &Tree, warnings: &mut Vec<String>) -> Vec<Request> {
+fn requests(recorded: &[Recorded], tree: &Tree, warnings: &mut Vec<String>) -> Vec<ClientRequest> {
     let lines = || recorded.iter().map(|(line, _)| line);
     let mut outputs: Vec<_> = lines().filter_map(|line| line.output_tokens).collect();
     outputs.sort_unstable();
@@ -117,7 +117,7 @@ fn requests(recorded: &[Recorded], tree: &Tree, warnings: &mut Vec<String>) -> V
         let output_tokens = line.output_tokens.unwrap_or(median).clamp(1, TOKENS_MAX);
         let tokens = line.prompt_tokens + output_tokens;
         let next_client = clients.len() as u64;
-        Request {
+        ClientRequest {
             at_us: line.at_us,
             session: line.session.map(|session| session.0),
             client: *(clients.entry(line.client.map(|one| one.0))).or_insert(next_client),

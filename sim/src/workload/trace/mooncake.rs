@@ -8,7 +8,7 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use super::TOKENS_MAX;
 use crate::workload::lines::Lines;
-use crate::workload::{Request, Requests};
+use crate::workload::{ClientRequest, Requests};
 
 /// Tokens in a block of Mooncake's own traces.
 const BLOCK_TOKENS: u32 = 512;
@@ -56,13 +56,13 @@ pub(super) fn read(file: &mut Lines<'_>, warnings: &mut Vec<String>) -> Result<R
         // The last ID can be that of an incomplete block.
         line.hash_ids
             .truncate((line.input_length / block_tokens) as usize);
-        Request {
+        ClientRequest {
             at_us: ((line.timestamp - origin_ms) * 1_000.0) as u64,
             session: (line.session).map(|name| xxh3_64(name.to_string().as_bytes())),
             blocks: line.hash_ids.into(),
             prompt_tokens: line.input_length.max(1),
             output_tokens: line.output_length.max(1),
-            ..Request::default()
+            ..ClientRequest::default()
         }
     });
     Ok(Requests {

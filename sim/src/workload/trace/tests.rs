@@ -22,7 +22,7 @@ fn mooncake(at_ms: f64, tokens: u32, ids: &str) -> String {
 }
 
 /// Returns a successful request whose prompt has `blocks` blocks and `tokens` tokens.
-fn traced(parent: Option<u64>, new: Range<u64>, (blocks, tokens): (f64, u64)) -> TracedRequest {
+fn traced(parent: Option<u64>, new: Range<u64>, blocks: f64, tokens: u64) -> TracedRequest {
     TracedRequest {
         model: Some("m".to_owned()),
         status: 200,
@@ -49,7 +49,7 @@ fn file(requests: impl IntoIterator<Item = TracedRequest>) -> String {
 }
 
 /// Returns the tokens of the second prompt that the first request leaves in a cache.
-fn shared_tokens(one: &Request, other: &Request) -> usize {
+fn shared_tokens(one: &ClientRequest, other: &ClientRequest) -> usize {
     let cached = ((one.prompt_tokens + one.output_tokens) / 64) as usize;
     let pairs = one.blocks.iter().zip(other.blocks.iter());
     let pairs = pairs.take(cached.min(other.prompt_tokens as usize / 64));
@@ -110,7 +110,7 @@ fn the_block_size_follows_from_the_numbers_of_ids() {
 
 #[test]
 fn errors_name_the_line_and_the_cause() {
-    let valid = file([traced(None, 1..3, (2.0, 128))]);
+    let valid = file([traced(None, 1..3, 2.0, 128)]);
     for (text, expected) in [
         ("", "it is empty"),
         ("{\"timestamp\": 1}\n", "line 1 has an unknown format"),
@@ -121,10 +121,7 @@ fn errors_name_the_line_and_the_cause() {
             "version 2",
         ),
         (&valid.repeat(2), "line 4: a second recording"),
-        (
-            &file([traced(Some(9), 1..2, (2.0, 9))]),
-            "line 2: no earlier",
-        ),
+        (&file([traced(Some(9), 1..2, 2.0, 9)]), "line 2: no earlier"),
         (&file([]), "no successful requests"),
         ("a,b\n", "one JSON object on each line"),
         (&mooncake(0.0, 4_000_000_000, "1"), "line 1: `input_length`"),
@@ -138,7 +135,7 @@ fn errors_name_the_line_and_the_cause() {
 
 #[test]
 fn a_file_of_a_killed_recorder_is_read_up_to_its_last_whole_line() {
-    let text = file([1..3, 3..5].map(|new| traced(None, new, (2.0, 128))));
+    let text = file([1..3, 3..5].map(|new| traced(None, new, 2.0, 128)));
     let cut = text.find("0000000000000004").expect("a hash");
     let trace = read(&text[..cut]).expect("a trace");
     assert_eq!(trace.requests.list.len(), 1);
@@ -154,9 +151,9 @@ fn a_file_of_a_killed_recorder_is_read_up_to_its_last_whole_line() {
 fn prompts_keep_their_lengths_and_their_shared_parts_at_any_density_of_tokens() {
     // 100 tokens in each block, then a turn with 30, then another session with the first 10 blocks.
     let text = file([
-        traced(None, 1..102, (100.0, 10_000)),
-        traced(Some(101), 102..203, (201.0, 13_100)),
-        traced(Some(10), 300..390, (100.0, 3_000)),
+        traced(None, 1..102, 100.0, 10_000),
+        traced(Some(101), 102..203, 201.0, 13_100),
+        traced(Some(10), 300..390, 100.0, 3_000),
     ]);
     let trace = read(&text).expect("a trace");
     let [first, second, other] = &trace.requests.list[..] else {
@@ -176,9 +173,9 @@ fn prompts_keep_their_lengths_and_their_shared_parts_at_any_density_of_tokens() 
 fn a_response_that_the_next_prompt_does_not_quote_is_not_shared() {
     let reasoning = TracedRequest {
         output_tokens: Some(5_000),
-        ..traced(None, 1..11, (10.0, 640))
+        ..traced(None, 1..11, 10.0, 640)
     };
-    let trace = read(&file([reasoning, traced(Some(10), 11..91, (90.0, 5_760))]));
+    let trace = read(&file([reasoning, traced(Some(10), 11..91, 90.0, 5_760)]));
     let list = &trace.expect("a trace").requests.list;
     assert_eq!(shared_tokens(&list[0], &list[1]), 640);
 }
@@ -188,7 +185,7 @@ fn failed_requests_and_other_models_are_skipped_with_a_warning() {
     let line = |model: &str, status, new| TracedRequest {
         model: Some(model.to_owned()),
         status,
-        ..traced(None, new, (1.0, 64))
+        ..traced(None, new, 1.0, 64)
     };
     let trace = read(&file([
         line("small", 200, 1..2),
@@ -229,10 +226,10 @@ fn copies_share_only_the_first_block() {
 #[test]
 fn equal_times_are_spread_until_the_next_recorded_time() {
     let spread_by = |seed| {
-        let request = |nth: u64| Request {
+        let request = |nth: u64| ClientRequest {
             at_us: nth / 10 * 3_000_000,
             client: nth,
-            ..Request::default()
+            ..ClientRequest::default()
         };
         let mut list: Vec<_> = (0..101).map(request).collect();
         spread(&mut list, seed);

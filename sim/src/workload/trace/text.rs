@@ -4,7 +4,7 @@ use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
 use crate::workload::lines::Lines;
 use crate::workload::recording::Line;
-use crate::workload::{Request, Requests};
+use crate::workload::{ClientRequest, Requests};
 use covey_engine::{TOKEN_BYTES, tokens_in};
 
 const BLOCK_TOKENS: u32 = 64;
@@ -36,18 +36,18 @@ pub(super) fn read(file: &mut Lines<'_>, warnings: &mut Vec<String>) -> Result<R
 }
 
 /// Only the prompt has block IDs, because the file does not show how the next prompt quotes the response.
-fn request(line: &Line) -> Request {
+fn request(line: &Line) -> ClientRequest {
     let blocks = (line.input.as_bytes()).chunks_exact(BLOCK_TOKENS as usize * TOKEN_BYTES);
     let ids = blocks.scan(0, |id, block| {
         *id = xxh3_64_with_seed(block, *id);
         Some(*id)
     });
-    Request {
+    ClientRequest {
         at_us: line.timestamp as u64,
         session: Some(xxh3_64(line.session_id.as_bytes())),
         blocks: ids.collect(),
         prompt_tokens: tokens_in(line.input.len()),
         output_tokens: tokens_in(line.output.len()).max(1),
-        ..Request::default()
+        ..ClientRequest::default()
     }
 }

@@ -1,7 +1,7 @@
 //! [`Clients`]: the order in which the requests of a workload arrive, and what has happened to each.
 
 use super::super::Served;
-use crate::workload::{Request, Requests};
+use crate::workload::{ClientRequest, Requests};
 
 /// The clients of a run.
 pub(super) struct Clients {
@@ -33,7 +33,7 @@ impl Clients {
         }
     }
 
-    pub(super) fn request(&self, nth: usize) -> &Request {
+    pub(super) fn request(&self, nth: usize) -> &ClientRequest {
         &self.requests.list[nth]
     }
 

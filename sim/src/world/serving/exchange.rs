@@ -12,7 +12,7 @@ use covey_crdt::hash::{BlockHash, HashKey};
 use covey_crdt::keyspace::Keyspace;
 use parking_lot::Mutex;
 
-use crate::workload::Request;
+use crate::workload::ClientRequest;
 use covey_engine::Job;
 
 /// Indexes of the waiting requests that their routers have woken.
@@ -49,7 +49,8 @@ impl Exchange {
     pub(super) fn new(
         router: &Arc<Router>,
         keyspace: &Arc<Keyspace>,
-        (nth, request): (usize, &Request),
+        nth: usize,
+        request: &ClientRequest,
         job: &Job,
         woken: &Woken,
     ) -> Self {

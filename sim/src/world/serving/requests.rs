@@ -75,7 +75,7 @@ impl World {
         let gateway = node.and_then(|node| self.slots[node].gateway.as_ref());
         let exchange = gateway.map(|gateway| {
             let (router, keyspace) = (&gateway.router, &service.keyspace);
-            Exchange::new(router, keyspace, (nth, request), &job, &service.woken)
+            Exchange::new(router, keyspace, nth, request, &job, &service.woken)
         });
         let in_flight = InFlight {
             served,

@@ -186,11 +186,11 @@ impl World {
             .is_none_or(|since_us| is_report_due(&router, &listed, since_us + interval_us / 2))
         {
             gateway.reports_us.insert(worker, self.now_us);
-            self.read_metrics(node, worker, (&router, &listed));
+            self.read_metrics(node, worker, &router, &listed);
         }
     }
 
-    fn read_metrics(&mut self, node: usize, worker: usize, (router, listed): (&Router, &Worker)) {
+    fn read_metrics(&mut self, node: usize, worker: usize, router: &Router, listed: &Worker) {
         let boot_id = self
             .worker_ids
             .boot_id(worker, self.engines[worker].boot_id());
@@ -229,7 +229,8 @@ impl World {
         &mut self,
         node: usize,
         worker: usize,
-        (requests, accounted): (u32, u32),
+        requests: u32,
+        accounted: u32,
     ) {
         let Some(router) = self.router(node) else {
             return;

@@ -1,0 +1,40 @@
+//! [`Signal`]: the events of a run that concern requests.
+
+/// Something that happens to requests, routers or engines.
+#[derive(Clone, Copy, Debug)]
+pub(in crate::world) enum Signal {
+    /// A request arrives that has waited for no response.
+    Open { nth: usize },
+    /// A request arrives that has waited for a response.
+    Follow { nth: usize },
+    /// A step of an engine ends.
+    Step { worker: usize },
+    /// The periodic work of all routers is due.
+    Tick,
+    /// A gateway publishes its load.
+    Sample { node: usize },
+    /// A gateway checks the health of a worker, and reads its metrics if they are due.
+    Check { node: usize, worker: usize },
+    /// A gateway compares the requests that a worker has reported with those of all gateways.
+    Total {
+        node: usize,
+        worker: usize,
+        requests: u32,
+        accounted: u32,
+    },
+}
+
+impl Signal {
+    /// Returns a number for the hash of the run.
+    pub(in crate::world) const fn trace(self) -> u64 {
+        let (kind, number) = match self {
+            Self::Open { nth } | Self::Follow { nth } => (0, nth),
+            Self::Step { worker } => (1, worker),
+            Self::Tick => (2, 0),
+            Self::Sample { node } => (3, node),
+            Self::Check { node, worker } => (4, worker << 8 | node),
+            Self::Total { node, worker, .. } => (5, worker << 8 | node),
+        };
+        (number as u64) << 4 | kind
+    }
+}
