@@ -1,5 +1,6 @@
 //! Checks of simulated runs: the invariants, the oracle that they compare with, and the search for scenarios that violate them.
 
+pub mod convergence_times;
 pub mod coverage_counters;
 pub mod invariants;
 pub mod mutant;

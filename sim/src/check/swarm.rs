@@ -15,6 +15,7 @@ use parking_lot::Mutex;
 use rayon::prelude::*;
 use rustix::time::{ClockId, clock_gettime};
 
+use crate::check::convergence_times::ConvergenceTimes;
 use crate::check::coverage_counters;
 use crate::check::invariants::Violation;
 use crate::check::trace::{Collector, Tracer, first_difference};
@@ -25,8 +26,6 @@ use crate::world::{Outcome, Watch, World};
 pub const CHECKED_SEEDS: Range<u64> = 0..500;
 /// One of this many seeds runs twice: 2 %.
 pub const TWICE_EVERY: u64 = 50;
-/// Number of slow seeds in a report.
-const SLOWEST: usize = 5;
 
 /// A batch of seeds.
 #[derive(Clone, Debug)]
@@ -56,8 +55,8 @@ pub struct Report {
     pub events: u64,
     /// Number of written ops by seed.
     pub ops: BTreeMap<u64, u64>,
-    /// Virtual milliseconds and seeds of the slowest convergences, slowest first.
-    pub slowest_ms: Vec<(u64, u64)>,
+    /// Times of the seeds that converged.
+    pub convergence: ConvergenceTimes,
     /// CPU time of the threads in seconds.
     pub cpu_s: f64,
 }
@@ -93,9 +92,7 @@ impl Report {
         self.seeds += 1;
         self.ops.insert(seed, outcome.ops);
         if let Some(ms) = outcome.converged_ms {
-            let place = self.slowest_ms.partition_point(|slow| *slow >= (ms, seed));
-            self.slowest_ms.insert(place, (ms, seed));
-            self.slowest_ms.truncate(SLOWEST);
+            self.convergence.record(seed, ms);
         }
         for (counter, count) in outcome.coverage_counters {
             *self.coverage_counters.entry(counter).or_default() += count;

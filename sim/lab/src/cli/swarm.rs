@@ -2,6 +2,7 @@
 //!
 //! Not here: the execution (`swarm`).
 
+use std::collections::BTreeMap;
 use std::fmt::Write as _;
 use std::ops::Range;
 use std::process::ExitCode;
@@ -19,8 +20,8 @@ use covey_sim::check::mutant_search::{HEADER, MutantSearch, search_all};
 use covey_sim::check::swarm::{Batch, Report, TWICE_EVERY, run_traced, swarm_by};
 use covey_sim::scenario::file::quantity::duration;
 
-/// Smallest batch that must contain every required coverage counter.
-const COVERAGE_FROM_SEEDS: u64 = 300;
+/// Smallest batch that must contain every required coverage counter, and whose convergence times have limits.
+const SIGNIFICANT_SEEDS: u64 = 300;
 
 /// Arguments of `covey-sim swarm`.
 #[derive(Args, Debug)]
@@ -37,7 +38,7 @@ pub struct SwarmArgs {
     /// Print the result as JSON
     #[arg(long)]
     json: bool,
-    /// Add a known bug (or `all`, one after the other) and count the seeds until it is found; needs a build with
+    /// Add a known bug (or `all`, one after the other) and print a seed that finds it; needs a build with
     /// `--features mutants`
     #[arg(long, value_name = "NAME")]
     mutant: Option<String>,
@@ -49,6 +50,7 @@ struct Json<'a> {
     failures: Vec<FailureJson<'a>>,
     events_per_second_per_core: u64,
     ops_per_seed_median: u64,
+    convergence_ms: BTreeMap<String, u64>,
     counters_missing: Vec<&'a str>,
     mutants: &'a [MutantSearch],
 }
@@ -96,9 +98,10 @@ pub fn swarm(args: &SwarmArgs) -> Result<ExitCode, String> {
     if args.json {
         print_json(&json(&report, &missing, &mutants));
     }
-    let needs_coverage = report.seeds >= COVERAGE_FROM_SEEDS && report.seeds == requested;
+    let needs_coverage = report.seeds >= SIGNIFICANT_SEEDS && report.seeds == requested;
     let is_sound = report.failures.is_empty()
         && (missing.is_empty() || !needs_coverage)
+        && (report.seeds < SIGNIFICANT_SEEDS || report.convergence.exceeded().is_empty())
         && mutants.iter().all(|search| search.invariant.is_some());
     Ok(exit_code(is_sound))
 }
@@ -156,16 +159,12 @@ fn text(report: &Report, requested: u64, missing: &[&str]) -> String {
         "{ops} ops, {} in the median seed",
         report.ops_per_seed_median()
     );
-    let slowest = report
-        .slowest_ms
-        .iter()
-        .map(|(ms, seed)| format!("{ms} (seed {seed})"))
-        .collect::<Vec<_>>();
-    let _ = writeln!(
-        text,
-        "slowest convergence in virtual ms: {}",
-        slowest.join(", ")
-    );
+    let _ = writeln!(text, "{}", report.convergence);
+    if report.seeds >= SIGNIFICANT_SEEDS {
+        for exceeded in report.convergence.exceeded() {
+            let _ = writeln!(text, "SLOW CONVERGENCE: {exceeded}");
+        }
+    }
     for (counter, count) in &report.coverage_counters {
         let _ = writeln!(text, "  {counter:<24} {count}");
     }
@@ -192,6 +191,7 @@ fn json<'a>(report: &'a Report, missing: &[&'a str], mutants: &'a [MutantSearch]
         failures: report.failures.iter().map(failure).collect(),
         events_per_second_per_core: report.events_per_cpu_s() as u64,
         ops_per_seed_median: report.ops_per_seed_median(),
+        convergence_ms: report.convergence.summary_ms(),
         counters_missing: missing.to_vec(),
         mutants,
     }

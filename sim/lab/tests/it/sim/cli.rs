@@ -146,6 +146,7 @@ fn the_json_of_a_batch_has_the_documented_fields() {
         "failures",
         "events_per_second_per_core",
         "ops_per_seed_median",
+        "convergence_ms",
         "counters_missing",
         "mutants",
     ];
