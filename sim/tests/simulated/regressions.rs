@@ -1,10 +1,11 @@
-//! Plans that had a violation in the past have none, both as committed and without their end time.
+//! Plans that had a violation in the past have none, and converge.
 
 use std::path::Path;
 
 use covey_sim::scenario::Plan;
 use covey_sim::scenario::file::{Overrides, Scenario};
 use covey_sim::world::run;
+use rayon::prelude::*;
 
 /// Returns the name, the past violation and the plan of each file.
 fn all() -> Vec<(String, String, Plan)> {
@@ -29,22 +30,13 @@ fn all() -> Vec<(String, String, Plan)> {
 fn plans_with_past_violations_have_none() {
     let all = all();
     assert!(all.len() >= 3, "the files are found");
-    for (name, why, plan) in all {
-        let complete = Plan {
+    all.into_par_iter().for_each(|(name, why, plan)| {
+        // An end time only stops a run, so the complete run includes the committed one.
+        let outcome = run(&Plan {
             end_us: None,
-            ..plan.clone()
-        };
-        for plan in [plan, complete] {
-            let outcome = run(&plan);
-            assert!(
-                outcome.violations.is_empty(),
-                "{name} ({why}): {:?}",
-                outcome.violations
-            );
-            assert!(
-                plan.end_us.is_some() || outcome.converged_ms.is_some(),
-                "{name} converges"
-            );
-        }
-    }
+            ..plan
+        });
+        assert_eq!(outcome.violations, [], "{name} ({why})");
+        assert!(outcome.converged_ms.is_some(), "{name} converges");
+    });
 }

@@ -3,26 +3,16 @@
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use covey_sim::check::swarm::{Batch, run_traced, swarm, swarm_by};
+use covey_sim::check::swarm::{Batch, CHECKED_SEEDS, run_traced, swarm, swarm_by};
 use covey_sim::scenario::Plan;
-use covey_sim::world::run;
+use covey_sim::world::{Outcome, run};
 
 #[test]
-fn five_hundred_seeds_have_no_violation_and_take_every_rare_path() {
-    let report = swarm(0..500, 2, |_, _| {});
-    assert!(
-        report.failures.is_empty(),
-        "{} seeds failed: {:?}",
-        report.failures.len(),
-        report.failures
-    );
-    assert_eq!((report.seeds, report.twice), (500, 10), "2 % run twice");
-    assert!(
-        report.counters_missing().is_empty(),
-        "missing: {:?}; present: {:?}",
-        report.counters_missing(),
-        report.coverage_counters
-    );
+fn forty_seeds_have_no_violation() {
+    // The long swarm does not repeat these seeds.
+    let report = swarm(CHECKED_SEEDS.end..CHECKED_SEEDS.end + 40, 0, |_, _| {});
+    assert!(report.failures.is_empty(), "{:?}", report.failures);
+    assert_eq!((report.seeds, report.twice), (40, 1));
     assert!(report.events_per_cpu_s() > 0.0 && report.ops_per_seed_median() > 0);
 }
 
@@ -113,12 +103,13 @@ fn a_run_that_does_not_repeat_is_reported_with_the_first_different_event() {
 
 #[test]
 fn a_batch_with_a_time_limit_reports_the_seeds_that_ran() {
-    let started = Instant::now();
     let batch = Batch {
-        until: Some(started + Duration::from_millis(300)),
-        ..batch(0..100_000)
+        until: Some(Instant::now() + Duration::from_millis(100)),
+        ..batch(0..u64::MAX)
     };
-    let report = swarm_by(&batch, &run_traced, |_, _| {});
-    assert!((1..100_000).contains(&report.seeds), "{}", report.seeds);
-    assert_eq!(report.ops.len() as u64, report.seeds);
+    let runs = AtomicU64::new(0);
+    let count = |_, _| _ = runs.fetch_add(1, Ordering::Relaxed);
+    let report = swarm_by(&batch, &|_, _| Outcome::default(), count);
+    assert_eq!(report.seeds, runs.into_inner());
+    assert!(report.ops.into_keys().eq(0..report.seeds));
 }

@@ -1,6 +1,7 @@
-//! Every mutant is found within its number of seeds, and these seeds have no violation without it.
+//! Every mutant is found by a seed of the swarm, or by a scenario that measures the effect of its rule.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::io::Write;
 use std::path::Path;
 use std::sync::Arc;
 
@@ -19,8 +20,12 @@ use covey_sim::world::{Checks, Watch, World};
 
 #[test]
 fn every_mutant_is_found_by_a_seed_that_is_sound_without_it() {
-    let jobs = std::thread::available_parallelism().map_or(2, std::num::NonZero::get);
-    let mut searches = search_all(MUTANTS, jobs, |_| {});
+    let mut searches = search_all(MUTANTS, 0, |search| {
+        if search.is_outdated {
+            // Unlike `eprintln!`, this is also shown if the test passes.
+            writeln!(std::io::stderr(), "outdated seed: {search}").unwrap();
+        }
+    });
     assert!(searches.len() > 25, "most mutants are found by seeds");
     searches.retain(|search| search.invariant.is_none());
     assert_eq!(searches, [], "not found");

@@ -1,6 +1,6 @@
 //! Real nodes on links without faults: the state before the exploration and the convergence after it.
 //!
-//! Frames are delivered immediately and in order. Time passes in rounds. Not here: the interleavings (`model`), the checks of
+//! Frames are delivered immediately and in order. Time passes in rounds. Not here: the interleavings (`interleavings`), the checks of
 //! single turns (`turns`).
 
 use std::collections::VecDeque;

@@ -6,7 +6,7 @@
 //! digest is included completely. The state of the random generator is not printed. It decides jitter, session numbers and the
 //! choice between several donors, so only one of these choices is explored.
 //!
-//! Not here: the interleavings (`model`).
+//! Not here: the interleavings (`interleavings`).
 
 use std::collections::BTreeMap;
 use std::fmt::Write;

@@ -1,0 +1,5 @@
+//! The long tests, which only `make check` runs.
+
+mod model;
+mod mutants;
+mod swarm;
