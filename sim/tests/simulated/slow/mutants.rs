@@ -15,7 +15,7 @@ use covey_sim::check::mutant_search::search_all;
 use covey_sim::compare::{Period, measure};
 use covey_sim::scenario::file::{Overrides, Scenario};
 use covey_sim::scenario::presets;
-use covey_sim::scenario::{Cut, Event, Fault, Plan};
+use covey_sim::scenario::{Cut, Event, Fault, FeedPlan, Plan};
 use covey_sim::world::{Checks, Watch, World};
 
 #[test]
@@ -137,6 +137,72 @@ fn cloned_gateways_keep_one_replica_id_if_they_ignore_each_other() {
         under_load(Some("cloned-replica-id-continues"), clone, 12, replica_ids),
         2
     );
+}
+
+/// Time between two batches of an engine in [`longest_feed_outage_ms`].
+const BATCH_MS: u64 = 100;
+
+/// Returns the longest time after a fault in which a feed at gateway 0 is missing or incomplete, or does not advance.
+fn longest_feed_outage_ms(fault: Fault) -> u64 {
+    // By then, the engines have dropped their first batches, so a new subscriber cannot get a complete state from them.
+    let at_ms = 20_000;
+    let plan = Plan {
+        nodes: 3,
+        workers: 6,
+        faults_ms: 60_000,
+        feeds: Some(FeedPlan {
+            batch_ms: BATCH_MS,
+            copies: 40,
+            ..FeedPlan::RELIABLE
+        }),
+        events: vec![Event { at_ms, fault }],
+        ..Plan::default()
+    };
+    let mut world = World::new(plan, Watch::default());
+    let (mut advanced, mut longest_us) = (BTreeMap::new(), 0);
+    while world.step() && !world.is_recovering() {
+        let now_us = world.now_us();
+        if now_us < (at_ms - BATCH_MS) * 1_000 {
+            continue;
+        }
+        let (_, node, _) = world.running().next().unwrap();
+        for (worker, feed) in node.replica().feeds() {
+            let (position, at_us) = advanced.entry(worker.clone()).or_insert((0, now_us));
+            if feed.is_complete && feed.key.position > *position {
+                (*position, *at_us) = (feed.key.position, now_us);
+            }
+        }
+        let ages_us = advanced.values().map(|(_, at_us)| now_us - at_us);
+        longest_us = ages_us.fold(longest_us, u64::max);
+    }
+    assert_eq!(world.outcome().violations, []);
+    longest_us / 1_000
+}
+
+/// Without P15 or R11, a feed still recovers after 2 s, when it counts as stuck. These rules avoid the outage until then.
+fn assert_outage_only_with(name: &'static str, fault: Fault) {
+    let sound_ms = longest_feed_outage_ms(fault);
+    let mutated_ms = mutant::with(name, || longest_feed_outage_ms(fault));
+    assert!(
+        sound_ms < 1_000 && mutated_ms >= 2_000,
+        "{sound_ms} ms with the rule, {mutated_ms} ms without it"
+    );
+}
+
+/// P15: an isolated gateway reads all feeds itself, in generations that lack the earlier blocks.
+#[test]
+fn a_gateway_that_returns_interrupts_feeds_unless_their_publishers_overtake_it() {
+    let isolation = Fault::Cut {
+        cut: Cut::Isolate { node: 2 },
+        for_ms: 20_000,
+    };
+    assert_outage_only_with("overtaken-feed-continues", isolation);
+}
+
+/// R11: a raised incarnation removes the feed, although the engine still has its blocks.
+#[test]
+fn a_raised_incarnation_interrupts_a_feed_unless_its_subscriber_repeats_the_blocks() {
+    assert_outage_only_with("raised-continues", Fault::Raise { node: 0, worker: 0 });
 }
 
 /// Plays sessions with equal prefixes at a rate that keeps the workers busy, so that missing load information has an effect.
