@@ -290,12 +290,8 @@ fn failures_within_streams_eject_a_worker() {
     }
 }
 
-#[test]
-fn a_full_pool_does_not_delay_another_one() {
-    let (router, _) = on_a_clock(Config {
-        waiting_max: 4,
-        ..serving(&[("a", "m"), ("b", "n")])
-    });
+/// Takes all slots of the worker `a`, so that further requests for `m` wait.
+fn fill(router: &Arc<Router>) -> Vec<Lease> {
     let full = Report {
         requests: Some(Requests {
             running: 4,
@@ -303,11 +299,19 @@ fn a_full_pool_does_not_delay_another_one() {
         }),
         ..Report::default()
     };
-    (0..3).for_each(|_| report(&router, "a", &full));
+    (0..3).for_each(|_| report(router, "a", &full));
+    let lease = |_| now(&mut router.dispatch(request(router, "m", 10))).expect("a slot");
+    (0..6).map(lease).collect()
+}
+
+#[test]
+fn a_full_pool_does_not_delay_another_one() {
+    let (router, _) = on_a_clock(Config {
+        waiting_max: 4,
+        ..serving(&[("a", "m"), ("b", "n")])
+    });
+    let mut running = fill(&router);
     let dispatch = |model| router.dispatch(request(&router, model, 10));
-    let mut running: Vec<_> = (0..6)
-        .map(|_| now(&mut dispatch("m")).expect("a slot"))
-        .collect();
     let (mut first, mut second) = (dispatch("m"), dispatch("m"));
     assert!(poll(&mut first).is_pending() && poll(&mut second).is_pending());
     assert_eq!(
@@ -334,6 +338,28 @@ fn a_full_pool_does_not_delay_another_one() {
     assert_eq!((running.len(), waiting()), (6, vec![1, 0]));
     drop(second);
     assert_eq!(waiting(), [0, 0]);
+}
+
+/// I14: each key leaves as many places free as it takes.
+#[test]
+fn a_key_that_floods_a_full_pool_leaves_places_for_another_one() {
+    let (router, _) = on_a_clock(Config {
+        waiting_max: 8,
+        has_several_clients: true,
+        ..serving(&[("a", "m")])
+    });
+    let _running = fill(&router);
+    let flood = |client| {
+        let waiting = (0..8).filter_map(|_| {
+            let mut request = request(&router, "m", 10);
+            request.client.id = client;
+            let mut dispatch = router.dispatch(request);
+            poll(&mut dispatch).is_pending().then_some(dispatch)
+        });
+        waiting.collect::<Vec<_>>()
+    };
+    let (first, second) = (flood(1), flood(2));
+    assert_eq!((first.len(), second.len()), (4, 2));
 }
 
 /// Returns settings with which requests wait ten seconds for the model `cold`.
