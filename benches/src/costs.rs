@@ -1,6 +1,6 @@
 //! Instructions per operation, counted by Valgrind and compared with `benches/costs.json`. Unlike times, they do not depend on the load of the machine.
 //!
-//! Not here: bytes, messages and virtual time of the protocol (`sim/tests/simulated/scenarios.rs`).
+//! Not here: bytes, messages and virtual time of the protocol (`sim/tests/it/scenarios.rs`).
 
 mod baseline;
 
