@@ -81,7 +81,7 @@ coverage: cargo ## Measure the line coverage of the product by the tests of CI
 	@.ci/coverage make --keep-going dashboard test slow-tests
 
 # A separate directory, so that no program that people run is built with mutants.
-mutants: cargo ## Count the seeds until the simulator finds each known bug
+mutants: cargo ## Show the seed and the invariant that find each known bug
 	@cargo build --release -p covey-lab --bin covey-sim --features mutants --target-dir "$(TARGET)/mutants"
 	@"$(TARGET)/mutants/release/covey-sim" swarm --mutant all $(ARGS)
 

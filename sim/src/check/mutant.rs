@@ -29,41 +29,41 @@ impl Mutant {
 pub const MUTANTS: &[Mutant] = &[
     Mutant {
         name: "watermark-outlives-incarnation",
-        seed: Some(0),
+        seed: Some(5),
         description: "P1 off: the watermark of a holder survives a higher incarnation, so the state depends on \
             the order of ops",
     },
     Mutant {
         name: "paths-by-alias",
-        seed: Some(0),
+        seed: Some(9),
         description: "P2 off: a run is found by its first 64-bit hash, independent of the path before it, so two \
             chains are merged into one",
     },
     Mutant {
         name: "dirty-at-session-end",
-        seed: Some(0),
+        seed: Some(7),
         description: "P4 off: a replica is marked dirty when a session ends, not from its first merged piece",
     },
     Mutant {
         name: "piece-without-target",
-        seed: Some(0),
+        seed: Some(24),
         description: "P5 off: the pieces of a dirty donor contain its vector but not its target, so the receiver \
             is marked clean too early",
     },
     Mutant {
         name: "targets-kept",
-        seed: Some(0),
+        seed: Some(3),
         description: "P6 off: a dirty replica waits without limit for ops that were lost with their writer",
     },
     Mutant {
         name: "median-without-self",
-        seed: Some(0),
+        seed: Some(53),
         description: "P11 off: the clock median excludes the gateway itself, so one slow gateway silences two \
             healthy ones",
     },
     Mutant {
         name: "late-probe-believed",
-        seed: Some(0),
+        seed: Some(5),
         description: "P12 off: a probe that started before the incarnation was adopted can raise it with the old \
             boot ID",
     },
@@ -74,7 +74,7 @@ pub const MUTANTS: &[Mutant] = &[
     },
     Mutant {
         name: "vector-cut-locally",
-        seed: Some(0),
+        seed: Some(49),
         description: "P14 off: gateways drop different vector entries, fetch them again and drop them again",
     },
     Mutant {
@@ -95,34 +95,33 @@ pub const MUTANTS: &[Mutant] = &[
     },
     Mutant {
         name: "tombstones-uncut",
-        seed: Some(0),
+        seed: Some(4),
         description: "R5 off: tombstones of removed workers are never cut",
     },
     Mutant {
         name: "raised-continues",
         seed: None,
-        description: "R11 off: a subscriber continues its generation after the incarnation was raised by force, \
-            so the blocks are not published again",
+        description: "R11 off: a subscriber does not repeat its blocks after the incarnation was raised by force",
     },
     Mutant {
         name: "held-ops-unbounded",
-        seed: Some(0),
+        seed: Some(115),
         description: "I9: the buffer for ops from beyond the tolerance of the clock has no bound",
     },
     Mutant {
         name: "capacity-grows",
-        seed: Some(0),
+        seed: Some(20),
         description: "capacity can grow within an incarnation: the last published value applies, not the \
             smallest",
     },
     Mutant {
         name: "held-counted",
-        seed: Some(0),
+        seed: Some(1),
         description: "the vector counts held ops, so they are considered applied and never are",
     },
     Mutant {
         name: "future-slice-accepted",
-        seed: Some(0),
+        seed: Some(3),
         description: "rule (c) off: repair accepts timestamps and watermarks from beyond the tolerance of the \
             clock",
     },
@@ -134,13 +133,13 @@ pub const MUTANTS: &[Mutant] = &[
     },
     Mutant {
         name: "restores-last-vector",
-        seed: Some(0),
+        seed: Some(172),
         description: "a warm restart adopts the vector of the last section, so ops that were applied during the \
             save are lost",
     },
     Mutant {
         name: "advertises-while-dirty",
-        seed: Some(0),
+        seed: Some(3),
         description: "a dirty replica reports that it is clean and advertises its digest",
     },
     Mutant {
@@ -156,17 +155,17 @@ pub const MUTANTS: &[Mutant] = &[
     },
     Mutant {
         name: "pending-unbounded",
-        seed: Some(0),
+        seed: Some(21),
         description: "I9: the pending prompts of a gateway are bounded for each worker, but not in total",
     },
     Mutant {
         name: "trimmed-unsaid",
-        seed: Some(0),
+        seed: Some(2),
         description: "a pull for ops that are no longer retained is not answered, so no session starts",
     },
     Mutant {
         name: "step-back-ignored",
-        seed: Some(0),
+        seed: Some(12),
         description: "rule (d) off: after its clock stepped back, a gateway still issues timestamps from the old, \
             faster clock",
     },
@@ -187,7 +186,7 @@ pub const MUTANTS: &[Mutant] = &[
     },
     Mutant {
         name: "touch-ignores-watermark",
-        seed: Some(0),
+        seed: Some(25),
         description: "a late touch restores blocks at or below the watermark",
     },
     Mutant {
@@ -197,19 +196,19 @@ pub const MUTANTS: &[Mutant] = &[
     },
     Mutant {
         name: "feed-gap-applied",
-        seed: Some(0),
+        seed: Some(16),
         description: "an op of a feed is applied although the previous one is missing, so the state never existed \
             in the engine",
     },
     Mutant {
         name: "feed-op-impure",
-        seed: Some(0),
+        seed: Some(5),
         description: "P3 off: the content of a feed op depends on its publisher, so two publishers create \
             different ops for one position",
     },
     Mutant {
         name: "layout-not-repaired",
-        seed: Some(0),
+        seed: Some(16),
         description: "the whole state of a feed lacks the layout, so a gateway that joins cannot score hybrid \
             workers",
     },
