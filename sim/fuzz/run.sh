@@ -15,13 +15,13 @@ sources() {
   case $1 in
     edit) echo gateway-plugin/gateway/src/proxy/rules.rs ;;
     ext_proc) echo gateway-plugin/gateway/src/picker gateway-plugin/gateway/src/http/headers.rs ;;
-    kv_events) echo gateway-plugin/src/kv_events/decode.rs ;;
+    kv_events) echo gateway-plugin/events/src/decode.rs ;;
     mesh) echo mesh/src/wire.rs ;;
     path) echo gateway-plugin/gateway/src/http/routes.rs ;;
     probes) echo gateway-plugin/src/runtime/probes ;;
-    request | tokenizer) echo gateway-plugin/src/request ;;
-    response) echo gateway-plugin/src/response ;;
-    zmtp) echo gateway-plugin/src/runtime/subscribers/zmtp.rs ;;
+    request | tokenizer) echo gateway-plugin/prompt/src/request ;;
+    response) echo gateway-plugin/prompt/src/response ;;
+    zmtp) echo gateway-plugin/events/src/zmtp.rs ;;
   esac
 }
 

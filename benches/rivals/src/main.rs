@@ -9,11 +9,11 @@ use std::ops::Range;
 use std::process::ExitCode;
 use std::sync::Arc;
 
-use covey::fleet::WorkerNo;
 use covey_benches::prompt::Prompt;
 use covey_benches::subject::{Pairs, Reader, Rival, Subject};
 use covey_benches::timing::timed;
 use covey_benches::workload::WORKERS;
+use covey_router::fleet::WorkerNo;
 use kv_index::{ChainBlockMap, ChainIndex, ContentHash, SequenceHash, StoredBlock};
 
 /// Returns the blocks of a store event, and their parent.

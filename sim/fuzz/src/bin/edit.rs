@@ -3,9 +3,9 @@
 #![no_main]
 
 use bytes::Bytes;
-use covey::request::Object;
 use covey_fuzz::{MEMORY_BYTES_MAX, seed, within};
 use covey_gateway::fuzzing::apply_rules;
+use covey_prompt::Object;
 use libfuzzer_sys::fuzz_target;
 use serde_json::{Map, Value, json};
 

@@ -3,8 +3,8 @@
 #![no_main]
 
 use covey::ModelName;
-use covey::kv_events::{EngineCache, decode};
 use covey_crdt::hash::HashKey;
+use covey_events::{EngineCache, decode};
 use covey_fuzz::{MEMORY_BYTES_MAX, join, seed, split, within};
 use libfuzzer_sys::fuzz_target;
 use serde_json::Value;

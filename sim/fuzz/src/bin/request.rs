@@ -4,8 +4,10 @@
 
 use std::sync::Arc;
 
-use covey::{Api, Clock, Config, End, ModelName, Router, WorkerSpec};
+use covey_crdt::id::ModelName;
 use covey_fuzz::{MEMORY_BYTES_MAX, requests, seed, with_case, within};
+use covey_prompt::Api;
+use covey_router::{Clock, Config, End, Router, WorkerSpec};
 use libfuzzer_sys::fuzz_target;
 
 fuzz_target!(

@@ -3,9 +3,9 @@
 #![no_main]
 
 use covey::Api;
-use covey::request::AnswerForm;
-use covey::response::{Output, SseParser, TrailingUsage};
 use covey_fuzz::{MEMORY_BYTES_MAX, join, seed, split, with_case, within};
+use covey_prompt::AnswerForm;
+use covey_prompt::{Output, SseParser, TrailingUsage};
 use libfuzzer_sys::fuzz_target;
 
 const EVENTS: [&str; 15] = [

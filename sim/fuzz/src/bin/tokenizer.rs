@@ -5,9 +5,9 @@
 use std::fs;
 use std::sync::LazyLock;
 
-use covey::request::{Tokenizer, TokenizerOptions};
-use covey::{Api, EngineKind};
 use covey_fuzz::{MEMORY_BYTES_MAX, requests, seed, token_cases, with_case, within};
+use covey_prompt::{Api, EngineKind};
+use covey_prompt::{Tokenizer, TokenizerOptions};
 use libfuzzer_sys::fuzz_target;
 use serde_json::Value;
 

@@ -286,7 +286,7 @@ fn stored(incarnation: Incarnation, position: u64) -> StoredOp {
         begins: position == 0,
         is_last: true,
         is_complete: true,
-layout: None,
+        layout: None,
         lanes: vec![StoredLane {
             keyspace: keyspace(),
             lane: LaneId::PLAIN,
