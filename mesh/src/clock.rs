@@ -58,7 +58,8 @@ impl Reading {
 
     /// Returns whether a newer reading is too imprecise to replace this one, and does not contradict it.
     fn is_better_than(&self, newer: &Self) -> bool {
-        newer.rtt_us > self.rtt_us.max(TOLERANCE_MS * 1_000)
+        // Usual jitter does not count: a round trip of up to twice the time, plus a tenth of the tolerance.
+        newer.rtt_us > 2 * self.rtt_us + TOLERANCE_MS * 1_000 / 10
             && newer.earliest_us <= self.latest_us()
             && self.earliest_us <= newer.latest_us()
             // The next exchange must arrive before this reading expires.
