@@ -4,7 +4,6 @@
 //! when its chain grows. It is never split: a branch is a new run. Chains are inserted by comparing all their hashes, so two chains that share a 64-bit
 //! hash remain two chains (P2).
 //!
-//! In submodules: finding blocks by tips and addresses (`resolve`), cutting and merging runs (`compact`), content for peers (`content`).
 //! Not here: coverage (`placed`, `stored_set`).
 
 mod directory;

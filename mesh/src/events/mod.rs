@@ -16,8 +16,7 @@
 //! subscriber opens a generation or receives the state of another one. The same applies if the subscriber has read the
 //! events from their start, and no replicated op was retained for a comparison.
 //!
-//! Here: state and publishing. In submodules: assigning roles (`roles`), cleared caches (`cleared`),
-//! transfers of whole states (`transfer`). Not here: reading events (the gateway), logs of feeds (`log::feeds`).
+//! Whole states are transferred in [`transfer`].
 
 pub mod feed;
 mod transfer;

@@ -3,9 +3,8 @@
 //! Ops are applied strictly in the order of their log. An op waits while its timestamp is ahead of the local clock or its chain
 //! content is missing. The vector counts applied ops only (rule b).
 //!
-//! Here: publishing and applying ops of gateways. In submodules: the log type (`entries`), sending new ops (`push`), filling gaps
-//! (`pull`), chain content (`chains`, `content`), ops of feeds (`feeds`). Not here: whole-state repair (`repair`).
-//! Upholds I1, I4, I9.
+//! Submodules have the log type ([`entries`]), the queue of new ops ([`push`]), and the record of the chain content
+//! that each peer has ([`content`]). Upholds I1, I4, I9.
 
 mod content;
 mod entries;
