@@ -257,23 +257,20 @@ fn batches_rebuild_the_coverage(
     );
 }
 
-proptest! {
-    #![proptest_config(ProptestConfig::with_cases(800))]
-    #[test]
+sweep! {
+    cases = 800;
     fn changes_rebuild_the_coverage_of_tight_caches_and_free_the_rest(
         history in generate::history(TIGHT), schedule in schedule(), batches in prop::collection::vec(any::<bool>(), 16),
     ) {
         batches_rebuild_the_coverage(&history, &schedule, &batches);
     }
 
-    #[test]
     fn changes_rebuild_the_coverage_of_aliased_chains_and_free_the_rest(
         history in generate::history(CUT_3), schedule in schedule(), batches in prop::collection::vec(any::<bool>(), 16),
     ) {
         batches_rebuild_the_coverage(&history, &schedule, &batches);
     }
 
-    #[test]
     fn changes_rebuild_the_coverage_of_long_chains_and_free_the_rest(
         history in generate::history(LONG), schedule in schedule(), batches in prop::collection::vec(any::<bool>(), 16),
     ) {

@@ -125,7 +125,9 @@ proptest! {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(3_000))]
     #[test]
-    fn arbitrary_bytes_do_not_panic(bytes in prop::collection::vec(prop_oneof![Just(0u8), Just(1), any::<u8>()], 0..400)) {
+    fn arbitrary_bytes_do_not_panic(draws in prop::collection::vec(0u16..768, 0..400)) {
+        // A third each is 0, 1 and any byte. `prop_oneof!` would copy the test runner for each byte.
+        let bytes: Vec<u8> = draws.iter().map(|draw| u8::try_from(*draw).unwrap_or((draw % 2) as u8)).collect();
         let _ = (try_op(&bytes, replica_id(0)), try_chunks(&bytes), decode_request(&bytes), decode_reply(&bytes));
     }
 }

@@ -416,9 +416,8 @@ fn end_of(history: &FeedHistory, ways: &[Way]) -> Replica {
     replica
 }
 
-proptest! {
-    #![proptest_config(ProptestConfig::with_cases(1_500))]
-    #[test]
+sweep! {
+    cases = 1_500;
     fn a_feed_ends_in_its_last_state_in_any_order(
         (history, one, other) in history().prop_flat_map(|history| {
             let count = history.ops.len();
@@ -431,7 +430,6 @@ proptest! {
         prop_assert_ne!(one.digest(), Digest::default());
     }
 
-    #[test]
     fn feed_states_are_a_lattice(
         (history, a, b, c) in history().prop_flat_map(|history| {
             let nth = 0..history.states.len();
@@ -445,7 +443,6 @@ proptest! {
         prop_assert_eq!(joined([a]).digest() == joined([b]).digest(), a == b, "digests differ iff states differ");
     }
 
-    #[test]
     fn ops_and_states_round_trip_and_damaged_bytes_do_not_panic(history in history(), at in any::<prop::sample::Index>(), bit in 0u8..8) {
         for (op, state) in history.ops.iter().zip(&history.states) {
             prop_assert_eq!(decode_stored(&encode_stored(op)), Ok(op.clone()));

@@ -314,7 +314,7 @@ impl Xorshift {
 
 /// The memory of a replica does not grow while conversations start, grow and end.
 #[test]
-fn hazard_16_memory_stays_flat_over_a_long_soak() {
+fn memory_stays_flat_over_a_long_soak() {
     const ROUNDS: u64 = 40_000;
     let (mut replica, mut mirror, mut random) =
         (Replica::default(), Mirror::default(), Xorshift(0x9e37_79b9));

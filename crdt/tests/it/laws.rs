@@ -58,10 +58,9 @@ fn any_order_gives_the_same_bits(history: &History, one: &Schedule, other: &Sche
     assert_eq!(one.expand(), expected(&history.entries), "I2");
 }
 
-proptest! {
-    #![proptest_config(ProptestConfig::with_cases(1_000))]
+sweep! {
+    cases = 1_000;
     /// Intermediate cuts do not change the result.
-    #[test]
     fn any_order_gives_the_same_bits_in_tight_caches(
         history in generate::history(TIGHT), one in schedule(), other in schedule(),
     ) {
@@ -69,21 +68,18 @@ proptest! {
     }
 
     /// P16: paths that share a timestamp all survive.
-    #[test]
     fn any_order_gives_the_same_bits_with_reused_timestamps(
         history in generate::history(TIGHT_CLONED), one in schedule(), other in schedule(),
     ) {
         any_order_gives_the_same_bits(&history, &one, &other);
     }
 
-    #[test]
     fn any_order_gives_the_same_bits_with_hashes_cut_to_16_bits(
         history in generate::history(CUT_16), one in schedule(), other in schedule(),
     ) {
         any_order_gives_the_same_bits(&history, &one, &other);
     }
 
-    #[test]
     fn any_order_gives_the_same_bits_with_hashes_cut_to_3_bits(
         history in generate::history(CUT_3), one in schedule(), other in schedule(),
     ) {
@@ -91,19 +87,14 @@ proptest! {
     }
 }
 
-proptest! {
-    #![proptest_config(ProptestConfig::with_cases(600))]
-    #[test]
+sweep! {
+    cases = 600;
     fn any_order_gives_the_same_bits_with_long_chains(
         history in generate::history(LONG), one in schedule(), other in schedule(),
     ) {
         any_order_gives_the_same_bits(&history, &one, &other);
     }
-}
 
-proptest! {
-    #![proptest_config(ProptestConfig::with_cases(600))]
-    #[test]
     fn any_order_gives_the_same_bits_with_long_chains_and_reused_timestamps(
         history in generate::history(LONG_CLONED), one in schedule(), other in schedule(),
     ) {

@@ -372,10 +372,9 @@ fn four_sizes() -> impl Strategy<Value = [Sizes; 4]> {
 
 macro_rules! lattice_tests {
     ($($name:ident, $shape:expr;)*) => {
-        proptest! {
-            #![proptest_config(ProptestConfig::with_cases(400))]
-            $(#[test]
-            fn $name(history in generate::history($shape), owners in owners(), sizes in four_sizes()) {
+        sweep! {
+            cases = 400;
+            $(fn $name(history in generate::history($shape), owners in owners(), sizes in four_sizes()) {
                 replicas_are_a_lattice(&history, &owners, &sizes);
             })*
         }
@@ -392,10 +391,9 @@ lattice_tests! {
 
 macro_rules! change_tests {
     ($($name:ident, $shape:expr;)*) => {
-        proptest! {
-            #![proptest_config(ProptestConfig::with_cases(500))]
-            $(#[test]
-            fn $name(history in generate::history($shape), owners in owners(), pace in pace(), sizes in sizes()) {
+        sweep! {
+            cases = 500;
+            $(fn $name(history in generate::history($shape), owners in owners(), pace in pace(), sizes in sizes()) {
                 both_change_during_the_session(&history, &owners, &pace, sizes);
             })*
         }

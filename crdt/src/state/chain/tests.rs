@@ -62,7 +62,7 @@ fn a_chain_past_the_bound_is_refused_whole() {
 }
 
 #[test]
-fn the_last_reference_frees_the_whole_path_hazard_16() {
+fn the_last_reference_frees_the_whole_path() {
     let mut replica = Replica::default();
     let (trunk, leaf) = (
         learn(&mut replica, 0..30),

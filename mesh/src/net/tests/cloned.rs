@@ -1,5 +1,6 @@
 //! Cloned and restored machines: processes that start with a replica ID that was already used (R3, P16).
 
+use std::ops::Range;
 use std::time::Duration;
 
 use super::network::Paths;
@@ -84,7 +85,11 @@ fn a_gateway_that_was_restored_from_a_snapshot_takes_a_new_replica_id() {
 
 #[test]
 fn a_gateway_that_has_lost_its_link_is_not_taken_for_a_clone() {
-    for seed in 0..20 {
+    lose_link(0..4);
+}
+
+fn lose_link(seeds: Range<u64>) {
+    for seed in seeds {
         run(async {
             let mut world = World::of(
                 seed,
@@ -120,5 +125,14 @@ fn a_gateway_that_has_lost_its_link_is_not_taken_for_a_clone() {
                 assert_eq!(taken.map(|(_, count)| *count), Some(0));
             }
         });
+    }
+}
+
+mod slow {
+    use super::*;
+
+    #[test]
+    fn lost_links_with_more_seeds() {
+        lose_link(4..20);
     }
 }

@@ -159,10 +159,10 @@ impl Endpoint {
         }
         let number = outgoing.next[class as usize];
         outgoing.next[class as usize] += 1;
-        let mut frame = vec![class as u8];
-        frame.extend_from_slice(&connection.to_le_bytes());
-        frame.extend_from_slice(&number.to_le_bytes());
-        frame.resize(HEADER_BYTES + size, 0);
+        let mut frame = vec![0; HEADER_BYTES + size];
+        frame[0] = class as u8;
+        frame[1..9].copy_from_slice(&connection.to_le_bytes());
+        frame[9..HEADER_BYTES].copy_from_slice(&number.to_le_bytes());
         self.links.send(to, class, Bytes::from(frame));
         self.handle_inputs();
     }
@@ -242,14 +242,27 @@ async fn exchange(seed: u64) -> [u64; 3] {
 
 #[test]
 fn frames_arrive_once_and_in_order_or_the_link_goes_down() {
+    sweep(2);
+}
+
+fn sweep(seeds: u64) {
     let mut total = [0; 3];
-    for seed in 0..40 {
+    for seed in 0..seeds {
         let one = run(exchange(seed));
         total = std::array::from_fn(|at| total[at] + one[at]);
     }
     eprintln!("frames, pauses, connections: {total:?}");
     assert!(
-        total[0] > 100_000 && total[1] > 10 && total[2] > 40 * 6,
+        total[0] > 2_500 * seeds && total[1] > seeds / 4 && total[2] > 6 * seeds,
         "too few situations: {total:?}"
     );
+}
+
+mod slow {
+    use super::*;
+
+    #[test]
+    fn forty_seeds() {
+        sweep(40);
+    }
 }

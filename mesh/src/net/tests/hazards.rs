@@ -3,6 +3,7 @@
 //!
 //! Not here: streams within a connection (`streams`), combinations (`swarm`), cloned processes (`cloned`).
 
+use std::ops::Range;
 use std::time::Duration;
 
 use covey_crdt::id::ReplicaId;
@@ -47,10 +48,12 @@ fn failed(list: &[(LinkFailure, u64)], why: LinkFailure) -> u64 {
 }
 
 #[test]
-fn a_cut_of_any_length_heals_within_two_seconds() {
-    for cut_ms in [
-        200, 700, 1_300, 1_500, 1_700, 2_500, 2_950, 3_500, 4_500, 6_000, 9_000, 20_000, 70_000,
-    ] {
+fn cuts_around_the_idle_timeout_heal_within_two_seconds() {
+    cuts_heal(&[700, 2_950, 4_500]);
+}
+
+fn cuts_heal(cuts_ms: &[u64]) {
+    for &cut_ms in cuts_ms {
         run(async {
             let mut world = settled(cut_ms, 3).await;
             cut(&world, 0, 1);
@@ -130,7 +133,11 @@ fn a_half_open_link_is_replaced_when_the_peer_dials_again() {
 
 #[test]
 fn simultaneous_dials_result_in_one_stable_link() {
-    for seed in 0..20 {
+    dial_simultaneously(0..4);
+}
+
+fn dial_simultaneously(seeds: Range<u64>) {
+    for seed in seeds {
         run(async {
             let mut world = World::of(
                 seed,
@@ -401,10 +408,14 @@ fn a_donor_with_a_full_repair_stream_shuts_down_in_time() {
 }
 
 #[test]
-fn an_idle_link_is_kept_alive_for_an_hour() {
+fn an_idle_link_is_kept_alive() {
+    stay_idle(2);
+}
+
+fn stay_idle(minutes: u64) {
     run(async {
         let mut world = settled(7, 2).await;
-        for _ in 0..60 {
+        for _ in 0..minutes {
             tokio::time::sleep(ms(60_000)).await;
             world.check();
         }
@@ -412,7 +423,7 @@ fn an_idle_link_is_kept_alive_for_an_hour() {
         assert!(
             world
                 .running()
-                .all(|process| process.linked()[0].1 > 3_500_000),
+                .all(|process| process.linked()[0].1 > minutes * 60_000),
             "{}",
             world.describe()
         );
@@ -472,4 +483,25 @@ fn a_stalled_loop_blocks_its_peers_and_no_op_is_lost() {
             .await;
         eprintln!("a push after the pause took {took:?}");
     });
+}
+
+mod slow {
+    use super::*;
+
+    #[test]
+    fn a_cut_of_any_length_heals_within_two_seconds() {
+        cuts_heal(&[
+            200, 1_300, 1_500, 1_700, 2_500, 3_500, 6_000, 9_000, 20_000, 70_000,
+        ]);
+    }
+
+    #[test]
+    fn simultaneous_dials_with_more_seeds() {
+        dial_simultaneously(4..20);
+    }
+
+    #[test]
+    fn an_idle_link_is_kept_alive_for_an_hour() {
+        stay_idle(60);
+    }
 }

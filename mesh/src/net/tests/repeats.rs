@@ -9,7 +9,7 @@ use super::network::Paths;
 use super::run;
 use super::world::World;
 
-const CHILD: &str = "COVEY_RING2_CHILD";
+const CHILD: &str = "COVEY_TEST_CHILD_SEED";
 
 /// Runs three gateways on a bad network for a few seconds, with a crash and a restart.
 fn trace(seed: u64) -> (u64, u64) {

@@ -124,18 +124,22 @@ fn a_stream_that_ends_between_frames_does_not_close_the_link() {
     });
 }
 
-#[test]
-fn a_peer_that_does_not_read_loses_the_link_and_does_not_delay_the_others() {
-    run(async {
-        let (mut world, rogue) = with_rogue().await;
-        // Exchanges fill the control stream and then its queue.
-        let closed = timeout(Duration::from_secs(7_200), rogue.connection.closed());
-        let error = closed.await.expect("the queue is bounded");
-        assert_eq!(failure(&error), LinkFailure::Overloaded, "{error}");
-        assert_eq!(world.process(0).mesh.metrics().frames_dropped.control, 1);
-        assert!(world.place(1, 5));
-        world
-            .until("the others are complete", SOON, World::is_whole)
-            .await;
-    });
+mod slow {
+    use super::*;
+
+    #[test]
+    fn a_peer_that_does_not_read_loses_the_link_and_does_not_delay_the_others() {
+        run(async {
+            let (mut world, rogue) = with_rogue().await;
+            // Exchanges fill the control stream and then its queue.
+            let closed = timeout(Duration::from_secs(7_200), rogue.connection.closed());
+            let error = closed.await.expect("the queue is bounded");
+            assert_eq!(failure(&error), LinkFailure::Overloaded, "{error}");
+            assert_eq!(world.process(0).mesh.metrics().frames_dropped.control, 1);
+            assert!(world.place(1, 5));
+            world
+                .until("the others are complete", SOON, World::is_whole)
+                .await;
+        });
+    }
 }

@@ -1,6 +1,6 @@
 //! Runs the scripts of many seeds, in shards that the test runner distributes to the cores. Each seed prints its
 //! script. To run one seed, with the driver's log in virtual time:
-//! `COVEY_RING2_SEED=17 cargo test -p covey-mesh --features net --lib swarm::one_seed -- --nocapture`.
+//! `COVEY_SEED=17 cargo test -p covey-mesh --features net --lib swarm::one_seed -- --nocapture`.
 //!
 //! Not here: single hazards (`hazards`).
 
@@ -57,29 +57,16 @@ fn shard(number: u64) {
 }
 
 #[test]
-fn first_quarter() {
-    shard(0);
-}
-
-#[test]
-fn second_quarter() {
-    shard(1);
-}
-
-#[test]
-fn third_quarter() {
-    shard(2);
-}
-
-#[test]
-fn last_quarter() {
-    shard(3);
+fn a_few_seeds() {
+    for seed in 0..8 {
+        assert_eq!(played(seed).new_replica_ids, 0, "seed {seed}");
+    }
 }
 
 /// Runs the seed (or `from..to`) from the environment variable, if it is set.
 #[test]
 fn one_seed() {
-    let Ok(text) = std::env::var("COVEY_RING2_SEED") else {
+    let Ok(text) = std::env::var("COVEY_SEED") else {
         return;
     };
     let number = |text: &str| text.parse::<u64>().expect("a seed is a number");
@@ -113,4 +100,28 @@ fn log_in_virtual_time() {
         .with_ansi(false)
         .with_test_writer();
     let _ = log.with_max_level(tracing::Level::DEBUG).try_init();
+}
+
+mod slow {
+    use super::*;
+
+    #[test]
+    fn first_quarter() {
+        shard(0);
+    }
+
+    #[test]
+    fn second_quarter() {
+        shard(1);
+    }
+
+    #[test]
+    fn third_quarter() {
+        shard(2);
+    }
+
+    #[test]
+    fn last_quarter() {
+        shard(3);
+    }
 }

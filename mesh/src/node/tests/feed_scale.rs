@@ -93,25 +93,6 @@ fn a_gateway_that_reads_hundreds_of_feeds_reports_each_every_second_i12() {
     );
 }
 
-/// Hazard: after many deployments, feeds of replaced workers leave no space for those of new workers.
-#[test]
-fn feeds_of_replaced_workers_leave_space_for_new_ones() {
-    const FLEET: usize = WORKERS_MAX / 2;
-    let mut net = Net::mesh(&["a"]);
-    for deployment in 0..4 {
-        for nth in deployment * FLEET..(deployment + 1) * FLEET {
-            if let Some(replaced) = nth.checked_sub(FLEET) {
-                net.list_with_events(0, named(replaced), false);
-            }
-            net.list_with_events(0, named(nth), true);
-        }
-        let last = named((deployment + 1) * FLEET - 1);
-        net.run_until(60_000, |net| {
-            net.nodes[0].feed_role(&last) == Role::Publisher
-        });
-    }
-}
-
 #[test]
 fn a_gateway_that_takes_over_forty_feeds_receives_the_state_of_each_subscriber() {
     let mut net = Net::mesh(&["a", "b"]);
@@ -160,4 +141,27 @@ fn a_gateway_that_takes_over_forty_feeds_receives_the_state_of_each_subscriber()
     };
     let states = net.commands[1].iter().filter_map(has_state);
     assert_eq!(states.collect::<Vec<_>>(), [true; 40]);
+}
+
+mod slow {
+    use super::*;
+
+    /// Hazard: after many deployments, feeds of replaced workers leave no space for those of new workers.
+    #[test]
+    fn feeds_of_replaced_workers_leave_space_for_new_ones() {
+        const FLEET: usize = WORKERS_MAX / 2;
+        let mut net = Net::mesh(&["a"]);
+        for deployment in 0..4 {
+            for nth in deployment * FLEET..(deployment + 1) * FLEET {
+                if let Some(replaced) = nth.checked_sub(FLEET) {
+                    net.list_with_events(0, named(replaced), false);
+                }
+                net.list_with_events(0, named(nth), true);
+            }
+            let last = named((deployment + 1) * FLEET - 1);
+            net.run_until(60_000, |net| {
+                net.nodes[0].feed_role(&last) == Role::Publisher
+            });
+        }
+    }
 }
