@@ -55,14 +55,21 @@ fn a_stalled_thread_is_replaced_and_publishes_nothing_afterwards() {
     wait_for("the old thread ends", || {
         b.seen.dropped.lock().contains(&first)
     });
-    let turns = b.turns();
-    wait_for("the new thread continues", || b.turns() > turns + 3);
+    // A busy machine can stall a later thread, too. But one that runs is not replaced.
+    let mut running = (first, Instant::now());
+    wait_for("a linked thread outlives the limit", || {
+        if b.mesh.replica_id() != running.0 {
+            running = (b.mesh.replica_id(), Instant::now());
+        }
+        running.1.elapsed() > MeshConfig::STALL_AFTER && b.linked() == ["a"]
+    });
     assert!(
         !b.seen.publishers.lock().contains(&first),
         "the old host must not publish"
     );
-    assert_eq!(b.mesh.metrics().restarts_stalled, 1);
-    assert_eq!(b.linked(), ["a"]);
+    wait_for("each replaced thread is counted as stalled", || {
+        b.mesh.metrics().restarts_stalled + 1 == b.seen.replica_ids.lock().len() as u64
+    });
 }
 
 #[test]
