@@ -17,7 +17,7 @@ use super::job::{Chain, Job};
 use super::kv::{self, KvBatch, KvLog, KvTruth};
 use super::offload::HostPool;
 use super::pool::BlockPool;
-use super::request::{Request, RequestId};
+use super::request::{RequestId, Sequence};
 use super::stats::{Backlog, Stats};
 use super::timing::StepTimer;
 use super::upcoming::Upcoming;
@@ -32,8 +32,8 @@ pub struct Engine {
     /// Most computed tokens of a request that fit into the cache.
     tokens_max: u64,
     /// Requests in the order of their admission.
-    running: Vec<Request>,
-    waiting: VecDeque<Request>,
+    running: Vec<Sequence>,
+    waiting: VecDeque<Sequence>,
     upcoming: Upcoming,
     /// The [`BlockPool::relief`] below which the first waiting request does not fit. This saves a lookup of its prompt in each step.
     relief_wanted: u64,
@@ -201,7 +201,7 @@ impl Engine {
                 waiting: self.waiting.len(),
             });
         }
-        let mut request = Request::new(id, job, &self.config, tokens_max);
+        let mut request = Sequence::new(id, job, &self.config, tokens_max);
         let hit = self.expected_hit(request.chain(), prompt_tokens);
         // Without time for decoding, later requests also find the response.
         let is_instant = self.config.decodes_instantly();
@@ -221,7 +221,7 @@ impl Engine {
     /// Cancels a request and releases its blocks. Returns whether the request existed.
     pub fn cancel(&mut self, now: MonoTime, id: RequestId) -> bool {
         self.step(now);
-        let is_it = |request: &Request| request.id == id;
+        let is_it = |request: &Sequence| request.id == id;
         let request = if let Some(index) = self.running.iter().position(is_it) {
             Some(self.running.remove(index))
         } else {
@@ -312,7 +312,7 @@ impl Engine {
     }
 
     /// Releases everything that a finished or cancelled request holds.
-    fn retire(&mut self, mut request: Request) {
+    fn retire(&mut self, mut request: Sequence) {
         request.release(&mut self.pool, &mut self.host);
         request.withdraw(&mut self.upcoming);
         self.backlog.requeue(&mut request.queued, 0);

@@ -2,7 +2,7 @@
 //!
 //! [`Engine`] receives requests and the time, and returns events. [`BlockPool`] is its cache, which all attention groups ([`Group`]) share.
 //! Host memory can hold further copies. A [`KvBatch`] contains the changes of both tiers in one step. The worker ([`http`]) runs the same
-//! model in real time.
+//! model in real time. Tests that need exact bytes or faults use the worker in `scripted`.
 //!
 //! Not here: sockets, responses, chat templates ([`http`]). Not modelled: vLLM's reserved null block, LoRA, speculative decoding, chunked
 //! local attention, groups with different block sizes, storage on disk.
@@ -11,6 +11,7 @@ mod batch;
 mod config;
 mod content;
 mod event;
+mod event_reader;
 mod free_queue;
 mod group;
 mod hasher;
@@ -20,9 +21,10 @@ mod job;
 mod kv;
 mod offload;
 mod pool;
-mod reader;
 mod recency;
 mod request;
+#[cfg(feature = "scripted")]
+pub mod scripted;
 mod stats;
 mod timing;
 mod upcoming;
@@ -33,12 +35,12 @@ pub use content::{
     BLOCK_TOKENS, BlockContent, BlockKey, BlockTokens, TOKEN_BYTES, chain, text_tokens, tokens_in,
 };
 pub use event::{Event, Reject};
+pub use event_reader::EventReader;
 pub use group::Group;
 pub use hit::Hit;
 pub use job::{BlockIds, Job};
 pub use kv::{KvBatch, KvBlock, KvDescription, KvEvent, KvOffloaded, KvRemoved, KvStored, KvTruth};
 pub use pool::{BlockId, BlockPool, Change};
-pub use reader::Reader;
 pub use recency::Recency;
 pub use request::RequestId;
 pub use stats::{Backlog, Stats};

@@ -21,8 +21,9 @@ use super::upcoming::Upcoming;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct RequestId(pub u64);
 
+/// A request inside the engine: its progress and its blocks.
 #[derive(Clone, Debug)]
-pub(crate) struct Request {
+pub(crate) struct Sequence {
     pub(crate) id: RequestId,
     pub(crate) job: Job,
     chain: Chain,
@@ -66,7 +67,7 @@ struct Table {
 /// The number of a group and the number of a block in a request.
 type Slot = (usize, usize);
 
-impl Request {
+impl Sequence {
     pub(crate) fn new(id: RequestId, job: Job, config: &EngineConfig, tokens_max: u64) -> Self {
         Self {
             id,

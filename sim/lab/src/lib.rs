@@ -1,4 +1,6 @@
-//! The commands of `covey-sim` ([`cli`]), and measurements with real processes ([`live`]).
+//! The commands of `covey-sim` ([`cli`]), measurements with real processes ([`live`]), and the launcher that they share
+//! with the tests ([`launch`]).
 
 pub mod cli;
+pub mod launch;
 pub mod live;

@@ -6,10 +6,11 @@
 use std::collections::HashMap;
 use std::hash::{BuildHasher as _, RandomState};
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use covey_mesh::input::MonoTime;
+use parking_lot::{Mutex, MutexGuard};
 use serde::Deserialize;
 use tokio::sync::{Notify, mpsc, oneshot};
 use tokio::time::{Instant, sleep_until};
@@ -201,7 +202,7 @@ impl Host {
     }
 
     fn lock(&self) -> MutexGuard<'_, HostState> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 }
 
@@ -219,10 +220,7 @@ impl HostState {
     fn deliver(&mut self) {
         while let Some(batch) = self.engine.poll_kv() {
             if let Some(history) = &self.history {
-                history
-                    .lock()
-                    .unwrap_or_else(PoisonError::into_inner)
-                    .push((self.started_unix_s, batch.clone()));
+                history.lock().push((self.started_unix_s, batch.clone()));
             }
             let _ = self.orders.send(Order::Batch {
                 unix_s: unix_s() - self.clock_back_s,

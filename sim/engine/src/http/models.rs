@@ -4,9 +4,9 @@
 //! <https://github.com/vllm-project/vllm/blob/v0.32.0/vllm/entrypoints/openai/models/serving.py>.
 
 use std::collections::BTreeSet;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use axum::http::StatusCode;
+use parking_lot::Mutex;
 use serde::Deserialize;
 use serde_json::{Value, json};
 
@@ -45,7 +45,8 @@ impl Models {
         };
         let mut cards = vec![card(&self.base, None, Some(self.context_tokens))];
         cards.extend(
-            self.adapters()
+            self.adapters
+                .lock()
                 .iter()
                 .map(|name| card(name, Some(&self.base), None)),
         );
@@ -60,7 +61,7 @@ impl Models {
         let adapter = request.model.clone().filter(|name| *name != self.base);
         if let Some(name) = adapter
             .as_ref()
-            .filter(|name| !self.adapters().contains(*name))
+            .filter(|name| !self.adapters.lock().contains(*name))
         {
             let message = format!(
                 "the model `{name}` does not exist: this worker serves `{}`",
@@ -93,7 +94,7 @@ impl Models {
     /// # Errors
     /// If its name is in use.
     pub(super) fn load(&self, Adapter { lora_name }: Adapter) -> Result<(), ApiError> {
-        if lora_name == self.base || !self.adapters().insert(lora_name) {
+        if lora_name == self.base || !self.adapters.lock().insert(lora_name) {
             return Err(ApiError::bad("lora_name", "the name is in use"));
         }
         Ok(())
@@ -104,7 +105,7 @@ impl Models {
     /// # Errors
     /// If it is not loaded.
     pub(super) fn unload(&self, adapter: &Adapter) -> Result<(), ApiError> {
-        if !self.adapters().remove(&adapter.lora_name) {
+        if !self.adapters.lock().remove(&adapter.lora_name) {
             return Err(ApiError::new(
                 StatusCode::NOT_FOUND,
                 Some("lora_name"),
@@ -112,9 +113,5 @@ impl Models {
             ));
         }
         Ok(())
-    }
-
-    fn adapters(&self) -> MutexGuard<'_, BTreeSet<String>> {
-        self.adapters.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

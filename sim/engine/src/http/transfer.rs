@@ -7,11 +7,12 @@
 
 use std::collections::{HashMap, HashSet};
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use axum::http::StatusCode;
 use clap::ValueEnum;
+use parking_lot::Mutex;
 use serde::Deserialize;
 use serde_json::{Value, json};
 use tokio::time::{Instant, sleep, timeout};
@@ -113,14 +114,10 @@ pub(super) struct Offer {
     is_complete: bool,
 }
 
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 impl Drop for Offer {
     fn drop(&mut self) {
         if !self.is_complete {
-            lock(&self.offered).remove(&self.id);
+            self.offered.lock().remove(&self.id);
         }
     }
 }
@@ -128,8 +125,10 @@ impl Drop for Offer {
 impl Offer {
     /// Offers the blocks, and returns the response with their description. In SGLang, the response follows the transfer.
     pub(super) async fn complete(mut self, mut response: Value) -> Value {
-        lock(&self.offered).insert(self.id.clone(), Some(Instant::now() + LEASE));
-        while self.is_room && lock(&self.offered).contains_key(&self.id) {
+        self.offered
+            .lock()
+            .insert(self.id.clone(), Some(Instant::now() + LEASE));
+        while self.is_room && self.offered.lock().contains_key(&self.id) {
             sleep(POLL).await;
         }
         self.is_complete = true;
@@ -198,7 +197,7 @@ impl Transfers {
         let id = match transfer {
             Some(Transfer::Offer) => format!("{:016x}", rand_id(&self.offered)),
             Some(Transfer::Room { room, .. }) if self.mode == Some(Mode::Prefill) => {
-                if !lock(&self.rooms).insert(*room) {
+                if !self.rooms.lock().insert(*room) {
                     let message = "the room was used before";
                     return Err(ApiError::new(
                         StatusCode::INTERNAL_SERVER_ERROR,
@@ -210,7 +209,7 @@ impl Transfers {
             }
             Some(Transfer::Room { .. } | Transfer::Receive { .. }) | None => return Ok(None),
         };
-        lock(&self.offered).insert(id.clone(), None);
+        self.offered.lock().insert(id.clone(), None);
         let is_room = self.mode.is_some();
         Ok(Some(Offer {
             id,
@@ -227,7 +226,7 @@ impl Transfers {
         let missing = || ApiError::new(StatusCode::NOT_FOUND, None, "there are no such KV blocks");
         loop {
             {
-                let mut offered = lock(&self.offered);
+                let mut offered = self.offered.lock();
                 match offered.get(id) {
                     Some(Some(until)) => {
                         let is_valid = Instant::now() < *until;
@@ -247,5 +246,5 @@ impl Transfers {
 
 fn rand_id(offered: &Offered) -> u64 {
     use std::hash::{BuildHasher as _, RandomState};
-    RandomState::new().hash_one(lock(offered).len())
+    RandomState::new().hash_one(offered.lock().len())
 }

@@ -4,12 +4,14 @@
 //!
 //! Not here: Covey's command line (`gateway`), installing the others (`make race`, `make cpu`).
 
+use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
+use std::process::Command;
 
 use clap::ValueEnum;
 
 use super::Options;
-use super::gateway::{Addresses, Worker};
+use crate::launch::{Child, Gateway, directory, free_address, write_private};
 
 /// Directories of nginx that are often not on the `PATH`.
 const NGINX_DIRS: [&str; 2] = ["/usr/sbin", "/usr/local/sbin"];
@@ -92,29 +94,37 @@ impl Arm {
         .map_err(str::to_owned)
     }
 
-    /// Returns the arguments of another router or nginx. Writes its configuration to `files`.
-    pub(super) fn arguments(
+    /// Starts another router or nginx.
+    pub(super) fn start_other(
         self,
-        own: &Addresses,
-        workers: &[Worker],
-        files: &Path,
-    ) -> Result<Vec<String>, String> {
+        mut program: Command,
+        urls: &[String],
+    ) -> Result<Gateway, String> {
+        let (dir, listen, admin) = (directory()?, free_address()?, free_address()?);
         if self == Self::Nginx {
-            let file = files.join("nginx.conf");
-            let written = std::fs::write(&file, nginx(own, workers, files));
-            written.map_err(|why| format!("{} cannot be written: {why}", file.display()))?;
-            return Ok(["-e", "stderr", "-c"]
-                .map(str::to_owned)
-                .into_iter()
-                .chain([file.display().to_string()])
-                .collect());
+            let file = dir.path().join("nginx.conf");
+            write_private(&file, &nginx(listen, urls, dir.path()))?;
+            program.args(["-e", "stderr", "-c"]).arg(file);
+        } else {
+            program
+                .args(self.router_flags(listen, admin))
+                .arg("--worker-urls")
+                .args(urls);
         }
+        Ok(Gateway {
+            child: Child::start(self.title(), program, dir)?,
+            listen,
+            admin,
+        })
+    }
+
+    fn router_flags(self, listen: SocketAddr, admin: SocketAddr) -> Vec<String> {
         let launch = (self == Self::SglangRouter).then(|| "launch".to_owned());
         let flags = [
-            ("host", own.clients.ip().to_string()),
-            ("port", own.clients.port().to_string()),
-            ("prometheus-host", own.admin.ip().to_string()),
-            ("prometheus-port", own.admin.port().to_string()),
+            ("host", listen.ip().to_string()),
+            ("port", listen.port().to_string()),
+            ("prometheus-host", admin.ip().to_string()),
+            ("prometheus-port", admin.port().to_string()),
             ("policy", "cache_aware".to_owned()),
             ("worker-startup-check-interval", "1".to_owned()),
             (
@@ -128,9 +138,7 @@ impl Arm {
             ),
         ];
         let flags = flags.map(|(flag, value)| format!("--{flag}={value}"));
-        let urls = std::iter::once("--worker-urls".to_owned())
-            .chain(workers.iter().map(|worker| worker.url.clone()));
-        Ok(launch.into_iter().chain(flags).chain(urls).collect())
+        launch.into_iter().chain(flags).collect()
     }
 }
 
@@ -164,11 +172,11 @@ fn covey(options: &Options) -> Result<PathBuf, String> {
     ))
 }
 
-fn nginx(own: &Addresses, workers: &[Worker], files: &Path) -> String {
+fn nginx(listen: SocketAddr, workers: &[String], files: &Path) -> String {
     let servers = workers
         .iter()
-        .map(|worker| format!("server {};", worker.url.trim_start_matches("http://")));
-    let (servers, listen, files) = (servers.collect::<String>(), own.clients, files.display());
+        .map(|worker| format!("server {};", worker.trim_start_matches("http://")));
+    let (servers, files) = (servers.collect::<String>(), files.display());
     format!(
         "daemon off; master_process off; pid {files}/nginx.pid; error_log stderr;
         events {{ worker_connections 4096; }}

@@ -4,7 +4,7 @@
 //! gateway that corrupts responses cannot go unnoticed.
 
 use std::fmt;
-use std::sync::{Arc, Once};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use reqwest::header::{CONTENT_TYPE, HeaderMap};
@@ -17,7 +17,7 @@ use covey_sim::workload::Message;
 /// Time without data after which a request fails.
 const SILENCE_MAX: Duration = Duration::from_secs(60);
 /// Longest time to connect.
-const CONNECT_MAX: Duration = Duration::from_secs(3);
+const CONNECT_MAX: Duration = Duration::from_secs(30);
 /// Characters of an error response that are quoted.
 const QUOTE_CHARS_MAX: usize = 200;
 
@@ -133,15 +133,7 @@ impl Client {
     /// # Errors
     /// If TLS cannot be set up. The HTTP library requires it also for plain HTTP.
     pub fn new() -> Result<Self, String> {
-        static PROVIDER: Once = Once::new();
-        PROVIDER.call_once(|| {
-            // An error means that another provider is installed, which is sufficient.
-            let _ = rustls::crypto::ring::default_provider().install_default();
-        });
-        let client = reqwest::Client::builder()
-            .no_proxy()
-            .tls_certs_only([])
-            .tcp_nodelay(true);
+        let client = crate::launch::http().tcp_nodelay(true);
         let client = client
             .connect_timeout(CONNECT_MAX)
             .read_timeout(SILENCE_MAX)

@@ -11,6 +11,7 @@ use std::time::Duration;
 use clap::Args;
 use covey::Api;
 use futures_util::future::join_all;
+#[cfg(target_os = "linux")]
 use rustix::thread::{sched_getaffinity, sched_setaffinity};
 use tokio::runtime::Builder;
 use tokio::task::yield_now;
@@ -69,11 +70,14 @@ pub struct CpuArgs {
 /// Returns the runtime for [`run`]: one thread, which does not use the first core.
 #[must_use]
 pub fn runtime() -> Builder {
-    let mut others = sched_getaffinity(None).unwrap_or_default();
-    others.unset(0);
-    if others.count() > 0 {
-        // A failure only makes the results less accurate.
-        let _ = sched_setaffinity(None, &others);
+    #[cfg(target_os = "linux")]
+    {
+        let mut others = sched_getaffinity(None).unwrap_or_default();
+        others.unset(0);
+        if others.count() > 0 {
+            // A failure only makes the results less accurate.
+            let _ = sched_setaffinity(None, &others);
+        }
     }
     Builder::new_current_thread()
 }
@@ -83,6 +87,9 @@ pub fn runtime() -> Builder {
 /// # Errors
 /// If a process cannot start.
 pub async fn run(args: &CpuArgs) -> Result<ExitCode, String> {
+    if !cfg!(target_os = "linux") {
+        return Err("this measurement needs Linux, which can bind a process to a core".to_owned());
+    }
     let tables = tokio::select! {
         tables = interruptible(measure_all(args)) => tables?,
         () = never_sleep() => unreachable!("it has no end"),
@@ -184,11 +191,11 @@ async fn measure_conversations(
         }
         errors
     };
-    let start_s = fleet.cpu_s()?;
+    let start_s = fleet.cpu_s();
     let errors = join_all(conversations.iter().cloned().enumerate().map(send))
         .await
         .concat();
-    let cpu_us = (fleet.cpu_s()? - start_s) * 1e6 / requests as f64;
+    let cpu_us = fleet.cpu_us_since(start_s, requests);
     fleet.check()?;
     Ok(Run {
         title: arm.title().to_owned(),
@@ -196,7 +203,7 @@ async fn measure_conversations(
         requests: Some(requests),
         errors: Some(errors.len()),
         // Some routers do not have all APIs, and rejecting a request takes less time.
-        cpu_us: errors.is_empty().then_some(cpu_us),
+        cpu_us: cpu_us.filter(|_| errors.is_empty()),
         problems: errors
             .into_iter()
             .take(usize::from(arm.is_covey()))

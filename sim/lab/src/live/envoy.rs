@@ -10,12 +10,11 @@ use clap::Args;
 
 use super::arm::Arm;
 use super::client::Form;
-use super::envoy_command::Envoys;
-pub use super::envoy_command::configuration;
+
 use super::fault::Fault;
 use super::load::{Load, Pace};
 use super::report::{finish, table};
-use super::setup::Setup;
+use super::setup::{Envoys, Setup};
 use super::{Options, interruptible, up_to};
 use covey_sim::workload::{Kind, Shape, Workload};
 

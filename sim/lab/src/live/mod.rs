@@ -11,15 +11,12 @@ pub mod client;
 pub mod cpu;
 pub mod demo;
 pub mod envoy;
-mod envoy_command;
 pub mod events;
 pub mod external;
 mod fault;
 mod fleet;
-pub mod gateway;
 mod load;
 mod optimum;
-mod process;
 mod progress;
 pub mod race;
 mod recovery;
@@ -32,12 +29,17 @@ mod states;
 mod switch;
 mod tracer;
 
+use std::ffi::OsStr;
+use std::os::unix::process::CommandExt as _;
 use std::path::PathBuf;
+use std::process::Command;
 use std::time::Duration;
 
 use clap::Args;
 use clap::builder::RangedU64ValueParser;
-use tokio::time::{Instant, sleep};
+use tokio::time::Instant;
+
+use crate::launch::Wait;
 
 use covey_engine::http::asked_to_stop;
 
@@ -45,8 +47,6 @@ use covey_engine::http::asked_to_stop;
 const MODEL: &str = "demo";
 /// Pause between two checks of a condition.
 const POLL: Duration = Duration::from_millis(20);
-/// Longest time until processes are ready, and until a fleet has recovered from a fault.
-const PATIENCE: Duration = Duration::from_secs(20);
 
 /// Arguments of all scenarios.
 #[derive(Args, Clone, Debug)]
@@ -93,17 +93,22 @@ async fn interruptible<T>(scenario: impl Future<Output = Result<T, String>>) -> 
     }
 }
 
-/// Waits until a condition holds. Returns the time that this took.
-///
-/// # Errors
-/// If it does not hold within [`PATIENCE`].
-async fn until(condition: &str, mut holds: impl AsyncFnMut() -> bool) -> Result<Duration, String> {
-    let started = Instant::now();
-    while !holds().await {
-        if started.elapsed() > PATIENCE {
-            return Err(format!("still waiting after {PATIENCE:?}: {condition}"));
+/// Returns the command for a program. It has its own process group, so that only this program receives Ctrl-C.
+fn command(program: impl AsRef<OsStr>) -> Command {
+    let mut command = Command::new(program);
+    for (key, _) in std::env::vars_os() {
+        // These are settings of the user's own gateways.
+        if key.to_string_lossy().starts_with("COVEY_") {
+            command.env_remove(key);
         }
-        sleep(POLL).await;
     }
+    command.process_group(0);
+    command
+}
+
+/// Returns the time until a condition holds.
+async fn until(condition: &str, holds: impl AsyncFnMut() -> bool) -> Result<Duration, String> {
+    let started = Instant::now();
+    Wait::PRECISE.until(condition, holds, |it| *it).await?;
     Ok(started.elapsed())
 }

@@ -1,9 +1,9 @@
 //! Progress of a run on standard error: a bar on a terminal, otherwise lines.
 
-use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use indicatif::{ProgressBar, ProgressStyle};
+use parking_lot::Mutex;
 
 /// Pause between two lines if there is no terminal.
 const LINE_EVERY: Duration = Duration::from_secs(10);
@@ -58,7 +58,7 @@ impl Progress {
     pub(super) fn count(&self) {
         self.bar.inc(1);
         let Some(line) = &self.line else { return };
-        let mut printed = line.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut printed = line.lock();
         if printed.elapsed() > LINE_EVERY {
             *printed = Instant::now();
             eprintln!("{}: {} requests completed", self.title, self.completed());

@@ -135,7 +135,7 @@ impl Recovery {
 }
 
 async fn kill(fleet: &mut Fleet) -> Result<Duration, String> {
-    fleet.kill(GATEWAY).await?;
+    fleet.kill(GATEWAY);
     let started = Instant::now();
     fleet.restart(GATEWAY).await?;
     Ok(started.elapsed())
@@ -220,7 +220,7 @@ async fn kill_subscribers(fleet: &mut Fleet, roles: &[Role]) -> Result<Duration,
     .await?;
     let killed = Instant::now();
     for reader in &readers[..roles.len()] {
-        fleet.kill(*reader).await?;
+        fleet.kill(*reader);
     }
     let position = position(fleet).await?;
     until("new KV events on all gateways", async || {
@@ -246,7 +246,7 @@ async fn restart_engine(fleet: &Fleet) -> Result<Duration, String> {
     let fault = json!({"kind": "restart", "clock_back_s": CLOCK_BACK_S});
     fleet
         .client
-        .fault(&fleet.engines[ENGINE].url, &fault)
+        .fault(&fleet.engines[ENGINE].url(), &fault)
         .await?;
     let known = until(
         "the engine's new start is known to all gateways",
@@ -274,7 +274,7 @@ async fn position(fleet: &Fleet) -> Result<u64, String> {
     let page = fleet
         .client
         .page(
-            &format!("{}/covey/truth", fleet.engines[ENGINE].url),
+            &format!("{}/covey/truth", fleet.engines[ENGINE].url()),
             PAGE_MAX,
         )
         .await?;

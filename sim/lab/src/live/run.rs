@@ -44,7 +44,7 @@ impl Setup<'_> {
             progress.print(&format!("Dashboard during this run: {}/", fleet.admin(0)));
         }
         let recorder = self.replay_steps.map(|_| Recorder::start(fleet));
-        let (cpu_s, started, targets) = (fleet.cpu_s()?, Instant::now(), fleet.targets.clone());
+        let (cpu_s, started, targets) = (fleet.cpu_s(), Instant::now(), fleet.targets.clone());
         let is_sticky = self.arm == Arm::Sticky;
         let player = Player {
             load,
@@ -78,7 +78,7 @@ impl Setup<'_> {
             ..Run::of(&samples, errors.len(), seconds)
         };
         if self.has_cpu_time {
-            run.cpu_us = Some((fleet.cpu_s()? - cpu_s) * 1e6 / requests.max(1) as f64);
+            run.cpu_us = fleet.cpu_us_since(cpu_s, requests);
         }
         if self.arm.is_covey() {
             run.problems
@@ -95,7 +95,7 @@ impl Setup<'_> {
         }
         if let Some(recovery) = &mut run.recovery {
             run.problems
-                .extend(recovery.judge(&samples, &fleet.engines[0].name));
+                .extend(recovery.judge(&samples, &fleet.engines[0].args.id));
         }
         Ok(run)
     }

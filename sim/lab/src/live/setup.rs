@@ -4,8 +4,15 @@ use std::path::Path;
 
 use super::Options;
 use super::arm::Arm;
-use super::envoy_command::Envoys;
+
 use super::fault::Fault;
+
+/// The Envoys of a run.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Envoys<'a> {
+    pub(super) program: &'a Path,
+    pub(super) count: usize,
+}
 
 /// Settings of a run.
 #[derive(Clone, Copy)]
@@ -26,8 +33,8 @@ pub(super) struct Setup<'a> {
     pub(super) has_fixed_responses: bool,
     /// New file to which `covey trace` records the requests.
     pub(super) trace_file: Option<&'a Path>,
-    /// More keys and values for the configuration files of Covey's gateways.
-    pub(super) settings: &'a [(&'static str, &'a str)],
+    /// More settings of Covey's gateways.
+    pub(super) settings: &'a [&'a str],
 }
 
 impl<'a> Setup<'a> {

@@ -6,13 +6,14 @@
 //! Not here: faults (`recovery`). Upholds I7 for real processes.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use covey_crdt::hash::{BlockHash, HashKey};
 use covey_crdt::lane::Tier;
 use covey_mesh::inspection::StoredPage;
+use parking_lot::Mutex;
 use serde::Serialize;
 use tokio::task::JoinSet;
 use tokio::time::sleep;
@@ -21,7 +22,7 @@ use super::client::Client;
 use super::fleet::{Fleet, HASH_KEY, PAGE_MAX};
 use super::until;
 use covey_engine::BLOCK_TOKENS;
-use covey_engine::Reader;
+use covey_engine::EventReader;
 use covey_engine::http::{History, payload};
 
 /// Pause between two states from a gateway.
@@ -69,13 +70,13 @@ impl Recorder {
                 let url = format!(
                     "{}/mesh/state/stored?worker={}",
                     fleet.admin(gateway),
-                    engine.name
+                    engine.args.id
                 );
                 tasks.spawn(record_states(
                     fleet.client.clone(),
                     url,
                     gateway,
-                    engine.name.clone(),
+                    engine.args.id.clone(),
                     Arc::clone(&record),
                 ));
             }
@@ -85,17 +86,17 @@ impl Recorder {
 
     /// Waits for enough states, with one from after the load, and compares all.
     pub(super) async fn finish(mut self, fleet: &Fleet) -> Compared {
-        let count = || lock(&self.record).values().map(Vec::len).sum::<usize>();
+        let count = || self.record.lock().values().map(Vec::len).sum::<usize>();
         let wanted = STATES_MIN.max(count() + 1);
         // After a timeout, the result shows how few states there are.
         let _ = until("enough states", async || count() >= wanted).await;
         self.tasks.shutdown().await;
-        let mut record = lock(&self.record);
+        let mut record = self.record.lock();
         let mut compared = Compared::default();
         for (engine, history) in fleet.engines.iter().zip(&fleet.histories) {
             let events = events_by_start(history);
             for (nth, (start, _)) in events.iter().enumerate() {
-                let Some(states) = record.get_mut(&(engine.name.clone(), start.clone())) else {
+                let Some(states) = record.get_mut(&(engine.args.id.clone(), start.clone())) else {
                     continue;
                 };
                 // Gateways can receive the events of a restarted engine before they know its new start.
@@ -103,7 +104,7 @@ impl Recorder {
                     .iter()
                     .map(|(_, events)| Process::new(events))
                     .collect();
-                compared.compare(&engine.name, &mut later, states);
+                compared.compare(&engine.args.id, &mut later, states);
             }
         }
         compared
@@ -156,14 +157,14 @@ impl Compared {
 /// The cache of an engine's process, derived from its events.
 struct Process<'a> {
     events: &'a BTreeMap<u64, Bytes>,
-    reader: Reader,
+    reader: EventReader,
     position: u64,
     cached: Vec<BlockHash>,
 }
 
 impl<'a> Process<'a> {
     fn new(events: &'a BTreeMap<u64, Bytes>) -> Self {
-        let reader = Reader::with_key(BLOCK_TOKENS, HashKey::new(HASH_KEY));
+        let reader = EventReader::with_key(BLOCK_TOKENS, HashKey::new(HASH_KEY));
         Self {
             events,
             reader,
@@ -187,10 +188,6 @@ impl<'a> Process<'a> {
         }
         (self.position == position).then_some(&self.cached)
     }
-}
-
-fn lock(record: &Mutex<Record>) -> MutexGuard<'_, Record> {
-    record.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 async fn record_states(
@@ -226,7 +223,8 @@ async fn record_states(
                 is_complete,
                 blocks,
             };
-            lock(&record)
+            record
+                .lock()
                 .entry((engine.clone(), feed.incarnation.boot_id))
                 .or_default()
                 .push(state);
@@ -237,7 +235,7 @@ async fn record_states(
 
 /// Returns the payloads of KV events by their number, for each start of an engine in its order.
 fn events_by_start(history: &History) -> Vec<(String, BTreeMap<u64, Bytes>)> {
-    let history = history.lock().unwrap_or_else(PoisonError::into_inner);
+    let history = history.lock();
     let mut starts = Vec::new();
     for batches in history.chunk_by(|one, next| one.0.total_cmp(&next.0).is_eq()) {
         let payloads = batches
@@ -263,7 +261,7 @@ mod tests {
             ..EngineConfig::default()
         };
         let (mut engine, mut events) = (Engine::new(config), BTreeMap::new());
-        let mut reader = Reader::with_key(BLOCK_TOKENS, HashKey::new(HASH_KEY));
+        let mut reader = EventReader::with_key(BLOCK_TOKENS, HashKey::new(HASH_KEY));
         for number in 0..20_u32 {
             let at = |ms: u64| MonoTime::from_ms(u64::from(number) * 10_000 + ms);
             let prompt: Vec<u32> = (0..300).map(|token| token + number * 1_000).collect();

@@ -14,8 +14,6 @@ use tokio::net::UdpSocket;
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 
-use super::gateway::Addresses;
-
 /// Value of `cut` while no gateway is cut off.
 const NONE: usize = usize::MAX;
 const DATAGRAM_BYTES_MAX: usize = 65_535;
@@ -38,13 +36,12 @@ struct Ports {
 }
 
 impl Switch {
-    /// Starts a switch for gateways, and replaces the addresses that they advertise.
-    pub(super) async fn start(addresses: &mut [Addresses]) -> io::Result<Self> {
-        let (mut gateways, mut sockets) = (Vec::new(), Vec::new());
-        for own in addresses {
+    /// Starts a switch for gateways. Also returns the addresses that they have to advertise.
+    pub(super) async fn start(gateways: Vec<SocketAddr>) -> io::Result<(Self, Vec<SocketAddr>)> {
+        let (mut advertised, mut sockets) = (Vec::new(), Vec::new());
+        for _ in &gateways {
             let socket = UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).await?;
-            own.advertised = socket.local_addr()?;
-            gateways.push(own.mesh);
+            advertised.push(socket.local_addr()?);
             sockets.push(socket);
         }
         let ports = Arc::new(Ports {
@@ -55,10 +52,11 @@ impl Switch {
         let forwarding = (0..ports.gateways.len())
             .map(|to| Arc::clone(&ports).forward(to))
             .collect();
-        Ok(Self {
+        let switch = Self {
             ports,
             _forwarding: forwarding,
-        })
+        };
+        Ok((switch, advertised))
     }
 
     /// Drops all datagrams from and to a gateway.
@@ -103,20 +101,19 @@ mod tests {
 
     async fn received(socket: &UdpSocket) -> (Vec<u8>, SocketAddr) {
         let mut buffer = [0; 64];
-        let received = timeout(Duration::from_secs(5), socket.recv_from(&mut buffer)).await;
+        let received = timeout(Duration::from_secs(60), socket.recv_from(&mut buffer)).await;
         let (bytes, from) = received.expect("in time").expect("received");
         (buffer[..bytes].to_vec(), from)
     }
 
     #[tokio::test]
     async fn datagrams_arrive_from_the_sender_s_port_and_a_cut_drops_them_in_both_directions() {
-        let mut addresses = Addresses::free(3).expect("free ports");
         let mut gateways = Vec::new();
-        for own in &addresses {
-            gateways.push(UdpSocket::bind(own.mesh).await.expect("a free port"));
+        for _ in 0..3 {
+            gateways.push(UdpSocket::bind("127.0.0.1:0").await.expect("a free port"));
         }
-        let switch = Switch::start(&mut addresses).await.expect("free ports");
-        let ports = [0, 1, 2].map(|gateway: usize| addresses[gateway].advertised);
+        let addresses = gateways.iter().flat_map(UdpSocket::local_addr).collect();
+        let (switch, ports) = Switch::start(addresses).await.expect("free ports");
         gateways[0].send_to(b"there", ports[1]).await.expect("sent");
         assert_eq!(received(&gateways[1]).await, (b"there".to_vec(), ports[0]));
         gateways[1].send_to(b"back", ports[0]).await.expect("sent");

@@ -2,18 +2,15 @@
 
 use std::path::Path;
 
-use tempfile::TempDir;
+use rustix::process::Signal;
 
 use super::fleet::Fleet;
-use super::process::Process;
 use super::setup::Setup;
 use super::until;
+use crate::launch::{Child, directory};
 
 /// A running recording.
-pub(super) struct Tracer {
-    process: Process,
-    _logs: TempDir,
-}
+pub(super) struct Tracer(Child);
 
 impl Tracer {
     /// Starts to record to a new file, and waits until all gateways record.
@@ -29,26 +26,23 @@ impl Tracer {
             .running()
             .map(|gateway| fleet.admin(gateway))
             .collect();
-        let command = [
-            setup.arm.program(setup.options)?.display().to_string(),
-            "trace".to_owned(),
-            format!("--admin={}", admins.join(",")),
-            "--timeout=20s".to_owned(),
-            file.display().to_string(),
-        ];
-        let logs = TempDir::new().map_err(|why| format!("no temporary directory: {why}"))?;
-        let process = Process::start("covey trace", &command, logs.path())?;
+        let mut command = super::command(setup.arm.program(setup.options)?);
+        command
+            .args(["trace", "--timeout=20s", "--admin", &admins.join(",")])
+            .arg(file);
+        let child = Child::start("covey trace", command, directory()?)?;
         // It creates the file after all gateways have responded.
         let started = until("covey trace records", async || file.exists()).await;
-        started.map_err(|why| format!("{why}. {}", process.tail()))?;
-        Ok(Self {
-            process,
-            _logs: logs,
-        })
+        started.map_err(|why| child.error(&why))?;
+        Ok(Self(child))
     }
 
     /// Ends the recording as Ctrl-C does. Returns an error if it lacks requests.
     pub(super) async fn finish(mut self) -> Result<(), String> {
-        self.process.interrupt().await
+        self.0.signal(Signal::INT);
+        if self.0.exit_code().await? == Some(0) {
+            return Ok(());
+        }
+        self.0.check()
     }
 }

@@ -7,20 +7,13 @@ mod engines;
 mod envoy;
 mod upgrade;
 
-#[path = "../it/fake.rs"]
-#[expect(dead_code, reason = "shared with the `it` tests, which use all of it")]
-mod fake;
-#[path = "../it/gateway.rs"]
-#[expect(dead_code, reason = "shared with the `it` tests, which use all of it")]
-mod gateway;
-#[path = "../it/sim/mixed_fleet.rs"]
-mod mixed_fleet;
-#[path = "../it/process.rs"]
-#[expect(dead_code, reason = "shared with the `it` tests, which use all of it")]
-mod process;
-#[path = "../it/sim/processes.rs"]
-#[expect(dead_code, reason = "shared with the `it` tests, which use all of it")]
-mod processes;
+#[path = "../it/kit/mod.rs"]
+#[expect(
+    dead_code,
+    unused_imports,
+    reason = "shared with the `it` tests, which use all of it"
+)]
+mod kit;
 
 /// Returns the directory into which `.ci/install` has put a tool.
 fn tool(name: &str) -> std::path::PathBuf {

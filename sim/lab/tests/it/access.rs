@@ -2,10 +2,7 @@
 
 use std::path::PathBuf;
 
-use crate::fake::{FakeWorker, Step, chat_json, until};
-use crate::gateway::{chat_body, client, error_of, gateway, header};
-
-const PATH: &str = "/v1/chat/completions";
+use crate::kit::*;
 
 /// Writes a file that exists as long as the directory.
 fn file(dir: &tempfile::TempDir, name: &str, text: &str) -> String {
@@ -31,7 +28,7 @@ async fn clients_need_a_key_and_workers_never_get_it() {
     let own_file = format!("engines.api_key_file = '{}'", file(&dir, "own", own));
     let gateway = gateway(&[&worker], &[&keys, &own_file]).await;
     let send = |name: &'static str, value: String| {
-        let request = gateway.client.post(gateway.url(PATH)).header(name, value);
+        let request = gateway.post(CHAT).header(name, value);
         async {
             request
                 .body(chat_body("x", false).to_string())
@@ -92,15 +89,7 @@ async fn clients_need_a_key_and_workers_never_get_it() {
         (200, 429),
         "one request at a time"
     );
-    let page = gateway
-        .client
-        .get(gateway.admin_url("/metrics"))
-        .send()
-        .await
-        .expect("answered")
-        .text()
-        .await
-        .expect("text");
+    let page = gateway.page("/metrics").await;
     for line in [
         "covey_gateway_key_requests_total{key=\"a\"} 2",
         "covey_gateway_key_rejected_total{key=\"b\"} 1",
@@ -136,15 +125,10 @@ async fn clients_can_connect_with_tls() {
         .build()
         .expect("a client");
     let url = format!(
-        "https://localhost:{}{PATH}",
+        "https://localhost:{}{CHAT}",
         gateway.running.listen().port()
     );
-    let response = http
-        .post(url)
-        .body(chat_body("x", false).to_string())
-        .send()
-        .await
-        .expect("answered");
+    let response = response_of(http.post(url).body(chat_body("x", false).to_string())).await;
     assert_eq!(response.status(), 200);
     assert!(
         gateway
@@ -167,12 +151,12 @@ async fn web_pages_of_listed_origins_can_use_the_gateway() {
     ] {
         let request = gateway
             .client
-            .request(reqwest::Method::OPTIONS, gateway.url(PATH))
+            .request(reqwest::Method::OPTIONS, gateway.url(CHAT))
             .header("origin", origin);
         let request = request
             .header("access-control-request-method", "POST")
             .header("access-control-request-headers", "authorization");
-        let response = request.send().await.expect("answered");
+        let response = response_of(request).await;
         assert_eq!(header(&response, "access-control-allow-origin"), allowed);
         assert_eq!(
             header(&response, "access-control-allow-headers"),
@@ -183,8 +167,7 @@ async fn web_pages_of_listed_origins_can_use_the_gateway() {
             }
         );
         let response = gateway
-            .client
-            .post(gateway.url(PATH))
+            .post(CHAT)
             .header("origin", origin)
             .body(chat_body("x", false).to_string())
             .send()
@@ -201,7 +184,7 @@ async fn requests_that_change_the_gateway_need_a_known_host_and_a_token() {
     let worker = FakeWorker::start(|_| vec![chat_json("hi")]).await;
     let local = gateway(&[&worker], &[]).await;
     let reload = |headers: &[(&'static str, &str)]| {
-        let request = local.client.post(local.admin_url("/reload"));
+        let request = local.admin_post("/reload");
         let request = headers.iter().fold(request, |request, (name, value)| {
             request.header(*name, *value)
         });
@@ -228,27 +211,19 @@ async fn requests_that_change_the_gateway_need_a_known_host_and_a_token() {
         "http://127.0.0.1:{}/reload",
         open.running.admin_listen().port()
     );
-    assert_eq!(
-        open.client
-            .post(&url)
-            .send()
-            .await
-            .expect("answered")
-            .status(),
-        401
-    );
+    assert_eq!(status_of(open.client.post(&url)).await, 401);
     let request = open
         .client
         .post(&url)
         .header("host", "covey.internal")
         .bearer_auth("token-0123456789");
-    assert_eq!(request.send().await.expect("answered").status(), 200);
+    assert_eq!(status_of(request).await, 200);
     let without = gateway(&[&worker], &["admin_listen = '0.0.0.0:0'"]).await;
     let url = format!(
         "http://127.0.0.1:{}/reload",
         without.running.admin_listen().port()
     );
-    let response = without.client.post(&url).send().await.expect("answered");
+    let response = response_of(without.client.post(&url)).await;
     assert_eq!(response.status(), 403);
     assert!(
         response

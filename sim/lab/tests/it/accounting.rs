@@ -4,17 +4,9 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 
-use crate::client::{chat, gateway_for, metric, streamed, until_metric, worker_of};
-use crate::engine::{FakeEngine, urls};
-use crate::fake::{DONE, Step, chat_stream, delta, reply, sse_head, until};
-use crate::gateway::{NO_MODELS, TestGateway, client, secret};
-use crate::process::Process;
+use crate::kit::*;
 
 const REQUESTS: &str = "covey_model_requests_total";
-
-fn event(text: &str) -> Step {
-    Step::Send(text.as_bytes().to_vec())
-}
 
 /// Returns the prompt, cached and output tokens in the series with these labels.
 async fn tokens(gateway: &TestGateway, prefix: &str, labels: &[(&str, &str)]) -> [f64; 3] {
@@ -28,7 +20,7 @@ async fn tokens(gateway: &TestGateway, prefix: &str, labels: &[(&str, &str)]) ->
 
 #[tokio::test]
 async fn requests_and_tokens_are_counted_by_model_and_key_and_clients_create_no_series() {
-    let engines = FakeEngine::start_all(&["a", "b"]).await;
+    let engines = FakeWorker::fleet(&["a", "b"]).await;
     let key = secret();
     let keys = format!(
         "keys = [{{ name = 'team', file = '{}' }}]",
@@ -36,11 +28,11 @@ async fn requests_and_tokens_are_counted_by_model_and_key_and_clients_create_no_
     );
     let gateway = gateway_for(&engines, &[&keys, "aliases.gpt = 'a'"]).await;
     for (model, status) in [("a", 200), ("gpt", 200), ("b", 200), ("invented", 404)] {
-        let request = gateway.client.post(gateway.url("/v1/chat/completions"));
+        let request = gateway.post(CHAT);
         let request = request
             .bearer_auth("s".repeat(48))
             .json(&chat(model, 0, 10));
-        assert_eq!(request.send().await.expect("answered").status(), status);
+        assert_eq!(status_of(request).await, status);
     }
     assert_eq!(gateway.chat(&chat("a", 0, 10)).await.status(), 401);
     until_metric(&gateway, REQUESTS, &[], 5.0).await;
@@ -80,18 +72,18 @@ async fn requests_and_tokens_are_counted_by_model_and_key_and_clients_create_no_
 
 #[tokio::test]
 async fn the_head_of_a_stream_is_not_its_first_token_and_missing_usage_is_estimated() {
-    let engines = FakeEngine::start_all(&["a"]).await;
+    let engines = FakeWorker::fleet(&["a"]).await;
     let pause = || Step::Pause(Duration::from_millis(200));
-    let token = || event(&delta("x"));
+    let token = || raw(&delta("x"));
     engines[0].state().response = Some(vec![
         sse_head(),
-        event(": ping\n\n"),
+        raw(": ping\n\n"),
         pause(),
         token(),
         token(),
         Step::Await,
         token(),
-        event(DONE),
+        raw(DONE),
     ]);
     let gateway = gateway_for(&engines, &[]).await;
     let mut response = gateway.chat(&streamed(chat("a", 0, 100))).await;
@@ -100,7 +92,7 @@ async fn the_head_of_a_stream_is_not_its_first_token_and_missing_usage_is_estima
         text.extend(response.chunk().await.expect("no error").expect("a part"));
     }
     tokio::time::sleep(Duration::from_millis(100)).await;
-    engines[0].worker.release(1);
+    engines[0].release(1);
     response.text().await.expect("the rest");
     until_metric(&gateway, REQUESTS, &[("status", "200")], 1.0).await;
     for (name, least) in [
@@ -128,14 +120,14 @@ async fn the_head_of_a_stream_is_not_its_first_token_and_missing_usage_is_estima
 
 #[tokio::test]
 async fn embeddings_have_prompt_tokens() {
-    let engines = FakeEngine::start_all(&["a"]).await;
+    let engines = FakeWorker::fleet(&["a"]).await;
     let body = format!(
         r#"{{"data":[{}1],"usage":{{"prompt_tokens":8}}}}"#,
         "0.5,".repeat(9_999)
     );
     engines[0].state().response = Some(vec![reply("200 OK", "application/json", &body)]);
     let gateway = gateway_for(&engines, &[]).await;
-    let request = gateway.client.post(gateway.url("/v1/embeddings"));
+    let request = gateway.post("/v1/embeddings");
     let response = request
         .json(&json!({"model": "a", "input": "x"}))
         .send()
@@ -150,7 +142,7 @@ async fn embeddings_have_prompt_tokens() {
 
 #[tokio::test]
 async fn a_request_with_a_prefill_worker_counts_once_with_the_cached_tokens_of_that_worker() {
-    let engines = FakeEngine::start_all(&["a", "a"]).await;
+    let engines = FakeWorker::fleet(&["a", "a"]).await;
     let usage = json!({"prompt_tokens": 2_000, "completion_tokens": 1, "prompt_tokens_details": {"cached_tokens": 16}});
     let body =
         json!({"choices": [], "usage": usage, "kv_transfer_params": {"do_remote_prefill": true}});
@@ -167,14 +159,14 @@ async fn a_request_with_a_prefill_worker_counts_once_with_the_cached_tokens_of_t
 
 #[tokio::test(flavor = "multi_thread")]
 async fn each_request_has_exactly_one_line_in_the_access_log_however_it_ends() {
-    let engines = FakeEngine::start_all(&["a", "a", "slow", "broken"]).await;
+    let engines = FakeWorker::fleet(&["a", "a", "slow", "broken"]).await;
     engines[0].state().response = Some(vec![reply("503 Unavailable", "text/plain", "")]);
     engines[1].state().response = Some(chat_stream(&["secret", "text"]));
-    engines[2].state().response = Some(vec![sse_head(), event(&delta("x")), Step::Await]);
+    engines[2].state().response = Some(vec![sse_head(), raw(&delta("x")), Step::Await]);
     engines[3].state().response = Some(vec![
         sse_head(),
-        event(&delta("x")),
-        event("data: {\"error\":{}}\n\n"),
+        raw(&delta("x")),
+        raw("data: {\"error\":{}}\n\n"),
     ]);
     let log = [
         "log.access = true",
@@ -184,11 +176,12 @@ async fn each_request_has_exactly_one_line_in_the_access_log_however_it_ends() {
     let process = Process::at(
         &urls(&engines),
         &[&log[..], &[NO_MODELS, "policy = 'round-robin'"]].concat(),
-    );
+    )
+    .await;
     let http = client();
     let send = async |id: &str, path: &str, model: &str| {
         let body = json!({"model": model, "stream": true, "messages": [{"role": "user", "content": "secret"}]});
-        let request = http.post(format!("http://{}{path}", process.listen));
+        let request = http.post(process.url(path));
         request
             .header("x-request-id", id)
             .json(&body)
@@ -210,9 +203,8 @@ async fn each_request_has_exactly_one_line_in_the_access_log_however_it_ends() {
     let mut aborted = send("aborted", path, "slow").await;
     aborted.chunk().await.expect("a token");
     drop(aborted);
-    until("the worker is told", || engines[2].worker.hangups() == 1).await;
-    process.signal("TERM");
-    let (_, log) = process.finish();
+    until("the worker is told", || engines[2].hangups() == 1).await;
+    let log = process.stop().await;
     assert!(!log.contains("secret"), "{log}");
     let lines = log
         .lines()

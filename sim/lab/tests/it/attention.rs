@@ -3,33 +3,11 @@
 use covey_gateway::status::IncidentKind;
 use serde_json::{Value, json};
 
-use crate::fake::{FakeWorker, chat_json, reply, until};
-use crate::gateway::{MODEL, client, secret};
-use crate::process::{Process, covey, has_converged, has_incident, report, status};
+use crate::kit::*;
 
 /// Starts a gateway of a mesh.
-fn member(workers: &[&FakeWorker], secret: &str, name: &str, seed: Option<&Process>) -> Process {
-    let seed = seed.map(|seed| {
-        let rest = seed.banner.split(" udp ").nth(1).expect("a mesh address");
-        format!(
-            "--mesh-seeds={}",
-            rest.split(' ').next().expect("an address")
-        )
-    });
-    let mut flags = vec![
-        "--mesh-name",
-        name,
-        "--mesh-secret-file",
-        secret,
-        "--mesh-listen",
-        "127.0.0.1:0",
-    ];
-    flags.extend([
-        "limits.health_interval = '50ms'",
-        "limits.probe_interval = '100ms'",
-    ]);
-    flags.extend(seed.as_deref());
-    Process::for_workers(workers, &flags)
+async fn member(workers: &[&FakeWorker], mesh: &Mesh, name: &str) -> Process {
+    Process::for_workers(workers, &[&mesh.member(name), FAST_PROBES]).await
 }
 
 fn verdict(gateway: &Process) -> (Option<i32>, String) {
@@ -50,24 +28,14 @@ fn doctor(gateway: &Process) -> (Option<i32>, String) {
     )
 }
 
-async fn converged(gateways: &[&Process]) {
-    for gateway in gateways {
-        gateway.wait_started();
-        until("the gateways have converged", || {
-            has_converged(gateway, gateways.len() - 1)
-        })
-        .await;
-    }
-}
-
 #[tokio::test(flavor = "multi_thread")]
 async fn a_dead_worker_shows_in_status_doctor_and_readiness() {
     let (one, two) = (
         FakeWorker::start(|_| vec![chat_json("a")]).await,
-        FakeWorker::start(|_| vec![chat_json("b")]).await,
+        FakeWorker::start_at(free_address().unwrap(), |_| vec![chat_json("b")]).await,
     );
-    let gateway = Process::for_workers(&[&one, &two], &["limits.health_interval = '50ms'"]);
-    converged(&[&gateway]).await;
+    let gateway = Process::for_workers(&[&one, &two], &["limits.health_interval = '50ms'"]).await;
+    until_converged(&[&gateway]).await;
     until("both workers are up", || {
         let workers = report(&gateway).1.workers;
         workers.iter().all(|worker| worker.view.up == Some(true))
@@ -89,11 +57,7 @@ async fn a_dead_worker_shows_in_status_doctor_and_readiness() {
         code == Some(1) && names_incident(&text) && text.contains("worker w1: cannot be reached"),
         "{code:?} {text}"
     );
-    let ready = client()
-        .get(format!("http://{}/readyz", gateway.admin))
-        .send()
-        .await
-        .expect("answered");
+    let ready = response_of(gateway.admin_get("/readyz")).await;
     assert_eq!(ready.status(), 200);
     assert!(
         ready
@@ -106,15 +70,14 @@ async fn a_dead_worker_shows_in_status_doctor_and_readiness() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn swapped_worker_names_are_reported() {
-    let secret = secret();
-    let path = secret.path.to_str().expect("a path");
+    let mesh = Mesh::new().unwrap();
     let (a, b) = (
         FakeWorker::start(|_| vec![chat_json("a")]).await,
         FakeWorker::start(|_| vec![chat_json("b")]).await,
     );
-    "1764400001.5".clone_into(&mut *a.token.lock().expect("no panic"));
-    let one = member(&[&a, &b], path, "one", None);
-    let two = member(&[&b, &a], path, "two", Some(&one));
+    a.state().start_time = "1764400001.5";
+    let one = member(&[&a, &b], &mesh, "one").await;
+    let two = member(&[&b, &a], &mesh, "two").await;
     for gateway in [&one, &two] {
         until("status reports it", || {
             has_incident(gateway, IncidentKind::WorkerDisputed)
@@ -131,8 +94,7 @@ async fn swapped_worker_names_are_reported() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn every_gateway_finds_the_worker_that_has_a_response() {
-    let secret = secret();
-    let path = secret.path.to_str().expect("a path");
+    let mesh = Mesh::new().unwrap();
     let engine = |name: &'static str| {
         FakeWorker::start(move |request| {
             let number = request.header("x-number").unwrap_or("none");
@@ -141,27 +103,23 @@ async fn every_gateway_finds_the_worker_that_has_a_response() {
         })
     };
     let (a, b) = (engine("a").await, engine("b").await);
-    let one = member(&[&a, &b], path, "one", None);
-    let two = member(&[&a, &b], path, "two", Some(&one));
-    converged(&[&one, &two]).await;
+    let one = member(&[&a, &b], &mesh, "one").await;
+    let two = member(&[&a, &b], &mesh, "two").await;
+    until_converged(&[&one, &two]).await;
     let client = client();
     let engine_of = async |request: reqwest::RequestBuilder, number: usize| {
-        let response = request
-            .header("x-number", number.to_string())
-            .send()
-            .await
-            .expect("answered");
+        let response = response_of(request.header("x-number", number.to_string())).await;
         let body: Value =
             serde_json::from_str(&response.text().await.expect("a body")).expect("JSON");
         body["engine"].as_str().expect("a name").to_owned()
     };
     let mut seen = std::collections::BTreeSet::new();
     for number in 0..12 {
-        let url = format!("http://{}/v1/responses", one.listen);
+        let url = one.url("/v1/responses");
         let body = json!({"model": MODEL, "input": format!("question {number}")});
         let first = engine_of(client.post(url).body(body.to_string()), number).await;
         for gateway in [&one, &two] {
-            let base = format!("http://{}/v1/responses", gateway.listen);
+            let base = gateway.url("/v1/responses");
             let next = json!({"model": MODEL, "input": "and?", "previous_response_id": format!("resp_{number}")});
             let continued =
                 engine_of(client.post(&base).body(next.to_string()), 1_000 + number).await;

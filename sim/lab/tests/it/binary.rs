@@ -1,10 +1,6 @@
 //! The real binary: exit codes, messages, draining, `covey status`.
 
-use std::time::{Duration, Instant};
-
-use crate::fake::{DONE, FakeWorker, Step, chat_json, delta, sse_head, until};
-use crate::gateway::{chat_body, client};
-use crate::process::{Process, covey, status};
+use crate::kit::*;
 
 fn fails(args: &[&str], env: &[(&str, &str)], code: i32, words: &[&str]) {
     let output = covey(args)
@@ -51,17 +47,19 @@ fn an_invalid_configuration_is_reported_with_its_flag_and_exit_code_2() {
     fails(&["frobnicate"], &[], 2, &["frobnicate"]);
 }
 
-/// Environment of a host without CA certificates.
+/// Environment of a host without CA certificates. macOS always has those of its keychain.
+#[cfg(target_os = "linux")]
 const NO_CA_BUNDLE: [(&str, &str); 2] = [
     ("SSL_CERT_FILE", "/dev/null"),
     ("SSL_CERT_DIR", "/nonexistent"),
 ];
 
+#[cfg(target_os = "linux")]
 #[tokio::test(flavor = "multi_thread")]
 async fn plain_http_needs_no_ca_bundle() {
     let worker = FakeWorker::start(|_| vec![chat_json("hi")]).await;
     let traces = &["traces.endpoint = 'http://127.0.0.1:1'"];
-    let process = Process::with_env(&[&worker], traces, &NO_CA_BUNDLE);
+    let process = Process::with_env(&[&worker], traces, &NO_CA_BUNDLE).await;
     let run = |args: &[&str]| {
         covey(args)
             .args(["--admin", &process.admin])
@@ -70,22 +68,10 @@ async fn plain_http_needs_no_ca_bundle() {
             .expect("it runs")
     };
     until("it is converged", || run(&["status"]).status.success()).await;
-    let request = client().post(format!("http://{}/v1/chat/completions", process.listen));
-    assert_eq!(
-        request
-            .body(chat_body("x", false).to_string())
-            .send()
-            .await
-            .expect("answered")
-            .status(),
-        200
-    );
-    let add = client().post(format!("http://{}/workers/add", process.admin));
-    let added = add
-        .json(&serde_json::json!({"worker": "s=https://127.0.0.1:1"}))
-        .send()
-        .await
-        .expect("answered");
+    process.ask("x").await;
+    let add = process.admin_post("/workers/add");
+    let added =
+        response_of(add.json(&serde_json::json!({"worker": "s=https://127.0.0.1:1"}))).await;
     assert!(
         added
             .text()
@@ -95,6 +81,7 @@ async fn plain_http_needs_no_ca_bundle() {
     );
 }
 
+#[cfg(target_os = "linux")]
 #[test]
 fn https_without_a_ca_bundle_is_reported_with_its_solution() {
     let words = ["CA certificates", "SSL_CERT_FILE"];
@@ -180,8 +167,8 @@ fn the_status_of_a_missing_gateway_is_unknown() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_single_gateway_is_converged_and_stops_after_a_signal() {
     let worker = FakeWorker::start(|_| vec![chat_json("hi")]).await;
-    for signal in ["TERM", "INT"] {
-        let process = Process::start(&worker, &["log.format = 'json'"]);
+    for signal in [Signal::TERM, Signal::INT] {
+        let process = Process::start(&worker, &["log.format = 'json'"]).await;
         let admin = process.admin.clone();
         until("it is converged", || {
             status(&admin, &[]).status.code() == Some(0)
@@ -198,8 +185,7 @@ async fn a_single_gateway_is_converged_and_stops_after_a_signal() {
         assert!(json["serving"]["word"].is_string() && json["results"].is_object());
         assert!(json["incidents"].is_array() && json["models"].is_array());
         process.signal(signal);
-        let (code, log) = process.finish();
-        assert_eq!(code, Some(0), "{log}");
+        let log = process.finish().await;
         for line in log.lines() {
             assert!(
                 serde_json::from_str::<serde_json::Value>(line).is_ok(),
@@ -220,52 +206,26 @@ async fn requests_in_flight_are_completed_before_the_gateway_stops() {
         ]
     };
     let worker = FakeWorker::start(move |_| steps()).await;
-    let process = Process::start(&worker, &[]);
-    let http = client();
-    let url = format!("http://{}/v1/chat/completions", process.listen);
-    let mut response = http
-        .post(&url)
-        .body(chat_body("x", true).to_string())
-        .send()
-        .await
-        .expect("answered");
+    let process = Process::start(&worker, &[]).await;
+    let mut response = process.chat(&chat_body("x", true)).await;
     let mut seen = response
         .chunk()
         .await
         .expect("bytes")
         .expect("a piece")
         .to_vec();
-    process.signal("TERM");
-    let admin = format!("http://{}/readyz", process.admin);
-    let start = Instant::now();
-    loop {
-        let ready = http
-            .get(&admin)
-            .send()
-            .await
-            .expect("the admin port still answers");
-        if ready.status() == 503
-            && ready
-                .text()
-                .await
-                .expect("a reason")
-                .contains("shutting down")
-        {
-            break;
-        }
-        assert!(
-            start.elapsed() < Duration::from_secs(10),
-            "it does not report the shutdown"
-        );
-    }
-    let refused = client();
-    let start = Instant::now();
-    while refused.post(&url).body("{}").send().await.is_ok() {
-        assert!(
-            start.elapsed() < Duration::from_secs(10),
-            "it still accepts connections"
-        );
-    }
+    process.signal(Signal::TERM);
+    let is_reported = |it: &(u16, String)| it.0 == 503 && it.1.contains("shutting down");
+    until_read(
+        "the shutdown",
+        async || process.get("/readyz").await,
+        is_reported,
+    )
+    .await;
+    until("the port is closed", || {
+        std::net::TcpStream::connect(&process.listen).is_err()
+    })
+    .await;
     worker.release(1);
     while let Some(piece) = response.chunk().await.expect("bytes") {
         seen.extend(piece);
@@ -274,8 +234,7 @@ async fn requests_in_flight_are_completed_before_the_gateway_stops() {
         String::from_utf8_lossy(&seen).ends_with(DONE),
         "the request in flight is completed"
     );
-    let (code, log) = process.finish();
-    assert_eq!(code, Some(0), "{log}");
+    process.finish().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -288,19 +247,10 @@ async fn requests_are_cut_off_after_the_drain_timeout() {
         ]
     })
     .await;
-    let process = Process::start(&worker, &["limits.drain_timeout = '300ms'"]);
-    let http = client();
-    let url = format!("http://{}/v1/chat/completions", process.listen);
-    let mut response = http
-        .post(&url)
-        .body(chat_body("x", true).to_string())
-        .send()
-        .await
-        .expect("answered");
+    let process = Process::start(&worker, &["limits.drain_timeout = '300ms'"]).await;
+    let mut response = process.chat(&chat_body("x", true)).await;
     response.chunk().await.expect("bytes").expect("a piece");
-    process.signal("TERM");
-    let (code, log) = process.finish();
-    assert_eq!(code, Some(0), "{log}");
+    let log = process.stop().await;
     assert!(log.contains("the drain timeout has passed"), "{log}");
 }
 
@@ -311,15 +261,14 @@ async fn spans_of_a_decision_are_log_lines_if_the_filter_selects_them() {
         let process = Process::start(
             &worker,
             &["log.format = 'json'", &format!("log.filter = '{filter}'")],
-        );
-        let url = format!("http://{}/v1/chat/completions", process.listen);
+        )
+        .await;
+        let url = process.url(CHAT);
         let parent = "00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01";
         let request = client().post(&url).header("traceparent", parent);
         let request = request.body(chat_body(&"x".repeat(3_000), false).to_string());
-        assert_eq!(request.send().await.expect("answered").status(), 200);
-        process.signal("TERM");
-        let (code, log) = process.finish();
-        assert_eq!(code, Some(0), "{log}");
+        assert_eq!(status_of(request).await, 200);
+        let log = process.stop().await;
         let lines = log
             .lines()
             .filter_map(|line| serde_json::from_str::<serde_json::Value>(line).ok());

@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 use flate2::read::MultiGzDecoder;
 use serde_json::{Value, json};
 
-use crate::process::covey;
+use crate::kit::*;
 
 const RESET: &str = "between a reset and its event";
 

@@ -1,120 +1,26 @@
 //! The routes of the dashboard on two real gateways: snapshots, the stream, the plain page, and the content security policy.
 
-use std::time::Duration;
-
 use covey_gateway::dashboard;
 use covey_gateway::status::{EventView, MeshSnapshot, Verdict};
 use serde_json::Value;
-use tokio::task::JoinHandle;
 use tokio::time::{Instant, timeout};
 
-use crate::fake::{FakeWorker, chat_json};
-use crate::gateway::{Secret, TestGateway, chat_body, client, gateway, secret};
-use crate::process::Process;
+use crate::incidents::until_snapshot;
+use crate::kit::*;
 
-struct Pair {
-    one: TestGateway,
-    two: TestGateway,
-    _worker: FakeWorker,
-    _secret: Secret,
-}
-
-async fn pair() -> Pair {
-    let secret = secret();
-    let path = secret.path.to_str().expect("a path").to_owned();
-    let worker = FakeWorker::start(|_| vec![chat_json("hi")]).await;
-    let flags = |name: &'static str, seed: Option<String>| {
-        let mut flags = [
-            "--mesh-name",
-            name,
-            "--mesh-listen",
-            "127.0.0.1:0",
-            "--mesh-secret-file",
-        ]
-        .map(str::to_owned)
-        .to_vec();
-        flags.push(path.clone());
-        flags.extend(
-            seed.into_iter()
-                .flat_map(|seed| ["--mesh-seeds".to_owned(), seed]),
-        );
-        flags
-    };
-    let texts = |flags: &[String]| {
-        flags
-            .iter()
-            .map(|flag| flag.as_str().to_owned())
-            .collect::<Vec<_>>()
-    };
-    let start = |flags: Vec<String>| {
-        let worker = &worker;
-        async move {
-            let flags: Vec<&str> = flags.iter().map(String::as_str).collect();
-            gateway(&[worker], &flags).await
-        }
-    };
-    let one = start(texts(&flags("one", None))).await;
-    let seed = one
-        .running
-        .gateway()
-        .mesh()
-        .bound_address()
-        .expect("the mesh is on")
-        .to_string();
-    let two = start(texts(&flags("two", Some(seed)))).await;
+async fn pair(worker: &FakeWorker, mesh: &Mesh) -> (TestGateway, TestGateway) {
+    let one = gateway(&[worker], &[&mesh.member("one")]).await;
+    let two = gateway(&[worker], &[&mesh.member("two")]).await;
     one.ready().await;
     two.ready().await;
-    Pair {
-        one,
-        two,
-        _worker: worker,
-        _secret: secret,
-    }
-}
-
-async fn snapshot(gateway: &TestGateway) -> Option<MeshSnapshot> {
-    let response = gateway
-        .client
-        .get(gateway.admin_url("/api/snapshot"))
-        .send()
-        .await
-        .expect("answered");
-    match response.status().as_u16() {
-        200 => Some(
-            serde_json::from_slice(&response.bytes().await.expect("a body")).expect("a snapshot"),
-        ),
-        _ => None,
-    }
-}
-
-/// Returns the first snapshot that fulfils a condition, within `limit`.
-async fn until(
-    gateway: &TestGateway,
-    limit: Duration,
-    wanted: impl Fn(&MeshSnapshot) -> bool,
-) -> MeshSnapshot {
-    let started = Instant::now();
-    loop {
-        let snapshot = snapshot(gateway).await;
-        match snapshot {
-            Some(snapshot) if wanted(&snapshot) => return snapshot,
-            other => assert!(
-                started.elapsed() < limit,
-                "not within {limit:?}, the last snapshot was {other:?}"
-            ),
-        }
-        tokio::time::sleep(Duration::from_millis(20)).await;
-    }
+    (one, two)
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_snapshot_contains_the_reports_of_other_gateways() {
-    let Pair {
-        one,
-        two,
-        _worker,
-        _secret,
-    } = pair().await;
+    let mesh = Mesh::new().unwrap();
+    let worker = FakeWorker::start(|_| vec![chat_json("hi")]).await;
+    let (one, two) = pair(&worker, &mesh).await;
     for _ in 0..3 {
         assert_eq!(
             one.chat(&chat_body(&"x".repeat(3_000), false))
@@ -142,7 +48,7 @@ async fn a_snapshot_contains_the_reports_of_other_gateways() {
                 .as_ref()
                 .is_some_and(|effect| effect.outcomes.values().sum::<u64>() == 3)
     };
-    let snapshot = until(&two, Duration::from_secs(10), is_complete).await;
+    let snapshot = until_snapshot(&two, "the snapshot", is_complete).await;
     let names: Vec<(&str, bool)> = snapshot
         .gateways
         .iter()
@@ -172,10 +78,10 @@ async fn a_search_returns_only_the_matching_workers() {
     let worker = FakeWorker::start(|_| vec![chat_json("hi")]).await;
     let gateway = gateway(&[&worker], &[]).await;
     let has_worker = |snapshot: &MeshSnapshot| !snapshot.workers.is_empty();
-    until(&gateway, Duration::from_secs(10), has_worker).await;
+    until_snapshot(&gateway, "the snapshot", has_worker).await;
     for (search, count) in [("w0", 1), ("nowhere", 0)] {
         let url = gateway.admin_url(&format!("/api/workers?search={search}"));
-        let response = gateway.client.get(url).send().await.expect("answered");
+        let response = response_of(gateway.client.get(url)).await;
         let body = response.bytes().await.expect("a body");
         let found: serde_json::Value = serde_json::from_slice(&body).expect("JSON");
         let workers = found["workers"].as_array().map(Vec::len);
@@ -185,22 +91,14 @@ async fn a_search_returns_only_the_matching_workers() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_shutdown_is_in_the_stream_at_once_and_the_stream_ends_with_its_gateway() {
-    let Pair {
-        one,
-        two,
-        _worker,
-        _secret,
-    } = pair().await;
-    until(&one, Duration::from_secs(10), |snapshot| {
+    let mesh = Mesh::new().unwrap();
+    let worker = FakeWorker::start(|_| vec![chat_json("hi")]).await;
+    let (one, two) = pair(&worker, &mesh).await;
+    until_snapshot(&one, "the snapshot", |snapshot| {
         snapshot.verdict.word == Verdict::Converged && snapshot.verdict.seen == 2
     })
     .await;
-    let mut stream = one
-        .client
-        .get(one.admin_url("/api/snapshots?after=0"))
-        .send()
-        .await
-        .expect("answered");
+    let mut stream = response_of(one.admin_get("/api/snapshots?after=0")).await;
     assert_eq!(stream.headers()["content-type"], "text/event-stream");
     let mut text = String::new();
     let mut snapshots: Vec<MeshSnapshot> = Vec::new();
@@ -216,10 +114,10 @@ async fn a_shutdown_is_in_the_stream_at_once_and_the_stream_ends_with_its_gatewa
             .flat_map(|snapshot| &snapshot.events)
             .collect();
         assert!(
-            left.elapsed() < Duration::from_secs(10),
+            left.elapsed() < TIMEOUT,
             "no event of the shutdown: {last:?}"
         );
-        let chunk = timeout(Duration::from_secs(3), stream.chunk())
+        let chunk = timeout(TIMEOUT, stream.chunk())
             .await
             .expect("a snapshot in time")
             .expect("read");
@@ -232,11 +130,7 @@ async fn a_shutdown_is_in_the_stream_at_once_and_the_stream_ends_with_its_gatewa
             text = rest.to_owned();
         }
     }
-    assert!(
-        left.elapsed() < Duration::from_secs(3),
-        "{:?}",
-        left.elapsed()
-    );
+    assert_within(left.elapsed(), 3);
     assert!(
         snapshots
             .windows(2)
@@ -251,7 +145,7 @@ async fn a_shutdown_is_in_the_stream_at_once_and_the_stream_ends_with_its_gatewa
         "a gateway that shut down is not missing"
     );
     assert!(one.running.stop(std::time::Duration::ZERO).await);
-    let end = timeout(Duration::from_secs(3), async {
+    let end = timeout(TIMEOUT, async {
         while let Ok(Some(_)) = stream.chunk().await {}
     })
     .await;
@@ -262,7 +156,7 @@ async fn a_shutdown_is_in_the_stream_at_once_and_the_stream_ends_with_its_gatewa
 async fn concurrent_searches_are_answered_and_a_huge_text_is_refused() {
     let worker = FakeWorker::start(|_| vec![chat_json("hi")]).await;
     let alone = gateway(&[&worker], &[]).await;
-    until(&alone, Duration::from_secs(5), |_| true).await;
+    until_snapshot(&alone, "the snapshot", |_| true).await;
     let search = async |bytes: usize| {
         let url = alone.admin_url(&format!("/api/workers?search={}", "w".repeat(bytes)));
         let response = alone.client.get(url).send().await;
@@ -276,7 +170,7 @@ async fn concurrent_searches_are_answered_and_a_huge_text_is_refused() {
 async fn a_page_can_only_load_files_from_this_port() {
     let worker = FakeWorker::start(|_| vec![chat_json("hi")]).await;
     let alone = gateway(&[&worker], &[]).await;
-    until(&alone, Duration::from_secs(5), |snapshot| {
+    until_snapshot(&alone, "the snapshot", |snapshot| {
         snapshot.verdict.word == Verdict::Converged
     })
     .await;
@@ -287,12 +181,7 @@ async fn a_page_can_only_load_files_from_this_port() {
         "/api/snapshot",
         "/assets/none.js",
     ] {
-        let response = alone
-            .client
-            .get(alone.admin_url(path))
-            .send()
-            .await
-            .expect("answered");
+        let response = response_of(alone.admin_get(path)).await;
         let policy = response.headers()["content-security-policy"]
             .to_str()
             .expect("text")
@@ -303,13 +192,7 @@ async fn a_page_can_only_load_files_from_this_port() {
         );
         assert!(!policy.contains("unsafe"), "{path}: {policy}");
     }
-    let page = alone
-        .client
-        .get(alone.admin_url("/"))
-        .send()
-        .await
-        .expect("answered");
-    let html = page.text().await.expect("text");
+    let html = alone.page("/").await;
     assert!(
         html.contains("<!doctype html>") || html.contains("<!DOCTYPE html>"),
         "{html}"
@@ -321,104 +204,13 @@ async fn a_page_can_only_load_files_from_this_port() {
         "{html}"
     );
     assert_eq!(html.contains("make dashboard"), !dashboard::is_built());
-    let plain = alone
-        .client
-        .get(alone.admin_url("/plain"))
-        .send()
-        .await
-        .expect("answered")
-        .text()
-        .await
-        .expect("text");
+    let plain = alone.page("/plain").await;
     assert!(
         plain.contains("this gateway is alone") && !plain.contains("<script"),
         "{plain}"
     );
-    let info = alone
-        .client
-        .get(alone.admin_url("/api/info"))
-        .send()
-        .await
-        .expect("answered");
+    let info = response_of(alone.admin_get("/api/info")).await;
     let info: Value = serde_json::from_slice(&info.bytes().await.expect("a body")).expect("JSON");
     assert_eq!(info["mode"], "live");
     assert!(alone.running.stop(std::time::Duration::ZERO).await);
-}
-
-/// Returns the CPU time of the process in seconds.
-async fn cpu_seconds(process: &Process) -> f64 {
-    let response = client()
-        .get(format!("http://{}/metrics", process.admin))
-        .send()
-        .await
-        .expect("answered");
-    let text = response.text().await.expect("text");
-    let line = text
-        .lines()
-        .find_map(|line| line.strip_prefix("process_cpu_seconds_total "));
-    line.expect("the metric").parse().expect("a number")
-}
-
-/// Returns the share of a core that the process uses during `window` while `pages` read its snapshots.
-async fn share(process: &Process, pages: usize, window: Duration) -> f64 {
-    let readers: Vec<JoinHandle<()>> = (0..pages)
-        .map(|_| {
-            let url = format!("http://{}/api/snapshots", process.admin);
-            tokio::spawn(async move {
-                let mut stream = client().get(url).send().await.expect("answered");
-                while let Ok(Some(_)) = stream.chunk().await {}
-            })
-        })
-        .collect();
-    // The cost of connecting is not measured.
-    tokio::time::sleep(Duration::from_secs(1)).await;
-    let before = cpu_seconds(process).await;
-    tokio::time::sleep(window).await;
-    let used = cpu_seconds(process).await - before;
-    readers.iter().for_each(JoinHandle::abort);
-    used / window.as_secs_f64()
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn an_idle_page_costs_less_than_a_hundredth_of_a_core_and_twenty_less_than_a_twentieth() {
-    let secret = secret();
-    let path = secret.path.to_str().expect("a path");
-    let worker = FakeWorker::start(|_| vec![chat_json("hi")]).await;
-    let flags = ["--mesh-listen", "127.0.0.1:0", "--mesh-secret-file", path];
-    let first = Process::start(&worker, &[&flags[..], &["--mesh-name", "gw-0"]].concat());
-    let seed = first
-        .banner
-        .split(" udp ")
-        .nth(1)
-        .and_then(|rest| rest.split(' ').next())
-        .expect("an address")
-        .to_owned();
-    let others: Vec<Process> = ["gw-1", "gw-2"]
-        .into_iter()
-        .map(|name| {
-            Process::start(
-                &worker,
-                &[&flags[..], &["--mesh-name", name, "--mesh-seeds", &seed]].concat(),
-            )
-        })
-        .collect();
-    tokio::time::sleep(Duration::from_secs(4)).await;
-    let window = Duration::from_secs(5);
-    // Other processes affect the measurement, so there are three attempts.
-    for nth in 1.. {
-        let (none, one) = (
-            share(&first, 0, window).await,
-            share(&first, 1, window).await,
-        );
-        let twenty = share(&first, 20, window).await;
-        let shares = format!(
-            "of a core: {none:.4} without a page, {one:.4} with one, {twenty:.4} with twenty"
-        );
-        eprintln!("{shares}");
-        if one - none < 0.01 && twenty - none < 0.05 {
-            break;
-        }
-        assert!(nth < 3, "{shares}");
-    }
-    drop(others);
 }

@@ -4,37 +4,17 @@ use std::process::Output;
 
 use serde_json::{Value, json};
 
-use crate::fake::{
-    DONE, FakeWorker, Step, chat_json, chat_json_for, chat_stream, delta, reply, sse_head, until,
-};
-use crate::gateway::{TestGateway, chat_body, client, gateway, header};
-use crate::process::{Process, covey};
-
-async fn get(gateway: &TestGateway, path: &str) -> (u16, String) {
-    let response = gateway
-        .client
-        .get(gateway.admin_url(path))
-        .send()
-        .await
-        .expect("the gateway answers");
-    (
-        response.status().as_u16(),
-        response.text().await.expect("a body"),
-    )
-}
+use crate::kit::*;
 
 async fn decisions(gateway: &TestGateway, path: &str) -> Vec<Value> {
-    let (status, text) = get(gateway, path).await;
+    let (status, text) = gateway.get(path).await;
     assert_eq!(status, 200, "{text}");
     let report: Value = serde_json::from_str(&text).expect("JSON");
     report["decisions"].as_array().expect("a list").clone()
 }
 
 async fn chat_with_id(gateway: &TestGateway, id: &str, body: &Value) -> reqwest::Response {
-    let request = gateway
-        .client
-        .post(gateway.url("/v1/chat/completions"))
-        .header("x-request-id", id);
+    let request = gateway.post(CHAT).header("x-request-id", id);
     request
         .body(body.to_string())
         .send()
@@ -87,19 +67,13 @@ async fn a_decision_is_stored_with_its_result() {
     let other = FakeWorker::start(|_| vec![chat_json_for(2_004, "hello")]).await;
     let gateway = gateway(&[&worker, &other], &[]).await;
     gateway.ready().await;
-    until("both workers are recorded", || {
-        gateway.running.gateway().mesh().status().workers == 2
-    })
-    .await;
+
     chat_with_id(&gateway, "first", &chat_body(&"x".repeat(8_000), false))
         .await
         .bytes()
         .await
         .expect("a body");
-    until("it is covered", || {
-        gateway.running.gateway().mesh().status().blocks >= 31
-    })
-    .await;
+    until("it is covered", || gateway.mesh().status().blocks >= 31).await;
     let response = chat_with_id(&gateway, "a/b=1", &chat_body(&"x".repeat(8_000), false)).await;
     let chosen = header(&response, "x-covey-worker").to_owned();
     let one = decisions(&gateway, "/decisions/a%2Fb%3D1").await.remove(0);
@@ -157,12 +131,12 @@ async fn a_decision_is_stored_with_its_result() {
         ids(decisions(&gateway, &format!("/decisions?worker={chosen}")).await),
         ["first", "a/b=1"]
     );
-    let (status, why) = get(&gateway, "/decisions?worker=w9").await;
+    let (status, why) = gateway.get("/decisions?worker=w9").await;
     assert!(
         status == 404 && why.contains("this gateway has no worker w9 (--worker)"),
         "{why}"
     );
-    let (status, why) = get(&gateway, "/decisions/r-99").await;
+    let (status, why) = gateway.get("/decisions/r-99").await;
     assert!(
         status == 404 && why.starts_with("no decision about request r-99 among the last 4096"),
         "{why}"
@@ -206,10 +180,7 @@ async fn a_decision_is_available_before_the_response_and_after_a_disconnect() {
     let worker =
         FakeWorker::start(|_| vec![sse_head(), Step::Await, Step::Send(DONE.into())]).await;
     let gateway = gateway(&[&worker], &[]).await;
-    let request = gateway
-        .client
-        .post(gateway.url("/v1/chat/completions"))
-        .header("x-request-id", "r");
+    let request = gateway.post(CHAT).header("x-request-id", "r");
     let sent = tokio::spawn(request.body(chat_body("x", true).to_string()).send());
     until("the worker has the request", || {
         worker.requests().len() == 1
@@ -245,7 +216,7 @@ async fn the_number_of_stored_decisions_is_configurable() {
             .expect("a body");
     }
     assert_eq!(decisions(&two, "/decisions").await.len(), 2);
-    assert_eq!(get(&two, "/decisions/a").await.0, 404);
+    assert_eq!(two.get("/decisions/a").await.0, 404);
     let none = gateway(&[&worker], &["decisions = 0"]).await;
     let response = chat_with_id(&none, "a", &chat_body("x", false)).await;
     assert_eq!(
@@ -255,7 +226,7 @@ async fn the_number_of_stored_decisions_is_configurable() {
         ),
         (200, "a")
     );
-    let (status, why) = get(&none, "/decisions/a").await;
+    let (status, why) = none.get("/decisions/a").await;
     assert!(
         status == 404 && why.contains("the setting decisions is 0"),
         "{why}"
@@ -275,8 +246,11 @@ fn words(bytes: &[u8]) -> String {
 #[tokio::test(flavor = "multi_thread")]
 async fn explain_queries_all_gateways_and_exits_with_3_if_none_has_the_request() {
     let worker = FakeWorker::start(|_| chat_stream(&["hi"])).await;
-    let (one, two) = (Process::start(&worker, &[]), Process::start(&worker, &[]));
-    let url = format!("http://{}/v1/chat/completions", two.listen);
+    let (one, two) = (
+        Process::start(&worker, &[]).await,
+        Process::start(&worker, &[]).await,
+    );
+    let url = two.url(CHAT);
     let request = client()
         .post(url)
         .header("x-request-id", "r/1")
@@ -355,19 +329,16 @@ async fn the_configured_header_is_the_session_and_breaks_ties() {
         let gateway = gateway(&[&workers[0], &workers[1]], &["session_header = 'X-Chat'"]).await;
         let mut chosen = Vec::new();
         for session in 0..12 {
-            let request = gateway.client.post(gateway.url("/v1/chat/completions"));
+            let request = gateway.post(CHAT);
             let request = request
                 .header("x-chat", session.to_string())
                 .body(chat_body("x", false).to_string());
-            let response = request.send().await.expect("answered");
+            let response = response_of(request).await;
             assert_eq!(header(&response, "x-covey-reason"), "session");
             chosen.push(header(&response, "x-covey-worker").to_owned());
             response.bytes().await.expect("a body");
         }
-        let response = gateway
-            .client
-            .post(gateway.url("/v1/chat/completions"))
-            .header("x-other", "1");
+        let response = gateway.post(CHAT).header("x-other", "1");
         let response = response
             .body(chat_body("x", false).to_string())
             .send()

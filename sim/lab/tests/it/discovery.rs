@@ -2,13 +2,13 @@
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
+use parking_lot::Mutex;
 use tokio::net::UdpSocket;
 
-use crate::fake::{FakeWorker, chat_json, until};
-use crate::gateway::{TestGateway, chat_body, gateway_at};
 use crate::incidents::{only_incident, until_no_incident};
+use crate::kit::*;
 
 const A: u16 = 1;
 const SRV: u16 = 33;
@@ -34,7 +34,7 @@ impl Dns {
         tokio::spawn(async move {
             let mut buffer = [0; 1_024];
             while let Ok((length, from)) = socket.recv_from(&mut buffer).await {
-                let workers = workers.lock().expect("not poisoned").clone();
+                let workers = workers.lock().clone();
                 if let Some(workers) = workers {
                     let _ = socket
                         .send_to(&response(&buffer[..length], &workers), from)
@@ -48,7 +48,7 @@ impl Dns {
     fn set(&self, workers: Option<&[&FakeWorker]>) {
         let addresses =
             workers.map(|workers| workers.iter().map(|worker| worker.address).collect());
-        *self.workers.lock().expect("not poisoned") = addresses;
+        *self.workers.lock() = addresses;
     }
 }
 
@@ -149,7 +149,7 @@ async fn workers_follow_dns_and_stay_while_it_does_not_respond() {
     until("the new workers are used", || urls(&gateway) == of(&[b, c])).await;
     until("the new worker gets requests", || !c.requests().is_empty()).await;
     until("the replica still has the old worker", || {
-        gateway.running.gateway().mesh().status().workers == 4
+        gateway.mesh().status().workers == 4
     })
     .await;
     dns.set(Some(&[]));
@@ -205,16 +205,7 @@ async fn workers_stay_after_a_reload_until_the_new_service_is_found() {
     let file = gateway.dir.path().join("covey.toml");
     let text = std::fs::read_to_string(&file).expect("it is there");
     std::fs::write(&file, text.replace("old.test", "new.test")).expect("written");
-    assert_eq!(
-        gateway
-            .client
-            .post(gateway.admin_url("/reload"))
-            .send()
-            .await
-            .expect("answered")
-            .status(),
-        200
-    );
+    assert_eq!(status_of(gateway.admin_post("/reload")).await, 200);
     tokio::time::sleep(std::time::Duration::from_millis(500)).await;
     assert_eq!(urls(&gateway), [old.url()].into());
     dns.set(Some(&[&new]));

@@ -1,23 +1,14 @@
 //! The example of the library, `examples/proxy.rs`, in one mesh with the `covey` binary.
 
-use std::net::{TcpListener, UdpSocket};
-
 use serde_json::Value;
 
-use crate::fake::{FakeWorker, chat_json, chat_stream, until};
-use crate::gateway::{chat_body, client, secret};
-use crate::process::Process;
+use crate::kit::*;
 use crate::proxy;
 
 /// Sends a chat request and returns the response.
 async fn chat(address: &str, body: &Value) -> reqwest::Response {
     let url = format!("http://{address}/v1/chat/completions");
-    let response = client()
-        .post(url)
-        .body(body.to_string())
-        .send()
-        .await
-        .expect("it answers");
+    let response = response_of(client().post(url).body(body.to_string())).await;
     assert_eq!(response.status(), 200);
     response
 }
@@ -36,7 +27,7 @@ fn received(workers: &[&FakeWorker], text: &str) -> Vec<usize> {
 }
 
 fn report(gateway: &Process) -> Value {
-    let output = crate::process::status(&gateway.admin, &["--json"]);
+    let output = crate::kit::status(&gateway.admin, &["--json"]);
     serde_json::from_slice::<Value>(&output.stdout).expect("JSON")["status"].take()
 }
 
@@ -54,14 +45,10 @@ fn is_converged(gateway: &Process) -> bool {
 
 async fn scenario(example: &str, gateway: &Process, workers: &[&FakeWorker]) {
     let ready = format!("http://{example}/readyz");
-    while !client()
-        .get(&ready)
-        .send()
+    let read = async || client().get(&ready).send().await?.error_for_status();
+    until_read("the example is ready", read, Result::is_ok)
         .await
-        .is_ok_and(|response| response.status() == 200)
-    {
-        tokio::time::sleep(std::time::Duration::from_millis(10)).await;
-    }
+        .unwrap();
     for (at, letter) in ["a", "b", "c", "d", "e", "f"].into_iter().enumerate() {
         let text = letter.repeat(3_000);
         // The second request goes through the other gateway and has to reach the worker of the first.
@@ -90,9 +77,10 @@ async fn scenario(example: &str, gateway: &Process, workers: &[&FakeWorker]) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_example_shares_coverage_with_the_covey_binary() {
-    let secret = secret();
-    let path = secret.path.to_str().expect("a path");
-    let script = |request: &crate::fake::Recorded| {
+    let mesh = Mesh::new().unwrap();
+    let secret = mesh.secret_file();
+    let path = secret.to_str().expect("a path");
+    let script = |request: &Recorded| {
         let is_stream = String::from_utf8_lossy(&request.body).contains("\"stream\":true");
         if is_stream {
             chat_stream(&["hello"])
@@ -105,28 +93,10 @@ async fn the_example_shares_coverage_with_the_covey_binary() {
         FakeWorker::start(script).await,
     ];
     let workers = [&workers[0], &workers[1]];
-    let mesh = [
-        "--mesh-name",
-        "binary",
-        "--mesh-secret-file",
-        path,
-        "--mesh-listen",
-        "127.0.0.1:0",
-        // As in the example, so that both use the same keyspace.
-        crate::gateway::NO_MODELS,
-    ];
-    let gateway = Process::for_workers(&workers, &mesh);
-    let seed = gateway
-        .banner
-        .split(" udp ")
-        .nth(1)
-        .and_then(|rest| rest.split(' ').next())
-        .expect("an address");
-    let free =
-        |address: std::io::Result<std::net::SocketAddr>| address.expect("a free port").to_string();
-    // No other test uses this address, so that the port stays free until the example starts.
-    let example = free(TcpListener::bind("127.0.3.2:0").and_then(|socket| socket.local_addr()));
-    let udp = free(UdpSocket::bind("127.0.0.1:0").and_then(|socket| socket.local_addr()));
+    // The example names no models either, so both use the same keyspace.
+    let gateway = Process::for_workers(&workers, &[&mesh.member("binary"), NO_MODELS]).await;
+    let seed = &*mesh.addresses()[0].to_string();
+    let [example, udp] = [(); 2].map(|()| free_address().unwrap().to_string());
     let urls = format!("w0={},w1={}", workers[0].url(), workers[1].url());
     let args = [&example, &urls, "example", &udp, seed, path].map(str::to_owned);
     tokio::select! {

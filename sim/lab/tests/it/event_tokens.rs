@@ -2,21 +2,12 @@
 //!
 //! Each prompt is sent once, so only events can predict its cached tokens.
 
-use std::time::Duration;
-
 use covey::request::{Tokenizer, TokenizerOptions};
 use covey::{Api, EngineKind, WorkerId};
 use serde_json::{Value, json};
 use tempfile::TempDir;
-use zeromq::ZmqMessage;
 
-use crate::client::{gateway_for, metric};
-use crate::engine::{Dialect, FakeEngine};
-use crate::fake::until;
-use crate::gateway::{Arguments, TestGateway, header};
-use crate::process::covey;
-use crate::publisher::Publisher;
-use crate::tokens::model_dir;
+use crate::kit::*;
 
 const BLOCK_TOKENS: usize = 4;
 
@@ -26,8 +17,8 @@ struct Setup {
     publisher: Publisher,
     tokenizer: Tokenizer,
     blocks: usize,
-    batches: u64,
-    _engines: Vec<FakeEngine>,
+
+    _engines: Vec<FakeWorker>,
 }
 
 fn model(template: &str) -> TempDir {
@@ -39,24 +30,21 @@ fn model(template: &str) -> TempDir {
 impl Setup {
     async fn start(dialect: Dialect) -> Self {
         let model = model("{{ tools | tojson }}{{ messages[0].content }}");
-        let (publisher, endpoint) = Publisher::bind().await;
-        let engines = FakeEngine::start_all(&["a"]).await;
+        let publisher = Publisher::start().await;
+        let engines = FakeWorker::fleet(&["a"]).await;
         engines[0].state().dialect = dialect;
         engines[0].state().adapters = vec!["sql"];
-        engines[0].state().events_port = endpoint
-            .rsplit(':')
-            .next()
-            .and_then(|port| port.parse().ok());
+        engines[0].state().events_port = publisher.port();
         let path = model.path().to_str().expect("a path");
         let gateway =
             gateway_for(&engines, &["--tokenizer", path, "tokens.block_tokens = 4"]).await;
-        publisher.subscribed(1).await;
+        until_subscribed(&publisher, 1).await;
         Self {
             gateway,
             publisher,
             tokenizer: Tokenizer::load(model.path(), TokenizerOptions::default()).expect("loads"),
             blocks: 0,
-            batches: 0,
+
             _engines: engines,
         }
     }
@@ -78,15 +66,7 @@ impl Setup {
         event["block_hashes"] = (first..self.blocks).collect();
         event["token_ids"] = ids[..blocks * BLOCK_TOKENS].into();
         event["block_size"] = BLOCK_TOKENS.into();
-        let mut message = ZmqMessage::from("");
-        message.push_back(self.batches.to_be_bytes().to_vec().into());
-        message.push_back(
-            rmp_serde::to_vec(&json!([1.0, [event]]))
-                .expect("it encodes")
-                .into(),
-        );
-        self.batches += 1;
-        self.publisher.send(message).await.expect("it sends");
+        self.publisher.publish(&[event]).await;
         let worker = WorkerId::new("w0", 0).expect("an ID");
         until("the index has the blocks", || {
             let feed = self.gateway.router().link().feed(&worker);
@@ -100,16 +80,8 @@ impl Setup {
     async fn predicted(&self, model: &str, text: &str, mut more: Value) -> u64 {
         more["model"] = model.into();
         more["messages"] = json!([{"role": "user", "content": text}]);
-        let request = self
-            .gateway
-            .client
-            .post(self.gateway.url("/v1/chat/completions"));
-        let response = request
-            .header("x-request-id", "chat")
-            .json(&more)
-            .send()
-            .await
-            .expect("answered");
+        let request = self.gateway.post(CHAT);
+        let response = response_of(request.header("x-request-id", "chat").json(&more)).await;
         assert_eq!(response.status(), 200);
         header(&response, "x-covey-predicted-tokens")
             .parse()
@@ -191,13 +163,17 @@ async fn the_adapter_in_the_extra_keys_of_vllm_does_not_hide_its_blocks() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_template_that_does_not_compile_is_only_a_warning() {
-    let (model, engines) = (model("{% for %}"), FakeEngine::start_all(&["a"]).await);
+    let (model, engines) = (model("{% for %}"), FakeWorker::fleet(&["a"]).await);
     let path = model.path().to_str().expect("a path");
     let setting = format!("tokens.tokenizers.a = '{path}'");
-    let arguments = Arguments::new(&[engines[0].worker.url()], &[&setting], &[]);
+    let dir = tempfile::tempdir().unwrap();
+    settings("gateway", &urls(&engines))
+        .with(&[&setting])
+        .write(dir.path())
+        .unwrap();
     let mut check = covey(&["gateway", "--check"]);
     let output = check
-        .arg(arguments.dir.path().join("covey.toml"))
+        .arg(dir.path().join("covey.toml"))
         .output()
         .expect("it runs");
     let warnings = String::from_utf8_lossy(&output.stderr);
@@ -208,17 +184,9 @@ async fn a_template_that_does_not_compile_is_only_a_warning() {
 
     let gateway = gateway_for(&engines, &[&setting, "tokens.block_tokens = 4"]).await;
     let chat = json!({"model": "a", "messages": [{"role": "user", "content": "Hi"}]});
-    let request = gateway.client.post(gateway.url("/v1/chat/completions"));
-    assert_eq!(
-        request.json(&chat).send().await.expect("answered").status(),
-        200
-    );
-    let report = gateway
-        .client
-        .get(gateway.admin_url("/doctor"))
-        .send()
-        .await;
-    let report: Value = report.expect("answered").json().await.expect("JSON");
+    let request = gateway.post(CHAT);
+    assert_eq!(status_of(request.json(&chat)).await, 200);
+    let report = gateway.json("/doctor").await;
     assert!(
         report["warnings"].to_string().contains("does not compile"),
         "{report}"
@@ -233,14 +201,11 @@ async fn a_failed_self_check_is_named_by_the_doctor_the_metrics_and_the_decision
     setup.store(&text(1), |_| json!({})).await;
     // The engine counts four bytes as a token.
     let labels = [("model", "a"), ("kind", "chat"), ("why", "tokenization")];
-    let has_failed = async {
-        while metric(&setup.gateway, "covey_model_self_check_passed", &labels).await != Some(0.0) {
-            setup.predicted("a", &text(2), json!({})).await;
-            tokio::time::sleep(Duration::from_millis(200)).await;
-        }
+    let read = async || {
+        setup.predicted("a", &text(2), json!({})).await;
+        metric(&setup.gateway, "covey_model_self_check_passed", &labels).await
     };
-    let has_failed = tokio::time::timeout(Duration::from_secs(60), has_failed).await;
-    has_failed.expect("the self-check fails");
+    until_read("the self-check fails", read, |it| *it == Some(0.0)).await;
     setup.predicted("a", &text(2), json!({})).await;
     let address = setup.gateway.running.admin_listen().to_string();
     let doctor = covey(&["doctor", &address]).output().expect("it runs");
@@ -250,17 +215,7 @@ async fn a_failed_self_check_is_named_by_the_doctor_the_metrics_and_the_decision
         "{text}"
     );
     assert_eq!(doctor.status.code(), Some(1));
-    let last = setup
-        .gateway
-        .client
-        .get(setup.gateway.admin_url("/decisions?last=1"));
-    let last: Value = last
-        .send()
-        .await
-        .expect("answered")
-        .json()
-        .await
-        .expect("JSON");
+    let last = setup.gateway.json("/decisions?last=1").await;
     let sources = &last["decisions"][0]["sources"];
     assert_eq!(
         (&sources["self_check"], &sources["cause"]),

@@ -1,76 +1,13 @@
 //! KV events with real gateway processes: two gateways read the events of a worker, and both use them for predictions. If the one that
 //! publishes them in the mesh dies, no event is lost.
 
-use std::time::Duration;
-
 use serde_json::Value;
-use zeromq::ZmqMessage;
 
 use crate::captures::lines;
-use crate::fake::{FakeWorker, chat_json};
-use crate::gateway::{client, secret};
-use crate::process::Process;
-use crate::publisher::Publisher;
-
-/// Publishes KV events in the array format of vLLM.
-pub(crate) struct Engine {
-    socket: Publisher,
-    pub(crate) endpoint: String,
-    seq: u64,
-}
-
-type Stored<'a> = (
-    &'a str,
-    Vec<u64>,
-    Option<u64>,
-    Vec<u32>,
-    u32,
-    Option<u32>,
-    &'a str,
-);
-
-impl Engine {
-    pub(crate) async fn start() -> Self {
-        let (socket, endpoint) = Publisher::bind().await;
-        Self {
-            socket,
-            endpoint,
-            seq: 0,
-        }
-    }
-
-    async fn publish(&mut self, payload: Vec<u8>) {
-        let mut message = ZmqMessage::from("kv");
-        message.push_back(self.seq.to_be_bytes().to_vec().into());
-        message.push_back(payload.into());
-        self.seq += 1;
-        self.socket.send(message).await.expect("it sends");
-    }
-
-    /// Publishes that blocks of four tokens were stored. The first one is at the start of a prompt.
-    pub(crate) async fn stored(&mut self, first: u32, blocks: u64) {
-        let tokens = (first..first + 4 * blocks as u32).collect();
-        let hashes = (u64::from(first)..u64::from(first) + blocks).collect();
-        let event: Stored<'_> = ("BlockStored", hashes, None, tokens, 4, None, "GPU");
-        self.publish(rmp_serde::to_vec(&(1.0f64, vec![event])).expect("it encodes"))
-            .await;
-    }
-
-    async fn removed(&mut self, hash: u64) {
-        let event = ("BlockRemoved", vec![hash], "GPU");
-        self.publish(rmp_serde::to_vec(&(2.0f64, vec![event])).expect("it encodes"))
-            .await;
-    }
-}
+use crate::kit::*;
 
 async fn feed(process: &Process) -> Value {
-    let text = client()
-        .get(format!("http://{}/feeds", process.admin))
-        .send()
-        .await
-        .expect("answered");
-    let feeds: Value = serde_json::from_str(&text.text().await.expect("a body")).expect("JSON");
-    feeds[0].clone()
+    process.json("/feeds").await[0].take()
 }
 
 async fn until_feeds(
@@ -78,69 +15,28 @@ async fn until_feeds(
     processes: &[&Process],
     wanted: impl Fn(&[Value]) -> bool,
 ) -> Vec<Value> {
-    let started = std::time::Instant::now();
-    loop {
-        let mut feeds = Vec::new();
-        for process in processes {
-            feeds.push(feed(process).await);
-        }
-        if wanted(&feeds) {
-            return feeds;
-        }
-        assert!(
-            started.elapsed() < Duration::from_secs(30),
-            "timed out: {what}: {feeds:?}"
-        );
-        tokio::time::sleep(Duration::from_millis(50)).await;
-    }
+    let read = async || futures_util::future::join_all(processes.iter().map(|it| feed(it))).await;
+    until_read(what, read, |feeds| wanted(feeds)).await
 }
 
 async fn predicted(process: &Process, tokens: impl IntoIterator<Item = u32>) -> Option<u64> {
     let prompt: Vec<u32> = tokens.into_iter().collect();
     let body =
         serde_json::json!({ "model": "test-model", "prompt": prompt, "max_tokens": 1 }).to_string();
-    let url = format!("http://{}/v1/completions", process.listen);
-    let sent = client()
-        .post(url)
-        .body(body)
-        .send()
-        .await
-        .expect("answered");
-    sent.headers()
-        .get("x-covey-predicted-tokens")?
-        .to_str()
-        .ok()?
-        .parse()
-        .ok()
+    let response = response_of(process.post("/v1/completions").body(body)).await;
+    header(&response, "x-covey-predicted-tokens").parse().ok()
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_standby_publishes_events_after_the_publisher_has_died() {
-    let secret = secret();
-    let path = secret.path.to_str().expect("a path");
+    let mesh = Mesh::new().unwrap();
     let worker = FakeWorker::start(|_| vec![chat_json("hi")]).await;
-    let mut engine = Engine::start().await;
+    let mut engine = Publisher::start().await;
     let events = format!("w0.events = '{}'", engine.endpoint);
-    let start = |name: &str, seeds: &[&str]| {
-        let flags = [
-            "--mesh-name",
-            name,
-            "--mesh-secret-file",
-            path,
-            "--mesh-listen",
-            "127.0.0.1:0",
-        ];
-        Process::start(&worker, &[&flags[..], &[&*events], seeds].concat())
-    };
-    let one = start("one", &[]);
-    let udp = one
-        .banner
-        .split(" udp ")
-        .nth(1)
-        .and_then(|rest| rest.split(' ').next())
-        .expect("an address")
-        .to_owned();
-    let two = start("two", &["--mesh-seeds", &udp]);
+    let start = async |name| Process::start(&worker, &[&mesh.member(name), &events]).await;
+    let one = start("one").await;
+
+    let two = start("two").await;
     let roles = |feeds: &[Value]| {
         let mut roles: Vec<String> = feeds.iter().map(|feed| feed["role"].to_string()).collect();
         roles.sort();
@@ -148,7 +44,7 @@ async fn the_standby_publishes_events_after_the_publisher_has_died() {
             && feeds.iter().all(|feed| feed["trouble"].is_null())
     };
     let feeds = until_feeds("two read the worker", &[&one, &two], roles).await;
-    engine.socket.subscribed(2).await;
+    until_subscribed(&engine, 2).await;
     engine.stored(100, 3).await;
     let at = |position: u64, blocks: u64| {
         move |feeds: &[Value]| {
@@ -174,15 +70,15 @@ async fn the_standby_publishes_events_after_the_publisher_has_died() {
     assert_eq!(predicted(&two, 500..517).await, Some(0));
     // An operator removes the coverage. The engine has not restarted, so the publisher publishes its blocks again.
     let forget = |worker: &str| {
-        let url = format!("http://{}/workers/forget", one.admin);
+        let url = one.admin_url("/workers/forget");
         client()
             .post(url)
             .json(&serde_json::json!({ "worker": worker }))
             .send()
     };
     assert_eq!(forget("w9").await.expect("answered").status(), 404);
-    let plain = client()
-        .post(format!("http://{}/workers/forget", one.admin))
+    let plain = one
+        .admin_post("/workers/forget")
         .body("{\"worker\":\"w0\"}")
         .send()
         .await;
@@ -211,7 +107,9 @@ async fn the_standby_publishes_events_after_the_publisher_has_died() {
         (two, one)
     };
     drop(dead);
-    engine.removed(102).await;
+    engine
+        .publish(&[serde_json::json!(["BlockRemoved", [102], "GPU"])])
+        .await;
     engine.stored(200, 2).await;
     until_feeds("the standby published", &[&left], at(3, 4)).await;
     assert_eq!(predicted(&left, 200..209).await, Some(8));
@@ -220,41 +118,20 @@ async fn the_standby_publishes_events_after_the_publisher_has_died() {
 /// Publishes batches to a mesh of three gateways. Returns the prediction of the gateway that does not subscribe. This is the first
 /// request, so no placement can hide missing coverage.
 async fn predicted_without_subscription(payloads: Vec<Vec<u8>>, prompt: Vec<u32>) -> Option<u64> {
-    let secret = secret();
-    let path = secret.path.to_str().expect("a path");
+    let mesh = Mesh::new().unwrap();
     let worker = FakeWorker::start(|_| vec![chat_json("hi")]).await;
-    let mut engine = Engine::start().await;
+    let mut engine = Publisher::start().await;
     let events = format!("w0.events = '{}'", engine.endpoint);
-    let start = |name: &str, seeds: &[&str]| {
-        let flags = [
-            "--mesh-name",
-            name,
-            "--mesh-secret-file",
-            path,
-            "--mesh-listen",
-            "127.0.0.1:0",
-            &events,
-        ];
-        Process::start(&worker, &[&flags[..], seeds].concat())
-    };
-    let one = start("one", &[]);
-    engine.socket.subscribed(1).await;
+    let start = async |name| Process::start(&worker, &[&mesh.member(name), &events]).await;
+    let one = start("one").await;
+    until_subscribed(&engine, 1).await;
     for payload in payloads {
-        engine.publish(payload).await;
+        engine.send(payload).await;
     }
     let has_all = |feeds: &[Value]| feeds.iter().all(|feed| feed["position"] == engine.seq);
     until_feeds("the batches are applied", &[&one], has_all).await;
-    let udp = one
-        .banner
-        .split(" udp ")
-        .nth(1)
-        .and_then(|rest| rest.split(' ').next())
-        .expect("an address");
-    let all = [
-        &one,
-        &start("two", &["--mesh-seeds", udp]),
-        &start("three", &["--mesh-seeds", udp]),
-    ];
+
+    let all = [&one, &start("two").await, &start("three").await];
     let other = |feeds: &[Value]| feeds.iter().position(|feed| feed["state"].is_null());
     let feeds = until_feeds("all have the batches", &all, |feeds| {
         has_all(feeds) && other(feeds).is_some()

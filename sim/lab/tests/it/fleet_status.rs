@@ -1,10 +1,6 @@
 //! What `covey status`, `covey workers`, `covey doctor` and `/readyz` show about pools and workers.
 
-use crate::client::{chat, gateway_for, until_metric, worker_of};
-use crate::engine::FakeEngine;
-use crate::fake::{FakeWorker, chat_json};
-use crate::gateway::{MODEL, TestGateway, gateway_at};
-use crate::process::covey;
+use crate::kit::*;
 
 /// Runs a command for a gateway. Returns its exit code, and its lines
 /// with single spaces.
@@ -26,7 +22,7 @@ fn contains(text: &str, parts: &[&str]) {
 
 #[tokio::test]
 async fn commands_show_models_and_context_lengths_and_why_a_worker_is_not_eligible() {
-    let engines = FakeEngine::start_all(&["a", "a"]).await;
+    let engines = FakeWorker::fleet(&["a", "a"]).await;
     engines[0].state().adapters = vec!["sql"];
     engines[1].state().is_asleep = true;
     let gateway = gateway_for(&engines, &["w1.context_tokens = 4096"]).await;
@@ -59,7 +55,7 @@ async fn commands_show_models_and_context_lengths_and_why_a_worker_is_not_eligib
 
 #[tokio::test]
 async fn doctor_names_stalled_workers_and_models_without_workers() {
-    let engines = FakeEngine::start_all(&["a"]).await;
+    let engines = FakeWorker::fleet(&["a"]).await;
     let gateway = gateway_for(
         &engines,
         &["aliases.gpt = 'typo'", "routing_mode.a = 'off'"],
@@ -88,7 +84,7 @@ async fn doctor_names_stalled_workers_and_models_without_workers() {
 
 #[tokio::test]
 async fn doctor_names_workers_that_report_no_model() {
-    let engines = FakeEngine::start_all(&["a"]).await;
+    let engines = FakeWorker::fleet(&["a"]).await;
     engines[0].state().lists_models = false;
     let gateway = gateway_for(&engines, &[]).await;
     contains(
@@ -99,7 +95,7 @@ async fn doctor_names_workers_that_report_no_model() {
             "/v1/models of the worker cannot be read (status 404",
         ],
     );
-    let failures = crate::client::metric(
+    let failures = metric(
         &gateway,
         "covey_worker_probe_failures_total",
         &[("probe", "models")],
@@ -111,7 +107,7 @@ async fn doctor_names_workers_that_report_no_model() {
 #[tokio::test]
 async fn doctor_compares_predictions_without_a_tokenizer() {
     let worker = FakeWorker::start(|_| vec![chat_json("hi")]).await;
-    let gateway = crate::gateway::gateway(&[&worker], &[]).await;
+    let gateway = crate::kit::gateway(&[&worker], &[]).await;
     gateway.ready().await;
     for _ in 0..30 {
         worker_of(&gateway, &chat(MODEL, 1, 100)).await;
@@ -134,7 +130,7 @@ async fn doctor_compares_predictions_without_a_tokenizer() {
 /// Hazard: an unready gateway gets no request, so nothing wakes an engine or starts a worker.
 #[tokio::test]
 async fn a_gateway_is_ready_if_all_engines_sleep_or_requests_wait_for_a_cold_start() {
-    let engines = FakeEngine::start_all(&["a"]).await;
+    let engines = FakeWorker::fleet(&["a"]).await;
     engines[0].state().is_asleep = true;
     let gateway = gateway_for(&engines, &[]).await;
     until_metric(&gateway, "covey_worker_ineligible", &[], 1.0).await;

@@ -1,18 +1,12 @@
 //! Workers that answer health checks but cannot work, workers that work but answer slowly, and
 //! requests that wait for a worker or for their first token.
 
-use std::net::TcpListener;
 use std::time::Duration;
 
 use futures_util::future::join_all;
 use serde_json::json;
 
-use crate::client::{chat, gateway_for, metric, streamed, until_metric, worker_of};
-use crate::engine::{Dialect, FakeEngine, accepted};
-use crate::fake::{
-    DONE, FakeWorker, Step, chat_json, chunk, delta, finish, sse_head, sse_head_chunked, until,
-};
-use crate::gateway::{NO_MODELS, TestGateway, error_of, gateway_at, header};
+use crate::kit::*;
 
 const UP: &str = "covey_worker_up";
 const COLD_START: &str = "covey_model_cold_start_requests";
@@ -22,20 +16,16 @@ const PROBES_OF_A_STALL: usize = 25;
 /// Starts a conversation for the model `a`. Returns the name and the engine of its worker.
 async fn start_conversation<'a>(
     gateway: &TestGateway,
-    engines: &'a [FakeEngine],
-) -> (String, &'a FakeEngine) {
+    engines: &'a [FakeWorker],
+) -> (String, &'a FakeWorker) {
     let name = worker_of(gateway, &chat("a", 0, 2_000)).await;
     let engine = &engines[name[1..].parse::<usize>().expect("a number")];
     (name, engine)
 }
 
-fn event(text: &str) -> Step {
-    Step::Send(text.as_bytes().to_vec())
-}
-
 #[tokio::test]
 async fn a_sleeping_engine_gets_no_requests_until_it_wakes_up() {
-    let engines = FakeEngine::start_all(&["a", "a"]).await;
+    let engines = FakeWorker::fleet(&["a", "a"]).await;
     let gateway = gateway_for(&engines, &[]).await;
     let (name, engine) = start_conversation(&gateway, &engines).await;
     engine.state().is_asleep = true;
@@ -57,7 +47,7 @@ async fn an_engine_whose_token_counters_stand_still_under_load_is_ejected() {
     // vLLM updates its gauges with the output of a step, so a hung engine can report no requests.
     let cases = [(Dialect::Vllm, 1), (Dialect::Vllm, 0), (Dialect::Sglang, 1)];
     let case = async |(dialect, running)| {
-        let engines = FakeEngine::start_all(&["a", "a"]).await;
+        let engines = FakeWorker::fleet(&["a", "a"]).await;
         engines
             .iter()
             .for_each(|engine| engine.state().dialect = dialect);
@@ -74,7 +64,7 @@ async fn an_engine_whose_token_counters_stand_still_under_load_is_ejected() {
         until_metric(&gateway, UP, &[("worker", &name)], 0.0).await;
         // The client gives up and retries. Without load, the engine has not shown progress either.
         drop(hanging);
-        engine.until_probed(3).await;
+        until_probed(engine, "/metrics", 3).await;
         for _ in 0..6 {
             let retry = gateway.chat(&body).await;
             assert_ne!(
@@ -91,14 +81,14 @@ async fn an_engine_whose_token_counters_stand_still_under_load_is_ejected() {
 
 #[tokio::test]
 async fn an_idle_engine_is_not_stalled_and_neither_is_its_next_request() {
-    let engines = FakeEngine::start_all(&["a"]).await;
+    let engines = FakeWorker::fleet(&["a"]).await;
     engines[0].state().is_generating = false;
     engines[0].state().response = Some(vec![sse_head(), Step::Await]);
     let gateway = gateway_for(&engines, &[]).await;
-    engines[0].until_probed(PROBES_OF_A_STALL).await;
+    until_probed(&engines[0], "/metrics", PROBES_OF_A_STALL).await;
     let _in_flight = gateway.chat(&streamed(chat("a", 0, 200))).await;
     engines[0].state().running = 1;
-    engines[0].until_probed(2).await;
+    until_probed(&engines[0], "/metrics", 2).await;
     assert_eq!(metric(&gateway, UP, &[]).await, Some(1.0));
 }
 
@@ -120,9 +110,9 @@ async fn failed_streams(gateway: &TestGateway) -> usize {
 async fn a_worker_that_fails_each_stream_after_status_200_is_ejected() {
     let error = json!({"error": {"message": "EngineCore failed", "type": "InternalServerError", "code": 500}});
     let broken = vec![sse_head_chunked(), chunk(&delta("one"))];
-    let reported = vec![sse_head(), event(&format!("data: {error}\n\n{DONE}"))];
+    let reported = vec![sse_head(), raw(&format!("data: {error}\n\n{DONE}"))];
     for steps in [broken, reported] {
-        let engines = FakeEngine::start_all(&["a", "a"]).await;
+        let engines = FakeWorker::fleet(&["a", "a"]).await;
         engines[0].state().response = Some(steps);
         let gateway = gateway_for(&engines, &[]).await;
         // Three failures eject it. On a slow machine, the first ejection ends during the test.
@@ -133,7 +123,7 @@ async fn a_worker_that_fails_each_stream_after_status_200_is_ejected() {
 
 #[tokio::test]
 async fn failures_in_another_pool_do_not_prevent_an_ejection() {
-    let engines = FakeEngine::start_all(&["a", "a", "b", "b", "b", "b"]).await;
+    let engines = FakeWorker::fleet(&["a", "a", "b", "b", "b", "b"]).await;
     for engine in engines[..1].iter().chain(&engines[2..]) {
         engine.state().response = Some(vec![sse_head_chunked(), chunk(&delta("one"))]);
     }
@@ -153,22 +143,20 @@ async fn failures_in_another_pool_do_not_prevent_an_ejection() {
 
 #[tokio::test]
 async fn a_slow_health_check_does_not_mark_a_worker_down_while_it_makes_progress() {
-    let engines = FakeEngine::start_all(&["a", "a"]).await;
+    let engines = FakeWorker::fleet(&["a", "a"]).await;
     engines
         .iter()
         .for_each(|engine| engine.state().dialect = Dialect::Sglang);
     let gateway = gateway_for(&engines, &[]).await;
     let busy = &engines[0];
-    let checks = {
-        let mut state = busy.state();
-        (state.health_delay, state.running) = (Duration::from_secs(3), 8);
-        state.health_checks
-    };
+    busy.state().health_delay = Duration::from_secs(3);
+    busy.state().running = 8;
+    let checks = busy.probes("/health");
     // Two checks have exceeded their timeout when the third one starts.
     let mut is_last = false;
     while !is_last {
-        is_last = busy.state().health_checks >= checks + 3;
-        busy.until_probed(1).await;
+        is_last = busy.probes("/health") >= checks + 3;
+        until_probed(busy, "/metrics", 1).await;
         assert_eq!(metric(&gateway, UP, &[("worker", "w0")]).await, Some(1.0));
     }
     busy.state().is_generating = false;
@@ -177,19 +165,16 @@ async fn a_slow_health_check_does_not_mark_a_worker_down_while_it_makes_progress
 
 #[tokio::test]
 async fn requests_wait_for_the_first_worker_and_a_gauge_shows_the_demand() {
-    // No other test uses this address, so that the port stays free until the worker starts.
-    let address = TcpListener::bind("127.0.3.1:0")
-        .and_then(|port| port.local_addr())
-        .expect("a free port");
-    let other = FakeEngine::start("b").await;
-    let urls = [format!("http://{address}"), other.worker.url()];
+    let address = free_address().unwrap();
+    let other = FakeWorker::serving("b").await;
+    let urls = [format!("http://{address}"), other.url()];
     let settings = [
         NO_MODELS,
         "w0.models = ['a']",
         "limits.cold_start_timeout = '60s'",
     ];
     let gateway = gateway_at(&urls, &settings).await;
-    other.until_described().await;
+    until_described(&other).await;
     let requests = (0..3).map(async |number| worker_of(&gateway, &chat("a", number, 200)).await);
     let start = async {
         until_metric(&gateway, COLD_START, &[("model", "a")], 3.0).await;
@@ -208,7 +193,7 @@ async fn requests_wait_for_the_first_worker_and_a_gauge_shows_the_demand() {
 #[tokio::test]
 async fn a_pool_without_workers_answers_503_after_the_cold_start_timeout() {
     for extra in [&[][..], &["limits.cold_start_timeout = '100ms'"]] {
-        let engines = FakeEngine::start_all(&["a", "b"]).await;
+        let engines = FakeWorker::fleet(&["a", "b"]).await;
         let gateway = gateway_for(&engines, extra).await;
         engines[0].state().is_asleep = true;
         until_metric(&gateway, UP, &[("worker", "w0")], 0.0).await;
@@ -220,7 +205,7 @@ async fn a_pool_without_workers_answers_503_after_the_cold_start_timeout() {
 
 #[tokio::test]
 async fn a_request_without_a_first_token_in_time_gets_504_and_is_cancelled() {
-    let engines = FakeEngine::start_all(&["a"]).await;
+    let engines = FakeWorker::fleet(&["a"]).await;
     let gateway = gateway_for(&engines, &["limits.first_token_timeout = '200ms'"]).await;
     let body = chat("a", 0, 200);
     // Engines send the head of a stream before they compute.
@@ -236,10 +221,7 @@ async fn a_request_without_a_first_token_in_time_gets_504_and_is_cancelled() {
             (504, Some("first_token_timeout")),
             "{error}"
         );
-        until("the engine can stop", || {
-            engines[0].worker.hangups() == nth + 1
-        })
-        .await;
+        until("the engine can stop", || engines[0].hangups() == nth + 1).await;
     }
     until_metric(
         &gateway,
@@ -252,10 +234,10 @@ async fn a_request_without_a_first_token_in_time_gets_504_and_is_cancelled() {
 
 #[tokio::test]
 async fn the_first_token_timeout_does_not_limit_the_rest_of_a_stream() {
-    let engines = FakeEngine::start_all(&["a"]).await;
+    let engines = FakeWorker::fleet(&["a"]).await;
     let (first, rest) = (delta("one"), finish("stop") + DONE);
     let pause = Step::Pause(Duration::from_millis(2_500));
-    engines[0].state().response = Some(vec![sse_head(), event(&first), pause, event(&rest)]);
+    engines[0].state().response = Some(vec![sse_head(), raw(&first), pause, raw(&rest)]);
     let gateway = gateway_for(&engines, &["limits.first_token_timeout = '2s'"]).await;
     let response = gateway.chat(&streamed(chat("a", 0, 200))).await;
     assert_eq!(response.text().await.expect("a stream"), first + &rest);
@@ -263,15 +245,15 @@ async fn the_first_token_timeout_does_not_limit_the_rest_of_a_stream() {
 
 #[tokio::test]
 async fn the_time_to_first_token_does_not_end_at_the_head_of_a_stream() {
-    let engines = FakeEngine::start_all(&["a"]).await;
+    let engines = FakeWorker::fleet(&["a"]).await;
     let (pause, end) = (
         Step::Pause(Duration::from_secs(1)),
-        event(&(finish("stop") + DONE)),
+        raw(&(finish("stop") + DONE)),
     );
     engines[0].state().response = Some(vec![
         sse_head(),
         pause.clone(),
-        event(&delta("one")),
+        raw(&delta("one")),
         pause,
         end,
     ]);

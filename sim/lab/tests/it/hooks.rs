@@ -4,19 +4,10 @@ use std::time::{Duration, Instant};
 
 use covey_mesh::status::Phase;
 
-use crate::fake::{FakeWorker, chat_json};
-use crate::gateway::{TestGateway, chat_body, gateway};
+use crate::kit::*;
 
 async fn post(gateway: &TestGateway, what: &str) -> u16 {
-    let url = gateway.admin_url(&format!("/test/mesh/{what}"));
-    gateway
-        .client
-        .post(url)
-        .send()
-        .await
-        .expect("the admin port answers")
-        .status()
-        .as_u16()
+    status_of(gateway.admin_post(&format!("/test/mesh/{what}"))).await
 }
 
 /// Sends requests until the mesh has a new replica ID that is clean. Returns whether a request was routed by load alone.
@@ -25,12 +16,9 @@ async fn chats_until_a_new_replica_id(
     before: covey_crdt::id::ReplicaId,
 ) -> bool {
     let (start, mut stale) = (Instant::now(), false);
-    let mesh = gateway.running.gateway().mesh();
+    let mesh = gateway.mesh();
     while mesh.replica_id() == before || mesh.condition().phase != Phase::Clean {
-        assert!(
-            start.elapsed() < Duration::from_secs(20),
-            "no clean new replica ID"
-        );
+        assert!(start.elapsed() < TIMEOUT, "no clean new replica ID");
         let response = gateway
             .chat(&chat_body(&"a long prompt ".repeat(40), false))
             .await;
@@ -56,7 +44,7 @@ async fn no_request_fails_if_the_mesh_thread_panics_or_stalls() {
     let gateway = gateway(&[&worker], &["--test-hooks"]).await;
     gateway.ready().await;
     for what in ["panic", "stall"] {
-        let before = gateway.running.gateway().mesh().replica_id();
+        let before = gateway.mesh().replica_id();
         assert_eq!(post(&gateway, what).await, 202);
         let stale = chats_until_a_new_replica_id(&gateway, before).await;
         assert!(

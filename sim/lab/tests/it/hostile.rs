@@ -13,11 +13,8 @@ use serde_json::{Value, json};
 use tokio::io::AsyncWriteExt as _;
 use tokio::net::{TcpSocket, TcpStream};
 
-use crate::fake::{CAPACITY, FakeWorker, Recorded, Step, chat_json, reply, until};
-use crate::gateway::{MODEL, chat_body, client};
-use crate::process::Process;
+use crate::kit::*;
 
-const CHAT: &str = "/v1/chat/completions";
 /// The attacker's key, and that of its victim.
 const A: &str = "key-of-team-a-0123456789";
 const B: &str = "key-of-team-b-0123456789";
@@ -32,36 +29,32 @@ struct Tenants {
 }
 
 impl Tenants {
-    fn start(workers: &[&FakeWorker], extra: &[&str]) -> Self {
-        Self::with_keys(workers, ["", ""], extra)
+    async fn start(workers: &[&FakeWorker], extra: &[&str]) -> Self {
+        Self::with_keys(workers, ["", ""], extra).await
     }
 
     /// Starts a gateway whose keys have further settings, such as `, isolate = true`.
-    fn with_keys(workers: &[&FakeWorker], settings: [&str; 2], extra: &[&str]) -> Self {
-        Self::with_env(workers, settings, extra, &[])
+    async fn with_keys(workers: &[&FakeWorker], settings: [&str; 2], extra: &[&str]) -> Self {
+        Self::with_env(workers, settings, extra, &[]).await
     }
 
-    fn with_env(
+    async fn with_env(
         workers: &[&FakeWorker],
         settings: [&str; 2],
         extra: &[&str],
         env: &[(&str, &str)],
     ) -> Self {
         let (dir, keys) = keys(settings);
-        let common = [
-            &*keys,
-            "expose_decisions = true",
-            "limits.probe_interval = '50ms'",
-        ];
+        let common = [&*keys, "limits.probe_interval = '50ms'"];
         Self {
-            process: Process::with_env(workers, &[&common, extra].concat(), env),
+            process: Process::with_env(workers, &[&common, extra].concat(), env).await,
             client: client(),
             _keys: dir,
         }
     }
 
     fn request(&self, key: &str, method: reqwest::Method, path: &str) -> reqwest::RequestBuilder {
-        let url = format!("http://{}{path}", self.process.listen);
+        let url = self.process.url(path);
         self.client.request(method, url).bearer_auth(key)
     }
 
@@ -78,17 +71,8 @@ impl Tenants {
         self.post(key, CHAT, chat_body(content, false).to_string())
     }
 
-    /// Returns the sum of the series whose lines start with this text.
-    fn metric(&self, start: &str) -> f64 {
-        let page = self.process.page("/metrics");
-        let series = page.lines().filter(|line| line.starts_with(start));
-        let value = |line: &str| line.rsplit(' ').next()?.parse::<f64>().ok();
-        series.filter_map(value).sum()
-    }
-
-    async fn until_metric(&self, start: &str, wanted: usize) {
-        let what = format!("{start} is {wanted}");
-        until(&what, || self.metric(start) == wanted as f64).await;
+    async fn until_metric(&self, series: &str, wanted: usize) {
+        until_metric(&self.process, series, &[], wanted as f64).await;
     }
 }
 
@@ -101,13 +85,6 @@ fn keys(settings: [&str; 2]) -> (tempfile::TempDir, String) {
         format!("{{ name = '{name}', file = '{}'{more} }}", file.display())
     });
     (dir, format!("keys = [{a}, {b}]"))
-}
-
-async fn status(request: reqwest::RequestBuilder) -> u16 {
-    let response = request.send().await.expect("answered");
-    let status = response.status().as_u16();
-    response.bytes().await.expect("a whole body");
-    status
 }
 
 /// Returns a chat with further members, such as `"priority":-1`.
@@ -133,42 +110,26 @@ async fn idle_worker() -> FakeWorker {
     FakeWorker::start(|_| vec![chat_json("hi")]).await
 }
 
-/// Starts a worker that reports a queue, so that it is full with [`SLOTS`] requests. Also returns its number of reports.
+/// Starts a worker that reports a queue, so that it is full with [`SLOTS`] requests.
 async fn full_worker(
     script: impl Fn(&Recorded) -> Vec<Step> + Send + Sync + 'static,
-) -> (FakeWorker, Arc<AtomicUsize>) {
-    let reports = Arc::new(AtomicUsize::new(0));
-    let counted = Arc::clone(&reports);
-    let worker = FakeWorker::for_all_paths(move |request| match request.head.split(' ').nth(1) {
-        _ if request.head.starts_with("POST") => script(request),
-        Some("/metrics") => {
-            counted.fetch_add(1, Ordering::SeqCst);
-            let load = "vllm:num_requests_running 2\nvllm:num_requests_waiting 4\n";
-            vec![reply(
-                "200 OK",
-                "text/plain",
-                &format!("process_start_time_seconds 1\n{CAPACITY}{load}"),
-            )]
-        }
-        Some("/health") => vec![reply("200 OK", "text/plain", "")],
-        _ => vec![reply("404 Not Found", "text/plain", "")],
-    });
-    (worker.await, reports)
+) -> FakeWorker {
+    let worker = FakeWorker::start(script).await;
+    worker.state().running = 2;
+    worker.state().waiting = 4;
+    worker
 }
 
 /// Waits until the gateway knows the slots of a [`full_worker`].
-async fn until_slots_are_known(reports: &AtomicUsize) {
-    let before = reports.load(Ordering::SeqCst);
-    until("it has several reports", || {
-        reports.load(Ordering::SeqCst) > before + 5
-    })
-    .await;
+async fn until_slots_are_known(worker: &FakeWorker) {
+    until_probed(worker, "/metrics", 6).await;
 }
 
 /// Sends the head and a part of a request, on a connection that buffers little and is never read.
 async fn send_raw(
     address: &str,
-    (key, path): (&str, &str),
+    key: &str,
+    path: &str,
     body: &[u8],
     announced: usize,
 ) -> std::io::Result<TcpStream> {
@@ -188,11 +149,8 @@ fn large_response(is_stream: bool) -> Vec<Step> {
     if !is_stream {
         return vec![chat_json(&"x".repeat(6_000_000))];
     }
-    let event = crate::fake::delta(&"x".repeat(60_000));
-    vec![
-        crate::fake::sse_head(),
-        Step::Send(event.repeat(100).into()),
-    ]
+    let event = delta(&"x".repeat(60_000));
+    vec![sse_head(), Step::Send(event.repeat(100).into())]
 }
 
 /// Returns bodies of about `bytes` bytes that are expensive to read, with their paths.

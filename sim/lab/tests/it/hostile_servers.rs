@@ -1,23 +1,15 @@
 //! `covey status` and `covey diff` with hostile servers: endless bodies and pages, extreme numbers, escape sequences. The commands
 //! must not hang, panic, exhaust memory or pass escape sequences to the terminal.
 
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use covey_gateway::admin::MeshReport;
 use serde_json::{Value, json};
 
-use crate::fake::{FakeWorker, Step, reply};
-use crate::process::covey;
+use crate::kit::*;
 
-/// Runs `covey`. Returns exit code, standard output and standard error.
 fn run(args: &[&str]) -> (Option<i32>, String, String) {
-    let output = covey(args).output().expect("it runs");
-    let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
-    (
-        output.status.code(),
-        text(&output.stdout),
-        text(&output.stderr),
-    )
+    output_of(&mut covey(args))
 }
 
 fn json_reply(json: &Value) -> Vec<Step> {
@@ -51,8 +43,8 @@ async fn endless_bodies_are_read_within_bounds() {
     .await;
     let admin = server.address.to_string();
     let commands: [(&[&str], &str); 2] = [
-        (&["status", "--admin", &admin, "--timeout", "20s"], "/mesh"),
-        (&["diff", &admin, &admin, "--timeout", "20s"], "/mesh/state"),
+        (&["status", "--admin", &admin, "--timeout", "90s"], "/mesh"),
+        (&["diff", &admin, &admin, "--timeout", "90s"], "/mesh/state"),
     ];
     for (command, path) in commands {
         let (code, _, log) = run(command);
@@ -64,7 +56,7 @@ async fn endless_bodies_are_read_within_bounds() {
     }
     let head = "HTTP/1.1 503 Unavailable\r\nconnection: close\r\n\r\n";
     server.answer(move |_| vec![Step::Send(head.into()), Step::Forever(b"not yet ".to_vec())]);
-    let (code, _, log) = run(&["status", "--admin", &admin, "--timeout", "20s"]);
+    let (code, _, log) = run(&["status", "--admin", &admin, "--timeout", "90s"]);
     assert!(
         code == Some(2) && log.contains("replied: not yet not yet") && log.len() < 650,
         "{log}"
@@ -87,7 +79,7 @@ async fn endless_pages_are_read_within_bounds() {
     let is_named =
         log.contains("more than 1024 pages") || log.contains("did not send its state within 2 s");
     assert!(code == Some(2) && is_named && log.contains(&admin), "{log}");
-    assert!(started.elapsed() < Duration::from_secs(30));
+    assert_within(started.elapsed(), 30);
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -18,10 +18,7 @@ use tokio::net::TcpStream;
 use tokio::sync::oneshot;
 use tokio::time::timeout;
 
-use crate::fake::{
-    DONE, FakeWorker, Step, chat_json, chunk, delta, reply, sse_head, sse_head_chunked, until,
-};
-use crate::gateway::{TestGateway, chat_body, client, gateway};
+use crate::kit::*;
 
 const URL: &str = "http://gateway.example/v1/chat/completions";
 
@@ -285,8 +282,8 @@ async fn unread_responses_of_each_kind_are_reset_after_the_send_timeout() {
 async fn unread_responses_at_the_grpc_ports_are_reset_after_the_send_timeout() {
     let worker = FakeWorker::start(|_| Vec::new()).await;
     let (urls, limit) = ([worker.url()], "limits.send_timeout = '1s'");
-    let picker = crate::gateway::picker_at(&urls, &[limit, "--secure-serving=false"]).await;
-    let indexer = crate::gateway::indexer_at(&urls, &[limit]).await;
+    let picker = picker_at(&urls, &[limit, "--secure-serving=false"]).await;
+    let indexer = indexer_at(&urls, &[limit]).await;
     let (check, mut responses) = ("grpc.health.v1.Health/Check", Vec::new());
     for (address, method) in [
         (picker.running.listen(), check),

@@ -1,15 +1,13 @@
 //! The mesh affects the selection of workers, never the bytes of requests.
 
-use crate::fake::{FakeWorker, Recorded, chat_stream};
-use crate::gateway::{chat_body, gateway, secret};
+use crate::kit::*;
 
 async fn sent_with(mesh: &[&str]) -> Vec<Recorded> {
     let worker = FakeWorker::start(|_| chat_stream(&["hel", "lo"])).await;
     let gateway = gateway(&[&worker], mesh).await;
     for turn in 0..3 {
         let request = gateway
-            .client
-            .post(gateway.url("/v1/chat/completions"))
+            .post(CHAT)
             .header("authorization", "Bearer k")
             .header("x-session-id", "s-1")
             .header("user-agent", "client/1")
@@ -32,18 +30,9 @@ async fn sent_with(mesh: &[&str]) -> Vec<Recorded> {
 
 #[tokio::test]
 async fn mesh_off_and_mesh_on_send_byte_identical_requests() {
-    let secret = secret();
-    let path = secret.path.to_str().expect("a path");
+    let mesh = Mesh::new().unwrap();
     let off = sent_with(&[]).await;
-    let on = sent_with(&[
-        "--mesh-name",
-        "gw-a",
-        "--mesh-secret-file",
-        path,
-        "--mesh-listen",
-        "127.0.0.1:0",
-    ])
-    .await;
+    let on = sent_with(&[&mesh.member("gw-a")]).await;
     assert_eq!(off.len(), 3);
     assert_eq!(off, on);
 }

@@ -1,37 +1,21 @@
 //! Incidents and results in the snapshots of real gateways.
 
-use std::sync::atomic::Ordering;
-use std::time::{Duration, Instant};
-
 use covey_gateway::status::{Incident, MeshSnapshot, Serving};
 use serde_json::json;
 
-use crate::client::until_metric;
-use crate::fake::{FakeWorker, chat_json, chat_json_for, reply, until};
-use crate::gateway::{MODEL, Secret, TestGateway, chat_body, gateway, secret, secret_of};
+use crate::kit::*;
 
-/// Waits for a snapshot for which a condition holds, for at most 30 seconds.
+/// Waits for a snapshot for which a condition holds.
 pub(crate) async fn until_snapshot(
     gateway: &TestGateway,
     what: &str,
     holds: impl Fn(&MeshSnapshot) -> bool,
 ) -> MeshSnapshot {
-    let start = Instant::now();
-    loop {
-        let request = gateway.client.get(gateway.admin_url("/api/snapshot"));
-        let body = request.send().await.expect("answered").bytes().await;
-        // Before the first snapshot, the response is a text.
-        let snapshot = serde_json::from_slice::<MeshSnapshot>(&body.expect("a body")).ok();
-        match snapshot {
-            Some(snapshot) if holds(&snapshot) => return snapshot,
-            last => assert!(
-                start.elapsed() < Duration::from_secs(30),
-                "timed out: {what}; the incidents are {:#?}",
-                last.map(|snapshot| snapshot.incidents)
-            ),
-        }
-        tokio::time::sleep(Duration::from_millis(100)).await;
-    }
+    // Before the first snapshot, the response is a text.
+    let read = async || serde_json::from_str(&gateway.page("/api/snapshot").await);
+    until_read(what, read, |it| it.as_ref().is_ok_and(&holds))
+        .await
+        .unwrap()
 }
 
 /// Waits until the only incident has this kind.
@@ -51,28 +35,16 @@ async fn worker() -> FakeWorker {
 }
 
 fn mesh_address(gateway: &TestGateway) -> String {
-    let address = gateway.running.gateway().mesh().bound_address();
+    let address = gateway.mesh().bound_address();
     address.expect("the mesh is on").to_string()
-}
-
-async fn member(worker: &FakeWorker, name: &str, secret: &Secret, extra: &[&str]) -> TestGateway {
-    let flags = [
-        "--mesh-name",
-        name,
-        "--mesh-listen",
-        "127.0.0.1:0",
-        "--mesh-secret-file",
-        secret.path.to_str().expect("a path"),
-    ];
-    gateway(&[worker], &[&flags[..], extra].concat()).await
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn another_block_size_is_named_on_both_gateways() {
-    let (worker, secret) = (worker().await, secret());
-    let one = member(&worker, "one", &secret, &[]).await;
-    let extra = ["--mesh-seeds", &mesh_address(&one), "block_bytes = 512"];
-    let two = member(&worker, "two", &secret, &extra).await;
+    let (worker, mesh) = (worker().await, Mesh::new().unwrap());
+    let one = gateway(&[&worker], &[&mesh.member("one")]).await;
+    let extra = [&*mesh.member("two"), "block_bytes = 512"];
+    let two = gateway(&[&worker], &extra).await;
     for gateway in [&one, &two] {
         let what = only_incident(gateway, "settings_differ").await.what;
         let parts = ["`block_bytes`", "one has 256", "two has 512"];
@@ -82,19 +54,21 @@ async fn another_block_size_is_named_on_both_gateways() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_wrong_secret_and_another_cluster_are_named_on_both_sides() {
-    let (worker, secret, wrong) = (worker().await, secret(), secret_of(b'w'));
+    let (worker, wrong) = (worker().await, secret());
     let mut pairs = Vec::new();
-    for (its_secret, setting, cause) in [
-        (&wrong, &[][..], "mesh secrets differ"),
-        (&secret, &["mesh.cluster = 'other'"], "cluster names differ"),
+    for (setting, cause) in [
+        (
+            &*format!("mesh.secret_file = {:?}", wrong.path),
+            "mesh secrets differ",
+        ),
+        ("mesh.cluster = 'other'", "cluster names differ"),
     ] {
-        let one = member(&worker, "one", &secret, &[]).await;
-        let seed = mesh_address(&one);
-        let extra = [&["--mesh-seeds", &seed][..], setting].concat();
-        let two = member(&worker, "two", its_secret, &extra).await;
-        pairs.push((one, two, cause));
+        let mesh = Mesh::new().unwrap();
+        let one = gateway(&[&worker], &[&mesh.member("one")]).await;
+        let two = gateway(&[&worker], &[&mesh.member("two"), setting]).await;
+        pairs.push((one, two, cause, mesh));
     }
-    for (one, two, cause) in &pairs {
+    for (one, two, cause, _) in &pairs {
         for (viewer, other) in [(one, two), (two, one)] {
             let incident = only_incident(viewer, "refused").await;
             assert!(
@@ -112,7 +86,7 @@ async fn dead_workers_are_one_outage_that_ends_when_they_return() {
     let workers = [worker().await, worker().await];
     let set_health = |is_healthy| {
         for worker in &workers {
-            worker.healthy.store(is_healthy, Ordering::SeqCst);
+            worker.state().health = if is_healthy { 200 } else { 503 };
         }
     };
     let gateway = gateway(&[&workers[0], &workers[1]], &[]).await;
@@ -137,20 +111,20 @@ async fn a_dead_worker_is_an_incident_and_a_starting_or_drained_one_is_none() {
         worker().await,
     ];
     let [_, starting, drained, dying] = &workers;
-    starting.healthy.store(false, Ordering::SeqCst);
+    starting.state().health = 503;
     let gateway = gateway(&workers.each_ref(), &[]).await;
     gateway.ready().await;
     let mut config = covey::Config::clone(&gateway.router().config());
     config.workers[2].is_drained = true;
     let covey = gateway.running.gateway().covey();
     covey.reconfigure(config).expect("valid");
-    drained.healthy.store(false, Ordering::SeqCst);
+    drained.state().health = 503;
     until("both are down", || {
         (gateway.workers()[1..3].iter()).all(|worker| worker.health().is_down())
     })
     .await;
     // The two others have been down for longer, so they would be part of this incident.
-    dying.healthy.store(false, Ordering::SeqCst);
+    dying.state().health = 503;
     let incident = only_incident(&gateway, "worker_down").await;
     assert!(
         incident.what.starts_with("1 worker ") && incident.location.starts_with("w3"),
@@ -161,17 +135,17 @@ async fn a_dead_worker_is_an_incident_and_a_starting_or_drained_one_is_none() {
 #[tokio::test(flavor = "multi_thread")]
 async fn cached_tokens_that_another_gateway_has_placed_count_as_found_through_the_mesh() {
     let worker = FakeWorker::start(|_| vec![chat_json_for(640, "hi")]).await;
-    let secret = secret();
-    let one = member(&worker, "one", &secret, &[]).await;
-    let extra = ["--mesh-seeds", &mesh_address(&one)];
-    let two = member(&worker, "two", &secret, &extra).await;
+    let mesh = Mesh::new().unwrap();
+    let one = gateway(&[&worker], &[&mesh.member("one")]).await;
+    let extra = [&*mesh.member("two")];
+    let two = gateway(&[&worker], &extra).await;
     one.ready().await;
     two.ready().await;
     // Results are the increases since the first snapshot.
     until_no_incident(&two).await;
     let body = chat_body(&"x".repeat(2_560), false);
     one.chat(&body).await.bytes().await.expect("a body");
-    let mesh = two.running.gateway().mesh();
+    let mesh = two.mesh();
     until("the placement has arrived", || mesh.status().blocks > 0).await;
     two.until_placed().await;
     two.chat(&body).await.bytes().await.expect("a body");
@@ -202,7 +176,7 @@ async fn only_errors_of_the_fleet_count_as_failed_requests() {
     assert_eq!(gateway.chat(&unknown).await.status(), 404);
     assert_eq!(gateway.chat(&chat_body("a", false)).await.status(), 400);
     worker.answer(|_| vec![reply("500 Internal Server Error", "text/plain", "no")]);
-    let information = gateway.client.post(gateway.url("/tokenize"));
+    let information = gateway.post("/tokenize");
     let information = information.body(json!({"model": MODEL, "prompt": "a"}).to_string());
     information.send().await.expect("answered");
     assert_eq!(gateway.chat(&chat_body("b", false)).await.status(), 500);

@@ -13,12 +13,9 @@ use serde_json::json;
 use tokio::task::JoinSet;
 use tokio::time::interval;
 use tonic::Code;
-use zeromq::ZmqMessage;
 
 use self::client::Client;
-use crate::fake::{FakeWorker, chat_json, until};
-use crate::gateway::{TestGateway, indexer_at, secret};
-use crate::publisher::Publisher;
+use crate::kit::*;
 
 const PAGE: usize = 4;
 
@@ -55,33 +52,17 @@ fn keys(tokens: &[u32], page: usize, is_eagle: bool, salt: Option<&str>) -> Vec<
 /// An engine whose events have the format of SGLang 0.5.
 struct Engine {
     socket: Publisher,
-    endpoint: String,
-    seq: u64,
+
     /// Copies of each page by the memory that contains them.
     held: BTreeSet<(i64, &'static str)>,
 }
 
 impl Engine {
     async fn start() -> Self {
-        let (socket, endpoint) = Publisher::bind().await;
         Self {
-            socket,
-            endpoint,
-            seq: 0,
+            socket: Publisher::start().await,
             held: BTreeSet::new(),
         }
-    }
-
-    async fn publish(&mut self, events: Vec<serde_json::Value>) {
-        let mut message = ZmqMessage::from("kv");
-        message.push_back(self.seq.to_be_bytes().to_vec().into());
-        message.push_back(
-            rmp_serde::to_vec(&json!([1.5, events, 0]))
-                .expect("it encodes")
-                .into(),
-        );
-        self.seq += 1;
-        self.socket.send(message).await.expect("it sends");
     }
 
     /// Stores pages of a prompt that the memory does not contain yet: one event for each.
@@ -94,15 +75,16 @@ impl Engine {
             }
             parent = Some(hash);
         }
-        self.publish(events).await;
+        self.socket.publish(&events).await;
     }
 
     async fn remove(&mut self, hash: i64, medium: &'static str) {
         if self.held.remove(&(hash, medium)) {
-            self.publish(vec![
-                json!({"type": "BlockRemoved", "block_hashes": [hash], "medium": medium}),
-            ])
-            .await;
+            self.socket
+                .publish(&[
+                    json!({"type": "BlockRemoved", "block_hashes": [hash], "medium": medium}),
+                ])
+                .await;
         }
     }
 
@@ -141,8 +123,7 @@ impl Random {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_router_finds_what_a_brute_force_search_finds_in_10_000_prompts() {
-    let secret = secret();
-    let path = format!("--mesh-secret-file={}", secret.path.display());
+    let mesh = Mesh::new().unwrap();
     let (mut workers, mut engines) = (Vec::new(), Vec::new());
     for _ in 0..4 {
         workers.push(FakeWorker::start(|_| vec![chat_json("unused")]).await);
@@ -152,27 +133,16 @@ async fn a_router_finds_what_a_brute_force_search_finds_in_10_000_prompts() {
     let events: Vec<String> = engines
         .iter()
         .enumerate()
-        .map(|(nth, engine)| format!("w{nth}.events = '{}'", engine.endpoint))
+        .map(|(nth, engine)| format!("w{nth}.events = '{}'", engine.socket.endpoint))
         .collect();
-    let mut flags: Vec<&str> = vec![&path, "--mesh-listen=127.0.0.1:0", "--mesh-name=one"];
-    flags.extend(events.iter().map(String::as_str));
-    let one = indexer_at(&urls, &flags).await;
-    let seed = format!(
-        "--mesh-seeds={}",
-        one.running
-            .gateway()
-            .mesh()
-            .bound_address()
-            .expect("a port")
-    );
-    (flags[2], flags[1]) = ("--mesh-name=two", "--mesh-listen=127.0.0.1:0");
-    flags.push(&seed);
-    let two = indexer_at(&urls, &flags).await;
+    let events = events.join("\n");
+    let one = indexer_at(&urls, &[&mesh.member("one"), &events]).await;
+    let two = indexer_at(&urls, &[&mesh.member("two"), &events]).await;
     one.ready().await;
     two.ready().await;
     let clients = [Client::new(&one).await, Client::new(&two).await];
     for engine in &engines {
-        engine.socket.subscribed(2).await;
+        until_subscribed(&engine.socket, 2).await;
     }
     let mut random = Random(7);
     store_random_prompts(&mut engines, &mut random).await;
@@ -284,29 +254,21 @@ async fn with_one_engine() -> (TestGateway, Engine, FakeWorker) {
     );
     let indexer = indexer_at(
         &[worker.url()],
-        &[&format!("w0.events = '{}'", engine.endpoint)],
+        &[&format!("w0.events = '{}'", engine.socket.endpoint)],
     )
     .await;
     indexer.ready().await;
-    engine.socket.subscribed(1).await;
+    until_subscribed(&engine.socket, 1).await;
     (indexer, engine, worker)
 }
 
 /// Waits until the indexer finds all hashes.
 async fn until_found(client: &Client, hashes: &[i64]) {
-    let start = Instant::now();
-    let is_whole = |found: Vec<(String, u32)>| {
-        found
-            .iter()
-            .any(|(_, blocks)| *blocks as usize == hashes.len())
-    };
-    while !client.matches(hashes, 0).await.is_ok_and(is_whole) {
-        assert!(
-            start.elapsed() < Duration::from_secs(30),
-            "not found: {hashes:?}"
-        );
-        tokio::time::sleep(Duration::from_millis(5)).await;
-    }
+    let read = async || client.matches(hashes, 0).await.unwrap_or_default();
+    until_read("all hashes", read, |found| {
+        found.iter().any(|it| it.1 as usize == hashes.len())
+    })
+    .await;
 }
 
 /// Hazard: the indexer changes or drops the hashes of partial pages, of EAGLE's pairs or of salted prompts. The events contain the golden
@@ -374,7 +336,7 @@ async fn golden_hashes_in_events_are_found() {
         };
         let event = json!({"type": "BlockStored", "block_hashes": golden, "parent_block_hash": null, "token_ids": units,
             "block_size": page, "medium": "GPU", "cache_salt": salt});
-        engine.publish(vec![event]).await;
+        engine.socket.publish(&[event]).await;
         until_found(
             &Client::new(&indexer).await,
             &keys(tokens, page, is_eagle, salt),
@@ -394,16 +356,7 @@ async fn the_kill_switch_hides_the_coverage_from_the_router() {
     let text = std::fs::read_to_string(&file).expect("it is there");
     for (mode, matches) in [("off", 0), ("shadow", 0), ("on", 1)] {
         std::fs::write(&file, format!("routing_mode.'*' = '{mode}'\n{text}")).expect("written");
-        assert_eq!(
-            indexer
-                .client
-                .post(indexer.admin_url("/reload"))
-                .send()
-                .await
-                .expect("answered")
-                .status(),
-            200
-        );
+        assert_eq!(status_of(indexer.admin_post("/reload")).await, 200);
         assert_eq!(
             client.matches(&hashes, 0).await.expect("it answers").len(),
             matches,

@@ -1,27 +1,21 @@
 //! Workers that are found in Kubernetes. A scripted API server sends lists and watches.
 
 mod cluster;
+// Pods share a port, and only Linux has a loopback address for each of them.
+#[cfg(target_os = "linux")]
+mod flapping;
 mod incidents;
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use covey::Worker;
 use covey::fleet::Ineligible;
-use covey::request::{RequestKey, Subset};
-use covey::{Request, Worker};
-use covey_crdt::id::WorkerId;
-use covey_crdt::keyspace::{Keyspace, Unit};
-use futures_util::future::try_join_all;
 use serde_json::{Value, json};
-use tokio::net::TcpListener;
-use tokio::task::JoinSet;
-use tokio::time::{sleep, timeout};
 
 use self::cluster::{Cluster, ip, pod};
-use crate::fake::{FakeWorker, chat_json, reply, until};
-use crate::gateway::{TestGateway, chat_body, gateway_at, picker_at};
+use crate::kit::*;
 
 /// The setting that names the pool.
 const POOL: &str = "workers = [{ url = 'http://llama.llm', discover = 'pool' }]";
@@ -34,225 +28,6 @@ fn workers(gateway: &TestGateway) -> BTreeMap<String, bool> {
         .iter()
         .map(|worker| (worker.spec().url.clone(), is_used(worker)))
         .collect()
-}
-
-/// Returns the worker that has the longest prefix of a prompt.
-fn holder(gateway: &TestGateway, key: &RequestKey) -> Option<WorkerId> {
-    let holders = gateway
-        .router()
-        .link()
-        .holders(key.keyspace(), key.chain())?;
-    holders.into_iter().next().map(|(worker, _)| worker)
-}
-
-/// Hazard: workers that appear, flap and disappear cost requests or warm coverage.
-#[tokio::test(flavor = "multi_thread")]
-async fn no_request_fails_while_200_workers_flap_and_the_api_server_is_unreachable() {
-    const PODS: u8 = 200;
-    let outage = std::env::var("COVEY_API_OUTAGE_S")
-        .ok()
-        .and_then(|text| text.parse().ok())
-        .unwrap_or(2);
-    let cluster = Cluster::start().await;
-    let start = |listener| FakeWorker::with_listener(listener, |_| vec![chat_json("hi")]);
-    let engines: Vec<_> = listeners(PODS).await.into_iter().map(start).collect();
-    cluster.pool(&[engines[0].address.port()]);
-    (1..=20).for_each(|nth| cluster.pod(nth, true));
-    let slow = [
-        "limits.health_interval = '2s'",
-        "limits.probe_interval = '5s'",
-    ];
-    let gateway = Arc::new(gateway_at(&[], &[POOL, &cluster.setting(), slow[0], slow[1]]).await);
-    gateway.ready().await;
-    let mut clients = Clients::start(&gateway);
-    // They appear.
-    for nth in 21..=PODS {
-        cluster.pod(nth, nth % 3 == 0);
-        sleep(Duration::from_millis(2)).await;
-    }
-    (1..=PODS).for_each(|nth| cluster.pod(nth, true));
-    let ready = |count| {
-        workers(&gateway)
-            .values()
-            .filter(|is_ready| **is_ready)
-            .count()
-            == count
-    };
-    until("all workers are used", || ready(PODS.into())).await;
-    let warm = warm_up(&gateway).await;
-    // They flap, while watches are lost and expire.
-    for round in 0..20_u8 {
-        (1..=PODS)
-            .filter(|nth| nth % 5 != round % 5)
-            .for_each(|nth| cluster.pod(nth, (nth / 5 + round) % 2 == 0));
-        match round % 4 {
-            1 => cluster.disconnect(),
-            2 => {
-                let version = cluster.content().version;
-                cluster.content().oldest = version;
-                cluster.disconnect();
-            }
-            _ => {}
-        }
-        sleep(Duration::from_millis(100)).await;
-    }
-    // The API server is unreachable.
-    cluster.stop().await;
-    (1..=PODS).for_each(|nth| cluster.pod(nth, true));
-    let reloaded = Arc::clone(gateway.running.gateway());
-    tokio::task::spawn_blocking(move || reloaded.reload())
-        .await
-        .expect("no panic")
-        .expect("a valid configuration");
-    sleep(Duration::from_secs(outage)).await;
-    assert_eq!(
-        workers(&gateway).len(),
-        usize::from(PODS),
-        "the last workers stay"
-    );
-    clients.advance(20).await;
-    cluster.restart().await;
-    until("the changes in the meantime are known", || {
-        ready(PODS.into())
-    })
-    .await;
-    // Half of them disappear: one quarter is not ready before, and one quarter is deleted while it is ready.
-    let (quarter, half) = (usize::from(PODS / 4), usize::from(PODS / 2));
-    (1..=PODS / 4).for_each(|nth| cluster.pod(nth, false));
-    until("they get no new requests", || ready(half + quarter)).await;
-    clients.avoid(&engines[..quarter]).await;
-    (1..=PODS / 2).for_each(|nth| cluster.delete_pod(nth));
-    until("they are not listed", || workers(&gateway).len() == half).await;
-    clients.avoid(&engines[..half]).await;
-    // There are no holders while the mesh thread waits for a busy CPU. Lost coverage does not return.
-    until("no coverage is lost", || {
-        warm.iter()
-            .all(|(key, worker)| holder(&gateway, key).as_ref() == Some(worker))
-    })
-    .await;
-    let requests: usize = engines.iter().map(|engine| engine.requests().len()).sum();
-    eprintln!(
-        "{requests} requests, outage of {outage} s, {} workers kept their coverage",
-        warm.len()
-    );
-}
-
-/// Clients that send requests all the time. Each must succeed within ten seconds.
-struct Clients {
-    sending: JoinSet<()>,
-    answered: Arc<[AtomicUsize; 4]>,
-}
-
-impl Clients {
-    /// Prompts of each client. They repeat, so that no cache becomes full during a long outage.
-    const PROMPTS: usize = 100;
-
-    fn start(gateway: &Arc<TestGateway>) -> Self {
-        let mut clients = Self {
-            sending: JoinSet::new(),
-            answered: Arc::default(),
-        };
-        for client in 0..clients.answered.len() {
-            let (gateway, answered) = (Arc::clone(gateway), Arc::clone(&clients.answered));
-            clients.sending.spawn(async move {
-                for nth in 0.. {
-                    let body = chat_body(
-                        &format!("{client} {} {}", nth % Self::PROMPTS, "x".repeat(600)),
-                        false,
-                    );
-                    let request =
-                        async { gateway.chat(&body).await.error_for_status()?.bytes().await };
-                    timeout(Duration::from_secs(10), request)
-                        .await
-                        .expect("a response in time")
-                        .expect("success");
-                    answered[client].fetch_add(1, Ordering::SeqCst);
-                    sleep(Duration::from_millis(5)).await;
-                }
-            });
-        }
-        clients
-    }
-
-    /// Waits until each client has received `count` more responses. Panics if a request has failed.
-    async fn advance(&mut self, count: usize) {
-        let before = self
-            .answered
-            .each_ref()
-            .map(|answered| answered.load(Ordering::SeqCst));
-        until("the clients continue", || {
-            assert!(self.sending.try_join_next().is_none(), "a request failed");
-            self.answered
-                .iter()
-                .zip(before)
-                .all(|(answered, before)| answered.load(Ordering::SeqCst) >= before + count)
-        })
-        .await;
-    }
-
-    /// Checks that no prompt is sent to these engines. They answer 500, because the gateway would repeat a refused connection elsewhere.
-    async fn avoid(&mut self, engines: &[FakeWorker]) {
-        // The requests in flight end first.
-        self.advance(2).await;
-        for engine in engines {
-            engine.answer(|_| {
-                vec![reply(
-                    "500 Internal Server Error",
-                    "text/plain",
-                    "the pod has stopped",
-                )]
-            });
-        }
-        self.advance(Self::PROMPTS + 1).await;
-    }
-}
-
-/// Places a different prompt at each worker. No request repeats these prompts.
-async fn warm_up(gateway: &TestGateway) -> Vec<(RequestKey, WorkerId)> {
-    let router = gateway.router();
-    let hash_key = &router.config().mesh.hash_key;
-    let keyspace = Keyspace::new(
-        router.config().models[0].clone(),
-        Unit::Bytes,
-        256,
-        hash_key.id(),
-    );
-    let keyspace = Arc::new(keyspace.expect("a valid size"));
-    let mut warm = Vec::new();
-    for worker in gateway.workers() {
-        until("the worker is recorded", || {
-            router.link().incarnation(worker.id()).counter > 0
-                && router.roster().pool_of(&worker).is_some()
-        })
-        .await;
-        let url = worker.spec().url.clone();
-        let key = RequestKey::of_bytes(&keyspace, hash_key, b"", url.repeat(50).as_bytes());
-        let mut request = Request::hashed(key.clone());
-        request.subset = Some(Subset::new(move |other| other == url));
-        router
-            .route(&Arc::new(request))
-            .expect("usable")
-            .first_token();
-        warm.push((key, worker.id().clone()));
-    }
-    until("the prompts are placed", || {
-        warm.iter().all(|(key, _)| holder(gateway, key).is_some())
-    })
-    .await;
-    warm
-}
-
-/// Binds one port at the addresses of all pods. The listeners stay open, because a closed one can still be in use: a process that
-/// another test starts has a copy of it for a moment.
-async fn listeners(pods: u8) -> Vec<TcpListener> {
-    loop {
-        let first = TcpListener::bind((ip(1), 0)).await.expect("a free port");
-        let port = first.local_addr().expect("an address").port();
-        let others = (2..=pods).map(|nth| TcpListener::bind((ip(nth), port)));
-        if let Ok(others) = try_join_all(others).await {
-            return std::iter::once(first).chain(others).collect();
-        }
-    }
 }
 
 /// Hazard: after a lost watch, the list of all objects is requested again, which overloads the API server of a large cluster.

@@ -1,4 +1,4 @@
-//! End-to-end tests of the gateway with scripted workers on loopback. They are named after hazards.
+//! Tests with real sockets and processes on loopback. They are named after hazards, and share one [`kit`].
 
 #![expect(clippy::unwrap_used, reason = "tests")]
 
@@ -7,19 +7,15 @@ mod accounting;
 mod attention;
 mod binary;
 mod captures;
-mod client;
 mod dashboard;
 mod decisions;
 mod discovery;
 mod embedded;
-mod engine;
 mod event_sources;
 mod event_tokens;
 mod failures;
-mod fake;
 mod feeds;
 mod fleet_status;
-mod gateway;
 mod health;
 mod hooks;
 mod hostile;
@@ -28,6 +24,7 @@ mod http2;
 mod identical;
 mod incidents;
 mod indexer;
+mod kit;
 mod kubernetes;
 mod mesh;
 mod operator;
@@ -38,12 +35,10 @@ mod paths;
 mod picker;
 mod pools;
 mod prefill;
-mod process;
 #[path = "../../../../gateway-plugin/examples/proxy.rs"]
 #[expect(dead_code, reason = "the test calls `run` instead of `main`")]
 mod proxy;
 mod proxying;
-mod publisher;
 mod ranks;
 mod refusals;
 mod registry;

@@ -1,79 +1,21 @@
 //! Gateway processes in one mesh, as `covey status` sees them.
 
-use std::sync::atomic::Ordering;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use covey_gateway::status::{IncidentKind, difference};
 use serde_json::Value;
 
-use crate::fake::{FakeWorker, chat_json, until};
-use crate::gateway::{chat_body, client, secret, secret_of};
-use crate::process::{Process, has_converged, has_incident, report, status};
+use crate::kit::*;
 
-fn start(worker: &FakeWorker, secret: &str, name: &str, seed: Option<&str>) -> Process {
-    start_with(worker, secret, name, seed, &[])
-}
-
-fn start_with(
-    worker: &FakeWorker,
-    secret: &str,
-    name: &str,
-    seed: Option<&str>,
-    extra: &[&str],
-) -> Process {
-    let mut flags = vec!["--mesh-name", name, "--mesh-secret-file", secret];
-    if !extra.contains(&"--mesh-listen") {
-        flags.extend(["--mesh-listen", "127.0.0.1:0"]);
-    }
-    flags.extend(seed.iter().flat_map(|seed| ["--mesh-seeds", *seed]));
-    flags.extend(extra);
-    Process::start(worker, &flags)
-}
-
-/// Sends a request with a prompt that is long enough for a placement.
+/// Sends a prompt that is long enough for a placement.
 async fn place(process: &Process) {
-    let url = format!("http://{}/v1/chat/completions", process.listen);
-    let sent = client()
-        .post(url)
-        .body(chat_body(&"x".repeat(3_000), false).to_string())
-        .send()
-        .await;
-    assert_eq!(sent.expect("answered").status(), 200);
+    process.ask(&"x".repeat(3_000)).await;
 }
 
 /// Sends a new prompt. Returns the reason for the selection of its worker.
-async fn reason(process: &Process, letter: &str) -> String {
-    let url = format!("http://{}/v1/chat/completions", process.listen);
-    let sent = client()
-        .post(url)
-        .body(chat_body(&letter.repeat(3_000), false).to_string())
-        .send()
-        .await;
-    assert_eq!(sent.expect("answered").status(), 200);
-    let url = format!("http://{}/decisions?last=1", process.admin);
-    let text = client()
-        .get(url)
-        .send()
-        .await
-        .expect("it answers")
-        .text()
-        .await
-        .expect("a body");
-    let decisions: Value = serde_json::from_str(&text).expect("JSON");
-    decisions
-        .pointer("/decisions/0/reason")
-        .and_then(Value::as_str)
-        .unwrap_or_else(|| panic!("{text}"))
-        .to_owned()
-}
-
-pub(crate) fn udp(process: &Process) -> String {
-    let rest = process
-        .banner
-        .split(" udp ")
-        .nth(1)
-        .unwrap_or_else(|| panic!("no udp address in {}", process.banner));
-    rest.split(' ').next().expect("an address").to_owned()
+async fn reason(process: &Process, word: &str) -> Value {
+    process.ask(&word.repeat(3_000)).await;
+    process.json("/decisions?last=1").await["decisions"][0]["reason"].take()
 }
 
 fn verdict(process: &Process) -> (Option<i32>, Value) {
@@ -90,19 +32,14 @@ fn text(process: &Process) -> String {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn status_distinguishes_gateways_that_shut_down_from_killed_ones() {
-    let secret = secret();
-    let path = secret.path.to_str().expect("a path");
+    let mesh = Mesh::new().unwrap();
     let worker = FakeWorker::start(|_| vec![chat_json("hi")]).await;
-    let one = start(&worker, path, "one", None);
-    let seed = udp(&one);
-    let two = start(&worker, path, "two", Some(&seed));
-    let three = start(&worker, path, "three", Some(&seed));
-    for process in [&one, &two, &three] {
-        until("the three are converged", || has_converged(process, 2)).await;
-    }
-    two.signal("TERM");
-    let (code, log) = two.finish();
-    assert_eq!(code, Some(0), "{log}");
+    let one = Process::start(&worker, &[&mesh.member("one")]).await;
+
+    let two = Process::start(&worker, &[&mesh.member("two")]).await;
+    let three = Process::start(&worker, &[&mesh.member("three")]).await;
+    until_converged(&[&one, &two, &three]).await;
+    two.stop().await;
     until("two has shut down, and no gateway is missing", || {
         has_converged(&one, 1)
     })
@@ -122,7 +59,7 @@ async fn status_distinguishes_gateways_that_shut_down_from_killed_ones() {
         "{lines}"
     );
     assert_eq!(reason(&one, "a").await, "load", "no gateway is unreachable");
-    three.signal("KILL");
+    three.signal(Signal::KILL);
     until("three is missing", || {
         has_incident(&one, IncidentKind::Partition)
     })
@@ -132,19 +69,11 @@ async fn status_distinguishes_gateways_that_shut_down_from_killed_ones() {
         "load",
         "three is missing, and the worker reports no other requests"
     );
-    worker.reported_requests.store(9, Ordering::SeqCst);
-    let mut selected_by = String::new();
-    for letter in ["c", "d", "e", "f", "g", "h", "i", "j", "k", "l"] {
-        selected_by = reason(&one, letter).await;
-        if selected_by == "fallback" {
-            break;
-        }
-        tokio::time::sleep(Duration::from_millis(500)).await;
-    }
-    assert_eq!(
-        selected_by, "fallback",
-        "the worker reports requests that only three can have sent"
-    );
+    worker.state().waiting = 9;
+    // The worker reports requests that only three can have sent.
+    let mut words = 1_000..;
+    let read = async || reason(&one, &words.next().unwrap().to_string()).await;
+    until_read("the fallback", read, |it| it == "fallback").await;
     let lines = text(&one);
     assert!(
         lines.contains("partitioned") && lines.contains("unreachable"),
@@ -176,7 +105,7 @@ async fn a_used_mesh_port_and_a_wildcard_address_are_reported_with_their_flags()
         path,
     ];
     let run = |extra: &[&str]| {
-        let output = crate::process::covey(&[&base[..], &mesh, extra].concat())
+        let output = covey(&[&base[..], &mesh, extra].concat())
             .output()
             .expect("it runs");
         (
@@ -195,44 +124,16 @@ async fn a_used_mesh_port_and_a_wildcard_address_are_reported_with_their_flags()
     assert!(text.contains("--mesh-advertise"), "{text}");
 }
 
-async fn readyz(process: &Process) -> (u16, String) {
-    let response = client()
-        .get(format!("http://{}/readyz", process.admin))
-        .send()
-        .await
-        .expect("it answers");
-    (
-        response.status().as_u16(),
-        response.text().await.expect("a reason"),
-    )
-}
-
 fn event_count(process: &Process, kind: &str) -> u64 {
     verdict(process).1["mesh_events"][kind]
         .as_u64()
         .unwrap_or(0)
 }
 
-/// One sample of `/metrics`.
-async fn counted(process: &Process, sample: &str) -> u64 {
-    let text = client()
-        .get(format!("http://{}/metrics", process.admin))
-        .send()
-        .await
-        .expect("it answers");
-    let text = text.text().await.expect("text");
-    let value = text
-        .lines()
-        .find_map(|line| line.strip_prefix(sample))
-        .expect("the sample is there");
-    value.trim().parse().expect("a number")
-}
-
 /// Stops a gateway. Returns the lines of its log that contain `text`.
-fn lines_about(process: Process, text: &str) -> Vec<String> {
-    process.signal("TERM");
-    let (code, log) = process.finish();
-    assert!(code == Some(0) && !log.contains("panicked"), "{log}");
+async fn lines_about(process: Process, text: &str) -> Vec<String> {
+    let log = process.stop().await;
+
     log.lines()
         .filter(|line| line.contains(text))
         .map(str::to_owned)
@@ -241,13 +142,12 @@ fn lines_about(process: Process, text: &str) -> Vec<String> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn two_gateways_with_one_name_both_work_and_both_warn() {
-    let secret = secret();
-    let path = secret.path.to_str().expect("a path");
+    let mesh = Mesh::new().unwrap();
     let worker = FakeWorker::start(|_| vec![chat_json("hi")]).await;
-    let one = start(&worker, path, "twin", None);
+    let one = Process::start(&worker, &[&mesh.member("twin")]).await;
     until("the first is ready", || verdict(&one).0 == Some(0)).await;
-    let two = start(&worker, path, "twin", Some(&udp(&one)));
-    two.wait_started();
+    let two = Process::start(&worker, &[&mesh.member("twin")]).await;
+    two.started().await;
     let shares = |process: &Process| verdict(process).1["status"]["shares_name"] == true;
     until("both report the shared name", || {
         shares(&one) && shares(&two)
@@ -263,7 +163,7 @@ async fn two_gateways_with_one_name_both_work_and_both_warn() {
             has_incident(process, IncidentKind::NameShared)
         })
         .await;
-        let (status, reason) = readyz(process).await;
+        let (status, reason) = process.get("/readyz").await;
         assert!(
             status == 200
                 && reason.starts_with("ready\nwarning: ")
@@ -278,7 +178,7 @@ async fn two_gateways_with_one_name_both_work_and_both_warn() {
     }
     for process in [two, one] {
         assert_eq!(
-            lines_about(process, "--mesh-name").len(),
+            lines_about(process, "--mesh-name").await.len(),
             1,
             "one line that names the flag"
         );
@@ -288,20 +188,17 @@ async fn two_gateways_with_one_name_both_work_and_both_warn() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_gateway_of_another_cluster_is_refused_and_works_alone_and_another_block_size_is_a_warning()
  {
-    let secret = secret();
-    let path = secret.path.to_str().expect("a path");
+    let mesh = Mesh::new().unwrap();
     let worker = FakeWorker::start(|_| vec![chat_json("hi")]).await;
-    let one = start(&worker, path, "one", None);
+    let one = Process::start(&worker, &[&mesh.member("one")]).await;
     until("the first is ready", || verdict(&one).0 == Some(0)).await;
-    let seed = udp(&one);
-    let other = start_with(
+
+    let other = Process::start(
         &worker,
-        path,
-        "two",
-        Some(&seed),
-        &["mesh.cluster = 'elsewhere'"],
-    );
-    let blocks = start_with(&worker, path, "three", Some(&seed), &["block_bytes = 128"]);
+        &[&mesh.member("two"), "mesh.cluster = 'elsewhere'"],
+    )
+    .await;
+    let blocks = Process::start(&worker, &[&mesh.member("three"), "block_bytes = 128"]).await;
     until("the cluster is refused", || {
         [&one, &other]
             .iter()
@@ -322,7 +219,7 @@ async fn a_gateway_of_another_cluster_is_refused_and_works_alone_and_another_blo
     )
     .await;
     assert_eq!(
-        (readyz(&other).await.0, readyz(&one).await.0),
+        (other.get("/readyz").await.0, one.get("/readyz").await.0),
         (200, 200),
         "all are ready"
     );
@@ -333,48 +230,36 @@ async fn a_gateway_of_another_cluster_is_refused_and_works_alone_and_another_blo
         })
         .await;
     }
-    let lines = lines_about(other, "mesh.cluster");
+    let lines = lines_about(other, "mesh.cluster").await;
     assert!(
         !lines.is_empty() && lines[0].contains("\"covey\""),
         "{lines:?}"
     );
-    let lines = lines_about(blocks, "block_bytes");
+    let lines = lines_about(blocks, "block_bytes").await;
     assert!(lines.len() == 1 && lines[0].contains("256"), "{lines:?}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_gateway_with_the_wrong_secret_is_rejected_and_both_logs_contain_the_reason() {
-    let (secret, wrong) = (secret(), secret_of(b'w'));
+    let (mesh, wrong) = (Mesh::new().unwrap(), Mesh::new().unwrap());
     let worker = FakeWorker::start(|_| vec![chat_json("hi")]).await;
-    let one = start(&worker, secret.path.to_str().expect("a path"), "one", None);
+    let one = Process::start(&worker, &[&mesh.member("one")]).await;
     until("the first is ready", || verdict(&one).0 == Some(0)).await;
     place(&one).await;
-    until("it has coverage", || {
-        verdict(&one).1["status"]["blocks"].as_u64() > Some(0)
-    })
-    .await;
+    one.until_above("covey_mesh_blocks", 0.0).await;
     let before = verdict(&one).1["status"].clone();
-    let two = start(
+    let two = Process::start(
         &worker,
-        wrong.path.to_str().expect("a path"),
-        "two",
-        Some(&udp(&one)),
-    );
-    let start = Instant::now();
-    while counted(
-        &one,
-        "covey_mesh_handshakes_refused_total{reason=\"secret\"}",
+        &[&wrong.member("two"), &Mesh::seeds(&mesh.addresses())],
     )
-    .await
-        < 2
-        || counted(&two, "covey_mesh_dials_failed_total{reason=\"secret\"}").await < 2
-    {
-        assert!(
-            start.elapsed() < Duration::from_secs(10),
-            "the attempts are not counted"
-        );
-        tokio::time::sleep(Duration::from_millis(50)).await;
-    }
+    .await;
+    one.until_above(
+        "covey_mesh_handshakes_refused_total{reason=\"secret\"}",
+        1.0,
+    )
+    .await;
+    two.until_above("covey_mesh_dials_failed_total{reason=\"secret\"}", 1.0)
+        .await;
     let after = verdict(&one).1["status"].clone();
     assert_eq!(
         (&after["digest"], &after["peers"]),
@@ -387,9 +272,7 @@ async fn a_gateway_with_the_wrong_secret_is_rejected_and_both_logs_contain_the_r
         "the other gateway receives no coverage"
     );
     for process in [two, one] {
-        process.signal("TERM");
-        let (code, log) = process.finish();
-        assert_eq!(code, Some(0), "{log}");
+        let log = process.stop().await;
         let lines = log
             .lines()
             .filter(|line| line.contains("has another mesh secret"))
@@ -400,42 +283,18 @@ async fn a_gateway_with_the_wrong_secret_is_rejected_and_both_logs_contain_the_r
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_killed_gateway_is_admitted_again_under_its_name_and_ready_within_three_seconds() {
-    let secret = secret();
-    let path = secret.path.to_str().expect("a path");
+    let mesh = Mesh::new().unwrap();
     let worker = FakeWorker::start(|_| vec![chat_json("hi")]).await;
-    let one = start(&worker, path, "one", None);
-    let seed = udp(&one);
-    let two = start(&worker, path, "two", Some(&seed));
-    until("the two are converged", || {
-        has_converged(&one, 1) && has_converged(&two, 1)
-    })
-    .await;
+    let one = Process::start(&worker, &[&mesh.member("one")]).await;
+
+    let mut two = Process::start(&worker, &[&mesh.member("two")]).await;
     place(&one).await;
-    until("it has coverage", || {
-        verdict(&one).1["status"]["blocks"].as_u64() > Some(0)
-    })
-    .await;
-    let address = udp(&two);
-    two.signal("KILL");
-    let (code, _) = two.finish();
-    assert_eq!(code, None, "killed");
+    one.until_above("covey_mesh_blocks", 0.0).await;
     let began = Instant::now();
-    let two = start_with(
-        &worker,
-        path,
-        "two",
-        Some(&seed),
-        &["--mesh-listen", &address],
-    );
-    while readyz(&two).await.0 != 200 {
-        assert!(
-            began.elapsed() < Duration::from_secs(3),
-            "not ready: {:?}",
-            readyz(&two).await
-        );
-        tokio::time::sleep(Duration::from_millis(10)).await;
-    }
-    eprintln!("ready again after {:?}", began.elapsed());
+    two.child.restart().unwrap();
+    two.listening().await;
+    two.started().await;
+    assert_within(began.elapsed(), 3);
     assert_eq!(
         verdict(&two).1["status"]["blocks"],
         verdict(&one).1["status"]["blocks"],
@@ -450,22 +309,21 @@ async fn a_killed_gateway_is_admitted_again_under_its_name_and_ready_within_thre
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_megabyte_of_garbage_on_every_port_has_no_effect() {
-    let secret = secret();
+    let mesh = Mesh::new().unwrap();
     let worker = FakeWorker::start(|_| vec![chat_json("hi")]).await;
-    let one = start(&worker, secret.path.to_str().expect("a path"), "one", None);
+    let one = Process::start(&worker, &[&mesh.member("one")]).await;
     until("it is ready", || verdict(&one).0 == Some(0)).await;
     place(&one).await;
-    until("it has coverage", || {
-        verdict(&one).1["status"]["blocks"].as_u64() > Some(0)
-    })
-    .await;
+    one.until_above("covey_mesh_blocks", 0.0).await;
     let before = verdict(&one).1["status"].clone();
     let garbage: Vec<u8> = (0..1_u32 << 20)
         .map(|i| (i.wrapping_mul(2_654_435_761) >> 13) as u8)
         .collect();
     let stranger = std::net::UdpSocket::bind("127.0.0.1:0").expect("a socket");
     for datagram in garbage.chunks(1_200) {
-        stranger.send_to(datagram, udp(&one)).expect("sent");
+        stranger
+            .send_to(datagram, mesh.addresses()[0])
+            .expect("sent");
     }
     for port in [&one.listen, &one.admin] {
         let mut stream = std::net::TcpStream::connect(port).expect("connected");
@@ -475,7 +333,7 @@ async fn a_megabyte_of_garbage_on_every_port_has_no_effect() {
     place(&one).await;
     let after = verdict(&one).1["status"].clone();
     assert_eq!(
-        (readyz(&one).await.0, &after["replica_id"]),
+        (one.get("/readyz").await.0, &after["replica_id"]),
         (200, &before["replica_id"])
     );
     assert_eq!(
@@ -483,7 +341,5 @@ async fn a_megabyte_of_garbage_on_every_port_has_no_effect() {
         (&before["blocks"], &before["replica_ids"]),
         "the state has not changed"
     );
-    one.signal("TERM");
-    let (code, log) = one.finish();
-    assert!(code == Some(0) && !log.contains("panicked"), "{log}");
+    one.stop().await;
 }

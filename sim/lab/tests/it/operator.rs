@@ -6,26 +6,7 @@ use std::time::{Duration, Instant};
 use covey_gateway::status::{IncidentKind, Verdict};
 use serde_json::Value;
 
-use crate::fake::{FakeWorker, chat_json, until};
-use crate::gateway::{chat_body, client, secret};
-use crate::process::{Process, covey, has_converged, has_incident, status};
-
-fn start(worker: &FakeWorker, secret: &str, name: &str, extra: &[&str]) -> Process {
-    let flags = [
-        "--mesh-name",
-        name,
-        "--mesh-secret-file",
-        secret,
-        "--mesh-listen",
-        "127.0.0.1:0",
-    ];
-    Process::start(worker, &[&flags[..], extra].concat())
-}
-
-fn udp(process: &Process) -> String {
-    let rest = process.banner.split(" udp ").nth(1).expect("a udp address");
-    rest.split(' ').next().expect("an address").to_owned()
-}
+use crate::kit::*;
 
 fn diff(one: &Process, other: &Process, extra: &[&str]) -> Output {
     covey(
@@ -60,56 +41,23 @@ fn is(process: &Process, code: i32, expected: &str) -> bool {
     verdict(process) == (Some(code), expected.to_owned())
 }
 
-async fn place(process: &Process, prompt: &str) {
-    let url = format!("http://{}/v1/chat/completions", process.listen);
-    let sent = client()
-        .post(url)
-        .body(chat_body(&prompt.repeat(3_000), false).to_string())
-        .send()
-        .await;
-    assert_eq!(sent.expect("answered").status(), 200);
-}
-
-async fn converged(processes: &[&Process]) {
-    until("they are converged", || {
-        processes
-            .iter()
-            .all(|one| has_converged(one, processes.len() - 1))
-    })
-    .await;
-}
-
 #[tokio::test(flavor = "multi_thread")]
 async fn a_replica_that_lost_an_update_is_diverged_and_the_diff_names_the_holder() {
-    let secret = secret();
-    let path = secret.path.to_str().expect("a path");
+    let mesh = Mesh::new().unwrap();
     let worker = FakeWorker::start(|_| vec![chat_json("hi")]).await;
-    let one = start(&worker, path, "one", &[]);
-    let two = start(
-        &worker,
-        path,
-        "two",
-        &["--mesh-seeds", &udp(&one), "--test-hooks"],
-    );
-    converged(&[&one, &two]).await;
-    place(&one, "x").await;
+    let one = Process::start(&worker, &[&mesh.member("one")]).await;
+    let two = Process::start(&worker, &[&mesh.member("two"), "--test-hooks"]).await;
+    until_converged(&[&one, &two]).await;
+    one.ask(&"x".repeat(3_000)).await;
     until("both have it, and it is equal", || {
         let (code, text) = result(&diff(&one, &two, &["--settle", "50ms"]));
         code == Some(0) && text.ends_with("\nequal\n") && !text.contains(" 0 blocks")
     })
     .await;
 
-    let hook = format!("http://{}/test/mesh/lose", two.admin);
-    assert_eq!(
-        client()
-            .post(&hook)
-            .send()
-            .await
-            .expect("it answers")
-            .status(),
-        202
-    );
-    place(&one, "y").await;
+    let hook = two.admin_url("/test/mesh/lose");
+    assert_eq!(status_of(client().post(&hook)).await, 202);
+    one.ask(&"y".repeat(3_000)).await;
     until("both report it", || {
         is(&one, 1, "diverged") && is(&two, 1, "diverged")
     })
@@ -142,7 +90,7 @@ async fn a_replica_that_lost_an_update_is_diverged_and_the_diff_names_the_holder
 #[tokio::test(flavor = "multi_thread")]
 async fn a_diff_without_a_response_names_the_address_and_exits_with_2() {
     let worker = FakeWorker::start(|_| vec![chat_json("hi")]).await;
-    let one = Process::start(&worker, &["--test-hooks"]);
+    let one = Process::start(&worker, &["--test-hooks"]).await;
     until("it is ready", || is(&one, 0, "converged")).await;
     let (code, text) = result(&diff(&one, &one, &[]));
     assert!(
@@ -189,48 +137,24 @@ async fn a_diff_without_a_response_names_the_address_and_exits_with_2() {
         Some(0)
     );
     // If the mesh thread stalls, the request fails within seconds.
-    let hook = format!("http://{}/test/mesh/stall", one.admin);
-    assert_eq!(
-        client()
-            .post(&hook)
-            .send()
-            .await
-            .expect("it answers")
-            .status(),
-        202
-    );
+    let hook = one.admin_url("/test/mesh/stall");
+    assert_eq!(status_of(client().post(&hook)).await, 202);
     tokio::time::sleep(Duration::from_millis(300)).await;
     let began = Instant::now();
-    let response = client()
-        .get(format!("http://{}/mesh/state", one.admin))
-        .send()
-        .await
-        .expect("it answers");
-    let status = response.status().as_u16();
-    let text = response.text().await.expect("a reason");
+    let (status, text) = one.get("/mesh/state").await;
     assert!(
         status == 200 || (status == 503 && text.contains("did not answer")),
         "{status} {text}"
     );
-    assert!(began.elapsed() < Duration::from_secs(4));
+    assert_within(began.elapsed(), 4);
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn invalid_queries_of_pages_are_rejected() {
     let worker = FakeWorker::start(|_| vec![chat_json("hi")]).await;
-    let one = Process::start(&worker, &[]);
+    let one = Process::start(&worker, &[]).await;
     until("it is ready", || is(&one, 0, "converged")).await;
-    let get = async |path: &str| {
-        let response = client()
-            .get(format!("http://{}{path}", one.admin))
-            .send()
-            .await
-            .expect("it answers");
-        (
-            response.status().as_u16(),
-            response.text().await.expect("text"),
-        )
-    };
+
     for bad in [
         "/mesh/state/stored",
         "/mesh/state/stored?worker=w0&id=7&block=0000000000000007",
@@ -239,25 +163,24 @@ async fn invalid_queries_of_pages_are_rejected() {
         "/mesh/state?worker=",
         "/mesh/state?rank=70000",
     ] {
-        assert_eq!(get(bad).await.0, 400, "{bad}");
+        assert_eq!(one.get(bad).await.0, 400, "{bad}");
     }
-    let (status, text) = get("/mesh/state/stored?worker=unknown").await;
+    let (status, text) = one.get("/mesh/state/stored?worker=unknown").await;
     assert!(status == 200 && text.contains("\"feed\":null"), "{text}");
-    let (status, text) = get("/mesh/state?worker=zzz").await;
+    let (status, text) = one.get("/mesh/state?worker=zzz").await;
     assert!(status == 200 && text.contains("\"workers\":[]"), "{text}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn after_kills_the_verdict_is_degraded_and_then_partitioned() {
-    let secret = secret();
-    let path = secret.path.to_str().expect("a path");
+    let mesh = Mesh::new().unwrap();
     let worker = FakeWorker::start(|_| vec![chat_json("hi")]).await;
-    let one = start(&worker, path, "one", &[]);
-    let seed = udp(&one);
-    let two = start(&worker, path, "two", &["--mesh-seeds", &seed]);
-    let three = start(&worker, path, "three", &["--mesh-seeds", &seed]);
-    converged(&[&one, &two, &three]).await;
-    three.signal("KILL");
+    let one = Process::start(&worker, &[&mesh.member("one")]).await;
+
+    let two = Process::start(&worker, &[&mesh.member("two")]).await;
+    let three = Process::start(&worker, &[&mesh.member("three")]).await;
+    until_converged(&[&one, &two, &three]).await;
+    three.signal(Signal::KILL);
     let mut seen = Vec::new();
     until("it is missing", || {
         let present = verdict(&one);
@@ -286,48 +209,22 @@ async fn after_kills_the_verdict_is_degraded_and_then_partitioned() {
         code == Some(0) && text.contains("\nequal\n"),
         "the others are equal: {text}"
     );
-    two.signal("KILL");
+    two.signal(Signal::KILL);
     until("one is alone", || is(&one, 1, "partitioned")).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_gateway_returns_its_latest_snapshots_as_a_recording() {
-    let secret = secret();
-    let path = secret.path.to_str().expect("a path");
+    let mesh = Mesh::new().unwrap();
     let worker = FakeWorker::start(|_| vec![chat_json("hi")]).await;
-    let one = start(&worker, path, "one", &[]);
-    let two = start(&worker, path, "two", &["--mesh-seeds", &udp(&one)]);
-    converged(&[&one, &two]).await;
-    place(&one, "x").await;
-    let url = format!("http://{}/api/recording", one.admin);
-    let started = Instant::now();
-    let snapshots = loop {
-        let lines = client()
-            .get(&url)
-            .send()
-            .await
-            .expect("answered")
-            .text()
-            .await
-            .expect("text");
-        let snapshots: Vec<covey_gateway::status::MeshSnapshot> = lines
-            .lines()
-            .map(|line| serde_json::from_str(line).expect("one snapshot per line"))
-            .collect();
-        if snapshots.len() >= 3
-            && snapshots.last().is_some_and(|snapshot| {
-                snapshot.verdict.word == Verdict::Converged && snapshot.verdict.seen == 2
-            })
-        {
-            break snapshots;
-        }
-        assert!(
-            started.elapsed() < Duration::from_secs(30),
-            "the recording has {} snapshots",
-            snapshots.len()
-        );
-        tokio::time::sleep(Duration::from_millis(100)).await;
-    };
+    let one = Process::start(&worker, &[&mesh.member("one")]).await;
+    let two = Process::start(&worker, &[&mesh.member("two")]).await;
+    until_converged(&[&one, &two]).await;
+    one.ask(&"x".repeat(3_000)).await;
+    let parse =
+        |line: &str| serde_json::from_str::<covey_status::MeshSnapshot>(line).expect("a snapshot");
+    let read = async || Vec::from_iter(one.page("/api/recording").await.lines().map(parse));
+    let snapshots = until_read("three snapshots", read, |all| matches!(&all[..], [_, _, .., it] if it.verdict.word == Verdict::Converged && it.verdict.seen == 2)).await;
     assert!(snapshots.windows(2).all(|pair| pair[0].seq < pair[1].seq));
     let last = snapshots.last().expect("some");
     assert_eq!(
@@ -338,19 +235,21 @@ async fn a_gateway_returns_its_latest_snapshots_as_a_recording() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_refused_or_lonely_gateway_is_converging_and_then_degraded() {
-    let secret = secret();
-    let path = secret.path.to_str().expect("a path");
+    let mesh = Mesh::new().unwrap();
     let worker = FakeWorker::start(|_| vec![chat_json("hi")]).await;
-    let one = start(&worker, path, "one", &[]);
+    let one = Process::start(&worker, &[&mesh.member("one")]).await;
     until("the first is ready", || is(&one, 0, "converged")).await;
-    let refused = start(
+    let refused = Process::start(
         &worker,
-        path,
-        "two",
-        &["--mesh-seeds", &udp(&one), "mesh.cluster = 'elsewhere'"],
-    );
+        &[&mesh.member("two"), "mesh.cluster = 'elsewhere'"],
+    )
+    .await;
     // Nothing listens at this address. The gateway is joining until it starts alone.
-    let lonely = start(&worker, path, "three", &["--mesh-seeds", "127.0.0.1:1"]);
+    let lonely = Process::start(
+        &worker,
+        &[&mesh.member("three"), "--mesh-seeds", "127.0.0.1:1"],
+    )
+    .await;
     // Before its first snapshot, the verdict of a gateway is unknown.
     let (code, word) = verdict(&lonely);
     assert!(code == Some(1) && word != "converged", "{word}");

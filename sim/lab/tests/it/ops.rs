@@ -11,8 +11,7 @@ use covey_gateway::status::IncidentKind;
 use serde_json::Value;
 use strum::VariantArray as _;
 
-use crate::fake::{FakeWorker, chat_json_for};
-use crate::gateway::{TestGateway, chat_body, gateway, secret};
+use crate::kit::*;
 
 const RULES: &str = include_str!("../../../../gateway-plugin/ops/covey.rules.yml");
 const RULE_TESTS: &str = concat!(
@@ -56,8 +55,8 @@ const LABELS: &[&str] = &[
 
 /// Returns the metrics of a gateway that has a peer and has handled requests, when all series exist.
 async fn mesh_metrics() -> String {
-    let (secret, worker) = (
-        secret(),
+    let (mesh, worker) = (
+        Mesh::new().unwrap(),
         FakeWorker::start(|_| vec![chat_json_for(750, "hi")]).await,
     );
     // The capacity is ten blocks, and a prompt has twelve. Therefore, the worker has a watermark.
@@ -67,24 +66,10 @@ async fn mesh_metrics() -> String {
         "engines.capacity_tokens = 640",
         "tokens.block_tokens = 16",
         "state_dir = 'state'",
-        "--mesh-listen",
-        "127.0.0.1:0",
-        "--mesh-secret-file",
-    ];
-    let flags = [&base[..], &[secret.path.to_str().expect("a path")]].concat();
-    let one = gateway(&[&worker], &[&flags[..], &["--mesh-name", "one"]].concat()).await;
-    let seed = one
-        .running
-        .gateway()
-        .mesh()
-        .bound_address()
-        .expect("mesh on")
-        .to_string();
-    let two = gateway(
-        &[&worker],
-        &[&flags[..], &["--mesh-name", "two", "--mesh-seeds", &seed]].concat(),
-    )
-    .await;
+    ]
+    .join("\n");
+    let one = gateway(&[&worker], &[&base, &mesh.member("one")]).await;
+    let two = gateway(&[&worker], &[&base, &mesh.member("two")]).await;
     one.ready().await;
     two.ready().await;
     for gateway in [&one, &two] {
@@ -93,13 +78,12 @@ async fn mesh_metrics() -> String {
         answer.bytes().await.expect("a body");
         // A request with token ids has a prediction.
         let ids = gateway
-            .client
-            .post(gateway.url("/v1/completions"))
+            .post("/v1/completions")
             .body("{\"prompt\": [1, 2, 3]}")
             .send();
         ids.await.expect("answered").bytes().await.expect("a body");
     }
-    let start = std::time::Instant::now();
+
     let awaited = [
         "covey_mesh_converged 1",
         "covey_incident_active{",
@@ -110,31 +94,14 @@ async fn mesh_metrics() -> String {
         "covey_worker_incarnation{",
         "covey_worker_watermark_timestamp_seconds{",
     ];
-    loop {
-        let text = scrape(&two).await;
+    two.until_page("/metrics", |text| {
         let is_stale = |line: &str| {
             line.starts_with("covey_feed_state{") && line.contains("state=\"stale\"} 1")
         };
         let is_there = |sample: &&str| text.lines().any(|line| line.starts_with(*sample));
-        if awaited.iter().all(is_there) && text.lines().any(is_stale) {
-            return text;
-        }
-        assert!(
-            start.elapsed() < std::time::Duration::from_secs(10),
-            "series are missing: {text}"
-        );
-        tokio::time::sleep(std::time::Duration::from_millis(50)).await;
-    }
-}
-
-async fn scrape(gateway: &TestGateway) -> String {
-    let response = gateway
-        .client
-        .get(gateway.admin_url("/metrics"))
-        .send()
-        .await
-        .expect("answered");
-    response.text().await.expect("text")
+        awaited.iter().all(is_there) && text.lines().any(is_stale)
+    })
+    .await
 }
 
 /// Returns the names of the samples.

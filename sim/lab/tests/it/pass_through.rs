@@ -3,15 +3,7 @@
 
 use serde_json::json;
 
-use crate::fake::{
-    DONE, FakeWorker, Step, chat_json, chunk, delta, finish, reply, sse_head, sse_head_chunked,
-    until,
-};
-use crate::gateway::{MODEL, TestGateway, chat_body, error_of, gateway, header};
-
-fn send(text: &str) -> Step {
-    Step::Send(text.as_bytes().to_vec())
-}
+use crate::kit::*;
 
 async fn answered(steps: Vec<Step>, stream: bool) -> (FakeWorker, TestGateway, reqwest::Response) {
     let worker = FakeWorker::start(move |_| steps.clone()).await;
@@ -91,7 +83,7 @@ async fn a_valid_response_is_never_discarded() {
             );
         }
     }
-    let bare = send("HTTP/1.1 200 OK\r\nconnection: close\r\n\r\nhello");
+    let bare = raw("HTTP/1.1 200 OK\r\nconnection: close\r\n\r\nhello");
     assert_eq!(
         answered(vec![bare], false)
             .await
@@ -101,7 +93,7 @@ async fn a_valid_response_is_never_discarded() {
             .expect("a body"),
         "hello"
     );
-    let empty = send("HTTP/1.1 204 No Content\r\nconnection: close\r\n\r\n");
+    let empty = raw("HTTP/1.1 204 No Content\r\nconnection: close\r\n\r\n");
     assert_eq!(answered(vec![empty], false).await.2.status(), 204);
 }
 
@@ -132,7 +124,7 @@ async fn a_valid_stream_is_never_cut_off() {
         ];
         let mut steps = vec![sse_head_chunked()];
         steps.extend(parts.iter().map(|part| chunk(part)));
-        steps.push(send("0\r\n\r\n"));
+        steps.push(raw("0\r\n\r\n"));
         let (_worker, gateway, response) = answered(steps, true).await;
         let what: String = event.chars().take(80).collect();
         assert!(
@@ -171,11 +163,8 @@ async fn a_valid_request_is_never_rejected() {
         .map(|body| (body.as_str(), true))
         .chain(unread.map(|body| (body, false)))
     {
-        let request = gateway
-            .client
-            .post(gateway.url("/v1/chat/completions"))
-            .body(body.to_owned());
-        let response = request.send().await.expect("answered");
+        let request = gateway.post(CHAT).body(body.to_owned());
+        let response = response_of(request).await;
         assert_eq!(response.status(), 200, "{body:.80}");
         assert_eq!(
             header(&response, "x-covey-outcome") != "unscorable",
@@ -224,7 +213,7 @@ async fn every_path_that_engines_serve_to_clients_passes() {
             .client
             .request(method.clone(), gateway.url(path))
             .body(body.clone());
-        let response = request.send().await.expect("answered");
+        let response = response_of(request).await;
         assert_eq!(
             response.text().await.expect("a body"),
             "{\"ok\":true}",
@@ -240,8 +229,7 @@ async fn every_path_that_engines_serve_to_clients_passes() {
         assert_eq!(seen.body, body, "{path}");
     }
     gateway
-        .client
-        .post(gateway.url("/v1/embeddings/"))
+        .post("/v1/embeddings/")
         .send()
         .await
         .expect("answered");
@@ -268,12 +256,7 @@ async fn clients_cannot_administer_engines() {
         "/metrics",
         "/nothing",
     ] {
-        let response = gateway
-            .client
-            .post(gateway.url(path))
-            .send()
-            .await
-            .expect("answered");
+        let response = response_of(gateway.post(path)).await;
         let (status, error) = error_of(response).await;
         assert_eq!(
             (status, error["code"].as_str()),
@@ -309,32 +292,17 @@ async fn no_spelling_of_an_administrative_path_is_forwarded() {
         .iter()
         .flat_map(|path| ends.map(|end| format!("{path}{end}")));
     for path in spellings.chain(others.map(str::to_owned)) {
-        let response = gateway
-            .client
-            .post(gateway.url(&path))
-            .send()
-            .await
-            .expect("answered");
+        let response = response_of(gateway.post(&path)).await;
         assert_eq!(response.status(), 404, "{path}");
     }
     assert!(worker.requests().is_empty());
-    let allowing = crate::gateway::gateway(
+    let allowing = crate::kit::gateway(
         &[&worker],
         &["allow_paths = ['/server_info', '/v1/files/org/my file']"],
     )
     .await;
     for path in ["/server_info", "/v1/files/org%2Fmy%20file"] {
-        assert_eq!(
-            allowing
-                .client
-                .post(allowing.url(path))
-                .send()
-                .await
-                .expect("answered")
-                .status(),
-            200,
-            "{path}"
-        );
+        assert_eq!(status_of(allowing.post(path)).await, 200, "{path}");
     }
 }
 
@@ -346,13 +314,13 @@ async fn a_response_that_breaks_off_is_never_completed() {
     assert_eq!(response.status(), 200);
     assert!(response.bytes().await.is_err());
     assert_eq!(gateway.placements(), 1);
-    let short = send(
+    let short = raw(
         "HTTP/1.1 200 OK\r\ncontent-type: application/json\r\ncontent-length: 500\r\n\r\n{\"choices\":[",
     );
     let (_worker, gateway, response) = answered(vec![short], false).await;
     assert!(response.bytes().await.is_err());
     assert_eq!(gateway.placements(), 0);
     // Here, the end of the connection is the end of the response, so clients cannot detect the break.
-    let (_worker, _gateway, response) = answered(vec![sse_head(), send(&delta("one"))], true).await;
+    let (_worker, _gateway, response) = answered(vec![sse_head(), raw(&delta("one"))], true).await;
     assert_eq!(response.text().await.expect("a stream"), delta("one"));
 }

@@ -1,12 +1,10 @@
 //! Paths in a configuration file are relative to that file. Those in flags and the environment are relative to the working directory.
 
 use std::fs;
-use std::os::unix::fs::{PermissionsExt as _, symlink};
+use std::os::unix::fs::symlink;
 use std::path::Path;
 
-use crate::fake::{FakeWorker, chat_json, until};
-use crate::gateway::{chat_body, client};
-use crate::process::{Process, covey, has_converged};
+use crate::kit::*;
 
 const ONE: &str = "1111111111111111111111111111111111111111111111111111111111111111";
 const TWO: &str = "2222222222222222222222222222222222222222222222222222222222222222";
@@ -14,8 +12,7 @@ const THREE: &str = "33333333333333333333333333333333333333333333333333333333333
 
 fn write(path: &Path, text: &str) {
     fs::create_dir_all(path.parent().expect("a directory")).expect("created");
-    fs::write(path, text).expect("written");
-    fs::set_permissions(path, fs::Permissions::from_mode(0o600)).expect("a mode");
+    write_private(path, text).unwrap();
 }
 
 /// Creates or updates the volume `etc` as the kubelet does: each file is a link through `..data` into a directory of one version.
@@ -43,14 +40,18 @@ fn configuration(url: &str, settings: &str) -> String {
 }
 
 /// Starts a gateway in `dir`, with the file `etc/covey.toml`.
-fn start(dir: tempfile::TempDir, flags: &[&str]) -> Process {
+async fn start(dir: tempfile::TempDir, flags: &[&str]) -> Process {
     let mut command = covey(&["gateway", "--config", "etc/covey.toml"]);
     command.args(flags).current_dir(dir.path());
-    Process::spawn(command, dir)
+    let mut process =
+        Process::from(covey_lab::launch::Gateway::start_in("covey", command, dir).unwrap());
+    process.listening().await;
+    process.started().await;
+    process
 }
 
 async fn status_with(process: &Process, key: &str) -> u16 {
-    let url = format!("http://{}/v1/chat/completions", process.listen);
+    let url = process.url(CHAT);
     let request = client().post(url).bearer_auth(key);
     let response = request.body(chat_body("x", false).to_string()).send();
     response.await.expect("answered").status().as_u16()
@@ -63,14 +64,14 @@ async fn a_reload_reads_the_files_of_an_updated_volume_and_not_those_of_the_work
     let dir = tempfile::tempdir().expect("a directory");
     write(&dir.path().join("a.key"), THREE);
     mount(dir.path(), "..1", &[("covey.toml", &text), ("a.key", ONE)]);
-    let process = start(dir, &[]);
+    let process = start(dir, &[]).await;
     assert_eq!(status_with(&process, ONE).await, 200);
     assert_eq!(status_with(&process, THREE).await, 401);
 
     let files = [("covey.toml", text.as_str()), ("a.key", TWO)];
-    mount(process.dir.path(), "..2", &files);
-    let reload = client().post(format!("http://{}/reload", process.admin));
-    assert_eq!(reload.send().await.expect("answered").status(), 200);
+    mount(&process.child.path(""), "..2", &files);
+    let reload = process.admin_post("/reload");
+    assert_eq!(status_of(reload).await, 200);
     assert_eq!(status_with(&process, TWO).await, 200);
     assert_eq!(status_with(&process, ONE).await, 401);
 }
@@ -104,7 +105,7 @@ async fn accepted_secrets_and_the_state_are_next_to_the_file() {
     let settings = "state_dir = 'state'\nmesh.secret_file = 'own'\nmesh.accepted_secret_files = ['other']\n\
                     mesh.hash_key_file = 'hash.key'";
     let text = configuration(&worker.url(), settings);
-    let gateway = |own, other, flags: &[&str]| {
+    let gateway = async |own, other, flags: &[&str]| {
         let dir = tempfile::tempdir().expect("a directory");
         let files = [
             ("covey.toml", text.as_str()),
@@ -113,14 +114,13 @@ async fn accepted_secrets_and_the_state_are_next_to_the_file() {
             ("hash.key", THREE),
         ];
         mount(dir.path(), "..1", &files);
-        start(dir, flags)
+        start(dir, flags).await
     };
-    let one = gateway(ONE, TWO, &["--mesh-name", "one"]);
-    let seed = one.banner.split(" udp ").nth(1).expect("a mesh address");
-    let seed = seed.split(' ').next().expect("an address");
-    let two = gateway(TWO, ONE, &["--mesh-name", "two", "--mesh-seeds", seed]);
+    let seed = &free_address().unwrap().to_string();
+    let one = gateway(ONE, TWO, &["--mesh-name=one", "--mesh-listen", seed]).await;
+    let two = gateway(TWO, ONE, &["--mesh-name=two", "--mesh-seeds", seed]).await;
     until("the gateways accept each other", || has_converged(&two, 1)).await;
-    one.signal("TERM");
-    let replica = one.dir.path().join("etc/state/replica");
+    one.signal(Signal::TERM);
+    let replica = one.child.path("etc/state/replica");
     until("the replica is saved", || replica.exists()).await;
 }

@@ -10,10 +10,7 @@ use covey_gateway::picker::messages::{BodyMode, HttpTrailers, Part, Reply, Servi
 use tonic::Code;
 
 use self::envoy::{Envoy, SUBSET, changed_headers, head, headers, health, piece, selected};
-use crate::client::chat;
-use crate::engine::{FakeEngine, urls};
-use crate::fake::{FakeWorker, chat_json};
-use crate::gateway::{NO_MODELS, TestGateway, chat_body, picker_at};
+use crate::kit::*;
 use crate::trace::Recording;
 
 async fn workers(count: usize) -> Vec<FakeWorker> {
@@ -75,13 +72,9 @@ async fn a_subset_limits_the_endpoints_and_an_empty_one_is_an_error() {
 async fn health_is_ignored_if_the_subset_has_no_healthy_worker() {
     let workers = workers(3).await;
     let picker = picker(&workers, &[]).await;
-    workers[0]
-        .healthy
-        .store(false, std::sync::atomic::Ordering::SeqCst);
-    crate::fake::until("the worker is down", || {
+    workers[0].state().health = 503;
+    until("the worker is down", || {
         picker
-            .running
-            .gateway()
             .router()
             .roster()
             .workers()
@@ -161,7 +154,7 @@ async fn a_failed_request_leaves_no_placement() {
         .await
         .expect("workers");
     drop(gone);
-    crate::fake::until("the requests end", || {
+    until("the requests end", || {
         picker.running.gateway().counters().in_flight() == 0
     })
     .await;
@@ -235,7 +228,7 @@ async fn a_full_picker_answers_429_and_one_without_workers_503() {
         Err(429)
     );
     drop(first);
-    crate::fake::until("the first request ends", || {
+    until("the first request ends", || {
         picker.running.gateway().counters().in_flight() == 0
     })
     .await;
@@ -247,7 +240,7 @@ async fn a_full_picker_answers_429_and_one_without_workers_503() {
             .is_ok()
     );
     let gateway = picker.running.gateway();
-    crate::fake::until("the third request ends", || {
+    until("the third request ends", || {
         gateway.counters().in_flight() == 0
     })
     .await;
@@ -391,13 +384,9 @@ async fn health_is_reported_under_the_names_of_the_extension() {
         health(picker.running.listen(), "other").await,
         Err(Code::NotFound)
     );
-    workers[0]
-        .healthy
-        .store(false, std::sync::atomic::Ordering::SeqCst);
-    crate::fake::until("the worker is down", || {
+    workers[0].state().health = 503;
+    until("the worker is down", || {
         picker
-            .running
-            .gateway()
             .router()
             .roster()
             .workers()
@@ -431,13 +420,13 @@ async fn the_health_port_serves_only_health_checks() {
 
 #[tokio::test]
 async fn endpoints_and_their_fallbacks_have_the_model_and_room_for_the_prompt() {
-    let engines = FakeEngine::start_all(&["a", "a", "b", "b"]).await;
+    let engines = FakeWorker::fleet(&["a", "a", "b", "b"]).await;
     engines[0].state().context_tokens = 2_048;
     engines[3].state().adapters = vec!["sql"];
     let picker = picker_at(&urls(&engines), &["--secure-serving=false", NO_MODELS]).await;
     picker.ready().await;
-    futures_util::future::join_all(engines.iter().map(FakeEngine::until_described)).await;
-    let address = |nth: &usize| engines[*nth].worker.address.to_string();
+    futures_util::future::join_all(engines.iter().map(until_described)).await;
+    let address = |nth: &usize| engines[*nth].address.to_string();
     let cases: [(_, _, &[usize]); 4] = [
         ("a", 200, &[0, 1]),
         ("a", 3_000, &[1]),
@@ -484,7 +473,7 @@ async fn each_request_counts_once_by_its_model_however_it_ends() {
     );
     drop((retried, aborted, rejected));
     for status in ["200", "499", "503"] {
-        let labels = [("model", crate::gateway::MODEL), ("status", status)];
-        crate::client::until_metric(&picker, "covey_model_requests_total", &labels, 1.0).await;
+        let labels = [("model", MODEL), ("status", status)];
+        until_metric(&picker, "covey_model_requests_total", &labels, 1.0).await;
     }
 }

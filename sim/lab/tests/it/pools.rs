@@ -6,10 +6,20 @@ use std::collections::BTreeSet;
 use futures_util::future::join_all;
 use serde_json::{Value, json};
 
-use crate::client::{chat, gateway_for, metric, model_names, until_metric, worker_of};
-use crate::engine::{Dialect, FakeEngine, accepted, rejected};
-use crate::fake::{Step, chat_json, until};
-use crate::gateway::{TestGateway, error_of, header};
+use crate::kit::*;
+
+/// Returns the sorted names in `/v1/models`.
+async fn model_names(gateway: &TestGateway) -> Vec<String> {
+    let response = response_of(gateway.client.get(gateway.url("/v1/models"))).await;
+    let list: Value = response.json().await.expect("JSON");
+    assert_eq!(list["object"], "list", "{list}");
+    let cards = list["data"].as_array().expect("a list").iter();
+    let mut names: Vec<String> = cards
+        .map(|card| card["id"].as_str().expect("a name").to_owned())
+        .collect();
+    names.sort();
+    names
+}
 
 /// Sends 24 different chats. Returns the names of their workers.
 async fn workers_of(gateway: &TestGateway, model: &str, tokens: usize) -> Vec<String> {
@@ -33,7 +43,7 @@ async fn not_found(gateway: &TestGateway, model: &str) -> String {
 
 #[tokio::test]
 async fn requests_go_only_to_workers_of_their_model_even_if_others_are_idle() {
-    let engines = FakeEngine::start_all(&["a", "a", "b", "b"]).await;
+    let engines = FakeWorker::fleet(&["a", "a", "b", "b"]).await;
     let gateway = gateway_for(&engines, &[]).await;
     for number in 0..40 {
         worker_of(&gateway, &chat("a", number, 200)).await;
@@ -47,7 +57,7 @@ async fn requests_go_only_to_workers_of_their_model_even_if_others_are_idle() {
             accepted(&engines).iter().sum::<usize>() == 100
         })
         .await;
-        engines.iter().for_each(|engine| engine.worker.release(60));
+        engines.iter().for_each(|engine| engine.release(60));
     };
     tokio::join!(join_all(requests), release);
     let counts = accepted(&engines);
@@ -68,7 +78,7 @@ async fn requests_go_only_to_workers_of_their_model_even_if_others_are_idle() {
 
 #[tokio::test]
 async fn the_list_of_models_is_the_union_of_all_workers() {
-    let engines = FakeEngine::start_all(&["a", "a", "b", "b"]).await;
+    let engines = FakeWorker::fleet(&["a", "a", "b", "b"]).await;
     engines[1].state().adapters = vec!["sql"];
     let gateway = gateway_for(&engines, &[]).await;
     for name in ["a", "b", "sql"].repeat(3) {
@@ -85,7 +95,7 @@ async fn the_list_of_models_is_the_union_of_all_workers() {
 
 #[tokio::test]
 async fn each_served_name_reaches_only_workers_that_have_it() {
-    let engines = FakeEngine::start_all(&["a", "a", "b"]).await;
+    let engines = FakeWorker::fleet(&["a", "a", "b"]).await;
     engines[1].state().names = vec!["a", "latest"];
     let gateway = gateway_for(&engines, &[]).await;
     assert_eq!(model_names(&gateway).await, ["a", "b", "latest"]);
@@ -94,7 +104,7 @@ async fn each_served_name_reaches_only_workers_that_have_it() {
 
 #[tokio::test]
 async fn an_unknown_model_gets_404_with_the_known_names() {
-    let engines = FakeEngine::start_all(&["llama", "qwen"]).await;
+    let engines = FakeWorker::fleet(&["llama", "qwen"]).await;
     engines[0].state().adapters = vec!["sql"];
     let gateway = gateway_for(&engines, &[]).await;
     let message = not_found(&gateway, "mistral").await;
@@ -116,7 +126,7 @@ async fn an_unknown_model_gets_404_with_the_known_names() {
 
 #[tokio::test]
 async fn requests_for_an_adapter_go_to_the_only_worker_that_has_it() {
-    let engines = FakeEngine::start_all(&["a"; 4]).await;
+    let engines = FakeWorker::fleet(&["a"; 4]).await;
     engines[2].state().adapters = vec!["sql"];
     let gateway = gateway_for(&engines, &[]).await;
     assert_eq!(workers_of(&gateway, "sql", 200).await, ["w2"]);
@@ -124,7 +134,7 @@ async fn requests_for_an_adapter_go_to_the_only_worker_that_has_it() {
 
 #[tokio::test]
 async fn sglang_s_name_of_an_adapter_with_its_model_is_known() {
-    let engines = FakeEngine::start_all(&["a"; 4]).await;
+    let engines = FakeWorker::fleet(&["a"; 4]).await;
     engines
         .iter()
         .for_each(|engine| engine.state().dialect = Dialect::Sglang);
@@ -135,13 +145,13 @@ async fn sglang_s_name_of_an_adapter_with_its_model_is_known() {
 
 #[tokio::test]
 async fn an_adapter_that_is_loaded_at_run_time_keeps_its_conversations_until_it_is_unloaded() {
-    let engines = FakeEngine::start_all(&["a"; 4]).await;
+    let engines = FakeWorker::fleet(&["a"; 4]).await;
     let gateway = gateway_for(&engines, &[]).await;
     not_found(&gateway, "sql").await;
     engines
         .iter()
         .for_each(|engine| engine.state().adapters = vec!["sql"]);
-    join_all(engines.iter().map(FakeEngine::until_described)).await;
+    join_all(engines.iter().map(until_described)).await;
     let mut stayed = 0;
     for number in 0..6 {
         let first = worker_of(&gateway, &chat("sql", number, 1_000)).await;
@@ -154,14 +164,14 @@ async fn an_adapter_that_is_loaded_at_run_time_keeps_its_conversations_until_it_
     engines
         .iter()
         .for_each(|engine| engine.state().adapters.clear());
-    join_all(engines.iter().map(FakeEngine::until_described)).await;
+    join_all(engines.iter().map(until_described)).await;
     not_found(&gateway, "sql").await;
     assert_eq!(rejected(&engines), 0);
 }
 
 #[tokio::test]
 async fn conversations_that_outgrow_the_context_of_their_worker_move() {
-    let engines = FakeEngine::start_all(&["a"; 4]).await;
+    let engines = FakeWorker::fleet(&["a"; 4]).await;
     engines[..2]
         .iter()
         .for_each(|engine| engine.state().context_tokens = 2_048);
@@ -190,7 +200,7 @@ async fn conversations_that_outgrow_the_context_of_their_worker_move() {
 
 #[tokio::test]
 async fn an_estimated_length_never_makes_the_gateway_reject_a_request() {
-    let engines = FakeEngine::start_all(&["a", "a", "b"]).await;
+    let engines = FakeWorker::fleet(&["a", "a", "b"]).await;
     engines[0].state().context_tokens = 1_024;
     engines[1].state().context_tokens = 2_048;
     let gateway = gateway_for(&engines, &[]).await;
@@ -209,7 +219,7 @@ async fn an_estimated_length_never_makes_the_gateway_reject_a_request() {
 
 #[tokio::test]
 async fn settings_of_a_worker_override_what_it_reports() {
-    let engines = FakeEngine::start_all(&["a"; 3]).await;
+    let engines = FakeWorker::fleet(&["a"; 3]).await;
     engines[0].state().names = vec!["a", "private"];
     engines[1..]
         .iter()
@@ -232,7 +242,7 @@ async fn settings_of_a_worker_override_what_it_reports() {
 
 #[tokio::test]
 async fn the_setting_models_applies_only_to_workers_that_report_nothing() {
-    let engines = FakeEngine::start_all(&["a", "b", "c"]).await;
+    let engines = FakeWorker::fleet(&["a", "b", "c"]).await;
     engines[1..]
         .iter()
         .for_each(|engine| engine.state().lists_models = false);
@@ -245,7 +255,7 @@ async fn the_setting_models_applies_only_to_workers_that_report_nothing() {
 
 #[tokio::test]
 async fn without_any_name_of_a_model_the_workers_decide() {
-    let engines = FakeEngine::start_all(&["a", "a"]).await;
+    let engines = FakeWorker::fleet(&["a", "a"]).await;
     engines
         .iter()
         .for_each(|engine| engine.state().lists_models = false);
@@ -261,11 +271,11 @@ async fn without_any_name_of_a_model_the_workers_decide() {
 
 #[tokio::test]
 async fn a_worker_that_changes_its_model_changes_its_pool() {
-    let engines = FakeEngine::start_all(&["a", "a"]).await;
+    let engines = FakeWorker::fleet(&["a", "a"]).await;
     let gateway = gateway_for(&engines, &[]).await;
     assert_eq!(workers_of(&gateway, "a", 1_000).await, ["w0", "w1"]);
     engines[1].state().names = vec!["b"];
-    engines[1].until_described().await;
+    until_described(&engines[1]).await;
     assert_eq!(model_names(&gateway).await, ["a", "b"]);
     assert_eq!(
         workers_of(&gateway, "a", 1_000).await,
@@ -277,17 +287,17 @@ async fn a_worker_that_changes_its_model_changes_its_pool() {
 
 #[tokio::test]
 async fn a_failed_read_of_the_models_keeps_a_worker_in_its_pool() {
-    let engines = FakeEngine::start_all(&["a", "b"]).await;
+    let engines = FakeWorker::fleet(&["a", "b"]).await;
     let gateway = gateway_for(&engines, &[]).await;
     engines[1].state().lists_models = false;
-    engines[1].until_described().await;
+    until_described(&engines[1]).await;
     assert_eq!(workers_of(&gateway, "a", 200).await, ["w0"]);
     assert_eq!(workers_of(&gateway, "b", 200).await, ["w1"]);
 }
 
 #[tokio::test]
 async fn every_api_that_names_a_model_goes_to_its_pool() {
-    let engines = FakeEngine::start_all(&["a", "a", "a", "b"]).await;
+    let engines = FakeWorker::fleet(&["a", "a", "a", "b"]).await;
     let gateway = gateway_for(&engines, &[]).await;
     let messages = json!([{"role": "user", "content": "Hello"}]);
     let bodies = [
@@ -320,11 +330,8 @@ async fn every_api_that_names_a_model_goes_to_its_pool() {
     ));
     for (path, kind, body) in requests {
         for _ in 0..8 {
-            let request = gateway
-                .client
-                .post(gateway.url(path))
-                .header("content-type", kind);
-            let response = request.body(body.clone()).send().await.expect("answered");
+            let request = gateway.post(path).header("content-type", kind);
+            let response = response_of(request.body(body.clone())).await;
             let seen = (
                 response.status().as_u16(),
                 header(&response, "x-covey-worker"),
@@ -336,7 +343,7 @@ async fn every_api_that_names_a_model_goes_to_its_pool() {
 
 /// Gives each worker coverage, and sends a reset. Returns the number of resets at each worker.
 async fn reset(dialect: Dialect, path: &str, body: &str) -> Vec<usize> {
-    let engines = FakeEngine::start_all(&["a", "a", "b", "b"]).await;
+    let engines = FakeWorker::fleet(&["a", "a", "b", "b"]).await;
     engines
         .iter()
         .for_each(|engine| engine.state().dialect = dialect);
@@ -355,14 +362,9 @@ async fn reset(dialect: Dialect, path: &str, body: &str) -> Vec<usize> {
     };
     assert!(predicted("a").await > 0 && predicted("b").await > 0);
     let request = gateway
-        .client
-        .post(gateway.url(path))
+        .post(path)
         .header("content-type", "application/json");
-    let response = request
-        .body(body.to_owned())
-        .send()
-        .await
-        .expect("answered");
+    let response = response_of(request.body(body.to_owned())).await;
     assert_eq!(response.status(), 200, "{path}");
     let resets: Vec<usize> = engines.iter().map(|engine| engine.state().resets).collect();
     for nth in (0..4).filter(|nth| resets[*nth] > 0) {

@@ -4,10 +4,7 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 
-use crate::fake::{
-    DONE, FakeWorker, Recorded, Step, chat_json, chat_stream, delta, reply, sse_head, until,
-};
-use crate::gateway::{TestGateway, chat_body, gateway, header};
+use crate::kit::*;
 
 /// The description of KV blocks, as vLLM's connector returns it. Its fields differ by version.
 const PARAMS: &str =
@@ -46,13 +43,7 @@ async fn start(workers: &[&FakeWorker], roles: &[&str], extra: &[&str]) -> TestG
 
 /// Returns the workers with coverage.
 pub(crate) async fn holders(gateway: &TestGateway) -> Vec<String> {
-    let text = gateway
-        .client
-        .get(gateway.admin_url("/mesh/state"))
-        .send()
-        .await
-        .expect("it answers");
-    let state: Value = serde_json::from_str(&text.text().await.expect("a body")).expect("JSON");
+    let state = gateway.json("/mesh/state").await;
     let rows = state["workers"].as_array().expect("workers");
     let held = rows.iter().filter(|row| {
         row["holders"]
@@ -71,11 +62,8 @@ async fn the_decode_worker_gets_the_description_of_the_blocks_unchanged() {
     );
     let gateway = start(&[&prefill, &decode], &["prefill", "decode"], &[]).await;
     let request = long(true).to_string();
-    let post = gateway
-        .client
-        .post(gateway.url("/v1/chat/completions"))
-        .body(request.clone());
-    let response = post.send().await.expect("it answers");
+    let post = gateway.post(CHAT).body(request.clone());
+    let response = response_of(post).await;
     assert_eq!(
         (
             response.status().as_u16(),
@@ -99,7 +87,7 @@ async fn the_decode_worker_gets_the_description_of_the_blocks_unchanged() {
     );
     drop(response.text().await);
     until("the prompt is placed", || {
-        gateway.running.gateway().mesh().status().blocks > 0
+        gateway.mesh().status().blocks > 0
     })
     .await;
     // The next turn finds the prefill worker, and never the decode worker.
@@ -281,10 +269,9 @@ async fn no_body_of_a_client_prevents_the_bootstrap_of_sglang() {
     ] {
         let open = format!(r#"{{"prompt":"hello"{kept}"#);
         let post = gateway
-            .client
-            .post(gateway.url("/v1/completions"))
+            .post("/v1/completions")
             .body(format!(r#"{{"prompt":"hello",{fields}}}"#));
-        assert_eq!(post.send().await.expect("it answers").status(), 200);
+        assert_eq!(status_of(post).await, 200);
         let sent = decode.requests().pop().expect("a request").body;
         let text = String::from_utf8_lossy(&sent);
         assert!(

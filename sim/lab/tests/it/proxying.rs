@@ -3,9 +3,7 @@
 use covey_gateway::http::Fault;
 use serde_json::{Value, json};
 
-use crate::fake::{DONE, FakeWorker, Step, chat_json, chat_json_for, reply, sse_head};
-use crate::gateway::{MODEL, chat_body, gateway, header};
-use crate::process::Process;
+use crate::kit::*;
 
 #[tokio::test]
 async fn body_and_headers_reach_the_worker_unchanged() {
@@ -15,8 +13,7 @@ async fn body_and_headers_reach_the_worker_unchanged() {
         "{{ \"messages\":[{{\"content\":\"h\\u00e9 \u{1F600}\",\"role\":\"user\"}}],\n\t\"model\" : \"{MODEL}\",\"zz\":1.50}}"
     );
     let response = gateway
-        .client
-        .post(gateway.url("/v1/chat/completions"))
+        .post(CHAT)
         .header("authorization", "Bearer key-1")
         .header("x-request-id", "r-17")
         .header("connection", "keep-alive, x-hop")
@@ -80,15 +77,8 @@ async fn responses_contain_the_decision_only_if_the_operator_enables_it() {
             .0,
         1
     );
-    let process = Process::plain(&[&worker], &[]);
-    let url = format!("http://{}/v1/chat/completions", process.listen);
-    let response = gateway
-        .client
-        .post(url)
-        .body(chat_body("hello", false).to_string())
-        .send()
-        .await
-        .expect("answered");
+    let process = Process::launch(covey(&[]), &settings("gateway", &[worker.url()])).await;
+    let response = process.chat(&chat_body("hello", false)).await;
     assert!(!header(&response, "x-request-id").is_empty());
     assert!(
         response
@@ -110,8 +100,7 @@ async fn completions_of_text_of_ids_and_of_several_prompts_are_forwarded() {
     for prompt in [json!("hello"), json!([1, 2, 3]), json!(["a", "b"])] {
         let body = json!({"model": MODEL, "prompt": prompt});
         let response = gateway
-            .client
-            .post(gateway.url("/v1/completions"))
+            .post("/v1/completions")
             .body(body.to_string())
             .send()
             .await;
@@ -178,10 +167,9 @@ async fn health_and_metrics_are_served() {
     assert!(header(&response, "content-type").starts_with("text/plain; version=0.0.4"));
     let classic = response.text().await.expect("text");
     let open = gateway
-        .client
-        .get(gateway.admin_url("/metrics"))
+        .admin_get("/metrics")
         .header("accept", "application/openmetrics-text");
-    let response = open.send().await.expect("answered");
+    let response = response_of(open).await;
     assert!(header(&response, "content-type").starts_with("application/openmetrics-text"));
     let text = response.text().await.expect("text");
     assert!(text.ends_with("# EOF\n") && !classic.contains("# EOF"));
@@ -270,12 +258,7 @@ async fn several_choices_tools_images_and_deep_nesting_pass_through() {
         "]".repeat(100_000)
     );
     for body in bodies.iter().map(Value::to_string).chain([deep]) {
-        let response = gateway
-            .client
-            .post(gateway.url("/v1/chat/completions"))
-            .body(body.clone())
-            .send()
-            .await;
+        let response = gateway.post(CHAT).body(body.clone()).send().await;
         let response = response.expect("the gateway answers");
         let start: String = body.chars().take(200).collect();
         assert!(
@@ -303,14 +286,8 @@ async fn a_prompt_of_fifty_thousand_tokens_is_found_in_the_next_turn() {
     let gateway = gateway(&[&worker], &[]).await;
     let body = chat_body(&"tokn".repeat(50_000), false);
     assert_eq!(gateway.chat(&body).await.status(), 200);
-    let mut predicted = 0;
-    let start = std::time::Instant::now();
-    while predicted == 0 && start.elapsed().as_secs() < 10 {
-        let response = gateway.chat(&body).await;
-        predicted = header(&response, "x-covey-predicted-tokens")
-            .parse()
-            .expect("a number");
-    }
+    let read = async || predicted(&gateway.chat(&body).await);
+    let predicted = until_read("a prediction", read, |it| *it > 0).await;
     assert!(
         (49_900..50_100).contains(&predicted),
         "{predicted} of about 50,000 tokens"

@@ -2,10 +2,7 @@
 
 use covey_gateway::http::Fault;
 
-use crate::fake::{FakeWorker, chat_json, until};
-use crate::gateway::{chat_body, gateway, gateway_at, header};
-
-const RANK: &str = "x-data-parallel-rank";
+use crate::kit::*;
 
 #[tokio::test]
 async fn the_gateway_replaces_the_clients_header_for_the_rank() {
@@ -17,15 +14,8 @@ async fn the_gateway_replaces_the_clients_header_for_the_rank() {
     .await;
     let mut seen = Vec::new();
     for _ in 0..6 {
-        let request = gateway
-            .client
-            .post(gateway.url("/v1/chat/completions"))
-            .header(RANK, "7");
-        let response = request
-            .body(chat_body("x", false).to_string())
-            .send()
-            .await
-            .expect("answered");
+        let request = gateway.post(CHAT).header(RANK, "7");
+        let response = response_of(request.body(chat_body("x", false).to_string())).await;
         seen.push(header(&response, "x-covey-worker").to_owned());
     }
     let sent: Vec<_> = worker
@@ -71,17 +61,9 @@ async fn an_engine_with_one_rank_gets_no_header_for_it() {
         let last = worker.requests().pop().expect("a request");
         assert_eq!(last.header(RANK), None);
         // The client's header is forwarded like any other.
-        let request = gateway
-            .client
-            .post(gateway.url("/v1/chat/completions"))
-            .header(RANK, "7");
+        let request = gateway.post(CHAT).header(RANK, "7");
         assert_eq!(
-            request
-                .body(chat_body("x", false).to_string())
-                .send()
-                .await
-                .expect("answered")
-                .status(),
+            status_of(request.body(chat_body("x", false).to_string())).await,
             200
         );
         assert_eq!(
@@ -143,13 +125,7 @@ async fn a_cache_size_without_a_rank_applies_to_each_rank() {
         })
         .collect();
     assert_eq!(capacities, [Some(120_000), Some(120_000)]);
-    let page = gateway
-        .client
-        .get(gateway.admin_url("/metrics"))
-        .send()
-        .await
-        .expect("answered");
-    let page = page.text().await.expect("a page");
+    let page = gateway.page("/metrics").await;
     for name in ["w0", "w0#1"] {
         assert!(
             page.contains(&format!("covey_worker_up{{worker=\"{name}\"}} 1")),

@@ -3,8 +3,7 @@
 use covey_gateway::http::Fault;
 use serde_json::json;
 
-use crate::fake::{FakeWorker, Step, chat_json, until};
-use crate::gateway::{chat_body, error_of, gateway, gateway_at, header};
+use crate::kit::*;
 
 #[tokio::test]
 async fn a_request_without_a_model_uses_the_first_one() {
@@ -18,8 +17,6 @@ async fn without_a_reachable_worker_the_error_is_temporary_and_contains_no_addre
     let gateway = gateway_at(&["http://127.0.0.1:1".to_owned()], &[]).await;
     until("the worker is down", || {
         gateway
-            .running
-            .gateway()
             .router()
             .roster()
             .workers()

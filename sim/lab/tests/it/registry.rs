@@ -6,30 +6,9 @@ use covey::WorkerSpec;
 use covey_mesh::input::Local;
 use serde_json::Value;
 
-use crate::fake::{FakeWorker, chat_json, until};
-use crate::gateway::{chat_body, client, gateway, secret};
-use crate::process::{Process, covey};
+use crate::kit::*;
 
 const ALLOWED: &str = "engines.allowed_networks = ['127.0.0.0/8']";
-
-fn start(worker: &FakeWorker, secret: &str, name: &str, seed: Option<&Process>) -> Process {
-    let mut flags = vec![
-        "--mesh-name",
-        name,
-        "--mesh-secret-file",
-        secret,
-        "--mesh-listen",
-        "127.0.0.1:0",
-    ];
-    let seed = seed.and_then(|one| one.banner.split(" udp ").nth(1)?.split(' ').next());
-    flags.extend(seed.iter().flat_map(|seed| ["--mesh-seeds", *seed]));
-    flags.extend([
-        "limits.health_interval = '50ms'",
-        "limits.probe_interval = '100ms'",
-        ALLOWED,
-    ]);
-    Process::start(worker, &flags)
-}
 
 /// Runs `covey workers`. Returns the exit code and the output.
 fn workers(process: &Process, args: &[&str]) -> (Option<i32>, String) {
@@ -58,18 +37,7 @@ fn state(process: &Process, id: &str) -> Option<String> {
 async fn share(process: &Process, worker: &FakeWorker, letter: &str) -> usize {
     let before = worker.requests().len();
     for nth in 0..10 {
-        let body = chat_body(&format!("{nth}{}", letter.repeat(900)), false).to_string();
-        let url = format!("http://{}/v1/chat/completions", process.listen);
-        assert_eq!(
-            client()
-                .post(url)
-                .body(body)
-                .send()
-                .await
-                .expect("answered")
-                .status(),
-            200
-        );
+        process.ask(&format!("{nth}{}", letter.repeat(900))).await;
     }
     worker.requests().len() - before
 }
@@ -77,12 +45,13 @@ async fn share(process: &Process, worker: &FakeWorker, letter: &str) -> usize {
 /// Hazard: an operator changes a worker on one gateway, and the others do not know it.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_worker_is_added_drained_and_removed_on_all_gateways() {
-    let secret = secret();
-    let path = secret.path.to_str().expect("a path");
+    let mesh = Mesh::new().unwrap();
     let listed = FakeWorker::start(|_| vec![chat_json("hi")]).await;
     let added = FakeWorker::start(|_| vec![chat_json("hi")]).await;
-    let one = start(&listed, path, "one", None);
-    let two = start(&listed, path, "two", Some(&one));
+    let start =
+        async |name| Process::start(&listed, &[&mesh.member(name), FAST_PROBES, ALLOWED]).await;
+    let one = start("one").await;
+    let two = start("two").await;
     until("both use the listed worker", || {
         [&one, &two]
             .iter()
@@ -114,7 +83,7 @@ async fn a_worker_is_added_drained_and_removed_on_all_gateways() {
     .await;
     assert_eq!(share(&one, &added, "b").await, 0);
     // A gateway that starts later.
-    let three = start(&listed, path, "three", Some(&one));
+    let three = start("three").await;
     until("a new gateway knows it", || all(&[&three], Some("drained"))).await;
     assert_eq!(workers(&three, &["add", "new"]).0, Some(0));
     until("it gets requests again", || {
@@ -124,7 +93,7 @@ async fn a_worker_is_added_drained_and_removed_on_all_gateways() {
     assert!(share(&one, &added, "c").await > 0);
     // A restart ends the drained state, and the worker is still known.
     assert_eq!(workers(&one, &["drain", "new"]).0, Some(0));
-    "1764400099.5".clone_into(&mut added.token.lock().expect("not poisoned"));
+    added.state().start_time = "1764400099.5";
     until("the new engine gets requests", || {
         all(&[&one, &two, &three], Some("up"))
     })

@@ -7,9 +7,7 @@ use std::time::Duration;
 use covey::{Api, Role, WorkerSpec};
 use serde_json::{Value, json};
 
-use crate::fake::{DONE, FakeWorker, Step, chat_json, delta, sse_head, until};
-use crate::gateway::{MODEL, TestGateway, chat_body, gateway, header};
-use crate::process::{Process, status};
+use crate::kit::*;
 
 const REQUESTS: usize = 1_000;
 const RELOADS: usize = 20;
@@ -30,15 +28,14 @@ async fn reload(
     );
     std::fs::write(gateway.dir.path().join("covey.toml"), text).expect("written");
     gateway
-        .client
-        .post(gateway.admin_url("/reload"))
+        .admin_post("/reload")
         .send()
         .await
         .expect("answered")
 }
 
 /// Answers requests that contain `slow` with a stream that waits for the test.
-fn slow_stream(request: &crate::fake::Recorded) -> Vec<Step> {
+fn slow_stream(request: &Recorded) -> Vec<Step> {
     if !String::from_utf8_lossy(&request.body).contains("slow") {
         return vec![chat_json("hi")];
     }
@@ -192,39 +189,21 @@ async fn sighup_reloads_the_file() {
         FakeWorker::start(|_| vec![chat_json("1")]).await,
         FakeWorker::start(|_| vec![chat_json("2")]).await,
     );
-    let process = Process::start(&one, &[]);
-    let file = process.dir.path().join("covey.toml");
+    let process = Process::start(&one, &[]).await;
+    let file = process.child.path("covey.toml");
     let text = std::fs::read_to_string(&file).expect("it is there");
     std::fs::write(&file, text.replace(&one.url(), &two.url())).expect("written");
-    process.signal("HUP");
-    let (http, url) = (
-        crate::gateway::client(),
-        format!("http://{}/v1/chat/completions", process.listen),
-    );
-    let start = std::time::Instant::now();
-    loop {
-        let response = http
-            .post(&url)
-            .body(chat_body("x", false).to_string())
-            .send()
+    process.signal(Signal::HUP);
+    let read = async || {
+        text_of(process.post(CHAT).json(&chat_body("x", false)))
             .await
-            .expect("answered");
-        if response
-            .text()
-            .await
-            .expect("a body")
-            .contains("\"content\":\"2\"")
-        {
-            break;
-        }
-        assert!(
-            start.elapsed() < Duration::from_secs(20),
-            "requests still go to the old worker"
-        );
-        tokio::time::sleep(Duration::from_millis(20)).await;
-    }
-    process.signal("TERM");
-    assert_eq!(process.finish().0, Some(0));
+            .1
+    };
+    until_read("the new worker answers", read, |it| {
+        it.contains(r#""content":"2""#)
+    })
+    .await;
+    process.stop().await;
 }
 
 /// Hazard: a new worker can be selected before its role and its readiness are set.

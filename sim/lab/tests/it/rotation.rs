@@ -1,13 +1,10 @@
 //! Secret files that change while gateway processes run. `make check-upgrade` does the same under load.
 
 use std::io::Write as _;
-use std::path::Path;
 
 use covey_gateway::status::IncidentKind;
 
-use crate::fake::{FakeWorker, chat_json, until};
-use crate::mesh::udp;
-use crate::process::{Process, covey, has_converged, has_incident, report, status};
+use crate::kit::*;
 
 const OLD: &str = "the old secret, which has at least 32 bytes";
 const NEW: &str = "the new secret, which has at least 32 bytes";
@@ -18,40 +15,31 @@ struct Member {
     files: tempfile::TempDir,
 }
 
-/// Replaces a file in one step. Only its owner can read it.
-fn write(path: &Path, text: &str) {
-    let file = tempfile::NamedTempFile::new_in(path.parent().expect("a directory"));
-    let mut file = file.expect("a file");
-    file.write_all(text.as_bytes()).expect("written");
-    file.persist(path).expect("renamed");
-}
-
 impl Member {
-    fn start(worker: &FakeWorker, name: &str, seed: Option<&Self>, hash_key: Option<&str>) -> Self {
+    async fn start(worker: &FakeWorker, name: &str, mesh: &Mesh, hash_key: Option<&str>) -> Self {
         let files = tempfile::tempdir().expect("a directory");
         let path = |name: &str| files.path().join(name);
-        write(&path("secret"), OLD);
+        write_private(&path("secret"), OLD).unwrap();
         let mut extra = vec![
-            format!("--mesh-name={name}"),
-            "--mesh-listen=127.0.0.1:0".to_owned(),
+            mesh.member(name),
             format!("mesh.secret_file = {:?}", path("secret")),
             format!(
                 "mesh.accepted_secret_files = {:?}",
                 ["next", "previous"].map(path)
             ),
         ];
-        extra.extend(seed.map(|seed| format!("--mesh-seeds={}", udp(&seed.process))));
+
         if let Some(key) = hash_key {
-            write(&path("key"), key);
+            write_private(&path("key"), key).unwrap();
             extra.push(format!("mesh.hash_key_file = {:?}", path("key")));
         }
         let extra: Vec<&str> = extra.iter().map(String::as_str).collect();
-        let process = Process::start(worker, &extra);
+        let process = Process::start(worker, &extra).await;
         Self { process, files }
     }
 
     fn write(&self, name: &str, text: &str) {
-        write(&self.files.path().join(name), text);
+        write_private(&self.files.path().join(name), text).unwrap();
     }
 
     /// Returns the number of secrets and the number of gateways for each group that `covey status` shows.
@@ -65,20 +53,16 @@ impl Member {
     fn text(&self) -> String {
         String::from_utf8_lossy(&status(&self.process.admin, &[]).stdout).into_owned()
     }
-
-    fn log(self) -> String {
-        self.process.signal("TERM");
-        self.process.finish().1
-    }
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_rotation_closes_no_link_and_a_revocation_does() {
+    let mesh = Mesh::new().unwrap();
     let worker = FakeWorker::start(|_| vec![chat_json("hi")]).await;
     let key = "ab".repeat(32);
-    let one = Member::start(&worker, "one", None, Some(&key));
-    let two = Member::start(&worker, "two", Some(&one), Some(&key));
-    let leaked = Member::start(&worker, "leaked", Some(&one), Some(&key));
+    let one = Member::start(&worker, "one", &mesh, Some(&key)).await;
+    let two = Member::start(&worker, "two", &mesh, Some(&key)).await;
+    let leaked = Member::start(&worker, "leaked", &mesh, Some(&key)).await;
     until("all have the old secret", || one.groups() == [(1, 3)]).await;
     assert!(one.text().contains(": all 3 gateways"), "{}", one.text());
     for member in [&one, &two, &leaked] {
@@ -104,7 +88,7 @@ async fn a_rotation_closes_no_link_and_a_revocation_does() {
         peers.iter().all(|peer| peer.linked == (peer.name == "two")),
         "{peers:?}"
     );
-    let log = one.log();
+    let log = one.process.stop().await;
     let is_lost = |line: &str| {
         line.contains("link down") && line.contains("two") && !line.contains("duplicate")
     };
@@ -117,15 +101,16 @@ async fn a_rotation_closes_no_link_and_a_revocation_does() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_bad_file_is_an_incident_and_the_secrets_stay() {
+    let mesh = Mesh::new().unwrap();
     let worker = FakeWorker::start(|_| vec![chat_json("hi")]).await;
-    let one = Member::start(&worker, "one", None, None);
+    let one = Member::start(&worker, "one", &mesh, None).await;
     one.write("secret", "short");
     until("it is reported", || {
         has_incident(&one.process, IncidentKind::SecretFiles)
     })
     .await;
     assert!(one.text().contains("has 5 bytes"), "{}", one.text());
-    let two = Member::start(&worker, "two", Some(&one), None);
+    let two = Member::start(&worker, "two", &mesh, None).await;
     until("the old secret still admits a gateway", || {
         two.groups() == [(1, 2)]
     })
@@ -134,8 +119,9 @@ async fn a_bad_file_is_an_incident_and_the_secrets_stay() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_rotation_with_a_derived_hash_key_keeps_the_key_and_names_the_remedy() {
+    let mesh = Mesh::new().unwrap();
     let worker = FakeWorker::start(|_| vec![chat_json("hi")]).await;
-    let one = Member::start(&worker, "one", None, None);
+    let one = Member::start(&worker, "one", &mesh, None).await;
     let secret = one.files.path().join("secret");
     let key = covey(&["hash-key", secret.to_str().expect("a path")]).output();
     let key = String::from_utf8(key.expect("it runs").stdout).expect("a text");
@@ -146,7 +132,7 @@ async fn a_rotation_with_a_derived_hash_key_keeps_the_key_and_names_the_remedy()
     })
     .await;
     assert!(one.text().contains("`covey hash-key "), "{}", one.text());
-    let two = Member::start(&worker, "two", Some(&one), Some(&key));
+    let two = Member::start(&worker, "two", &mesh, Some(&key)).await;
     two.write("next", NEW);
     let is_linked = || {
         report(&two.process)

@@ -2,27 +2,17 @@
 
 use serde_json::{Value, json};
 
-use crate::fake::{
-    DONE, FakeWorker, Step, chat_json, chat_json_for, chat_stream, delta, finish, reply, sse_head,
-    until,
-};
-use crate::gateway::{MODEL, TestGateway, chat_body, gateway, gateway_at, header, secret};
+use crate::kit::*;
 
 /// A prompt of about 1,500 tokens.
 fn long_prompt() -> String {
     (0..1_000).map(|i| format!("word{i} ")).collect()
 }
 
-fn predicted(response: &reqwest::Response) -> u64 {
-    header(response, "x-covey-predicted-tokens")
-        .parse()
-        .expect("a number")
-}
-
 /// Waits until the replica covers `blocks` blocks or more.
 async fn covered(gateway: &TestGateway, blocks: u64) {
     until("the replica covers the chain", || {
-        gateway.running.gateway().mesh().status().blocks >= blocks
+        gateway.mesh().status().blocks >= blocks
     })
     .await;
 }
@@ -47,10 +37,7 @@ async fn the_next_turn_reaches_the_worker_that_has_the_first_one_and_its_respons
     ];
     let gateway = gateway(&[&workers[0], &workers[1]], &[]).await;
     gateway.ready().await;
-    until("both workers are recorded", || {
-        gateway.running.gateway().mesh().status().workers == 2
-    })
-    .await;
+
     let prompt = long_prompt();
     let response = gateway.chat(&chat_body(&prompt, false)).await;
     assert_eq!(
@@ -86,10 +73,7 @@ async fn in_shadow_mode_the_choice_of_the_mesh_is_reported_and_not_used() {
     )
     .await;
     gateway.ready().await;
-    until("both workers are recorded", || {
-        gateway.running.gateway().mesh().status().workers == 2
-    })
-    .await;
+
     let (prompt, mut used) = (long_prompt(), std::collections::BTreeSet::new());
     let first = gateway.chat(&chat_body(&prompt, false)).await;
     let holder = header(&first, "x-covey-worker").to_owned();
@@ -97,25 +81,11 @@ async fn in_shadow_mode_the_choice_of_the_mesh_is_reported_and_not_used() {
     covered(&gateway, prompt.len() as u64 / 256).await;
     for nth in 0..30 {
         let id = format!("r{nth}");
-        let request = gateway
-            .client
-            .post(gateway.url("/v1/chat/completions"))
-            .header("x-request-id", &id);
-        let response = request
-            .body(chat_body(&prompt, false).to_string())
-            .send()
-            .await
-            .expect("answered");
+        let request = gateway.post(CHAT).header("x-request-id", &id);
+        let response = response_of(request.body(chat_body(&prompt, false).to_string())).await;
         assert_eq!(header(&response, "x-covey-outcome"), "off");
         used.insert(header(&response, "x-covey-worker").to_owned());
-        let decision = gateway
-            .client
-            .get(gateway.admin_url(&format!("/decisions/{id}")))
-            .send()
-            .await
-            .expect("answered");
-        let decision: Value =
-            serde_json::from_str(&decision.text().await.expect("a body")).expect("JSON");
+        let decision = gateway.json(&format!("/decisions/{id}")).await;
         let shadow = &decision["decisions"][0]["shadow"];
         assert!(
             shadow["predicted_tokens"].as_u64() > Some(1_000),
@@ -126,24 +96,12 @@ async fn in_shadow_mode_the_choice_of_the_mesh_is_reported_and_not_used() {
         }
     }
     assert_eq!(used.len(), 2, "load alone decides");
-    let metrics = gateway
-        .client
-        .get(gateway.admin_url("/metrics"))
-        .send()
-        .await
-        .expect("answered");
-    let metrics = metrics.text().await.expect("a body");
+    let metrics = gateway.page("/metrics").await;
     assert!(
         metrics.contains("covey_gateway_shadow_requests_total{outcome=\"other\"}"),
         "{metrics}"
     );
-    let page = gateway
-        .client
-        .get(gateway.admin_url("/mesh"))
-        .send()
-        .await
-        .expect("answered");
-    let page: Value = serde_json::from_str(&page.text().await.expect("a body")).expect("JSON");
+    let page = gateway.json("/mesh").await;
     assert_eq!(page["config"]["routing_mode"], json!({"*": "shadow"}));
 }
 
@@ -176,10 +134,7 @@ async fn a_streamed_tool_call_is_part_of_the_next_turns_prefix() {
     .await;
     let gateway = gateway(&[&worker], &[]).await;
     gateway.ready().await;
-    until("the worker is recorded", || {
-        gateway.running.gateway().mesh().status().workers == 1
-    })
-    .await;
+
     let prompt = long_prompt();
     gateway
         .chat(&chat_body(&prompt, true))
@@ -208,13 +163,10 @@ async fn a_completion_continues_its_text() {
     let worker = FakeWorker::start(move |_| vec![reply("200 OK", "application/json", &body)]).await;
     let gateway = gateway(&[&worker], &[]).await;
     gateway.ready().await;
-    until("the worker is recorded", || {
-        gateway.running.gateway().mesh().status().workers == 1
-    })
-    .await;
+
     let prompt = long_prompt();
     let send = |prompt: String| {
-        let request = gateway.client.post(gateway.url("/v1/completions"));
+        let request = gateway.post("/v1/completions");
         request
             .body(json!({"model": MODEL, "prompt": prompt}).to_string())
             .send()
@@ -238,10 +190,7 @@ async fn coverage_is_separated_by_salt_and_model() {
     let worker = FakeWorker::start(|_| vec![chat_json_for(0, "hi")]).await;
     let gateway = gateway(&[&worker], &["--model", "test-model,adapter"]).await;
     gateway.ready().await;
-    until("the worker is recorded", || {
-        gateway.running.gateway().mesh().status().workers == 1
-    })
-    .await;
+
     let prompt = long_prompt();
     let body = |model: &str, salt: &str| json!({"model": model, "cache_salt": salt, "messages": [{"role": "user", "content": prompt}]});
     gateway
@@ -263,13 +212,7 @@ async fn a_request_without_a_prompt_is_labelled_unscorable() {
     let gateway = gateway(&[&worker], &[]).await;
     gateway.ready().await;
     let body = json!({"model": MODEL, "prompt_embeds": "AAAA"}).to_string();
-    let response = gateway
-        .client
-        .post(gateway.url("/v1/completions"))
-        .body(body)
-        .send()
-        .await
-        .expect("answered");
+    let response = response_of(gateway.post("/v1/completions").body(body)).await;
     assert_eq!(header(&response, "x-covey-outcome"), "unscorable");
     assert_eq!(gateway.placements(), 0);
 }
@@ -279,10 +222,7 @@ async fn a_restarted_worker_has_no_coverage() {
     let worker = FakeWorker::start(|_| chat_stream(&["hi"])).await;
     let gateway = gateway(&[&worker], &[]).await;
     gateway.ready().await;
-    until("the worker is recorded", || {
-        gateway.running.gateway().mesh().status().workers == 1
-    })
-    .await;
+
     let prompt = long_prompt();
     gateway
         .chat(&chat_body(&prompt, true))
@@ -291,9 +231,9 @@ async fn a_restarted_worker_has_no_coverage() {
         .await
         .expect("a stream");
     covered(&gateway, prompt.len() as u64 / 256).await;
-    "1764500000".clone_into(&mut worker.token.lock().expect("not poisoned"));
+    worker.state().start_time = "1764500000";
     until("its coverage is gone", || {
-        gateway.running.gateway().mesh().status().blocks == 0
+        gateway.mesh().status().blocks == 0
     })
     .await;
     let response = gateway.chat(&chat_body(&prompt, true)).await;
@@ -305,31 +245,18 @@ async fn a_restarted_worker_has_no_coverage() {
 
 #[tokio::test]
 async fn a_second_gateway_finds_the_placements_of_the_first_one() {
-    let secret = secret();
-    let path = secret.path.to_str().expect("a path");
+    let mesh = Mesh::new().unwrap();
     let worker = FakeWorker::start(|_| chat_stream(&["hi"])).await;
     let other = FakeWorker::start(|_| chat_stream(&["hi"])).await;
     let urls = [worker.url(), other.url()];
-    let mesh = ["--mesh-secret-file", path, "--mesh-listen", "127.0.0.1:0"];
-    let one = gateway_at(&urls, &[&mesh[..], &["--mesh-name", "one"]].concat()).await;
-    let seed = one
-        .running
-        .gateway()
-        .mesh()
-        .bound_address()
-        .expect("the mesh is on")
-        .to_string();
-    let two = gateway_at(
-        &urls,
-        &[&mesh[..], &["--mesh-name", "two", "--mesh-seeds", &seed]].concat(),
-    )
-    .await;
+    let one = gateway_at(&urls, &[&mesh.member("one")]).await;
+    let two = gateway_at(&urls, &[&mesh.member("two")]).await;
     one.ready().await;
     two.ready().await;
     until("both have records of both workers", || {
         [&one, &two]
             .iter()
-            .all(|gateway| gateway.running.gateway().mesh().status().workers == 2)
+            .all(|gateway| gateway.mesh().status().workers == 2)
     })
     .await;
     let prompt = long_prompt();
@@ -351,7 +278,7 @@ async fn a_session_stays_with_its_worker_by_header_or_user() {
     let gateway = gateway(&[&workers[0], &workers[1]], &["policy = 'sticky'"]).await;
     gateway.ready().await;
     let send = |header_key: Option<String>, user: Option<String>| {
-        let mut request = gateway.client.post(gateway.url("/v1/chat/completions"));
+        let mut request = gateway.post(CHAT);
         if let Some(key) = header_key {
             request = request.header("x-session-id", key);
         }

@@ -15,20 +15,16 @@ use covey_mesh::net::{MeshConfig, NoHost, StateConfig};
 use covey_mesh::node::NodeConfig;
 use xxhash_rust::xxh3::xxh3_64;
 
-use crate::fake::{FakeWorker, chat_json, until};
-use crate::gateway::{chat_body, client, header};
-use crate::process::{Process, covey, has_incident};
+use crate::kit::*;
 
-fn start(worker: &FakeWorker, dir: &Path, extra: &[&str]) -> Process {
+async fn start(worker: &FakeWorker, dir: &Path, extra: &[&str]) -> Process {
     let flags = ["--state-dir", dir.to_str().expect("a path")];
-    Process::start(worker, &[&flags, extra].concat())
+    Process::start(worker, &[&flags, extra].concat()).await
 }
 
 /// Sends a prompt. Returns the result of its lookup.
-async fn outcome(http: &reqwest::Client, gateway: &Process) -> String {
-    let url = format!("http://{}/v1/chat/completions", gateway.listen);
-    let body = chat_body(&"x".repeat(3_000), false).to_string();
-    let response = http.post(url).body(body).send().await.expect("a response");
+async fn outcome(gateway: &Process) -> String {
+    let response = gateway.chat(&chat_body(&"x".repeat(3_000), false)).await;
     assert_eq!(response.status(), 200);
     let outcome = header(&response, "x-covey-outcome").to_owned();
     response.bytes().await.expect("a body");
@@ -36,26 +32,10 @@ async fn outcome(http: &reqwest::Client, gateway: &Process) -> String {
 }
 
 async fn until_hit(gateway: &Process) {
-    let (http, start) = (client(), Instant::now());
-    while outcome(&http, gateway).await != "hit" {
-        assert!(start.elapsed() < Duration::from_secs(30), "no placement");
-    }
+    until_read("a hit", async || outcome(gateway).await, |it| it == "hit").await;
 }
 
-fn stop(gateway: Process) -> String {
-    gateway.signal("TERM");
-    let (code, log) = gateway.finish();
-    assert_eq!(code, Some(0), "{log}");
-    log
-}
-
-fn saves(gateway: &Process) -> u64 {
-    let page = gateway.page("/metrics");
-    let value = page
-        .lines()
-        .find_map(|line| line.strip_prefix("covey_state_saves_total{result=\"ok\"} "));
-    value.expect("the metric").parse().expect("a number")
-}
+const SAVES: &str = "covey_state_saves_total{result=\"ok\"}";
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_shutdown_saves_the_replica_and_a_foreign_one_is_ignored() {
@@ -64,21 +44,21 @@ async fn a_shutdown_saves_the_replica_and_a_foreign_one_is_ignored() {
         "save_interval = '1h'",
     );
     let worker = FakeWorker::start(|_| vec![chat_json("hi")]).await;
-    let first = start(&worker, dir.path(), &[hourly]);
+    let first = start(&worker, dir.path(), &[hourly]).await;
     until_hit(&first).await;
-    stop(first);
+    first.stop().await;
 
-    let second = start(&worker, dir.path(), &[hourly]);
-    assert_eq!(outcome(&client(), &second).await, "hit");
-    stop(second);
+    let second = start(&worker, dir.path(), &[hourly]).await;
+    assert_eq!(outcome(&second).await, "hit");
+    second.stop().await;
 
-    let other = start(&worker, dir.path(), &[hourly, "mesh.cluster = 'other'"]);
-    assert_eq!(outcome(&client(), &other).await, "none");
+    let other = start(&worker, dir.path(), &[hourly, "mesh.cluster = 'other'"]).await;
+    assert_eq!(outcome(&other).await, "none");
     until("it is named", || {
         has_incident(&other, IncidentKind::StateUnusable)
     })
     .await;
-    let log = stop(other);
+    let log = other.stop().await;
     assert!(
         log.contains("the saved replica is ignored: it belongs to the mesh \"covey\""),
         "{log}"
@@ -89,10 +69,10 @@ async fn a_shutdown_saves_the_replica_and_a_foreign_one_is_ignored() {
 async fn a_drain_is_saved_before_the_interval_has_passed() {
     let dir = tempfile::tempdir().expect("a directory");
     let worker = FakeWorker::start(|_| vec![chat_json("hi")]).await;
-    let gateway = start(&worker, dir.path(), &["save_interval = '1h'"]);
+    let gateway = start(&worker, dir.path(), &["save_interval = '1h'"]).await;
     let drained = covey(&["workers", "drain", "w0", "--admin", &gateway.admin]).output();
     assert!(drained.expect("it runs").status.success());
-    until("it is saved", || saves(&gateway) == 1).await;
+    until_metric(&gateway, SAVES, &[], 1.0).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -101,13 +81,16 @@ async fn a_ready_gateway_uses_the_saved_added_workers() {
     let worker = FakeWorker::start(|_| vec![chat_json("hi")]).await;
     let added = FakeWorker::start(|_| vec![chat_json("hi")]).await;
     let allowed = ["engines.allowed_networks = ['127.0.0.0/8']"];
-    let first = start(&worker, dir.path(), &allowed);
+    let first = start(&worker, dir.path(), &allowed).await;
     let spec = format!("added={}", added.url());
     let output = covey(&["workers", "add", &spec, "--admin", &first.admin]).output();
     assert!(output.expect("it runs").status.success());
-    until("it is saved", || saves(&first) > 0).await;
+    first.until_above(SAVES, 0.0).await;
     drop(first);
-    let page = start(&worker, dir.path(), &allowed).page("/metrics");
+    let page = start(&worker, dir.path(), &allowed)
+        .await
+        .page("/metrics")
+        .await;
     let up = page
         .lines()
         .filter(|line| line.starts_with("covey_worker_up{") && line.ends_with(" 1.0"));
@@ -122,19 +105,20 @@ async fn a_new_mesh_thread_merges_the_saved_replica() {
         &worker,
         dir.path(),
         &["save_interval = '1s'", "--test-hooks"],
-    );
+    )
+    .await;
     until_hit(&gateway).await;
-    let before = saves(&gateway);
-    until("it is saved", || saves(&gateway) >= before + 2).await;
-    let hook = format!("http://{}/test/mesh/panic", gateway.admin);
+    let before = gateway.metric(SAVES).await;
+    gateway.until_above(SAVES, before + 1.0).await;
+    let hook = gateway.admin_url("/test/mesh/panic");
     client().post(hook).send().await.expect("a response");
     until("the thread is replaced", || {
         has_incident(&gateway, IncidentKind::MeshThreadStalled)
     })
     .await;
-    let before = saves(&gateway);
-    until("the new thread runs", || saves(&gateway) > before).await;
-    assert_eq!(outcome(&client(), &gateway).await, "hit");
+    let before = gateway.metric(SAVES).await;
+    gateway.until_above(SAVES, before).await;
+    assert_eq!(outcome(&gateway).await, "hit");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -143,14 +127,14 @@ async fn a_failing_disk_is_an_incident_and_fails_no_request() {
     // Permissions do not stop root, but a directory cannot be opened as a file.
     std::fs::create_dir(dir.path().join("replica.new")).expect("a directory");
     let worker = FakeWorker::start(|_| vec![chat_json("hi")]).await;
-    let gateway = start(&worker, dir.path(), &["save_interval = '1s'"]);
+    let gateway = start(&worker, dir.path(), &["save_interval = '1s'"]).await;
     until("it is named", || {
         has_incident(&gateway, IncidentKind::StateUnusable)
     })
     .await;
     until_hit(&gateway).await;
     std::fs::remove_dir(dir.path().join("replica.new")).expect("an empty directory");
-    until("it is saved", || saves(&gateway) > 0).await;
+    gateway.until_above(SAVES, 0.0).await;
 }
 
 #[test]
@@ -219,13 +203,13 @@ fn write_replica(dir: &Path, workers: u64) {
     assert!(mesh.saved_state().bytes > 8 * workers * WORKER_BLOCKS);
 }
 
-/// Sends requests until `is_done`, and prints their times. Returns the number of those that did not use the coverage.
-async fn measure(title: &str, gateway: &Process, mut is_done: impl FnMut() -> bool) -> usize {
-    let (http, mut times, mut others) = (client(), Vec::new(), 0);
-    while !is_done() {
+/// Sends requests until `is_done` holds for the number of saves, and prints their times. Returns the number of those that did not use the coverage.
+async fn measure(title: &str, gateway: &Process, is_done: impl Fn(f64) -> bool) -> usize {
+    let (mut times, mut others) = (Vec::new(), 0);
+    while !is_done(gateway.metric(SAVES).await) {
         for _ in 0..50 {
             let start = Instant::now();
-            others += usize::from(outcome(&http, gateway).await != "hit");
+            others += usize::from(outcome(gateway).await != "hit");
             times.push(start.elapsed());
             tokio::time::sleep(Duration::from_millis(2)).await;
         }
@@ -242,13 +226,12 @@ async fn measure(title: &str, gateway: &Process, mut is_done: impl FnMut() -> bo
 /// `make check-restart` runs it with 2,000 workers and an optimized gateway.
 #[tokio::test(flavor = "multi_thread")]
 async fn requests_use_the_coverage_while_a_large_replica_is_saved() {
-    let workers =
-        std::env::var("COVEY_SAVED_WORKERS").map_or(10, |text| text.parse().expect("a number"));
+    let workers = if is_full() { 2_000 } else { 10 };
     let dir = tempfile::tempdir().expect("a directory");
     write_replica(dir.path(), workers);
     let worker = FakeWorker::start(|_| vec![chat_json("hi")]).await;
     let start_time = Instant::now();
-    let saving = start(&worker, dir.path(), &["save_interval = '1s'"]);
+    let saving = start(&worker, dir.path(), &["save_interval = '1s'"]).await;
     let bytes = std::fs::metadata(dir.path().join("replica"))
         .expect("the file")
         .len();
@@ -259,9 +242,9 @@ async fn requests_use_the_coverage_while_a_large_replica_is_saved() {
         start_time.elapsed()
     );
     until_hit(&saving).await;
-    let (before, start_time) = (saves(&saving), Instant::now());
-    let during = measure("saving without a pause", &saving, || {
-        saves(&saving) >= before + 2
+    let (before, start_time) = (saving.metric(SAVES).await, Instant::now());
+    let during = measure("saving without a pause", &saving, |saves| {
+        saves >= before + 2.0
     })
     .await;
     let duration = start_time.elapsed();
@@ -271,16 +254,16 @@ async fn requests_use_the_coverage_while_a_large_replica_is_saved() {
     assert!(saved >= bytes, "the gateway has saved all that it has read");
     drop(saving);
 
-    let idle = start(&worker, dir.path(), &["save_interval = '1h'"]);
+    let idle = start(&worker, dir.path(), &["save_interval = '1h'"]).await;
     until_hit(&idle).await;
     let start_time = Instant::now();
-    measure("not saving", &idle, || {
-        saves(&idle) > 0 || start_time.elapsed() > duration
+    measure("not saving", &idle, |saves| {
+        saves > 0.0 || start_time.elapsed() > duration
     })
     .await;
     assert_eq!(during, 0, "requests were routed by load");
     let start_time = Instant::now();
-    stop(idle);
+    idle.stop().await;
     eprintln!(
         "the shutdown with its save took {:.1?}",
         start_time.elapsed()

@@ -1,14 +1,14 @@
 //! Settings that operators write by habit.
 
-use crate::client::{chat, worker_of};
-use crate::engine::FakeEngine;
-use crate::gateway::{Arguments, NO_MODELS, gateway_at};
-use crate::process::covey;
+use crate::kit::*;
 
 /// Runs `covey gateway --check`. Returns the message of a rejection.
 fn check(url: &str, settings: &[&str]) -> Result<(), String> {
-    let arguments = Arguments::new(&[url.to_owned()], settings, &[]);
-    let file = arguments.dir.path().join("covey.toml");
+    let dir = tempfile::tempdir().unwrap();
+    crate::kit::settings("gateway", &[url.to_owned()])
+        .with(settings)
+        .write(dir.path())?;
+    let file = dir.path().join("covey.toml");
     let output = covey(&["gateway", "--check"])
         .arg(file)
         .output()
@@ -33,18 +33,17 @@ fn common_forms_of_durations_and_sizes_are_accepted() {
 
 #[tokio::test]
 async fn a_worker_url_that_ends_in_v1_works_or_is_explained() {
-    let engine = FakeEngine::start("a").await;
-    let url = format!("{}/v1", engine.worker.url());
+    let engine = FakeWorker::serving("a").await;
+    let url = format!("{}/v1", engine.url());
     if let Err(message) = check(&url, &[]) {
         assert!(message.replace(&url, "").contains("/v1"), "{message}");
         return;
     }
     let gateway = gateway_at(&[url], &[NO_MODELS]).await;
-    engine.until_described().await;
+    until_described(&engine).await;
     gateway.ready().await;
     worker_of(&gateway, &chat("a", 0, 200)).await;
     let request = engine
-        .worker
         .requests()
         .into_iter()
         .find(|request| request.head.starts_with("POST"));

@@ -2,29 +2,19 @@
 
 use serde_json::{Value, json};
 
-use crate::client::{chat, streamed, worker_of};
-use crate::fake::{DONE, FakeWorker, Step, chat_json_for, reply, sse_head, until};
-use crate::gateway::{MODEL, Secret, TestGateway, gateway, header, secret};
+use crate::kit::*;
 
 /// Starts gateways in one mesh, and waits until they have converged.
-async fn mesh(
+async fn members(
     count: usize,
     workers: &[&FakeWorker],
-    secret: &Secret,
+    mesh: &Mesh,
     extra: &[&str],
 ) -> Vec<TestGateway> {
-    let path = secret.path.to_str().expect("a path");
     let mut gateways: Vec<TestGateway> = Vec::new();
     for nth in 0..count {
-        let name = format!("g{nth}");
-        let seed = gateways.first().map(|first| {
-            let address = first.running.gateway().mesh().bound_address();
-            address.expect("the mesh is on").to_string()
-        });
-        let mut flags = vec!["--mesh-listen", "127.0.0.1:0", "--mesh-name", &name];
-        flags.extend(["--mesh-secret-file", path].iter().chain(extra));
-        flags.extend(seed.iter().flat_map(|seed| ["--mesh-seeds", seed]));
-        gateways.push(gateway(workers, &flags).await);
+        let member = mesh.member(&format!("g{nth}"));
+        gateways.push(gateway(workers, &[&[&*member], extra].concat()).await);
     }
     for gateway in &gateways {
         gateway.ready().await;
@@ -39,18 +29,18 @@ async fn mesh(
 }
 
 fn blocks(gateway: &TestGateway) -> u64 {
-    gateway.running.gateway().mesh().status().blocks
+    gateway.mesh().status().blocks
 }
 
 /// I14.
 #[tokio::test(flavor = "multi_thread")]
 async fn prompts_that_the_engine_rejects_or_fails_change_no_coverage_on_any_gateway() {
-    let (secret, worker) = (
-        secret(),
+    let (mesh, worker) = (
+        Mesh::new().unwrap(),
         FakeWorker::start(|_| vec![chat_json_for(500, "hi")]).await,
     );
     let capacity = ["engines.capacity_tokens = 12000"];
-    let gateways = mesh(2, &[&worker], &secret, &capacity).await;
+    let gateways = members(2, &[&worker], &mesh, &capacity).await;
     let conversation = |nth| chat(MODEL, nth, 500);
     for nth in 0..20 {
         worker_of(&gateways[0], &conversation(nth)).await;
@@ -95,10 +85,10 @@ async fn prompts_that_the_engine_rejects_or_fails_change_no_coverage_on_any_gate
 /// The follow-up is sent before the first response, so only the pending prompt can show its worker.
 #[tokio::test(flavor = "multi_thread")]
 async fn another_gateway_finds_a_prompt_that_has_no_response_yet() {
-    let secret = secret();
+    let mesh = Mesh::new().unwrap();
     let start = || FakeWorker::start(|_| vec![Step::Await, chat_json_for(0, "hi")]);
     let workers = [start().await, start().await, start().await, start().await];
-    let gateways = mesh(2, &workers.each_ref(), &secret, &[]).await;
+    let gateways = members(2, &workers.each_ref(), &mesh, &[]).await;
     let first = chat(MODEL, 1, 4_000);
     let mut next = first.clone();
     let messages = next["messages"].as_array_mut().expect("messages");

@@ -1,29 +1,22 @@
 //! Streams are forwarded piece by piece, and end if the client or the worker disconnects.
 
-use std::time::Duration;
-
 use covey_gateway::http::Fault;
 use covey_mesh::input::Load;
 use futures_util::StreamExt;
 
-use crate::fake::{DONE, FakeWorker, Step, chat_json, chat_stream, delta, finish, sse_head, until};
-use crate::gateway::{TestGateway, chat_body, gateway, header};
-
-fn send(text: &str) -> Step {
-    Step::Send(text.as_bytes().to_vec())
-}
+use crate::kit::*;
 
 #[tokio::test]
 async fn pieces_are_forwarded_immediately_and_unchanged() {
     let worker = FakeWorker::start(|_| {
         vec![
             sse_head(),
-            send(": ping\n\n"),
-            send(&delta("one")),
+            raw(": ping\n\n"),
+            raw(&delta("one")),
             Step::Await,
-            send(&delta("two")),
+            raw(&delta("two")),
             Step::Await,
-            send(DONE),
+            raw(DONE),
         ]
     })
     .await;
@@ -56,7 +49,7 @@ async fn pieces_are_forwarded_immediately_and_unchanged() {
 #[tokio::test]
 async fn a_disconnect_during_a_stream_cancels_the_request_and_is_counted() {
     let worker =
-        FakeWorker::start(|_| vec![sse_head(), send(&delta("one")), Step::Await, send(DONE)]).await;
+        FakeWorker::start(|_| vec![sse_head(), raw(&delta("one")), Step::Await, raw(DONE)]).await;
     let gateway = gateway(&[&worker], &[]).await;
     let response = gateway.chat(&chat_body(&"x".repeat(2_000), true)).await;
     let mut stream = response.bytes_stream();
@@ -81,8 +74,7 @@ async fn a_disconnect_before_the_first_byte_cancels_the_request() {
         let worker = FakeWorker::start(|_| vec![Step::Await, sse_head()]).await;
         let gateway = gateway(&[&worker], &[]).await;
         let request = gateway
-            .client
-            .post(gateway.url("/v1/chat/completions"))
+            .post(CHAT)
             .body(chat_body(&"x".repeat(2_000), stream).to_string());
         let sent = tokio::spawn(request.send());
         until("the worker has the request", || {
@@ -136,9 +128,9 @@ async fn a_stream_is_pending_and_counts_as_queued_until_its_first_token() {
         vec![
             sse_head(),
             Step::Await,
-            send(&delta("one")),
+            raw(&delta("one")),
             Step::Await,
-            send(DONE),
+            raw(DONE),
         ]
     })
     .await;
@@ -173,7 +165,7 @@ async fn a_stream_is_pending_and_counts_as_queued_until_its_first_token() {
 async fn a_disconnect_between_head_and_first_part_adds_no_coverage() {
     let worker = FakeWorker::start(|_| vec![sse_head(), Step::Await]).await;
     let gateway = gateway(&[&worker], &[]).await;
-    let request = gateway.client.post(gateway.url("/v1/chat/completions"));
+    let request = gateway.post(CHAT);
     let sent = tokio::spawn(
         request
             .body(chat_body(&"x".repeat(2_000), true).to_string())
@@ -196,7 +188,7 @@ async fn a_disconnect_between_head_and_first_part_adds_no_coverage() {
 #[tokio::test]
 async fn a_stream_without_done_is_complete_when_it_has_a_finish_reason() {
     let worker =
-        FakeWorker::start(|_| vec![sse_head(), send(&delta("one")), send(&finish("stop"))]).await;
+        FakeWorker::start(|_| vec![sse_head(), raw(&delta("one")), raw(&finish("stop"))]).await;
     let gateway = gateway(&[&worker], &[]).await;
     gateway
         .chat(&chat_body(&"x".repeat(2_000), true))
@@ -215,11 +207,7 @@ async fn two_hundred_streams_at_once_end_cleanly() {
     let body = chat_body(&"y".repeat(3_000), true);
     let requests =
         (0..200).map(|_| async { gateway.chat(&body).await.text().await.expect("a stream") });
-    let all = tokio::time::timeout(
-        Duration::from_secs(30),
-        futures_util::future::join_all(requests),
-    )
-    .await;
+    let all = tokio::time::timeout(TIMEOUT, futures_util::future::join_all(requests)).await;
     assert!(
         all.expect("in time")
             .iter()

@@ -1,20 +1,16 @@
 //! `covey trace` with real processes.
 
 use std::path::PathBuf;
-use std::process::{Child, Command, Stdio};
 
 use covey_gateway::traffic::{Line, Summary, TracedRequest};
 use serde_json::{Value, json};
 
-use crate::fake::{FakeWorker, Step, chat_json_for, chat_stream, sse_head, until};
-use crate::gateway::{chat_body, client, gateway};
-use crate::process::{Process, covey};
+use crate::kit::*;
 
 /// A running `covey trace`. Dropping it kills the process.
 pub(crate) struct Recording {
     child: Child,
     file: PathBuf,
-    _directory: tempfile::TempDir,
 }
 
 /// The result of a recording.
@@ -32,27 +28,20 @@ impl Recording {
         let directory = tempfile::tempdir().expect("a directory");
         let file = directory.path().join("trace.jsonl");
         let mut command = covey(&[&["trace", "--admin", &admins.join(",")], extra].concat());
-        let child = command.arg(&file).stdout(Stdio::piped()).spawn();
-        let recording = Self {
-            child: child.expect("it runs"),
-            file,
-            _directory: directory,
-        };
+        command.arg(&file);
+        let child = Child::start("covey trace", command, directory).unwrap();
+        let recording = Self { child, file };
         until("the file exists", || recording.file.exists()).await;
         recording
     }
 
     pub(crate) fn interrupt(&self) {
-        let pid = self.child.id().to_string();
-        let status = Command::new("kill").args(["-s", "INT", &pid]).status();
-        assert!(status.expect("kill runs").success());
+        self.child.signal(Signal::INT);
     }
 
     /// Waits until the process has ended.
     pub(crate) async fn finish(mut self) -> Recorded {
-        let child = &mut self.child;
-        until("it ends", || child.try_wait().expect("a child").is_some()).await;
-        let output = std::io::read_to_string(child.stdout.take().expect("piped")).expect("text");
+        let (code, output) = (self.child.exit_code().await.unwrap(), self.child.log());
         let text = std::fs::read_to_string(&self.file).expect("a file");
         let parse = |line| serde_json::from_str(line).expect("a valid line");
         let lines: Vec<Line> = text.lines().map(parse).collect();
@@ -64,7 +53,7 @@ impl Recording {
             Line::CoveyTrace(_) | Line::Summary(_) => panic!("not a request: {line:?}"),
         };
         Recorded {
-            code: child.wait().expect("a child").code(),
+            code,
             output,
             requests: requests.iter().map(request).collect(),
             summary: summary.clone(),
@@ -73,19 +62,8 @@ impl Recording {
     }
 }
 
-impl Drop for Recording {
-    fn drop(&mut self) {
-        let _ = self.child.kill();
-        let _ = self.child.wait();
-    }
-}
-
 async fn chat(gateway: &Process, body: &Value) {
-    let url = format!("http://{}/v1/chat/completions", gateway.listen);
-    let request = client().post(url).json(body);
-    let response = request.send().await.expect("a response");
-    assert_eq!(response.status(), 200);
-    response.bytes().await.expect("a body");
+    assert_eq!(status_of(gateway.post(CHAT).json(body)).await, 200);
 }
 
 fn first_turn() -> Value {
@@ -99,7 +77,10 @@ async fn a_conversation_over_two_gateways_has_each_block_once_and_no_text() {
     let answer = "private answer ".repeat(100);
     let script = answer.clone();
     let worker = FakeWorker::start(move |_| vec![chat_json_for(2_600, &script)]).await;
-    let [one, other] = [(); 2].map(|()| Process::start(&worker, &[]));
+    let [one, other] = [
+        Process::start(&worker, &[]).await,
+        Process::start(&worker, &[]).await,
+    ];
     let recording = Recording::start(&[&one.admin, &other.admin, &one.admin], &[]).await;
     let mut body = first_turn();
     chat(&one, &body).await;
@@ -140,7 +121,7 @@ async fn a_conversation_over_two_gateways_has_each_block_once_and_no_text() {
 #[tokio::test(flavor = "multi_thread")]
 async fn two_recordings_of_one_request_have_no_hash_in_common() {
     let worker = FakeWorker::start(|_| vec![chat_json_for(2_600, "hello")]).await;
-    let gateway = Process::start(&worker, &[]);
+    let gateway = Process::start(&worker, &[]).await;
     let one = Recording::start(&[&gateway.admin], &[]).await;
     let other = Recording::start(&[&gateway.admin], &[]).await;
     let third = covey(&["trace", "--admin", &gateway.admin, "/dev/null"]).output();
@@ -159,7 +140,10 @@ async fn two_recordings_of_one_request_have_no_hash_in_common() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_lost_gateway_is_reported_and_the_others_are_still_recorded() {
     let worker = FakeWorker::start(|_| chat_stream(&["a", "b"])).await;
-    let [lost, other] = [(); 2].map(|()| Process::start(&worker, &[]));
+    let [lost, other] = [
+        Process::start(&worker, &[]).await,
+        Process::start(&worker, &[]).await,
+    ];
     let recording = Recording::start(&[&lost.admin, &other.admin], &[]).await;
     drop(lost);
     chat(&other, &chat_body("question", true)).await;
@@ -179,7 +163,7 @@ async fn requests_in_flight_at_the_end_are_recorded() {
         [sse_head(), Step::Await].into_iter().chain(rest).collect()
     };
     let worker = FakeWorker::start(held).await;
-    let gateway = Process::start(&worker, &[]);
+    let gateway = Process::start(&worker, &[]).await;
     let short = Recording::start(&[&gateway.admin], &["--for", "1ms"]).await;
     assert_eq!(short.finish().await.code, Some(0));
     let recording = Recording::start(&[&gateway.admin], &[]).await;
@@ -187,7 +171,7 @@ async fn requests_in_flight_at_the_end_are_recorded() {
     let ending = async {
         until("the worker has it", || worker.requests().len() == 1).await;
         // The first recording had the number 0.
-        let stop = client().post(format!("http://{}/trace/stop", gateway.admin));
+        let stop = gateway.admin_post("/trace/stop");
         recording.interrupt();
         stop.json(&1).send().await.expect("a response");
         worker.release(1);
@@ -205,7 +189,7 @@ async fn recording_needs_the_admin_token() {
     std::fs::write(token.path(), "0123456789abcdef0123456789abcdef\n").expect("written");
     let path = token.path().to_str().expect("a path");
     let gateway = gateway(&[&worker], &[&format!("admin.token_file = '{path}'")]).await;
-    let response = gateway.client.post(gateway.admin_url("/trace")).send();
+    let response = gateway.admin_post("/trace").send();
     assert_eq!(response.await.expect("a response").status(), 401);
     let admin = gateway.running.admin_listen().to_string();
     let recording = Recording::start(&[&admin], &["--token-file", path, "--for", "1ms"]).await;
@@ -215,7 +199,7 @@ async fn recording_needs_the_admin_token() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_closed_standard_error_does_not_end_a_recording() {
     let worker = FakeWorker::start(|_| vec![chat_json_for(10, "answer")]).await;
-    let process = Process::start(&worker, &[]);
+    let process = Process::start(&worker, &[]).await;
     let directory = tempfile::tempdir().expect("a directory");
     let (reader, writer) = std::io::pipe().expect("a pipe");
     drop(reader);

@@ -7,16 +7,12 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 
-use crate::client::{gateway_for, metric};
-use crate::engine::FakeEngine;
-use crate::fake::{FakeWorker, Recorded, Step, chat_json, reply, until};
-use crate::gateway::{NO_MODELS, TestGateway, chat_body, gateway};
+use crate::kit::*;
 
 /// The example of RFC 6455, and the worker's first bytes in the same packet.
 const KEY: &str = "dGhlIHNhbXBsZSBub25jZQ==";
 const ACCEPTED: &str = "HTTP/1.1 101 Switching Protocols\r\nupgrade: websocket\r\n\
     connection: Upgrade\r\nsec-websocket-accept: s3pPLMBiTxaQ9kYGzzhZRbK+xOo=\r\n\r\nhello";
-const PATIENCE: Duration = Duration::from_secs(60);
 
 fn echo() -> Vec<Step> {
     vec![Step::Send(ACCEPTED.into()), Step::Echo]
@@ -62,7 +58,7 @@ async fn assert_echoes(stream: &mut TcpStream, len: usize) {
 }
 
 async fn assert_closed(mut stream: TcpStream) {
-    let read = timeout(PATIENCE, stream.read_u8()).await;
+    let read = timeout(TIMEOUT, stream.read_u8()).await;
     assert!(read.expect("closed in time").is_err());
 }
 
@@ -180,7 +176,7 @@ async fn the_end_of_the_worker_closes_the_session() {
 
 #[tokio::test]
 async fn an_idle_session_neither_times_out_nor_makes_its_engine_stalled() {
-    let engines = FakeEngine::start_all(&["a"]).await;
+    let engines = FakeWorker::fleet(&["a"]).await;
     engines[0].state().is_generating = false;
     engines[0].state().response = Some(echo());
     let gateway = gateway_for(&engines, &["limits.first_token_timeout = '100ms'"]).await;
@@ -188,7 +184,7 @@ async fn an_idle_session_neither_times_out_nor_makes_its_engine_stalled() {
     // vLLM reports a transcription that waits for audio as a request.
     engines[0].state().running = 1;
     // A stall takes 13 probes.
-    engines[0].until_probed(20).await;
+    until_probed(&engines[0], "/metrics", 20).await;
     assert_eq!(metric(&gateway, "covey_worker_up", &[]).await, Some(1.0));
     assert_echoes(&mut stream, 10).await;
 }
@@ -260,11 +256,7 @@ async fn a_reload_closes_exactly_the_sessions_that_it_would_refuse() {
             text += &format!("[[keys]]\nname = '{name}'\nfile = '{name}'\nisolate = {isolate}\n");
         }
         std::fs::write(path("covey.toml"), text).expect("written");
-        let response = gateway
-            .client
-            .post(gateway.admin_url("/reload"))
-            .send()
-            .await;
+        let response = gateway.admin_post("/reload").send().await;
         assert_eq!(response.expect("answered").status(), 200);
     };
     let with = async |secret: &str| {

@@ -1,11 +1,8 @@
 //! Workers that fail, recover, or cannot be reached.
 
-use std::sync::atomic::Ordering;
-
 use covey_gateway::http::Fault;
 
-use crate::fake::{CAPACITY, FakeWorker, chat_json, reply, until};
-use crate::gateway::{chat_body, gateway, gateway_at, header, secret};
+use crate::kit::*;
 
 #[tokio::test]
 async fn a_dead_worker_fails_no_request_and_is_marked_unhealthy_immediately() {
@@ -112,7 +109,7 @@ async fn an_unhealthy_worker_gets_no_requests_until_it_recovers() {
     let gateway = gateway(&[&sick, &other], &["policy = 'round-robin'"]).await;
     let state = || gateway.workers()[0].health().is_up();
     until("it is checked", || state() == Some(true)).await;
-    sick.healthy.store(false, Ordering::SeqCst);
+    sick.state().health = 503;
     until("it is unhealthy", || state() == Some(false)).await;
     for _ in 0..4 {
         assert_eq!(
@@ -123,7 +120,7 @@ async fn an_unhealthy_worker_gets_no_requests_until_it_recovers() {
             "w1"
         );
     }
-    sick.healthy.store(true, Ordering::SeqCst);
+    sick.state().health = 200;
     until("it is healthy again", || state() == Some(true)).await;
     let mut seen = false;
     for _ in 0..4 {
@@ -145,24 +142,19 @@ async fn a_gateway_without_live_workers_is_not_ready() {
     gateway.ready().await;
     let down = |worker: usize| gateway.workers()[worker].health().is_up() == Some(false);
     let readyz = || async {
-        let response = gateway
-            .client
-            .get(gateway.url("/readyz"))
-            .send()
-            .await
-            .expect("answered");
+        let response = response_of(gateway.client.get(gateway.url("/readyz"))).await;
         (
             response.status().as_u16(),
             response.text().await.expect("a text"),
         )
     };
-    workers[0].healthy.store(false, Ordering::SeqCst);
+    workers[0].state().health = 503;
     until("the first is down", || down(0)).await;
     assert_eq!(
         readyz().await,
         (200, "ready\nwarning: 1 of 2 workers are down\n".to_owned())
     );
-    workers[1].healthy.store(false, Ordering::SeqCst);
+    workers[1].state().health = 503;
     until("the second is down", || down(1)).await;
     let (status, text) = readyz().await;
     assert!(
@@ -183,7 +175,7 @@ async fn a_probe_reads_start_time_and_capacity() {
         ("1764400000.5", Some(120_000)),
         "{CAPACITY}"
     );
-    "1764499999.25".clone_into(&mut worker.token.lock().expect("not poisoned"));
+    worker.state().start_time = "1764499999.25";
     until("the restart is detected", || {
         probed().is_some_and(|found| found.boot_id == "1764499999.25")
     })
@@ -195,19 +187,10 @@ async fn a_probe_reads_start_time_and_capacity() {
 async fn a_worker_that_is_busy_with_requests_of_others_gets_none() {
     let busy = FakeWorker::start(|_| vec![chat_json("hi")]).await;
     let other = FakeWorker::start(|_| vec![chat_json("hi")]).await;
-    busy.reported_requests.store(40, Ordering::SeqCst);
+    busy.state().waiting = 40;
     // The gateway has a seed that does not reply.
-    let secret = secret();
-    let path = secret.path.to_str().expect("a path");
-    let mesh = [
-        "--mesh-name",
-        "a",
-        "--mesh-listen",
-        "127.0.0.1:0",
-        "--mesh-secret-file",
-        path,
-    ];
-    let flags = [&mesh[..], &["--mesh-seeds", "127.0.0.1:1"]].concat();
+    let mesh = Mesh::new().unwrap();
+    let flags = [&mesh.member("a"), "--mesh-seeds=127.0.0.1:1"];
     let gateway = gateway(&[&busy, &other], &flags).await;
     let (router, worker) = (gateway.router(), &gateway.workers()[0]);
     until("its report is read", || {
@@ -228,7 +211,7 @@ async fn a_worker_that_is_busy_with_requests_of_others_gets_none() {
             "w1"
         );
     }
-    busy.reported_requests.store(0, Ordering::SeqCst);
+    busy.state().waiting = 0;
     until("it is idle", || router.external_load(worker).requests == 0).await;
     let mut seen = false;
     for nth in 0..32 {

@@ -10,7 +10,7 @@ use proptest::prelude::*;
 use proptest::strategy::ValueTree as _;
 
 use super::*;
-use crate::Reader;
+use crate::EventReader;
 use crate::{
     Engine, EngineConfig, Group, Job, KvBatch, KvBlock, KvEvent, KvRemoved, KvStored, KvTruth,
     RequestId,
@@ -135,7 +135,7 @@ fn model(event: &Event) -> Option<KvEvent> {
 
 /// The view of a gateway that reads the events of an engine.
 struct View {
-    reader: Reader,
+    reader: EventReader,
     position: u64,
 }
 
@@ -218,7 +218,7 @@ fn history(ops: Vec<Op>, blocks: u64) -> (usize, u32, usize) {
     let (mut engine, mut view, mut seen) = (
         Engine::new(config),
         View {
-            reader: Reader::new(BLOCK),
+            reader: EventReader::new(BLOCK),
             position: 0,
         },
         (0, 0, 0),

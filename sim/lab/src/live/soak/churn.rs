@@ -7,13 +7,14 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use serde_json::json;
-use tempfile::TempDir;
+
 use tokio::time::sleep;
 
 use super::MEASURED;
-use super::engine::Engine;
+use crate::launch::Engine;
 use crate::live::client::Client;
-use crate::live::fleet::Fleet;
+use crate::live::command;
+use crate::live::fleet::{Fleet, engine_flags};
 use crate::live::setup::Setup;
 
 /// Pause between two changes.
@@ -24,13 +25,10 @@ const DOWNTIME: Duration = Duration::from_secs(5);
 /// The processes of a soak.
 pub(super) struct Churn<'a> {
     pub(super) fleet: Fleet,
-    /// The engines in the configuration of the gateways.
-    engines: Vec<Engine>,
+
     setup: &'a Setup<'a>,
     /// Binary of the engines.
     program: &'a Path,
-    // Last: the engines write to it until they end.
-    logs: TempDir,
 }
 
 impl<'a> Churn<'a> {
@@ -40,19 +38,15 @@ impl<'a> Churn<'a> {
         program: &'a Path,
         client: &Client,
     ) -> Result<Self, String> {
-        let logs = TempDir::new().map_err(|why| format!("no temporary directory: {why}"))?;
         let mut engines = Vec::new();
         for index in 0..setup.options.workers {
-            let name = format!("w{index}");
-            engines.push(Engine::start(setup, program, name, logs.path(), client).await?);
+            let flags = engine_flags(setup, &format!("w{index}"))?;
+            engines.push(Engine::spawn(command(program), &[&flags]).await?);
         }
-        let workers = engines.iter().map(|engine| engine.worker.clone());
         Ok(Self {
-            fleet: Fleet::in_front_of(workers.collect(), setup, client).await?,
-            engines,
+            fleet: Fleet::in_front_of(engines, setup, client).await?,
             setup,
             program,
-            logs,
         })
     }
 
@@ -71,29 +65,28 @@ impl<'a> Churn<'a> {
     async fn cycle(&mut self, cycle: usize) -> Result<(), String> {
         self.pause().await?;
         // Each added worker has a new name and new ports, so that everything that is stored per worker must be removed.
-        let (name, client) = (format!("added{cycle}"), &self.fleet.client);
-        let mut added =
-            Engine::start(self.setup, self.program, name, self.logs.path(), client).await?;
-        let spec = format!("{}={}", added.worker.name, added.worker.url);
+        let name = format!("added{cycle}");
+        let flags = engine_flags(self.setup, &name)?;
+        let added = Engine::spawn(command(self.program), &[&flags]).await?;
+        let spec = format!("{name}={}", added.url());
         self.admin("workers/add", &spec).await?;
         self.pause().await?;
-        self.restart_engine(cycle % self.engines.len()).await?;
+        self.restart_engine(cycle % self.fleet.engines.len())
+            .await?;
         self.pause().await?;
         self.restart_gateway(cycle).await?;
         self.pause().await?;
-        self.admin("workers/remove", &added.worker.name).await?;
+        self.admin("workers/remove", &name).await?;
         // Its last requests end in the meantime.
         self.pause().await?;
-        added.process.kill().await?;
+        drop(added);
         self.admin("reload", "").await
     }
 
     /// Waits for the next change. Returns an error if a process has ended.
     async fn pause(&mut self) -> Result<(), String> {
         sleep(PAUSE).await;
-        for engine in &mut self.engines {
-            engine.process.check()?;
-        }
+
         self.fleet.check()
     }
 
@@ -106,11 +99,14 @@ impl<'a> Churn<'a> {
     }
 
     async fn restart_engine(&mut self, engine: usize) -> Result<(), String> {
-        let (engine, steps) = (&mut self.engines[engine], &self.fleet.targets.restart_steps);
+        let (engine, steps) = (
+            &mut self.fleet.engines[engine],
+            &self.fleet.targets.restart_steps,
+        );
         steps.fetch_add(1, Ordering::SeqCst);
-        engine.process.kill().await?;
+        engine.kill()?;
         sleep(DOWNTIME).await;
-        engine.restart(&self.fleet.client).await?;
+        engine.restart().await?;
         steps.fetch_add(1, Ordering::SeqCst);
         Ok(())
     }
@@ -120,7 +116,7 @@ impl<'a> Churn<'a> {
         let Some(index) = cycle.checked_rem(others.len()) else {
             return Ok(());
         };
-        self.fleet.kill(others[index]).await?;
+        self.fleet.kill(others[index]);
         sleep(DOWNTIME).await;
         self.fleet.restart(others[index]).await
     }

@@ -4,7 +4,7 @@
 //! the number of requests.
 
 mod churn;
-mod engine;
+
 mod usage;
 
 use std::cell::RefCell;
@@ -88,6 +88,9 @@ struct Totals {
 /// # Errors
 /// If a process cannot start or ends, or if a gateway refuses a change of the workers.
 pub async fn run(args: &SoakArgs) -> Result<ExitCode, String> {
+    if !cfg!(target_os = "linux") {
+        return Err("this measurement needs Linux, which reports memory in /proc".to_owned());
+    }
     let totals = RefCell::new(Totals::default());
     let usages = interruptible(soak(args, &totals)).await?;
     let Totals {
@@ -114,7 +117,7 @@ pub async fn run(args: &SoakArgs) -> Result<ExitCode, String> {
 async fn soak(args: &SoakArgs, totals: &RefCell<Totals>) -> Result<Vec<Usage>, String> {
     let setup = Setup {
         replay_steps: Some(REPLAY_STEPS),
-        settings: &[("engines.allowed_networks", "['127.0.0.0/8']")],
+        settings: &["engines.allowed_networks = ['127.0.0.0/8']"],
         ..Setup::new(&args.options, Arm::Mesh)
     };
     let own = std::env::current_exe()
@@ -123,7 +126,7 @@ async fn soak(args: &SoakArgs, totals: &RefCell<Totals>) -> Result<Vec<Usage>, S
     let mut churn = Churn::start(&setup, args.engine.as_ref().unwrap_or(&own), &client).await?;
     let (targets, process) = (
         churn.fleet.targets.clone(),
-        churn.fleet.proc_directory(MEASURED)?,
+        churn.fleet.proc_directory(MEASURED),
     );
     print(
         &format!(

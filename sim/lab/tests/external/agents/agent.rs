@@ -9,7 +9,7 @@ use tokio::process::Command;
 use tokio::time::timeout;
 
 use super::script::{ANSWER, FILES, QUESTIONS};
-use crate::gateway::MODEL;
+use crate::kit::*;
 
 const PICTURE: &[u8] = include_bytes!("../../../../../gateway-plugin/dashboard/docs/narrow.png");
 /// An agent retries failed requests for minutes.

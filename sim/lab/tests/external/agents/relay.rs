@@ -17,8 +17,7 @@ use tokio::net::TcpListener;
 use tokio::task::JoinHandle;
 
 use super::script;
-use crate::fake::{FakeWorker, until};
-use crate::gateway::{TestGateway, gateway, secret};
+use crate::kit::*;
 
 pub(crate) const WORKERS: usize = 4;
 
@@ -101,6 +100,7 @@ struct Fleet {
     sessions: Sessions,
     workers: Vec<FakeWorker>,
     gateways: [TestGateway; 2],
+    _mesh: Mesh,
     current: AtomicUsize,
     turns: Mutex<Vec<Vec<Turn>>>,
 }
@@ -108,13 +108,9 @@ struct Fleet {
 impl Fleet {
     async fn start(sessions: Sessions) -> Self {
         let workers = join_all((0..WORKERS).map(|_| FakeWorker::start(script::respond))).await;
-        let (all, secret) = (workers.iter().collect::<Vec<_>>(), secret());
-        let secret = format!("--mesh-secret-file={}", secret.path.display());
-        let listen = "--mesh-listen=127.0.0.1:0";
-        let one = gateway(&all, &["--mesh-name=one", listen, &secret]).await;
-        let seed = one.running.gateway().mesh().bound_address();
-        let seed = format!("--mesh-seeds={}", seed.expect("an address"));
-        let two = gateway(&all, &["--mesh-name=two", listen, &secret, &seed]).await;
+        let (all, mesh) = (workers.iter().collect::<Vec<_>>(), Mesh::new().unwrap());
+        let one = gateway(&all, &[&mesh.member("one")]).await;
+        let two = gateway(&all, &[&mesh.member("two")]).await;
         for gateway in [&one, &two] {
             gateway.ready().await;
             let is_connected = || gateway.router().link().view().gateways() == 2;
@@ -124,6 +120,7 @@ impl Fleet {
             sessions,
             workers,
             gateways: [one, two],
+_mesh: mesh,
             current: AtomicUsize::new(0),
             turns: Mutex::new(vec![Vec::new(); WORKERS]),
         }
@@ -132,7 +129,7 @@ impl Fleet {
     /// Sets which workers pass their health checks, and waits until both gateways know it.
     async fn set_healthy(&self, is_healthy: impl Fn(usize) -> bool) {
         for (nth, worker) in self.workers.iter().enumerate() {
-            worker.healthy.store(is_healthy(nth), Ordering::SeqCst);
+            worker.state().health = if is_healthy(nth) { 200 } else { 503 };
         }
         let is_known = |gateway: &TestGateway| {
             let mut workers = gateway.workers().into_iter().enumerate();

@@ -4,8 +4,7 @@
 
 use serde_json::{Value, json};
 
-use crate::fake::{Recorded, Step, reply};
-use crate::gateway::MODEL;
+use crate::kit::*;
 
 pub(crate) const QUESTIONS: [&str; 2] = ["What is in the first files?", "And in the other ones?"];
 pub(crate) const CALLS_PER_QUESTION: usize = 2;

@@ -11,7 +11,7 @@ use super::model::Model;
 use super::report::Report;
 use super::rounds::{Rounds, Sample, failures};
 use super::shape::Shape;
-use crate::process::{Process, covey};
+use crate::kit::*;
 
 /// The settings that are compared.
 #[derive(Clone, Copy, PartialEq, Eq, strum::Display)]

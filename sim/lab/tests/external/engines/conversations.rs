@@ -8,7 +8,7 @@ use std::time::Duration;
 use serde_json::{Value, json};
 
 use super::installation::BLOCK_TOKENS;
-use crate::gateway::header;
+use crate::kit::*;
 
 /// Time between a response and the next turn. The engine's events need some milliseconds to reach every gateway, more if the
 /// machine is busy.
@@ -81,7 +81,7 @@ pub(crate) struct Plan {
 pub(crate) async fn run(gateways: &[String], plan: Plan) -> Vec<Result<Turn, Failure>> {
     let next = AtomicUsize::new(plan.first);
     let lane = async || {
-        let http = crate::gateway::client();
+        let http = crate::kit::client();
         let mut turns = Vec::new();
         loop {
             let conversation = next.fetch_add(1, Ordering::Relaxed);

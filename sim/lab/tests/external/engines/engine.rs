@@ -1,17 +1,13 @@
 //! A real engine as a process. Its command line is in [`super::installation`].
 
-use std::fs::File;
-use std::net::TcpListener;
 use std::os::unix::process::CommandExt as _;
-use std::path::PathBuf;
-use std::process::{Child, Command, Stdio};
-use std::sync::atomic::{AtomicU16, Ordering};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
+use covey_lab::launch::{Wait, free_ports};
 use serde_json::json;
 
 use super::installation::{Installation, Kind, Options, Ports};
-use crate::gateway::client;
+use crate::kit::*;
 
 /// An engine needs a minute of CPU time to import its modules. The first start also compiles them.
 const START_MAX: Duration = Duration::from_secs(1_200);
@@ -21,16 +17,10 @@ pub(crate) struct Engine {
     pub(crate) kind: Kind,
     model_name: &'static str,
     has_host_tier: bool,
-    command: Command,
-    child: Child,
-    log: PathBuf,
-    ports: Ports,
-}
 
-impl Drop for Engine {
-    fn drop(&mut self) {
-        self.kill();
-    }
+    child: Child,
+
+    ports: Ports,
 }
 
 impl Engine {
@@ -46,26 +36,18 @@ impl Engine {
 
     fn start(installation: &Installation, options: &Options<'_>, nth: usize) -> Self {
         let ports = Ports {
-            http: free_ports(1),
-            events: free_ports(2),
-            transfers: free_ports(1),
+            http: free_ports(1).unwrap(),
+            events: free_ports(2).unwrap(),
+            transfers: free_ports(1).unwrap(),
         };
-        let log = installation.dir.join(format!("w{nth}.log"));
-        let file = File::options().create(true).append(true).open(&log);
-        let file = file.expect("a log file");
+
         let mut command = installation.command(options, ports);
-        command
-            .stdin(Stdio::null())
-            .stdout(file.try_clone().expect("a log file"))
-            .stderr(file)
-            .process_group(0);
+        command.process_group(0);
         Self {
             kind: installation.kind,
             model_name: options.model.name,
             has_host_tier: options.host_tier.is_some(),
-            child: command.spawn().expect("the engine starts"),
-            command,
-            log,
+            child: Child::start(&format!("w{nth}"), command, tempfile::tempdir().unwrap()).unwrap(),
             ports,
         }
     }
@@ -85,38 +67,27 @@ impl Engine {
 
     /// Waits until the engine answers health checks.
     pub(crate) async fn ready(&mut self) {
-        let (http, start) = (client(), Instant::now());
-        let is_healthy = async |url: String| {
-            http.get(url)
-                .send()
-                .await
-                .is_ok_and(|response| response.status() == 200)
-        };
-        while !is_healthy(format!("{}/health", self.url())).await {
-            let exit = self.child.try_wait().expect("a child");
-            assert!(
-                exit.is_none() && start.elapsed() < START_MAX,
-                "the engine does not start: see {}",
-                self.log.display()
-            );
-            tokio::time::sleep(Duration::from_millis(200)).await;
-        }
-    }
-
-    /// Sends SIGKILL to the engine's whole process group.
-    fn kill(&mut self) {
-        let group = format!("-{}", self.child.id());
-        let _ = Command::new("kill")
-            .args(["-s", "KILL", "--", &group])
-            .stderr(Stdio::null())
-            .status();
-        let _ = self.child.wait();
+        let (wait, url) = (
+            Wait {
+                timeout: START_MAX,
+                ..Wait::DEFAULT
+            },
+            self.url() + "/health",
+        );
+        let ready = self
+            .child
+            .until_page(wait, &url, |status, _| status == 200)
+            .await;
+        assert!(
+            ready.is_ok(),
+            "the engine does not start: {}",
+            self.child.log()
+        );
     }
 
     /// Starts the engine again at the same address.
     pub(crate) fn restart(&mut self) {
-        self.kill();
-        self.child = self.command.spawn().expect("the engine starts");
+        self.child.restart().unwrap();
     }
 
     /// Clears the prefix cache, and makes the engine publish this.
@@ -133,21 +104,7 @@ impl Engine {
         let body = json!({"model": self.model_name, "prompt": [1, 2, 3], "max_tokens": 1});
         let next = http.post(format!("{}/v1/completions", self.url()));
         for request in [reset, next.json(&body)] {
-            assert_eq!(request.send().await.expect("answered").status(), 200);
-        }
-    }
-}
-
-/// Returns the first of `count` successive free ports. They are below the range that the kernel uses for outgoing connections,
-/// because the engine binds them only after several seconds.
-fn free_ports(count: u16) -> u16 {
-    static NEXT: AtomicU16 = AtomicU16::new(0);
-    let base = 20_000 + (std::process::id() % 10_000) as u16;
-    let is_free = |port: u16| TcpListener::bind(("0.0.0.0", port)).is_ok();
-    loop {
-        let first = base + NEXT.fetch_add(count, Ordering::Relaxed);
-        if (first..first + count).all(is_free) {
-            return first;
+            assert_eq!(status_of(request).await, 200);
         }
     }
 }

@@ -9,7 +9,7 @@ use super::conversations::{Failure, Plan, Turn, run};
 use super::engine::Engine;
 use super::fleet::Fleet;
 use super::report::Report;
-use crate::gateway::{MODEL, client};
+use crate::kit::*;
 
 /// Resets all caches. The next request of each conversation must be predicted to find nothing.
 pub(crate) async fn reset(report: &mut Report, engines: &[Engine], fleet: &Fleet) {
@@ -176,7 +176,7 @@ pub(crate) fn mismatches(turns: &[Result<Turn, Failure>]) -> Vec<String> {
 async fn was_in_flight(fleet: &Fleet, failure: &Failure, killed: &str, killed_ms: u64) -> bool {
     for gateway in &fleet.gateways {
         let url = format!("http://{}/decisions/{}", gateway.admin, failure.request_id);
-        let response = client().get(url).send().await.expect("the gateway answers");
+        let response = response_of(client().get(url)).await;
         if response.status() == 200 {
             let report: Value = response.json().await.expect("JSON");
             let last = report["decisions"]

@@ -10,7 +10,7 @@ use super::model::Model;
 use super::report::Report;
 use super::rounds::{Rounds, Sample, failures};
 use super::shape::Shape;
-use crate::gateway::MODEL;
+use crate::kit::*;
 
 const SHAPES: [Shape; 3] = [Shape::Chat, Shape::Completions, Shape::Retrieval];
 /// All conversations fit into the two engines, but not into their devices if they have a host tier.

@@ -27,7 +27,7 @@ use self::hybrid::Cache;
 use self::installation::{Installation, Kind, Options};
 use self::model::Model;
 use self::report::Report;
-use crate::gateway::MODEL;
+use crate::kit::*;
 
 #[derive(Clone, Copy, PartialEq, Eq, strum::Display)]
 #[strum(serialize_all = "lowercase")]

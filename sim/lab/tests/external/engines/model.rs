@@ -7,7 +7,7 @@ use std::path::Path;
 use serde_json::{Value, json};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
-use crate::gateway::MODEL;
+use crate::kit::*;
 
 /// Name of the second model. It has more layers than the first one, and the same tokenizer.
 pub(crate) const OTHER_MODEL: &str = "other-model";

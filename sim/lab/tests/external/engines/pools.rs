@@ -7,7 +7,7 @@ use super::faults::mismatches;
 use super::fleet::Fleet;
 use super::model::OTHER_MODEL;
 use super::report::Report;
-use crate::gateway::{MODEL, client};
+use crate::kit::*;
 
 /// The worker of [`OTHER_MODEL`].
 const OTHER_WORKER: &str = "w2";
@@ -69,11 +69,7 @@ fn misplaced(turns: &[Result<Turn, Failure>], is_other: bool) -> Vec<String> {
 
 async fn names(url: &str) -> Result<(), String> {
     let http = client();
-    let response = http
-        .get(format!("{url}/v1/models"))
-        .send()
-        .await
-        .expect("answered");
+    let response = response_of(http.get(format!("{url}/v1/models"))).await;
     let list: Value = response.json().await.expect("JSON");
     let mut names: Vec<_> = list["data"]
         .as_array()
@@ -88,7 +84,7 @@ async fn names(url: &str) -> Result<(), String> {
     let request = http
         .post(format!("{url}/v1/completions"))
         .json(&json!({"model": "third", "prompt": "Hello"}));
-    let response = request.send().await.expect("answered");
+    let response = response_of(request).await;
     let (status, text) = (response.status(), response.text().await.expect("a body"));
     if status != 404 || !text.contains("model_not_found") {
         return Err(format!("{url} answers {status}: {text}"));

@@ -10,7 +10,7 @@ use super::fleet::{Endpoints, Fleet, Setup};
 use super::installation::{Installation, Options};
 use super::model::Model;
 use super::report::Report;
-use crate::gateway::{MODEL, client};
+use crate::kit::*;
 
 const CONVERSATIONS: usize = 4;
 const TURNS: usize = 2;

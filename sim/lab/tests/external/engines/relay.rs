@@ -5,8 +5,9 @@
 
 use std::collections::HashMap;
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
+use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
 
@@ -45,7 +46,7 @@ impl Relay {
         let task = tokio::spawn(async move {
             while let Ok((client, _)) = listener.accept().await {
                 let logs = (Log::default(), Log::default());
-                kept.lock().expect("not poisoned").push(logs.clone());
+                kept.lock().push(logs.clone());
                 tokio::spawn(forward(client, engine.clone(), logs));
             }
         });
@@ -63,9 +64,9 @@ impl Relay {
     /// Returns the completed exchanges of requests that had an `x-request-id`, by this id.
     pub(crate) fn exchanges(&self) -> HashMap<String, Exchange> {
         let mut exchanges = HashMap::new();
-        for (to_engine, from_engine) in self.connections.lock().expect("not poisoned").iter() {
-            let requests = messages(&to_engine.lock().expect("not poisoned"));
-            let responses = messages(&from_engine.lock().expect("not poisoned"));
+        for (to_engine, from_engine) in self.connections.lock().iter() {
+            let requests = messages(&to_engine.lock());
+            let responses = messages(&from_engine.lock());
             for (request, response) in requests.into_iter().zip(responses) {
                 if let Some(id) = header(&request.head, "x-request-id") {
                     let exchange = Exchange {
@@ -95,9 +96,7 @@ async fn forward(client: TcpStream, engine: String, (to_engine, from_engine): (L
 async fn copy(mut from: impl AsyncRead + Unpin, mut to: impl AsyncWrite + Unpin, log: Log) {
     let mut buffer = vec![0; 64 << 10];
     while let Ok(length @ 1..) = from.read(&mut buffer).await {
-        log.lock()
-            .expect("not poisoned")
-            .extend_from_slice(&buffer[..length]);
+        log.lock().extend_from_slice(&buffer[..length]);
         if to.write_all(&buffer[..length]).await.is_err() {
             return;
         }

@@ -8,7 +8,7 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 use super::fleet::Fleet;
 use super::installation::{BLOCK_TOKENS, Kind};
 use super::shape::{Conversation, Shape};
-use crate::gateway::{client, header};
+use crate::kit::*;
 
 /// Time between two turns. It is longer than a pending prompt lasts after its response, because pending prompts would hide wrong
 /// coverage from events.
@@ -125,7 +125,7 @@ async fn send(
     let request = http
         .post(format!("{url}{path}"))
         .header("x-request-id", &id);
-    let response = request.json(&body).send().await.expect("answered");
+    let response = response_of(request.json(&body)).await;
     let [worker, outcome, reason, predicted] = ["worker", "outcome", "reason", "predicted-tokens"]
         .map(|name| header(&response, &format!("x-covey-{name}")).to_owned());
     let (status, text) = (response.status(), response.text().await.expect("a body"));

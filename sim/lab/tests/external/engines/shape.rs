@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::installation::Kind;
-use crate::gateway::MODEL;
+use crate::kit::*;
 
 const OUTPUT_TOKENS: usize = 4;
 const WORDS: [&str; 16] = [

@@ -16,7 +16,7 @@ use super::model::{Model, OTHER_MODEL};
 use super::relay::Relay;
 use super::report::Report;
 use super::{faults, features, pools, token_ids};
-use crate::gateway::MODEL;
+use crate::kit::*;
 
 pub(crate) async fn check(report: &mut Report, installation: &Installation) {
     let (model, other) = (Model::text(MODEL, 1), Model::text(OTHER_MODEL, 2));

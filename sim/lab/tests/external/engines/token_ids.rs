@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 use super::engine::Engine;
 use super::model::Model;
 use super::report::Report;
-use crate::gateway::{MODEL, client};
+use crate::kit::*;
 
 pub(crate) async fn compare(report: &mut Report, engine: &Engine, model: &Model) {
     let options = TokenizerOptions {
@@ -121,12 +121,7 @@ fn ids(tokenizer: &Tokenizer, api: Api, request: &Value) -> Result<Vec<u32>, Uns
 /// Returns the engine's token ids. `None` if the engine rejects the request.
 async fn rendered(engine: &Engine, api: Api, request: &Value) -> Option<Vec<u32>> {
     let url = format!("{}{}/render", engine.url(), api.path());
-    let response = client()
-        .post(url)
-        .json(request)
-        .send()
-        .await
-        .expect("the engine answers");
+    let response = response_of(client().post(url).json(request)).await;
     if response.status() != 200 {
         return None;
     }

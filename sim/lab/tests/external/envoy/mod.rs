@@ -3,97 +3,43 @@
 //!
 //! Not here: load and killed pickers (`covey-sim live envoy`).
 
-mod mixed;
+use std::net::SocketAddr;
+use std::process::Command;
+use std::time::Duration;
 
-use std::net::{SocketAddr, TcpListener};
-use std::process::{Child, Command};
-use std::time::{Duration, Instant};
+use covey_lab::launch::Envoy;
 
-use crate::fake::{FakeWorker, chat_json, until};
-use crate::gateway::{chat_body, client, picker_at};
+use crate::kit::*;
 
-/// The configuration in the documentation.
-const CONFIGURATION: &str = include_str!("../../../../../gateway-plugin/docs/envoy.yaml");
 const STREAMED: &str =
     "request_body_mode: FULL_DUPLEX_STREAMED\n                request_trailer_mode: SEND";
 
-struct Envoy {
-    process: Child,
-    address: SocketAddr,
-    _dir: tempfile::TempDir,
+/// Starts Envoy with one picker.
+async fn start(workers: &[SocketAddr], picker: SocketAddr, is_streamed: bool) -> Envoy {
+    let mut text = Envoy::configuration(workers, &[picker]);
+    if is_streamed {
+        text = text.replace("request_body_mode: BUFFERED", STREAMED);
+    }
+    Envoy::start(Command::new("envoy"), &text).await.unwrap()
 }
 
-impl Drop for Envoy {
-    fn drop(&mut self) {
-        let _ = self.process.kill();
-        let _ = self.process.wait();
-    }
-}
-
-impl Envoy {
-    /// Starts Envoy with up to two workers and one picker.
-    async fn start(workers: &[SocketAddr], picker: SocketAddr, is_streamed: bool) -> Self {
-        let address = TcpListener::bind("127.0.0.1:0")
-            .and_then(|port| port.local_addr())
-            .expect("a free port");
-        let mut workers = workers.iter().copied().cycle();
-        let mut text = String::new();
-        for line in CONFIGURATION.lines() {
-            let used = match line.rsplit('#').next().unwrap_or_default().trim() {
-                "clients" => Some(address),
-                "a worker" => workers.next(),
-                "a picker" => Some(picker),
-                _ => None,
-            };
-            // A cluster may contain an address several times.
-            text += &match (used, line.split_once("socket_address")) {
-                (Some(used), Some((start, rest))) => {
-                    let end = rest.split_once('}').expect("an address").1;
-                    format!(
-                        "{start}socket_address: {{ address: {}, port_value: {} }}{end}\n",
-                        used.ip(),
-                        used.port()
-                    )
-                }
-                _ => format!("{line}\n"),
-            };
-        }
-        if is_streamed {
-            text = text.replace("request_body_mode: BUFFERED", STREAMED);
-        }
-        let dir = tempfile::tempdir().expect("a directory");
-        let file = dir.path().join("envoy.yaml");
-        std::fs::write(&file, text).expect("written");
-        let program = "envoy";
-        let process = Command::new(program)
-            .arg("-c")
-            .arg(&file)
-            .args(["--disable-hot-restart", "-l", "warn"])
-            .spawn();
-        let envoy = Self {
-            process: process.expect("Envoy starts"),
-            address,
-            _dir: dir,
-        };
-        let started = Instant::now();
-        while !client()
-            .get(envoy.url("/health"))
-            .send()
-            .await
-            .is_ok_and(|response| response.status() == 200)
-        {
-            assert!(
-                started.elapsed() < Duration::from_secs(20),
-                "Envoy is not ready"
-            );
-            tokio::time::sleep(Duration::from_millis(20)).await;
-        }
-        envoy
-    }
-
-    fn url(&self, path: &str) -> String {
-        format!("http://{}{path}", self.address)
-    }
+#[tokio::test(flavor = "multi_thread")]
+async fn a_mixed_fleet_behind_envoy_fails_no_request_and_keeps_its_conversations() {
+    let (workers, mesh) = (mixed_fleet::workers().await, Mesh::new().unwrap());
+    let pickers = Process::members(&mesh, 3, &Served::settings("picker", &workers)).await;
+    let addresses: Vec<_> = pickers
+        .iter()
+        .map(|it| it.listen.parse().unwrap())
+        .collect();
+    let endpoints: Vec<_> = workers.iter().map(|it| it.engine.address()).collect();
+    let text = Envoy::configuration(&endpoints, &addresses);
+    let envoy = Envoy::start(Command::new("envoy"), &text).await.unwrap();
+    mixed_fleet::check(
+        "Envoy with pickers",
+        &workers,
+        std::slice::from_ref(&envoy.url),
+    )
+    .await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -102,9 +48,9 @@ async fn requests_pass_unchanged_in_both_modes_and_fail_as_documented() {
         let worker = FakeWorker::start(|_| vec![chat_json("hello")]).await;
         let picker = picker_at(&[worker.url()], &[]).await;
         picker.ready().await;
-        let envoy = Envoy::start(&[worker.address], picker.running.listen(), is_streamed).await;
+        let envoy = start(&[worker.address], picker.running.listen(), is_streamed).await;
         let send = async |body: String| {
-            let request = client().post(envoy.url("/v1/chat/completions")).body(body);
+            let request = client().post(envoy.url.clone() + CHAT).body(body);
             request
                 .send()
                 .await
@@ -143,7 +89,8 @@ async fn requests_pass_unchanged_in_both_modes_and_fail_as_documented() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_prompt_is_placed_at_the_fallback_that_served_it() {
     for is_streamed in [false, true] {
-        let dead = FakeWorker::start(|_| vec![chat_json("unused")]).await;
+        let dead =
+            FakeWorker::start_at(free_address().unwrap(), |_| vec![chat_json("unused")]).await;
         let alive = FakeWorker::start(|_| vec![chat_json("hello")]).await;
         // The picker does not detect the failure during the test.
         let slow = [
@@ -159,11 +106,11 @@ async fn a_prompt_is_placed_at_the_fallback_that_served_it() {
         .await;
         let addresses = [dead.address, alive.address];
         drop(dead);
-        let envoy = Envoy::start(&addresses, picker.running.listen(), is_streamed).await;
+        let envoy = start(&addresses, picker.running.listen(), is_streamed).await;
         for nth in 0..30 {
             let body = chat_body(&format!("{nth} ").repeat(1_000), false).to_string();
             let response = client()
-                .post(envoy.url("/v1/chat/completions"))
+                .post(envoy.url.clone() + CHAT)
                 .body(body)
                 .send()
                 .await;
@@ -174,25 +121,12 @@ async fn a_prompt_is_placed_at_the_fallback_that_served_it() {
             );
         }
         until("the prompts are placed", || picker.placements() == 30).await;
-        let page = async |path| {
-            let response = client()
-                .get(picker.admin_url(path))
-                .send()
-                .await
-                .expect("the picker answers");
-            response.text().await.expect("a body")
-        };
-        let state: serde_json::Value =
-            serde_json::from_str(&page("/mesh/state").await).expect("JSON");
+        let state = picker.json("/mesh/state").await;
         let has_coverage = [0, 1].map(|nth| state["workers"][nth]["holders"][0].is_object());
         assert_eq!(has_coverage, [false, true], "streamed: {is_streamed}");
-        let metrics = page("/metrics").await;
-        let retries = metrics
-            .lines()
-            .find_map(|line| line.strip_prefix("covey_gateway_retries_total "));
         assert_ne!(
-            retries.expect("a metric"),
-            "0",
+            picker.metric("covey_gateway_retries_total").await,
+            0.0,
             "the dead worker was never selected"
         );
     }

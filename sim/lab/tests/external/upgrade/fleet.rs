@@ -1,45 +1,27 @@
 //! [`Fleet`]: three gateway processes in front of engine models, with constant load and a monitor of their verdicts.
 
 use std::collections::BTreeSet;
-use std::fs::{self, File};
 use std::io::Write as _;
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command};
+use std::process::Command;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
+use covey_lab::launch::Settings;
 use covey_lab::live::client::{Chat, Client, Reply};
-use covey_lab::live::gateway::Addresses;
 use covey_sim::workload::Message;
 use parking_lot::Mutex;
-use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 
-use crate::processes::{TIMEOUT, Worker, until_page};
+use crate::kit::*;
 
 pub(crate) const GATEWAYS: usize = 3;
 const WORKERS: usize = 6;
 const USERS: usize = 6;
 pub(crate) const ANSWER: &str = "This answer is long enough for a stream of several events.";
-
-/// A gateway process. Dropping it kills the process.
-pub(crate) struct Gateway(Child);
-
-impl Gateway {
-    pub(crate) fn signal(&self, signal: Signal) {
-        kill_process(Pid::from_child(&self.0), signal).unwrap();
-    }
-}
-
-impl Drop for Gateway {
-    fn drop(&mut self) {
-        let _ = self.0.kill();
-        let _ = self.0.wait();
-    }
-}
 
 /// What the load and the monitor have seen.
 #[derive(Debug, Default)]
@@ -55,8 +37,7 @@ pub(crate) struct Seen {
 
 /// The part of a fleet that its tasks use.
 pub(crate) struct Shared {
-    /// One more than [`GATEWAYS`], for a gateway that is refused.
-    pub(crate) addresses: Vec<Addresses>,
+    ports: Vec<Api>,
     pub(crate) seen: Mutex<Seen>,
     /// Whether the load balancer sends requests to a gateway.
     is_in_service: [AtomicBool; GATEWAYS],
@@ -69,7 +50,7 @@ impl Shared {
     pub(crate) async fn chat(&self, messages: &[Message]) -> Option<Reply> {
         let turns = std::iter::repeat_with(|| self.turn.fetch_add(1, Ordering::Relaxed) % GATEWAYS);
         let mut usable = turns.filter(|nth| self.is_in_service[*nth].load(Ordering::SeqCst));
-        let url = format!("http://{}", self.addresses[usable.next()?].clients);
+        let url = self.ports[usable.next()?].url("");
         let (model, answer) = ("demo", ANSWER);
         let reply = self
             .client
@@ -91,7 +72,7 @@ impl Shared {
 
     /// Returns the page `/mesh` of a gateway; `null` if it does not respond.
     pub(crate) async fn mesh(&self, nth: usize) -> Value {
-        let url = format!("http://{}/mesh", self.addresses[nth].admin);
+        let url = self.ports[nth].admin_url("/mesh");
         let page = self.client.page(&url, TIMEOUT).await;
         page.map_or(Value::Null, |page| serde_json::from_str(&page).unwrap())
     }
@@ -131,39 +112,55 @@ impl Shared {
 /// The processes of a test. Each gateway has its own directory, as if it had its own machine.
 pub(crate) struct Fleet {
     pub(crate) shared: Arc<Shared>,
-    pub(crate) gateways: Vec<Gateway>,
+    pub(crate) gateways: Vec<Process>,
     tasks: JoinSet<()>,
-    workers: Vec<Worker>,
-    files: tempfile::TempDir,
+    _workers: Vec<Served>,
+    /// One more than [`GATEWAYS`], for a gateway that is refused.
+    settings: Vec<Settings>,
+    /// The secret files of each gateway.
+    files: Vec<tempfile::TempDir>,
 }
 
 impl Fleet {
     /// Starts gateways with a hash key that is derived from their secret, and then the load.
-    pub(crate) async fn start(program: &Path, secret: &str) -> Self {
-        let speed = "--decode-step-ms=5 --prefill-tokens-per-s=200000 --cache-tokens=4000000";
-        let worker = |nth| Worker::start(&format!("--id=w{nth} --model=demo {speed}"));
+    pub(crate) async fn start(secret: &str) -> Self {
+        let speed = "--decode-step-ms=5\n--prefill-tokens-per-s=200000\n--cache-tokens=4000000";
+        let (workers, mesh) = (
+            Served::fleet(WORKERS, |_| speed.into()).await,
+            Mesh::new().unwrap(),
+        );
+        let members: Vec<_> = (0..=GATEWAYS)
+            .map(|nth| mesh.member(&format!("g{nth}")))
+            .collect();
+        let seeds = Mesh::seeds(&mesh.addresses()[..GATEWAYS]);
+        let (mut settings, mut files, mut gateways) = (Vec::new(), Vec::new(), Vec::new());
+        for member in members {
+            let dir = tempfile::tempdir().unwrap();
+            let file = dir.path().join("mesh.secret");
+            write_private(&file, secret).unwrap();
+            let own = format!("limits.drain_delay = '1s'\nmesh.secret_file = {file:?}");
+            settings.push(Served::settings("gateway", &workers).with(&[&member, &seeds, &own]));
+            files.push(dir);
+        }
+        for (nth, own) in settings[..GATEWAYS].iter().enumerate() {
+            gateways.push(Process::launch(covey(&[]), own).await);
+            gateways[nth].started().await;
+        }
+        let shared = Arc::new(Shared {
+            ports: gateways.iter().map(|it| Api::clone(it)).collect(),
+            seen: Mutex::default(),
+            is_in_service: std::array::from_fn(|_| AtomicBool::new(true)),
+            turn: AtomicUsize::new(0),
+            client: Client::new().unwrap(),
+        });
         let mut fleet = Self {
-            shared: Arc::new(Shared {
-                addresses: Addresses::free(GATEWAYS + 1).unwrap(),
-                seen: Mutex::default(),
-                is_in_service: std::array::from_fn(|_| AtomicBool::new(true)),
-                turn: AtomicUsize::new(0),
-                client: Client::new().unwrap(),
-            }),
-            gateways: Vec::new(),
+            shared,
+            gateways,
             tasks: JoinSet::new(),
-            workers: (0..WORKERS).map(worker).collect(),
-            files: tempfile::tempdir().unwrap(),
+            _workers: workers,
+            settings,
+            files,
         };
-        for nth in 0..=GATEWAYS {
-            fs::create_dir(fleet.path(nth, "")).unwrap();
-            fleet.write(nth, "mesh.secret", secret);
-            fleet.configure(nth, "");
-        }
-        for nth in 0..GATEWAYS {
-            let gateway = fleet.spawn(nth, &mut Command::new(program)).await;
-            fleet.gateways.push(gateway);
-        }
         fleet.until_groups("versions", &[GATEWAYS]).await;
         for user in 0..USERS {
             fleet.tasks.spawn(Arc::clone(&fleet.shared).user(user));
@@ -173,81 +170,46 @@ impl Fleet {
     }
 
     pub(crate) fn path(&self, nth: usize, name: &str) -> PathBuf {
-        self.files.path().join(format!("g{nth}")).join(name)
+        self.files[nth].path().join(name)
     }
 
     /// Replaces a file of a gateway in one step. Only its owner can read it.
     pub(crate) fn write(&self, nth: usize, name: &str, text: &str) {
-        let mut file = tempfile::NamedTempFile::new_in(self.files.path()).unwrap();
-        file.write_all(text.as_bytes()).unwrap();
-        file.persist(self.path(nth, name)).unwrap();
+        write_private(&self.path(nth, name), text).unwrap();
     }
 
-    /// Writes the configuration of a gateway. `more` are further settings of the mesh.
-    pub(crate) fn configure(&self, nth: usize, more: &str) {
-        let Addresses {
-            clients,
-            admin,
-            mesh,
-            ..
-        } = self.shared.addresses[nth];
-        let seeds = self.shared.addresses[..GATEWAYS].iter();
-        let seeds: Vec<String> = seeds.map(|seed| seed.mesh.to_string()).collect();
-        let worker = |(nth, worker): (usize, &Worker)| {
-            format!("{{ id = 'w{nth}', url = '{}' }}", worker.url)
-        };
-        let workers: Vec<String> = self.workers.iter().enumerate().map(worker).collect();
-        let text = format!(
-            "listen = '{clients}'\nadmin_listen = '{admin}'\nworkers = [{}]\nlimits.drain_delay = '1s'\n\
-             [mesh]\nname = 'g{nth}'\nlisten = '{mesh}'\nseeds = {seeds:?}\nsecret_file = 'mesh.secret'\n{more}",
-            workers.join(", ")
-        );
-        self.write(nth, "covey.toml", &text);
+    /// Gives a gateway a hash key, and the files `next` and `previous` for accepted secrets. If it runs, it reloads.
+    pub(crate) fn prepare_rotation(&mut self, nth: usize, key: &str) {
+        self.write(nth, "hash.key", key);
+        let [key, accepted @ ..] = ["hash.key", "next", "previous"].map(|it| self.path(nth, it));
+        let files =
+            format!("mesh.hash_key_file = {key:?}\nmesh.accepted_secret_files = {accepted:?}");
+        self.settings[nth] = self.settings[nth].clone().with(&[&files]);
+        if let Some(gateway) = self.gateways.get(nth) {
+            self.settings[nth].write(&gateway.child.path("")).unwrap();
+            gateway.signal(Signal::HUP);
+        }
     }
 
     pub(crate) fn log(&self, nth: usize) -> String {
-        fs::read_to_string(self.path(nth, "log")).unwrap()
+        self.gateways[nth].child.log()
     }
 
-    /// Starts a gateway, and waits until it is ready.
-    pub(crate) async fn spawn(&self, nth: usize, program: &mut Command) -> Gateway {
-        let log = File::options()
-            .create(true)
-            .append(true)
-            .open(self.path(nth, "log"))
-            .unwrap();
-        program
-            .args(["gateway", "--config"])
-            .arg(self.path(nth, "covey.toml"));
-        let gateway = Gateway(
-            program
-                .stdout(log.try_clone().unwrap())
-                .stderr(log)
-                .spawn()
-                .unwrap(),
-        );
-        until_page(
-            &format!("http://{}/readyz", self.shared.addresses[nth].admin),
-            |_| true,
-        )
-        .await;
-        gateway
+    /// Starts a further gateway, which gets no load.
+    pub(crate) async fn add(&mut self, program: Command) {
+        self.gateways
+            .push(Process::launch(program, &self.settings[GATEWAYS]).await);
     }
 
     /// Stops a gateway with SIGTERM while it has requests, and starts `program` in its place. The new process has no state.
     pub(crate) async fn replace(&mut self, nth: usize, program: &Path) {
         self.shared.is_in_service[nth].store(false, Ordering::SeqCst);
-        self.gateways[nth].signal(Signal::TERM);
-        let start = Instant::now();
-        while self.gateways[nth].0.try_wait().unwrap().is_none() {
-            assert!(
-                start.elapsed() < TIMEOUT,
-                "g{nth} does not stop: {}",
-                self.log(nth)
-            );
-            sleep(Duration::from_millis(20)).await;
-        }
-        self.gateways[nth] = self.spawn(nth, &mut Command::new(program)).await;
+        let gateway = &mut self.gateways[nth];
+        gateway.signal(Signal::TERM);
+        assert_eq!(gateway.child.exit_code().await, Ok(Some(0)));
+        gateway.child.replace(Command::new(program)).unwrap();
+        gateway.listening().await;
+        gateway.started().await;
         self.shared.is_in_service[nth].store(true, Ordering::SeqCst);
     }
 
@@ -258,19 +220,7 @@ impl Fleet {
         what: &str,
         holds: impl Fn(&Value) -> bool,
     ) -> Value {
-        let start = Instant::now();
-        loop {
-            let page = self.shared.mesh(nth).await;
-            if holds(&page) {
-                return page;
-            }
-            assert!(
-                start.elapsed() < TIMEOUT,
-                "timed out: {what}: {page}\n{}",
-                self.log(nth)
-            );
-            sleep(Duration::from_millis(100)).await;
-        }
+        until_read(what, async || self.gateways[nth].json("/mesh").await, holds).await
     }
 
     /// Waits until all gateways have converged, and show groups of these sizes, in ascending order, for `versions` or `secrets`.

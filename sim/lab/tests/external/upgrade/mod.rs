@@ -11,7 +11,6 @@ use std::process::Command;
 use covey_mesh::limits::WIRE_VERSION;
 use covey_sim::workload::Message;
 use futures_util::future::join_all;
-use rustix::process::Signal;
 use serde_json::Value;
 
 use self::fleet::{ANSWER, Fleet, GATEWAYS};
@@ -32,7 +31,7 @@ fn binary(name: &str) -> PathBuf {
 
 /// Runs a command of `covey`, and returns its output.
 fn covey(arguments: &[&str]) -> String {
-    let output = Command::new(crate::process::binary())
+    let output = Command::new(crate::kit::binary())
         .args(arguments)
         .output()
         .unwrap();
@@ -42,8 +41,8 @@ fn covey(arguments: &[&str]) -> String {
 
 /// Starts a fleet under load, with a drained worker.
 async fn start() -> Fleet {
-    let fleet = Fleet::start(&crate::process::binary(), OLD).await;
-    let admin = fleet.shared.addresses[0].admin.to_string();
+    let fleet = Fleet::start(OLD).await;
+    let admin = fleet.gateways[0].admin.clone();
     covey(&["workers", "drain", DRAINED, "--admin", &admin]);
     for nth in 0..GATEWAYS {
         fleet.until(nth, "the drain has arrived", is_drained).await;
@@ -152,11 +151,8 @@ async fn a_mesh_with_a_derived_hash_key_rotates_its_secret_without_a_loss() {
     };
     let links_lost_before = links_lost(&fleet);
     let key = covey(&["hash-key", fleet.path(0, "mesh.secret").to_str().unwrap()]);
-    for nth in 0..GATEWAYS {
-        fleet.write(nth, "hash.key", &key);
-        let files = "hash_key_file = 'hash.key'\naccepted_secret_files = ['next', 'previous']";
-        fleet.configure(nth, files);
-        fleet.gateways[nth].signal(Signal::HUP);
+    for nth in 0..=GATEWAYS {
+        fleet.prepare_rotation(nth, &key);
     }
     let steps: [&[(&str, &str)]; 3] = [
         &[("next", NEW)],
@@ -177,17 +173,15 @@ async fn a_mesh_with_a_derived_hash_key_rotates_its_secret_without_a_loss() {
     );
     // Only a restart shows that the files alone still give the same mesh and the same block hashes.
     for nth in 0..GATEWAYS {
-        fleet.replace(nth, &crate::process::binary()).await;
+        fleet.replace(nth, &crate::kit::binary()).await;
         fleet.until_groups("secrets", &[GATEWAYS]).await;
     }
     conversations
         .check(&fleet, "rotation and restarts", &[])
         .await;
-    fleet.write(GATEWAYS, "hash.key", &key);
-    fleet.configure(GATEWAYS, "hash_key_file = 'hash.key'");
-    let old = &mut Command::new(crate::process::binary());
+    let old = Command::new(crate::kit::binary());
     assert_refused(
-        &fleet,
+        &mut fleet,
         old,
         &["their mesh secrets differ"],
         &["another mesh secret"],
@@ -221,12 +215,12 @@ async fn a_rolling_upgrade_and_its_rollback_lose_nothing() {
         format!("wire version {next}"),
     ];
     let both = [both[0].as_str(), both[1].as_str()];
-    assert_refused(&fleet, &mut ahead, &both, &both).await;
+    assert_refused(&mut fleet, ahead, &both, &both).await;
 }
 
 /// Starts a further gateway. It and a member must both have an incident and a log line with these words.
-async fn assert_refused(fleet: &Fleet, program: &mut Command, incident: &[&str], log: &[&str]) {
-    let _refused = fleet.spawn(GATEWAYS, program).await;
+async fn assert_refused(fleet: &mut Fleet, program: Command, incident: &[&str], log: &[&str]) {
+    fleet.add(program).await;
     let has_all = |text: &str, words: &[&str]| words.iter().all(|word| text.contains(word));
     let find = |page: &Value| {
         let mut all = page["incidents"].as_array().into_iter().flatten();

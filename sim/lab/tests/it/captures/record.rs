@@ -1,60 +1,47 @@
 //! `covey doctor --record` with scripted engines.
 
-use std::collections::BTreeSet;
 use std::os::unix::fs::PermissionsExt as _;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use bytes::Bytes;
-use xxhash_rust::xxh3::xxh3_64;
+use covey_engine::http::payload;
+use covey_engine::{BLOCK_TOKENS, Engine, EngineConfig, Job, RequestId};
+use covey_mesh::input::MonoTime;
+use parking_lot::Mutex;
 use zeromq::{RouterSocket, Socket as _, SocketRecv as _, SocketSend as _, ZmqMessage};
 
 use super::*;
-use crate::engine::FakeEngine;
-use crate::fake::{FakeWorker, Recorded, Step, chat_json, reply, until};
-use crate::gateway::secret;
-use crate::publisher::Publisher;
 
-const BLOCK_TOKENS: usize = 16;
-
-/// A cache without eviction, and the payloads of all its batches.
-#[derive(Default)]
+/// The engine model in virtual time, and the payloads of all its batches.
 struct Cache {
-    blocks: BTreeSet<u64>,
+    engine: Engine,
+    now: MonoTime,
     batches: Vec<Vec<u8>>,
 }
 
 impl Cache {
-    /// Stores a prompt. Returns its cached tokens.
-    fn compute(&mut self, prompt: &[u32]) -> usize {
-        let hash = |end: usize| {
-            xxh3_64(
-                &prompt[..end]
-                    .iter()
-                    .flat_map(|id| id.to_le_bytes())
-                    .collect::<Vec<_>>(),
-            )
-        };
-        let hashes: Vec<_> = (1..=prompt.len() / BLOCK_TOKENS)
-            .map(|blocks| hash(blocks * BLOCK_TOKENS))
-            .collect();
-        let known = hashes
-            .iter()
-            .take_while(|hash| self.blocks.contains(hash))
-            .count();
-        if known < hashes.len() {
-            let tokens = &prompt[known * BLOCK_TOKENS..hashes.len() * BLOCK_TOKENS];
-            let event = (
-                "BlockStored",
-                &hashes[known..],
-                hashes[..known].last(),
-                tokens,
-                BLOCK_TOKENS,
-            );
-            self.batches
-                .push(rmp_serde::to_vec(&(1.0, [event])).expect("it encodes"));
+    fn new() -> Self {
+        Self {
+            engine: Engine::new(EngineConfig::default()),
+            now: MonoTime { us: 0 },
+            batches: Vec::new(),
         }
-        self.blocks.extend(hashes);
-        known.min((prompt.len() - 1) / BLOCK_TOKENS) * BLOCK_TOKENS
+    }
+
+    /// Computes a prompt. Returns its cached tokens.
+    fn compute(&mut self, prompt: &[u32]) -> u32 {
+        let job = Job::new("", prompt, &[]);
+        let cached = self.engine.hit(&job).tokens();
+        self.engine.submit(self.now, RequestId(0), job).unwrap();
+        while let Some(deadline) = self.engine.next_deadline() {
+            self.now = deadline;
+            self.engine.step(deadline);
+        }
+        while let Some(batch) = self.engine.poll_kv() {
+            self.batches
+                .push(payload::vllm(BLOCK_TOKENS, &batch.events));
+        }
+        cached
     }
 
     fn respond(&mut self, request: &Recorded) -> Vec<Step> {
@@ -81,10 +68,7 @@ async fn serve_replays(cache: Arc<Mutex<Cache>>) -> String {
                 continue;
             };
             let from = u64::from_be_bytes(request[2][..].try_into().expect("a number"));
-            let (batches, lost) = (
-                cache.lock().expect("not poisoned").batches.clone(),
-                lost.take(),
-            );
+            let (batches, lost) = (cache.lock().batches.clone(), lost.take());
             let batches = (0..)
                 .zip(batches)
                 .filter(|(seq, _)| *seq >= from && Some(*seq) != lost);
@@ -110,21 +94,16 @@ fn record(file: &Path, flags: &[&str]) -> tokio::task::JoinHandle<(Option<i32>, 
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_recording_has_earlier_and_lost_batches_and_replays_exactly() {
-    let mut cache = Cache::default();
+    let mut cache = Cache::new();
     for token in 0..3 {
         cache.compute(&[token; 40]);
     }
     let cache = Arc::new(Mutex::new(cache));
     let shared = Arc::clone(&cache);
-    let worker = FakeWorker::for_all_paths(move |request| {
-        shared.lock().expect("not poisoned").respond(request)
-    })
-    .await;
+    let worker = FakeWorker::for_all_paths(move |request| shared.lock().respond(request)).await;
     // The subscription delivers nothing.
-    let ((_publisher, events), replays) = (
-        Publisher::bind().await,
-        serve_replays(Arc::clone(&cache)).await,
-    );
+    let publisher = Publisher::start().await;
+    let (events, replays) = (&publisher.endpoint, serve_replays(Arc::clone(&cache)).await);
     let (folder, key) = (tempfile::tempdir().expect("a folder"), secret());
     let (config, file) = (
         folder.path().join("covey.toml"),
@@ -154,10 +133,7 @@ async fn a_recording_has_earlier_and_lost_batches_and_replays_exactly() {
     );
 
     let report = check_exact(file.to_str().expect("a path"), &[], 24, &[]);
-    assert_eq!(
-        report["batches"],
-        cache.lock().expect("not poisoned").batches.len()
-    );
+    assert_eq!(report["batches"], cache.lock().batches.len());
     assert!(report["reported_tokens"].as_u64() > Some(5_000), "{report}");
     let longest = lines(&file)
         .iter()
@@ -176,11 +152,11 @@ async fn a_recording_has_earlier_and_lost_batches_and_replays_exactly() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_worker_names_its_endpoint_and_live_events_are_recorded() {
-    let (engine, (publisher, events)) = (FakeEngine::start("m").await, Publisher::bind().await);
+    let (engine, mut publisher) = (FakeWorker::serving("m").await, Publisher::start().await);
     let folder = tempfile::tempdir().expect("a folder");
     let (file, worker) = (
         folder.path().join("capture.jsonl"),
-        format!("--worker={}", engine.worker.url()),
+        format!("--worker={}", engine.url()),
     );
     let (code, text) = record(&file, &[&worker]).await.expect("it ends");
     assert!(
@@ -188,26 +164,17 @@ async fn the_worker_names_its_endpoint_and_live_events_are_recorded() {
         "{text}"
     );
 
-    engine.state().events_port = events.rsplit(':').next().and_then(|port| port.parse().ok());
+    engine.state().events_port = publisher.port();
     engine.state().response = Some(vec![Step::Await, chat_json("hi")]);
     let recording = record(&file, &[&worker]);
-    publisher.subscribed(1).await;
-    let mut cache = Cache::default();
-    cache.compute(&[7; 40]);
-    let frames = vec![
-        Bytes::new(),
-        Bytes::copy_from_slice(&5_u64.to_be_bytes()),
-        cache.batches.remove(0).into(),
-    ];
-    publisher
-        .send(frames.try_into().expect("frames"))
-        .await
-        .expect("it sends");
+    until_subscribed(&publisher, 1).await;
+    publisher.seq = 5;
+    publisher.stored(7, 2).await;
     until("the batch is written", || {
         file.metadata().is_ok_and(|file| file.len() > 0)
     })
     .await;
-    engine.worker.release(24);
+    engine.release(24);
     let (code, text) = recording.await.expect("it ends");
     assert!(
         code == Some(0) && text.contains("earlier events can be missing"),

@@ -1,6 +1,6 @@
 //! One key runs all attacks at once while another one sends requests.
 //!
-//! `make test` checks that these succeed, and the memory. `make check-attacks` sets `COVEY_ATTACK_SECONDS` and an
+//! `make test` checks that these succeed, and the memory. `make check-attacks` sets `COVEY_FULL` and an
 //! optimized binary, and also checks their latency.
 
 use std::sync::atomic::AtomicBool;
@@ -10,7 +10,6 @@ use futures_util::future::join_all;
 use tokio::time::sleep;
 
 use super::*;
-use crate::tokens::model_dir;
 
 /// The default of `limits.body_memory`.
 const BODY_MEMORY_KIB: u64 = 1 << 20;
@@ -87,7 +86,7 @@ fn attacks() -> Vec<Attack> {
 async fn run_attacks(listen: String, admin: String, is_over: Arc<AtomicBool>) {
     let repeat = async |attack: &Attack| loop {
         let length = attack.body.len() + attack.missing;
-        let _stream = send_raw(&listen, (attack.key, attack.path), &attack.body, length).await;
+        let _stream = send_raw(&listen, attack.key, attack.path, &attack.body, length).await;
         sleep(attack.hold).await;
     };
     let silent = async |address: &String| loop {
@@ -136,7 +135,8 @@ async fn worker() -> FakeWorker {
 async fn p99(
     gateway: &Tenants,
     workers: &[FakeWorker],
-    (requests, duration): (u32, Duration),
+    requests: u32,
+    duration: Duration,
 ) -> Duration {
     let (start, mut durations) = (tokio::time::Instant::now(), Vec::new());
     for nth in 0..requests {
@@ -145,10 +145,10 @@ async fn p99(
             gateway.chat(B, &format!("request {nth} of b ").repeat(300)),
             Instant::now(),
         );
-        assert_eq!(status(request).await, 200, "request {nth}");
+        assert_eq!(status_of(request).await, 200, "request {nth}");
         durations.push(sent.elapsed());
         for worker in workers {
-            worker.requests.lock().expect("not poisoned").clear();
+            worker.state().requests.clear();
         }
     }
     durations.sort();
@@ -157,7 +157,6 @@ async fn p99(
 
 #[tokio::test(flavor = "multi_thread")]
 async fn another_key_is_served_while_one_runs_all_attacks() {
-    let seconds = std::env::var("COVEY_ATTACK_SECONDS").map(|text| text.parse().expect("a number"));
     let (workers, dir) = ([worker().await, worker().await], model_dir("chatml"));
     let tokenizer = format!("--tokenizer={}", dir.path().display());
     let extra = [
@@ -166,8 +165,8 @@ async fn another_key_is_served_while_one_runs_all_attacks() {
         "limits.connections = 400",
         "limits.requests = 400",
     ];
-    let gateway = Tenants::start(&[&workers[0], &workers[1]], &extra);
-    let before = p99(&gateway, &workers, (20, Duration::ZERO)).await;
+    let gateway = Tenants::start(&[&workers[0], &workers[1]], &extra).await;
+    let before = p99(&gateway, &workers, 20, Duration::ZERO).await;
     let idle_kib = gateway.process.memory_kib("VmRSS");
     let (listen, admin, is_over) = (
         gateway.process.listen.clone(),
@@ -180,12 +179,8 @@ async fn another_key_is_served_while_one_runs_all_attacks() {
         .enable_all()
         .build();
     let attacker = std::thread::spawn(move || runtime.expect("a runtime").block_on(attacker));
-    let load = seconds
-        .clone()
-        .map_or((50, Duration::from_secs(3)), |seconds| {
-            (1_000, Duration::from_secs(seconds))
-        });
-    let during = p99(&gateway, &workers, load).await;
+    let (requests, seconds) = if is_full() { (1_000, 120) } else { (50, 3) };
+    let during = p99(&gateway, &workers, requests, Duration::from_secs(seconds)).await;
     let peak_kib = gateway.process.memory_kib("VmHWM");
     is_over.store(true, Ordering::SeqCst);
     attacker.join().expect("no panic");
@@ -193,13 +188,13 @@ async fn another_key_is_served_while_one_runs_all_attacks() {
     let report = format!(
         "{} requests of the other key succeeded. Their p99 was {during:.1?}, and {before:.1?} without attacks.\n\
          Resident memory: {} MiB when idle, {} MiB at the peak, {} MiB allowed.\n",
-        load.0,
+        requests,
         idle_kib >> 10,
         peak_kib >> 10,
         bound_kib >> 10
     );
     assert!(peak_kib < bound_kib, "{report}");
-    if seconds.is_ok() {
+    if is_full() {
         eprint!("{report}");
         assert!(during <= before + ADDED_LATENCY_MAX);
     }

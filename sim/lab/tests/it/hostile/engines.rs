@@ -5,7 +5,7 @@ use super::*;
 #[tokio::test(flavor = "multi_thread")]
 async fn only_listed_paths_reach_a_worker() {
     let worker = idle_worker().await;
-    let gateway = Tenants::start(&[&worker], &[]);
+    let gateway = Tenants::start(&[&worker], &[]).await;
     for path in [
         "/v1/load_lora_adapter%0A",
         "/v1/chat/completions%0A",
@@ -15,7 +15,7 @@ async fn only_listed_paths_reach_a_worker() {
         "/server_info",
         "/get_server_info",
     ] {
-        assert_eq!(status(gateway.post(A, path, "{}")).await, 404, "{path}");
+        assert_eq!(status_of(gateway.post(A, path, "{}")).await, 404, "{path}");
     }
     assert_eq!(worker.requests(), []);
 }
@@ -28,12 +28,9 @@ async fn a_client_cannot_name_the_host_of_a_transfer() {
         let process = Process::for_workers(
             &[&prefill, &decode],
             &["w0.role = 'prefill'", "w1.role = 'decode'", &transfer],
-        );
-        let post = |path, body: String| {
-            client()
-                .post(format!("http://{}{path}", process.listen))
-                .body(body)
-        };
+        )
+        .await;
+        let post = |path, body: String| client().post(process.url(path)).body(body);
         let fields = r#""kv_transfer_params":{"remote_host":"evil"},"bootstrap_h\u006fst":"evil","encoder_urls":["evil"],"request_id":"evil""#;
         for path in [
             CHAT,
@@ -46,7 +43,7 @@ async fn a_client_cannot_name_the_host_of_a_transfer() {
                 .header("x-prefiller-host-port", "evil:1")
                 .header("x-request-id", "___prefill_addr_evil:1");
             assert_eq!(
-                status(request.header("x-override-bootstrap-host", "evil")).await,
+                status_of(request.header("x-override-bootstrap-host", "evil")).await,
                 200,
                 "{path}"
             );
@@ -62,10 +59,14 @@ async fn a_client_cannot_name_the_host_of_a_transfer() {
                 r#""parameters":{"bootstrap_host":"evil"}"#,
             ),
         ] {
-            assert_eq!(status(post(path, chat_with(nested))).await, 400, "{path}");
+            assert_eq!(
+                status_of(post(path, chat_with(nested))).await,
+                400,
+                "{path}"
+            );
         }
         let utf16: String = chat_with(fields).chars().flat_map(|c| [c, '\0']).collect();
-        assert_eq!(status(post(CHAT, utf16)).await, 400);
+        assert_eq!(status_of(post(CHAT, utf16)).await, 400);
     }
     assert_eq!(posts(&decode).len(), 10);
     for seen in [posts(&prefill), posts(&decode)].concat() {
@@ -78,31 +79,26 @@ async fn a_client_cannot_name_the_host_of_a_transfer() {
 async fn failures_of_one_key_eject_a_worker_only_for_that_key() {
     let script = |request: &Recorded| match json_of(request)["user"].as_str() {
         Some("poison") => vec![reply("500 Internal Server Error", "application/json", "{}")],
-        _ => vec![crate::fake::chat_json_for(1_000, "hi")],
+        _ => vec![chat_json_for(1_000, "hi")],
     };
     let workers = [
         FakeWorker::start(script).await,
         FakeWorker::start(script).await,
     ];
-    let gateway = Tenants::start(&[&workers[0], &workers[1]], &[]);
+    let gateway = Tenants::start(&[&workers[0], &workers[1]], &[]).await;
     let worker_of = async |key, user: &str| {
         let mut body = chat_body(&"the prefix of b ".repeat(900), false);
         body["user"] = json!(user);
-        let response = gateway
-            .post(key, CHAT, body.to_string())
-            .send()
-            .await
-            .expect("answered");
+        let response = response_of(gateway.post(key, CHAT, body.to_string())).await;
         response.headers()["x-covey-worker"].clone()
     };
     let holder = worker_of(B, "b").await;
-    until("it is placed", || gateway.metric("covey_mesh_blocks") > 0.0).await;
+    gateway.process.until_above("covey_mesh_blocks", 0.0).await;
     for _ in 0..3 {
         assert_eq!(worker_of(A, "poison").await, holder);
     }
     assert_eq!(worker_of(B, "b").await, holder);
-    gateway.process.signal("INT");
-    let (_, log) = gateway.process.finish();
+    let log = gateway.process.stop().await;
     assert!(
         log.contains("ejected for some time, only for the API key"),
         "{log}"
@@ -113,8 +109,8 @@ async fn failures_of_one_key_eject_a_worker_only_for_that_key() {
 async fn transfer_fields_need_the_operators_permission_also_without_prefill_workers() {
     let worker = idle_worker().await;
     let post = |process: &Process, path: &str, body: &str| {
-        let request = client().post(format!("http://{}{path}", process.listen));
-        status(
+        let request = client().post(process.url(path));
+        status_of(
             request
                 .bearer_auth(A)
                 .header("x-prefiller-url", "evil")
@@ -133,7 +129,7 @@ async fn transfer_fields_need_the_operators_permission_also_without_prefill_work
         dir.path().join("a")
     );
     for (keys, if_unreadable) in [("keys = []", 200), (&*one_key, 400)] {
-        let process = Process::start(&worker, &[keys]);
+        let process = Process::start(&worker, &[keys]).await;
         for path in [
             CHAT,
             "/v1/completions",
@@ -163,7 +159,7 @@ async fn transfer_fields_need_the_operators_permission_also_without_prefill_work
         assert_eq!(post(&process, CHAT, &nested).await, 400);
         assert_eq!(post(&process, "/v1/audio/transcriptions", form).await, 400);
     }
-    let process = Process::start(&worker, &["engines.allow_transfer_fields = true"]);
+    let process = Process::start(&worker, &["engines.allow_transfer_fields = true"]).await;
     assert_eq!(post(&process, CHAT, &body).await, 200);
     let seen = last_post(&worker);
     assert_eq!(

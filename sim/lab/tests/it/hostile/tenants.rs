@@ -3,16 +3,14 @@
 use reqwest::Method;
 
 use super::*;
-use crate::engine::{Dialect, FakeEngine};
-use crate::gateway::secret;
 
 const WAITING: &str = "covey_gateway_waiting_requests";
 
 /// Returns the position at which one request of `b` reaches a full engine, after six of `a` with the priority -1.
 async fn position_of_b(settings: [&str; 2]) -> usize {
-    let (worker, reports) = full_worker(|_| vec![Step::Await, chat_json("hi")]).await;
-    let gateway = Tenants::with_keys(&[&worker], settings, &[]);
-    until_slots_are_known(&reports).await;
+    let worker = full_worker(|_| vec![Step::Await, chat_json("hi")]).await;
+    let gateway = Tenants::with_keys(&[&worker], settings, &[]).await;
+    until_slots_are_known(&worker).await;
     let urgent = || gateway.post(A, CHAT, chat_with(r#""priority":-1"#)).send();
     // Requests that arrive at the same time can all see the last free slot.
     let _running: Vec<_> = (0..SLOTS).map(|_| tokio::spawn(urgent())).collect();
@@ -55,7 +53,7 @@ async fn a_claimed_priority_starves_no_key_of_equal_priority() {
 #[tokio::test(flavor = "multi_thread")]
 async fn engines_get_no_higher_priority_than_that_of_the_key_and_no_chosen_id() {
     let worker = idle_worker().await;
-    let gateway = Tenants::with_keys(&[&worker], ["", ", priority = -5"], &[]);
+    let gateway = Tenants::with_keys(&[&worker], ["", ", priority = -5"], &[]).await;
     for (key, claimed, sent) in [
         (A, "-1", json!(null)),
         (A, "\"-1_0\"", json!(null)),
@@ -71,7 +69,7 @@ async fn engines_get_no_higher_priority_than_that_of_the_key_and_no_chosen_id() 
         let request = request
             .header("x-vllm-priority", "-9")
             .header("x-override-priority", "9");
-        assert_eq!(status(request).await, 200);
+        assert_eq!(status_of(request).await, 200);
         let seen = last_post(&worker);
         assert_eq!(
             (&json_of(&seen)["priority"], json_of(&seen).get("rid")),
@@ -85,11 +83,14 @@ async fn engines_get_no_higher_priority_than_that_of_the_key_and_no_chosen_id() 
         );
     }
     assert_eq!(
-        status(gateway.post(A, CHAT, utf16(&chat_with(r#""priority":-1"#)))).await,
+        status_of(gateway.post(A, CHAT, utf16(&chat_with(r#""priority":-1"#)))).await,
         400
     );
     let unchanged = format!(" {} ", chat_with(r#""top_p" : NaN"#));
-    assert_eq!(status(gateway.post(A, CHAT, unchanged.clone())).await, 200);
+    assert_eq!(
+        status_of(gateway.post(A, CHAT, unchanged.clone())).await,
+        200
+    );
     assert_eq!(last_post(&worker).body, unchanged.as_bytes());
 }
 
@@ -105,32 +106,20 @@ async fn a_stored_response_belongs_to_its_key_on_every_gateway_and_does_not_expi
         vec![if request.head.contains(CHAT) { chat_json("hi") } else { reply("200 OK", "application/json", &response.to_string()) }]
     })
     .await;
-    let secret = secret();
-    let path = secret.path.to_str().expect("a path");
-    let start = |name, more: &[&str]| {
-        let mesh = [
-            "--mesh-name",
-            name,
-            "--mesh-secret-file",
-            path,
-            "--mesh-listen=127.0.0.1:0",
-            "placement_ttl = '1s'",
-        ];
-        Tenants::start(&[&worker], &[&mesh, more].concat())
+    let mesh = Mesh::new().unwrap();
+    let start = async |name| {
+        Tenants::start(&[&worker], &[&mesh.member(name), "placement_ttl = '1s'"]).await
     };
-    let one = start("one", &[]);
+    let one = start("one").await;
     assert_eq!(
-        status(one.post(A, "/v1/responses", r#"{"input":"secret"}"#)).await,
+        status_of(one.post(A, "/v1/responses", r#"{"input":"secret"}"#)).await,
         200
     );
-    assert_eq!(status(one.chat(A, &"later ".repeat(100))).await, 200);
-    until("the later prompt is placed", || {
-        one.metric("covey_mesh_blocks") > 1.0
-    })
-    .await;
+    assert_eq!(status_of(one.chat(A, &"later ".repeat(100))).await, 200);
+    one.process.until_above("covey_mesh_blocks", 1.0).await;
     one.until_metric("covey_mesh_blocks", 1).await;
-    let two = start("two", &["--mesh-seeds", &crate::mesh::udp(&one.process)]);
-    two.process.wait_started();
+    let two = start("two").await;
+    two.process.started().await;
     let next = r#"{"input":"and?","store":false,"previous_response_id":"resp_\u0061"}"#;
     for (gateway, key, expected) in [
         (&one, B, 404),
@@ -146,33 +135,37 @@ async fn a_stored_response_belongs_to_its_key_on_every_gateway_and_does_not_expi
             gateway.post(key, "/v1/responses", next),
             gateway.post(key, "/v1/responses/render", next),
         ] {
-            assert_eq!(status(request).await, expected, "{key}");
+            assert_eq!(status_of(request).await, expected, "{key}");
         }
         assert_eq!(
             worker.requests().len() - before,
             if key == A { 5 } else { 0 }
         );
     }
-    assert_eq!(status(two.post(B, "/v1/responses", utf16(next))).await, 400);
+    assert_eq!(
+        status_of(two.post(B, "/v1/responses", utf16(next))).await,
+        400
+    );
     let replace = r#"{"request_id":"resp_a","input":"forged","store":false}"#;
-    assert_eq!(status(two.post(B, "/v1/responses", replace)).await, 200);
+    assert_eq!(status_of(two.post(B, "/v1/responses", replace)).await, 200);
     assert_eq!(json_of(&last_post(&worker)).get("request_id"), None);
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn an_isolated_key_has_its_own_salt_whatever_its_body_is() {
     let worker = idle_worker().await;
-    let start = || {
+    let start = async || {
         Tenants::with_keys(
             &[&worker],
             [", isolate = true", ""],
             &["limits.body_memory = '1MiB'"],
         )
+        .await
     };
-    let (gateway, other) = (start(), start());
+    let (gateway, other) = (start().await, start().await);
     let salt = async |gateway: &Tenants, key, path, members: &str| {
         assert_eq!(
-            status(gateway.post(key, path, chat_with(members))).await,
+            status_of(gateway.post(key, path, chat_with(members))).await,
             200,
             "{members}"
         );
@@ -228,19 +221,25 @@ async fn an_isolated_key_has_its_own_salt_whatever_its_body_is() {
             403,
         ),
     ] {
-        assert_eq!(status(request).await, expected);
+        assert_eq!(status_of(request).await, expected);
     }
     assert_eq!(posts(&worker).len(), before);
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn an_isolated_key_cannot_use_an_api_whose_engine_ignores_salts() {
-    let engine = FakeEngine::start(MODEL).await;
+    let engine = FakeWorker::serving(MODEL).await;
     engine.state().dialect = Dialect::Sglang;
-    let gateway = Tenants::with_keys(&[&engine.worker], [", isolate = true", ""], &[]);
-    engine.until_described().await;
+    let gateway = Tenants::with_keys(&[&engine], [", isolate = true", ""], &[]).await;
+    until_described(&engine).await;
     let body = || chat_with(r#""max_tokens":1"#);
-    assert_eq!(status(gateway.post(A, CHAT, body())).await, 200);
-    assert_eq!(status(gateway.post(A, "/v1/messages", body())).await, 403);
-    assert_ne!(status(gateway.post(B, "/v1/messages", body())).await, 403);
+    assert_eq!(status_of(gateway.post(A, CHAT, body())).await, 200);
+    assert_eq!(
+        status_of(gateway.post(A, "/v1/messages", body())).await,
+        403
+    );
+    assert_ne!(
+        status_of(gateway.post(B, "/v1/messages", body())).await,
+        403
+    );
 }

@@ -1,6 +1,6 @@
 //! [`Client`]: calls an indexer with messages that are created from the schema file.
 
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use bytes::{Buf as _, BufMut as _};
 use hyper::client::conn::http2;
@@ -13,7 +13,7 @@ use tonic::client::Grpc;
 use tonic::codec::{Codec, DecodeBuf, Decoder, EncodeBuf, Encoder};
 use tower::service_fn;
 
-use crate::gateway::TestGateway;
+use crate::kit::*;
 
 /// A client that knows the schema file only.
 pub(super) struct Client {
@@ -65,8 +65,7 @@ impl Client {
     }
 
     pub(super) async fn at(address: &str) -> Self {
-        let own = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/it/kv_indexer.proto");
-        let file = std::env::var_os("COVEY_KV_INDEXER_PROTO").map_or(own, PathBuf::from);
+        let file = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/it/kv_indexer.proto");
         let files = protox::compile([&file], [file.parent().expect("a directory")])
             .expect("a valid schema");
         let stream = TcpStream::connect(address)

@@ -11,10 +11,6 @@ use tokio::net::TcpStream;
 use tonic::body::Body;
 
 use super::*;
-use crate::engine::FakeEngine;
-use crate::gateway::client;
-use crate::mesh::udp;
-use crate::process::{Process, covey};
 
 const PROMPT: [u32; 3 * PAGE] = [1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12];
 const LOOPBACK: &str = "engines.allowed_networks = ['127.0.0.0/8']";
@@ -32,9 +28,9 @@ impl Indexer {
             FakeWorker::start(|_| Vec::new()).await,
             Engine::start().await,
         );
-        let events = format!("w0.events = '{}'", engine.endpoint);
-        let process = Process::indexer(&[worker.url()], &[&[&*events], extra].concat());
-        engine.socket.subscribed(1).await;
+        let events = format!("w0.events = '{}'", engine.socket.endpoint);
+        let process = Process::indexer(&[worker.url()], &[&[&*events], extra].concat()).await;
+        until_subscribed(&engine.socket, 1).await;
         engine.store(&PROMPT, "GPU").await;
         let indexer = Self {
             process,
@@ -65,12 +61,8 @@ fn hashes() -> Vec<i64> {
 }
 
 fn add(process: &Process, worker: &str) -> reqwest::RequestBuilder {
-    let request = client().post(format!("http://{}/workers/add", process.admin));
+    let request = process.admin_post("/workers/add");
     request.json(&json!({"worker": worker}))
-}
-
-async fn status(request: reqwest::RequestBuilder) -> u16 {
-    request.send().await.expect("answered").status().as_u16()
 }
 
 /// Returns a message with its gRPC prefix, which can announce another length.
@@ -215,62 +207,45 @@ async fn the_admin_port_checks_the_token_and_the_host_name() {
     let setting = format!("admin.token_file = '{}'", token.path.display());
     let indexer = Indexer::start(&[&setting, LOOPBACK]).await;
     for path in ["/", "/metrics", "/mesh", "/feeds", "/readyz"] {
-        let page = || client().get(format!("http://{}{path}", indexer.process.admin));
+        let page = || indexer.process.admin_get(path);
         assert_eq!(
-            status(page().header("host", "evil.example")).await,
+            status_of(page().header("host", "evil.example")).await,
             403,
             "{path}"
         );
-        assert_eq!(status(page()).await, 200, "{path}");
+        assert_eq!(status_of(page()).await, 200, "{path}");
     }
-    assert_eq!(status(indexer.add(&new.url())).await, 401);
+    assert_eq!(status_of(indexer.add(&new.url())).await, 401);
     assert_eq!(
-        status(indexer.add(&new.url()).bearer_auth("s".repeat(47))).await,
+        status_of(indexer.add(&new.url()).bearer_auth("s".repeat(47))).await,
         401
     );
     assert_eq!(
-        status(indexer.add(&new.url()).bearer_auth("s".repeat(48))).await,
+        status_of(indexer.add(&new.url()).bearer_auth("s".repeat(48))).await,
         200
     );
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_worker_from_the_mesh_outside_the_allowed_networks_is_not_offered_to_the_router() {
-    let files = (secret(), crate::gateway::secret_of(b'k'));
-    let secret = format!("--mesh-secret-file={}", files.0.path.display());
-    let key = format!("engines.api_key_file = '{}'", files.1.path.display());
-    let victim = Indexer::start(&[
-        &secret,
-        "--mesh-listen=127.0.0.1:0",
-        "--mesh-name=victim",
-        &key,
-    ])
+    let mesh = Mesh::new().unwrap();
+    let file = secret();
+    let key = format!("engines.api_key_file = {:?}", file.path);
+    let victim = Indexer::start(&[&mesh.member("victim"), &key]).await;
+    let attacker = Process::indexer(
+        &[victim.worker.url()],
+        &[&mesh.member("attacker"), LOOPBACK],
+    )
     .await;
-    let seed = format!("--mesh-seeds={}", udp(&victim.process));
-    let flags = [
-        &*secret,
-        "--mesh-listen=127.0.0.1:0",
-        "--mesh-name=attacker",
-        &seed,
-        LOOPBACK,
-    ];
-    let attacker = Process::indexer(&[victim.worker.url()], &flags);
-    attacker.wait_started();
+    attacker.started().await;
 
-    let (evil, mut events) = (
-        FakeEngine::start(crate::gateway::MODEL).await,
-        Engine::start().await,
-    );
-    evil.state().events_port = events
-        .endpoint
-        .rsplit(':')
-        .next()
-        .and_then(|port| port.parse().ok());
+    let (evil, mut events) = (FakeWorker::serving(MODEL).await, Engine::start().await);
+    evil.state().events_port = events.socket.port();
     assert_eq!(
-        status(add(&attacker, &format!("evil={}", evil.worker.url()))).await,
+        status_of(add(&attacker, &format!("evil={}", evil.url()))).await,
         200
     );
-    events.socket.subscribed(1).await;
+    until_subscribed(&events.socket, 1).await;
     let longer = [&PROMPT[..], &[13; PAGE]].concat();
     events.store(&longer, "GPU").await;
     until_found(
@@ -285,14 +260,14 @@ async fn a_worker_from_the_mesh_outside_the_allowed_networks_is_not_offered_to_t
             &attacker.admin,
             "--settle=10ms",
         ];
-        victim
-            .process
-            .page("/doctor")
-            .contains("the added worker evil")
-            && covey(&diff).output().expect("it runs").status.success()
+        covey(&diff).output().expect("it runs").status.success()
     })
     .await;
+    victim
+        .process
+        .until_page("/doctor", |it| it.contains("the added worker evil"))
+        .await;
     victim.check_lookup().await;
-    let has_key = |request: &crate::fake::Recorded| request.header("authorization").is_some();
-    assert!(!evil.worker.requests().iter().any(has_key));
+    let has_key = |request: &Recorded| request.header("authorization").is_some();
+    assert!(!evil.state().probes.iter().any(has_key));
 }

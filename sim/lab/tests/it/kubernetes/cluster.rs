@@ -2,8 +2,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex};
 use std::time::Instant;
 
 use axum::Router;
@@ -11,6 +11,7 @@ use axum::body::Body;
 use axum::extract::{Query, State};
 use axum::http::{StatusCode, Uri};
 use axum::response::{IntoResponse, Response};
+use parking_lot::Mutex;
 use serde_json::{Value, json};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{Notify, watch};
@@ -53,9 +54,8 @@ pub(super) struct Cluster {
 
 impl Cluster {
     pub(super) async fn start() -> Arc<Self> {
-        // Few tests use this address, so that the port stays free during an outage.
-        let listener = TcpListener::bind("127.0.2.1:0").await.expect("a free port");
-        let address = listener.local_addr().expect("an address");
+        let address = crate::kit::free_address().unwrap();
+        let listener = TcpListener::bind(address).await.expect("a free port");
         let server = format!("http://{address}");
         let config = json!({
             "apiVersion": "v1", "kind": "Config", "current-context": "c",
@@ -87,8 +87,7 @@ impl Cluster {
         );
         let server =
             server.with_graceful_shutdown(async move { cluster.stopping.notified().await });
-        *self.server.lock().expect("not poisoned") =
-            Some(tokio::spawn(async move { server.await.expect("no error") }));
+        *self.server.lock() = Some(tokio::spawn(async move { server.await.expect("no error") }));
     }
 
     /// Closes the port and all connections.
@@ -97,7 +96,7 @@ impl Cluster {
         self.is_down.store(true, Ordering::SeqCst);
         self.stopping.notify_one();
         self.disconnect();
-        let server = self.server.lock().expect("not poisoned").take();
+        let server = self.server.lock().take();
         server.expect("it runs").await.expect("no panic");
         assert!(
             TcpStream::connect(self.address).await.is_err(),
@@ -120,8 +119,8 @@ impl Cluster {
         format!("kubeconfig = '{}'", self.kubeconfig.path().display())
     }
 
-    pub(super) fn content(&self) -> std::sync::MutexGuard<'_, Content> {
-        self.content.lock().expect("not poisoned")
+    pub(super) fn content(&self) -> parking_lot::MutexGuard<'_, Content> {
+        self.content.lock()
     }
 
     pub(super) fn event(&self, event: &str, kind: &str, name: &str, mut object: Value) {

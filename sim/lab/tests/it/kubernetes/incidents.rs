@@ -2,8 +2,8 @@
 
 use super::POOL;
 use super::cluster::Cluster;
-use crate::gateway::gateway_at;
 use crate::incidents::{only_incident, until_no_incident, until_snapshot};
+use crate::kit::*;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_wrong_pool_name_and_an_empty_pool_are_named_and_a_starting_pod_is_normal() {

@@ -1,7 +1,7 @@
 //! A collector of OTLP over HTTP that stores all spans.
 
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use axum::Router;
 use axum::body::Bytes;
@@ -11,6 +11,7 @@ use axum::routing::post;
 use opentelemetry_proto::tonic::collector::trace::v1::ExportTraceServiceRequest;
 use opentelemetry_proto::tonic::common::v1::{KeyValue, any_value::Value};
 use opentelemetry_proto::tonic::trace::v1::Span;
+use parking_lot::Mutex;
 use prost::Message;
 
 /// A span with the attributes of its sender.
@@ -90,7 +91,7 @@ async fn collect(State(spans): State<Spans>, headers: HeaderMap, body: Bytes) ->
             span,
             resource: resource.clone(),
         });
-        spans.lock().expect("not poisoned").extend(seen);
+        spans.lock().extend(seen);
     }
     StatusCode::OK
 }
@@ -119,7 +120,7 @@ impl Collector {
     }
 
     pub(crate) fn spans(&self) -> Vec<Seen> {
-        self.spans.lock().expect("not poisoned").clone()
+        self.spans.lock().clone()
     }
 
     pub(crate) fn children(&self, parent: &[u8]) -> Vec<Seen> {

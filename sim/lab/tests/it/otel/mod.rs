@@ -7,38 +7,25 @@ mod collector;
 use std::time::{Duration, Instant};
 
 use self::collector::{Collector, Seen};
-use crate::fake::{FakeWorker, chat_json, chat_stream, until};
-use crate::gateway::{chat_body, client};
-use crate::process::Process;
+use crate::kit::*;
 
 const TRACE: &str = "4bf92f3577b34da6a3ce929d0e0e4736";
 const PARENT: &str = "00f067aa0ba902b7";
 
 async fn post(process: &Process, prompt: &str, stream: bool, traceparent: Option<&str>) -> u16 {
-    let url = format!("http://{}/v1/chat/completions", process.listen);
+    let url = process.url(CHAT);
     let mut request = client()
         .post(url)
         .body(chat_body(prompt, stream).to_string());
     if let Some(traceparent) = traceparent {
         request = request.header("traceparent", traceparent);
     }
-    let answer = request.send().await.expect("answered");
-    let status = answer.status().as_u16();
-    answer.bytes().await.expect("a body");
-    status
+    status_of(request).await
 }
 
 async fn counted(process: &Process, outcome: &str) -> u64 {
-    let text = client()
-        .get(format!("http://{}/metrics", process.admin))
-        .send()
-        .await
-        .expect("it answers");
-    let text = text.text().await.expect("text");
-    let sample = format!("covey_trace_spans_total{{outcome=\"{outcome}\"}} ");
-    text.lines()
-        .find_map(|line| line.strip_prefix(&sample)?.parse().ok())
-        .expect("the sample is there")
+    let series = format!("covey_trace_spans_total{{outcome=\"{outcome}\"}}");
+    process.metric(&series).await as u64
 }
 
 fn named<'s>(spans: &'s [Seen], name: &str) -> &'s Seen {
@@ -55,7 +42,8 @@ async fn a_request_is_a_child_of_the_clients_trace_with_the_decision() {
     let process = Process::start(
         &worker,
         &[&format!("traces.endpoint = '{}'", collector.url())],
-    );
+    )
+    .await;
     let prompt = "x".repeat(3_000);
     // Repeats the request until its placement is in the index.
     let (start, mut sent) = (Instant::now(), 0_u64);
@@ -78,10 +66,7 @@ async fn a_request_is_a_child_of_the_clients_trace_with_the_decision() {
             spans.push(root);
             break spans;
         }
-        assert!(
-            start.elapsed() < Duration::from_secs(10),
-            "no hit: {root:?}"
-        );
+        assert!(start.elapsed() < TIMEOUT, "no hit: {root:?}");
     };
     let root = named(&spans, "request");
     assert!(spans.iter().all(|seen| hex(&seen.span.trace_id) == TRACE));
@@ -130,7 +115,12 @@ async fn a_request_is_a_child_of_the_clients_trace_with_the_decision() {
     assert!(root.span.start_time_unix_nano <= order[0].start_time_unix_nano);
     assert!(order[5].end_time_unix_nano <= root.span.end_time_unix_nano);
     assert_eq!(named(&spans, "first_byte").text("covey.worker"), "w0");
-    assert!(counted(&process, "exported").await >= 8);
+    until_read(
+        "exports",
+        async || counted(&process, "exported").await,
+        |it| *it >= 8,
+    )
+    .await;
 }
 
 fn hex(bytes: &[u8]) -> String {
@@ -151,23 +141,21 @@ async fn a_failed_worker_and_its_substitute_are_two_spans_of_one_trace() {
     let process = Process::at(
         &urls,
         &[&flags[..], &["limits.health_interval = '60s'"]].concat(),
-    );
+    )
+    .await;
     let failed = || -> Option<Seen> {
         collector
             .spans()
             .into_iter()
             .find(|seen| seen.span.name == "first_byte" && seen.text("covey.worker") == "w1")
     };
-    let start = Instant::now();
-    while failed().is_none() {
+    let read = async || {
         assert_eq!(post(&process, "short", true, None).await, 200);
-        assert!(
-            start.elapsed() < Duration::from_secs(10),
-            "the stopped worker is not tried"
-        );
-        tokio::time::sleep(Duration::from_millis(50)).await;
-    }
-    let dead = failed().expect("just seen");
+        failed()
+    };
+    let dead = until_read("the dead worker is tried", read, Option::is_some)
+        .await
+        .unwrap();
     assert_eq!(
         (dead.text("covey.fault").as_str(), dead.status()),
         ("connect", 2)
@@ -213,7 +201,8 @@ async fn the_client_can_decide_about_sampling() {
             &format!("traces.endpoint = '{}'", collector.url()),
             "traces.sample = 0",
         ],
-    );
+    )
+    .await;
     for traceparent in [
         None,
         Some("nonsense"),
@@ -229,8 +218,7 @@ async fn the_client_can_decide_about_sampling() {
             .any(|seen| seen.span.name == "request")
     })
     .await;
-    none.signal("TERM");
-    assert_eq!(none.finish().0, Some(0));
+    none.stop().await;
     let roots = || {
         collector
             .spans()
@@ -243,33 +231,22 @@ async fn the_client_can_decide_about_sampling() {
     let all = Process::start(
         &worker,
         &[&format!("traces.endpoint = '{}'", collector.url())],
-    );
+    )
+    .await;
     for traceparent in [Some(unsampled.as_str()), None, Some("nonsense")] {
         assert_eq!(post(&all, "short", false, traceparent).await, 200);
     }
     // Queued spans are sent at shutdown.
-    all.signal("TERM");
-    assert_eq!(all.finish().0, Some(0));
+    all.stop().await;
     assert_eq!(roots().len(), 3, "{:?}", roots());
 }
 
 /// Sends requests one after the other. Returns the longest duration.
 async fn longest(process: &Process, requests: usize) -> Duration {
-    let (http, url) = (
-        client(),
-        format!("http://{}/v1/chat/completions", process.listen),
-    );
     let mut longest = Duration::ZERO;
     for _ in 0..requests {
         let start = Instant::now();
-        let answer = http
-            .post(&url)
-            .body(chat_body("short", false).to_string())
-            .send()
-            .await
-            .expect("answered");
-        assert_eq!(answer.status(), 200);
-        answer.bytes().await.expect("a body");
+        process.ask("short").await;
         longest = longest.max(start.elapsed());
     }
     longest
@@ -278,21 +255,17 @@ async fn longest(process: &Process, requests: usize) -> Duration {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_missing_collector_delays_no_request_and_lost_spans_are_counted() {
     let worker = FakeWorker::start(|_| vec![chat_json("hi")]).await;
-    let process = Process::start(&worker, &["traces.endpoint = 'http://127.0.0.1:1'"]);
+    let process = Process::start(&worker, &["traces.endpoint = 'http://127.0.0.1:1'"]).await;
     let longest = longest(&process, 50).await;
-    assert!(longest < Duration::from_secs(2), "{longest:?}");
-    let start = Instant::now();
-    while counted(&process, "failed").await == 0 {
-        assert!(
-            start.elapsed() < Duration::from_secs(20),
-            "failures are not counted"
-        );
-        tokio::time::sleep(Duration::from_millis(50)).await;
-    }
+    assert_within(longest, 2);
+    until_read(
+        "failures",
+        async || counted(&process, "failed").await,
+        |it| *it > 0,
+    )
+    .await;
     assert_eq!(counted(&process, "exported").await, 0);
-    process.signal("TERM");
-    let (code, log) = process.finish();
-    assert_eq!(code, Some(0), "{log}");
+    let log = process.stop().await;
     assert_eq!(
         log.matches("traces do not reach the collector").count(),
         1,
@@ -305,26 +278,17 @@ async fn a_silent_collector_delays_no_request_and_the_queue_is_bounded() {
     let silent = std::net::TcpListener::bind("127.0.0.1:0").expect("a port");
     let endpoint = format!("http://{}", silent.local_addr().expect("an address"));
     let worker = FakeWorker::start(|_| vec![chat_json("hi")]).await;
-    let process = Process::start(&worker, &[&format!("traces.endpoint = '{endpoint}'")]);
+    let process = Process::start(&worker, &[&format!("traces.endpoint = '{endpoint}'")]).await;
     // These are more spans than fit into the queue and a batch. A short prompt has seven.
     let longest = longest(&process, 900).await;
-    assert!(
-        longest < Duration::from_secs(2),
-        "a request waited {longest:?}"
-    );
+    assert_within(longest, 2);
+    // Requests that waited for the collector could not overflow the queue.
+    let read = async || {
+        self::longest(&process, 100).await;
+        counted(&process, "dropped").await
+    };
+    until_read("dropped spans", read, |it| *it > 0).await;
     let start = Instant::now();
-    while counted(&process, "dropped").await == 0 {
-        assert!(
-            start.elapsed() < Duration::from_secs(10),
-            "nothing was dropped"
-        );
-        self::longest(&process, 20).await;
-    }
-    process.signal("TERM");
-    let (start, (code, log)) = (Instant::now(), process.finish());
-    assert_eq!(code, Some(0), "{log}");
-    assert!(
-        start.elapsed() < Duration::from_secs(6),
-        "shutdown has a time limit"
-    );
+    process.stop().await;
+    assert_within(start.elapsed(), 6);
 }

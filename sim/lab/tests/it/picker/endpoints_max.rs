@@ -2,7 +2,7 @@
 
 use super::envoy::Envoy;
 use super::{long_chat, picker, workers};
-use crate::process::covey;
+use crate::kit::*;
 
 /// Hazard: agentgateway cannot parse a list, so every request fails.
 #[tokio::test]

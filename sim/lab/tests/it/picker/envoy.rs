@@ -20,8 +20,7 @@ use tonic::{Code, Status, Streaming};
 use tonic_prost::ProstCodec;
 use tower::service_fn;
 
-use crate::fake::{delta, finish};
-use crate::gateway::TestGateway;
+use crate::kit::*;
 
 const ENDPOINT: &str = "x-gateway-destination-endpoint";
 const SERVED: &str = "x-gateway-destination-endpoint-served";

@@ -49,10 +49,7 @@ async fn the_prefill_worker_is_named_for_the_sidecar_and_has_the_coverage() {
         assert_eq!(removed, others);
         envoy.request_body().await;
         envoy.respond("200", Some(&address(2))).await;
-        crate::fake::until("the prompt is placed", || {
-            picker.running.gateway().mesh().status().blocks > 0
-        })
-        .await;
+        until("the prompt is placed", || picker.mesh().status().blocks > 0).await;
     }
     let prefiller = (0..2)
         .find(|nth| first == Some(address(*nth)))
@@ -96,10 +93,7 @@ async fn errors_of_the_sidecar_eject_the_prefill_worker() {
         named.push(changed_headers(envoy.reply().await).0["x-prefiller-host-port"].clone());
         envoy.request_body().await;
         envoy.respond(status, None).await;
-        crate::fake::until("the prompt is placed", || {
-            picker.running.gateway().mesh().status().blocks > 0
-        })
-        .await;
+        until("the prompt is placed", || picker.mesh().status().blocks > 0).await;
     }
     assert!(
         named[..4].iter().all(|one| *one == named[0]) && named[4] != named[0],

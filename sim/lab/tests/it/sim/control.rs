@@ -3,7 +3,7 @@
 
 use serde_json::{Value, json};
 
-use super::served::Served;
+use crate::kit::*;
 
 const COMPLETIONS: &str = "/v1/completions";
 
@@ -12,7 +12,7 @@ fn prompt(model: &str, max_tokens: u32) -> Value {
 }
 
 async fn status(served: &Served, route: &str, body: &Value) -> u16 {
-    served.post(route, &body.to_string()).await.0
+    served.send(route, &body.to_string()).await.0
 }
 
 async fn cached_tokens(served: &Served, model: &str) -> Value {
@@ -22,9 +22,9 @@ async fn cached_tokens(served: &Served, model: &str) -> Value {
 
 #[tokio::test]
 async fn prompt_and_response_must_fit_into_the_context() {
-    let served = Served::start(|args| args.max_model_len = Some(128)).await;
+    let served = Served::start(&["--max-model-len=128"]).await;
     assert_eq!(
-        served.get_json("/v1/models").await["data"][0]["max_model_len"],
+        served.json("/v1/models").await["data"][0]["max_model_len"],
         128
     );
     assert_eq!(status(&served, COMPLETIONS, &prompt("demo", 28)).await, 200);
@@ -34,14 +34,14 @@ async fn prompt_and_response_must_fit_into_the_context() {
 
 #[tokio::test]
 async fn an_adapter_is_served_while_it_is_loaded_and_shares_no_blocks() {
-    let served = Served::start(|_| {}).await;
+    let served = Served::start(&[]).await;
     let adapter = json!({"lora_name": "sql", "lora_path": "sql"});
     assert_eq!(cached_tokens(&served, "demo").await, 0);
     assert_eq!(
         status(&served, "/v1/load_lora_adapter", &adapter).await,
         200
     );
-    let card = served.get_json("/v1/models").await["data"][1].take();
+    let card = served.json("/v1/models").await["data"][1].take();
     assert!(card["id"] == "sql" && card["parent"] == "demo", "{card}");
     assert_eq!(cached_tokens(&served, "sql").await, 0);
     assert_eq!(cached_tokens(&served, "sql").await, 96);
@@ -54,43 +54,45 @@ async fn an_adapter_is_served_while_it_is_loaded_and_shares_no_blocks() {
 
 #[tokio::test]
 async fn a_reset_and_sleep_clear_the_cache() {
-    let served = Served::start(|_| {}).await;
+    let served = Served::start(&[]).await;
     assert_eq!(cached_tokens(&served, "demo").await, 0);
     assert_eq!(
         served.post_json("/reset_prefix_cache", &json!({})).await["success"],
         true
     );
     assert_eq!(cached_tokens(&served, "demo").await, 0);
+    let awake = async || {
+        metric(
+            &served,
+            "vllm:engine_sleep_state",
+            &[("sleep_state", "awake")],
+        )
+        .await
+        .unwrap()
+    };
     served.post_json("/sleep", &json!({})).await;
     let wake_up = async {
-        assert_eq!(served.metric("vllm:engine_sleep_state").await, 0.0);
+        assert_eq!(awake().await, 0.0);
         served.post_json("/wake_up", &json!({})).await;
     };
     assert_eq!(tokio::join!(cached_tokens(&served, "demo"), wake_up).0, 0);
-    assert_eq!(served.metric("vllm:engine_sleep_state").await, 1.0);
+    assert_eq!(awake().await, 1.0);
 }
 
 #[tokio::test]
 async fn each_rank_reports_its_event_endpoint() {
-    let served = Served::start(|args| {
-        args.data_parallel_size = 2;
-        args.kv.kv_events = Some("tcp://127.0.0.1:0".to_owned());
-    })
-    .await;
-    let sources = served.get_json("/kv_event_sources").await;
+    let served = Served::with_events(&["--data-parallel-size=2"]).await;
+    let sources = served.json("/kv_event_sources").await;
     assert_eq!(
         sources["0"]["endpoint"].as_str(),
-        served.kv_events.as_deref()
+        served.engine.args.kv.kv_events.as_deref()
     );
     assert!(
         sources["1"]["endpoint"].is_string() && sources["1"] != sources["0"],
         "{sources}"
     );
     assert_eq!(
-        Served::start(|_| {})
-            .await
-            .get_json("/kv_event_sources")
-            .await,
+        Served::start(&[]).await.json("/kv_event_sources").await,
         json!({})
     );
 }

@@ -4,14 +4,10 @@
 use serde_json::Value;
 
 use super::demo::play;
-use crate::process::binary;
-
-/// Longest time to recover on a machine that runs other tests, in milliseconds.
-const RECOVERED_MS_MAX: f64 = 12_000.0;
+use crate::kit::*;
 
 /// Runs the scenario with a fault. No request may fail, and no gateway may show blocks that the engine did not have.
 fn with_fault(fault: &str, args: &[&str]) -> (Value, String) {
-    let covey = binary();
     let few = [
         "--sessions",
         "80",
@@ -23,7 +19,7 @@ fn with_fault(fault: &str, args: &[&str]) -> (Value, String) {
         "--faults",
         fault,
     ];
-    let (_, text, runs) = play("live events", &covey, &[&few, args].concat());
+    let (_, text, runs) = play("live events", &[&few, args].concat());
     let run = runs[0].clone();
     assert_eq!(
         (run["errors"].as_u64(), &run["recovery"]["fault"]),
@@ -35,12 +31,8 @@ fn with_fault(fault: &str, args: &[&str]) -> (Value, String) {
         run["states"]["states"].as_u64() > Some(20) && run["requests"].as_u64() > Some(5),
         "{text}"
     );
-    assert!(
-        run["recovery"]["recovered_ms"]
-            .as_f64()
-            .is_some_and(|ms| ms < RECOVERED_MS_MAX),
-        "{text}"
-    );
+    let recovered_ms = run["recovery"]["recovered_ms"].as_f64().expect(&text);
+    assert_within(std::time::Duration::from_millis(recovered_ms as u64), 12);
     (run, text)
 }
 

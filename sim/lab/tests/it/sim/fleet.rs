@@ -1,69 +1,23 @@
 //! Hazards of a whole fleet, with eight gateway processes in one mesh before six workers: agents that do not stream lose their cache,
 //! and gateways that wait for full engines leave slots idle.
 
-use std::path::Path;
 use std::time::Duration;
 
 use covey_lab::live::client::{Chat, Client};
-use covey_lab::live::gateway::{Addresses, Gateway as Setup, Mesh};
 use covey_sim::workload::Message;
 use futures_util::future::join_all;
 use serde_json::{Value, json};
 
-use super::gateway::{Gateway, worker};
-use super::lockstep::Lockstep;
-use super::served::Served;
-use crate::process::binary;
+use super::feeds::post;
+use super::lockstep::{Lockstep, WAITED};
+use crate::kit::*;
 
 const GATEWAYS: usize = 8;
 const WORKERS: usize = 6;
 
-async fn workers() -> Vec<Served> {
-    let start = |at: usize| {
-        Served::start(move |args| {
-            args.id = format!("w{at}");
-            args.decode_step_ms = 5;
-            args.prefill_tokens_per_s = 16_000;
-        })
-    };
-    join_all((0..WORKERS).map(start)).await
-}
-
-/// Starts the gateways one after the other. All are connected when the last one is ready.
-async fn gateways(covey: &Path, engines: &[Served]) -> Vec<Gateway> {
-    let secret = tempfile::NamedTempFile::new().unwrap();
-    std::fs::write(secret.path(), [b's'; 32]).unwrap();
-    let workers: Vec<_> = engines
-        .iter()
-        .enumerate()
-        .map(|(at, engine)| worker(&format!("w{at}"), engine))
-        .collect();
-    let all = Addresses::free(GATEWAYS).unwrap();
-    let mesh = Mesh {
-        seeds: vec![all[0].advertised],
-        secret_file: secret.path().to_owned(),
-    };
-    let mut gateways = Vec::new();
-    for (at, addresses) in all.into_iter().enumerate() {
-        let (name, workers, mesh) = (format!("g{at}"), workers.clone(), Some(mesh.clone()));
-        let setup = Setup {
-            name,
-            addresses,
-            workers,
-            mesh,
-            policy: "cache-aware",
-            has_test_hooks: false,
-            picker_health_port: None,
-            settings: Vec::new(),
-        };
-        gateways.push(Gateway::launch(covey, setup).await);
-    }
-    gateways
-}
-
 /// Plays a conversation without pauses. Each turn uses another gateway. Returns the number of follow-ups, and the number of those that
 /// reached the worker of the previous turn.
-async fn agent(number: usize, turns: usize, gateways: &[Gateway]) -> (usize, usize) {
+async fn agent(number: usize, turns: usize, gateways: &[Process]) -> (usize, usize) {
     // Agents start one after the other, because queues would affect the selection of workers otherwise.
     tokio::time::sleep(Duration::from_millis(100) * number as u32).await;
     let mut messages = vec![
@@ -75,7 +29,7 @@ async fn agent(number: usize, turns: usize, gateways: &[Gateway]) -> (usize, usi
             .push(json!({"role": "user", "content": format!("Result of step {turn}: {}", "all is well. ".repeat(20))}));
         let gateway = &gateways[(number + 3 * turn) % gateways.len()];
         let body = json!({"model": "demo", "messages": messages, "max_tokens": 16});
-        let answered = gateway.post("/v1/chat/completions", &body).await;
+        let answered = post(gateway, "/v1/chat/completions", &body).await;
         let message: &Value = &answered.body["choices"][0]["message"];
         messages.push(json!({"role": "assistant", "content": message["content"]}));
         same += usize::from(answered.engine == last);
@@ -86,9 +40,12 @@ async fn agent(number: usize, turns: usize, gateways: &[Gateway]) -> (usize, usi
 
 #[tokio::test(flavor = "multi_thread")]
 async fn agents_that_do_not_stream_find_their_cache_through_every_gateway() {
-    let covey = binary();
-    let workers = workers().await;
-    let gateways = gateways(&covey, &workers).await;
+    let workers = Served::fleet(WORKERS, |_| {
+        "--decode-step-ms=5\n--prefill-tokens-per-s=16000".into()
+    })
+    .await;
+    let mesh = Mesh::new().unwrap();
+    let gateways = Process::members(&mesh, GATEWAYS, &Served::settings("gateway", &workers)).await;
     let agents = join_all((0..24).map(|number| agent(number, 20, &gateways))).await;
     let (all, same) = agents
         .iter()
@@ -104,11 +61,16 @@ async fn agents_that_do_not_stream_find_their_cache_through_every_gateway() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn requests_wait_for_full_engines_without_idle_slots() {
-    let covey = binary();
     let client = Client::new().unwrap();
     // Six workers with eight slots, 0.8 s for each request: 60 requests per second.
     let fleet = Lockstep::start(WORKERS, 8, 40).await;
-    let gateways = gateways(&covey, &fleet.engines).await;
+    let mesh = Mesh::new().unwrap();
+    let gateways = Process::members(
+        &mesh,
+        GATEWAYS,
+        &Served::settings("gateway", &fleet.engines),
+    )
+    .await;
     let send = async |number: usize| {
         let chat = Chat {
             model: "demo",
@@ -118,14 +80,14 @@ async fn requests_wait_for_full_engines_without_idle_slots() {
             }],
             answer: "Here is an answer that has eighty letters and takes as many bytes as it should be",
         };
-        let url = gateways[number % GATEWAYS].url();
+        let url = gateways[number % GATEWAYS].url("");
         client.chat(&url, chat).await.unwrap();
     };
     // The gateways learn from reports how many requests the engines run at once. Only then do requests wait in them.
     fleet.burst(100, send).await;
     let mut bursts = 1..=10;
     for gateway in &gateways {
-        while gateway.waited().await == 0.0 {
+        while gateway.metric(WAITED).await == 0.0 {
             bursts.next().expect("requests wait in every gateway");
             fleet.burst(200, send).await;
         }

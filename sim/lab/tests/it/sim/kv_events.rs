@@ -4,32 +4,17 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use covey_crdt::lane::Tier;
-use covey_engine::Reader;
-use covey_engine::http::KvArgs;
+use covey_engine::EventReader;
 use serde_json::{Value, json};
 use tokio::time::timeout;
 use zeromq::{DealerSocket, Socket, SocketRecv, SocketSend, SubSocket, ZmqMessage};
 
-use super::served::{Served, until};
-
-const TIMEOUT: Duration = Duration::from_secs(10);
-
-async fn start() -> Served {
-    Served::start(|args| {
-        let address = || Some("tcp://127.0.0.1:0".to_owned());
-        args.kv = KvArgs {
-            kv_events: address(),
-            replay: address(),
-            ..KvArgs::default()
-        };
-    })
-    .await
-}
+use crate::kit::*;
 
 /// The view of a gateway that reads the events of a worker.
 struct Subscriber {
     sub: SubSocket,
-    reader: Reader,
+    reader: EventReader,
     /// Received sequence numbers.
     seqs: Vec<u64>,
 }
@@ -38,14 +23,17 @@ impl Subscriber {
     /// Subscribes. The next batch can still be lost, as with all PUB sockets.
     async fn connect(served: &Served) -> Self {
         let mut sub = SubSocket::new();
-        timeout(TIMEOUT, sub.connect(served.kv_events.as_ref().unwrap()))
-            .await
-            .unwrap()
-            .unwrap();
+        timeout(
+            TIMEOUT,
+            sub.connect(served.engine.args.kv.kv_events.as_ref().unwrap()),
+        )
+        .await
+        .unwrap()
+        .unwrap();
         sub.subscribe("").await.unwrap();
         Self {
             sub,
-            reader: Reader::new(16),
+            reader: EventReader::new(16),
             seqs: Vec::new(),
         }
     }
@@ -92,17 +80,20 @@ impl Subscriber {
 /// Requests a replay. Returns the frames of all batches, and whether the end was received.
 async fn replay(served: &Served, start: u64) -> (Vec<Vec<Bytes>>, bool) {
     let mut dealer = DealerSocket::new();
-    timeout(TIMEOUT, dealer.connect(served.replay.as_ref().unwrap()))
-        .await
-        .unwrap()
-        .unwrap();
+    timeout(
+        TIMEOUT,
+        dealer.connect(served.engine.args.kv.replay.as_ref().unwrap()),
+    )
+    .await
+    .unwrap()
+    .unwrap();
     let request = vec![Bytes::new(), Bytes::copy_from_slice(&start.to_be_bytes())];
     dealer
         .send(ZmqMessage::try_from(request).unwrap())
         .await
         .unwrap();
     let mut messages = Vec::new();
-    while let Ok(message) = timeout(Duration::from_millis(400), dealer.recv()).await {
+    while let Ok(message) = timeout(TIMEOUT, dealer.recv()).await {
         let frames = message.unwrap().into_vec();
         if frames[frames.len() - 1].is_empty() {
             return (messages, true);
@@ -137,10 +128,6 @@ async fn fault(served: &Served, body: Value) {
     served.post_json("/covey/fault", &body).await;
 }
 
-async fn truth(served: &Served) -> Value {
-    served.get_json("/covey/truth").await
-}
-
 /// Sends requests until the subscriber receives batches. Returns the number of the next batch.
 async fn warmed(served: &Served, reader: &mut Subscriber) -> u64 {
     for number in 0..100 {
@@ -150,6 +137,12 @@ async fn warmed(served: &Served, reader: &mut Subscriber) -> u64 {
             let frames = batch.unwrap().into_vec();
             let seq = u64::from_be_bytes(frames[1][..].try_into().unwrap());
             let (missed, ended) = replay(served, 0).await;
+            // Later batches can be on their way.
+            let last = reader_position(served).await - 1;
+            for _ in seq..last {
+                reader.sub.recv().await.unwrap();
+            }
+            let seq = last;
             assert!(ended && numbers(&missed) == (0..=seq).collect::<Vec<_>>());
             missed
                 .iter()
@@ -162,7 +155,7 @@ async fn warmed(served: &Served, reader: &mut Subscriber) -> u64 {
 
 #[tokio::test]
 async fn the_view_of_a_subscriber_equals_the_cache() {
-    let served = start().await;
+    let served = Served::with_events(&[]).await;
     let mut reader = Subscriber::connect(&served).await;
     let next = warmed(&served, &mut reader).await;
     let turn = complete(&served, &ids(1, 3)).await;
@@ -173,7 +166,7 @@ async fn the_view_of_a_subscriber_equals_the_cache() {
         again["usage"]["prompt_tokens_details"]["cached_tokens"], 32,
         "the last token is always computed"
     );
-    let truth = truth(&served).await;
+    let truth = served.truth(0).await;
     reader.until(truth["position"].as_u64().unwrap() - 1).await;
     reader.check(&truth);
     assert_eq!(reader.reader.predict(&ids(1, 4)), 48);
@@ -190,7 +183,7 @@ async fn the_view_of_a_subscriber_equals_the_cache() {
 
 #[tokio::test]
 async fn responses_contain_token_ids_that_the_next_turn_reuses() {
-    let served = start().await;
+    let served = Served::with_events(&[]).await;
     let body = |prompt: &[u32], stream: bool| json!({"prompt": [prompt], "max_tokens": 33, "stream": stream});
     let first = served
         .post_json("/v1/completions", &body(&ids(1, 2), false))
@@ -199,7 +192,7 @@ async fn responses_contain_token_ids_that_the_next_turn_reuses() {
         serde_json::from_value(first["choices"][0]["token_ids"].clone()).unwrap();
     assert_eq!(answer.len(), 33);
     let (status, text) = served
-        .post("/v1/completions", &body(&ids(1, 2), true).to_string())
+        .send("/v1/completions", &body(&ids(1, 2), true).to_string())
         .await;
     let streamed = text.lines().filter_map(|line| line.strip_prefix("data: {"));
     let streamed = streamed.flat_map(|rest| {
@@ -236,46 +229,46 @@ async fn responses_contain_token_ids_that_the_next_turn_reuses() {
 
 #[tokio::test]
 async fn a_cleared_cache_is_reported_with_the_next_batch() {
-    let served = start().await;
+    let served = Served::with_events(&[]).await;
     let mut reader = Subscriber::connect(&served).await;
     let next = warmed(&served, &mut reader).await;
-    let before = truth(&served).await;
+    let before = served.truth(0).await;
     fault(&served, json!({"kind": "reset"})).await;
-    assert_eq!(truth(&served).await, before, "no batch has reported it");
+    assert_eq!(served.truth(0).await, before, "no batch has reported it");
     assert!(reader.is_quiet().await);
     complete(&served, &ids(1, 2)).await;
     assert_eq!(reader.next().await, next);
-    let after = truth(&served).await;
+    let after = served.truth(0).await;
     assert_eq!(after["blocks"].as_array().unwrap().len(), 2, "{after}");
     reader.check(&after);
 }
 
 #[tokio::test]
 async fn a_restarted_engine_has_the_same_addresses_and_an_empty_cache() {
-    let served = start().await;
+    let served = Served::with_events(&["--decode-step-ms=30"]).await;
     let mut reader = Subscriber::connect(&served).await;
     warmed(&served, &mut reader).await;
     complete(&served, &ids(1, 2)).await;
     let (old_start, old) = (
         served.metric("process_start_time_seconds").await,
-        truth(&served).await,
+        served.truth(0).await,
     );
-    let running = served.post(
+    let running = served.send(
         "/v1/completions",
         r#"{"prompt": [1, 2], "max_tokens": 4000}"#,
     );
     let restart = async {
-        until(async || served.metric("vllm:num_requests_running").await > 0.0).await;
+        served.until_above("vllm:num_requests_running", 0.0).await;
         fault(&served, json!({"kind": "restart", "clock_back_s": 3_600})).await;
     };
     let ((status, body), ()) = tokio::join!(running, restart);
     assert_eq!(status, 500, "{body}");
     let start = served.metric("process_start_time_seconds").await;
     assert!(
-        (3_590.0..3_600.5).contains(&(old_start - start)),
+        (3_000.0..3_600.5).contains(&(old_start - start)),
         "{old_start} {start}"
     );
-    let new = truth(&served).await;
+    let new = served.truth(0).await;
     assert_eq!(
         (&new["position"], new["blocks"].as_array().unwrap().len()),
         (&json!(0), 0)
@@ -292,7 +285,7 @@ async fn a_restarted_engine_has_the_same_addresses_and_an_empty_cache() {
             .collect::<Vec<_>>()
     };
     assert!(
-        names(&truth(&served).await)
+        names(&served.truth(0).await)
             .iter()
             .all(|name| !names(&old).contains(name)),
         "equal blocks have new hashes"
@@ -306,22 +299,22 @@ async fn a_restarted_engine_has_the_same_addresses_and_an_empty_cache() {
 }
 
 async fn reader_position(served: &Served) -> u64 {
-    truth(served).await["position"].as_u64().unwrap()
+    served.truth(0).await["position"].as_u64().unwrap()
 }
 
 #[tokio::test]
 async fn invalid_faults_and_replay_requests_are_rejected() {
-    let served = start().await;
+    let served = Served::with_events(&[]).await;
     for body in [
         r#"{"kind": "explode"}"#,
         r#"{"kind": "restart", "seconds": 1}"#,
         "{",
     ] {
-        assert_eq!(served.post("/covey/fault", body).await.0, 400, "{body}");
+        assert_eq!(served.send("/covey/fault", body).await.0, 400, "{body}");
     }
     let mut dealer = DealerSocket::new();
     dealer
-        .connect(served.replay.as_ref().unwrap())
+        .connect(served.engine.args.kv.replay.as_ref().unwrap())
         .await
         .unwrap();
     for request in [

@@ -4,12 +4,14 @@
 use std::time::{Duration, Instant};
 
 use covey_engine::Stats;
-use covey_engine::http::{ManualClock, WorkerArgs};
+use covey_engine::http::ManualClock;
 use futures_util::future::join_all;
 use tokio::time::sleep;
 
-use super::served::Served;
+use crate::kit::*;
 
+/// Number of requests that have waited in a gateway.
+pub(crate) const WAITED: &str = "covey_gateway_waited_seconds_count";
 /// Requests that must wait in each engine while gateways hold others. They fill a free slot before a gateway can react.
 const WAITING_MIN: usize = 2;
 /// Longest wait for them. Gateways would eject an engine that computes nothing for a second, so it takes a step that is not measured.
@@ -48,13 +50,9 @@ impl Lockstep {
     pub(crate) async fn start(count: usize, running_max: u32, step_ms: u64) -> Self {
         let (mut engines, mut clocks) = (Vec::new(), Vec::new());
         for nth in 0..count {
-            let worker = Served::bind(|args: &mut WorkerArgs| {
-                args.id = format!("w{nth}");
-                (args.running_max, args.decode_step_ms) = (running_max, step_ms);
-            })
-            .await;
-            clocks.push(worker.manual_clock());
-            engines.push(Served::serve(worker));
+            let flags =
+                format!("--id=w{nth}\n--running-max={running_max}\n--decode-step-ms={step_ms}");
+            engines.push(Served::prepared(&[&flags], |it| clocks.push(it.manual_clock())).await);
         }
         Self {
             engines,

@@ -6,16 +6,13 @@ use std::time::Duration;
 
 use covey_lab::live::client::{Chat, Client};
 use covey_sim::workload::Message;
-use serde_json::Value;
 use tokio::task::JoinSet;
 
-use super::mixed_fleet;
-use super::processes::{Gateways, TIMEOUT, Worker, until_page};
-use crate::process::binary;
+use crate::kit::*;
 
 /// Each worker computes a prompt in 0.1 s, and four responses at once in 0.2 s. Two of them
 /// complete 13 requests per second.
-const WORKER: &str = "--prefill-tokens-per-s=4000 --decode-step-ms=10 --running-max=4";
+const WORKER: &str = "--prefill-tokens-per-s=4000\n--decode-step-ms=10\n--running-max=4";
 /// Time between two requests of five times this load.
 const OVERLOAD_INTERVAL: Duration = Duration::from_millis(15);
 /// Requests for each median.
@@ -23,10 +20,15 @@ const SAMPLES: usize = 25;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_mixed_fleet_fails_no_request_and_keeps_its_conversations() {
-    let covey = binary();
-    let workers = mixed_fleet::workers();
-    let gateways = Gateways::start(&covey, &["gateway"], &workers).await;
-    mixed_fleet::check("gateways", &workers, &gateways.urls()).await;
+    let workers = mixed_fleet::workers().await;
+    let mesh = Mesh::new().unwrap();
+    let gateways = Process::members(&mesh, 3, &Served::settings("gateway", &workers)).await;
+    mixed_fleet::check(
+        "gateways",
+        &workers,
+        &Vec::from_iter(gateways.iter().map(|it| it.url(""))),
+    )
+    .await;
 }
 
 /// Sends a new prompt of 400 tokens. Returns the time to first token.
@@ -76,48 +78,38 @@ async fn overload(client: Client, urls: Vec<String>) {
     }
 }
 
-/// Returns the number of requests for `model` that wait in a gateway.
-fn waiting(metrics: &str, model: &str) -> f64 {
-    let series = format!("covey_model_waiting_requests{{model=\"{model}\"}} ");
-    let value = metrics.lines().find_map(|line| line.strip_prefix(&series));
-    value.map_or(0.0, |value| value.parse().unwrap())
-}
-
 /// The medians depend on the machine, so only counts are checked. The target is a growth of at most
 /// 10 %.
 #[tokio::test(flavor = "multi_thread")]
 async fn an_overloaded_pool_makes_no_request_of_other_pools_wait() {
-    let covey = binary();
-    let workers = ["a", "a", "b", "b", "c", "c"]
-        .map(|model| Worker::start(&format!("--model={model} {WORKER}")));
-    let gateways = Gateways::start(&covey, &["gateway"], &workers).await;
-    let (client, urls) = (Client::new().unwrap(), gateways.urls());
+    let workers = Served::fleet(6, |nth| {
+        format!("--model={}\n{WORKER}", ["a", "b", "c"][nth / 2])
+    })
+    .await;
+    let waiting = "covey_model_waiting_requests{model=\"a\"}";
+    let mesh = Mesh::new().unwrap();
+    let gateways = Process::members(&mesh, 3, &Served::settings("gateway", &workers)).await;
+    let (client, urls) = (
+        Client::new().unwrap(),
+        Vec::from_iter(gateways.iter().map(|it| it.url(""))),
+    );
     let before = medians_ms(&client, &urls, 0).await;
     let load = tokio::spawn(overload(client.clone(), urls.clone()));
-    for own in &gateways.addresses {
-        until_page(&format!("http://{}/metrics", own.admin), |page| {
-            waiting(page, "a") > 0.0
-        })
-        .await;
+    for gateway in &gateways {
+        gateway.until_above(waiting, 0.0).await;
     }
     // In a shared queue, each request would wait longer than the previous one.
     let during = tokio::time::timeout(TIMEOUT, medians_ms(&client, &urls, SAMPLES)).await;
     let during = during.expect("requests of other pools do not wait");
 
     let (mut backlog, mut waited_ms) = (0.0, Vec::new());
-    for own in &gateways.addresses {
-        let page = async |path| {
-            client
-                .page(&format!("http://{}{path}", own.admin), TIMEOUT)
-                .await
-                .unwrap()
-        };
-        backlog += waiting(&page("/metrics").await, "a");
-        let report: Value = serde_json::from_str(&page("/decisions?last=1000").await).unwrap();
+    for gateway in &gateways {
+        backlog += gateway.metric(waiting).await;
+        let report = gateway.json("/decisions?last=4096").await;
         for decision in report["decisions"].as_array().unwrap() {
             if workers[2..]
                 .iter()
-                .any(|worker| decision["chosen"]["worker"] == *worker.url)
+                .any(|worker| decision["chosen"]["worker"] == *worker.engine.args.id)
             {
                 waited_ms.push(decision["waited_ms"].as_u64().unwrap_or_default());
             }

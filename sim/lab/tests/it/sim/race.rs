@@ -3,11 +3,9 @@
 use serde_json::Value;
 
 use super::demo::play;
-use crate::process::binary;
 
 #[test]
 fn covey_is_nearer_to_the_optimum_than_round_robin_under_the_same_load() {
-    let covey = binary();
     let args = [
         "--gateways",
         "2",
@@ -19,7 +17,7 @@ fn covey_is_nearer_to_the_optimum_than_round_robin_under_the_same_load() {
         "3",
     ];
     let rate = ["--rate", "4", "--seconds", "3", "--turn-ms", "300"];
-    let (_, text, runs) = play("live race", &covey, &[&args[..], &rate].concat());
+    let (_, text, runs) = play("live race", &[&args[..], &rate].concat());
     assert!(text.contains("SKIPPED: sglang-router"), "{text}");
     let runs = runs.as_array().unwrap();
     assert_eq!(
@@ -33,7 +31,8 @@ fn covey_is_nearer_to_the_optimum_than_round_robin_under_the_same_load() {
     );
     for run in &runs[..2] {
         assert!(
-            run["errors"] == 0 && run["cpu_us"].as_f64().unwrap() > 0.0,
+            run["errors"] == 0
+                && (run["cpu_us"].as_f64() > Some(0.0) || !cfg!(target_os = "linux")),
             "{text}"
         );
         assert!(run["ttft_ms"]["p50"].as_f64().unwrap() <= run["ttft_ms"]["p99"].as_f64().unwrap());

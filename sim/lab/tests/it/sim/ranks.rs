@@ -2,26 +2,20 @@
 
 use std::collections::BTreeSet;
 
-use covey_engine::http::KvArgs;
-use covey_lab::live::gateway::Worker;
 use serde_json::{Value, json};
 
-use super::gateway::{Answered, Gateway, worker};
-use super::served::Served;
-use crate::process::binary;
+use super::feeds::{Answered, in_front_of, in_step, post, warm};
+use crate::kit::*;
 
 /// Starts a worker with two ranks that publish events.
 async fn start() -> Served {
-    Served::start(|args| {
-        let address = || Some("tcp://127.0.0.1:0".to_owned());
-        args.kv = KvArgs {
-            kv_events: address(),
-            replay: address(),
-            ..KvArgs::default()
-        };
-        args.data_parallel_size = 2;
-    })
-    .await
+    Served::with_events(&["--data-parallel-size=2"]).await
+}
+
+/// Sends the prompt with this number to a rank.
+async fn post_to(served: &Served, rank: &str, number: u32) -> (u16, String) {
+    let request = served.post("/v1/completions").header(RANK, rank);
+    text_of(request.json(&body(&ids(number, 2)))).await
 }
 
 /// Returns a prompt that has no block in common with prompts of other numbers.
@@ -63,10 +57,8 @@ impl Talk {
 #[tokio::test]
 async fn the_header_selects_the_rank_and_invalid_ones_are_rejected() {
     let served = start().await;
-    for (rank, name) in [(Some("1"), "w0#1"), (Some("0"), "w0")] {
-        let (status, text) = served
-            .post_to(rank, "/v1/completions", &body(&ids(1, 2)).to_string())
-            .await;
+    for (rank, name) in [("1", "w0#1"), ("0", "w0")] {
+        let (status, text) = post_to(&served, rank, 1).await;
         let answer: Value = serde_json::from_str(&text).unwrap();
         assert_eq!(
             (status, answer["system_fingerprint"].as_str()),
@@ -79,20 +71,14 @@ async fn the_header_selects_the_rank_and_invalid_ones_are_rejected() {
         );
     }
     for wrong in ["2", "-1", "one", ""] {
-        let (status, text) = served
-            .post_to(
-                Some(wrong),
-                "/v1/completions",
-                &body(&ids(1, 2)).to_string(),
-            )
-            .await;
+        let (status, text) = post_to(&served, wrong, 1).await;
         assert!(
             status == 400 && text.contains("this worker has the ranks 0 to 1"),
             "{wrong}: {text}"
         );
     }
     let (status, text) = served
-        .post_to(None, "/v1/completions", &body(&ids(1, 2)).to_string())
+        .send("/v1/completions", &body(&ids(1, 2)).to_string())
         .await;
     assert_eq!(status, 200, "the header is optional: {text}");
     assert_eq!(
@@ -123,18 +109,9 @@ async fn the_header_selects_the_rank_and_invalid_ones_are_rejected() {
 
 #[tokio::test]
 async fn a_conversation_stays_at_its_rank_with_exact_predictions() {
-    let covey = binary();
     let served = start().await;
-    let gateway = Gateway::start(
-        &covey,
-        vec![Worker {
-            ranks: 2,
-            ..worker("w0", &served)
-        }],
-        &[],
-    )
-    .await;
-    gateway.warm(&served, 2).await;
+    let gateway = in_front_of(&served, &["w0.data_parallel = 2"]).await;
+    warm(&gateway, &served, 2).await;
     // Starts conversations until both ranks have one.
     let mut talks: Vec<Talk> = Vec::new();
     for number in 0..40 {
@@ -149,7 +126,7 @@ async fn a_conversation_stays_at_its_rank_with_exact_predictions() {
             break;
         }
         let prompt = ids(number, 3 + number % 3);
-        let answered = gateway.post("/v1/completions", &body(&prompt)).await;
+        let answered = post(&gateway, "/v1/completions", &body(&prompt)).await;
         let mut talk = Talk {
             prompt,
             worker: answered.worker.clone(),
@@ -157,13 +134,13 @@ async fn a_conversation_stays_at_its_rank_with_exact_predictions() {
         };
         talk.extend(&answered, number);
         talks.push(talk);
-        gateway.in_step(&served, 2).await;
+        in_step(&gateway, &served, 2).await;
     }
     let used: BTreeSet<_> = talks.iter().map(|talk| talk.worker.clone()).collect();
     assert_eq!(used, BTreeSet::from(["w0".to_owned(), "w0#1".to_owned()]));
     for turn in 1..4 {
         for (number, talk) in (0..).zip(&mut talks) {
-            let answered = gateway.post("/v1/completions", &body(&talk.prompt)).await;
+            let answered = post(&gateway, "/v1/completions", &body(&talk.prompt)).await;
             assert_eq!(
                 (&answered.worker, &answered.engine),
                 (&talk.worker, &talk.worker),
@@ -181,10 +158,10 @@ async fn a_conversation_stays_at_its_rank_with_exact_predictions() {
                 answered.reported
             );
             talk.extend(&answered, number);
-            gateway.in_step(&served, 2).await;
+            in_step(&gateway, &served, 2).await;
         }
     }
-    let (feeds, truths) = gateway.in_step(&served, 2).await;
+    let (feeds, truths) = in_step(&gateway, &served, 2).await;
     for (rank, (feed, truth)) in feeds.iter().zip(&truths).enumerate() {
         let name = if rank == 0 { "w0" } else { "w0#1" };
         assert_eq!(
@@ -210,37 +187,33 @@ async fn a_conversation_stays_at_its_rank_with_exact_predictions() {
 
 #[tokio::test]
 async fn events_of_another_rank_are_rejected_and_counted() {
-    let covey = binary();
     let served = start().await;
     // A wrong configuration: the port of rank 0 is that of rank 1.
-    let (host, port) = served.kv_events.as_ref().unwrap().rsplit_once(':').unwrap();
-    let events = Some(format!("{host}:{}", port.parse::<u16>().unwrap() + 1));
-    let workers = vec![Worker {
-        events,
-        replay: None,
-        ranks: 2,
-        ..worker("w0", &served)
-    }];
-    let gateway = Gateway::start(&covey, workers, &[]).await;
+    let (host, port) = served
+        .engine
+        .args
+        .kv
+        .kv_events
+        .as_ref()
+        .unwrap()
+        .rsplit_once(':')
+        .unwrap();
+    let events = format!("w0.events = '{host}:{}'", port.parse::<u16>().unwrap() + 1);
+    let gateway = Process::at(
+        &[served.engine.url()],
+        &[&events, "w0.data_parallel = 2", NO_MODELS],
+    )
+    .await;
     let mut number = 0;
-    let refused = |feeds: &[Value]| feeds[0]["counted"]["refused_ranks"].as_u64() >= Some(1);
-    while !refused(&gateway.feeds().await) {
+    let read = async || {
         number += 1;
-        assert!(
-            number < 300,
-            "no batch was refused: {:#?}",
-            gateway.feeds().await
-        );
-        served
-            .post_to(
-                Some("1"),
-                "/v1/completions",
-                &body(&ids(number, 2)).to_string(),
-            )
-            .await;
-        tokio::time::sleep(std::time::Duration::from_millis(20)).await;
-    }
-    let feeds = gateway.feeds().await;
+        post_to(&served, "1", number).await;
+        gateway.json("/feeds").await
+    };
+    let feeds = until_read("a refused batch", read, |feeds| {
+        feeds[0]["counted"]["refused_ranks"].as_u64() >= Some(1)
+    })
+    .await;
     assert!(
         feeds[0]["blocks"].as_u64().unwrap_or_default() == 0 && feeds[0]["is_complete"] == false,
         "{feeds:#?}"

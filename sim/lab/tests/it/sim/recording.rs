@@ -5,7 +5,6 @@ use std::io::Write as _;
 use serde_json::json;
 
 use super::demo::play;
-use crate::process::binary;
 
 /// Conversations in the recording.
 const SESSIONS: u64 = 6;
@@ -46,13 +45,11 @@ fn small_trace() -> Vec<u8> {
 
 #[test]
 fn recorded_prompts_are_found_through_both_gateways() {
-    let covey = binary();
     let files = tempfile::tempdir().unwrap();
     let trace = files.path().join("small.jsonl.zst");
     std::fs::write(&trace, zstd::encode_all(&small_trace()[..], 3).unwrap()).unwrap();
     let (_, text, runs) = play(
         "demo",
-        &covey,
         &[&FEW[..], &["--conversations", trace.to_str().unwrap()]].concat(),
     );
     let played = "small.jsonl.zst: 36 requests of 6 conversations; 6 with an empty prompt skipped, 6 responses cut";
@@ -87,7 +84,7 @@ fn an_invalid_line_is_reported_before_a_process_starts() {
     )
     .unwrap();
     let name = trace.path().display().to_string();
-    let (code, text, _) = play("demo", trace.path(), &["--conversations", &name]);
+    let (code, text, _) = play("demo", &["--covey", &name, "--conversations", &name]);
     assert_eq!(code, Some(2), "{text}");
     assert!(
         text.contains(&format!(

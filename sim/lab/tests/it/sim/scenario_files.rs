@@ -1,12 +1,15 @@
 //! `covey-sim run FILE`, as operators use it: the report, the JSON, the exit code, and the playback.
 
-use std::io::{BufRead as _, BufReader};
+use std::io::BufRead as _;
 use std::path::Path;
 use std::process::{Command, Stdio};
 
 use covey_sim::scenario::Plan;
 use covey_status::MeshSnapshot;
 use serde_json::Value;
+
+use super::demo::served_url;
+use crate::kit::*;
 
 const FLEET: &str = r#"
 gateways = 3
@@ -180,27 +183,11 @@ async fn the_playback_shows_requests_and_killed_workers_and_can_be_played_again(
 /// Starts a command that serves the dashboard, and returns its snapshots.
 async fn recording_of(folder: &Path, args: &[&str]) -> String {
     let mut command = covey_sim(folder, args);
-    command
-        .args(["--listen", "127.0.0.1:0"])
-        .stdout(Stdio::piped());
-    let mut child = command.spawn().unwrap();
-    let mut lines = BufReader::new(child.stdout.take().unwrap())
-        .lines()
-        .map(Result::unwrap);
-    let url = lines.find_map(|line| {
-        line.split(' ')
-            .find(|word| word.starts_with("http://"))
-            .map(str::to_owned)
-    });
-    let _ = rustls::crypto::ring::default_provider().install_default();
-    let response = reqwest::get(url.unwrap_or_default() + "api/recording").await;
-    let text = match response {
-        Ok(response) => response.text().await,
-        Err(error) => Err(error),
-    };
-    child.kill().unwrap();
-    child.wait().unwrap();
-    text.unwrap()
+    command.arg("--listen=127.0.0.1:0");
+    let child = Child::start("covey-sim", command, tempfile::tempdir().unwrap()).unwrap();
+    text_of(client().get(served_url(&child, "").await + "api/recording"))
+        .await
+        .1
 }
 
 #[test]

@@ -6,11 +6,19 @@ use serde_json::{Value, json};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
-use super::served::{Served, TIMEOUT, post_bytes, until};
+use crate::kit::*;
+
+fn post_bytes(route: &str, body: &str) -> Vec<u8> {
+    let length = body.len();
+    format!(
+        "POST {route} HTTP/1.1\r\nhost: x\r\nconnection: close\r\ncontent-type: application/json\r\ncontent-length: {length}\r\n\r\n{body}"
+    )
+    .into_bytes()
+}
 
 #[tokio::test]
 async fn the_second_turn_reuses_the_first_one_and_its_response() {
-    let served = Served::start(|_| {}).await;
+    let served = Served::start(&[]).await;
     let workload = Workload::new(&Kind::CodingAgents.shape(), 1, 1);
     let session = &workload.sessions[0];
     let client = Client::new().unwrap();
@@ -22,7 +30,7 @@ async fn the_second_turn_reuses_the_first_one_and_its_response() {
             messages: &messages,
             answer: &session.turns[turn].answer,
         };
-        replies.push(client.chat(&served.base, chat).await.unwrap());
+        replies.push(client.chat(&served.engine.url(), chat).await.unwrap());
     }
     let answer_tokens = session.turns[0].answer.len() as u64 / 4;
     assert_eq!(replies[0].cached_tokens, 0);
@@ -50,10 +58,10 @@ async fn the_second_turn_reuses_the_first_one_and_its_response() {
 
 #[tokio::test]
 async fn a_stream_has_the_same_chunks_as_with_vllm() {
-    let served = Served::start(|_| {}).await;
+    let served = Served::start(&[]).await;
     let body = json!({"model": "demo", "stream": true, "stream_options": {"include_usage": true},
         "messages": [{"role": "user", "content": "q"}], "covey_script": {"answer": "eight bytes or more"}});
-    let (status, text) = served.post("/v1/chat/completions", &body.to_string()).await;
+    let (status, text) = served.send("/v1/chat/completions", &body.to_string()).await;
     assert_eq!(status, 200);
     let events: Vec<_> = text
         .split("\n\n")
@@ -96,9 +104,9 @@ async fn a_stream_has_the_same_chunks_as_with_vllm() {
 
 #[tokio::test]
 async fn usage_is_streamed_only_if_requested() {
-    let served = Served::start(|_| {}).await;
+    let served = Served::start(&[]).await;
     let body = json!({"prompt": "p", "stream": true, "max_tokens": 2}).to_string();
-    let (_, text) = served.post("/v1/completions", &body).await;
+    let (_, text) = served.send("/v1/completions", &body).await;
     assert!(
         text.ends_with("data: [DONE]\n\n") && !text.contains("usage"),
         "{text}"
@@ -107,7 +115,7 @@ async fn usage_is_streamed_only_if_requested() {
 
 #[tokio::test]
 async fn responses_contain_the_numbers_of_tokens() {
-    let served = Served::start(|_| {}).await;
+    let served = Served::start(&[]).await;
     let body = json!({"prompt": "x".repeat(640), "max_tokens": 24});
     let first = served.post_json("/v1/completions", &body).await;
     assert_eq!(first["object"], "text_completion");
@@ -133,9 +141,9 @@ async fn responses_contain_the_numbers_of_tokens() {
 #[tokio::test]
 async fn a_disconnected_client_releases_its_blocks() {
     for stream in [true, false] {
-        // The request would take ten seconds.
-        let served = Served::start(|args| args.decode_step_ms = 10).await;
-        let address = served.base.strip_prefix("http://").unwrap().to_owned();
+        // The request would take minutes.
+        let served = Served::start(&["--decode-step-ms=200"]).await;
+        let address = &served.listen;
         let body =
             json!({"prompt": "y".repeat(400), "max_tokens": 1000, "stream": stream}).to_string();
         let mut client = TcpStream::connect(address).await.unwrap();
@@ -143,10 +151,10 @@ async fn a_disconnected_client_releases_its_blocks() {
             .write_all(&post_bytes("/v1/completions", &body))
             .await
             .unwrap();
-        until(async || served.metric("vllm:num_requests_running").await > 0.0).await;
+        served.until_above("vllm:num_requests_running", 0.0).await;
         assert!(served.metric("vllm:kv_cache_usage_perc").await > 0.0);
         drop(client);
-        until(async || served.metric("vllm:num_requests_running").await == 0.0).await;
+        until_metric(&served, "vllm:num_requests_running", &[], 0.0).await;
         assert_eq!(served.metric("vllm:kv_cache_usage_perc").await, 0.0);
         assert_eq!(
             served.metric("covey_sim_requests_cancelled_total").await,
@@ -158,12 +166,8 @@ async fn a_disconnected_client_releases_its_blocks() {
 
 #[tokio::test]
 async fn metrics_contain_the_size_of_the_cache_and_the_start_time() {
-    let served = Served::start(|args| args.cache_tokens = 1_000).await;
-    let page = Client::new()
-        .unwrap()
-        .page(&format!("{}/metrics", served.base), TIMEOUT)
-        .await
-        .unwrap();
+    let served = Served::start(&["--cache-tokens=1000"]).await;
+    let page = served.page("/metrics").await;
     let info = page
         .lines()
         .find(|line| line.starts_with("vllm:cache_config_info{"))
@@ -180,7 +184,7 @@ async fn metrics_contain_the_size_of_the_cache_and_the_start_time() {
 
 #[tokio::test]
 async fn errors_are_json_with_the_reason() {
-    let served = Served::start(|args| args.cache_tokens = 160).await;
+    let served = Served::start(&["--cache-tokens=160"]).await;
     let long = json!({"prompt": "z".repeat(4_000)}).to_string();
     for (route, body, status, word) in [
         ("/v1/completions", "{", 400, "not a request"),
@@ -238,7 +242,7 @@ async fn errors_are_json_with_the_reason() {
         ("/v1/nothing", "{}", 404, "no such route"),
         ("/health", "{}", 405, "wrong method"),
     ] {
-        let (got, text) = served.post(route, body).await;
+        let (got, text) = served.send(route, body).await;
         let error: Value =
             serde_json::from_str(&text).unwrap_or_else(|why| panic!("{why}: {text}"));
         assert_eq!(got, status, "{body}: {text}");
@@ -257,9 +261,9 @@ async fn errors_are_json_with_the_reason() {
 
 #[tokio::test]
 async fn a_large_body_is_rejected() {
-    let served = Served::start(|_| {}).await;
+    let served = Served::start(&[]).await;
     let body = json!({"prompt": "x".repeat(33 * 1024 * 1024)}).to_string();
-    let address = served.base.strip_prefix("http://").unwrap();
+    let address = &served.listen;
     let mut stream = TcpStream::connect(address).await.unwrap();
     let (mut read, mut write) = stream.split();
     let mut answer = vec![0; 512];
@@ -275,7 +279,7 @@ async fn a_large_body_is_rejected() {
 
 #[tokio::test]
 async fn rejected_requests_and_stopped_servers_are_different_failures() {
-    let served = Served::start(|_| {}).await;
+    let served = Served::start(&[]).await;
     let client = Client::new().unwrap();
     let messages = [Message {
         role: "user",
@@ -286,7 +290,7 @@ async fn rejected_requests_and_stopped_servers_are_different_failures() {
         messages: &messages,
         answer: "a",
     };
-    let refused = client.chat(&served.base, chat).await.unwrap_err();
+    let refused = client.chat(&served.engine.url(), chat).await.unwrap_err();
     assert!(
         matches!(refused, Failure::Refused { status: 404, .. }),
         "{refused}"
@@ -297,7 +301,7 @@ async fn rejected_requests_and_stopped_servers_are_different_failures() {
 
 #[tokio::test]
 async fn metadata_can_contain_the_response() {
-    let worker = Served::start(|_| {}).await;
+    let worker = Served::start(&[]).await;
     let messages = json!([{"role": "user", "content": "a question of some length"}]);
     let body = json!({"model": "demo", "messages": messages, "metadata": {"covey_script": "exactly this"}});
     let answer = worker.post_json("/v1/chat/completions", &body).await;
@@ -306,7 +310,7 @@ async fn metadata_can_contain_the_response() {
 
 #[tokio::test]
 async fn rendered_prompts_have_the_ids_that_the_engine_computes() {
-    let worker = Served::start(|_| {}).await;
+    let worker = Served::start(&[]).await;
     let body = json!({"model": "demo", "messages": [{"role": "user", "content": "a question of some length"}]});
     let rendered = worker.post_json("/v1/chat/completions/render", &body).await;
     let ids = rendered["token_ids"].as_array().unwrap().clone();

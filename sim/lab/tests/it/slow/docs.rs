@@ -29,7 +29,7 @@ use covey_sim::scenario::file::{Overrides, Scenario};
 use parking_lot::Mutex;
 use rustix::process::{Pid, Signal, kill_process_group};
 
-use crate::process::binary;
+use crate::kit::*;
 
 const START: &str = include_str!("docs.sh");
 /// Time after which a page counts as stuck. The simulations of `make check-guides` take minutes.

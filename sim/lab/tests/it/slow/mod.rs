@@ -1,4 +1,6 @@
 //! Tests that take long or need other tools. `make test` skips them, and `make check` runs them.
 
 mod docs;
+#[cfg(target_os = "linux")]
+mod page_cost;
 mod prometheus;

@@ -19,7 +19,7 @@ async fn assert_turns_hit(path: &str, turns: &[Vec<Value>], request: impl Fn(Vec
     for flags in [&[][..], &tokenizer] {
         let worker = FakeWorker::start(|_| vec![chat_json_for(0, "hi")]).await;
         let gateway = gateway(&[&worker], flags).await;
-        ready(&gateway).await;
+        gateway.ready().await;
         let mut before = 0;
         for turn in 0..turns.len() {
             let predicted = send_to(&gateway, path, &request(turns[..=turn].concat())).await;

@@ -5,16 +5,13 @@
 
 mod server;
 
-use std::sync::Mutex;
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::Duration;
 
-use serde_json::{Value, json};
-use zeromq::{PubSocket, Socket as _, SocketSend as _, ZmqMessage};
+use serde_json::Value;
+use zeromq::Socket as _;
 
 use self::server::{Prometheus, Sample};
-use crate::fake::{FakeWorker, Recorded, Step, reply};
-use crate::gateway::{chat_body, client, secret};
-use crate::process::Process;
+use crate::kit::*;
 
 const RULES: &str = include_str!("../../../../../../gateway-plugin/ops/covey.rules.yml");
 const DASHBOARD: &str = include_str!("../../../../../../gateway-plugin/ops/covey.grafana.json");
@@ -33,109 +30,22 @@ fn fast_rules() -> String {
     RULES.lines().map(fast).collect::<Vec<_>>().join("\n") + "\n"
 }
 
-fn mesh(worker: &FakeWorker, secret: &str, events: &str) -> Vec<Process> {
-    let mut gateways: Vec<Process> = Vec::new();
-    for name in ["gw-a", "gw-b", "gw-c"] {
-        let seed = gateways.first().map(|first| {
-            let rest = first
-                .banner
-                .split(" udp ")
-                .nth(1)
-                .expect("a UDP address in the banner");
-            rest.split(' ').next().expect("an address").to_owned()
-        });
-        let mut flags = vec!["--mesh-name", name, "--mesh-secret-file", secret];
-        flags.extend([
-            "--mesh-listen",
-            "127.0.0.1:0",
-            "limits.health_interval = '200ms'",
-            "limits.probe_interval = '500ms'",
-        ]);
-        // The requests of this test exceed the capacity, so that there is a watermark.
-        flags.extend(["engines.capacity_tokens = 8000", events]);
-        flags.extend(seed.iter().flat_map(|seed| ["--mesh-seeds", seed.as_str()]));
-        gateways.push(Process::start(worker, &flags));
-    }
-    gateways
-}
-
 /// Publishes a batch of KV events five times per second until the end of the test.
-fn publish(mut engine: PubSocket) {
+fn publish(mut engine: Publisher) {
     tokio::spawn(async move {
-        for seq in 0u64.. {
-            let made = SystemTime::now()
-                .duration_since(UNIX_EPOCH)
-                .unwrap_or_default()
-                .as_secs_f64();
-            let tokens: Vec<u32> = (0..4).map(|nth| seq as u32 * 4 + nth).collect();
-            let event = (
-                "BlockStored",
-                [seq + 1],
-                None::<u64>,
-                tokens,
-                4u32,
-                None::<u32>,
-                "GPU",
-            );
-            let mut message = ZmqMessage::from("kv");
-            message.push_back(seq.to_be_bytes().to_vec().into());
-            message.push_back(
-                rmp_serde::to_vec(&(made, [event]))
-                    .expect("it encodes")
-                    .into(),
-            );
-            engine.send(message).await.expect("it sends");
+        for nth in 1.. {
+            engine.stored(4 * nth, 1).await;
             tokio::time::sleep(Duration::from_millis(200)).await;
         }
     });
 }
 
-/// Returns a worker that caches all prompts and reports cached tokens of four bytes.
-async fn caching_worker() -> FakeWorker {
-    let seen: Mutex<Vec<String>> = Mutex::default();
-    FakeWorker::start(move |request: &Recorded| -> Vec<Step> {
-        let body: Value = serde_json::from_slice(&request.body).expect("JSON");
-        let prompt = body["messages"][0]["content"]
-            .as_str()
-            .expect("a prompt")
-            .to_owned();
-        let common = |old: &String| {
-            old.bytes()
-                .zip(prompt.bytes())
-                .take_while(|(a, b)| a == b)
-                .count()
-        };
-        let mut seen = seen.lock().expect("not poisoned");
-        let cached = seen.iter().map(common).max().unwrap_or(0) / 4;
-        let usage = json!({"prompt_tokens": prompt.len() / 4, "completion_tokens": 5,
-            "prompt_tokens_details": {"cached_tokens": cached}});
-        seen.push(prompt);
-        let message = json!({"role": "assistant", "content": "an answer of some words"});
-        let choice = json!({"index": 0, "message": message, "finish_reason": "stop"});
-        vec![reply(
-            "200 OK",
-            "application/json",
-            &json!({"choices": [choice], "usage": usage}).to_string(),
-        )]
-    })
-    .await
-}
-
 /// Sends conversations. Each turn goes to another gateway.
 async fn traffic(gateways: &[Process]) {
-    let http = client();
     for turn in 1..=20_usize {
         for (at, gateway) in gateways.iter().enumerate() {
             let prompt = format!("conversation {} ", (at + turn) % 3).repeat(40 * turn);
-            let url = format!("http://{}/v1/chat/completions", gateway.listen);
-            let answer = http
-                .post(url)
-                .body(chat_body(&prompt, false).to_string())
-                .send()
-                .await
-                .expect("answered");
-            assert_eq!(answer.status(), 200);
-            answer.bytes().await.expect("a body");
+            gateway.ask(&prompt).await;
         }
         tokio::time::sleep(Duration::from_millis(150)).await;
     }
@@ -201,14 +111,17 @@ async fn every_panel_has_data(prometheus: &Prometheus) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_real_prometheus_reports_convergence_and_a_killed_gateway() {
-    let secret = secret();
-    let worker = caching_worker().await;
-    let mut engine = PubSocket::new();
-    let events = format!(
-        "w0.events = '{}'",
-        engine.bind("tcp://127.0.0.1:0").await.expect("it binds")
-    );
-    let gateways = mesh(&worker, secret.path.to_str().expect("a path"), &events);
+    let mesh = Mesh::new().unwrap();
+    let worker = Served::start(&[&format!("--model={MODEL}")]).await;
+    let engine = Publisher::start().await;
+    let settings = Process::settings("gateway", &[worker.engine.url()]).with(&[
+        "limits.health_interval = '200ms'",
+        "limits.probe_interval = '500ms'",
+        // The requests of this test exceed the capacity, so that there is a watermark.
+        "engines.capacity_tokens = 8000",
+        &format!("w0.events = '{}'", engine.endpoint),
+    ]);
+    let gateways = Process::members(&mesh, 3, &settings).await;
     let targets: Vec<&str> = gateways
         .iter()
         .map(|gateway| gateway.admin.as_str())
@@ -244,6 +157,7 @@ async fn a_real_prometheus_reports_convergence_and_a_killed_gateway() {
         .until("propagation has a quantile", quantile, 1)
         .await;
     let p99 = prometheus.query(quantile).await[0].value;
+    // This finds a wrong unit: the usual value is a few milliseconds.
     assert!(p99 > 0.0 && p99 < 1.0, "{p99}");
     eprintln!("propagation p99 by Prometheus: {:.1} ms", p99 * 1e3);
     prometheus
@@ -264,7 +178,7 @@ async fn a_real_prometheus_reports_convergence_and_a_killed_gateway() {
     let alerts = prometheus.query("ALERTS").await;
     assert!(alerts.is_empty(), "alerts in a healthy mesh: {alerts:?}");
 
-    gateways[2].signal("KILL");
+    gateways[2].signal(Signal::KILL);
     one_alert_names_the_killed_gateway(&prometheus).await;
 }
 
@@ -279,7 +193,7 @@ async fn one_alert_names_the_killed_gateway(prometheus: &Prometheus) {
         panic!("one cause must give one alert: {alerts}");
     };
     assert_eq!(alert["labels"]["alertname"], "CoveyGatewaySilent");
-    assert_eq!(alert["annotations"]["where"], "gw-c");
+    assert_eq!(alert["annotations"]["where"], "g2");
     let queries = panel_queries();
     let panel = queries.iter().find(|(title, _)| title == INCIDENTS);
     let (title, expr) = panel.expect("the panel exists");

@@ -1,15 +1,11 @@
 //! Starts a Prometheus server on a free port with an empty database, queries it over HTTP and kills it at the end.
 
-use std::net::TcpListener;
-use std::process::{Child, Command, Stdio};
+use std::process::Command;
 use std::time::{Duration, Instant};
 
 use serde_json::Value;
 
-use crate::gateway::client;
-
-/// Time limit for each expected condition.
-const TIMEOUT: Duration = Duration::from_secs(40);
+use crate::kit::*;
 
 /// A series at one moment.
 #[derive(Clone, Debug)]
@@ -19,17 +15,9 @@ pub(crate) struct Sample {
 }
 
 pub(crate) struct Prometheus {
-    child: Child,
+    _child: Child,
     url: String,
     http: reqwest::Client,
-    _folder: tempfile::TempDir,
-}
-
-impl Drop for Prometheus {
-    fn drop(&mut self) {
-        let _ = self.child.kill();
-        let _ = self.child.wait();
-    }
 }
 
 impl Prometheus {
@@ -44,48 +32,31 @@ impl Prometheus {
         );
         std::fs::write(folder.path().join("prometheus.yml"), config).expect("written");
         std::fs::write(folder.path().join("covey.rules.yml"), rules).expect("written");
-        // If another process takes the port first, the server does not become ready.
-        let free = TcpListener::bind("127.0.0.1:0")
-            .and_then(|taken| taken.local_addr())
-            .expect("a free port");
-        let child = Command::new("prometheus")
+        let free = free_address().unwrap();
+        let mut command = Command::new("prometheus");
+        command
             .args([
                 "--config.file=prometheus.yml",
                 "--storage.tsdb.path=data",
                 "--log.level=warn",
             ])
             .arg(format!("--web.listen-address={free}"))
-            .current_dir(folder.path())
-            .stdin(Stdio::null())
-            .spawn()
-            .expect("prometheus runs; it is in Debian's package `prometheus`");
-        let server = Self {
-            child,
-            url: format!("http://{free}"),
+            .current_dir(folder.path());
+        let mut child = Child::start("Prometheus", command, folder).unwrap();
+        let url = format!("http://{free}");
+        child.until_ok(&format!("{url}/-/ready")).await.unwrap();
+        Self {
+            _child: child,
+            url,
             http: client(),
-            _folder: folder,
-        };
-        let start = Instant::now();
-        while !server.is_ready().await {
-            assert!(
-                start.elapsed() < TIMEOUT,
-                "Prometheus does not become ready"
-            );
-            tokio::time::sleep(Duration::from_millis(50)).await;
         }
-        server
-    }
-
-    async fn is_ready(&self) -> bool {
-        let answer = self.http.get(format!("{}/-/ready", self.url)).send().await;
-        answer.is_ok_and(|answer| answer.status().is_success())
     }
 
     /// Returns the data of a request to the HTTP API.
     pub(crate) async fn api(&self, path: &str, params: &[(&str, &str)]) -> Value {
         let url = format!("{}/api/v1/{path}", self.url);
         let url = url::Url::parse_with_params(&url, params).expect("an address");
-        let answer = self.http.get(url).send().await.expect("Prometheus answers");
+        let answer = response_of(self.http.get(url)).await;
         let answer: Value = answer.json().await.expect("JSON");
         assert_eq!(answer["status"], "success", "{params:?}: {answer}");
         answer["data"].clone()
@@ -129,16 +100,12 @@ impl Prometheus {
         is_enough: impl Fn(usize) -> bool,
     ) -> Duration {
         let start = Instant::now();
-        loop {
-            let found = self.query(query).await;
-            if is_enough(found.len()) {
-                return start.elapsed();
-            }
-            assert!(
-                start.elapsed() < TIMEOUT,
-                "not within {TIMEOUT:?}: {what}: {query} returns {found:?}"
-            );
-            tokio::time::sleep(Duration::from_millis(100)).await;
-        }
+        until_read(
+            &format!("{what}: {query}"),
+            async || self.query(query).await,
+            |found| is_enough(found.len()),
+        )
+        .await;
+        start.elapsed()
     }
 }

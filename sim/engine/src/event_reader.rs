@@ -10,12 +10,12 @@ const MODEL: &str = "demo";
 
 /// Content of an engine's cache according to its events.
 #[derive(Clone, Debug)]
-pub struct Reader {
+pub struct EventReader {
     cache: EngineCache,
     block_tokens: u32,
 }
 
-impl Reader {
+impl EventReader {
     /// Creates a reader for an empty cache, with the hash key of a gateway without a mesh.
     #[must_use]
     pub fn new(block_tokens: u32) -> Self {

@@ -1,144 +1,122 @@
-//! [`FakeEngine`]: a scripted worker that describes itself, and rejects what an engine rejects.
+//! [`State`]: what a scripted worker reports about itself, and what it has received.
 //!
-//! Its pages are those of vLLM 0.32 and SGLang 0.5.23. It has no cache. Four bytes of a message are
-//! one token.
+//! Four bytes of a message are one token.
 
-use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use serde_json::{Value, json};
 
-use crate::fake::{FakeWorker, Recorded, Step, chat_json, chat_stream, reply, until};
+use super::recorded::Recorded;
+use super::step::{Step, chat_json, chat_stream, reply};
+
+/// The cache of a worker that does not describe itself, as a line of its metrics.
+pub const CAPACITY: &str =
+    "vllm:cache_config_info{block_size=\"16\",num_gpu_blocks=\"7500\"} 1.0\n";
 
 /// The engine whose pages a worker serves.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Dialect {
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Dialect {
+    /// It has only `/health`, and metrics without token counters.
+    #[default]
+    Plain,
+    /// vLLM 0.32.
     Vllm,
+    /// SGLang 0.5.23.
     Sglang,
 }
 
 /// State of an engine. A test can change it at any time.
-pub(crate) struct State {
-    pub(crate) dialect: Dialect,
+#[derive(Default)]
+pub struct State {
+    /// Determines its pages.
+    pub dialect: Dialect,
     /// Names of its one model. The first one is the parent of the adapters.
-    pub(crate) names: Vec<&'static str>,
-    pub(crate) adapters: Vec<&'static str>,
-    pub(crate) context_tokens: usize,
+    pub names: Vec<&'static str>,
+    /// Names of the loaded adapters.
+    pub adapters: Vec<&'static str>,
+    /// Longest prompt with its response.
+    pub context_tokens: usize,
     /// Whether it serves `/v1/models`.
-    pub(crate) lists_models: bool,
+    pub lists_models: bool,
     /// Port of its KV events, which have blocks of four tokens.
-    pub(crate) events_port: Option<u16>,
-    pub(crate) is_asleep: bool,
+    pub events_port: Option<u16>,
+    /// A sleeping engine holds its requests.
+    pub is_asleep: bool,
     /// Whether the token counters grow between any two reads.
-    pub(crate) is_generating: bool,
+    pub is_generating: bool,
     /// Number of running requests in its metrics.
-    pub(crate) running: usize,
-    pub(crate) health_delay: Duration,
+    pub running: usize,
+    /// Number of waiting requests in its metrics.
+    pub waiting: usize,
+    /// Start of its process in its metrics. A change is a restart.
+    pub start_time: &'static str,
+    /// Whether it accepts connections and does nothing else, like a stopped process.
+    pub is_stopped: bool,
+    /// HTTP status of `/health`.
+    pub health: u16,
+    /// Time until it answers `/health`.
+    pub health_delay: Duration,
     /// Replaces the response to valid requests.
-    pub(crate) response: Option<Vec<Step>>,
+    pub response: Option<Vec<Step>>,
     /// Number of valid requests, without resets.
-    pub(crate) accepted: usize,
+    pub accepted: usize,
     /// Number of requests that got 400 or 404.
-    pub(crate) rejected: usize,
-    pub(crate) resets: usize,
-    pub(crate) health_checks: usize,
-    model_reads: usize,
-    metric_reads: usize,
+    pub rejected: usize,
+    /// Number of requests to clear the cache.
+    pub resets: usize,
+    /// Health checks, and reads of its metrics and descriptions.
+    pub probes: Vec<Recorded>,
+    /// All other requests.
+    pub requests: Vec<Recorded>,
+    pub(super) answers_probes: bool,
+    pub(super) hangups: usize,
     tokens: usize,
 }
 
-pub(crate) struct FakeEngine {
-    pub(crate) worker: FakeWorker,
-    state: Arc<Mutex<State>>,
-}
-
-impl FakeEngine {
-    /// Starts an idle vLLM with a context of 32,768 tokens.
-    pub(crate) async fn start(model: &'static str) -> Self {
-        let state = Arc::new(Mutex::new(State {
-            dialect: Dialect::Vllm,
-            names: vec![model],
-            adapters: Vec::new(),
+impl State {
+    pub(super) fn new() -> Self {
+        Self {
             context_tokens: 32_768,
             lists_models: true,
-            events_port: None,
-            is_asleep: false,
             is_generating: true,
-            running: 0,
-            health_delay: Duration::ZERO,
-            response: None,
-            accepted: 0,
-            rejected: 0,
-            resets: 0,
-            health_checks: 0,
-            model_reads: 0,
-            metric_reads: 0,
-            tokens: 0,
-        }));
-        let shared = Arc::clone(&state);
-        let script =
-            move |request: &Recorded| shared.lock().expect("not poisoned").respond(request);
-        Self {
-            worker: FakeWorker::for_all_paths(script).await,
-            state,
+            start_time: "1764400000.5",
+            health: 200,
+            answers_probes: true,
+            ..Self::default()
         }
     }
 
-    /// Starts one engine for each entry.
-    pub(crate) async fn start_all(models: &[&'static str]) -> Vec<Self> {
-        futures_util::future::join_all(models.iter().map(|model| Self::start(model))).await
+    /// Records a request. If it is a probe, returns the response.
+    pub(super) fn receive(&mut self, request: &Recorded) -> Option<Vec<Step>> {
+        let may_be_probe = self.answers_probes && request.head.starts_with("GET ");
+        let page = may_be_probe.then(|| self.page(request.path())).flatten();
+        match page {
+            Some(_) => self.probes.push(request.clone()),
+            None => self.requests.push(request.clone()),
+        }
+        page
     }
 
-    pub(crate) fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().expect("not poisoned")
-    }
-
-    /// Waits until a single gateway has processed the present list of models.
-    pub(crate) async fn until_described(&self) {
-        // A gateway starts a read after it has processed the previous one.
-        let wanted = self.state().model_reads + 2;
-        until("the models are read", || self.state().model_reads >= wanted).await;
-    }
-
-    /// Waits until the metrics were read this many times from now on.
-    pub(crate) async fn until_probed(&self, times: usize) {
-        let wanted = self.state().metric_reads + times;
-        until("the metrics are read", || {
-            self.state().metric_reads >= wanted
-        })
-        .await;
-    }
-}
-
-pub(crate) fn urls(engines: &[FakeEngine]) -> Vec<String> {
-    engines.iter().map(|engine| engine.worker.url()).collect()
-}
-
-/// Returns the number of valid requests of each engine.
-pub(crate) fn accepted(engines: &[FakeEngine]) -> Vec<usize> {
-    engines
-        .iter()
-        .map(|engine| engine.state().accepted)
-        .collect()
-}
-
-/// Returns the number of requests that any engine has rejected.
-pub(crate) fn rejected(engines: &[FakeEngine]) -> usize {
-    engines.iter().map(|engine| engine.state().rejected).sum()
-}
-
-impl State {
-    fn respond(&mut self, request: &Recorded) -> Vec<Step> {
-        let target = request.head.split_whitespace().nth(1).unwrap_or_default();
-        let page = match (target.split('?').next().unwrap_or_default(), self.dialect) {
+    fn page(&mut self, path: &str) -> Option<Vec<Step>> {
+        Some(vec![match (path, self.dialect) {
             ("/health", _) => {
-                self.health_checks += 1;
-                return vec![Step::Pause(self.health_delay), text("")];
+                let response = reply(&format!("{} Health", self.health), "text/plain", "");
+                return Some(vec![Step::Pause(self.health_delay), response]);
             }
             ("/metrics", _) => text(&self.metrics()),
-            ("/v1/models", _) => self.models(),
+            ("/v1/models", Dialect::Vllm | Dialect::Sglang) if self.lists_models => self.models(),
             ("/kv_event_sources", Dialect::Vllm) => ok(&self.event_sources()),
             ("/server_info", Dialect::Sglang) => ok(&self.server_info()),
+            ("/v1/models" | "/kv_event_sources" | "/server_info" | "/get_server_info", _) => {
+                error("404 Not Found", "Not Found")
+            }
+            _ => return None,
+        }])
+    }
+
+    /// Answers a request as an engine would.
+    pub(super) fn respond(&mut self, request: &Recorded) -> Vec<Step> {
+        let page = match (request.path(), self.dialect) {
             ("/reset_prefix_cache", Dialect::Vllm) => {
                 self.resets += 1;
                 ok(&json!({"success": true}))
@@ -202,17 +180,13 @@ impl State {
 
     fn serves(&self, model: &str) -> bool {
         let adapter = match self.dialect {
-            Dialect::Vllm => model,
+            Dialect::Plain | Dialect::Vllm => model,
             Dialect::Sglang => model.split_once(':').map_or(model, |(_, adapter)| adapter),
         };
         self.names.contains(&model) || self.adapters.contains(&adapter)
     }
 
-    fn models(&mut self) -> Step {
-        self.model_reads += 1;
-        if !self.lists_models {
-            return error("404 Not Found", "Not Found");
-        }
+    fn models(&self) -> Step {
         let owner = if self.dialect == Dialect::Vllm {
             "vllm"
         } else {
@@ -222,7 +196,7 @@ impl State {
         // `root`.
         let card = |id: &str, parent: Option<&str>, context_tokens: Option<usize>| {
             json!({
-                "id": id, "object": "model", "created": self.model_reads, "owned_by": owner,
+                "id": id, "object": "model", "created": self.probes.len(), "owned_by": owner,
                 "root": "/model", "parent": parent, "max_model_len": context_tokens,
             })
         };
@@ -242,16 +216,19 @@ impl State {
     }
 
     fn metrics(&mut self) -> String {
-        self.metric_reads += 1;
+        let (waiting, start_time) = (self.waiting, self.start_time);
         self.tokens += usize::from(self.is_generating);
         let (tokens, running, block) = (self.tokens, self.running, self.block_tokens());
         let (awake, asleep) = (u8::from(!self.is_asleep), u8::from(self.is_asleep));
-        let model = format!("model_name=\"{}\"", self.names[0]);
+        let model = format!("model_name=\"{}\"", self.names.first().unwrap_or(&""));
         let series = match self.dialect {
+            Dialect::Plain => format!(
+                "{CAPACITY}vllm:num_requests_running {running}\nvllm:num_requests_waiting {waiting}\n"
+            ),
             Dialect::Vllm => format!(
                 "vllm:cache_config_info{{block_size=\"{block}\",num_gpu_blocks=\"7500\"}} 1.0\n\
                  vllm:num_requests_running{{engine=\"0\",{model}}} {running}.0\n\
-                 vllm:num_requests_waiting{{engine=\"0\",{model}}} 0.0\n\
+                 vllm:num_requests_waiting{{engine=\"0\",{model}}} {waiting}.0\n\
                  vllm:engine_sleep_state{{engine=\"0\",{model},sleep_state=\"awake\"}} {awake}.0\n\
                  vllm:engine_sleep_state{{engine=\"0\",{model},sleep_state=\"weights_offloaded\"}} {asleep}.0\n\
                  vllm:engine_sleep_state{{engine=\"0\",{model},sleep_state=\"discard_all\"}} 0.0\n\
@@ -266,10 +243,10 @@ impl State {
                  sglang:max_total_num_tokens{{{model}}} 120000.0\n\
                  sglang:page_size{{{model}}} {block}.0\n\
                  sglang:num_running_reqs{{{model}}} {running}.0\n\
-                 sglang:num_queue_reqs{{{model}}} 0.0\n"
+                 sglang:num_queue_reqs{{{model}}} {waiting}.0\n"
             ),
         };
-        format!("process_start_time_seconds 1764400000.5\n{series}")
+        format!("process_start_time_seconds {start_time}\n{series}")
     }
 
     fn event_sources(&self) -> Value {

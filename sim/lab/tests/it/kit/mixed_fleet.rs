@@ -10,7 +10,8 @@ use futures_util::future::join_all;
 use serde_json::json;
 use tokio::sync::OnceCell;
 
-use super::processes::{TIMEOUT, Worker};
+use super::served::Served;
+use super::wait::{TIMEOUT, until_read};
 
 const MODELS: [&str; 3] = ["llama", "qwen", "gemma"];
 const ADAPTER: &str = "sql";
@@ -48,24 +49,22 @@ struct Turn {
 }
 
 /// Starts two small and two large workers for each model. The last one is large.
-pub(crate) fn workers() -> Vec<Worker> {
-    let start = |nth: usize| {
+pub(crate) async fn workers() -> Vec<Served> {
+    let flags = |nth: usize| {
         let (size, tokens) = if nth % 4 < 2 {
             ("small", SMALL_TOKENS)
         } else {
             ("large", LARGE_TOKENS)
         };
         let model = MODELS[nth / 4];
-        let speed = "--decode-step-ms=2 --prefill-tokens-per-s=50000";
-        Worker::start(&format!(
-            "--id={size}-{nth} --model={model} --max-model-len={tokens} {speed}"
-        ))
+        let speed = "--decode-step-ms=2\n--prefill-tokens-per-s=50000";
+        format!("--id={size}-{nth}\n--model={model}\n--max-model-len={tokens}\n{speed}")
     };
-    (0..12).map(start).collect()
+    Served::fleet(12, flags).await
 }
 
 /// Sends all requests to `urls` in round robin, prints the results, and checks them.
-pub(crate) async fn check(title: &str, workers: &[Worker], urls: &[String]) {
+pub(crate) async fn check(title: &str, workers: &[Served], urls: &[String]) {
     let client = Client::new().unwrap();
     let (next, loaded) = (AtomicUsize::new(0), OnceCell::new());
     let user = async |nth: usize| {
@@ -112,33 +111,19 @@ pub(crate) async fn check(title: &str, workers: &[Worker], urls: &[String]) {
 }
 
 /// Loads the adapter, and waits until all gateways list it, as a deployment would.
-async fn load_adapter(client: &Client, worker: &Worker, urls: &[String]) {
-    let http = reqwest::Client::builder().no_proxy().build().unwrap();
-    let request = http.post(format!("{}/v1/load_lora_adapter", worker.url));
-    let response = request
-        .json(&json!({"lora_name": ADAPTER, "lora_path": ADAPTER}))
-        .send()
-        .await;
-    assert_eq!(response.unwrap().status(), 200);
+async fn load_adapter(client: &Client, worker: &Served, urls: &[String]) {
+    let body = json!({"lora_name": ADAPTER, "lora_path": ADAPTER}).to_string();
+    assert_eq!(worker.send("/v1/load_lora_adapter", &body).await.0, 200);
     let lists_it = async |url: &String| {
         let page = client.page(&format!("{url}/v1/models"), TIMEOUT).await;
         page.unwrap().contains(&format!("\"{ADAPTER}\""))
     };
-    let listed = async {
-        // One Envoy uses all pickers, so a single response is not enough.
-        let mut in_a_row = 0;
-        for url in urls.iter().cycle() {
-            in_a_row = if lists_it(url).await { in_a_row + 1 } else { 0 };
-            match in_a_row {
-                0 => tokio::time::sleep(Duration::from_millis(50)).await,
-                30 => break,
-                _ => {}
-            }
-        }
-    };
-    tokio::time::timeout(TIMEOUT, listed)
-        .await
-        .expect("all gateways list the adapter");
+    // One Envoy uses all pickers, so a single response is not enough.
+    let read = async || join_all(urls.iter().cycle().take(30).map(&lists_it)).await;
+    until_read("all gateways list the adapter", read, |all| {
+        !all.contains(&false)
+    })
+    .await;
 }
 
 /// Plays a conversation that starts with 800 tokens. One in five grows to 3,300 tokens, and the

@@ -1,0 +1,187 @@
+//! Gateways in this process, started like those of the command line.
+
+use std::ops::Deref;
+use std::sync::Arc;
+
+use clap::Parser;
+use covey::{Router, Worker};
+use covey_engine::scripted::FakeWorker;
+use covey_gateway::app::{Running, start};
+use covey_gateway::cli::args::{Cli, Command};
+use covey_gateway::config::ConfigSource;
+use covey_gateway::http::Fault;
+use covey_lab::launch::Settings;
+use serde_json::Value;
+
+use super::api::Api;
+use super::client::{MODEL, header, urls};
+use super::wait::{until, until_described, until_read};
+
+/// An entry of `extra` that leaves out the setting `models`.
+pub(crate) const NO_MODELS: &str = "models = []";
+
+/// Settings with which a gateway soon knows the changes of its workers.
+pub(crate) const FAST_PROBES: &str =
+    "limits.health_interval = '50ms'\nlimits.probe_interval = '100ms'";
+
+/// Returns the settings that all tests start from.
+pub(crate) fn settings(command: &'static str, urls: &[String]) -> Settings {
+    Settings::new(command, urls).with(&[
+        "listen = '127.0.0.1:0'",
+        "admin_listen = '127.0.0.1:0'",
+        &format!("models = ['{MODEL}']"),
+    ])
+}
+
+pub(crate) struct TestGateway {
+    pub(crate) running: Running,
+    api: Api,
+    /// Contains the configuration file `covey.toml`.
+    pub(crate) dir: tempfile::TempDir,
+}
+
+/// Starts a gateway on free ports in front of `workers`, with the names w0, w1, … For `extra`, see [`Settings::with`].
+pub(crate) async fn gateway(workers: &[&FakeWorker], extra: &[&str]) -> TestGateway {
+    let urls: Vec<String> = workers.iter().map(|worker| worker.url()).collect();
+    gateway_at(&urls, extra).await
+}
+
+pub(crate) async fn gateway_at(urls: &[String], extra: &[&str]) -> TestGateway {
+    start_with(
+        settings("gateway", urls).with(&["expose_decisions = true"]),
+        extra,
+    )
+    .await
+}
+
+/// Starts an endpoint picker on free ports.
+pub(crate) async fn picker_at(urls: &[String], extra: &[&str]) -> TestGateway {
+    start_with(settings("picker", urls), extra).await
+}
+
+/// Starts a prefix index for SGLang's router on free ports.
+pub(crate) async fn indexer_at(urls: &[String], extra: &[&str]) -> TestGateway {
+    start_with(settings("indexer", urls), extra).await
+}
+
+/// Starts a gateway, and waits until it has checked its workers. Without seeds, it also has their records then.
+async fn start_with(settings: Settings, extra: &[&str]) -> TestGateway {
+    let dir = tempfile::tempdir().unwrap();
+    let settings = settings.with(&[FAST_PROBES]).with(extra);
+    let flags = settings.write(dir.path()).unwrap();
+    let cli = Cli::try_parse_from(std::iter::once("covey".to_owned()).chain(flags))
+        .expect("the flags are valid");
+    let source: ConfigSource = match cli.command {
+        Command::Gateway(args) => Box::new(move || args.load()),
+        Command::Picker(args) => Box::new(move || args.load()),
+        Command::Indexer(args) => Box::new(move || args.load()),
+        Command::Status(_)
+        | Command::Diff(_)
+        | Command::Doctor(_)
+        | Command::Explain(_)
+        | Command::Trace(_)
+        | Command::HashKey { .. }
+        | Command::Workers(_) => {
+            panic!("not a gateway")
+        }
+    };
+    let config = source().expect("a valid configuration");
+    let running = start(config, source).await.expect("the gateway starts");
+    let gateway = TestGateway {
+        api: Api::new(running.listen(), running.admin_listen()),
+        running,
+        dir,
+    };
+    let router = gateway.router();
+    // Before this, requests find only a part of the workers.
+    until("all are checked", || router.unchecked_workers() == 0).await;
+    // A test can be about seeds that do not reply.
+    if !settings.has_seeds() {
+        gateway.until_recorded().await;
+    }
+    gateway
+}
+
+/// Starts a gateway without the setting `models`, and waits until it has read all workers.
+pub(crate) async fn gateway_for(workers: &[FakeWorker], extra: &[&str]) -> TestGateway {
+    let gateway = gateway_at(&urls(workers), &[&[NO_MODELS], extra].concat()).await;
+    gateway.ready().await;
+    futures_util::future::join_all(workers.iter().map(until_described)).await;
+    gateway
+}
+
+/// Sends a chat that must succeed. Returns the name of its worker.
+pub(crate) async fn worker_of(gateway: &TestGateway, body: &Value) -> String {
+    let response = gateway.chat(body).await;
+    let (status, worker) = (
+        response.status(),
+        header(&response, "x-covey-worker").to_owned(),
+    );
+    let text = response.text().await.expect("a body");
+    assert_eq!(status, 200, "from {worker:?}: {text}");
+    // A follow-up must not overtake the placement.
+    gateway.until_placed().await;
+    worker
+}
+
+impl Deref for TestGateway {
+    type Target = Api;
+    fn deref(&self) -> &Api {
+        &self.api
+    }
+}
+
+impl TestGateway {
+    pub(crate) fn mesh(&self) -> &covey_mesh::net::Mesh {
+        self.running.gateway().mesh()
+    }
+
+    pub(crate) fn faults(&self, fault: Fault) -> u64 {
+        self.running.gateway().counters().errors.get(fault.name())
+    }
+
+    pub(crate) fn placements(&self) -> u64 {
+        self.router().link().placements()
+    }
+
+    pub(crate) fn router(&self) -> &Arc<Router> {
+        self.running.gateway().router()
+    }
+
+    /// Returns the workers in the order of the configuration.
+    pub(crate) fn workers(&self) -> Vec<Arc<Worker>> {
+        self.router().roster().workers().cloned().collect()
+    }
+
+    /// Waits until the index has a record of each worker with metrics. Before this, placements are dropped.
+    async fn until_recorded(&self) {
+        let link = self.router().link();
+        let is_recorded = |worker: &Arc<Worker>| {
+            worker.last_report().is_none() || link.incarnation(worker.id()).counter > 0
+        };
+        until("the workers are recorded", || {
+            !link.is_stale() && self.workers().iter().all(is_recorded)
+        })
+        .await;
+    }
+
+    /// Waits until the index has the placements that were submitted so far.
+    pub(crate) async fn until_placed(&self) {
+        let mesh = self.running.gateway().mesh();
+        until("the placements are taken", || mesh.queued() == 0).await;
+        // The second status is from a later turn of the mesh thread than the one that has applied them.
+        mesh.fresh_status().await;
+        mesh.fresh_status().await;
+    }
+
+    /// Waits until the gateway is ready, and keeps the placements of requests.
+    pub(crate) async fn ready(&self) {
+        until_read(
+            "ready",
+            async || self.get("/readyz").await,
+            |it| it.0 == 200,
+        )
+        .await;
+        self.until_recorded().await;
+    }
+}

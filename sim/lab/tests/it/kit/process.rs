@@ -1,0 +1,244 @@
+//! The real binaries as processes.
+
+use std::ops::Deref;
+use std::process::{Command, Output};
+
+use covey_engine::scripted::FakeWorker;
+use covey_gateway::admin::MeshReport;
+use covey_gateway::status::{IncidentKind, difference};
+use covey_lab::launch::{Child, Gateway, Mesh, Settings, Wait};
+use rustix::process::Signal;
+
+use super::api::Api;
+use super::gateway::settings;
+use super::wait::until;
+
+/// Returns the path of `covey`. Its directory also contains `covey-sim`. `COVEY_BINARY` selects another build.
+pub(crate) fn binary() -> std::path::PathBuf {
+    if let Some(path) = std::env::var_os("COVEY_BINARY") {
+        return path.into();
+    }
+    let dir =
+        std::path::Path::new(env!("CARGO_BIN_EXE_covey-under-test")).with_file_name("under-test");
+    std::fs::create_dir_all(&dir).expect("a directory");
+    // The links can exist already.
+    let _ = std::os::unix::fs::symlink("../covey-under-test", dir.join("covey"));
+    let _ = std::os::unix::fs::symlink("../covey-sim", dir.join("covey-sim"));
+    dir.join("covey")
+}
+
+pub(crate) fn covey(args: &[&str]) -> Command {
+    let mut command = Command::new(binary());
+    command.args(args).env_clear();
+    command
+}
+
+pub(crate) fn covey_sim(args: &[&str]) -> Command {
+    let mut command = Command::new(env!("CARGO_BIN_EXE_covey-sim"));
+    command.args(args).env("COVEY_BINARY", binary());
+    command
+}
+
+/// Runs a command. Returns its exit code, its standard output and its standard error.
+pub(crate) fn output_of(command: &mut Command) -> (Option<i32>, String, String) {
+    let output = command.output().expect("it runs");
+    let text = |bytes| String::from_utf8_lossy(bytes).into_owned();
+    (
+        output.status.code(),
+        text(&output.stdout),
+        text(&output.stderr),
+    )
+}
+
+/// A gateway process. Dropping it kills the process.
+pub(crate) struct Process {
+    pub(crate) child: Child,
+    api: Api,
+}
+
+impl Deref for Process {
+    type Target = Api;
+    fn deref(&self) -> &Api {
+        &self.api
+    }
+}
+
+impl From<Gateway> for Process {
+    fn from(gateway: Gateway) -> Self {
+        Self {
+            api: Api::new(gateway.listen, gateway.admin),
+            child: gateway.child,
+        }
+    }
+}
+
+impl Process {
+    pub(crate) async fn start(worker: &FakeWorker, extra: &[&str]) -> Self {
+        Self::for_workers(&[worker], extra).await
+    }
+
+    /// Starts a gateway in front of `workers`, with the names w0, w1, … For `extra`, see [`Settings::with`].
+    pub(crate) async fn for_workers(workers: &[&FakeWorker], extra: &[&str]) -> Self {
+        Self::with_env(workers, extra, &[]).await
+    }
+
+    /// Does the same with environment variables.
+    pub(crate) async fn with_env(
+        workers: &[&FakeWorker],
+        extra: &[&str],
+        env: &[(&str, &str)],
+    ) -> Self {
+        let urls: Vec<_> = workers.iter().map(|worker| worker.url()).collect();
+        let mut command = covey(&[]);
+        command.envs(env.iter().copied());
+        Self::launch(command, &Self::settings("gateway", &urls).with(extra)).await
+    }
+
+    /// Starts a gateway in front of the workers at these URLs.
+    pub(crate) async fn at(urls: &[String], extra: &[&str]) -> Self {
+        Self::launch(covey(&[]), &Self::settings("gateway", urls).with(extra)).await
+    }
+
+    pub(crate) async fn indexer(urls: &[String], extra: &[&str]) -> Self {
+        Self::launch(covey(&[]), &Self::settings("indexer", urls).with(extra)).await
+    }
+
+    /// Starts a gateway after a command of the shell, such as `ulimit -n 256`.
+    pub(crate) async fn after(script: &str, worker: &FakeWorker, extra: &[&str]) -> Self {
+        let mut shell = Command::new("/bin/sh");
+        shell.args(["-c", &format!("{script} && exec \"$0\" \"$@\"")]);
+        shell.arg(binary()).env_clear();
+        Self::launch(
+            shell,
+            &Self::settings("gateway", &[worker.url()]).with(extra),
+        )
+        .await
+    }
+
+    /// Starts the members g0, g1, … of a mesh, and waits until each has a link to all others.
+    pub(crate) async fn members(mesh: &Mesh, count: usize, settings: &Settings) -> Vec<Self> {
+        let mut all = Vec::new();
+        for nth in 0..count {
+            let own = settings.clone().with(&[&mesh.member(&format!("g{nth}"))]);
+            all.push(Self::launch(covey(&[]), &own).await);
+            all[nth].started().await;
+        }
+        for one in &all {
+            super::api::until_metric(one, "covey_mesh_peer_linked", &[], (count - 1) as f64).await;
+        }
+        all
+    }
+
+    /// Returns the defaults of processes. Most tests have no load balancer that needs the drain delay.
+    pub(crate) fn settings(command: &'static str, urls: &[String]) -> Settings {
+        let decisions = format!("expose_decisions = {}", command == "gateway");
+        settings(command, urls).with(&["limits.drain_delay = '10ms'", &decisions])
+    }
+
+    pub(crate) async fn launch(command: Command, settings: &Settings) -> Self {
+        let mut process = Self::from(Gateway::start("covey", command, settings).unwrap());
+        process.listening().await;
+        // A test can be about seeds that do not reply.
+        if !settings.has_seeds() {
+            process.started().await;
+        }
+        process
+    }
+
+    /// Waits until the gateway serves its ports and handles signals. It then prints its addresses.
+    pub(crate) async fn listening(&mut self) {
+        let url = self.admin_url("/readyz");
+        self.child
+            .until_page(Wait::DEFAULT, &url, |_, _| true)
+            .await
+            .unwrap();
+        until("the banner", || {
+            self.child.log().contains(&self.admin_url(","))
+        })
+        .await;
+    }
+
+    /// Waits until the gateway has joined the mesh and checked its workers. Before this, requests find only a part of the
+    /// workers, and their placements are dropped.
+    pub(crate) async fn started(&self) {
+        let is_started =
+            |it: &str| it.starts_with("ready") || it.starts_with("no worker can be used");
+        self.until_page("/readyz", is_started).await;
+        // The second status is from a later turn of the mesh thread than the one that has recorded the workers.
+        self.page("/mesh").await;
+        self.page("/mesh").await;
+    }
+
+    /// Returns the resident memory: `VmRSS` now, `VmHWM` at its peak. Only Linux reports it, so it is 0 elsewhere.
+    pub(crate) fn memory_kib(&self, name: &str) -> u64 {
+        if !cfg!(target_os = "linux") {
+            return 0;
+        }
+        let status = std::fs::read_to_string(self.child.proc_directory().join("status")).unwrap();
+        let line = status.lines().find(|line| line.starts_with(name)).unwrap();
+        line.split_whitespace().nth(1).unwrap().parse().unwrap()
+    }
+
+    pub(crate) fn signal(&self, signal: Signal) {
+        self.child.signal(signal);
+    }
+
+    /// Waits until the process has ended successfully. Returns its log without the banner.
+    pub(crate) async fn finish(mut self) -> String {
+        let (code, log) = (self.child.exit_code().await.unwrap(), self.child.log());
+        assert!(
+            code == Some(0) && !log.contains("panicked"),
+            "{code:?}: {log}"
+        );
+        log.split_inclusive('\n')
+            .filter(|line| !line.starts_with("covey gateway: clients"))
+            .collect()
+    }
+
+    /// Sends SIGTERM, and [finishes](Self::finish).
+    pub(crate) async fn stop(self) -> String {
+        self.signal(Signal::TERM);
+        self.finish().await
+    }
+}
+
+/// Waits until the gateways of a mesh [have converged](has_converged).
+pub(crate) async fn until_converged(gateways: &[&Process]) {
+    for gateway in gateways {
+        gateway.started().await;
+    }
+    until("convergence", || {
+        gateways
+            .iter()
+            .all(|it| has_converged(it, gateways.len() - 1))
+    })
+    .await;
+}
+
+pub(crate) fn status(admin: &str, extra: &[&str]) -> Output {
+    covey(&[&["status", "--admin", admin], extra].concat())
+        .output()
+        .expect("it runs")
+}
+
+/// Returns whether `covey status` finds nothing wrong, and the replica is equal to those of `peers` other gateways at this moment. The
+/// verdict alone does not show this, because it has hysteresis.
+pub(crate) fn has_converged(gateway: &Process, peers: usize) -> bool {
+    let (code, report) = report(gateway);
+    let present = report.status.peers.iter().filter(|peer| !peer.left);
+    code == Some(0) && present.count() == peers && difference(&report.status).is_none()
+}
+
+/// Returns the exit code and the report of `covey status`.
+pub(crate) fn report(gateway: &Process) -> (Option<i32>, MeshReport) {
+    let output = status(&gateway.admin, &["--json"]);
+    let report = serde_json::from_slice(&output.stdout).expect("a report");
+    (output.status.code(), report)
+}
+
+/// Returns whether `covey status` names an incident of this kind, and exits with 1.
+pub(crate) fn has_incident(gateway: &Process, kind: IncidentKind) -> bool {
+    let (code, report) = report(gateway);
+    let mut incidents = report.assessment.incidents.iter();
+    code == Some(1) && incidents.any(|incident| incident.kind == kind.name())
+}
