@@ -90,6 +90,10 @@ impl Host {
         &self.config
     }
 
+    pub(super) fn has_manual_clock(&self) -> bool {
+        self.manual_us.get().is_some()
+    }
+
     /// Keeps all batches from now on.
     pub(super) fn keep_history(&self) -> History {
         Arc::clone(self.lock().history.get_or_insert_default())
@@ -157,7 +161,7 @@ impl Host {
 
     /// Runs the engine until the future is dropped.
     pub(super) async fn run(&self) {
-        if self.manual_us.get().is_some() {
+        if self.has_manual_clock() {
             return std::future::pending().await;
         }
         loop {

@@ -100,6 +100,10 @@ pub(super) fn render(ranks: &Ranks, models: &Models, is_awake: bool) -> String {
     let stats: Vec<Stats> = ranks.all().iter().map(|host| host.stats()).collect();
     let mut text = String::new();
     for (name, kind, help, value) in METRICS {
+        // From counters that stand still with the clock, gateways would conclude that the engine hangs.
+        if ranks.first().has_manual_clock() && name.ends_with("_tokens_total") {
+            continue;
+        }
         let _ = writeln!(text, "# HELP {name} {help}\n# TYPE {name} {kind}");
         for (rank, stats) in stats.iter().enumerate() {
             let _ = writeln!(

@@ -120,7 +120,7 @@ impl Fleet {
             sessions,
             workers,
             gateways: [one, two],
-_mesh: mesh,
+            _mesh: mesh,
             current: AtomicUsize::new(0),
             turns: Mutex::new(vec![Vec::new(); WORKERS]),
         }

@@ -1,7 +1,7 @@
 //! [`Lockstep`]: engines whose time stands still while the gateways owe them requests. Bursts are measured in steps of the engines, so a
 //! busy machine makes a test slower and does not change its result.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use covey_engine::Stats;
 use covey_engine::http::ManualClock;
@@ -14,10 +14,6 @@ use crate::kit::*;
 pub(crate) const WAITED: &str = "covey_gateway_waited_seconds_count";
 /// Requests that must wait in each engine while gateways hold others. They fill a free slot before a gateway can react.
 const WAITING_MIN: usize = 2;
-/// Longest wait for them. Gateways would eject an engine that computes nothing for a second, so it takes a step that is not measured.
-const PAUSE_MAX: Duration = Duration::from_millis(300);
-/// Number of such steps in one burst. Gateways that hold too many requests cause one for each step.
-const UNSUPPLIED_MAX: u32 = 40;
 
 /// Equal engines with one clock.
 pub(crate) struct Lockstep {
@@ -80,21 +76,13 @@ impl Lockstep {
 
     async fn run(&self, count: u64) -> Steps {
         let last = self.sum(|stats| stats.finished) + count;
-        let (mut total, mut waited, mut unsupplied) = (0_u32, 0, 0);
+        let (mut total, mut waited) = (0_u32, 0);
         while self.sum(|stats| stats.finished) < last {
             // Gateways measure the engines in real time, so these are never faster than their settings.
             sleep(self.step).await;
-            if self.until_supplied(last).await {
-                waited += last - self.sum(|stats| stats.finished + stats.running as u64);
-                total += 1;
-            } else {
-                unsupplied += 1;
-                assert!(
-                    unsupplied <= UNSUPPLIED_MAX,
-                    "gateways hold requests that an engine needs: {:?}",
-                    Vec::from_iter(self.clocks.iter().map(ManualClock::stats))
-                );
-            }
+            self.until_supplied(last).await;
+            waited += last - self.sum(|stats| stats.finished + stats.running as u64);
+            total += 1;
             self.clocks.iter().for_each(ManualClock::step);
         }
         Steps {
@@ -103,19 +91,16 @@ impl Lockstep {
         }
     }
 
-    /// Waits until requests wait in every engine, or until the engines have received `last` requests since their start. Returns
-    /// whether that happened within [`PAUSE_MAX`].
-    async fn until_supplied(&self, last: u64) -> bool {
-        let started = Instant::now();
-        let has_queue = |clock: &ManualClock| clock.stats().waiting >= WAITING_MIN;
-        let received = |stats: Stats| stats.finished + (stats.running + stats.waiting) as u64;
-        while self.sum(received) < last && !self.clocks.iter().all(has_queue) {
-            if started.elapsed() > PAUSE_MAX {
-                return false;
-            }
-            sleep(Duration::from_millis(1)).await;
-        }
-        true
+    /// Waits until requests wait in every engine, or until the engines have received `last` requests since their start.
+    /// No step is taken before, so a gateway that holds a request that an engine needs fails the test.
+    async fn until_supplied(&self, last: u64) {
+        let received = |stats: &Stats| stats.finished + (stats.running + stats.waiting) as u64;
+        let read = async || Vec::from_iter(self.clocks.iter().map(ManualClock::stats));
+        until_read("each engine has requests", read, |all| {
+            all.iter().map(received).sum::<u64>() >= last
+                || all.iter().all(|stats| stats.waiting >= WAITING_MIN)
+        })
+        .await;
     }
 
     fn sum(&self, value: impl Fn(Stats) -> u64) -> u64 {
