@@ -12,7 +12,6 @@ mod config;
 mod content;
 mod event;
 mod event_reader;
-mod free_queue;
 mod group;
 mod hasher;
 mod hit;

@@ -4,11 +4,13 @@
 //! block is never evicted, every block is either free or referenced, and cancelled requests release blocks in the same order as completed
 //! ones. Not here: the allocation of blocks to requests (`batch`).
 
+mod free_queue;
+
 use std::collections::hash_map::Entry;
 use std::sync::Arc;
 
+use self::free_queue::FreeQueue;
 use super::content::{BlockContent, BlockKey};
-use super::free_queue::FreeQueue;
 use super::hasher::FastMap;
 use super::offload::GroupBlock;
 

@@ -1,6 +1,6 @@
 //! [`FreeQueue`]: the blocks without references in the order of their eviction, like vLLM's `FreeKVCacheBlockQueue`.
 
-use super::pool::BlockId;
+use super::BlockId;
 
 /// A doubly linked ring over the numbers of the blocks. All changes take constant time.
 #[derive(Clone, Debug)]
