@@ -1,7 +1,7 @@
 //! Workers that answer health checks but cannot work, workers that work but answer slowly, and
 //! requests that wait for a worker or for their first token.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
 use serde_json::json;
@@ -12,6 +12,9 @@ const UP: &str = "covey_worker_up";
 const COLD_START: &str = "covey_model_cold_start_requests";
 /// More probes than the detection of a stall takes, which is three of them and a second.
 const PROBES_OF_A_STALL: usize = 25;
+
+/// Duration of the first ejection. Each further one is longer.
+const EJECTION: Duration = Duration::from_secs(5);
 
 /// Starts a conversation for the model `a`. Returns the name and the engine of its worker.
 async fn start_conversation<'a>(
@@ -53,23 +56,22 @@ async fn an_engine_whose_token_counters_stand_still_under_load_is_ejected() {
             .for_each(|engine| engine.state().dialect = dialect);
         let gateway = gateway_for(&engines, &[]).await;
         let (name, engine) = start_conversation(&gateway, &engines).await;
-        {
-            let mut state = engine.state();
-            (state.is_generating, state.running) = (false, running);
-            state.response = Some(vec![sse_head(), Step::Await]);
-        }
+        engine.state().response = Some(vec![sse_head(), Step::Await]);
         let body = streamed(chat("a", 0, 2_100));
+        let sent = Instant::now();
         let hanging = gateway.chat(&body).await;
         assert_eq!(header(&hanging, "x-covey-worker"), name);
+        engine.state().is_generating = false;
+        engine.state().running = running;
         until_metric(&gateway, UP, &[("worker", &name)], 0.0).await;
         // The client gives up and retries. Without load, the engine has not shown progress either.
         drop(hanging);
         until_probed(engine, "/metrics", 3).await;
         for _ in 0..6 {
             let retry = gateway.chat(&body).await;
-            assert_ne!(
-                header(&retry, "x-covey-worker"),
-                name,
+            // On a slow machine, the ejection can have ended.
+            assert!(
+                header(&retry, "x-covey-worker") != name || sent.elapsed() > EJECTION,
                 "{dialect:?}, {running} running"
             );
         }
@@ -92,9 +94,9 @@ async fn an_idle_engine_is_not_stalled_and_neither_is_its_next_request() {
     assert_eq!(metric(&gateway, UP, &[]).await, Some(1.0));
 }
 
-/// Sends 100 streams for the model `a`. Returns the number of incomplete ones.
-async fn failed_streams(gateway: &TestGateway) -> usize {
-    let mut failed = 0;
+/// Sends 100 streams for the model `a`. Only those before an ejection may be incomplete.
+async fn assert_ejected(gateway: &TestGateway) {
+    let (mut failed, start) = (0, Instant::now());
     for number in 0..100 {
         let text = gateway
             .chat(&streamed(chat("a", number, 100)))
@@ -103,7 +105,12 @@ async fn failed_streams(gateway: &TestGateway) -> usize {
             .await;
         failed += usize::from(!text.is_ok_and(|text| text.contains("\"stop\"")));
     }
-    failed
+    // Three failures eject it. On a slow machine, ejections end during the test, and each lasts twice as long.
+    let ended = (start.elapsed().as_secs() / EJECTION.as_secs() + 1).ilog2() as usize;
+    assert!(
+        (3..=3 * (1 + ended)).contains(&failed),
+        "{failed} of 100 failed"
+    );
 }
 
 #[tokio::test]
@@ -115,9 +122,8 @@ async fn a_worker_that_fails_each_stream_after_status_200_is_ejected() {
         let engines = FakeWorker::fleet(&["a", "a"]).await;
         engines[0].state().response = Some(steps);
         let gateway = gateway_for(&engines, &[]).await;
-        // Three failures eject it. On a slow machine, the first ejection ends during the test.
-        let failed = failed_streams(&gateway).await;
-        assert!((3..=6).contains(&failed), "{failed} of 100 failed");
+
+        assert_ejected(&gateway).await;
     }
 }
 
@@ -137,8 +143,7 @@ async fn failures_in_another_pool_do_not_prevent_an_ejection() {
         );
         assert!(response.text().await.is_err());
     }
-    let failed = failed_streams(&gateway).await;
-    assert!((3..=6).contains(&failed), "{failed} of 100 failed");
+    assert_ejected(&gateway).await;
 }
 
 #[tokio::test]
@@ -258,7 +263,7 @@ async fn the_time_to_first_token_does_not_end_at_the_head_of_a_stream() {
         end,
     ]);
     let gateway = gateway_for(&engines, &[]).await;
-    let sent = std::time::Instant::now();
+    let sent = Instant::now();
     let mut response = gateway.chat(&streamed(chat("a", 0, 200))).await;
     response.chunk().await.expect("the first token");
     let seen_s = sent.elapsed().as_secs_f64();

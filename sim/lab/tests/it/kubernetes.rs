@@ -2,9 +2,9 @@
 
 mod cluster;
 // Pods share a port, and only Linux has a loopback address for each of them.
-#[cfg(target_os = "linux")]
-mod flapping;
 mod incidents;
+#[cfg(target_os = "linux")]
+mod slow;
 
 use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;

@@ -55,6 +55,11 @@ const LABELS: &[&str] = &[
 
 /// Returns the metrics of a gateway that has a peer and has handled requests, when all series exist.
 async fn mesh_metrics() -> String {
+    metrics_with(&[]).await
+}
+
+/// Does the same, and also waits for samples of these metrics.
+async fn metrics_with(wanted: &[&str]) -> String {
     let (mesh, worker) = (
         Mesh::new().unwrap(),
         FakeWorker::start(|_| vec![chat_json_for(750, "hi")]).await,
@@ -72,18 +77,22 @@ async fn mesh_metrics() -> String {
     let two = gateway(&[&worker], &[&base, &mesh.member("two")]).await;
     one.ready().await;
     two.ready().await;
-    for gateway in [&one, &two] {
-        let answer = gateway.chat(&chat_body(&"x".repeat(3_000), false)).await;
-        assert_eq!(answer.status(), 200);
-        answer.bytes().await.expect("a body");
-        // A request with token ids has a prediction.
-        let ids = gateway
-            .post("/v1/completions")
-            .body("{\"prompt\": [1, 2, 3]}")
-            .send();
-        ids.await.expect("answered").bytes().await.expect("a body");
-    }
-
+    let mut polls = 0_u32;
+    let mut read = async || {
+        polls += 1;
+        // Requests during a stall of the mesh thread leave no samples. The replicas converge in the growing pauses.
+        for gateway in [&one, &two].iter().filter(|_| polls.is_power_of_two()) {
+            gateway.ask(&"x".repeat(3_000)).await;
+            // A request with token ids has a prediction.
+            status_of(
+                gateway
+                    .post("/v1/completions")
+                    .body("{\"prompt\": [1, 2, 3]}"),
+            )
+            .await;
+        }
+        two.page("/metrics").await
+    };
     let awaited = [
         "covey_mesh_converged 1",
         "covey_incident_active{",
@@ -94,14 +103,18 @@ async fn mesh_metrics() -> String {
         "covey_worker_incarnation{",
         "covey_worker_watermark_timestamp_seconds{",
     ];
-    two.until_page("/metrics", |text| {
-        let is_stale = |line: &str| {
-            line.starts_with("covey_feed_state{") && line.contains("state=\"stale\"} 1")
-        };
-        let is_there = |sample: &&str| text.lines().any(|line| line.starts_with(*sample));
-        awaited.iter().all(is_there) && text.lines().any(is_stale)
-    })
-    .await
+    let mut text = String::new();
+    let missing = async || {
+        text = read().await;
+        let is_stale =
+            |it: &str| it.starts_with("covey_feed_state{") && it.contains("state=\"stale\"} 1");
+        let mut missing = [&awaited, wanted].concat();
+        missing.retain(|sample| !text.lines().any(|line| line.starts_with(sample)));
+        missing.extend((!text.lines().any(is_stale)).then_some("a stale feed"));
+        missing
+    };
+    until_read("missing samples", missing, Vec::is_empty).await;
+    text
 }
 
 /// Returns the names of the samples.
@@ -139,7 +152,9 @@ fn alerts(text: &str) -> BTreeSet<&str> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn all_metrics_in_rules_and_dashboard_exist() {
-    let metrics = mesh_metrics().await;
+    let mut wanted = Vec::from_iter([RULES, RULE_TESTS, DASHBOARD].into_iter().flat_map(named));
+    wanted.retain(|name| !WITHOUT_SAMPLE.contains(name));
+    let metrics = metrics_with(&wanted).await;
     let mut served = served(&metrics);
     for name in WITHOUT_SAMPLE {
         assert!(metrics.contains(&format!("# TYPE {name} ")), "{name}");

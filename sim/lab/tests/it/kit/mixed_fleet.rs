@@ -8,10 +8,10 @@ use covey_lab::live::client::{Chat, Client, Failure, Form};
 use covey_sim::workload::Message;
 use futures_util::future::join_all;
 use serde_json::json;
-use tokio::sync::OnceCell;
+use tokio::sync::{OnceCell, Semaphore};
 
 use super::served::Served;
-use super::wait::{TIMEOUT, until_read};
+use super::wait::{TIMEOUT, is_full, until_read};
 
 const MODELS: [&str; 3] = ["llama", "qwen", "gemma"];
 const ADAPTER: &str = "sql";
@@ -67,6 +67,7 @@ pub(crate) async fn workers() -> Vec<Served> {
 pub(crate) async fn check(title: &str, workers: &[Served], urls: &[String]) {
     let client = Client::new().unwrap();
     let (next, loaded) = (AtomicUsize::new(0), OnceCell::new());
+    let pools = MODELS.map(|_| Semaphore::new(if is_full() { PARALLEL } else { 1 }));
     let user = async |nth: usize| {
         // A burst of new prompts would make follow-ups move for good reason.
         tokio::time::sleep(START_INTERVAL * nth as u32).await;
@@ -80,7 +81,9 @@ pub(crate) async fn check(title: &str, workers: &[Served], urls: &[String]) {
             } else {
                 MODELS[number % MODELS.len()]
             };
-            conversations.push(converse(&client, urls, model, number).await);
+            // The adapter is in the last pool.
+            let pool = &pools[MODELS.iter().position(|it| *it == model).unwrap_or(2)];
+            conversations.push(converse(&client, urls, pool, model, number).await);
         }
         conversations
     };
@@ -131,6 +134,7 @@ async fn load_adapter(client: &Client, worker: &Served, urls: &[String]) {
 async fn converse(
     client: &Client,
     urls: &[String],
+    pool: &Semaphore,
     model: &'static str,
     number: usize,
 ) -> Vec<Turn> {
@@ -156,9 +160,12 @@ async fn converse(
             messages: &messages,
             answer,
         };
+        // On a busy machine, simultaneous requests of a pool form queues, which make follow-ups move for good reason.
+        let permit = pool.acquire().await;
         let reply = client
             .send(&urls[(number + turn) % urls.len()], chat, form)
             .await;
+        drop(permit);
         turns.push(Turn {
             model,
             result: reply.map(|reply| (reply.engine, reply.prompt_tokens)),

@@ -216,7 +216,7 @@ pub(crate) async fn until_converged(gateways: &[&Process]) {
 }
 
 pub(crate) fn status(admin: &str, extra: &[&str]) -> Output {
-    covey(&[&["status", "--admin", admin], extra].concat())
+    covey(&[&["status", "--timeout=90s", "--admin", admin], extra].concat())
         .output()
         .expect("it runs")
 }

@@ -38,7 +38,7 @@ fn named<'s>(spans: &'s [Seen], name: &str) -> &'s Seen {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_request_is_a_child_of_the_clients_trace_with_the_decision() {
     let collector = Collector::start().await;
-    let worker = FakeWorker::start(|_| vec![chat_json("hi")]).await;
+    let worker = FakeWorker::start(|_| vec![chat_json_for(754, "hi")]).await;
     let process = Process::start(
         &worker,
         &[&format!("traces.endpoint = '{}'", collector.url())],
@@ -284,7 +284,7 @@ async fn a_silent_collector_delays_no_request_and_the_queue_is_bounded() {
     assert_within(longest, 2);
     // Requests that waited for the collector could not overflow the queue.
     let read = async || {
-        self::longest(&process, 100).await;
+        futures_util::future::join_all((0..50).map(|_| self::longest(&process, 10))).await;
         counted(&process, "dropped").await
     };
     until_read("dropped spans", read, |it| *it > 0).await;

@@ -2,8 +2,7 @@
 
 mod cli;
 mod control;
-mod demo;
-mod events;
+pub(crate) mod demo;
 mod feeds;
 mod fleet;
 mod hybrid;

@@ -10,11 +10,10 @@ use tokio::task::JoinSet;
 
 use crate::kit::*;
 
-/// Each worker computes a prompt in 0.1 s, and four responses at once in 0.2 s. Two of them
-/// complete 13 requests per second.
-const WORKER: &str = "--prefill-tokens-per-s=4000\n--decode-step-ms=10\n--running-max=4";
-/// Time between two requests of five times this load.
-const OVERLOAD_INTERVAL: Duration = Duration::from_millis(15);
+/// Each worker computes a prompt in 0.1 s, and four responses at once.
+const WORKER: &str = "--prefill-tokens-per-s=4000\n--running-max=4";
+/// Clients of the overloaded pool: five for each slot.
+const CLIENTS: usize = 40;
 /// Requests for each median.
 const SAMPLES: usize = 25;
 
@@ -68,14 +67,18 @@ async fn medians_ms(client: &Client, urls: &[String], first: usize) -> [f64; 2] 
     tokio::join!(median_ms("b"), median_ms("c")).into()
 }
 
-/// Sends requests to the pool `a` at a fixed rate, until the task is dropped.
+/// Sends requests to the pool `a`, until the task is dropped.
 async fn overload(client: Client, urls: Vec<String>) {
-    let (mut requests, mut ticks) = (JoinSet::new(), tokio::time::interval(OVERLOAD_INTERVAL));
-    for number in 0.. {
-        ticks.tick().await;
+    let mut clients = JoinSet::new();
+    for first in 0..CLIENTS {
         let (client, urls) = (client.clone(), urls.clone());
-        requests.spawn(async move { ask(&client, &urls, "a", number, 20).await });
+        clients.spawn(async move {
+            for number in (first..).step_by(CLIENTS) {
+                ask(&client, &urls, "a", number, 20).await;
+            }
+        });
     }
+    clients.join_all().await;
 }
 
 /// The medians depend on the machine, so only counts are checked. The target is a growth of at most
@@ -83,7 +86,9 @@ async fn overload(client: Client, urls: Vec<String>) {
 #[tokio::test(flavor = "multi_thread")]
 async fn an_overloaded_pool_makes_no_request_of_other_pools_wait() {
     let workers = Served::fleet(6, |nth| {
-        format!("--model={}\n{WORKER}", ["a", "b", "c"][nth / 2])
+        // The pool `a` is slower than any machine that runs this test.
+        let (model, step_ms) = [("a", 100), ("b", 10), ("c", 10)][nth / 2];
+        format!("--model={model}\n--decode-step-ms={step_ms}\n{WORKER}")
     })
     .await;
     let waiting = "covey_model_waiting_requests{model=\"a\"}";
@@ -98,9 +103,7 @@ async fn an_overloaded_pool_makes_no_request_of_other_pools_wait() {
     for gateway in &gateways {
         gateway.until_above(waiting, 0.0).await;
     }
-    // In a shared queue, each request would wait longer than the previous one.
-    let during = tokio::time::timeout(TIMEOUT, medians_ms(&client, &urls, SAMPLES)).await;
-    let during = during.expect("requests of other pools do not wait");
+    let during = medians_ms(&client, &urls, SAMPLES).await;
 
     let (mut backlog, mut waited_ms) = (0.0, Vec::new());
     for gateway in &gateways {

@@ -1,6 +1,7 @@
 //! Tests that take long or need other tools. `make test` skips them, and `make check` runs them.
 
 mod docs;
+mod events;
 #[cfg(target_os = "linux")]
 mod page_cost;
 mod prometheus;

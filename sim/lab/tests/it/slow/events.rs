@@ -3,8 +3,8 @@
 
 use serde_json::Value;
 
-use super::demo::play;
 use crate::kit::*;
+use crate::sim::demo::play;
 
 /// Runs the scenario with a fault. No request may fail, and no gateway may show blocks that the engine did not have.
 fn with_fault(fault: &str, args: &[&str]) -> (Value, String) {
