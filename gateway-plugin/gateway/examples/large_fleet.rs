@@ -14,13 +14,13 @@ use std::time::{Duration, Instant};
 use covey_crdt::id::{BootId, GatewayName, Incarnation, ReplicaId, WorkerId};
 use covey_crdt::timestamp::WallMs;
 use covey_gateway::dashboard::History;
-use covey_gateway::status::{SnapshotBuilder, SnapshotInput, Source, WorkerIndex, WorkerView};
 use covey_mesh::feed::Role;
 use covey_mesh::input::{Input, Local, MonoTime};
 use covey_mesh::limits::SUMMARY_WORKERS;
 use covey_mesh::node::{Node, NodeConfig};
 use covey_mesh::status::Phase;
 use covey_mesh::summary::{FeedSeen, GatewayReport, PeerSeen, Reported, Summary, WorkerSeen};
+use covey_status::{SnapshotBuilder, SnapshotInput, Source, WorkerIndex, WorkerView};
 use xxhash_rust::xxh3::xxh3_64;
 
 const GATEWAYS: u64 = 64;

@@ -4,13 +4,12 @@
 
 use std::collections::BTreeMap;
 
-use serde::{Deserialize, Serialize};
-
-use crate::status::text::duration;
-use crate::status::{
+use covey_status::text::duration;
+use covey_status::{
     FeedCounts, GatewayView, Incident, MeshSnapshot, ModelView, ResultsView, SILENT_MS_MAX,
     Serving, ServingView, Verdict,
 };
+use serde::{Deserialize, Serialize};
 
 /// State of the whole mesh, as one gateway sees it. Times are milliseconds since 1970.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]

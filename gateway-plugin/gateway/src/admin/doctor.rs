@@ -8,6 +8,7 @@ use axum::Json;
 use axum::extract::State;
 use covey::ANY_MODEL;
 use covey::fleet::{ModelCard, Models};
+use covey_status::{Incident, PoolDetails, SelfCheckView, WorkerDetails};
 use serde::{Deserialize, Serialize};
 
 use super::Assessment;
@@ -15,7 +16,6 @@ use crate::clock::unix_ms;
 use crate::config::Config;
 use crate::dashboard::History;
 use crate::gateway::Gateway;
-use crate::status::{Incident, PoolDetails, SelfCheckView, WorkerDetails};
 
 /// Predictions of a gateway.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

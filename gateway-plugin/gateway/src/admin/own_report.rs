@@ -1,6 +1,6 @@
 //! [`OwnReport`]: builds the [`RoutingStats`] that this gateway sends to the others.
 //!
-//! It adds the settings and problems of the process to those of its router ([`crate::status::own`]): discovery, refusals and the mesh thread.
+//! It adds the settings and problems of the process to those of its router ([`covey_status::own`]): discovery, refusals and the mesh thread.
 
 use std::collections::BTreeMap;
 
@@ -9,13 +9,13 @@ use covey_mesh::input::{Problem, RoutingStats, short_text};
 use covey_mesh::limits::SEQ_MAX;
 use covey_mesh::net::{LinkFailure, NetSnapshot, RefusalCause, SavedState, WireVersions};
 use covey_mesh::status::Status;
+use covey_status::own::{OwnProblems, RecentIncrease, problem, shared_settings, short_hash};
+use covey_status::text::plural;
+use covey_status::{IncidentKind, SECRETS_SETTING, VERSION_SETTING};
 use strum::VariantArray as _;
 
 use crate::config::{ClientProtocol, Service};
 use crate::gateway::Gateway;
-use crate::status::own::{OwnProblems, RecentIncrease, problem, shared_settings, short_hash};
-use crate::status::text::plural;
-use crate::status::{IncidentKind, SECRETS_SETTING, VERSION_SETTING};
 
 /// The state between two reports.
 #[derive(Debug, Default)]

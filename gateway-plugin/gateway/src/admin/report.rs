@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use covey::RoutingMode;
 use covey::router::Outcome;
 use covey_mesh::status::Status;
+use covey_status::{PoolDetails, WorkerDetails};
 use serde::{Deserialize, Serialize};
 use strum::VariantArray as _;
 
@@ -14,7 +15,6 @@ use crate::dashboard::History;
 use crate::gateway::Gateway;
 use crate::http::Fault;
 use crate::lifecycle::Readiness;
-use crate::status::{PoolDetails, WorkerDetails};
 use crate::telemetry::Latency;
 
 /// Summary of a histogram.

@@ -4,9 +4,8 @@ use std::collections::BTreeMap;
 
 use covey_mesh::status::Status;
 use covey_mesh::summary::MeshView;
+use covey_status::{SECRETS_SETTING, VERSION_SETTING};
 use serde::{Deserialize, Serialize};
-
-use crate::status::{SECRETS_SETTING, VERSION_SETTING};
 
 /// Names of gateways by a value that they report. A gateway without a current report has the value [`Self::UNKNOWN`].
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

@@ -31,12 +31,13 @@ pub(crate) async fn serve(
     router: Router,
     stopped: watch::Receiver<bool>,
 ) {
-    let serve = |stream, slot| connected((stream, slot), router.clone(), stopped.clone());
+    let serve = |stream, slot| connected(stream, slot, router.clone(), stopped.clone());
     accept(listener, budget, stopped.clone(), serve).await;
 }
 
 async fn connected(
-    (stream, slot): (TcpStream, Arc<Slot>),
+    stream: TcpStream,
+    slot: Arc<Slot>,
     router: Router,
     mut stopped: watch::Receiver<bool>,
 ) {

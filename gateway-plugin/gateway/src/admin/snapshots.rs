@@ -10,6 +10,10 @@ use std::time::Duration;
 use covey::WorkerId;
 use covey_mesh::input::Local;
 use covey_mesh::status::{Phase, Status};
+use covey_status::{
+    LAST_SEEN_MS_MAX, ModelView, SnapshotBuilder, SnapshotInput, Source, Viewer, WorkerIndex,
+    WorkerView,
+};
 use futures_util::FutureExt as _;
 use tokio::task::{JoinError, spawn_blocking};
 use tokio::time::{MissedTickBehavior, interval, sleep};
@@ -19,10 +23,6 @@ use super::own_report::OwnReport;
 use crate::clock::unix_ms;
 use crate::dashboard::History;
 use crate::gateway::Gateway;
-use crate::status::{
-    LAST_SEEN_MS_MAX, ModelView, SnapshotBuilder, SnapshotInput, Source, Viewer, WorkerIndex,
-    WorkerView,
-};
 
 /// Pause between two checks for changes.
 const CHECK_PAUSE: Duration = Duration::from_millis(250);
@@ -125,7 +125,7 @@ fn important_state(status: &Status, silent_ms: u64) -> Vec<(String, Option<Phase
     state.extend(status.peers.iter().map(|peer| {
         let reachable = peer.last_seen_ms.is_some_and(|ms| ms <= LAST_SEEN_MS_MAX);
         // Ops of the last second are in flight. They must not cause a snapshot each.
-        let recent = |ms: Option<u64>| ms.is_some_and(|ms| ms < crate::status::LAG_MS_MAX);
+        let recent = |ms: Option<u64>| ms.is_some_and(|ms| ms < covey_status::LAG_MS_MAX);
         let agrees =
             peer.digest == status.digest || (recent(peer.lag_ms) && recent(peer.their_lag_ms));
         (

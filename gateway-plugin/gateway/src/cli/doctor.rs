@@ -6,6 +6,7 @@ mod record;
 use std::fmt::Write as _;
 
 use covey::fleet::{Diagnosis, FeedState};
+use covey_status::{PoolDetails, SelfCheckView, WorkerDetails};
 use serde::Serialize;
 
 use self::capture::Replayed;
@@ -15,7 +16,6 @@ use super::fleet::models;
 use super::incidents;
 use crate::admin::DoctorReport;
 use crate::admin::printable::{json_line, printable_report};
-use crate::status::{PoolDetails, SelfCheckView, WorkerDetails};
 
 /// Requests the report of a gateway, or records or replays a capture. Returns whether nothing needs attention, and the text to print.
 ///

@@ -2,7 +2,7 @@
 
 use std::fmt::Write as _;
 
-use crate::status::{PoolDetails, WorkerDetails};
+use covey_status::{PoolDetails, WorkerDetails};
 
 /// Returns a table with one line for each worker.
 pub(super) fn worker_table(workers: &[WorkerDetails]) -> String {
@@ -78,7 +78,7 @@ pub(super) fn pool_line(pool: &PoolDetails) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::status::WorkerView;
+    use covey_status::WorkerView;
 
     #[test]
     fn each_worker_has_a_line_with_its_models_and_the_reason_why_it_is_not_eligible() {

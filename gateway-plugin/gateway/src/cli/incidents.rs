@@ -2,8 +2,8 @@
 
 use std::fmt::Write as _;
 
-use crate::status::Incident;
-use crate::status::text::duration;
+use covey_status::Incident;
+use covey_status::text::duration;
 
 /// Largest number of incidents in a text.
 const SHOWN_MAX: usize = 10;

@@ -1,10 +1,12 @@
 //! `covey status`: the two verdicts, the incidents and the results of the mesh; then its gateways and workers.
 //!
-//! Each list has a bounded length, and starts with the unusual entries. The verdicts are determined in [`crate::status`].
+//! Each list has a bounded length, and starts with the unusual entries. The verdicts are determined in [`covey_status`].
 
 use std::fmt::Write as _;
 
 use covey_mesh::status::{PeerStatus, Phase};
+use covey_status::text::{duration, list};
+use covey_status::{FeedCounts, Verdict, difference, phase_name};
 
 use super::client::{AdminClient, ToolError};
 use super::fleet::{pool_line, worker_table};
@@ -13,8 +15,6 @@ use crate::admin::printable::{json_line, printable_report};
 use crate::admin::{Assessment, MeshReport, Rollout};
 use crate::cli::args::StatusArgs;
 use crate::dashboard::results_text;
-use crate::status::text::{duration, list};
-use crate::status::{FeedCounts, Verdict, difference, phase_name};
 
 /// Largest number of entries of a list.
 const ROWS_MAX: usize = 10;

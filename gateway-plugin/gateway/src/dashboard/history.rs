@@ -7,14 +7,13 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
+use covey_status::archive::{Archive, Encoded};
+use covey_status::{FoundWorkers, MeshSnapshot, WorkerIndex};
 use futures_util::Stream;
 use futures_util::stream::unfold;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::watch;
 use tokio::time::timeout;
-
-use crate::status::{FoundWorkers, MeshSnapshot, WorkerIndex};
-use covey_status::archive::{Archive, Encoded};
 
 /// Largest number of concurrent readers. Others are refused.
 pub const CLIENTS_MAX: usize = 64;
@@ -267,7 +266,7 @@ mod tests {
         assert_eq!(next(&mut slow).await, Some(11));
         let text = "x".repeat(BYTES_MAX / 4);
         for seq in 0..6 {
-            let source = crate::status::Source {
+            let source = covey_status::Source {
                 cluster: text.clone(),
                 ..Default::default()
             };

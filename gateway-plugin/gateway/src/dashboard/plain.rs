@@ -3,9 +3,10 @@
 
 use std::fmt::Write as _;
 
+use covey_status::text::duration;
+use covey_status::{GatewayView, MeshSnapshot, SILENT_MS_MAX, phase_name};
+
 use super::{assets, results_text};
-use crate::status::text::duration;
-use crate::status::{GatewayView, MeshSnapshot, SILENT_MS_MAX, phase_name};
 
 pub(super) const STYLE: &str = include_str!("plain.css");
 
@@ -235,7 +236,7 @@ mod tests {
     use covey_mesh::status::Phase;
 
     use super::*;
-    use crate::status::{
+    use covey_status::{
         EventView, FeedView, Incident, LinkView, ListedWorker, ModelView, Serving, Verdict,
         VerdictView, WorkerView,
     };

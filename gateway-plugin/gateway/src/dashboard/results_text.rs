@@ -1,6 +1,6 @@
 //! Results of requests and cache curves as text, for `/plain` and `covey status`.
 
-use crate::status::{ModelView, ResultsView};
+use covey_status::{ModelView, ResultsView};
 
 /// Heads of the columns of [`rows`].
 pub(crate) const HEAD: [&str; 6] = [

@@ -6,11 +6,11 @@
 use covey_crdt::hash::HashKey;
 use covey_mesh::input::Problem;
 use covey_mesh::net::{Mesh, Secrets};
+use covey_status::own::problem;
+use covey_status::{IncidentKind, SecretProblem};
 use tracing::{info, warn};
 
 use crate::config::{ClientProtocol, Config, MeshKeys};
-use crate::status::own::problem;
-use crate::status::{IncidentKind, SecretProblem};
 
 /// The secrets that the mesh uses, and what is wrong with their files.
 pub(crate) struct Rotation {

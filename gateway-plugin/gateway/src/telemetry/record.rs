@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 use axum::http::{HeaderMap, Response};
 use covey::fleet::{ModelCard, Models};
 use covey::{Api, Decision, Lease, Request, Work};
+use covey_status::own::PoolCounters;
 use parking_lot::Mutex;
 use tracing::info;
 use xxhash_rust::xxh3::xxh3_64;
@@ -24,7 +25,6 @@ use crate::config::Config;
 use crate::http::fault::Fault;
 use crate::http::keys::KeyUsage;
 use crate::http::request_id::{RequestId, RequestIds};
-use crate::status::own::PoolCounters;
 use crate::traffic::recorders::Recorders;
 use crate::traffic::sample::Sample;
 

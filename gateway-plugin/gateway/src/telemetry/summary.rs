@@ -5,11 +5,11 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use covey::{ModelName, Role};
+use covey_status::own::Ended;
+use covey_status::trace::CLIENT_CLOSED;
 
 use super::attempt::{Attempt, Ending, Tokens};
 use crate::http::fault::Fault;
-use crate::status::own::Ended;
-use crate::traffic::CLIENT_CLOSED;
 
 /// The events of a request so far.
 #[derive(Default)]

@@ -10,6 +10,4 @@ pub(crate) mod recorders;
 #[cfg(feature = "server")]
 pub(crate) mod sample;
 
-#[cfg(feature = "server")]
-pub(crate) use covey_status::trace::CLIENT_CLOSED;
 pub use covey_status::trace::{Header, Line, Summary, TracedRequest, VERSION};

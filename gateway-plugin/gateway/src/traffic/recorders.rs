@@ -8,12 +8,12 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use covey_crdt::hash::BlockHash;
+use covey_status::trace::TracedRequest;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 use tokio::time::timeout_at;
 
-use super::TracedRequest;
 use super::known_blocks::KnownBlocks;
 
 /// Most recorders at the same time.

@@ -6,8 +6,8 @@ use covey::fleet::ModelCard;
 use covey::{Client, Lease, Request, Work};
 use covey_crdt::hash::BlockHash;
 use covey_mesh::inspection::Hex64;
+use covey_status::trace::TracedRequest;
 
-use super::TracedRequest;
 use super::recorders::{Recorders, Tap};
 use crate::telemetry::summary::Summary;
 

@@ -4,10 +4,10 @@ use std::fmt::Write as _;
 
 use covey_mesh::inspection::{Difference, Hex128};
 use covey_mesh::status::Phase;
+use covey_status::phase_name;
 use serde::{Deserialize, Serialize};
 
 use crate::admin::printable::printable_report;
-use crate::status::phase_name;
 
 /// Largest number of differences in the text. The JSON contains all of them.
 const LISTED_MAX: usize = 40;

@@ -1,9 +1,10 @@
 //! The text of `covey status`: its order, its length for large fleets, and that its parts agree.
 
-use super::*;
-use crate::status::{
+use covey_status::{
     CurveView, Incident, ModelView, ResultsView, Serving, Severity, WorkerDetails, WorkerView,
 };
+
+use super::*;
 
 /// Returns the report of a converged mesh under load: ops are in flight, so all digests differ.
 fn mesh(gateways: usize, workers: usize) -> MeshReport {

@@ -10,12 +10,12 @@ use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 
 use covey_mesh::inspection::Hex64;
+use covey_status::trace::{Header, Line, Summary, TracedRequest};
 use ring::hmac;
 use ring::rand::SystemRandom;
 
 use super::super::client::ToolError;
 use crate::traffic::known_blocks::KnownBlocks;
-use crate::traffic::{Header, Line, Summary, TracedRequest};
 
 /// Most models that are counted. Any process may listen at an address.
 const MODELS_MAX: usize = 1_000;

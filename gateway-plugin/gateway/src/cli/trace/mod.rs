@@ -12,6 +12,7 @@ use std::future::pending;
 use std::io::Write as _;
 use std::time::{Duration, Instant};
 
+use covey_status::trace::{Header, VERSION};
 use futures_util::future::{join_all, try_join_all};
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::time::sleep;
@@ -22,7 +23,6 @@ use super::args::TraceArgs;
 use super::client::{ToolError, read_token};
 use crate::admin::printable::printable;
 use crate::clock::unix_ms;
-use crate::traffic::{Header, VERSION};
 
 /// Longest wait for the requests that are in flight at the end of a recording.
 const IN_FLIGHT_WAIT: Duration = Duration::from_secs(60);

@@ -5,11 +5,11 @@ use std::path::Path;
 use std::time::Duration;
 
 use bytesize::ByteSize;
+use covey_status::trace::Summary;
 
 use super::file::Totals;
 use super::stream::Stream;
 use crate::admin::printable::printable;
-use crate::traffic::Summary;
 
 /// Returns the requests that the file lacks.
 pub(super) fn summary(streams: &[Stream]) -> Summary {

@@ -4,9 +4,9 @@
 
 use std::fmt::Error;
 
+use covey_status::{Incident, IncidentKind, MeshSnapshot, Serving};
 use strum::VariantArray as _;
 
-use crate::status::{Incident, IncidentKind, MeshSnapshot, Serving};
 use crate::telemetry::page::Page;
 
 /// Largest number of characters in the label `where`.

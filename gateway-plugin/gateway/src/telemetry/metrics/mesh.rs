@@ -6,10 +6,10 @@ use std::fmt::Error;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use covey_mesh::status::{Phase, Status};
+use covey_status::{MeshSnapshot, SILENT_MS_MAX, Verdict, phase_name};
 use strum::VariantArray as _;
 
 use super::incidents;
-use crate::status::{MeshSnapshot, SILENT_MS_MAX, Verdict, phase_name};
 use crate::telemetry::page::{Page, flag};
 use covey::router::{DELAY_BOUNDS_MS, MeshEventCounts};
 

@@ -18,6 +18,7 @@ use std::sync::Arc;
 
 use covey::Covey;
 use covey_mesh::status::Status;
+use covey_status::MeshSnapshot;
 
 use super::counters::{Counters, KeyCounters};
 use super::page;
@@ -25,7 +26,6 @@ use super::record::Telemetry;
 use crate::http::budgets::Budgets;
 use crate::http::keys::KeyUsage;
 use crate::lifecycle::Lifecycle;
-use crate::status::MeshSnapshot;
 
 /// The parts of a gateway that one scrape reads.
 pub(crate) struct Scrape {
@@ -123,7 +123,7 @@ mod tests {
     use covey_mesh::status::{PeerStatus, Phase};
 
     use super::*;
-    use crate::status::{GatewayView, VerdictView};
+    use covey_status::{GatewayView, VerdictView};
 
     fn text(status: &Status, age: Duration, snapshot: Option<MeshSnapshot>) -> String {
         let status = status.clone();
@@ -175,7 +175,7 @@ mod tests {
             .expect("after 1970")
             .as_millis();
         let verdict = VerdictView {
-            word: crate::status::Verdict::Degraded,
+            word: covey_status::Verdict::Degraded,
             converged_ms: Some(5_500),
             ..VerdictView::default()
         };
@@ -227,7 +227,7 @@ mod tests {
     fn unknown_values_are_absent_and_times_do_not_advance_with_the_clock() {
         let status = two_equal();
         let mut converged = snapshot(0);
-        converged.verdict.word = crate::status::Verdict::Converged;
+        converged.verdict.word = covey_status::Verdict::Converged;
         let now = text(&status, Duration::ZERO, Some(converged));
         for sample in [
             "covey_mesh_converged 1",
