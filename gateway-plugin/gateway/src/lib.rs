@@ -5,10 +5,10 @@
 //! - [`http`]: listeners, TLS, API keys and limits.
 //! - `proxy`, [`picker`] and [`indexer`]: three front ends of the router in the library [`covey`].
 //! - [`admin`] and [`cli`]: the admin server; the command line and the clients of that server.
-//! - [`status`], [`dashboard`] and [`telemetry`]: snapshots of the mesh; their pages; metrics, traces and logs.
-//! - [`traffic`]: recordings of requests for the simulator.
+//! - [`dashboard`] and [`telemetry`]: pages for the snapshots of [`covey_status`]; metrics, traces and logs.
+//! - `traffic`: recordings of requests for the simulator.
 //!
-//! The simulator uses only the dashboard (feature `dashboard`) and the format of recordings.
+//! The simulator uses only the dashboard (feature `dashboard`).
 
 #[cfg(feature = "server")]
 pub mod admin;
@@ -44,7 +44,7 @@ pub mod program;
 mod proxy;
 #[cfg(feature = "server")]
 mod reload;
-pub use covey_status as status;
 #[cfg(feature = "server")]
 pub mod telemetry;
-pub mod traffic;
+#[cfg(feature = "server")]
+mod traffic;

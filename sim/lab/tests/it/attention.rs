@@ -1,6 +1,6 @@
 //! Hazards of wrong or missing status, and requests that only one worker can answer, with real processes in one mesh.
 
-use covey_gateway::status::IncidentKind;
+use covey_status::IncidentKind;
 use serde_json::{Value, json};
 
 use crate::kit::*;

@@ -1,7 +1,7 @@
 //! The routes of the dashboard on two real gateways: snapshots, the stream, the plain page, and the content security policy.
 
 use covey_gateway::dashboard;
-use covey_gateway::status::{EventView, MeshSnapshot, Verdict};
+use covey_status::{EventView, MeshSnapshot, Verdict};
 use serde_json::Value;
 use tokio::time::{Instant, timeout};
 

@@ -1,6 +1,6 @@
 //! Incidents and results in the snapshots of real gateways.
 
-use covey_gateway::status::{Incident, MeshSnapshot, Serving};
+use covey_status::{Incident, MeshSnapshot, Serving};
 use serde_json::json;
 
 use crate::kit::*;

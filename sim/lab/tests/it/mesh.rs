@@ -2,7 +2,7 @@
 
 use std::time::Instant;
 
-use covey_gateway::status::{IncidentKind, difference};
+use covey_status::{IncidentKind, difference};
 use serde_json::Value;
 
 use crate::kit::*;

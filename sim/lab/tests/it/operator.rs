@@ -3,7 +3,7 @@
 use std::process::Output;
 use std::time::{Duration, Instant};
 
-use covey_gateway::status::{IncidentKind, Verdict};
+use covey_status::{IncidentKind, Verdict};
 use serde_json::Value;
 
 use crate::kit::*;

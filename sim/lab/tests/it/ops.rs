@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io::Write;
 use std::process::{Command, Stdio};
 
-use covey_gateway::status::IncidentKind;
+use covey_status::IncidentKind;
 use serde_json::Value;
 use strum::VariantArray as _;
 

@@ -2,7 +2,7 @@
 
 use std::io::Write as _;
 
-use covey_gateway::status::IncidentKind;
+use covey_status::IncidentKind;
 
 use crate::kit::*;
 

@@ -9,10 +9,10 @@ use std::time::{Duration, Instant};
 use covey_crdt::hash::{BlockHash, HashKey};
 use covey_crdt::id::{BootId, GatewayName, Incarnation, ModelName, WorkerId};
 use covey_crdt::keyspace::{Keyspace, Unit};
-use covey_gateway::status::IncidentKind;
 use covey_mesh::input::Local;
 use covey_mesh::net::{MeshConfig, NoHost, StateConfig};
 use covey_mesh::node::NodeConfig;
+use covey_status::IncidentKind;
 use xxhash_rust::xxh3::xxh3_64;
 
 use crate::kit::*;

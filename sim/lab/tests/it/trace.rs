@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-use covey_gateway::traffic::{Line, Summary, TracedRequest};
+use covey_status::trace::{Line, Summary, TracedRequest};
 use serde_json::{Value, json};
 
 use crate::kit::*;

@@ -5,8 +5,8 @@ use std::process::{Command, Output};
 
 use covey_engine::scripted::FakeWorker;
 use covey_gateway::admin::MeshReport;
-use covey_gateway::status::{IncidentKind, difference};
 use covey_lab::launch::{Child, Gateway, Mesh, Settings, Wait};
+use covey_status::{IncidentKind, difference};
 use rustix::process::Signal;
 
 use super::api::Api;
