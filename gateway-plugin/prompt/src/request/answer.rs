@@ -2,29 +2,10 @@
 
 use serde_json::Value;
 
-use super::view;
-
 /// Maximum size of a response that is read, in bytes. The start of a longer one is still a prefix of the next turn.
 pub const ANSWER_BYTES_MAX: usize = 4 << 20;
 /// Maximum number of tool calls in a response.
 const CALLS_MAX: usize = 256;
-
-/// The way in which a response continues the text view of its prompt.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub enum AnswerForm {
-    /// The content of an assistant message that starts in the prompt.
-    Message,
-    /// More content of the last message of the prompt (`continue_final_message`).
-    Continuation,
-    /// Items of the responses API.
-    Items,
-    /// Content blocks of the messages API.
-    Blocks,
-    /// Text without a chat template.
-    Text,
-    /// Unknown: the next turn cannot be predicted (`echo`, or no generation prompt).
-    Opaque,
-}
 
 /// A part of a tool call in a stream, or a whole tool call.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -197,12 +178,6 @@ impl Answer {
     /// Returns whether the response is complete and no part of it was ignored.
     pub(super) const fn is_whole(&self) -> bool {
         self.finished && !self.full
-    }
-
-    /// Returns the bytes that continue the text view of the prompt. Empty if nothing can be predicted.
-    #[must_use]
-    pub fn render(&self, form: AnswerForm) -> Vec<u8> {
-        view::render(self, form)
     }
 
     fn take(&mut self, bytes: usize) -> bool {

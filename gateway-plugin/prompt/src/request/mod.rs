@@ -33,7 +33,7 @@ use std::fmt;
 use covey_crdt::limits::BYTES_PER_TOKEN;
 use xxhash_rust::xxh3::xxh3_64;
 
-pub use self::answer::{ANSWER_BYTES_MAX, Answer, AnswerForm, ToolCallDelta};
+pub use self::answer::{ANSWER_BYTES_MAX, Answer, ToolCallDelta};
 pub use self::api::Api;
 use self::body::Body;
 use self::json::Document;
@@ -48,6 +48,7 @@ pub use self::tokenizer::Tokenizer;
 #[cfg(feature = "tokens")]
 pub use self::tokenizer::{LoadTokenizer, TokenizerOptions};
 pub use self::unscorable::Unscorable;
+pub use self::view::AnswerForm;
 use self::view::Prompts;
 
 /// Tokens that a chat template adds to the estimated length of a prompt.

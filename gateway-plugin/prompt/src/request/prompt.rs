@@ -12,11 +12,11 @@ use covey_crdt::hash::{BlockHash, BlockHasher, HashKey};
 use covey_crdt::id::ModelName;
 use covey_crdt::keyspace::{Keyspace, Unit};
 
-use super::answer::{Answer, AnswerForm};
+use super::answer::Answer;
 use super::body::Body;
 use super::json::Json;
 use super::key::{KeyBuilder, RequestKey};
-use super::view::{self, Prompts};
+use super::view::{self, AnswerForm, Prompts};
 use super::{Api, RequestKind, Tokenizer, Unscorable};
 use crate::EngineKind;
 use covey_crdt::scope::Scope;
@@ -278,7 +278,7 @@ impl Prompt {
     /// Returns the blocks of the prompt and its output.
     pub fn extended(&self, output: &Answer) -> Arc<[BlockHash]> {
         match &self.form {
-            Form::Text(form) => self.key.extended(&output.render(*form)),
+            Form::Text(form) => self.key.extended(&form.render(output)),
             // IDs that the engine reports are more accurate than a second encoding of its text.
             Form::Ids(Some(tokenizer)) if output.computed_ids().is_empty() => {
                 let encode = || tokenizer.output_ids(&output.content);

@@ -15,7 +15,7 @@ fn read(events: &[&str]) -> Output {
 }
 
 fn render(output: Output) -> Vec<u8> {
-    output.into_answer().render(AnswerForm::Message)
+    AnswerForm::Message.render(&output.into_answer())
 }
 
 const WHOLE: &str = r#"{"choices":[{"index":0,"message":{"role":"assistant","content":"Hello","tool_calls":[{"id":"c1","type":"function",
@@ -60,7 +60,7 @@ fn completions_contain_text() {
         r#"{"choices":[{"index":0,"text":" wor"}]}"#,
         r#"{"choices":[{"text":"ld","finish_reason":"stop"}]}"#,
     ]);
-    assert_eq!(output.into_answer().render(AnswerForm::Text), b" world");
+    assert_eq!(AnswerForm::Text.render(&output.into_answer()), b" world");
 }
 
 /// Valid responses of llama.cpp, TGI and others. The text before the unreadable part stays.
@@ -105,7 +105,7 @@ fn other_apis_report_the_same_response() {
         let output = stream(api, events);
         let usage = output.usage();
         (
-            output.into_answer().render(form),
+            form.render(&output.into_answer()),
             usage.map(|usage| (usage.prompt_tokens, usage.cached_tokens)),
         )
     };
@@ -141,7 +141,7 @@ fn other_apis_report_the_same_response() {
         (Some("resp_1"), None)
     );
     let answer = body(Api::Responses, &whole).into_answer();
-    assert_eq!(answer.render(AnswerForm::Items), expected.0);
+    assert_eq!(AnswerForm::Items.render(&answer), expected.0);
 
     let expected = (b"Hello\xF9f\xF8{\"a\":1}\xF7c1\xFD".to_vec(), expected.1);
     let usage = json!({"input_tokens": 5, "cache_read_input_tokens": 4});
@@ -163,7 +163,7 @@ fn other_apis_report_the_same_response() {
     let call = json!({"type": "tool_use", "id": "c1", "name": "f", "input": {"a": 1}});
     let whole = json!({"type": "message", "content": [{"type": "text", "text": "Hello"}, call], "usage": usage});
     let answer = body(Api::Messages, &whole).into_answer();
-    assert_eq!(answer.render(AnswerForm::Blocks), expected.0);
+    assert_eq!(AnswerForm::Blocks.render(&answer), expected.0);
 }
 
 #[test]
@@ -205,7 +205,7 @@ fn all_forms_of_sglangs_native_response_have_the_same_output() {
         );
         assert!(output.has_begun() && !output.has_error());
         let answer = output.into_answer();
-        assert_eq!(answer.render(AnswerForm::Text), b"aab");
+        assert_eq!(AnswerForm::Text.render(&answer), b"aab");
         assert_eq!(
             (answer.computed_ids(), answer.is_finished()),
             (&[1, 1][..], true)

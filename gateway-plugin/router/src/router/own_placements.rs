@@ -11,9 +11,9 @@ use covey_crdt::table::mix;
 use parking_lot::Mutex;
 
 use super::decision::Prediction;
-use super::mesh_link::MeshLink;
 use super::pending::Table;
 use super::sources::estimate_error;
+use super::view::View;
 use crate::fleet::Worker;
 use covey_prompt::PromptLength;
 
@@ -66,17 +66,18 @@ impl OwnPlacements {
 /// Returns the predicted tokens at a worker that this gateway would not know of from its own placements, its own pending prompts and
 /// the KV events that it reads itself.
 pub(super) fn through_mesh_tokens(
-    link: &MeshLink,
+    placements: &OwnPlacements,
+    view: &View,
     pending: &Table,
     chain: &[BlockHash],
     length: PromptLength,
     worker: &Worker,
     cached: &Prediction,
 ) -> u64 {
-    if cached.tokens == 0 || link.view().gateways() == 1 {
+    if cached.tokens == 0 || view.gateways() == 1 {
         return 0;
     }
-    let mut own_blocks = link.own.blocks(worker.id_hash(), chain);
+    let mut own_blocks = placements.blocks(worker.id_hash(), chain);
     if cached.pending_tokens > cached.settled_tokens {
         own_blocks = own_blocks.max(pending.own_blocks(worker.no(), chain));
     }

@@ -12,15 +12,13 @@
 use covey_mesh::input::Load;
 
 use super::decision::{Prediction, Reason, Terms};
-use super::sources::{Source, Sources, Trust};
+use super::sources::{HOLDERS, Source, Sources, Trust};
 use crate::fleet::{WorkerNo, sum};
 use crate::index::Step;
 use crate::policy::Policy;
 use crate::random::mix;
 
 // The following values result from simulations (`docs/policy.md`).
-/// Number of compared workers that have the most of the prompt.
-pub(super) const HOLDERS: usize = 2;
 /// Bounds of the number of compared workers that are sampled.
 const SAMPLES_MIN: usize = 2;
 const SAMPLES_MAX: usize = 32;

@@ -119,8 +119,15 @@ fn decide(
     } = ranking.ok_or_else(|| workers.rejection())?;
     let worker = workers.worker(chosen.worker);
     let (chain, length) = (request.prompt.key.chain(), query.sources.length());
-    let through_mesh_tokens =
-        through_mesh_tokens(&router.link, pending, chain, length, worker, &chosen.cached);
+    let through_mesh_tokens = through_mesh_tokens(
+        &router.link.own,
+        router.link.view(),
+        pending,
+        chain,
+        length,
+        worker,
+        &chosen.cached,
+    );
     let took_us = router.clock.now_us().saturating_sub(workers.needs.now_us);
     let decision = Decision {
         chosen: workers.candidate(&chosen),

@@ -7,11 +7,12 @@ use covey_crdt::change::Coverage;
 
 use super::decision::Prediction;
 use super::pending::Table;
-use super::score::HOLDERS;
 use crate::fleet::{Correction, Pool, WorkerNo};
 use crate::index::{Overlap, Reading, Reuse, ReuseLookup, ReuseSettings, Step};
 use covey_prompt::{Prompt, PromptLength};
 
+/// Number of compared workers that have the most of the prompt. It results from simulations (`docs/policy.md`).
+pub(super) const HOLDERS: usize = 2;
 /// Part of a contradicted placement that still counts in the score. The contradiction can be the gateway's error, and
 /// among workers without the prompt, its former holder is as good as any other.
 const DOUBTED_SHARE: f64 = 0.25;

@@ -63,7 +63,7 @@ fn check(input: &[u8]) {
     std::hint::black_box((
         usage.prompt_tokens(),
         answer.computed_ids(),
-        FORMS.map(|form| answer.render(form)),
+        FORMS.map(|form| form.render(&answer)),
     ));
 }
 

@@ -197,7 +197,7 @@ proptest! {
             let prompt = chat(&messages);
             prop_assert!(prompt.bytes.starts_with(&before));
             before = prompt.bytes.clone();
-            before.extend(turn.streamed().render(prompt.form));
+            before.extend(prompt.form.render(&turn.streamed()));
             messages.push(turn.echoed());
         }
         prop_assert!(chat(&messages).bytes.starts_with(&before));
@@ -206,7 +206,7 @@ proptest! {
     #[test]
     fn an_incomplete_response_is_a_prefix_of_the_complete_one(turn in turn(), take in 0..8usize) {
         let mut whole = chat(&turn.said).bytes;
-        whole.extend(turn.streamed().render(AnswerForm::Message));
+        whole.extend(AnswerForm::Message.render(&turn.streamed()));
         let mut answer = Answer::default();
         answer.reasoning(&turn.reasoning);
         pieces(&turn.content, 4).iter().take(take).for_each(|piece| answer.content(piece));
@@ -217,7 +217,7 @@ proptest! {
             }
         }
         let mut part = chat(&turn.said).bytes;
-        part.extend(answer.render(AnswerForm::Message));
+        part.extend(AnswerForm::Message.render(&answer));
         prop_assert!(whole.starts_with(&part));
     }
 
@@ -241,7 +241,7 @@ proptest! {
         answer.content(&answer_text);
         answer.finish();
         let mut before = first.bytes.clone();
-        before.extend(answer.render(first.form));
+        before.extend(first.form.render(&answer));
         let next = view_of(Api::Completions, &json!({"prompt": format!("{prompt_text}{answer_text} more")}));
         prop_assert!(next.bytes.starts_with(&before));
     }
@@ -287,9 +287,9 @@ fn reasoning_does_not_continue_an_open_message() {
     let mut answer = Answer::default();
     answer.content(" upon");
     answer.finish();
-    assert_eq!(answer.render(open.form), b" upon\xFD");
+    assert_eq!(open.form.render(&answer), b" upon\xFD");
     answer.reasoning("hm");
-    assert!(answer.render(open.form).is_empty());
+    assert!(open.form.render(&answer).is_empty());
 }
 
 #[test]
@@ -303,5 +303,5 @@ fn only_the_start_of_a_long_response_is_used() {
         ..ToolCallDelta::default()
     });
     answer.finish();
-    assert_eq!(answer.render(AnswerForm::Message), b"short");
+    assert_eq!(AnswerForm::Message.render(&answer), b"short");
 }

@@ -301,11 +301,11 @@ proptest! {
                 let view = view_of_bytes(api, body.as_bytes());
                 prop_assert!(view.bytes.starts_with(&before), "{api:?}: {body}");
                 let (response, events) = turn.response(api);
-                let output = answer(api, &events).render(view.form);
+                let output = view.form.render(&answer(api, &events));
                 // The output must not be a prefix only because it is missing.
                 prop_assert!(output.len() > turn.reasoning.len() + turn.text.len() + turn.calls.concat().len());
                 let interrupted = answer(api, &events[..style.cache_control.min(events.len())]);
-                prop_assert!(output.starts_with(&interrupted.render(view.form)));
+                prop_assert!(output.starts_with(&view.form.render(&interrupted)));
                 before = [view.bytes, output].concat();
                 messages.extend(response);
             }

@@ -18,13 +18,12 @@ mod prompts;
 mod responses;
 mod writer;
 
-pub(super) use self::output::render;
 pub(super) use self::prompts::Prompts;
 use self::writer::Digest;
 use self::writer::ViewWriter;
 use super::body::Body;
 use super::json::Json;
-use super::{AnswerForm, Api};
+use super::{Answer, Api};
 
 /// Properties of a view besides its bytes.
 #[derive(Clone, Copy, Debug)]
@@ -88,4 +87,29 @@ pub(super) fn digest(values: &[Json<'_>]) -> Option<u128> {
     present
         .map(|(value, position)| Digest::of(*value).hash.rotate_left(position))
         .reduce(u128::wrapping_add)
+}
+
+/// The way in which a response continues the text view of its prompt.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub enum AnswerForm {
+    /// The content of an assistant message that starts in the prompt.
+    Message,
+    /// More content of the last message of the prompt (`continue_final_message`).
+    Continuation,
+    /// Items of the responses API.
+    Items,
+    /// Content blocks of the messages API.
+    Blocks,
+    /// Text without a chat template.
+    Text,
+    /// Unknown: the next turn cannot be predicted (`echo`, or no generation prompt).
+    Opaque,
+}
+
+impl AnswerForm {
+    /// Returns the bytes that continue the text view of the prompt. Empty if nothing can be predicted.
+    #[must_use]
+    pub fn render(self, answer: &Answer) -> Vec<u8> {
+        output::render(answer, self)
+    }
 }

@@ -10,7 +10,7 @@ use crate::request::json::Document;
 use crate::request::{Answer, AnswerForm};
 
 /// Returns the bytes that continue the view of the prompt. Empty if nothing can be predicted.
-pub(in crate::request) fn render(answer: &Answer, form: AnswerForm) -> Vec<u8> {
+pub(super) fn render(answer: &Answer, form: AnswerForm) -> Vec<u8> {
     let mut view = Vec::new();
     let mut out = |piece: &[u8]| view.extend_from_slice(piece);
     ViewWriter::with(&mut out, |writer| match form {

@@ -71,7 +71,8 @@ fn only_events_that_other_gateways_read_count_and_a_single_gateway_has_none() {
             role,
         });
         through_mesh_tokens(
-            router.link(),
+            &router.link.own,
+            router.link.view(),
             &router.pending.lock(),
             key.chain(),
             key.length(),
