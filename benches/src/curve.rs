@@ -6,9 +6,6 @@ use std::iter::successors;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use covey::fleet::{CURVE_SIZES, Curve};
-use covey::router::MeshHost;
-use covey::{Clock, Config, Router, WorkerSpec};
 use covey_crdt::change::Change;
 use covey_crdt::hash::BlockHash;
 use covey_crdt::id::{BootId, Incarnation, WorkerId};
@@ -16,6 +13,8 @@ use covey_crdt::table::{Table, mix};
 use covey_mesh::host::Host;
 use covey_mesh::input::{Input, Local, MonoTime};
 use covey_mesh::output::Output;
+use covey_router::fleet::{CURVE_SIZES, Curve};
+use covey_router::{Clock, Config, MeshHost, Router, WorkerSpec};
 use serde_json::Value;
 
 use crate::gateway::{Gateway, wall};
@@ -46,9 +45,10 @@ impl Pool {
             Arc::new(AtomicU64::new(0)),
         );
         let id = |nth| WorkerId::new(&format!("http://worker-{nth}"), 0).expect("a name");
-        let spec = |nth| WorkerSpec {
-            models: vec![gateway.keyspace.model.clone()],
-            ..WorkerSpec::new(id(nth))
+        let spec = |nth| {
+            let mut spec = WorkerSpec::new(id(nth));
+            spec.models = vec![gateway.keyspace.model.clone()];
+            spec
         };
         let (config, ms) = (
             Config::new((0..workers).map(spec).collect()),

@@ -5,16 +5,13 @@
 
 use std::sync::Arc;
 
-use covey::kv_events::Scope;
-use covey::request::RequestKey;
-use covey::router::{MeshHost, Outcome};
-use covey::{Clock, Config, Lease, Request, Router, WorkerSpec};
 use covey_crdt::hash::HashKey;
 use covey_crdt::id::{BootId, GatewayName, Incarnation, ModelName, ReplicaId, WorkerId};
 use covey_crdt::keyspace::{Keyspace, Unit};
 use covey_crdt::lane::{LaneId, LaneKind, LaneMeta, Layout};
 use covey_crdt::lattice::Merged;
 use covey_crdt::replica::Replica;
+use covey_crdt::scope::Scope;
 use covey_crdt::stored::{Added, Generation, StoredKey, StoredLane, StoredOp};
 use covey_crdt::table::mix;
 use covey_crdt::timestamp::WallMs;
@@ -22,6 +19,8 @@ use covey_mesh::host::Host;
 use covey_mesh::input::{Input, Local, MonoTime};
 use covey_mesh::node::{Node, NodeConfig};
 use covey_mesh::output::Output;
+use covey_prompt::{Request, RequestKey};
+use covey_router::{Clock, Config, Lease, MeshHost, Outcome, Router, WorkerSpec};
 
 use crate::prompt::{BLOCK_TOKENS, Prompt, SHARED};
 use crate::report::Report;
@@ -44,9 +43,10 @@ pub(crate) struct Decisions {
 impl Decisions {
     pub(crate) fn new(pools: usize, pool_workers: usize, requests: usize) -> Self {
         let keyspaces: Vec<_> = (0..pools).map(keyspace).collect();
-        let spec = |no: usize| WorkerSpec {
-            models: vec![keyspaces[no % pools].model.clone()],
-            ..WorkerSpec::new(worker(no))
+        let spec = |no: usize| {
+            let mut spec = WorkerSpec::new(worker(no));
+            spec.models = vec![keyspaces[no % pools].model.clone()];
+            spec
         };
         let workers = (0..pools * pool_workers).map(spec).collect();
         let router =
@@ -82,9 +82,10 @@ impl Decisions {
     /// before the one with full attention. Each prompt has `blocks` blocks.
     pub(crate) fn with_events(workers: usize, windows: u8, blocks: usize, requests: usize) -> Self {
         let keyspace = keyspace(0);
-        let spec = |no| WorkerSpec {
-            models: vec![keyspace.model.clone()],
-            ..WorkerSpec::new(worker(no))
+        let spec = |no| {
+            let mut spec = WorkerSpec::new(worker(no));
+            spec.models = vec![keyspace.model.clone()];
+            spec
         };
         let config = Config::new((0..workers).map(spec).collect());
         let router = Router::new(config, 1, Clock::new(|| 0)).expect("valid settings");

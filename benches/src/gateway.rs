@@ -6,8 +6,6 @@
 use std::ops::Range;
 use std::sync::Arc;
 
-use covey::router::MeshHost;
-use covey::{Clock, Config, Router, WorkerSpec};
 use covey_crdt::chain::Tip;
 use covey_crdt::change::Coverage;
 use covey_crdt::hash::{BlockHash, HashKey};
@@ -22,6 +20,7 @@ use covey_mesh::input::{Input, Local, MonoTime};
 use covey_mesh::limits::MAINTENANCE_MS;
 use covey_mesh::node::{Node, NodeConfig};
 use covey_mesh::output::Output;
+use covey_router::{Clock, Config, MeshHost, Router, WorkerSpec};
 
 use crate::prompt::{BLOCK_TOKENS, Prompt};
 use crate::subject::{Pairs, Reader, Subject};
@@ -72,10 +71,9 @@ impl Gateway {
         let spec = |no: usize| {
             let id = WorkerId::new(&format!("http://10.0.{}.{}:8000", no / 250, no % 250), 0)
                 .expect("a name");
-            WorkerSpec {
-                models: vec![gateway.keyspace.model.clone()],
-                ..WorkerSpec::new(id)
-            }
+            let mut spec = WorkerSpec::new(id);
+            spec.models = vec![gateway.keyspace.model.clone()];
+            spec
         };
         let config = Config::new((0..workers).map(spec).collect());
         gateway

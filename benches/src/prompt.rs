@@ -4,9 +4,9 @@
 
 use std::ops::Range;
 
-use covey::kv_events::{Event, Removed, Stored};
 use covey_crdt::hash::BlockHash;
 use covey_crdt::table::mix;
+use covey_events::{Event, Removed, Stored};
 
 /// Tokens in a block.
 pub const BLOCK_TOKENS: usize = 16;

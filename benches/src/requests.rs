@@ -2,12 +2,12 @@
 
 use std::sync::Arc;
 
-use covey::kv_events::Scope;
-use covey::request::RequestKey;
-use covey::{End, Request};
 use covey_crdt::change::Coverage;
 use covey_crdt::hash::{BlockHasher, HashKey};
 use covey_crdt::keyspace::Unit;
+use covey_crdt::scope::Scope;
+use covey_prompt::{Request, RequestKey};
+use covey_router::End;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 use zerocopy::IntoBytes;
 

@@ -2,7 +2,7 @@
 
 use std::ops::Range;
 
-use covey::fleet::WorkerNo;
+use covey_router::fleet::WorkerNo;
 
 use crate::prompt::Prompt;
 

@@ -4,11 +4,11 @@ use std::ops::Range;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use covey::kv_events::{EngineCache, Event};
 use covey_crdt::change::Coverage;
 use covey_crdt::hash::HashKey;
 use covey_crdt::id::ModelName;
 use covey_crdt::lattice::Merged;
+use covey_events::{EngineCache, Event};
 
 use crate::gateway::Gateway;
 use crate::prompt::{Prompt, SHARED};

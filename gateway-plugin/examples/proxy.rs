@@ -13,7 +13,7 @@ use std::sync::Arc;
 use axum::Router;
 use axum::body::{Body, Bytes};
 use axum::extract::State;
-use axum::http::{StatusCode, header};
+use axum::http::{HeaderMap, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use axum::routing::{get, post};
 use covey::{Api, Config, Covey, End, Failure, Lease, MeshSettings, NetConfig, WorkerSpec};
@@ -42,19 +42,12 @@ pub(crate) async fn run(args: &[String]) -> Result<(), Box<dyn Error>> {
         let seeds = seeds.split(',').map(str::to_owned).collect();
         let secret = covey::load_secret(secret.as_ref())?;
         let hash_key = covey::derive_hash_key(&secret);
-        config.mesh = MeshSettings::new(
-            name,
-            NetConfig {
-                listen: listen.parse()?,
-                advertise: None,
-                seeds,
-                secret,
-                accepted_secrets: Vec::new(),
-            },
-            hash_key,
-        )?;
+        let net = NetConfig::new(listen.parse()?, seeds, secret);
+        config.mesh = MeshSettings::new(name, net, hash_key)?;
     }
-    let client = covey::runtime::http_client(|builder| builder)?;
+    // reqwest needs a provider for TLS. The call fails if the process has one.
+    let _ = rustls::crypto::ring::default_provider().install_default();
+    let client = reqwest::Client::builder().no_proxy().build()?;
     let proxy = Arc::new(Proxy {
         covey: Covey::start(config)?,
         client,
@@ -74,9 +67,9 @@ async fn ready(State(proxy): State<Arc<Proxy>>) -> StatusCode {
     }
 }
 
-async fn chat(State(proxy): State<Arc<Proxy>>, body: Bytes) -> Response {
-    let router = proxy.covey.router();
-    let mut dispatch = router.dispatch(router.read(Some(Api::Chat), &body));
+async fn chat(State(proxy): State<Arc<Proxy>>, headers: HeaderMap, body: Bytes) -> Response {
+    let request = proxy.covey.read(Some(Api::Chat), &headers, &body).await;
+    let mut dispatch = proxy.covey.dispatch(request);
     let (mut lease, response) = loop {
         let lease = match dispatch.lease().await {
             Ok(lease) => lease,
@@ -85,7 +78,7 @@ async fn chat(State(proxy): State<Arc<Proxy>>, body: Bytes) -> Response {
                 return (status, rejection.to_string()).into_response();
             }
         };
-        let url = format!("{}/v1/chat/completions", lease.worker().spec().url);
+        let url = format!("{}/v1/chat/completions", lease.target().url);
         let request = proxy
             .client
             .post(url)
@@ -93,8 +86,7 @@ async fn chat(State(proxy): State<Arc<Proxy>>, body: Bytes) -> Response {
         match request.body(body.clone()).send().await {
             Ok(response) => break (lease, response),
             Err(error) if error.is_connect() => {
-                lease.unreachable();
-                if dispatch.retry(Failure::Unreachable) {
+                if dispatch.retry(lease, Failure::Unreachable) {
                     continue;
                 }
             }

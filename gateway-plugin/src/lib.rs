@@ -1,33 +1,46 @@
-//! Covey as a library: a gateway calls it to select the worker whose KV cache has the longest part of a prompt.
+//! Covey as a library: it tells a gateway which worker's KV cache has the longest part of a prompt.
 //!
-//! Every gateway has a replica of the coverage of all workers, so a decision takes microseconds and never waits for the
-//! network. The library checks the workers' health, reads their models, capacity and KV events, and exchanges coverage
-//! with the other gateways. The gateway forwards the requests.
+//! Every gateway has a replica of the coverage of all workers, so a lookup takes microseconds and never waits for the
+//! network. There are two ways to embed it. Both can share a mesh with `covey gateway`.
+//!
+//! # Only the mesh
+//! For a gateway with its own tokens, workers and policy. [`Coverage`] needs no features and no async runtime.
 //!
 //! ```no_run
-//! # use covey::{Api, Config, Covey, End, MeshSettings, NetConfig, WorkerSpec};
+//! # use covey::{Coverage, MeshSettings, NetConfig, WorkerSpec, load_secret, parse_hash_key};
+//! # fn example(tokens: &[u32]) -> Result<(), Box<dyn std::error::Error>> {
+//! let seeds = vec!["gateway-1:7080".to_owned()];
+//! let net = NetConfig::new("10.0.1.2:7080".parse()?, seeds, load_secret("mesh.secret".as_ref())?);
+//! let hash_key = parse_hash_key(&std::fs::read("hash.key")?).ok_or("not a key")?;
+//! let coverage = Coverage::start(MeshSettings::new("gateway-2", net, hash_key)?)?;
+//! let worker = WorkerSpec::parse("http://10.0.0.1:8000")?.id;
+//! coverage.add_worker(worker.clone(), 1_000_000);
+//! let hasher = coverage.hasher("my-model", 16)?;
+//!
+//! // For each request.
+//! let prompt = hasher.hash(tokens);
+//! let holders = coverage.holders(&prompt); // An input of your policy.
+//! coverage.place(&worker, &prompt); // When a worker has accepted the request.
+//! # Ok(())
+//! # }
+//! ```
+//!
+//! # The whole router
+//! `Covey` (feature `routing`) also probes the workers, reads their KV events, and selects one for each request. The
+//! gateway only forwards. The mesh never fails a request: without coverage, requests are routed by load.
+//!
+//! ```no_run
+//! # use covey::{Api, Config, Covey, End, WorkerSpec};
 //! # async fn send(url: &str, body: &[u8]) -> (u16, Vec<u8>) { (200, Vec::new()) }
-//! # async fn example(body: Vec<u8>) -> Result<(), Box<dyn std::error::Error>> {
-//! // Once. The gateway is alone without `mesh`.
-//! let mut config = Config::new(vec![
-//!     WorkerSpec::parse("http://10.0.0.1:8000")?,
-//!     WorkerSpec::parse("http://10.0.0.2:8000")?,
-//! ]);
-//! let net = NetConfig {
-//!     listen: "10.0.1.2:7080".parse()?,
-//!     advertise: None,
-//!     seeds: vec!["gateway-1:7080".to_owned()],
-//!     secret: std::fs::read("mesh.secret")?.into(),
-//!     accepted_secrets: Vec::new(),
-//! };
-//! let hash_key = covey::derive_hash_key(&net.secret);
-//! config.mesh = MeshSettings::new("gateway-2", net, hash_key)?;
+//! # async fn example(headers: http::HeaderMap, body: bytes::Bytes) -> Result<(), Box<dyn std::error::Error>> {
+//! // The gateway is alone unless `config.mesh` is set, as above.
+//! let config = Config::new(vec![WorkerSpec::parse("http://10.0.0.1:8000")?]);
 //! let covey = Covey::start(config)?;
 //!
 //! // For each request.
-//! let request = covey.router().read(Some(Api::Chat), &body);
-//! let mut lease = covey.router().dispatch(request).lease().await?;
-//! let (status, response) = send(&lease.worker().spec().url, &body).await;
+//! let request = covey.read(Some(Api::Chat), &headers, &body).await;
+//! let mut lease = covey.dispatch(request).lease().await?;
+//! let (status, response) = send(&lease.target().url, &body).await;
 //! lease.responded(status);
 //! lease.read(&response, true); // Each part of the body.
 //! lease.finish(End::Completed); // Follow-ups now find this worker.
@@ -35,42 +48,41 @@
 //! # }
 //! ```
 //!
-//! | call | when |
-//! |---|---|
-//! | `Covey::start` | once, within a tokio runtime; dropping the result stops all its tasks |
-//! | [`Router::read`], [`Router::dispatch`] | when the request body has arrived |
-//! | [`Dispatch::lease`] | to get a worker; it waits if the pool is full |
-//! | [`Dispatch::retry`] | if that worker did not take the request; if it returns `true`, get another lease |
-//! | [`Lease::responded`] | when the head of the response has arrived |
-//! | [`Lease::read`] | for each part of the body; [`Lease::first_token`] if the gateway does not have it |
-//! | [`Lease::finish`] | at the end; if the client disconnected, drop the lease |
-//! | [`Lease::unreachable`] | if no connection can be established |
-//! | `Covey::leave` | at shutdown |
-//!
-//! The mesh never fails a request: if coverage is missing or stale, requests are routed by load. `examples/proxy.rs` is
-//! a complete gateway.
-//!
-//! The library contains no web framework and no command line. Only the module `runtime` (feature `net`) has sockets and
-//! tasks. The simulator drives the [`Router`] without it.
+//! If a worker does not take the request, pass its lease to [`Dispatch::retry`]. If the client disconnects, drop the
+//! lease. `examples/mesh_only.rs` and `examples/proxy.rs` are complete programs.
 
-pub mod capture;
-#[cfg(feature = "net")]
-pub mod runtime;
+#[cfg(feature = "routing")]
+mod capture;
+mod coverage;
+mod hash_key;
+mod member;
+#[cfg(feature = "routing")]
+mod runtime;
+mod start_error;
 
-/// KV events of engines.
-pub mod kv_events {
-    pub use covey_crdt::scope::Scope;
-    pub use covey_events::*;
-    pub use covey_router::{Endpoint, EndpointError, Source};
-}
-
+pub use covey_crdt::hash::HashKey;
 pub use covey_crdt::id::{ModelName, WorkerId};
-#[cfg(feature = "net")]
-pub use covey_mesh::net::{NetConfig, Secrets, derive_hash_key, load_secret};
-pub use covey_prompt::{self as request, self as response, Api, Client, EngineKind, Request, Work};
-pub use covey_router::fleet::Worker;
-pub use covey_router::{self as router, *};
-pub use ipnet::IpNet;
+pub use covey_crdt::scope::Scope;
+pub use covey_mesh::net::{NetConfig, Secrets, StateConfig, derive_hash_key, load_secret};
+pub use covey_prompt::{Api, Client, Request, Subset, Work};
+#[cfg(feature = "tokens")]
+pub use covey_prompt::{Tokenizer, TokenizerOptions};
+pub use covey_router::{
+    ANY_MODEL, Config, Dispatch, End, Endpoint, Failure, InvalidConfig, Lease, MeshSettings,
+    Policy, Rejection, Role, RoutingMode, Source, TokenSettings, Transfer, WorkerSpec,
+};
 
-#[cfg(feature = "net")]
-pub use self::runtime::{Covey, StartError};
+pub use self::coverage::{Coverage, HashedPrompt, Holder, PromptHasher};
+pub use self::hash_key::parse_hash_key;
+pub use self::member::Leaving;
+#[cfg(feature = "routing")]
+pub use self::runtime::Covey;
+pub use self::start_error::StartError;
+
+/// What the commands of the `covey` binary share with the runtime. Like all hidden items, it can change with any version.
+#[cfg(feature = "routing")]
+#[doc(hidden)]
+pub mod internal {
+    pub use crate::capture::*;
+    pub use crate::runtime::*;
+}

@@ -6,7 +6,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 /// Addresses and secret of a mesh member.
-#[derive(Clone)]
+#[derive(Clone, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct NetConfig {
     /// UDP address to bind. Port 0 selects a free port.
     pub listen: SocketAddr,
@@ -21,6 +22,20 @@ pub struct NetConfig {
     /// Secrets that peers can present instead of `secret`, during a rotation. `Mesh::set_secrets`
     /// replaces both while the mesh runs.
     pub accepted_secrets: Vec<Arc<[u8]>>,
+}
+
+impl NetConfig {
+    /// Creates the settings of a member that peers reach at `listen`.
+    #[must_use]
+    pub const fn new(listen: SocketAddr, seeds: Vec<String>, secret: Arc<[u8]>) -> Self {
+        Self {
+            listen,
+            advertise: None,
+            seeds,
+            secret,
+            accepted_secrets: Vec::new(),
+        }
+    }
 }
 
 impl std::fmt::Debug for NetConfig {

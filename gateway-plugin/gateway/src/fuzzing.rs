@@ -3,8 +3,8 @@
 use std::hint::black_box;
 use std::sync::Arc;
 
-use covey::request::Object;
 use covey::{Api, Work};
+use covey_prompt::Object;
 
 use crate::config::{ApiKey, Secret};
 use crate::http::routes::{self, Endpoint, Route};
@@ -27,6 +27,7 @@ pub fn is_forwarded(path: &str) -> bool {
 #[must_use]
 pub fn apply_rules(body: &[u8]) -> Option<Vec<u8>> {
     let key = ApiKey {
+        is_alone: false,
         name: "key".to_owned(),
         secret: Secret::new("secret"),
         requests_max: 1,

@@ -6,9 +6,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use arc_swap::ArcSwap;
-use covey::{Covey, Router};
+use covey::Covey;
 use covey_mesh::net::Mesh;
 use covey_mesh::status::Status;
+use covey_router::Router;
 use parking_lot::Mutex;
 use tokio::time::timeout;
 

@@ -4,10 +4,11 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use covey::fleet::Ineligible;
-use covey::runtime::NOT_ALLOWED;
-use covey::{Covey, Router, Worker};
+use covey::Covey;
+use covey::internal::NOT_ALLOWED;
 use covey_mesh::status::Phase;
+use covey_router::Router;
+use covey_router::fleet::{Ineligible, Worker};
 
 use crate::clock::unix_ms;
 

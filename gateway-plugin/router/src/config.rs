@@ -21,8 +21,9 @@ use covey_prompt::Tokenizer;
 /// Name that stands for all models in settings. It is also the pool of workers whose models are unknown.
 pub const ANY_MODEL: &str = "*";
 
-/// Settings of a [`Router`](crate::Router), and of the tasks that drive it. [`Config::new`] sets the defaults.
+/// Settings of a gateway. [`Config::new`] sets the defaults; assign the fields that differ. Later versions add fields.
 #[derive(Clone, Debug)]
+#[non_exhaustive]
 pub struct Config {
     /// Workers with different IDs. Workers with the same URL are the ranks of one engine, in order.
     pub workers: Vec<WorkerSpec>,
@@ -55,10 +56,6 @@ pub struct Config {
     pub storage_cost: f64,
     /// Routing mode by model or [`ANY_MODEL`]. It is on for other models.
     pub routing_mode: BTreeMap<ModelName, RoutingMode>,
-    /// Size of a block of text in bytes, at most [`BLOCK_UNITS_MAX`]. All gateways of a mesh need the same.
-    pub block_bytes: u32,
-    /// Time after which an unused placement expires.
-    pub placement_ttl: Duration,
     /// How prefill workers pass prompts to decode workers.
     pub transfer: Transfer,
     /// Length of a prompt in tokens from which a prefill worker computes it for a decode worker. 0: decode workers
@@ -66,8 +63,6 @@ pub struct Config {
     pub prefill_tokens_min: u64,
     /// Number of requests that can wait. With several pools, each can use half of it.
     pub waiting_max: usize,
-    /// Whether there are several [clients](crate::Client), so that each gets only a share of `waiting_max`.
-    pub has_several_clients: bool,
     /// Time for which a request waits while all engines of its pool are full.
     pub queue_timeout: Duration,
     /// Time for which a request waits if its pool has no healthy worker.
@@ -105,12 +100,9 @@ impl Config {
             host_cost: ReuseSettings::default().host_cost,
             storage_cost: ReuseSettings::default().storage_cost,
             routing_mode: BTreeMap::new(),
-            block_bytes: 256,
-            placement_ttl: Duration::from_secs(3_600),
             transfer: Transfer::default(),
             prefill_tokens_min: 512,
             waiting_max: 10_000,
-            has_several_clients: false,
             queue_timeout: Duration::from_secs(600),
             cold_start_timeout: Duration::ZERO,
             first_token_timeout: None,
@@ -125,8 +117,8 @@ impl Config {
     /// # Errors
     /// [`InvalidConfig`] with the first problem.
     pub fn check(&self) -> Result<(), InvalidConfig> {
-        if !(1..=BLOCK_UNITS_MAX).contains(&self.block_bytes) {
-            return Err(InvalidConfig::BlockBytes(self.block_bytes));
+        if !(1..=BLOCK_UNITS_MAX).contains(&self.mesh.block_bytes) {
+            return Err(InvalidConfig::BlockBytes(self.mesh.block_bytes));
         }
         let mut ids = BTreeSet::new();
         match self.workers.iter().find(|worker| !ids.insert(&worker.id)) {
@@ -135,8 +127,25 @@ impl Config {
         }
     }
 
+    /// Takes the settings that need a restart from `running`: `mesh`, `policy`, `connect_timeout` and
+    /// `tokens.block_tokens`. Returns the first one that was different.
+    pub fn keep_fixed(&mut self, running: &Self) -> Option<&'static str> {
+        fn keep<T: Clone + PartialEq>(new: &mut T, running: &T) -> bool {
+            std::mem::replace(new, running.clone()) != *running
+        }
+        let differences = [
+            keep(&mut self.mesh, &running.mesh).then_some("mesh"),
+            keep(&mut self.policy, &running.policy).then_some("policy"),
+            keep(&mut self.connect_timeout, &running.connect_timeout).then_some("connect_timeout"),
+            keep(&mut self.tokens.block_tokens, &running.tokens.block_tokens)
+                .then_some("tokens.block_tokens"),
+        ];
+        differences.into_iter().flatten().next()
+    }
+
     /// Returns what the events of a model's workers do not contain.
     #[must_use]
+    #[doc(hidden)]
     pub fn reuse_settings(&self, model: &ModelName) -> ReuseSettings {
         let chunks = &self.tokens.attention_chunks;
         ReuseSettings {
@@ -158,13 +167,23 @@ impl Config {
 
 /// Reason why a configuration cannot be used. Fault: the caller. Nothing has changed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
 pub enum InvalidConfig {
-    /// [`Config::block_bytes`] is out of range.
+    /// [`MeshSettings::block_bytes`] is out of range.
     #[error("block_bytes is {0}: use 1 to {BLOCK_UNITS_MAX}")]
     BlockBytes(u32),
     /// Two workers have this ID.
     #[error("two workers have the ID {0}: give one of them another ID")]
     WorkerTwice(WorkerId),
+    /// A new configuration changes this setting.
+    #[error("{0} cannot change while the gateway runs: keep its value, or restart")]
+    NeedsRestart(&'static str),
+    /// The name of a model is empty, too long or not printable.
+    #[error("{0:?} is not the name of a model: use the name that its engines serve")]
+    ModelName(String),
+    /// The block size of a model is out of range.
+    #[error("the block size is {0} tokens: use that of the engines, 1 to {BLOCK_UNITS_MAX}")]
+    BlockTokens(u32),
 }
 
 /// Protocol with which prefill workers pass prompts to decode workers.
@@ -179,7 +198,8 @@ pub enum Transfer {
 }
 
 /// The gateway as a member of the mesh.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct MeshSettings {
     /// Name of the gateway, unique in the mesh.
     pub name: GatewayName,
@@ -187,6 +207,10 @@ pub struct MeshSettings {
     pub cluster: String,
     /// Key of the block hashes, the same in the whole mesh.
     pub hash_key: HashKey,
+    /// Size of a block of text in bytes, at most [`BLOCK_UNITS_MAX`]. All gateways of a mesh need the same.
+    pub block_bytes: u32,
+    /// Time after which an unused placement expires.
+    pub placement_ttl: Duration,
     /// Addresses and secret. `None`: the gateway is alone.
     pub net: Option<NetConfig>,
     /// Where the replica is saved for the next start. `None`: it is not saved.
@@ -194,7 +218,8 @@ pub struct MeshSettings {
 }
 
 impl MeshSettings {
-    /// Creates the settings of a member of the mesh `covey`.
+    /// Creates the settings of a member of the mesh `covey`. All members need the same `hash_key`, also after a
+    /// rotation of the secret.
     ///
     /// # Errors
     /// [`NameError`](covey_crdt::id::NameError) if `name` is not a valid name.
@@ -218,6 +243,8 @@ impl Default for MeshSettings {
             name: GatewayName::new("alone").expect("a valid name"),
             cluster: "covey".to_owned(),
             hash_key: HashKey::ZERO,
+            block_bytes: 256,
+            placement_ttl: Duration::from_secs(3_600),
             net: None,
             state: None,
         }
@@ -226,6 +253,7 @@ impl Default for MeshSettings {
 
 /// How prompts become token IDs.
 #[derive(Clone, Debug, Default)]
+#[non_exhaustive]
 pub struct TokenSettings {
     /// Tokenizers by model or [`ANY_MODEL`]. Without one, only prompts that consist of token IDs are compared by
     /// tokens.
@@ -239,6 +267,7 @@ pub struct TokenSettings {
 impl TokenSettings {
     /// Returns the size of the caches of encoded text, in bytes.
     #[must_use]
+    #[doc(hidden)]
     pub fn cached_bytes(&self) -> usize {
         // Several models can share a tokenizer.
         let mut seen = BTreeSet::new();

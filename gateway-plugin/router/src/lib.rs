@@ -1,7 +1,8 @@
 //! Selects the worker of each request, without I/O: the [`Router`], its [`fleet`], and the [`index`] of the coverage.
 //!
 //! The library `covey` drives it with sockets and a real clock, and the simulator with virtual ones. Gateways that
-//! embed Covey use `covey`: the API of this crate can change with any version.
+//! embed Covey use `covey`: the API of this crate can change with any version. `covey` exports a few of its
+//! types. Their items with `#[doc(hidden)]` are only for the crates of this workspace.
 
 pub mod bits;
 mod clock;
@@ -12,6 +13,7 @@ pub mod index;
 mod policy;
 mod random;
 mod router;
+mod session;
 mod shares;
 mod worker_spec;
 
@@ -21,5 +23,6 @@ pub use self::event_source::{Endpoint, EndpointError, Source};
 pub use self::policy::{Policy, RoutingMode, UnknownName};
 pub use self::random::mix;
 pub use self::router::*;
+pub use self::session::session;
 pub use self::shares::{Limit, Shares};
 pub use self::worker_spec::{InvalidWorker, Role, WorkerSpec, is_localhost};

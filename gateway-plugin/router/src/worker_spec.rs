@@ -12,6 +12,7 @@ const BOOTSTRAP_PORT: u16 = 8_998;
 
 /// A worker in the configuration.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct WorkerSpec {
     /// ID in the mesh: the given one, or the canonical URL.
     pub id: WorkerId,

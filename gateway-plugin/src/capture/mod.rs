@@ -2,7 +2,7 @@
 //!
 //! A capture has one JSON object in each line (`line`). The replay passes the events through the subscriber, the replica
 //! and the index of a gateway, and compares each prediction with the cached tokens that the engine has reported.
-//! Placements are left out, because they would hide wrong events. This module has no I/O: `runtime::Recorder` writes captures.
+//! Placements are left out, because they would hide wrong events. This module has no I/O: [`crate::runtime::Recorder`] writes captures.
 
 pub(crate) mod line;
 mod replay;

@@ -7,17 +7,18 @@ use covey_crdt::hash::HashKey;
 use covey_crdt::id::{BootId, Incarnation, ModelName, ReplicaId, WorkerId};
 use covey_crdt::lane::{LaneId, LaneKind, LaneMeta, Tier};
 use covey_crdt::replica::Replica;
+use covey_crdt::scope::Scope;
 use covey_crdt::stored::FeedState;
+use covey_events::Event;
+use covey_events::subscriber::{Batch, Input, Output, Subscriber, SubscriberConfig};
 use covey_mesh::feed::Role;
 use covey_mesh::input::MonoTime;
+use covey_prompt::RequestKey;
+use covey_router::fleet::{Fleet, Worker};
+use covey_router::index::{Index, IndexWriter, Reuse, ReuseSettings, UnknownRule};
 
 use super::line::{Captured, CapturedRequest};
 use super::report::{Cause, LaneReport, Mismatch, Report};
-use crate::kv_events::{Event, Scope};
-use covey_events::subscriber::{Batch, Input, Output, Subscriber, SubscriberConfig};
-use covey_prompt::RequestKey;
-use covey_router::fleet::{Fleet, Worker};
-use covey_router::index::{Index, Reuse, ReuseSettings, UnknownRule, Writer};
 
 const REPLICA_ID: ReplicaId = ReplicaId(1);
 const KEY: HashKey = HashKey::ZERO;
@@ -25,7 +26,7 @@ const KEY: HashKey = HashKey::ZERO;
 pub(super) struct Replay {
     subscriber: Subscriber,
     replica: Replica,
-    writer: Writer,
+    writer: IndexWriter,
     index: Arc<Index>,
     worker: Arc<Worker>,
     chunk_tokens: Option<NonZeroU32>,

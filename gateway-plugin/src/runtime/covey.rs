@@ -1,49 +1,43 @@
 //! [`Covey`]: a router, its member of the mesh, and the tasks that drive both.
 
-use std::hash::{BuildHasher as _, RandomState};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::Duration;
 
+use bytes::Bytes;
 use covey_crdt::id::WorkerId;
-use covey_mesh::input::Local;
-use covey_mesh::net::{Mesh, MeshConfig};
-use covey_mesh::node::NodeConfig;
+use covey_mesh::net::{Mesh, Secrets};
 use covey_mesh::status::Phase;
+use covey_prompt::{Api, Request, Work};
+use covey_router::{Dispatch, Lease, Rejection, session};
+use http::HeaderMap;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
+use tokio::task::spawn_blocking;
 use tokio::time::{MissedTickBehavior, interval};
 
-use super::mesh_adapter::{self, MeshSink};
 use super::registry::{self, Registry};
-use super::start_error::StartError;
 use super::subscribers::{self, FeedBoard, Inbox, SubscriberView};
 use super::{client, peers, probes};
-use covey_router::Clock;
+use crate::member::{Leaving, Member};
+use crate::start_error::StartError;
 use covey_router::Config;
 use covey_router::WorkerSpec;
 use covey_router::{Router, TICK};
 
-/// Timeout for leaving the mesh.
-const LEAVE_TIMEOUT: Duration = Duration::from_secs(2);
-/// The same if the replica is saved.
-const SAVE_TIMEOUT: Duration = Duration::from_secs(30);
-
-/// A running gateway without its HTTP server. All methods except [`Self::leave`] return
-/// immediately.
+/// A running gateway without its HTTP server. No method blocks.
 ///
 /// Dropping it stops its tasks and the mesh thread, without notifying the peers. This blocks for at
 /// most half a second. Leases stay valid, but nothing wakes requests that wait for a worker.
 pub struct Covey {
-    router: Arc<Router>,
-    mesh: Mesh,
     registry: Arc<Registry>,
     feeds: Arc<FeedBoard>,
     has_joined: AtomicBool,
     /// Continues after [`Self::leave`], because requests can still wait for a worker.
     _ticker: JoinSet<()>,
     tasks: Mutex<JoinSet<()>>,
+    /// The last field, so that the tasks end before the mesh.
+    member: Member,
 }
 
 impl Covey {
@@ -53,19 +47,11 @@ impl Covey {
     /// [`StartError`] if an address is in use or the configuration cannot be used.
     pub fn start(config: Config) -> Result<Self, StartError> {
         config.workers.iter().try_for_each(registry::check_url)?;
-        let client = client::new(config.connect_timeout).map_err(StartError::Client)?;
-        // Gateways with equal seeds sample the same workers. Without a mesh, those in containers can have equal names and process IDs.
-        let seed = RandomState::new().hash_one(config.mesh.name.as_str());
-        let router = Router::new(config.clone(), seed, Clock::default())?;
+        let client = client::new(config.connect_timeout)
+            .map_err(|error| StartError::Client(error.into()))?;
         let inbox = Arc::new(Inbox::default());
-        let make_host = mesh_adapter::make_host(&router, Arc::<Inbox>::clone(&inbox));
-        let mesh = MeshConfig {
-            state: config.mesh.state.clone(),
-            ..MeshConfig::new(node(&config), config.mesh.net.clone(), make_host)
-        };
-        let mesh = covey_mesh::net::start(mesh).map_err(StartError::Mesh)?;
-        router.link().connect(MeshSink::new(mesh.clone()));
-
+        let member = Member::start(config.clone(), Some(Arc::<Inbox>::clone(&inbox)))?;
+        let (router, mesh) = (Arc::clone(&member.router), &member.mesh);
         let registry = Arc::new(Registry::new(Arc::clone(&router), config));
         let feeds = Arc::new(FeedBoard::default());
         let (ticks, changes) = (watch::Sender::new(()), watch::Sender::new(()));
@@ -76,15 +62,14 @@ impl Covey {
             registry: Arc::clone(&registry),
             ticks: ticks.subscribe(),
         };
-        let subscribing = subscribers::Context::new(&router, &mesh, inbox, &feeds);
+        let subscribing = subscribers::Context::new(&router, mesh, inbox, &feeds);
         tasks.spawn(probes::run(probing, changes.subscribe()));
         tasks.spawn(subscribers::run(subscribing, changes.subscribe()));
         tasks.spawn(peers::watch(Arc::clone(&router), mesh.clone()));
         tasks.spawn(Arc::clone(&registry).watch());
         ticker.spawn(tick(Arc::clone(&router), ticks, changes));
         Ok(Self {
-            router,
-            mesh,
+            member,
             registry,
             feeds,
             has_joined: AtomicBool::new(false),
@@ -93,22 +78,57 @@ impl Covey {
         })
     }
 
+    /// Reads the model, the prompt and the session of a request. `api` is `None` for APIs that generate no text. It
+    /// cannot fail: a request whose prompt cannot be read is routed by load.
+    pub async fn read(&self, api: Option<Api>, headers: &HeaderMap, body: &Bytes) -> Request {
+        let router = self.router();
+        let mut request = if router.is_slow_to_read(api, body.len()) {
+            let (reader, whole) = (Arc::clone(router), body.clone());
+            let read = spawn_blocking(move || reader.read(api, &whole)).await;
+            // The runtime shuts down.
+            read.unwrap_or_else(|_| router.read(None, body))
+        } else {
+            router.read(api, body)
+        };
+        request.session = session(headers, None).or(request.session);
+        if api.is_none() {
+            request.work = Work::Computation;
+        }
+        request
+    }
+
+    /// Starts the course of a request, with waiting and retries.
+    #[must_use]
+    pub fn dispatch(&self, request: Request) -> Dispatch {
+        self.router().dispatch(request)
+    }
+
+    /// Selects a worker now, for gateways that neither wait nor retry.
+    ///
+    /// # Errors
+    /// [`Rejection`] if no worker is eligible.
+    pub fn route(&self, request: Request) -> Result<Lease, Rejection> {
+        self.router().route(&Arc::new(request))
+    }
+
     /// Returns the router. Its configuration includes the workers that operators added.
     #[must_use]
+    #[doc(hidden)]
     pub const fn router(&self) -> &Arc<Router> {
-        &self.router
+        &self.member.router
     }
 
     /// Returns the member of the mesh: its status, peers and addresses.
     #[must_use]
+    #[doc(hidden)]
     pub const fn mesh(&self) -> &Mesh {
-        &self.mesh
+        &self.member.mesh
     }
 
-    /// Replaces the configuration, as [`Router::configure`] does. Workers that operators added stay.
+    /// Replaces the configuration. Requests in flight continue, and workers that operators added stay.
     ///
     /// # Errors
-    /// [`StartError`] if the configuration cannot be used.
+    /// [`StartError`] if the configuration cannot be used, or changes a setting that [needs a restart](Config::keep_fixed).
     pub fn reconfigure(&self, config: Config) -> Result<(), StartError> {
         self.registry.reconfigure(config)
     }
@@ -117,7 +137,7 @@ impl Covey {
     /// worker.
     #[must_use]
     pub fn is_ready(&self) -> bool {
-        self.has_joined() && self.router.unchecked_workers() == 0
+        self.has_joined() && self.member.router.unchecked_workers() == 0
     }
 
     /// Returns whether the gateway has received the coverage of the mesh at least once. Until then,
@@ -127,7 +147,7 @@ impl Covey {
         if self.has_joined.load(Ordering::Acquire) {
             return true;
         }
-        let has_joined = self.mesh.condition().phase == Phase::Clean;
+        let has_joined = self.member.mesh.condition().phase == Phase::Clean;
         if has_joined {
             // Otherwise, a ready gateway would reject the models of added workers for a moment.
             self.registry.use_added();
@@ -136,13 +156,15 @@ impl Covey {
         has_joined
     }
 
-    /// Leaves the mesh, and stops the probes and subscribers. Blocks for about two seconds at most, or
-    /// for 30 seconds if the replica is saved. Returns whether it was complete in this time.
-    pub fn leave(&self) -> bool {
+    /// Stops the probes, tells the peers that this gateway leaves, and saves the replica if that is configured.
+    pub fn leave(&self) -> Leaving {
         self.tasks.lock().abort_all();
-        let saves = self.router.config().mesh.state.is_some();
-        self.mesh
-            .leave(if saves { SAVE_TIMEOUT } else { LEAVE_TIMEOUT })
+        self.member.leave()
+    }
+
+    /// Replaces the secrets of the mesh, for a rotation.
+    pub fn set_secrets(&self, secrets: Secrets) {
+        self.member.mesh.set_secrets(secrets);
     }
 
     /// Adds a worker on all gateways of the mesh. The others use it when this gateway has read its
@@ -178,25 +200,15 @@ impl Covey {
     /// Removes all coverage of a worker from the mesh. Returns `false` if the mesh thread is busy.
     #[must_use]
     pub fn forget_worker(&self, worker: &WorkerId) -> bool {
-        let worker = worker.clone();
-        self.router
-            .link()
-            .submit(Local::RaiseIncarnation { worker })
+        self.member.forget_worker(worker)
     }
 
     /// Returns the feeds of this gateway's workers: the state of the subscribers, and the replicated
     /// state.
     #[must_use]
+    #[doc(hidden)]
     pub fn subscribers(&self) -> Vec<SubscriberView> {
-        self.feeds.views(&self.router)
-    }
-}
-
-impl Drop for Covey {
-    fn drop(&mut self) {
-        self.tasks.get_mut().abort_all();
-        // The router has a handle of the mesh, and leases keep the router alive.
-        self.mesh.shutdown();
+        self.feeds.views(&self.member.router)
     }
 }
 
@@ -215,17 +227,5 @@ async fn tick(router: Arc<Router>, ticks: watch::Sender<()>, changes: watch::Sen
             changes.send_replace(());
         }
         ticks.send_replace(());
-    }
-}
-
-fn node(config: &Config) -> NodeConfig {
-    let net = config.mesh.net.as_ref();
-    NodeConfig {
-        name: config.mesh.name.clone(),
-        cluster: config.mesh.cluster.clone(),
-        key_id: config.mesh.hash_key.id(),
-        block_bytes: config.block_bytes,
-        placement_ttl_ms: u64::try_from(config.placement_ttl.as_millis()).unwrap_or(u64::MAX),
-        expect_peers: net.is_some_and(|net| !net.seeds.is_empty()),
     }
 }

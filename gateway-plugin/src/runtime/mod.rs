@@ -1,11 +1,11 @@
-//! The tasks that drive the router with real sockets and clocks. This is the only module with I/O.
+//! The tasks that drive the router with real sockets and clocks.
 //!
 //! | question | module |
 //! |---|---|
 //! | What starts and stops the tasks? | `covey` |
 //! | How are a worker's health, models and metrics read? | `probes` |
 //! | How are its KV events read? | `subscribers` |
-//! | How is the router connected to the mesh thread? | `mesh_adapter`, `peers` |
+//! | How does the router learn about the other gateways? | `peers` |
 //! | How do operators add and remove workers? | `registry` |
 //! | How is a capture of an engine recorded? | `recorder` |
 //!
@@ -13,12 +13,10 @@
 
 mod client;
 mod covey;
-mod mesh_adapter;
 mod peers;
 mod probes;
 mod recorder;
 mod registry;
-mod start_error;
 mod subscribers;
 #[cfg(test)]
 mod tests;
@@ -27,7 +25,6 @@ pub use self::client::{POOL_IDLE, check_ca_bundle, http_client, is_local};
 pub use self::covey::Covey;
 pub use self::recorder::{RecordError, Recorded, Recorder};
 pub use self::registry::NOT_ALLOWED;
-pub use self::start_error::StartError;
 pub use self::subscribers::SubscriberView;
 
 /// Entry points to the decoders of this module, for fuzz targets.

@@ -165,13 +165,8 @@ pub(crate) fn free_address() -> SocketAddr {
 }
 
 pub(crate) fn net(seeds: &[SocketAddr]) -> NetConfig {
-    NetConfig {
-        listen: free_address(),
-        advertise: None,
-        seeds: seeds.iter().map(ToString::to_string).collect(),
-        secret: Arc::from(SECRET),
-        accepted_secrets: Vec::new(),
-    }
+    let seeds = seeds.iter().map(ToString::to_string).collect();
+    NetConfig::new(free_address(), seeds, Arc::from(SECRET))
 }
 
 /// Starts a gateway after `change` has edited its configuration.

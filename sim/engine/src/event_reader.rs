@@ -1,9 +1,9 @@
 //! Reads the KV events of one engine as a gateway does, without a gateway.
 
-use covey::kv_events::{Decoded, EngineCache, decode};
 use covey_crdt::hash::{BlockHash, HashKey};
 use covey_crdt::id::ModelName;
 use covey_crdt::lane::{LaneId, Tier};
+use covey_events::{Decoded, EngineCache, decode};
 
 /// The default model of a worker.
 const MODEL: &str = "demo";

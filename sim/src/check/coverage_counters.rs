@@ -3,7 +3,7 @@
 //!
 //! Not here: the faults (`world`).
 
-use covey::kv_events::subscriber;
+use covey_events::subscriber;
 use covey_mesh::mesh_event::{AbortReason, DropReason, MeshEvent, RepairReason};
 use covey_mesh::output::NewReplicaId;
 

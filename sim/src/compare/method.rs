@@ -3,7 +3,7 @@
 use std::fmt;
 
 use clap::ValueEnum;
-use covey::Policy;
+use covey_router::Policy;
 use serde::{Deserialize, Serialize};
 
 /// A way to route requests.

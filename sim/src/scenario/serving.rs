@@ -1,12 +1,12 @@
 //! [`Serving`]: the clients and the engines of a scenario, and the method that routes between them.
 
-use covey::index::ReuseSettings;
+use covey_engine::EngineConfig;
+use covey_router::index::ReuseSettings;
 use serde::{Deserialize, Serialize};
 
 use super::CachePlan;
 use crate::compare::Method;
 use crate::workload::Source;
-use covey_engine::EngineConfig;
 
 /// Clients send requests to the gateways, whose routers select engines.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]

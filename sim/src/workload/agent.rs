@@ -2,7 +2,7 @@
 //!
 //! They have what makes such bodies expensive to read: tools with schemas, many turns, and source code with escapes.
 
-use covey::Api;
+use covey_prompt::Api;
 use serde_json::{Value, json};
 
 use super::{FILES, SYSTEM_PROMPT};

@@ -1,5 +1,5 @@
 //! `/doctor`: models without workers, workers that cannot work, and the probable cause of wrong
-//! predictions. That cause is found by [`covey::fleet::Detector`].
+//! predictions. That cause is found by [`covey_router::fleet::Detector`].
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -7,7 +7,7 @@ use std::sync::Arc;
 use axum::Json;
 use axum::extract::State;
 use covey::ANY_MODEL;
-use covey::fleet::{ModelCard, Models};
+use covey_router::fleet::{ModelCard, Models};
 use covey_status::{Incident, PoolDetails, SelfCheckView, WorkerDetails};
 use serde::{Deserialize, Serialize};
 

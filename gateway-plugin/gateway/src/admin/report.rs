@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 
 use covey::RoutingMode;
-use covey::router::Outcome;
 use covey_mesh::status::Status;
+use covey_router::Outcome;
 use covey_status::{PoolDetails, WorkerDetails};
 use serde::{Deserialize, Serialize};
 use strum::VariantArray as _;
@@ -225,7 +225,7 @@ fn config(gateway: &Gateway) -> ConfigReport {
             .filter(|(_, routing_mode)| **routing_mode != RoutingMode::On)
             .map(|(model, routing_mode)| (model.to_string(), routing_mode.to_string()))
             .collect(),
-        block_bytes: config.block_bytes,
+        block_bytes: config.mesh.block_bytes,
         key_id: format!("{:016x}", config.mesh.hash_key.id().0),
         models: config.models.iter().map(ToString::to_string).collect(),
     }

@@ -9,14 +9,13 @@ use std::time::{Duration, Instant};
 use axum::Json;
 use axum::extract::State;
 use axum::http::StatusCode;
-use covey::fleet::DRAINED;
-use covey::{Worker, WorkerId};
+use covey::WorkerId;
+use covey_router::fleet::{DRAINED, Worker};
 use serde::Deserialize;
 use tokio::task::spawn_blocking;
 use tokio::time::sleep;
 
-use crate::config::ClientProtocol;
-use crate::config::endpoint;
+use crate::config::{ClientProtocol, endpoint};
 use crate::gateway::Gateway;
 
 /// Time limit until a change is in the replica of this gateway.

@@ -271,8 +271,7 @@ impl Running {
         }
         self.gateway.telemetry.recorders.stop_all();
         self.watchers.shutdown().await;
-        let covey = Arc::clone(self.gateway.covey());
-        if !spawn_blocking(move || covey.leave()).await.unwrap_or(false) {
+        if !self.gateway.covey().leave().await {
             warn!("leaving the mesh took too long: the other gateways detect it by a timeout");
         }
         self.history.close();

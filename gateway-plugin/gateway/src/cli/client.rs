@@ -5,7 +5,7 @@
 use std::path::Path;
 use std::time::Duration;
 
-use covey::runtime::{check_ca_bundle, http_client};
+use covey::internal::{check_ca_bundle, http_client};
 use reqwest::{RequestBuilder, Response, StatusCode};
 use serde::de::DeserializeOwned;
 use serde_json::Value;

@@ -5,7 +5,7 @@ mod record;
 
 use std::fmt::Write as _;
 
-use covey::fleet::{Diagnosis, FeedState};
+use covey_router::fleet::{Diagnosis, FeedState};
 use covey_status::{PoolDetails, SelfCheckView, WorkerDetails};
 use serde::Serialize;
 

@@ -76,7 +76,7 @@ impl WorkerList {
         }
         for worker in &found {
             let error = |problem| ConfigError::new("workers", format!("{}: {problem}", worker.url));
-            covey::runtime::check_ca_bundle(&worker.url).map_err(error)?;
+            covey::internal::check_ca_bundle(&worker.url).map_err(error)?;
         }
         let services = found
             .into_iter()

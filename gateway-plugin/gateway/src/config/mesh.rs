@@ -6,10 +6,9 @@ use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 
 use covey::MeshSettings as Mesh;
-use covey::is_localhost;
-use covey_crdt::hash::HashKey;
 use covey_crdt::id::GatewayName;
 use covey_mesh::net::NetConfig;
+use covey_router::is_localhost;
 use serde::Deserialize;
 
 use super::error::ConfigError;
@@ -57,24 +56,17 @@ impl Default for MeshSettings {
 /// # Errors
 /// [`ConfigError`] if a setting is wrong, or a file cannot be used.
 pub(super) fn parse(settings: &MeshSettings) -> Result<(Mesh, bool), ConfigError> {
-    let cluster = settings.cluster.clone();
+    let mut mesh = Mesh::default();
+    mesh.name = name(settings)?;
+    mesh.cluster.clone_from(&settings.cluster);
     let Some(files) = secret_files(settings) else {
         if !settings.seeds.is_empty() {
             let problem = "a mesh needs a secret that all gateways share: (umask 077; head -c 32 /dev/urandom | base64 > mesh.secret)";
             return Err(ConfigError::new("mesh.secret_file", problem));
         }
-        return Ok((
-            Mesh {
-                name: name(settings)?,
-                cluster,
-                hash_key: HashKey::ZERO,
-                net: None,
-                state: None,
-            },
-            false,
-        ));
+        return Ok((mesh, false));
     };
-    GatewayName::new(&cluster).map_err(|error| ConfigError::new("mesh.cluster", error))?;
+    GatewayName::new(&mesh.cluster).map_err(|error| ConfigError::new("mesh.cluster", error))?;
     let keys = files.read()?;
     if let Some(seed) = settings
         .seeds
@@ -89,24 +81,12 @@ pub(super) fn parse(settings: &MeshSettings) -> Result<(Mesh, bool), ConfigError
     let advertised = advertised(settings)?;
     let has_remote_peers =
         !advertised.ip().is_loopback() || settings.seeds.iter().any(|seed| is_remote(seed));
-    let seeds = settings.seeds.clone();
-    let net = NetConfig {
-        listen: settings.listen,
-        advertise: settings.advertise,
-        seeds,
-        secret: keys.secret,
-        accepted_secrets: keys.accepted,
-    };
-    Ok((
-        Mesh {
-            name: name(settings)?,
-            cluster,
-            hash_key: keys.hash_key,
-            net: Some(net),
-            state: None,
-        },
-        has_remote_peers,
-    ))
+    let mut net = NetConfig::new(settings.listen, settings.seeds.clone(), keys.secret);
+    net.advertise = settings.advertise;
+    net.accepted_secrets = keys.accepted;
+    mesh.hash_key = keys.hash_key;
+    mesh.net = Some(net);
+    Ok((mesh, has_remote_peers))
 }
 
 /// Returns the name of the gateway. A name that follows from the host has no white space and is short.

@@ -30,11 +30,12 @@ use std::time::Duration;
 
 use arc_swap::ArcSwap;
 use axum::http::{HeaderName, HeaderValue};
-use covey::{IpNet, Transfer};
+use covey::Transfer;
 use covey_crdt::hash::HashKey;
 use covey_crdt::id::ModelName;
 use covey_crdt::limits::BLOCK_UNITS_MAX;
 use covey_mesh::net::StateConfig;
+use ipnet::IpNet;
 use rustls::ServerConfig;
 use tracing_subscriber::EnvFilter;
 
@@ -138,13 +139,11 @@ impl Config {
         check_values(settings)?;
         let (mesh, has_remote_peers) = mesh::parse(&settings.mesh)?;
         let list = WorkerList::new(settings, has_remote_peers)?;
-        let covey = covey::Config {
-            mesh: covey::MeshSettings {
-                state: state(settings)?,
-                ..mesh
-            },
-            ..library(settings, &list)?
-        };
+        let mut covey = library(settings, &list)?;
+        covey.mesh = mesh;
+        covey.mesh.state = state(settings)?;
+        covey.mesh.block_bytes = settings.block_bytes;
+        covey.mesh.placement_ttl = settings.placement_ttl;
         Ok(Self {
             listen: settings.listen,
             admin_listen: settings.admin_listen,
@@ -331,11 +330,11 @@ impl Config {
             ("policy", self.covey.policy != new.covey.policy),
             (
                 "block_bytes",
-                self.covey.block_bytes != new.covey.block_bytes,
+                self.covey.mesh.block_bytes != new.covey.mesh.block_bytes,
             ),
             (
                 "placement_ttl",
-                self.covey.placement_ttl != new.covey.placement_ttl,
+                self.covey.mesh.placement_ttl != new.covey.mesh.placement_ttl,
             ),
             (
                 "tokens.block_tokens",
@@ -397,42 +396,38 @@ fn library(settings: &Settings, list: &WorkerList) -> Result<covey::Config, Conf
         return Err(ConfigError::new("adapters", problem));
     }
     let worker_key = engines.api_key_file.as_deref();
-    Ok(covey::Config {
-        adapters: models::adapters("adapters", &settings.adapters, &models)?,
-        models,
-        expected_models: list.expected_models()?,
-        worker_authorization: worker_key.map(secrets::authorization).transpose()?,
-        tokens: tokens::parse(settings)?,
-        discovers_events: engines.discover_events,
-        worker_capacity_tokens: engines.capacity_tokens,
-        worker_offload_tokens: engines.offload_tokens,
-        host_cost: engines.host_cost,
-        storage_cost: engines.storage_cost,
-        policy: settings.policy,
-        routing_mode: models::routing_modes(&settings.routing_mode)?,
-        block_bytes: settings.block_bytes,
-        placement_ttl: settings.placement_ttl,
-        transfer: engines.transfer,
-        // A decode worker of SGLang cannot compute a prompt.
-        prefill_tokens_min: match engines.transfer {
-            Transfer::Vllm => engines.prefill_tokens_min,
-            Transfer::Sglang => 0,
-        },
-        waiting_max: usize::try_from(limits.requests).unwrap_or(usize::MAX),
-        has_several_clients: settings.keys.len() > 1,
-        queue_timeout: limits.queue_timeout,
-        allowed_networks: engines
-            .allowed_networks
-            .iter()
-            .map(|text| network(text))
-            .collect::<Result<_, _>>()?,
-        cold_start_timeout: limits.cold_start_timeout,
-        first_token_timeout: limits.first_token_timeout,
-        connect_timeout: limits.connect_timeout,
-        health_interval: limits.health_interval,
-        probe_interval: limits.probe_interval,
-        ..covey::Config::new(list.with(&Found::new())?)
-    })
+    let mut config = covey::Config::new(list.with(&Found::new())?);
+    config.adapters = models::adapters("adapters", &settings.adapters, &models)?;
+    config.models = models;
+    config.expected_models = list.expected_models()?;
+    config.worker_authorization = worker_key.map(secrets::authorization).transpose()?;
+    config.tokens = tokens::parse(settings)?;
+    config.discovers_events = engines.discover_events;
+    config.worker_capacity_tokens = engines.capacity_tokens;
+    config.worker_offload_tokens = engines.offload_tokens;
+    config.host_cost = engines.host_cost;
+    config.storage_cost = engines.storage_cost;
+    config.policy = settings.policy;
+    config.routing_mode = models::routing_modes(&settings.routing_mode)?;
+    config.transfer = engines.transfer;
+    // A decode worker of SGLang cannot compute a prompt.
+    config.prefill_tokens_min = match engines.transfer {
+        Transfer::Vllm => engines.prefill_tokens_min,
+        Transfer::Sglang => 0,
+    };
+    config.waiting_max = usize::try_from(limits.requests).unwrap_or(usize::MAX);
+    config.queue_timeout = limits.queue_timeout;
+    config.allowed_networks = engines
+        .allowed_networks
+        .iter()
+        .map(|text| network(text))
+        .collect::<Result<_, _>>()?;
+    config.cold_start_timeout = limits.cold_start_timeout;
+    config.first_token_timeout = limits.first_token_timeout;
+    config.connect_timeout = limits.connect_timeout;
+    config.health_interval = limits.health_interval;
+    config.probe_interval = limits.probe_interval;
+    Ok(config)
 }
 
 fn endpoints_max(settings: &Settings) -> Result<usize, ConfigError> {

@@ -5,8 +5,8 @@
 
 use std::collections::BTreeMap;
 
-use covey::fleet::ModelCard;
 use covey::{ANY_MODEL, ModelName, RoutingMode};
+use covey_router::fleet::ModelCard;
 
 use super::error::ConfigError;
 

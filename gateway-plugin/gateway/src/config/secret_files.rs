@@ -79,24 +79,9 @@ fn read_hash_key(path: &Path) -> Result<HashKey, ConfigError> {
     };
     let bytes =
         std::fs::read(path).map_err(|cause| error(format!("cannot read {path:?}: {cause}")))?;
-    let key = <[u8; 32]>::try_from(bytes.as_slice())
-        .ok()
-        .or_else(|| from_hex(bytes.trim_ascii()));
-    let key = key.map(HashKey::new).filter(|key| *key != HashKey::ZERO);
-    key.ok_or_else(|| {
+    covey::parse_hash_key(&bytes).ok_or_else(|| {
         error(format!(
             "{path:?} must contain 64 hexadecimal digits or 32 bytes, not all zero"
         ))
     })
-}
-
-fn from_hex(digits: &[u8]) -> Option<[u8; 32]> {
-    if digits.len() != 64 {
-        return None;
-    }
-    let mut key = [0; 32];
-    for (byte, pair) in key.iter_mut().zip(digits.chunks_exact(2)) {
-        *byte = u8::from_str_radix(std::str::from_utf8(pair).ok()?, 16).ok()?;
-    }
-    Some(key)
 }

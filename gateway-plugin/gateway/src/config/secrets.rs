@@ -60,16 +60,18 @@ pub struct ApiKey {
     pub priority: i32,
     /// Whether its requests use no cached blocks of other keys, and others none of its blocks.
     pub is_isolated: bool,
+    /// Whether the gateway has no other key.
+    pub is_alone: bool,
 }
 
 impl ApiKey {
     /// Returns the client for the router. The name identifies it, so a new secret keeps its stored responses.
     #[must_use]
     pub fn client(&self) -> Client {
-        Client {
-            id: xxh3_64(self.name.as_bytes()),
-            priority_min: self.priority,
-        }
+        let mut client = Client::new(xxh3_64(self.name.as_bytes()));
+        client.priority_min = self.priority;
+        client.is_alone = self.is_alone;
+        client
     }
 
     /// Returns the cache salt of a request with the salt `own`. It is derived from the secret, so all gateways have the
@@ -125,6 +127,7 @@ pub(super) fn api_keys(given: &[KeySettings]) -> Result<Vec<ApiKey>, ConfigError
             requests_per_minute: key.requests_per_minute,
             priority: key.priority,
             is_isolated: key.isolate,
+            is_alone: given.len() == 1,
         });
     }
     Ok(keys)

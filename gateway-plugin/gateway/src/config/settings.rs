@@ -7,8 +7,8 @@ use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use covey::index::ReuseSettings;
 use covey::{Policy, Role, Transfer};
+use covey_router::index::ReuseSettings;
 use serde::{Deserialize, Deserializer};
 
 use super::error::ConfigError;

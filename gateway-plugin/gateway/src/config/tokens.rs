@@ -1,14 +1,14 @@
 //! Tokenizers, block and chunk sizes, and the costs of memory tiers in the configuration.
 //!
-//! Not here: the tokenizers themselves, and block sizes in events (`covey::request`).
+//! Not here: the tokenizers themselves, and block sizes in events (`covey_prompt::`).
 
 use std::num::NonZeroU32;
 use std::path::PathBuf;
 use std::sync::Arc;
 
 use covey::TokenSettings as Tokens;
-use covey::request::{Tokenizer, TokenizerOptions};
 use covey_crdt::limits::BLOCK_UNITS_MAX;
+use covey_prompt::{Tokenizer, TokenizerOptions};
 
 use super::error::ConfigError;
 use super::models;
@@ -40,19 +40,19 @@ pub(super) fn parse(settings: &Settings) -> Result<Tokens, ConfigError> {
         let tokens = NonZeroU32::new(*tokens).ok_or_else(|| ConfigError::new(setting, problem))?;
         Ok((models::key(setting, model)?, tokens))
     };
-    Ok(Tokens {
-        attention_chunks: given
-            .attention_chunks
-            .iter()
-            .map(chunk)
-            .collect::<Result<_, _>>()?,
-        tokenizers: given
-            .tokenizers
-            .iter()
-            .map(load)
-            .collect::<Result<_, _>>()?,
-        block_tokens: given.block_tokens,
-    })
+    let mut tokens = Tokens::default();
+    tokens.attention_chunks = given
+        .attention_chunks
+        .iter()
+        .map(chunk)
+        .collect::<Result<_, _>>()?;
+    tokens.tokenizers = given
+        .tokenizers
+        .iter()
+        .map(load)
+        .collect::<Result<_, _>>()?;
+    tokens.block_tokens = given.block_tokens;
+    Ok(tokens)
 }
 
 /// Checks the costs of loading tokens from host memory and from storage.

@@ -35,7 +35,7 @@ impl Traces {
         if !["http", "https"].contains(&endpoint.scheme()) || endpoint.host().is_none() {
             return Err(wrong());
         }
-        covey::runtime::check_ca_bundle(given)
+        covey::internal::check_ca_bundle(given)
             .map_err(|problem| ConfigError::new("traces.endpoint", problem))?;
         if endpoint.path() == "/" {
             endpoint.set_path("/v1/traces");

@@ -1,13 +1,13 @@
 //! Workers in the configuration: their addresses, data-parallel ranks, and the endpoints of their KV events.
 //!
 //! A data-parallel engine is as many workers as it has ranks. Rank R publishes its events R ports above the first.
-//! Not here: reading events (`covey::kv_events`).
+//! Not here: reading events (`covey_events`).
 
 use std::collections::BTreeMap;
 
-use covey::kv_events::{Endpoint, Source};
 use covey::{Role, WorkerSpec};
 use covey_crdt::id::{ModelName, WorkerId};
+use covey_router::{Endpoint, Source};
 use url::Url;
 
 use super::error::ConfigError;
@@ -45,11 +45,9 @@ pub(super) fn parse(
             ));
         }
         for rank in 0..ranks {
-            let mut worker = WorkerSpec {
-                id: spec.id.of_rank(rank),
-                ranks,
-                ..spec.clone()
-            };
+            let mut worker = spec.clone();
+            worker.id = spec.id.of_rank(rank);
+            worker.ranks = ranks;
             if workers
                 .iter()
                 .any(|other| other.id.to_string() == worker.id.to_string())
@@ -69,22 +67,20 @@ fn spec(given: &WorkerSettings, has_remote_peers: bool) -> Result<WorkerSpec, Co
         .id
         .as_ref()
         .map_or_else(|| given.url.clone(), |id| format!("{id}={}", given.url));
-    let spec = WorkerSpec::parse(&text).map_err(|error| ConfigError::new("workers", error))?;
-    covey::runtime::check_ca_bundle(&spec.url).map_err(|problem| error(&spec.id, problem))?;
+    let mut spec = WorkerSpec::parse(&text).map_err(|error| ConfigError::new("workers", error))?;
+    covey::internal::check_ca_bundle(&spec.url).map_err(|problem| error(&spec.id, problem))?;
     if has_remote_peers && spec.loopback && !spec.named {
         let problem = "on each host of the mesh, this address is another engine; give the worker an id (--worker ID=URL)";
         return Err(error(&spec.id, problem));
     }
     let (models, adapters) = overrides(given)?;
-    Ok(WorkerSpec {
-        models,
-        adapters,
-        context_tokens: given.context_tokens,
-        offload_tokens: given.offload_tokens,
-        role: given.role,
-        bootstrap_port: given.bootstrap_port.unwrap_or(spec.bootstrap_port),
-        ..spec
-    })
+    spec.models = models;
+    spec.adapters = adapters;
+    spec.context_tokens = given.context_tokens;
+    spec.offload_tokens = given.offload_tokens;
+    spec.role = given.role;
+    spec.bootstrap_port = given.bootstrap_port.unwrap_or(spec.bootstrap_port);
+    Ok(spec)
 }
 
 /// Checks the settings that replace the description of a worker. Returns its models and adapters.

@@ -3,7 +3,7 @@
 
 use std::sync::Arc;
 
-use covey::{Limit, Shares};
+use covey_router::{Limit, Shares};
 use parking_lot::Mutex;
 
 /// A number of requests, connections or bytes. Clones share it.

@@ -1,8 +1,7 @@
 //! [`Budgets`]: all resources that clients can use up, with their limits from the configuration and the system.
 
+use covey_router::Limit;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
-
-use covey::Limit;
 use tracing::warn;
 
 use super::budget::Budget;
@@ -98,7 +97,7 @@ fn limits(config: &Config, files: u64) -> [Limit; 4] {
     let unread_bodies = (given.body_memory / BYTES_PER_UNREAD_BODY).max(UNREAD_BODIES_MIN);
     [fitting.0, fitting.1, given.body_memory, unread_bodies].map(|amount| Limit {
         amount,
-        is_shared: config.covey.has_several_clients,
+        is_shared: config.keys.len() > 1,
     })
 }
 

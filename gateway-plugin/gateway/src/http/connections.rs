@@ -136,7 +136,7 @@ impl Drop for Slot {
 mod tests {
     use std::future::pending;
 
-    use covey::Limit;
+    use covey_router::Limit;
     use tokio::time::timeout;
 
     use super::*;

@@ -17,10 +17,10 @@ use std::future::{Ready, ready};
 use std::sync::Arc;
 
 use axum::http::{Request, Response};
-use covey::fleet::{ModelCard, Models, Pool};
 use covey::{Client, Covey, RoutingMode};
 use covey_crdt::hash::BlockHash;
 use covey_crdt::keyspace::Keyspace;
+use covey_router::fleet::{ModelCard, Models, Pool};
 use http_body_util::Full;
 use hyper::body::Incoming;
 use tonic::Status;

@@ -48,7 +48,7 @@ pub(super) async fn receive(
 mod tests {
     use std::convert::Infallible;
 
-    use covey::Limit;
+    use covey_router::Limit;
     use futures_util::{StreamExt as _, stream};
     use http_body::Frame;
     use http_body_util::StreamBody;

@@ -34,8 +34,8 @@ pub(super) struct MetadataKey {
 
 /// Returns the workers that Envoy can use: those in its subset, and in any case only those with an address. Operators
 /// can add others on a gateway.
-pub(super) fn usable(subset: Option<Subset>) -> covey::request::Subset {
-    covey::request::Subset::new(move |url| {
+pub(super) fn usable(subset: Option<Subset>) -> covey_prompt::Subset {
+    covey_prompt::Subset::new(move |url| {
         subset
             .as_ref()
             .map_or_else(|| endpoint(url).is_some(), |subset| subset.allows(url))

@@ -2,7 +2,7 @@
 
 use std::hint::black_box;
 
-use covey::Limit;
+use covey_router::Limit;
 use prost::Message as _;
 
 use super::endpoints::{Subset, served};

@@ -5,7 +5,8 @@ use std::sync::Arc;
 
 use axum::http::{HeaderMap, Method, Response, StatusCode};
 use bytes::Bytes;
-use covey::{Client, Dispatch, End, Lease, Request, Router};
+use covey::{Client, Dispatch, End, Lease, Request};
+use covey_router::Router;
 use tokio::time::Instant;
 use tracing::Instrument as _;
 

@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 use std::ops::Range;
 
-use covey::fleet::ModelCard;
 use covey_crdt::id::ModelName;
+use covey_router::fleet::ModelCard;
 use serde::Deserialize;
 use serde_json::value::RawValue;
 

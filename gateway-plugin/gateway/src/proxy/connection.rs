@@ -15,7 +15,7 @@ use std::time::{Duration, Instant};
 use axum::http::uri::{Authority, Scheme};
 use axum::http::{Request, Response, StatusCode};
 use bytes::Bytes;
-use covey::runtime::POOL_IDLE;
+use covey::internal::POOL_IDLE;
 use http_body::{Body, Frame, SizeHint};
 use hyper::body::Incoming;
 use hyper::client::conn::TrySendError;

@@ -8,7 +8,8 @@ use std::sync::Arc;
 use axum::http::request::Parts;
 use axum::http::{HeaderMap, Method, Request, StatusCode, Version};
 use bytes::Bytes;
-use covey::{Client, Decision, Dispatch, Failure};
+use covey::{Client, Dispatch, Failure};
+use covey_router::Decision;
 use hyper::body::Incoming;
 use tracing::{Instrument as _, debug};
 
@@ -219,7 +220,7 @@ async fn prepare(
     let rules = Rules {
         endpoint: Endpoint::of(parts.uri.path()),
         key: context.in_flight.key().cloned(),
-        has_several_keys: config.covey.has_several_clients,
+        has_several_keys: config.keys.len() > 1,
         removes_transfers: !config.allows_transfer_fields,
         has_prefill_workers: context.frontend.router.roster().has_transfers(),
     };
@@ -282,7 +283,11 @@ async fn receive(
 
 /// Returns whether a request whose body does not fit into memory reaches a worker of its model.
 /// Otherwise, status 429 is better than a wrong model, or a 404 after which no client retries.
-fn is_routable_unread(request: &covey::Request, config: &Config, router: &covey::Router) -> bool {
+fn is_routable_unread(
+    request: &covey::Request,
+    config: &Config,
+    router: &covey_router::Router,
+) -> bool {
     match &request.model {
         Some(name) => !config.aliases.contains_key(name),
         None => router.roster().models().pools().len() <= 1,
@@ -329,7 +334,7 @@ async fn send(
             Err(rejection) => return last.unwrap_or_else(|| (context.reject(&rejection), None)),
         };
         let is_retried =
-            failure.is_some_and(|failure| outgoing.can_repeat() && dispatch.retry(failure));
+            failure.is_some_and(|failure| outgoing.can_repeat() && dispatch.retry_ended(failure));
         match (result, is_retried) {
             (Ok(response), false) => return (response, Some(decision)),
             (Ok(response), true) => last = Some((response, Some(decision))),

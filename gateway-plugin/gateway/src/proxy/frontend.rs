@@ -2,7 +2,8 @@
 
 use std::sync::Arc;
 
-use covey::{Client, Router};
+use covey::Client;
+use covey_router::Router;
 
 use super::in_flight::InFlight;
 use super::readers::Readers;

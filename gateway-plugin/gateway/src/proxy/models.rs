@@ -2,7 +2,7 @@
 //! [OpenAI's format](https://platform.openai.com/docs/api-reference/models) with the additional fields of vLLM.
 
 use axum::http::{Response, StatusCode};
-use covey::fleet::{Model, Roster};
+use covey_router::fleet::{Model, Roster};
 use serde_json::{Value, json};
 
 use crate::http::fault::json_response;
@@ -34,7 +34,7 @@ fn card(model: &Model, created: u64) -> Value {
         }
         return entry;
     }
-    let base = covey::fleet::ModelCard::base(&card.base).id();
+    let base = covey_router::fleet::ModelCard::base(&card.base).id();
     json!({
         "id": card.id(),
         "object": "model",

@@ -10,8 +10,10 @@ use std::time::{Duration, Instant};
 
 use axum::http::StatusCode;
 use axum::http::header::{CONTENT_ENCODING, HeaderMap};
-use covey::response::TrailingUsage;
-use covey::{End, Lease, Role, Router, Worker};
+use covey::{End, Lease, Role};
+use covey_prompt::TrailingUsage;
+use covey_router::Router;
+use covey_router::fleet::Worker;
 use tracing::{Span, warn};
 
 use super::context::RequestContext;

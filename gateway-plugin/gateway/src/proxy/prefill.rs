@@ -16,9 +16,9 @@ use std::time::Duration;
 
 use axum::http::StatusCode;
 use bytes::Bytes;
-use covey::request::Object;
-use covey::response::Output;
-use covey::{Api, Decision, Dispatch, Failure, Lease, Rejection, Role, Transfer};
+use covey::{Api, Dispatch, Failure, Lease, Rejection, Role, Transfer};
+use covey_prompt::{Object, Output};
+use covey_router::Decision;
 use http_body_util::{BodyExt as _, Limited};
 use ring::rand::{SecureRandom as _, SystemRandom};
 use serde::Deserialize;

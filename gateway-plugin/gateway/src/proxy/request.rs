@@ -2,15 +2,14 @@
 //!
 //! It first applies aliases and [`Rules`], so the router reads the body that the worker gets.
 
-use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 
 use axum::http::header::CONTENT_ENCODING;
 use axum::http::{HeaderMap, HeaderName, Method};
 use bytes::Bytes;
-use covey::request::Object;
-use covey::{Request, Router, Work};
-use xxhash_rust::xxh3::xxh3_64;
+use covey::{Request, Work};
+use covey_prompt::Object;
+use covey_router::{Router, session};
 
 use super::alias;
 use super::context::RequestContext;
@@ -19,23 +18,13 @@ use crate::http::fault::Fault;
 use crate::http::upload::Buffer;
 use crate::http::{headers, routes};
 
-/// Headers with which agents name their sessions, in the order of their precedence. Claude Code
-/// 2.1 sends the first, and Codex 0.177 the second.
-static SESSION_HEADERS: [HeaderName; 5] = [
-    HeaderName::from_static("x-claude-code-session-id"),
-    HeaderName::from_static("session-id"),
-    HeaderName::from_static("session_id"),
-    HeaderName::from_static("x-session-id"),
-    HeaderName::from_static("x-session-affinity"),
-];
-
 /// The head of a request.
 pub(crate) struct Head<'a> {
     pub(crate) method: &'a Method,
     /// Without the query.
     pub(crate) path: &'a str,
     pub(crate) headers: &'a HeaderMap,
-    /// The operator's header for sessions. It has precedence over [`SESSION_HEADERS`].
+    /// The operator's header for sessions. It has precedence over those of agents.
     pub(crate) session_header: Option<&'a HeaderName>,
 }
 
@@ -77,11 +66,7 @@ pub(crate) async fn prepare(
         let edited_from = checked.edit.is_some().then_some(buffer.bytes.len());
         let router = &frontend.router;
         let read = |body: &[u8], object: Option<Object<'_>>| {
-            // A fault in reading a prompt must not fail its request (I11).
-            let request = catch_unwind(AssertUnwindSafe(|| {
-                router.read_parsed(api, body, object.as_ref())
-            }));
-            request.unwrap_or_else(|_| router.read(None, body))
+            router.read_parsed(api, body, object.as_ref())
         };
         let request = if let Some(edit) = checked.edit.take() {
             drop(object);
@@ -168,7 +153,7 @@ fn complete(
 }
 
 /// Returns the kind of the engines of a request's model, if it has workers.
-fn engine(router: &Router, request: &Request) -> Option<covey::EngineKind> {
+fn engine(router: &Router, request: &Request) -> Option<covey_prompt::EngineKind> {
     let roster = router.roster();
     let model = roster.models().find(request.model.as_deref())?;
     (!model.workers().is_empty()).then(|| model.engine())
@@ -176,7 +161,7 @@ fn engine(router: &Router, request: &Request) -> Option<covey::EngineKind> {
 
 /// Adds the properties of the path and the headers. They have precedence over those of the body.
 fn apply_head(request: &mut Request, head: &Head<'_>, work: Work) {
-    request.session = session(head).or(request.session);
+    request.session = session(head.headers, head.session_header).or(request.session);
     request.priority = headers::priority(head.headers).unwrap_or(request.priority);
     if request.api.is_none() {
         request.stored_response = routes::response_id(head.path).or(request.stored_response.take());
@@ -191,18 +176,11 @@ fn apply_head(request: &mut Request, head: &Head<'_>, work: Work) {
     };
 }
 
-/// Returns the hash of the first session header that is not empty.
-fn session(head: &Head<'_>) -> Option<u64> {
-    let names = head.session_header.into_iter().chain(&SESSION_HEADERS);
-    names
-        .filter_map(|name| head.headers.get(name))
-        .find(|value| !value.is_empty())
-        .map(|value| xxh3_64(value.as_bytes()))
-}
-
 #[cfg(test)]
 mod tests {
-    use covey::{Clock, Config};
+    use covey::Config;
+    use covey_router::Clock;
+    use xxhash_rust::xxh3::xxh3_64;
 
     use super::*;
 

@@ -8,7 +8,9 @@ use std::time::Duration;
 
 use axum::http::{HeaderMap, Method, Response, StatusCode};
 use bytes::Bytes;
-use covey::{Router, Worker, WorkerSpec};
+use covey::WorkerSpec;
+use covey_router::Router;
+use covey_router::fleet::Worker;
 use futures_util::{StreamExt as _, stream};
 use http_body_util::{BodyExt as _, Limited};
 use serde_json::Value;
@@ -41,7 +43,7 @@ pub(crate) async fn broadcast<B: From<String>>(
     let in_query = url::form_urlencoded::parse(query.as_bytes()).find(|(key, _)| key == "model");
     let model = in_query
         .map(|(_, name)| name.into_owned())
-        .or_else(|| covey::request::model_name(&body));
+        .or_else(|| covey_prompt::model_name(&body));
     let workers = match router.workers_of_pool(model.as_deref()) {
         Ok(workers) => workers,
         Err(rejection) => return rejected(&rejection),

@@ -13,8 +13,8 @@
 use std::sync::Arc;
 
 use axum::http::{HeaderMap, HeaderName, HeaderValue};
-use covey::request::{Edit, Object};
-use covey::{Api, EngineKind, Work};
+use covey::{Api, Work};
+use covey_prompt::{Edit, EngineKind, Object};
 use memchr::memmem::find;
 
 use crate::config::ApiKey;

@@ -5,7 +5,8 @@ use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
-use covey::{Router, Worker};
+use covey_router::Router;
+use covey_router::fleet::Worker;
 use tokio::time::{Instant, Sleep, sleep};
 
 /// Time after which a worker that sends nothing and answers no probe counts as dead.
@@ -55,11 +56,12 @@ impl SilenceTimeout {
 
 #[cfg(test)]
 mod tests {
+    use covey::{Config, WorkerSpec};
+    use covey_router::Clock;
+    use covey_router::fleet::Check;
     use tokio::time::timeout;
 
     use super::*;
-    use covey::fleet::Check;
-    use covey::{Clock, Config, WorkerSpec};
 
     fn router() -> (Arc<Router>, Arc<Worker>) {
         let (spec, start) = (

@@ -10,7 +10,7 @@ use std::time::Duration;
 use axum::http::header::{HOST, HeaderValue};
 use axum::http::uri::{Scheme, Uri};
 use axum::http::{Request, Response};
-use covey::runtime::is_local;
+use covey::internal::is_local;
 use hyper_rustls::{HttpsConnector, HttpsConnectorBuilder};
 use hyper_util::client::legacy::connect::HttpConnector;
 use rustls::{ClientConfig, RootCertStore};

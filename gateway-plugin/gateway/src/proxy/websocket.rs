@@ -11,8 +11,8 @@ use std::collections::BTreeMap;
 use axum::http::header::{CONNECTION, UPGRADE};
 use axum::http::request::Parts;
 use axum::http::{HeaderMap, HeaderName, HeaderValue, Method};
-use covey::fleet::ModelCard;
 use covey_crdt::id::ModelName;
+use covey_router::fleet::ModelCard;
 use hyper::upgrade::OnUpgrade;
 use url::form_urlencoded;
 

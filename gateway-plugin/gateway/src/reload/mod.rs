@@ -57,10 +57,9 @@ impl Reloader {
         let fixed = old.fixed_differences(&new);
         let found = self.services.found.lock().clone();
         let workers = new.workers.replacing(&old.covey, &found)?;
-        let covey = covey::Config {
-            workers,
-            ..new.covey.clone()
-        };
+        let mut covey = new.covey.clone();
+        covey.workers = workers;
+        covey.keep_fixed(&old.covey);
         let reconfigured = self.covey.reconfigure(covey.clone());
         reconfigured.map_err(|error| ConfigError::new("configuration", error))?;
         self.keys.replace(&new.keys);
@@ -68,12 +67,7 @@ impl Reloader {
         self.config.store(Arc::new(Config {
             listen: old.listen,
             admin_listen: old.admin_listen,
-            covey: covey::Config {
-                workers: covey.workers,
-
-                // Without the settings that need a restart.
-                ..(*self.covey.router().config()).clone()
-            },
+            covey,
             decisions: old.decisions,
             log: old.log.clone(),
             traces: old.traces.clone(),
@@ -96,10 +90,8 @@ impl Reloader {
                 workers.len(),
                 workers.iter().filter(|worker| worker.is_drained).count(),
             );
-            let covey = covey::Config {
-                workers,
-                ..config.covey.clone()
-            };
+            let mut covey = config.covey.clone();
+            covey.workers = workers;
             self.covey
                 .reconfigure(covey.clone())
                 .map_err(|error| ConfigError::new("workers", error))?;

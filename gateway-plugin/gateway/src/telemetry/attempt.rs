@@ -3,8 +3,9 @@
 use std::sync::{Arc, OnceLock};
 use std::time::Instant;
 
-use covey::response::{TrailingUsage, Usage};
-use covey::{Decision, Lease};
+use covey::Lease;
+use covey_prompt::{TrailingUsage, Usage};
+use covey_router::Decision;
 
 use crate::clock::unix_ms;
 use crate::http::fault::Fault;

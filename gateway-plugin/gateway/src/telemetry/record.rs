@@ -7,8 +7,9 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use axum::http::{HeaderMap, Response};
-use covey::fleet::{ModelCard, Models};
-use covey::{Api, Decision, Lease, Request, Work};
+use covey::{Api, Lease, Request, Work};
+use covey_router::Decision;
+use covey_router::fleet::{ModelCard, Models};
 use covey_status::own::PoolCounters;
 use parking_lot::Mutex;
 use tracing::info;

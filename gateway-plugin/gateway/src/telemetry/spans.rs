@@ -6,6 +6,7 @@
 
 use axum::http::HeaderMap;
 use covey_crdt::id::WorkerId;
+use covey_router::Decision;
 use tracing::field::{Empty, display};
 use tracing::{Span, debug_span};
 
@@ -13,7 +14,6 @@ use super::DECISION_TARGET;
 use super::attempt::{Attempt, Ending};
 use super::summary::Summary;
 use crate::http::fault::Fault;
-use covey::Decision;
 
 /// The span of one request, from which those of its stages start.
 #[derive(Debug)]

@@ -2,10 +2,10 @@
 
 use std::sync::Arc;
 
-use covey::fleet::ModelCard;
 use covey::{Client, Lease, Request, Work};
 use covey_crdt::hash::BlockHash;
 use covey_mesh::inspection::Hex64;
+use covey_router::fleet::ModelCard;
 use covey_status::trace::TracedRequest;
 
 use super::recorders::{Recorders, Tap};

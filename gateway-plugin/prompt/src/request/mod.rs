@@ -56,7 +56,7 @@ const TEMPLATE_TOKENS: u64 = 64;
 /// Margin on an estimated length. An underestimate fails the request, and an overestimate only excludes small workers.
 const ESTIMATE_MARGIN: f64 = 1.1;
 
-/// The properties of a request that affect its routing. `Router::read` takes them from the body.
+/// The properties of a request that affect its routing. Most are read from the body.
 /// The driver adds those of the path and the headers.
 #[derive(Debug)]
 pub struct Request {
@@ -65,6 +65,7 @@ pub struct Request {
     /// The model that it names; `None` for the default model.
     pub model: Option<String>,
     /// Its prompt.
+    #[doc(hidden)]
     pub prompt: Prompt,
     /// Whether the client requested a stream.
     pub is_stream: bool,
@@ -83,20 +84,24 @@ pub struct Request {
     /// Number of sequences that the engine generates: `n` times the prompts of a batch. At least 1.
     pub sequences: u32,
     /// Whether the engine may store its response.
+    #[doc(hidden)]
     pub is_stored: bool,
     /// Hash of the field `user`.
+    #[doc(hidden)]
     pub user: Option<u64>,
     /// Estimated tokens of a prompt that could not be read.
     unread_tokens: u64,
     /// Maximum number of output tokens; 0 if the client sets none.
     output_tokens: u64,
     /// Length to which the engine shortens the prompt; `None` if it rejects a prompt that is too long.
+    #[doc(hidden)]
     pub truncated_tokens: Option<u64>,
 }
 
 impl Request {
     /// Creates a request for the default model whose prompt is already hashed.
     #[must_use]
+    #[doc(hidden)]
     pub fn hashed(key: RequestKey) -> Self {
         Self::new(None, None, Prompt::hashed(key))
     }
@@ -123,6 +128,7 @@ impl Request {
     }
 
     /// Reads a body. It cannot fail. `format_of` returns the format of the model that the body names.
+    #[doc(hidden)]
     pub fn read<'f>(
         api: Option<Api>,
         body: &[u8],
@@ -141,6 +147,7 @@ impl Request {
     }
 
     /// Reads a body whose structure is known already, which saves one pass over it.
+    #[doc(hidden)]
     pub fn read_object<'f>(
         api: Api,
         object: &Object<'_>,
@@ -200,6 +207,7 @@ impl Request {
 
     /// Returns the context length that the request needs, in tokens. `density` is the factor by which the texts of its
     /// pool exceed their estimates.
+    #[doc(hidden)]
     pub fn context_tokens(&self, density: f64) -> u64 {
         let prompt_tokens = self.prompt.token_count().unwrap_or_else(|| {
             let estimate = self.prompt.tokens().max(self.unread_tokens);
@@ -210,6 +218,7 @@ impl Request {
     }
 
     /// Returns the length of the prompt if every engine with a shorter context rejects it.
+    #[doc(hidden)]
     pub fn exact_tokens(&self) -> Option<u64> {
         self.prompt
             .token_count()
@@ -219,12 +228,15 @@ impl Request {
 
 /// The sender of a request: an API key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct Client {
     /// Differs between clients, and is equal on all gateways. Each client has a share of the queues, and its own stored
     /// responses.
     pub id: u64,
     /// The most urgent priority that its requests can claim.
     pub priority_min: i32,
+    /// Whether the gateway has no other client, so that this one can use all places of the queues.
+    pub is_alone: bool,
 }
 
 impl Client {
@@ -232,7 +244,18 @@ impl Client {
     pub const ANONYMOUS: Self = Self {
         id: 0,
         priority_min: i32::MIN,
+        is_alone: true,
     };
+
+    /// Creates one of several clients. It can claim any priority.
+    #[must_use]
+    pub const fn new(id: u64) -> Self {
+        Self {
+            id,
+            is_alone: false,
+            ..Self::ANONYMOUS
+        }
+    }
 }
 
 /// What a request makes an engine do.
@@ -258,6 +281,7 @@ impl Subset {
     }
 
     /// Returns whether the worker at `url` is in the subset.
+    #[doc(hidden)]
     pub fn allows(&self, url: &str) -> bool {
         (self.0)(url)
     }

@@ -65,7 +65,11 @@ impl Model {
                 tokenizer: pool.tokenizer().cloned(),
                 engine: pool.engine(),
                 adapter: card.is_adapter.then(|| card.name.clone()),
-                ..PromptFormat::text(text_name.clone(), config.block_bytes, config.mesh.hash_key)
+                ..PromptFormat::text(
+                    text_name.clone(),
+                    config.mesh.block_bytes,
+                    config.mesh.hash_key,
+                )
             },
             card,
         }

@@ -195,7 +195,9 @@ mod tests {
     const LOW: Client = client(3, 0);
 
     const fn client(id: u64, priority_min: i32) -> Client {
-        Client { id, priority_min }
+        let mut client = Client::new(id);
+        client.priority_min = priority_min;
+        client
     }
 
     const fn places(amount: u64) -> Limit {

@@ -1,7 +1,7 @@
 //! The index: which workers have how much of a prompt.
 //!
 //! It is derived from the changes of the replica, the load registers and the pending prompts. Readers ([`Index::load`]) take no
-//! lock. Each replica ID of the node has one [`Writer`]. Not here: coverage (`covey-crdt`), the selection of a worker (`router`).
+//! lock. Each replica ID of the node has one [`IndexWriter`]. Not here: coverage (`covey-crdt`), the selection of a worker (`router`).
 
 mod op;
 mod overlap;
@@ -17,5 +17,5 @@ mod tests;
 mod walk;
 
 pub use overlap::{Overlap, Step, Version};
-pub use publish::{Index, LOG_OPS_MAX, PUBLISH_RETRY, Reading, Writer};
+pub use publish::{Index, IndexWriter, LOG_OPS_MAX, PUBLISH_RETRY, Reading};
 pub use reuse::{Reuse, ReuseLimit, ReuseLookup, ReuseSettings, UnknownRule, with_commas};

@@ -59,7 +59,7 @@ impl Index {
 
     /// Returns the writer of a new replica ID. The index is empty from now on, and the writers of earlier replica IDs have no effect.
     #[must_use]
-    pub fn writer(self: &Arc<Self>, replica_id: ReplicaId) -> Writer {
+    pub fn writer(self: &Arc<Self>, replica_id: ReplicaId) -> IndexWriter {
         let number = {
             let mut current = self.replica_id.lock();
             *current += 1;
@@ -67,7 +67,7 @@ impl Index {
             *current
         };
         let spare = Some(Arc::new(Tables::new(number)));
-        Writer {
+        IndexWriter {
             index: Arc::clone(self),
             replica_id,
             number,
@@ -176,7 +176,7 @@ impl Reading {
 
 /// Writer of the index for one replica ID of the node.
 #[derive(Debug)]
-pub struct Writer {
+pub struct IndexWriter {
     index: Arc<Index>,
     replica_id: ReplicaId,
     number: u64,
@@ -188,7 +188,7 @@ pub struct Writer {
     waiting: Vec<Op>,
 }
 
-impl Writer {
+impl IndexWriter {
     /// Adds a change of the replica. Readers see it after the next [`Self::publish`].
     pub fn changed(&mut self, change: Change) {
         if let Some(op) = Op::of(change, &self.index.workers) {

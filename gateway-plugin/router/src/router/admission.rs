@@ -6,6 +6,8 @@
 
 use std::sync::Arc;
 
+use covey_prompt::Client;
+
 use super::mesh_link::MeshLink;
 use crate::config::Config;
 use crate::fleet::{Needs, Pool, Roster, Worker, eligibility, sum};
@@ -27,12 +29,12 @@ pub(super) fn admit(pool: &Pool, roster: &Roster, link: &MeshLink, now_us: u64) 
 }
 
 /// Returns the number of requests that can wait for one pool.
-pub(super) fn places(roster: &Roster, config: &Config) -> Limit {
+pub(super) fn places(roster: &Roster, config: &Config, client: Client) -> Limit {
     // An overloaded pool must leave room for the requests of the others.
     let parts = roster.models().pools().len().clamp(1, 2);
     Limit {
         amount: config.waiting_max.div_ceil(parts) as u64,
-        is_shared: config.has_several_clients,
+        is_shared: !client.is_alone,
     }
 }
 

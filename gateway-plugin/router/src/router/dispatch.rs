@@ -11,7 +11,7 @@ use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use super::candidates::{Attempt, Candidates, Moment};
-use super::lease::Lease;
+use super::lease::{End, Lease};
 use super::prefill::PrefillPlan;
 use super::rejection::Rejection;
 use super::retry::{Failure, Retries};
@@ -84,11 +84,12 @@ impl Dispatch {
 
     /// Returns whether only one worker can answer the request, because it has its stored response.
     #[must_use]
+    #[doc(hidden)]
     pub const fn is_bound(&self) -> bool {
         self.holder.is_some()
     }
 
-    /// Waits until a worker can take the request, and selects it. It needs no runtime, but [`Router::tick`].
+    /// Waits until a worker can take the request, and selects it.
     ///
     /// # Errors
     /// [`Rejection`] if the request gets no worker. After [`Self::retry`], the client should get the last response of a
@@ -129,9 +130,23 @@ impl Dispatch {
         }
     }
 
-    /// Records why the current attempt has failed. Returns whether the driver should take another lease. Call it only
-    /// if the request can be sent again.
-    pub fn retry(&mut self, failure: Failure) -> bool {
+    /// Ends an attempt that has failed. Returns whether the request should be sent again, with another [`Self::lease`].
+    pub fn retry(&mut self, mut lease: Lease, failure: Failure) -> bool {
+        match failure {
+            Failure::Unreachable => lease.unreachable(),
+            Failure::Status(status) => {
+                lease.responded(status);
+                lease.finish(End::Failed);
+            }
+            // It must not count against the decode worker.
+            Failure::Transfer { .. } => drop(lease),
+        }
+        self.retry_ended(failure)
+    }
+
+    /// Does the same for a driver that ends the lease itself, because it still reads the response.
+    #[doc(hidden)]
+    pub fn retry_ended(&mut self, failure: Failure) -> bool {
         let Some(worker) = self
             .current
             .clone()
@@ -246,6 +261,7 @@ impl Dispatch {
 
     /// Returns a lease for the worker to which the driver has sent the request instead of the selected one, as Envoy
     /// does when it retries. `None` if that worker is not eligible.
+    #[doc(hidden)]
     pub fn redirected(&mut self, worker: &Worker) -> Option<Lease> {
         let lease = self
             .select_for(&Attempt {
@@ -329,7 +345,8 @@ impl Dispatch {
                 && router.fleet.is_current());
         let awaits_cold_start = self.awaits_cold_start(&roster, model.map(Arc::as_ref), now_us);
         let config = router.config.load();
-        let (client, places) = (self.request.client, admission::places(&roster, &config));
+        let client = self.request.client;
+        let places = admission::places(&roster, &config, client);
         if is_searching || awaits_descriptions || awaits_cold_start {
             let pause_us =
                 (now_us.saturating_sub(self.arrived_us) / 8).clamp(PAUSE_US_MIN, PAUSE_US_MAX);
@@ -418,10 +435,7 @@ impl Dispatch {
             ),
         };
         if self.demand.is_none() {
-            let client = (
-                self.request.client,
-                self.router.config.load().has_several_clients,
-            );
+            let client = self.request.client;
             self.demand =
                 name.and_then(|name| self.router.waitlist.demand(name, model.is_some(), client));
         } else if name.is_none() {

@@ -17,7 +17,7 @@ use super::feedback::Feedback;
 use super::pending::{AFTER_ABORT_US, AFTER_PLACEMENT_US, PendingId, Table};
 use super::self_checks::SelfCheck;
 use crate::fleet::{ALL_CLIENTS, Pool, Worker, sum};
-use crate::worker_spec::Role;
+use crate::worker_spec::{Role, WorkerSpec};
 use covey_prompt::{Answer, Request, RequestKey, Work};
 use covey_prompt::{Output, Usage};
 
@@ -139,8 +139,21 @@ impl Lease {
         self.router.link.load_changed();
     }
 
-    /// Returns the worker to send the request to.
+    /// Returns the ID, URL and rank of the worker to send the request to.
     #[must_use]
+    pub fn target(&self) -> Arc<WorkerSpec> {
+        self.worker.spec()
+    }
+
+    /// Returns the tokens of the prompt that the worker is expected to have cached.
+    #[must_use]
+    pub fn predicted_tokens(&self) -> u64 {
+        self.decision.chosen.predicted_tokens
+    }
+
+    /// Returns the state of the worker.
+    #[must_use]
+    #[doc(hidden)]
     pub const fn worker(&self) -> &Arc<Worker> {
         &self.worker
     }
@@ -153,12 +166,14 @@ impl Lease {
 
     /// Returns why this worker was selected.
     #[must_use]
+    #[doc(hidden)]
     pub const fn decision(&self) -> &Arc<Decision> {
         &self.decision
     }
 
     /// Returns the output that was read so far.
     #[must_use]
+    #[doc(hidden)]
     pub const fn output(&self) -> &Output {
         &self.output
     }
@@ -221,11 +236,13 @@ impl Lease {
     }
 
     /// Stops reading the response body, because there is no memory for it. The output so far becomes coverage.
+    #[doc(hidden)]
     pub fn give_up_output(&mut self) {
         self.output.give_up();
     }
 
     /// Stops counting the request as load, because its engine has finished it. The response can still be read.
+    #[doc(hidden)]
     pub fn release(&mut self) {
         if self.sequences > 0 {
             self.worker
@@ -267,6 +284,7 @@ impl Lease {
 
     /// Records that no connection to the worker can be established. Its engine is not used until a health check
     /// passes.
+    #[doc(hidden)]
     pub fn unreachable(mut self) {
         self.end_pending(0);
         self.router.probes().record_unreachable(&self.worker);
@@ -368,11 +386,10 @@ impl Lease {
             (_, End::Aborted) => return,
             (_, End::Completed | End::Failed) => end == End::Failed,
         };
-        let is_shared = self.router.config.load().has_several_clients;
-        let client = if is_shared {
-            self.request.client.id
-        } else {
+        let client = if self.request.client.is_alone {
             ALL_CLIENTS
+        } else {
+            self.request.client.id
         };
         if !is_failure {
             self.worker.ejection.succeeded(now_us);

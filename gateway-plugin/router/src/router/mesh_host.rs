@@ -24,11 +24,11 @@ use super::view::View;
 use super::{Router, curves};
 use crate::clock::Clock;
 use crate::fleet::Fleet;
-use crate::index::{Index, Writer};
+use crate::index::{Index, IndexWriter};
 
 /// The host of one mesh node. It holds parts of the router and not the router, whose sink holds the mesh.
 pub struct MeshHost {
-    writer: Writer,
+    writer: IndexWriter,
     index: Arc<Index>,
     fleet: Arc<Fleet>,
     view: Arc<View>,

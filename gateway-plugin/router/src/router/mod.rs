@@ -52,6 +52,7 @@ mod waitlist;
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
+use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -165,18 +166,16 @@ impl Router {
         }))
     }
 
-    /// Replaces the configuration. Workers that stay keep their state, and requests in flight continue. The mesh, the
-    /// policy, the block sizes, `placement_ttl` and `connect_timeout` keep their values.
+    /// Replaces the configuration. Workers that stay keep their state, and requests in flight continue.
     ///
     /// # Errors
-    /// [`InvalidConfig`] if the settings contradict each other. Nothing has changed then.
+    /// [`InvalidConfig`] if the settings contradict each other, or one needs a restart. Nothing has changed then.
     pub fn configure(&self, mut config: Config) -> Result<(), InvalidConfig> {
         let _configuring = self.configuring.lock();
         let (old, before) = (self.config(), self.roster());
-        config.mesh = old.mesh.clone();
-        (config.policy, config.block_bytes) = (old.policy, old.block_bytes);
-        (config.placement_ttl, config.connect_timeout) = (old.placement_ttl, old.connect_timeout);
-        config.tokens.block_tokens = old.tokens.block_tokens;
+        if let Some(setting) = config.keep_fixed(&old) {
+            return Err(InvalidConfig::NeedsRestart(setting));
+        }
         config.check()?;
         self.fleet.configure(&config);
         self.config.store(Arc::new(config));
@@ -227,16 +226,19 @@ impl Router {
                 let (config, name) = (self.config.load(), name.and_then(ModelCard::name_of));
                 Cow::Owned(PromptFormat::text(
                     name.unwrap_or_else(any_model),
-                    config.block_bytes,
+                    config.mesh.block_bytes,
                     config.mesh.hash_key,
                 ))
             }
         };
         let now_us = &|| self.clock.now_us();
-        let request = match api.zip(object) {
+        let read = || match api.zip(object) {
             Some((api, object)) => Request::read_object(api, object, format_of, now_us),
             None => Request::read(api, body, format_of, now_us),
         };
+        // A fault in reading a prompt must not fail its request (I11).
+        let request = catch_unwind(AssertUnwindSafe(read))
+            .unwrap_or_else(|_| Request::read(None, body, format_of, now_us));
         if let Some(why) = request.prompt.untokenized {
             self.untokenized[why as usize].fetch_add(1, Ordering::Relaxed);
         }

@@ -55,7 +55,10 @@ fn spec(name: &str) -> WorkerSpec {
 
 fn config(names: &[&str]) -> Config {
     Config {
-        block_bytes: 16,
+        mesh: crate::MeshSettings {
+            block_bytes: 16,
+            ..Default::default()
+        },
         ..Config::new(names.iter().copied().map(spec).collect())
     }
 }

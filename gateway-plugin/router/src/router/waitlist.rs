@@ -77,11 +77,11 @@ impl Waitlist {
         self: &Arc<Self>,
         model: ModelName,
         is_known: bool,
-        (client, is_shared): (Client, bool),
+        client: Client,
     ) -> Option<Demand> {
         let entries = &mut *self.0.lock();
         if !is_known && !entries.demand.contains_key(&model) {
-            let amount = UNKNOWN_MODELS_MAX;
+            let (amount, is_shared) = (UNKNOWN_MODELS_MAX, !client.is_alone);
             if !entries
                 .unknown_shares
                 .take(client.id, 1, Limit { amount, is_shared })

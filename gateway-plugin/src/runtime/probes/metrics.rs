@@ -6,6 +6,7 @@
 //! Without `process_start_time_seconds`, restarts cannot be detected, and the old coverage stays
 //! until it expires.
 
+use crate::member::UNTRACKED;
 use std::collections::BTreeMap;
 
 use covey_crdt::id::BootId;
@@ -13,9 +14,6 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::capacity::{Offload, usable_tokens};
 use covey_router::fleet::{Report, Requests};
-
-/// Boot ID of engines that do not report a start time.
-pub(super) const UNTRACKED: &str = "untracked";
 
 /// Metrics of an engine with one or several data-parallel ranks.
 #[derive(Clone, Debug)]

@@ -10,11 +10,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use covey_crdt::id::ModelName;
-use serde_json::Value;
-
-use crate::EngineKind;
+use covey_prompt::EngineKind;
 use covey_router::ANY_MODEL;
 use covey_router::fleet::ModelCard;
+use serde_json::Value;
 
 /// Maximum number of base models with their second names, and of adapters. Further ones are ignored.
 const BASES_MAX: usize = 256;

@@ -15,7 +15,8 @@ use tracing::warn;
 use super::capacity::{Capacity, Offload};
 use super::describer::{Describer, FAILURES_MAX};
 use super::engine::{Engine, FetchError};
-use super::metrics::{Metrics, UNTRACKED};
+use super::metrics::Metrics;
+use crate::member::UNTRACKED;
 use covey_router::fleet::{OptionalProbe, Report, Worker};
 use covey_router::{REGISTERS_SETTLE, URGENT_PAUSE_MAX};
 

@@ -7,12 +7,12 @@
 
 use std::collections::BTreeMap;
 
+use covey_prompt::EngineKind;
+use covey_router::{Endpoint, Source};
 use serde_json::Value;
 use url::Url;
 
 use super::capacity::Offload;
-use crate::EngineKind;
-use covey_router::{Endpoint, Source};
 
 /// Maximum number of data-parallel ranks.
 const RANKS_MAX: u16 = 1_024;

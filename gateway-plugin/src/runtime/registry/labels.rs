@@ -76,27 +76,25 @@ pub(super) fn decode(record: &WorkerView) -> Option<WorkerSpec> {
             .collect()
     };
     let roles = [Role::Prefill, Role::Decode, Role::Encode];
-    let spec = WorkerSpec::parse(value("url")?).ok()?;
-    Some(WorkerSpec {
-        id: record.worker.clone(),
-        models: names("model"),
-        adapters: names("adapter"),
-        context_tokens: value("context").and_then(|tokens| tokens.parse().ok()),
-        offload_tokens: value("offload").and_then(|tokens| tokens.parse().ok()),
-        role: roles
-            .into_iter()
-            .find(|role| Some(role.name()) == value("role"))
-            .unwrap_or_default(),
-        bootstrap_port: value("bootstrap")
-            .and_then(|port| port.parse().ok())
-            .unwrap_or(spec.bootstrap_port),
-        events: endpoint("events").map(|events| Source {
-            events,
-            replay: endpoint("replay"),
-            topic: value("topic").unwrap_or_default().to_owned(),
-        }),
-        ..spec
-    })
+    let mut spec = WorkerSpec::parse(value("url")?).ok()?;
+    spec.id = record.worker.clone();
+    spec.models = names("model");
+    spec.adapters = names("adapter");
+    spec.context_tokens = value("context").and_then(|tokens| tokens.parse().ok());
+    spec.offload_tokens = value("offload").and_then(|tokens| tokens.parse().ok());
+    spec.role = roles
+        .into_iter()
+        .find(|role| Some(role.name()) == value("role"))
+        .unwrap_or_default();
+    spec.bootstrap_port = value("bootstrap")
+        .and_then(|port| port.parse().ok())
+        .unwrap_or(spec.bootstrap_port);
+    spec.events = endpoint("events").map(|events| Source {
+        events,
+        replay: endpoint("replay"),
+        topic: value("topic").unwrap_or_default().to_owned(),
+    });
+    Some(spec)
 }
 
 /// Returns the values of a record's labels with this key.
@@ -130,24 +128,21 @@ mod tests {
             |port: u16| Endpoint::parse(&format!("tcp://10.0.0.9:{port}")).expect("an endpoint");
         let name = |name| ModelName::new(name).expect("a name");
         let plain = WorkerSpec::parse("http://10.0.0.9:8000").expect("a URL");
-        let full = WorkerSpec {
-            events: Some(Source {
-                events: endpoint(5557),
-                replay: Some(endpoint(5558)),
-                topic: "kv".to_owned(),
-            }),
-            models: vec![name("b"), name("a=1")],
-            adapters: vec![name("sql")],
-            context_tokens: Some(2_048),
-            offload_tokens: Some(1_000_000),
-            role: Role::Prefill,
-            bootstrap_port: 9,
-            ..plain.clone()
-        };
-        assert!(!fits(&WorkerSpec {
-            adapters: vec![name("sql"); 64],
-            ..plain.clone()
-        }));
+        let mut full = plain.clone();
+        full.events = Some(Source {
+            events: endpoint(5557),
+            replay: Some(endpoint(5558)),
+            topic: "kv".to_owned(),
+        });
+        full.models = vec![name("b"), name("a=1")];
+        full.adapters = vec![name("sql")];
+        full.context_tokens = Some(2_048);
+        full.offload_tokens = Some(1_000_000);
+        full.role = Role::Prefill;
+        full.bootstrap_port = 9;
+        let mut spec = plain.clone();
+        spec.adapters = vec![name("sql"); 64];
+        assert!(!fits(&spec));
         for spec in [plain, full] {
             let record = WorkerView {
                 worker: spec.id.clone(),

@@ -23,7 +23,7 @@ use tokio::time::sleep;
 use tracing::{info, warn};
 
 use super::client::check_ca_bundle;
-use super::start_error::StartError;
+use crate::start_error::StartError;
 use covey_router::Router;
 use covey_router::WorkerSpec;
 use covey_router::fleet::DRAINED;

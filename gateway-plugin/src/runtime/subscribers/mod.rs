@@ -8,7 +8,7 @@
 //! ```
 //! From left to right, each part waits for the next, so a slow mesh thread stops the reads of the
 //! socket. The mesh thread never waits, because the inbox merges its messages. So there is no
-//! deadlock. [`crate::kv_events`] interprets the events, and `covey-mesh` assigns feeds to gateways.
+//! deadlock. [`covey_events`] interprets the events, and `covey-mesh` assigns feeds to gateways.
 
 mod board;
 mod connection;

@@ -21,21 +21,13 @@ async fn dropping_the_gateway_stops_everything_although_a_lease_exists() {
         200,
         json!({"0": {"endpoint": endpoint}}),
     );
-    let net = NetConfig {
-        listen: "127.0.0.1:0".parse().expect("an address"),
-        advertise: None,
-        seeds: Vec::new(),
-        secret: vec![7; 32].into(),
-        accepted_secrets: Vec::new(),
-    };
+    let net = NetConfig::new(([127, 0, 0, 1], 0).into(), Vec::new(), [7; 32].into());
     let mesh = MeshSettings::new("g", net, covey_crdt::hash::HashKey::ZERO).expect("a name");
     let runtime = tokio::runtime::Handle::current().metrics();
     let tasks_before = runtime.num_alive_tasks();
-    let (covey, _) = start(Config {
-        mesh,
-        ..config(&engine)
-    })
-    .await;
+    let mut config = config(&engine);
+    config.mesh = mesh;
+    let (covey, _) = start(config).await;
     let accepted = timeout(Duration::from_secs(30), events.accept()).await;
     let (mut subscriber, _) = accepted.expect("a subscriber").expect("a connection");
     let address = covey.mesh().bound_address().expect("a UDP port");

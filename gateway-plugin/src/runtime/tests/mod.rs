@@ -1,6 +1,7 @@
 //! A running [`Covey`] with an engine on the loopback interface.
 
 mod capacity;
+mod embedding;
 mod engine;
 mod lifetime;
 mod probes;
@@ -19,11 +20,10 @@ use covey_router::fleet::Worker;
 
 /// Returns a configuration with the engine's URL and short intervals.
 fn config(engine: &FakeEngine) -> Config {
-    Config {
-        health_interval: Duration::from_millis(30),
-        probe_interval: Duration::from_millis(50),
-        ..Config::new(vec![WorkerSpec::parse(&engine.url).expect("a URL")])
-    }
+    let mut config = Config::new(vec![WorkerSpec::parse(&engine.url).expect("a URL")]);
+    config.health_interval = Duration::from_millis(30);
+    config.probe_interval = Duration::from_millis(50);
+    config
 }
 
 /// Starts a gateway, and waits until it is ready. Returns it and its first worker.

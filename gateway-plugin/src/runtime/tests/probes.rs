@@ -15,12 +15,10 @@ const NEVER: Duration = Duration::from_secs(3_600);
 async fn a_request_for_a_new_adapter_causes_a_probe_that_does_not_wait_for_metrics() {
     let engine = FakeEngine::start().await;
     let worker_authorization = Some(HeaderValue::from_static("Bearer key"));
-    let (covey, worker) = start(Config {
-        probe_interval: NEVER,
-        worker_authorization,
-        ..config(&engine)
-    })
-    .await;
+    let mut config = config(&engine);
+    config.probe_interval = NEVER;
+    config.worker_authorization = worker_authorization;
+    let (covey, worker) = start(config).await;
     assert_eq!(worker.description().context_tokens, Some(2_048));
     assert!(engine.got_key("/v1/models"));
     engine.set("/metrics", HANGS, "");
@@ -36,11 +34,9 @@ async fn a_request_for_a_new_adapter_causes_a_probe_that_does_not_wait_for_metri
 #[tokio::test]
 async fn a_requested_report_reads_only_the_metrics() {
     let engine = FakeEngine::start().await;
-    let (_covey, worker) = start(Config {
-        probe_interval: NEVER,
-        ..config(&engine)
-    })
-    .await;
+    let mut config = config(&engine);
+    config.probe_interval = NEVER;
+    let (_covey, worker) = start(config).await;
     let report = || async {
         worker.report_wanted.raise();
         engine.await_requests("/metrics", 1).await;
@@ -95,11 +91,9 @@ async fn a_worker_that_fails_every_health_check_is_described_and_gets_requests()
 #[tokio::test]
 async fn a_worker_that_was_down_is_described_before_it_is_up() {
     let engine = FakeEngine::start().await;
-    let (_covey, worker) = start(Config {
-        probe_interval: NEVER,
-        ..config(&engine)
-    })
-    .await;
+    let mut config = config(&engine);
+    config.probe_interval = NEVER;
+    let (_covey, worker) = start(config).await;
     engine.set("/health", 500, "");
     until("the worker is down", || worker.health().is_down()).await;
     engine.serve(&["b"]);
@@ -131,11 +125,9 @@ async fn the_server_info_is_read_again_only_after_a_restart() {
 #[tokio::test]
 async fn slow_health_checks_mark_a_worker_down_only_without_progress() {
     let engine = FakeEngine::start().await;
-    let (_covey, worker) = start(Config {
-        probe_interval: NEVER,
-        ..config(&engine)
-    })
-    .await;
+    let mut config = config(&engine);
+    config.probe_interval = NEVER;
+    let (_covey, worker) = start(config).await;
     engine.set("/metrics", 200, "sglang:realtime_tokens_total 1\n");
     engine.set("/health", HANGS, "");
     until("the worker is down", || worker.health().is_down()).await;

@@ -61,11 +61,9 @@ async fn events_follow_the_model_and_the_endpoint_of_their_worker() {
     let engine = FakeEngine::start().await;
     let mut publisher = Publisher::of(&engine).await;
     let models = vec![crate::ModelName::new("other").expect("a name")];
-    let (covey, worker) = start(Config {
-        models,
-        ..config(&engine)
-    })
-    .await;
+    let mut config = config(&engine);
+    config.models = models;
+    let (covey, worker) = start(config).await;
     publisher.publish_until(&covey, &worker, "a").await;
     let mut publisher = Publisher::of(&engine).await;
     engine.serve(&["b"]);

@@ -8,7 +8,7 @@ use xxhash_rust::xxh3::xxh3_64;
 #[must_use]
 pub fn shared_settings(config: &Config) -> Vec<(&'static str, String)> {
     vec![
-        ("block_bytes", config.block_bytes.to_string()),
+        ("block_bytes", config.mesh.block_bytes.to_string()),
         ("policy", config.policy.to_string()),
         ("routing_mode", routing_mode(config)),
         ("tokenizer", tokenizers(config)),

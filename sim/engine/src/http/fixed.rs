@@ -7,7 +7,7 @@ use axum::body::Bytes;
 use axum::extract::DefaultBodyLimit;
 use axum::routing::post;
 use axum::{Json, Router};
-use covey::Api;
+use covey_prompt::Api;
 use serde_json::{Value, json};
 
 use super::BODY_BYTES_MAX;

@@ -4,8 +4,7 @@
 
 use std::path::Path;
 
-use covey::EngineKind;
-use covey::request::{Api, Tokenizer, TokenizerOptions};
+use covey_prompt::{Api, EngineKind, Tokenizer, TokenizerOptions};
 
 use super::answer::Answer;
 use super::route::Route;

@@ -1,9 +1,11 @@
-//! The example of the library, `examples/proxy.rs`, in one mesh with the `covey` binary.
+//! The examples of the library, each in one mesh with the `covey` binary.
 
-use serde_json::Value;
+use std::io::{BufRead as _, BufReader, Write as _, pipe};
+
+use serde_json::{Value, json};
 
 use crate::kit::*;
-use crate::proxy;
+use crate::{mesh_only, proxy};
 
 /// Sends a chat request and returns the response.
 async fn chat(address: &str, body: &Value) -> reqwest::Response {
@@ -40,7 +42,7 @@ fn blocks(gateway: &Process) -> u64 {
 fn is_converged(gateway: &Process) -> bool {
     let status = report(gateway);
     let peer = &status["peers"][0];
-    peer["name"] == "example" && peer["digest"].is_string() && peer["digest"] == status["digest"]
+    peer["digest"].is_string() && peer["digest"] == status["digest"]
 }
 
 async fn scenario(example: &str, gateway: &Process, workers: &[&FakeWorker]) {
@@ -103,4 +105,52 @@ async fn the_example_shares_coverage_with_the_covey_binary() {
         ended = proxy::run(&args) => panic!("the example ended: {ended:?}"),
         () = scenario(&example, &gateway, &workers) => {}
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_member_with_only_the_mesh_and_the_covey_binary_find_each_others_token_ids() {
+    let mesh = Mesh::new().unwrap();
+    let engines = Served::fleet(2, |_| "--model=m".to_owned()).await;
+    let urls: Vec<_> = engines.iter().map(|it| it.engine.url()).collect();
+    let gateway = Process::at(&urls, &[&mesh.member("binary"), NO_MODELS]).await;
+    let args = [
+        mesh.addresses()[0].to_string(),
+        mesh.secret_file().display().to_string(),
+        "m".to_owned(),
+        format!("w0={},w1={}", urls[0], urls[1]),
+    ];
+    let ((input, mut prompts), (answers, output)) = (pipe().unwrap(), pipe().unwrap());
+    let example =
+        std::thread::spawn(move || mesh_only::run(&args, BufReader::new(input), output).unwrap());
+    let mut answers = BufReader::new(answers).lines();
+    let mut send = async |token: u32, is_for_example: bool| {
+        if is_for_example {
+            writeln!(prompts, "{}", format!("{token} ").repeat(100)).unwrap();
+            return answers.next().unwrap().unwrap();
+        }
+        let body = json!({"model": "m", "prompt": vec![token; 100], "max_tokens": 1});
+        let response = response_of(gateway.post("/v1/completions").json(&body)).await;
+        let answer = format!(
+            "{} {}",
+            header(&response, "x-covey-worker"),
+            predicted(&response)
+        );
+        response.bytes().await.unwrap();
+        answer
+    };
+    for token in 1..=6 {
+        let starts_at_example = token > 3;
+        let first = send(token, starts_at_example).await;
+        let worker = first.strip_suffix(" 0").expect("a new prompt");
+        until("both members have the placement", || {
+            blocks(&gateway) == u64::from(token) * 6 && is_converged(&gateway)
+        })
+        .await;
+        assert_eq!(
+            send(token, !starts_at_example).await,
+            format!("{worker} 96")
+        );
+    }
+    drop(prompts);
+    example.join().unwrap();
 }

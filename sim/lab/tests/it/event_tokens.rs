@@ -2,8 +2,8 @@
 //!
 //! Each prompt is sent once, so only events can predict its cached tokens.
 
-use covey::request::{Tokenizer, TokenizerOptions};
-use covey::{Api, EngineKind, WorkerId};
+use covey::{Api, WorkerId};
+use covey_prompt::{EngineKind, Tokenizer, TokenizerOptions};
 use serde_json::{Value, json};
 use tempfile::TempDir;
 

@@ -10,8 +10,7 @@ use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use covey::Worker;
-use covey::fleet::Ineligible;
+use covey_router::fleet::{Ineligible, Worker};
 use serde_json::{Value, json};
 
 use self::cluster::{Cluster, ip, pod};

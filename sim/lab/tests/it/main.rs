@@ -27,6 +27,9 @@ mod indexer;
 mod kit;
 mod kubernetes;
 mod mesh;
+#[path = "../../../../gateway-plugin/examples/mesh_only.rs"]
+#[expect(dead_code, reason = "the test calls `run` instead of `main`")]
+mod mesh_only;
 mod operator;
 mod ops;
 mod otel;

@@ -220,15 +220,17 @@ async fn new_workers_that_are_not_ready_or_only_prefill_are_never_selected() {
             for round in 0..20 {
                 let mut config = covey::Config::clone(&covey.router().config());
                 config.workers.truncate(1);
-                config.workers.extend((1..=100).map(|nth| WorkerSpec {
-                    is_drained: nth % 2 == 0,
-                    models: config.models.clone(),
-                    role: if nth % 2 == 0 {
+                config.workers.extend((1..=100).map(|nth| {
+                    let mut spec =
+                        WorkerSpec::parse(&format!("http://127.2.{round}.{nth}:1")).expect("a URL");
+                    spec.is_drained = nth % 2 == 0;
+                    spec.models = config.models.clone();
+                    spec.role = if nth % 2 == 0 {
                         Role::Both
                     } else {
                         Role::Prefill
-                    },
-                    ..WorkerSpec::parse(&format!("http://127.2.{round}.{nth}:1")).expect("a URL")
+                    };
+                    spec
                 }));
                 covey.reconfigure(config).expect("a valid configuration");
             }

@@ -2,8 +2,7 @@
 
 mod unknown_parts;
 
-use covey::fleet::FeedState;
-
+use covey_router::fleet::FeedState;
 use serde_json::{Value, json};
 
 use crate::kit::*;

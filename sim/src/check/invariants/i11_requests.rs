@@ -3,7 +3,7 @@
 //!
 //! Not here: a mesh thread that panics or stalls (tests of the gateway).
 
-use covey::Rejection;
+use covey_router::Rejection;
 
 use super::Violation;
 

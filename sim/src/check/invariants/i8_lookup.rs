@@ -6,19 +6,19 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use covey::fleet::Fleet;
-use covey::index::{Index, Reading, Writer};
 use covey_crdt::change::{Change, HolderKey};
 use covey_crdt::hash::{BlockHash, PathId};
 use covey_crdt::id::{ReplicaId, WorkerId};
 use covey_crdt::keyspace::Keyspace;
 use covey_crdt::lane::LaneId;
 use covey_crdt::replica::Expanded;
+use covey_engine::Hit;
 use covey_mesh::input::{Load, PendingHashes};
+use covey_router::fleet::Fleet;
+use covey_router::index::{Index, IndexWriter, Reading};
 
 use super::{EngineStates, IndexedFeed, PeerPending, Violation, i8_reuse};
 use crate::world::caches::Prompt;
-use covey_engine::Hit;
 
 /// A chain to look up.
 pub type Query = (Arc<Keyspace>, Vec<BlockHash>);
@@ -32,7 +32,7 @@ pub struct ReadIndex {
     replica_id: ReplicaId,
     workers: Arc<Fleet>,
     index: Arc<Index>,
-    writer: Writer,
+    writer: IndexWriter,
     /// Number of changes since the last publication.
     unpublished: usize,
 }

@@ -5,16 +5,16 @@
 
 use std::collections::BTreeSet;
 
-use covey::fleet::WorkerNo;
-use covey::index::{Reading, ReuseSettings};
 use covey_crdt::id::WorkerId;
 use covey_crdt::lane::Tier;
 use covey_crdt::replica::ExpandedFeed;
+use covey_engine::Hit;
+use covey_router::fleet::WorkerNo;
+use covey_router::index::{Reading, ReuseSettings};
 
 use super::Violation;
 use super::i7_stored::{self, EngineStates};
 use crate::world::caches::{BLOCK_TOKENS, Cache, LaneBlock, Prompt, keyspace};
-use covey_engine::Hit;
 
 /// A worker in the index of a gateway, and its feed in the replica of this gateway.
 #[derive(Clone, Copy, Debug)]
@@ -103,13 +103,13 @@ mod tests {
 
     use covey_crdt::id::{BootId, Incarnation, ReplicaId};
     use covey_crdt::stored::{Generation, StoredKey};
+    use covey_engine::Group;
 
     use super::*;
     use crate::check::invariants::{ReadIndex, fixture};
     use crate::kernel::Random;
     use crate::scenario::CachePlan;
     use crate::world::caches::any_prompt;
-    use covey_engine::Group;
 
     fn feed(position: u64, blocks: &BTreeSet<LaneBlock>) -> ExpandedFeed {
         let mut lanes: BTreeMap<_, BTreeSet<_>> = BTreeMap::new();

@@ -6,12 +6,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
-use covey::fleet::Fleet;
-use covey::index::Reading;
 use covey_crdt::hash::BlockHash;
 use covey_crdt::id::{ReplicaId, WorkerId};
 use covey_mesh::input::PendingHashes;
 use covey_mesh::limits::{PENDING_HASHES_MAX, PENDING_HASHES_PER_WORKER_MAX};
+use covey_router::fleet::Fleet;
+use covey_router::index::Reading;
 
 use super::Violation;
 

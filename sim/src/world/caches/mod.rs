@@ -7,17 +7,17 @@ mod turns;
 use std::collections::{BTreeSet, HashMap, VecDeque};
 use std::sync::Arc;
 
-use covey::kv_events::Event;
 use covey_crdt::hash::{BlockHash, BlockHasher, HashKey};
 use covey_crdt::id::ModelName;
 use covey_crdt::keyspace::{HashKeyId, Keyspace, Unit};
 use covey_crdt::lane::{LaneId, Tier};
+use covey_engine::{BlockKey, BlockTokens, Engine, Group, Hit};
+use covey_events::Event;
+use turns::Turns;
 
 use crate::kernel::Random;
 use crate::scenario::CachePlan;
 use crate::workload::short::{self, DEPTH_MAX, SESSIONS};
-use covey_engine::{BlockKey, BlockTokens, Engine, Group, Hit};
-use turns::Turns;
 
 pub use short::BLOCK_TOKENS;
 

@@ -5,16 +5,16 @@
 use std::collections::HashMap;
 use std::sync::LazyLock;
 
-use covey::kv_events::{Event, decode};
 use covey_crdt::hash::BlockHash;
+use covey_engine::http::payload;
+use covey_engine::{BlockKey, Engine, EngineConfig, RequestId};
+use covey_events::{Event, decode};
 use covey_mesh::input::MonoTime;
 
 use super::{LaneBlock, blocks_of, chain};
 use crate::kernel::Random;
 use crate::scenario::CachePlan;
 use crate::workload::short::{self, BLOCK_TOKENS, BLOCKS_MAX, SESSIONS};
-use covey_engine::http::payload;
-use covey_engine::{BlockKey, Engine, EngineConfig, RequestId};
 
 /// Additional blocks for each group, so that short requests fit into the smallest caches.
 const GROUP_BLOCKS: u64 = 4;

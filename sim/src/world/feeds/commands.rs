@@ -3,10 +3,10 @@
 //! Not here: the subscribers' connections (`subscribers`).
 
 use bytes::Bytes;
-use covey::kv_events::subscriber::{Input as In, Subscriber, SubscriberConfig};
 use covey_crdt::change::{Change, FeedView};
 use covey_crdt::hash::HashKey;
 use covey_crdt::id::{ModelName, ReplicaId, WorkerId};
+use covey_events::subscriber::{Input as In, Subscriber, SubscriberConfig};
 use covey_mesh::feed::Role;
 use covey_mesh::input::{Input, Local};
 use covey_mesh::output::FeedCommand;

@@ -2,9 +2,9 @@
 //!
 //! Not here: the reading gateways (`subscribers`).
 
-use covey::kv_events::Event as KvEvent;
-use covey::kv_events::subscriber::{Batch, ReplayEnd};
 use covey_crdt::id::WorkerId;
+use covey_events::Event as KvEvent;
+use covey_events::subscriber::{Batch, ReplayEnd};
 use covey_mesh::input::{Input, Local};
 
 use super::super::World;

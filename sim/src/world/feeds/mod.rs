@@ -14,10 +14,10 @@ mod subscribers;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-use covey::kv_events::subscriber::{Batch, ReplayEnd, Subscriber};
 use covey_crdt::change::FeedView;
 use covey_crdt::hash::BlockHash;
 use covey_crdt::id::{Incarnation, WorkerId};
+use covey_events::subscriber::{Batch, ReplayEnd, Subscriber};
 use covey_mesh::output::FeedCommand;
 
 use crate::kernel::Random;

@@ -2,7 +2,7 @@
 //!
 //! Not here: commands of the node (`commands`), engines (`engines`).
 
-use covey::kv_events::subscriber::{Input as In, Output as Out};
+use covey_events::subscriber::{Input as In, Output as Out};
 use covey_mesh::feed::FeedReport;
 use covey_mesh::input::{Input, Local};
 

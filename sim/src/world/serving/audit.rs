@@ -5,15 +5,16 @@
 use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::sync::Arc;
 
-use covey::{Rejection, Router, Worker};
 use covey_crdt::hash::BlockHash;
 use covey_crdt::id::{Incarnation, WorkerId};
+use covey_engine::BlockKey;
+use covey_router::fleet::Worker;
+use covey_router::{Rejection, Router};
 
 use super::super::{Checks, World};
 use super::exchange::Exchange;
 use crate::check::invariants::{Places, Published, Query, Unrouted, check_unrouted};
 use crate::scenario::Fault;
-use covey_engine::BlockKey;
 
 /// Number of recent requests whose chains the checks look up.
 const QUERIES: usize = 4;
@@ -188,7 +189,7 @@ impl World {
         let (service, config) = (self.service.as_ref().expect("a service"), router.config());
         let mut places = [Places {
             limit: config.waiting_max,
-            is_shared: config.has_several_clients,
+            is_shared: service.clients.has_several_keys,
             taken: 0,
             own: 0,
         }; 2];

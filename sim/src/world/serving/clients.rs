@@ -5,6 +5,8 @@ use crate::workload::{ClientRequest, Requests};
 
 /// The clients of a run.
 pub(super) struct Clients {
+    /// Whether the requests have different API keys.
+    pub(super) has_several_keys: bool,
     requests: Requests,
     /// The requests that wait for no response and have not arrived, the last one first.
     openers: Vec<usize>,
@@ -25,7 +27,9 @@ impl Clients {
         }
         openers.sort_by_key(|nth| requests.list[*nth].at_us);
         openers.reverse();
+        let list = &requests.list;
         Self {
+            has_several_keys: list.iter().any(|request| request.client != list[0].client),
             requests,
             openers,
             followers,
@@ -39,12 +43,6 @@ impl Clients {
 
     pub(super) const fn block_tokens(&self) -> u32 {
         self.requests.block_tokens
-    }
-
-    /// Returns whether the requests have different API keys.
-    pub(super) fn has_several_keys(&self) -> bool {
-        let list = &self.requests.list;
-        list.iter().any(|request| request.client != list[0].client)
     }
 
     /// Removes the next request that waits for no response. Returns its time since the start of the workload, and its index.

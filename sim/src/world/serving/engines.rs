@@ -2,16 +2,16 @@
 
 use std::collections::VecDeque;
 
-use covey::Failure;
-use covey::kv_events::decode;
+use covey_engine::http::payload;
+use covey_engine::{Engine, Event, Job, Reject, RequestId};
+use covey_events::decode;
 use covey_mesh::input::MonoTime;
+use covey_router::Failure;
 
 use super::super::caches::{self, LaneBlock};
 use super::super::{Checks, World};
 use super::Signal;
 use super::requests::Reply;
-use covey_engine::http::payload;
-use covey_engine::{Engine, Event, Job, Reject, RequestId};
 
 /// The machine of a worker.
 #[derive(Debug, Default)]

@@ -5,15 +5,16 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{Context, Poll, Wake, Waker};
 
-use covey::kv_events::Scope;
-use covey::request::RequestKey;
-use covey::{Api, Client, Decision, Dispatch, End, Failure, Lease, Rejection, Router, WorkerId};
 use covey_crdt::hash::{BlockHash, HashKey};
+use covey_crdt::id::WorkerId;
 use covey_crdt::keyspace::Keyspace;
+use covey_crdt::scope::Scope;
+use covey_engine::Job;
+use covey_prompt::{Api, Client, RequestKey};
+use covey_router::{Decision, Dispatch, End, Failure, Lease, Rejection, Router};
 use parking_lot::Mutex;
 
-use crate::workload::ClientRequest;
-use covey_engine::Job;
+use super::clients::Clients;
 
 /// Indexes of the waiting requests that their routers have woken.
 pub(super) type Woken = Arc<Mutex<Vec<usize>>>;
@@ -50,21 +51,19 @@ impl Exchange {
         router: &Arc<Router>,
         keyspace: &Arc<Keyspace>,
         nth: usize,
-        request: &ClientRequest,
+        clients: &Clients,
         job: &Job,
         woken: &Woken,
     ) -> Self {
-        let tokens = job.token_ids();
+        let (request, tokens) = (clients.request(nth), job.token_ids());
         let (prompt, output) = tokens.split_at(job.prompt_tokens() as usize);
         let key = RequestKey::of_tokens(keyspace, &HashKey::ZERO, Scope::default(), prompt);
-        let mut routed = covey::Request::hashed(key.clone());
+        let mut routed = covey_prompt::Request::hashed(key.clone());
         routed.api = Some(Api::Completions);
         routed.is_stream = true;
         routed.session = request.session;
-        routed.client = Client {
-            id: request.client,
-            ..Client::ANONYMOUS
-        };
+        routed.client = Client::new(request.client);
+        routed.client.is_alone = !clients.has_several_keys;
         let waiter = Waiter {
             nth,
             woken: Arc::clone(woken),
@@ -110,16 +109,9 @@ impl Exchange {
 
     /// Records that the worker did not take the request. Returns whether it goes to another one.
     pub(super) fn retry(&mut self, failure: Failure) -> bool {
-        match (self.lease.take(), failure) {
-            (Some(mut lease), Failure::Status(status)) => {
-                lease.responded(status);
-                lease.finish(End::Failed);
-            }
-            (Some(lease), Failure::Unreachable | Failure::Transfer { .. }) => lease.unreachable(),
-            (None, _) => {}
-        }
+        let lease = self.lease.take().expect("the attempt has a worker");
         self.is_first_attempt = false;
-        self.dispatch.retry(failure)
+        self.dispatch.retry(lease, failure)
     }
 
     /// Returns the blocks of the prompt and the response.

@@ -4,12 +4,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use covey::router::{MeshHost, Sink};
-use covey::{Clock, Config, Router, WorkerSpec};
 use covey_crdt::id::{ReplicaId, WorkerId};
 use covey_mesh::host::Host;
 use covey_mesh::input::Local;
 use covey_mesh::load_sample::LoadSample;
+use covey_router::{Clock, Config, MeshHost, Router, Sink, WorkerSpec};
 use parking_lot::Mutex;
 
 use super::stats::Stats;
@@ -94,11 +93,12 @@ impl Gateway {
     pub(super) fn refresh(&mut self, is_joining: bool) {
         if std::mem::take(&mut self.is_list_changed) {
             let mut config = Config::clone(&self.router.config());
-            let spec = |id: &WorkerId| WorkerSpec {
+            let spec = |id: &WorkerId| {
+                let mut spec = WorkerSpec::new(id.clone());
                 // Workers with equal URLs would be the ranks of one engine.
-                url: format!("http://{id}"),
-                models: config.models.clone(),
-                ..WorkerSpec::new(id.clone())
+                spec.url = format!("http://{id}");
+                spec.models = config.models.clone();
+                spec
             };
             config.workers = self.listed.iter().map(spec).collect();
             self.router.configure(config).expect("the IDs differ");

@@ -26,19 +26,19 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use covey::Router;
+use audit::Audit;
+use clients::Clients;
 use covey_crdt::hash::HashKey;
 use covey_crdt::keyspace::{Keyspace, Unit};
+use covey_router::Router;
+use engines::Server;
+use exchange::Woken;
 
 use super::event::Event;
 use super::{Served, World, caches};
 use crate::compare::{Method, Rival};
 use crate::kernel::Random;
 use crate::scenario::{EnginePlan, Plan, Serving};
-use audit::Audit;
-use clients::Clients;
-use engines::Server;
-use exchange::Woken;
 pub(super) use gateway::Gateway;
 use requests::{InFlight, Reply};
 use signal::Signal;

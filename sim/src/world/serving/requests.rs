@@ -2,12 +2,12 @@
 
 use std::task::Poll;
 
-use covey::Failure;
+use covey_engine::Job;
+use covey_router::Failure;
 
 use super::super::World;
 use super::Signal;
 use super::exchange::Exchange;
-use covey_engine::Job;
 
 /// A request that has arrived and has not ended.
 pub(super) struct InFlight {
@@ -75,7 +75,14 @@ impl World {
         let gateway = node.and_then(|node| self.slots[node].gateway.as_ref());
         let exchange = gateway.map(|gateway| {
             let (router, keyspace) = (&gateway.router, &service.keyspace);
-            Exchange::new(router, keyspace, nth, request, &job, &service.woken)
+            Exchange::new(
+                router,
+                keyspace,
+                nth,
+                &service.clients,
+                &job,
+                &service.woken,
+            )
         });
         let in_flight = InFlight {
             served,

@@ -4,12 +4,11 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::task::{Context, Waker};
 
-use covey::fleet::{Check, Report, Requests, Signal as Wanted};
-use covey::router::{REGISTERS_SETTLE, TICK};
-use covey::{Clock, Config, Router, Worker};
 use covey_crdt::id::ReplicaId;
 use covey_mesh::input::{Input, Local};
 use covey_mesh::status::Phase;
+use covey_router::fleet::{Check, Report, Requests, Signal as Wanted, Worker};
+use covey_router::{Clock, Config, REGISTERS_SETTLE, Router, TICK};
 
 use super::super::{Checks, World};
 use super::{Gateway, Signal};
@@ -29,19 +28,15 @@ impl World {
         let Some(policy) = service.method.policy() else {
             return;
         };
-        let defaults = Config::new(Vec::new());
+        let mut config = Config::new(Vec::new());
         let waiting_max = self
             .plan
             .serving
             .as_ref()
             .and_then(|it| it.gateway_waiting_max);
-        let config = Config {
-            policy,
-            waiting_max: waiting_max.unwrap_or(defaults.waiting_max),
-            models: vec![service.keyspace.model.clone()],
-            has_several_clients: service.clients.has_several_keys(),
-            ..defaults
-        };
+        config.policy = policy;
+        config.waiting_max = waiting_max.unwrap_or(config.waiting_max);
+        config.models = vec![service.keyspace.model.clone()];
         let time = Arc::clone(&service.clock);
         let clock = Clock::new(move || time.load(Ordering::Relaxed));
         // The low bits of a replica ID are random.

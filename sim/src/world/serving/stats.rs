@@ -3,8 +3,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use covey::{Decision, Router};
 use covey_mesh::input::{RoutingStats, short_text};
+use covey_router::{Decision, Router};
 use covey_status::own::{Ended, OwnProblems, PoolCounters, shared_settings};
 
 use super::super::{Served, World};

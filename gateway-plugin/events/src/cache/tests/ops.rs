@@ -11,11 +11,11 @@ use covey_crdt::stored::{Generation, StoredKey, StoredOp};
 
 use super::*;
 use covey_router::fleet::WorkerNo;
-use covey_router::index::{Index, Reuse, ReuseSettings, Writer};
+use covey_router::index::{Index, IndexWriter, Reuse, ReuseSettings};
 
 struct Feed {
     index: Arc<Index>,
-    writer: Writer,
+    writer: IndexWriter,
     replica: Replica,
     generation: Generation,
     position: u64,

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use clap::builder::NonEmptyStringValueParser;
 use clap::{Args, Subcommand};
-use covey::kv_events::Endpoint;
+use covey_router::Endpoint;
 
 use crate::command_line::{ADMIN_DEFAULT, ADMIN_VARIABLE};
 use crate::config::quantity::parse_duration;

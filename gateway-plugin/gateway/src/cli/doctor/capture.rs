@@ -6,7 +6,7 @@ use std::io::{self, BufRead, BufReader, Read as _};
 use std::num::NonZeroU32;
 use std::path::Path;
 
-use covey::capture::{Capture, Cause, FILE_BYTES_MAX, LINE_BYTES_MAX, LaneReport, Part, Report};
+use covey::internal::{Capture, Cause, FILE_BYTES_MAX, LINE_BYTES_MAX, LaneReport, Part, Report};
 use covey_mesh::feed::FeedHealth;
 use flate2::bufread::MultiGzDecoder;
 use serde::Serialize;

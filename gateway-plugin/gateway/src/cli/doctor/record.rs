@@ -7,8 +7,8 @@ use std::path::Path;
 
 use axum::http::HeaderValue;
 use covey::WorkerSpec;
-use covey::kv_events::Source;
-use covey::runtime::{RecordError, Recorded, Recorder};
+use covey::internal::{RecordError, Recorded, Recorder};
+use covey_router::Source;
 use flate2::Compression;
 use flate2::write::GzEncoder;
 

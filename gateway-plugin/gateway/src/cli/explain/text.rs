@@ -2,7 +2,7 @@
 
 use std::fmt::Write as _;
 
-use covey::index::with_commas as number;
+use covey_router::index::with_commas as number;
 
 use crate::admin::decisions::DecisionsReport;
 use crate::telemetry::{AnswerView, CandidateView, DecisionView, SourcesView};

@@ -3,16 +3,16 @@
 use std::time::{Duration, Instant};
 
 use axum::http::{HeaderMap, HeaderValue};
+use covey::{ModelName, Policy, Role};
 use covey_crdt::id::WorkerId;
+use covey_router::index::Version;
+use covey_router::{Candidate, Decision, Outcome, Reason, Terms};
 
 use super::*;
 use crate::http::fault::Fault;
 use crate::http::headers;
 use crate::http::request_id::RequestIds;
 use crate::telemetry::attempt::{AttemptResult, Ending, Tokens};
-use covey::index::Version;
-use covey::router::{Candidate, Outcome, Reason, Terms};
-use covey::{Decision, ModelName, Policy, Role};
 
 fn worker(name: &str) -> WorkerId {
     WorkerId::new(name, 0).expect("a name")
@@ -49,9 +49,9 @@ fn store(ring: &Decisions, id: &str, to: &str) -> Arc<Attempt> {
         }],
         model: ModelName::new("m").expect("a name"),
         attempt: 1,
-        prediction: covey::router::Prediction::default(),
+        prediction: covey_router::Prediction::default(),
         through_mesh_tokens: 0,
-        kind: covey::request::RequestKind::Chat,
+        kind: covey_prompt::RequestKind::Chat,
         check: None,
         policy: Policy::CacheAware,
         reason: Reason::Holder,
@@ -129,7 +129,7 @@ fn each_part_of_the_result_is_shown_immediately() {
         ended: Instant::now(),
         status: Some(200),
         last_token: None,
-        usage: Some(covey::response::Usage {
+        usage: Some(covey_prompt::Usage {
             prompt_tokens: 1_000,
             cached_tokens: Some(896),
         }),

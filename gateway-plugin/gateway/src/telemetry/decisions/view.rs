@@ -3,9 +3,9 @@
 
 use std::time::Duration;
 
-use covey::fleet::CheckState;
-use covey::index::Version;
-use covey::router::Candidate;
+use covey_router::Candidate;
+use covey_router::fleet::CheckState;
+use covey_router::index::Version;
 use serde::{Deserialize, Serialize};
 
 use crate::telemetry::attempt::{Attempt, Ending};

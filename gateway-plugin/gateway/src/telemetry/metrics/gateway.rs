@@ -5,8 +5,10 @@
 use std::fmt::Error;
 use std::sync::Arc;
 
-use covey::{Covey, Router, Worker};
+use covey::Covey;
 use covey_mesh::summary::WorkerSeen;
+use covey_router::Router;
+use covey_router::fleet::Worker;
 
 use super::process;
 use crate::http::budgets::Budgets;

@@ -6,12 +6,12 @@ use std::fmt::Error;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use covey_mesh::status::{Phase, Status};
+use covey_router::{DELAY_BOUNDS_MS, MeshEventCounts};
 use covey_status::{MeshSnapshot, SILENT_MS_MAX, Verdict, phase_name};
 use strum::VariantArray as _;
 
 use super::incidents;
 use crate::telemetry::page::{Page, flag};
-use covey::router::{DELAY_BOUNDS_MS, MeshEventCounts};
 
 /// Counters without labels: name, description, and the kind of mesh event.
 const COUNTED: [(&str, &str, &str); 12] = [
@@ -329,8 +329,9 @@ fn other_events(page: &mut Page<'_>, mesh_events: &MeshEventCounts) -> Result<()
 
 #[cfg(test)]
 mod tests {
+    use covey_router::MeshEventCounters;
+
     use super::*;
-    use covey::router::MeshEventCounters;
 
     #[test]
     fn all_listed_kinds_of_events_exist() {

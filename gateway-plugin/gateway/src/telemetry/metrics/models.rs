@@ -4,8 +4,9 @@ use std::collections::BTreeMap;
 use std::fmt::Error;
 use std::sync::Arc;
 
-use covey::fleet::{ModelCard, Pool};
-use covey::{ANY_MODEL, Router};
+use covey::ANY_MODEL;
+use covey_router::Router;
+use covey_router::fleet::{ModelCard, Pool};
 
 use crate::telemetry::counters::{CountersByModel, ModelRequests, ModelResults, UNKNOWN};
 use crate::telemetry::page::Page;

@@ -5,10 +5,9 @@
 use std::fmt::Error;
 use std::sync::Arc;
 
-use covey::Router;
-use covey::fleet::{CURVE_SIZES, Mismatch, ModelCard, Pool, Roster};
-use covey::index::UnknownRule;
-use covey::router::ERROR_BUCKETS_TOKENS;
+use covey_router::fleet::{CURVE_SIZES, Mismatch, ModelCard, Pool, Roster};
+use covey_router::index::UnknownRule;
+use covey_router::{ERROR_BUCKETS_TOKENS, Router};
 use strum::VariantArray as _;
 
 use crate::telemetry::page::{Page, flag};
@@ -79,7 +78,7 @@ fn write_accuracy(page: &mut Page<'_>, router: &Router) -> Result<(), Error> {
         count,
         &buckets,
     )?;
-    let of = |worker: &Arc<covey::Worker>| {
+    let of = |worker: &Arc<covey_router::fleet::Worker>| {
         let diagnosis = worker.detector().diagnose();
         (diagnosis.requests > 0).then(|| (worker.id().to_string(), diagnosis.mismatch))
     };

@@ -20,7 +20,7 @@ pub(super) struct Client(reqwest::Client);
 impl Client {
     pub(super) fn new() -> Result<Self, reqwest::Error> {
         let redirect = reqwest::redirect::Policy::none;
-        covey::runtime::http_client(|builder| {
+        covey::internal::http_client(|builder| {
             builder.no_proxy().redirect(redirect()).timeout(TIMEOUT)
         })
         .map(Self)

@@ -14,7 +14,7 @@ const START_MS: u64 = 1_700_000_000_000;
 struct Rig {
     replica: Replica,
     index: Arc<Index>,
-    writer: Writer,
+    writer: IndexWriter,
     incarnation: Incarnation,
     profiles: usize,
 }

@@ -80,13 +80,13 @@ fn hashes(values: impl IntoIterator<Item = u64>) -> Vec<BlockHash> {
     values.into_iter().map(BlockHash).collect()
 }
 
-fn index() -> (Arc<Index>, Writer) {
+fn index() -> (Arc<Index>, IndexWriter) {
     let index = Arc::new(Index::new(Arc::default()));
     let writer = index.writer(REPLICA_ID);
     (index, writer)
 }
 
-fn feed(writer: &mut Writer, changes: impl IntoIterator<Item = Change>) {
+fn feed(writer: &mut IndexWriter, changes: impl IntoIterator<Item = Change>) {
     changes
         .into_iter()
         .for_each(|change| writer.changed(change));

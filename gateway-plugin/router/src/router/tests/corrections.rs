@@ -77,10 +77,7 @@ fn the_misses_of_one_key_change_nothing_for_most_other_keys() {
     let body = json!({"prompt": text(1, 4_000)}).to_string();
     let request = |rig: &Rig, id| {
         let mut request = rig.router.read(Some(Api::Completions), body.as_bytes());
-        request.client = Client {
-            id,
-            ..Client::ANONYMOUS
-        };
+        request.client = Client::new(id);
         Arc::new(request)
     };
     let hostile = request(&rig, 1_000);

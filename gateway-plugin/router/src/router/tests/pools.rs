@@ -162,7 +162,7 @@ fn a_busy_worker_is_not_replaced_if_only_it_has_the_stored_response() {
         let mut dispatch = router.dispatch(request);
         advance(&router, &now_us, 1_000);
         let _lease = now(&mut dispatch).expect("a worker");
-        assert_eq!(dispatch.retry(Failure::Status(429)), is_retried);
+        assert_eq!(dispatch.retry_ended(Failure::Status(429)), is_retried);
     }
 }
 
@@ -227,14 +227,14 @@ fn a_request_that_a_short_context_rejects_goes_to_a_longer_one() {
         now(&mut dispatch).expect("a worker").worker().id(),
         &id("c")
     );
-    assert!(dispatch.retry(Failure::Status(400)));
+    assert!(dispatch.retry_ended(Failure::Status(400)));
     let second = now(&mut dispatch).expect("a worker");
     assert_eq!(
         (second.worker().id(), second.decision().attempt),
         (&id("c"), 2)
     );
     assert!(
-        !dispatch.retry(Failure::Status(400)),
+        !dispatch.retry_ended(Failure::Status(400)),
         "no context is longer"
     );
 }
@@ -345,14 +345,13 @@ fn a_full_pool_does_not_delay_another_one() {
 fn a_key_that_floods_a_full_pool_leaves_places_for_another_one() {
     let (router, _) = on_a_clock(Config {
         waiting_max: 8,
-        has_several_clients: true,
         ..serving(&[("a", "m")])
     });
     let _running = fill(&router);
     let flood = |client| {
         let waiting = (0..8).filter_map(|_| {
             let mut request = request(&router, "m", 10);
-            request.client.id = client;
+            request.client = covey_prompt::Client::new(client);
             let mut dispatch = router.dispatch(request);
             poll(&mut dispatch).is_pending().then_some(dispatch)
         });

@@ -2,18 +2,17 @@
 
 use std::collections::BTreeMap;
 
-use covey::kv_events::{Decoded, Event, ExtraKey, Medium, decode};
 use covey_crdt::hash::BlockHash;
 use covey_crdt::lane::{LaneKind, Tier};
+use covey_events::{Decoded, Event, ExtraKey, Medium, decode};
 use covey_mesh::input::MonoTime;
 use proptest::prelude::*;
 use proptest::strategy::ValueTree as _;
 
 use super::*;
-use crate::EventReader;
 use crate::{
-    Engine, EngineConfig, Group, Job, KvBatch, KvBlock, KvEvent, KvRemoved, KvStored, KvTruth,
-    RequestId,
+    Engine, EngineConfig, EventReader, Group, Job, KvBatch, KvBlock, KvEvent, KvRemoved, KvStored,
+    KvTruth, RequestId,
 };
 
 const BLOCK: u32 = 2;

@@ -9,7 +9,8 @@ use axum::http::header::{CONTENT_LENGTH, HOST};
 use axum::http::request::Parts;
 use axum::http::{HeaderMap, StatusCode};
 use bytes::Bytes;
-use covey::{Api, Clock, Config, Router};
+use covey::{Api, Config};
+use covey_router::{Clock, Router};
 use futures_util::future::join_all;
 use parking_lot::Mutex;
 use serde_json::Value;
@@ -217,7 +218,7 @@ async fn send(
 /// of tokens, so it counts four bytes as one.
 fn blocks(api: Option<Api>, body: &[u8]) -> f64 {
     let config = Config::new(Vec::new());
-    let block_bytes = f64::from(config.block_bytes);
+    let block_bytes = f64::from(config.mesh.block_bytes);
     let router = Router::new(config, 1, Clock::new(|| 0)).expect("a router");
     router.read(api, body).prompt.tokens() as f64 * 4.0 / block_bytes
 }

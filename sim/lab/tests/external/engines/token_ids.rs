@@ -3,7 +3,7 @@
 //! The requests are those of the fixture `tests/tokens/cases.json`, each with the chat template of its model, and some that the
 //! fixture cannot have, because only the engine converts them: `developer` messages and the responses and messages APIs.
 
-use covey::request::{Api, Tokenizer, TokenizerOptions, Unscorable};
+use covey_prompt::{Api, Tokenizer, TokenizerOptions, Unscorable};
 use serde_json::{Value, json};
 
 use super::engine::Engine;
@@ -115,7 +115,11 @@ fn converted() -> Vec<(Api, Value)> {
 
 /// Returns the token ids by which the gateway looks up the request.
 fn ids(tokenizer: &Tokenizer, api: Api, request: &Value) -> Result<Vec<u32>, Unscorable> {
-    tokenizer.token_ids(covey::EngineKind::Vllm, api, request.to_string().as_bytes())
+    tokenizer.token_ids(
+        covey_prompt::EngineKind::Vllm,
+        api,
+        request.to_string().as_bytes(),
+    )
 }
 
 /// Returns the engine's token ids. `None` if the engine rejects the request.

@@ -4,13 +4,14 @@ use std::ops::Deref;
 use std::sync::Arc;
 
 use clap::Parser;
-use covey::{Router, Worker};
 use covey_engine::scripted::FakeWorker;
 use covey_gateway::app::{Running, start};
 use covey_gateway::cli::args::{Cli, Command};
 use covey_gateway::config::ConfigSource;
 use covey_gateway::http::Fault;
 use covey_lab::launch::Settings;
+use covey_router::Router;
+use covey_router::fleet::Worker;
 use serde_json::Value;
 
 use super::api::Api;

@@ -1,12 +1,13 @@
 //! Many pods that appear, flap and disappear under load.
 
-use covey::Request;
-use covey::request::{RequestKey, Subset};
-use covey_crdt::id::WorkerId;
-use covey_crdt::keyspace::{Keyspace, Unit};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
+
+use covey::Request;
+use covey_crdt::id::WorkerId;
+use covey_crdt::keyspace::{Keyspace, Unit};
+use covey_prompt::{RequestKey, Subset};
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 

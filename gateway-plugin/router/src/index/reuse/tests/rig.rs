@@ -13,7 +13,7 @@ use covey_crdt::replica::Replica;
 use covey_crdt::stored::{Added, Generation, Removed, StoredKey, StoredLane, StoredOp};
 
 use crate::fleet::{Fleet, Worker, WorkerNo};
-use crate::index::{Index, Reuse, ReuseLookup, ReuseSettings, Writer};
+use crate::index::{Index, IndexWriter, Reuse, ReuseLookup, ReuseSettings};
 
 /// Returns a prompt that has its first `shared` blocks in common with all others.
 pub(super) fn chain(name: u64, shared: u32, blocks: u32) -> Vec<BlockHash> {
@@ -50,7 +50,7 @@ pub(super) struct Rig {
     pub(super) replica: Replica,
     pub(super) settings: ReuseSettings,
     index: Arc<Index>,
-    writer: Writer,
+    writer: IndexWriter,
     fleet: Arc<Fleet>,
     /// They keep the numbers of the workers valid.
     workers: BTreeMap<u32, Arc<Worker>>,

@@ -1,11 +1,14 @@
 //! [`StartError`]: why a gateway cannot start, or cannot change its configuration.
 
+use std::error::Error;
+
 use covey_crdt::id::WorkerId;
 
 use covey_router::InvalidConfig;
 
 /// Reason why a start or a change of the configuration failed. Nothing has changed.
 #[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
 pub enum StartError {
     /// The settings contradict each other. Fault: the caller.
     #[error("the configuration cannot be used: {0}")]
@@ -23,5 +26,5 @@ pub enum StartError {
     Mesh(covey_mesh::net::StartError),
     /// The HTTP client for probes cannot be created. Fault: the TLS configuration of the system.
     #[error("cannot create the HTTP client: {0}")]
-    Client(reqwest::Error),
+    Client(Box<dyn Error + Send + Sync>),
 }
