@@ -1,6 +1,6 @@
-//! Checks of the code base: headers, disabled lints, unsafe code, checkers of the invariants, absolute paths.
-//!
-//! Not here: the checks of clippy, rustfmt and cargo-deny.
+//! Checks of the code base: headers, import cycles, disabled lints, unsafe code, checkers of the invariants, paths.
+
+mod imports;
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -10,14 +10,7 @@ use std::path::{Path, PathBuf};
 const UNSAFE_ALLOWED: [&str; 0] = [];
 /// Invariants that must have a checker in the simulator.
 const INVARIANTS: [u32; 8] = [1, 2, 3, 4, 5, 6, 9, 10];
-const PACKAGES: [&str; 5] = ["crdt", "mesh", "gateway-plugin", "sim", "benches"];
-/// Packages inside other packages.
-const INNER_PACKAGES: [&str; 4] = [
-    "gateway-plugin/gateway",
-    "gateway-plugin/status",
-    "sim/engine",
-    "sim/lab",
-];
+const FOLDERS: [&str; 6] = ["crdt", "mesh", "gateway-plugin", "sim", "benches", ".ci"];
 
 fn root() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR"))
@@ -58,7 +51,7 @@ fn files_below(folder: &Path, found: &mut Vec<(String, String)>) {
 /// Returns the path and the text of all text files of the workspace.
 fn texts() -> Vec<(String, String)> {
     let mut found = Vec::new();
-    PACKAGES
+    FOLDERS
         .iter()
         .for_each(|package| files_below(&root().join(package), &mut found));
     let at_the_top = [
@@ -68,7 +61,6 @@ fn texts() -> Vec<(String, String)> {
         "Makefile",
         "Cargo.toml",
         "deny.toml",
-        ".ci/run",
     ];
     for name in at_the_top {
         if let Ok(text) = fs::read_to_string(root().join(name)) {
@@ -114,6 +106,20 @@ fn every_file_has_a_header() {
 }
 
 #[test]
+fn no_files_import_each_other() {
+    assert_none(
+        &imports::cycles(&sources()),
+        "import cycles; pass the parts that a function needs, or move the shared type",
+    );
+}
+
+#[test]
+fn the_readme_is_short() {
+    let readme = fs::read_to_string(root().join("README.md")).expect("a README");
+    assert!(readme.lines().count() <= 150, "move details to the docs");
+}
+
+#[test]
 fn no_lint_and_no_test_is_disabled() {
     let attributes = [
         concat!("#[", "allow("),
@@ -147,15 +153,12 @@ fn no_code_is_unsafe() {
 #[test]
 fn every_package_uses_the_lints_of_the_workspace() {
     let heading = "[lints]\nworkspace = true";
-    let without: Vec<_> = PACKAGES
-        .iter()
-        .chain(&INNER_PACKAGES)
-        .map(|package| format!("{package}/Cargo.toml"))
-        .filter(|path| {
-            !fs::read_to_string(root().join(path))
-                .expect("a manifest")
-                .contains(heading)
+    let without: Vec<_> = texts()
+        .into_iter()
+        .filter(|(path, text)| {
+            path.ends_with("Cargo.toml") && !text.contains("[workspace]") && !text.contains(heading)
         })
+        .map(|(path, _)| path)
         .collect();
     assert_none(&without, "packages without the lints of the workspace");
 }
