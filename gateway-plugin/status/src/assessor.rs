@@ -3,7 +3,10 @@
 use std::collections::BTreeMap;
 
 use covey_crdt::id::WorkerId;
+use covey_mesh::input::RoutingStats;
+use covey_mesh::status::Status;
 
+use super::GatewayView;
 use super::convergence::{difference, difference_of_all};
 use super::findings::links::Links;
 use super::findings::{Finding, replicas, reported, settings};
@@ -16,12 +19,22 @@ use super::text::{duration, plural};
 use super::tracker::Tracker;
 use super::verdict::{SILENT_MS_MAX, Serving, StableVerdict, Verdict};
 use super::worker::{WorkerState, WorkerView};
-use super::{GatewayView, Viewer};
 
 /// Milliseconds without a successful request after which failures are an outage. Reports arrive once a second.
 const NO_SUCCESS_MS: u64 = 2_500;
 /// Milliseconds for which the failures of a pool without workers can still arrive in reports.
 const LATE_FAILURES_MS: u64 = 3_000;
+
+/// Status of the gateway that builds the snapshot.
+#[derive(Clone, Copy, Debug)]
+pub struct Viewer<'a> {
+    /// The status.
+    pub status: &'a Status,
+    /// Its age in milliseconds.
+    pub silent_ms: u64,
+    /// Its present results and problems. They replace those in its own report, which are older.
+    pub stats: Option<&'a RoutingStats>,
+}
 
 /// What is known at one moment.
 pub(super) struct Evidence<'a> {

@@ -5,11 +5,10 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use covey_crdt::id::WorkerId;
-use covey_mesh::input::RoutingStats;
 use covey_mesh::status::Status;
 use covey_mesh::summary::{DELAY_BOUNDS_MS, MeshView};
 
-use super::assessor::{Assessor, Evidence};
+use super::assessor::{Assessor, Evidence, Viewer};
 use super::findings::links::Links;
 use super::groups::{self, Pair};
 use super::reports::Reporter;
@@ -21,17 +20,6 @@ use super::{
 
 /// Period in milliseconds over which the decrease of the lag is measured.
 const TREND_MS: u64 = 2_000;
-
-/// Status of the gateway that builds the snapshot.
-#[derive(Clone, Copy, Debug)]
-pub struct Viewer<'a> {
-    /// The status.
-    pub status: &'a Status,
-    /// Its age in milliseconds.
-    pub silent_ms: u64,
-    /// Its present results and problems. They replace those in its own report, which are older.
-    pub stats: Option<&'a RoutingStats>,
-}
 
 /// Input of a snapshot.
 #[derive(Debug)]

@@ -40,7 +40,8 @@ mod worker;
 mod worker_reports;
 mod workers;
 
-pub use builder::{SnapshotBuilder, SnapshotInput, Viewer};
+pub use assessor::Viewer;
+pub use builder::{SnapshotBuilder, SnapshotInput};
 pub use convergence::{LAG_MS_MAX, difference};
 pub use covey_mesh::status::LAST_SEEN_MS_MAX;
 pub use details::{PoolDetails, SelfCheckView, WorkerDetails};

@@ -1,6 +1,7 @@
 //! Incidents, verdicts and results of a constructed mesh of five gateways, second by second.
 
 use covey_crdt::id::ModelName;
+use covey_mesh::input::RoutingStats;
 use covey_mesh::input::{ModelStats, Problem};
 use covey_router::fleet::Check;
 use covey_router::{Clock, Config, Router, WorkerSpec};
