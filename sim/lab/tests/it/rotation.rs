@@ -1,7 +1,5 @@
 //! Secret files that change while gateway processes run. `make check-upgrade` does the same under load.
 
-use std::io::Write as _;
-
 use covey_status::IncidentKind;
 
 use crate::kit::*;

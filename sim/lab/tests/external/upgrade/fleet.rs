@@ -1,7 +1,6 @@
 //! [`Fleet`]: three gateway processes in front of engine models, with constant load and a monitor of their verdicts.
 
 use std::collections::BTreeSet;
-use std::io::Write as _;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::Arc;

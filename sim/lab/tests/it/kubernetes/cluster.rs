@@ -160,6 +160,7 @@ impl Cluster {
         );
     }
 
+    #[cfg(target_os = "linux")]
     pub(super) fn delete_pod(&self, nth: u8) {
         self.event(
             "DELETED",

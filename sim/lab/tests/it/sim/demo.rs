@@ -1,6 +1,5 @@
 //! The demo with real processes: few gateways, engines and conversations.
 
-use std::io::BufRead as _;
 use std::process::Command;
 use std::time::Duration;
 

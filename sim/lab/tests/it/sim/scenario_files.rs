@@ -1,6 +1,5 @@
 //! `covey-sim run FILE`, as operators use it: the report, the JSON, the exit code, and the playback.
 
-use std::io::BufRead as _;
 use std::path::Path;
 use std::process::{Command, Stdio};
 

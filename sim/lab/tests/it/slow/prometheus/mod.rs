@@ -8,7 +8,6 @@ mod server;
 use std::time::Duration;
 
 use serde_json::Value;
-use zeromq::Socket as _;
 
 use self::server::{Prometheus, Sample};
 use crate::kit::*;
