@@ -121,7 +121,7 @@ pub const MUTANTS: &[Mutant] = &[
     },
     Mutant {
         name: "future-slice-accepted",
-        seed: Some(3),
+        seed: Some(18),
         description: "rule (c) off: repair accepts timestamps and watermarks from beyond the tolerance of the \
             clock",
     },
