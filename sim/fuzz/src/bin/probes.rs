@@ -2,9 +2,9 @@
 
 #![no_main]
 
-use covey::internal::fuzzing::{read_page};
+use covey::internal::fuzzing::read_page;
 use covey_fuzz::{MEMORY_BYTES_MAX, seed, within};
-use libfuzzer_sys::{fuzz_target};
+use libfuzzer_sys::fuzz_target;
 
 const SEEDS: [&str; 5] = [
     r#"# HELP process_start_time_seconds Start time

@@ -33,11 +33,11 @@ fn check(input: &[u8]) {
 /// Returns a new router, so that no input depends on earlier ones.
 fn router() -> Arc<Router> {
     let name = |name| ModelName::new(name).expect("a name");
-let mut spec = WorkerSpec::parse("http://127.0.0.1:8000").expect("a URL");
-spec.models = vec![name("m")];
-spec.adapters = vec![name("a")];
-spec.context_tokens = Some(1_000);
-let mut config = Config::new(vec![spec]);
+    let mut spec = WorkerSpec::parse("http://127.0.0.1:8000").expect("a URL");
+    spec.models = vec![name("m")];
+    spec.adapters = vec![name("a")];
+    spec.context_tokens = Some(1_000);
+    let mut config = Config::new(vec![spec]);
     // Short inputs have several blocks then.
     (config.mesh.block_bytes, config.tokens.block_tokens) = (16, Some(4));
     Router::new(config, 1, Clock::new(|| 1)).expect("valid settings")

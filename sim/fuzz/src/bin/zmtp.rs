@@ -2,9 +2,9 @@
 
 #![no_main]
 
-use covey::internal::fuzzing::{read_zmtp};
+use covey::internal::fuzzing::read_zmtp;
 use covey_fuzz::{MEMORY_BYTES_MAX, seed, within};
-use libfuzzer_sys::{fuzz_target};
+use libfuzzer_sys::fuzz_target;
 
 const READY: &[u8] = b"\x04\x19\x05READY\x0bSocket-Type\0\0\0\x03PUB";
 /// A command, and a message of three frames. The last frame has a long size.
