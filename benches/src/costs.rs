@@ -1,6 +1,5 @@
-//! Instructions per operation, counted by Valgrind and compared with `benches/costs.json`. Unlike times, they do not depend on the load of the machine.
-//!
-//! Not here: bytes, messages and virtual time of the protocol (`sim/tests/it/scenarios.rs`).
+//! Instructions per operation, counted by Valgrind and compared with `benches/costs.json`. Unlike times, they do not
+//! depend on the load of the machine.
 
 mod baseline;
 
@@ -29,7 +28,8 @@ const CALLS: usize = 400;
 const FEW_WORKERS: &str = "decision_40";
 const MANY_WORKERS: &str = "decision_2000_in_50";
 const LARGE_POOL: &str = "decision_2000";
-/// Decisions by KV events among 240 workers: with one lane, with six, and with six and a prompt of a quarter of the length.
+/// Decisions by KV events among 240 workers: with one lane, with six, and with six and a prompt of a quarter of the
+/// length.
 const ONE_LANE: &str = "decision_240_1_lane";
 const SIX_LANES: &str = "decision_240_6_lanes";
 const SIX_LANES_SHORT: &str = "decision_240_6_lanes_short";
@@ -175,7 +175,8 @@ fn count(case: &str) -> Result<u64, String> {
         std::env::current_exe().map_err(|error| format!("cannot find this program: {error}"))?;
     let profile = program.with_file_name(format!("{case}.callgrind"));
     let mut valgrind = Command::new("valgrind");
-    // Otherwise the C library copies with an instruction that counts once per byte, from a size that depends on the processor.
+    // Otherwise the C library copies with an instruction that counts once per byte, from a size that depends on the
+    // processor.
     valgrind.env(
         "GLIBC_TUNABLES",
         "glibc.cpu.x86_rep_movsb_threshold=0x1000000:glibc.cpu.x86_rep_stosb_threshold=0x1000000",

@@ -228,7 +228,8 @@ fn parse(text: &str) -> Option<(u64, Vec<Request>)> {
     Some((block_tokens, lines.into_iter().map(whole).collect()))
 }
 
-/// Returns the hit ratios of LRU caches that see every block. A Fenwick tree counts the blocks that were used after another one.
+/// Returns the hit ratios of LRU caches that see every block. A Fenwick tree counts the blocks that were used after
+/// another one.
 fn exact(requests: &[Request], capacity_blocks: f64) -> [f64; CURVE_SIZES.len()] {
     let uses: usize = requests.iter().map(|(_, ids)| ids.len()).sum();
     let (mut sums, mut last_use, mut now) =

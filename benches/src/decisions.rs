@@ -1,7 +1,7 @@
 //! Decisions in fleets with different numbers of pools: a lookup, the selection of a worker, and the end of its lease.
 //!
-//! The pools are interleaved in the list of workers, and each has its own keyspace. All workers of a pool have its system prompt, and each
-//! prompt has one holder. Not here: hashing and placements (`requests`).
+//! The pools are interleaved in the list of workers, and each has its own keyspace. All workers of a pool have its
+//! system prompt, and each prompt has one holder.
 
 use std::sync::Arc;
 
@@ -128,7 +128,8 @@ impl Decisions {
         decisions
     }
 
-    /// Replaces the requests by first turns of the same length. No worker has more than their system prompt, so the most workers are sampled.
+    /// Replaces the requests by first turns of the same length. No worker has more than their system prompt, so the
+    /// most workers are sampled.
     fn with_first_turns(mut self) -> Self {
         let keyspace = keyspace(0);
         let request = |prompt| Arc::new(Request::hashed(key(&keyspace, prompt)));

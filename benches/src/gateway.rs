@@ -1,7 +1,7 @@
 //! Covey under test: a node in virtual time, and the router with its read index.
 //!
-//! The time of a change includes state, digest, encoding, log, and the publication to both copies of the index. The node's timers run between
-//! the changes and are not timed. Not here: the workload.
+//! The time of a change includes state, digest, encoding, log, and the publication to both copies of the index. The
+//! node's timers run between the changes and are not timed.
 
 use std::ops::Range;
 use std::sync::Arc;

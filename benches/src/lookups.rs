@@ -89,8 +89,8 @@ fn with_writer(subject: &mut dyn Subject, read: &[Prompt], written: &[Prompt]) -
     })
 }
 
-/// Stores conversations in which each turn replaces the last blocks of the one before, as a template does that drops reasoning. Returns
-/// their last prompts.
+/// Stores conversations in which each turn replaces the last blocks of the one before, as a template does that drops
+/// reasoning. Returns their last prompts.
 fn store_edited(subject: &mut dyn Subject) -> Vec<Prompt> {
     let mut all = prompts(5, 200, SHARED);
     for turn in 0..20 {

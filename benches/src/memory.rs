@@ -15,7 +15,8 @@ use crate::timing::{median, timed};
 use crate::workload::{EVENT, LONG, PAIRS, Random, WORKERS, Workload};
 use crate::writes::{FIRST, SECOND, engine_cache};
 
-/// Prompts of the churn, and those that are cached at the same time. Every fourth has a second holder for its first event.
+/// Prompts of the churn, and those that are cached at the same time. Every fourth has a second holder for its first
+/// event.
 const CHURN: usize = 20_000;
 const LIVE: usize = 1_500;
 const LIVE_PAIRS: usize = LIVE * 2 * EVENT + LIVE / 4 * EVENT;
@@ -24,8 +25,8 @@ const FLEET_WORKERS: usize = 2_000;
 const FLEET_PROMPTS: usize = 25;
 const FLEET_PROMPT_BLOCKS: usize = SHARED + (30_000 - SHARED) / FLEET_PROMPTS;
 
-/// The allocator keeps some MB of free memory by default, which is as much as the whole index of the workload. These settings apply to
-/// Covey and to the rival.
+/// The allocator keeps some MB of free memory by default, which is as much as the whole index of the workload. These
+/// settings apply to Covey and to the rival.
 const EXACT_ALLOCATOR: [(&str, &str); 2] =
     [("MIMALLOC_PURGE_DELAY", "0"), ("MIMALLOC_ALLOW_THP", "0")];
 
@@ -111,7 +112,8 @@ pub(crate) fn run(case: &str, rival: Option<Rival>) -> Result<(), String> {
     Ok(())
 }
 
-/// Returns a gateway that retains ops as usual, or none. The size of the logs depends on the rate of ops, not on the number of pairs.
+/// Returns a gateway that retains ops as usual, or none. The size of the logs depends on the rate of ops, not on the
+/// number of pairs.
 fn gateway(coverage: Coverage, has_logs: bool) -> Gateway {
     let mut gateway = Gateway::new(coverage, WORKERS);
     gateway.node.set_sizes(Sizes {
@@ -155,7 +157,8 @@ fn of_events(subject: &mut dyn Subject) -> Vec<f64> {
     vec![fresh, (resident() - before) / (PAIRS + LIVE_PAIRS) as f64]
 }
 
-/// As [`of_events`]. Capacities remove the old prompts of the churn. Those of the workload are used again, so that they stay.
+/// As [`of_events`]. Capacities remove the old prompts of the churn. Those of the workload are used again, so that they
+/// stay.
 fn of_placements(has_logs: bool) -> Vec<f64> {
     let (mut gateway, workload, before) = (
         gateway(Coverage::Placed, has_logs),
@@ -182,7 +185,8 @@ fn fleet_prompt(worker: usize, nth: usize) -> Prompt {
     Prompt::new(4 << 24 | worker << 8 | nth, FLEET_PROMPT_BLOCKS)
 }
 
-/// Returns the bytes per block in the tables of 60 engines with 10,000 to 80,000 blocks, after each has replaced its blocks twice.
+/// Returns the bytes per block in the tables of 60 engines with 10,000 to 80,000 blocks, after each has replaced its
+/// blocks twice.
 fn of_ingest() -> f64 {
     let (before, own, sizes) = (resident(), SHARED..FLEET_PROMPT_BLOCKS, 8..68);
     let engine = |prompts: usize| {

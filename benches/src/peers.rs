@@ -84,7 +84,8 @@ impl Pair {
         (pair, all)
     }
 
-    /// Places each conversation, in a scattered order. Returns the median time of the second gateway for a frame with one op.
+    /// Places each conversation, in a scattered order. Returns the median time of the second gateway for a frame with
+    /// one op.
     pub(crate) fn next_turns(&mut self, all: &[Prompt]) -> f64 {
         median(
             (0..all.len())

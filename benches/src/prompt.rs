@@ -1,6 +1,4 @@
 //! Generated prompts: their hashes, token ids and events.
-//!
-//! Not here: the workers that have them (`workload`).
 
 use std::ops::Range;
 

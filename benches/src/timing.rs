@@ -3,7 +3,8 @@
 use std::hint::black_box;
 use std::time::Instant;
 
-/// Rounds of each comparison. A row has the median of its rounds. Other users of the machine can slow several rounds in a row.
+/// Rounds of each comparison. A row has the median of its rounds. Other users of the machine can slow several rounds in
+/// a row.
 const ROUNDS: usize = 15;
 
 /// Returns the time of a call in nanoseconds. It includes dropping the result.

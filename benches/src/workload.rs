@@ -1,7 +1,7 @@
 //! The workload: 240 workers with 850,875 pairs of worker and block.
 //!
-//! All workers have a shared prefix of 2,000 tokens. 1,000 short prompts have one holder each, and 488 long ones of 20,000 tokens have
-//! one or two. Not here: the indexes that store it.
+//! All workers have a shared prefix of 2,000 tokens. 1,000 short prompts have one holder each, and 488 long ones of
+//! 20,000 tokens have one or two.
 
 use covey_crdt::table::mix;
 

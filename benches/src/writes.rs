@@ -52,7 +52,8 @@ fn changes(subject: &mut dyn Subject, new: &[Prompt]) -> [f64; 6] {
     [branch, append, second, one, remove(last), remove(SECOND)]
 }
 
-/// Returns the median times for placing a long prompt again: from its hashes through the node, and from the tip of its op in a replica alone.
+/// Returns the median times for placing a long prompt again: from its hashes through the node, and from the tip of its
+/// op in a replica alone.
 fn retouches(workload: &Workload) -> [f64; 2] {
     let (mut gateway, held) = (
         Gateway::with(workload, Coverage::Placed, EVENT),
@@ -81,7 +82,8 @@ fn retouches(workload: &Workload) -> [f64; 2] {
     ]
 }
 
-/// Stores at full speed while more readers than cores are busy. Returns the 99th percentile in nanoseconds, and the largest age of the readers' view in milliseconds.
+/// Stores at full speed while more readers than cores are busy. Returns the 99th percentile in nanoseconds, and the
+/// largest age of the readers' view in milliseconds.
 fn with_readers(workload: &Workload) -> [f64; 2] {
     let mut gateway = Gateway::with(workload, Coverage::Placed, EVENT);
     let (reader, is_done, new) = (

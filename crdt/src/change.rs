@@ -1,7 +1,6 @@
 //! Changes of a replica as the read index receives them. The index is built only from these.
 //!
-//! Not here: watermarks and digests, which lookups do not use. Runs and slots are local numbers of one replica.
-//! They are never sent and never compared between replicas.
+//! Runs and slots are local numbers of one replica. They are never sent and never compared between replicas.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -56,7 +55,8 @@ pub struct WorkerView {
 /// One change of a replica. Applied in order, the changes rebuild its coverage exactly.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Change {
-    /// A run is new or has another length: 1 to [`RUN_BLOCKS_MAX`](crate::limits::RUN_BLOCKS_MAX) blocks. It keeps all blocks that have holders.
+    /// A run is new or has another length: 1 to [`RUN_BLOCKS_MAX`](crate::limits::RUN_BLOCKS_MAX) blocks. It keeps all
+    /// blocks that have holders.
     Run {
         /// Number of the run.
         run: RunId,
@@ -72,7 +72,8 @@ pub enum Change {
         /// The blocks after this depth have no holder.
         after: u32,
     },
-    /// The blocks of a run were appended to its parent. Further changes move its holders and free it. Lookups need only those.
+    /// The blocks of a run were appended to its parent. Further changes move its holders and free it. Lookups need only
+    /// those.
     RunMerged {
         /// Number of the run.
         run: RunId,
@@ -98,8 +99,9 @@ pub enum Change {
         /// Number of the holder, free for reuse.
         slot: HolderSlot,
     },
-    /// The holder covers exactly the first `after` blocks of the run from now on. 0: none. A holder of stored blocks can have others
-    /// behind a gap, which no prompt can use. If its worker has a [`Layout`], [`Change::Span`] replaces this change.
+    /// The holder covers exactly the first `after` blocks of the run from now on. 0: none. A holder of stored blocks
+    /// can have others behind a gap, which no prompt can use. If its worker has a [`Layout`], [`Change::Span`] replaces
+    /// this change.
     Reach {
         /// Number of the holder.
         slot: HolderSlot,
@@ -110,8 +112,8 @@ pub enum Change {
         /// Number of blocks that it covers.
         after: u32,
     },
-    /// The ages of the blocks of a placed holder. They are reported when about 1/32 of its capacity has changed, and only if the
-    /// capacity is known.
+    /// The ages of the blocks of a placed holder. They are reported when about 1/32 of its capacity has changed, and
+    /// only if the capacity is known.
     Ages {
         /// Number of the holder.
         slot: HolderSlot,
@@ -120,8 +122,8 @@ pub enum Change {
     },
     /// A placement of a log was applied. Lookups need only the other changes that it has caused.
     Touched(Box<Touched>),
-    /// A lane of a worker with a [`Layout`] gains or loses blocks of a run. Blocks behind a gap count, because a window or a
-    /// checkpoint needs no earlier block, and another tier can fill the gap.
+    /// A lane of a worker with a [`Layout`] gains or loses blocks of a run. Blocks behind a gap count, because a window
+    /// or a checkpoint needs no earlier block, and another tier can fill the gap.
     Span {
         /// Number of the holder.
         slot: HolderSlot,

@@ -1,6 +1,6 @@
 //! Additive 128-bit hashes of state. An update costs O(1). Equal content has equal digests, independent of its history.
 //!
-//! Not here: the canonical content of each value. Digests are compared only between clean replicas at equal vectors.
+//! Digests are compared only between clean replicas at equal vectors.
 
 use std::fmt;
 

@@ -1,14 +1,14 @@
 //! Keyed chained block hashing, and the 128-bit identity of a path of hashes.
 //!
-//! A [`BlockHash`] identifies a block and all blocks before it. It is the XXH3-64 of the block's little-endian bytes, hashed
-//! again with the previous hash as seed. The seed of the first block depends on the hash key, the keyspace and the salt. A
-//! [`PathId`] is folded over the hashes of a whole chain. Coverage is keyed by it (P2). XXH3 is a frozen specification, so
-//! both values are the same for all builds and platforms. Golden vectors in the tests check this.
+//! A [`BlockHash`] identifies a block and all blocks before it. It is the XXH3-64 of the block's little-endian bytes,
+//! hashed again with the previous hash as seed. The seed of the first block depends on the hash key, the keyspace and
+//! the salt. A [`PathId`] is folded over the hashes of a whole chain. Coverage is keyed by it (P2). XXH3 is a frozen
+//! specification, so both values are the same for all builds and platforms. Golden vectors in the tests check this.
 //!
 //! Hashing takes two steps because XXH3 builds a secret for each seeded input above 240 bytes, and
 //! text blocks have 256 bytes.
 //!
-//! Not here: conversion of prompts to units (the gateway's `prompt`). The key provides obfuscation, not encryption.
+//! The key provides obfuscation, not encryption.
 
 use std::fmt;
 
@@ -60,7 +60,8 @@ impl HashKey {
     /// Key of a gateway without a mesh.
     pub const ZERO: Self = Self([0; 32]);
 
-    /// Marks a mesh in which blocks have the hashes that engines report, for clients that compute these. Nothing is hashed with it.
+    /// Marks a mesh in which blocks have the hashes that engines report, for clients that compute these. Nothing is
+    /// hashed with it.
     pub const OF_ENGINES: Self = Self([0xff; 32]);
 
     /// Creates a key from 32 bytes of key material.
@@ -96,8 +97,8 @@ pub struct BlockHasher {
 }
 
 impl BlockHasher {
-    /// Creates a hasher at the root of `keyspace`. `salt` separates prompts if the engine separates their cache entries (LoRA
-    /// adapter, cache namespace). It is empty if there are none.
+    /// Creates a hasher at the root of `keyspace`. `salt` separates prompts if the engine separates their cache entries
+    /// (LoRA adapter, cache namespace). It is empty if there are none.
     ///
     /// # Panics
     /// If `keyspace` has another key: the coverage of two keys would be mixed.
@@ -142,7 +143,8 @@ impl BlockHasher {
         }
         let blocks = bytes.chunks_exact(self.block_bytes);
         self.pending.extend_from_slice(blocks.remainder());
-        // The usual sizes of engines are constants, so that XXH3 has no branches. The processor then hashes the next blocks while it chains this one.
+        // The usual sizes of engines are constants, so that XXH3 has no branches. The processor then hashes the next
+        // blocks while it chains this one.
         match self.block_bytes {
             64 => self.blocks(bytes.as_chunks::<64>().0, out),
             128 => self.blocks(bytes.as_chunks::<128>().0, out),
@@ -163,7 +165,8 @@ impl BlockHasher {
         self.previous = previous;
     }
 
-    /// Adds token ids of a token keyspace, 4 little-endian bytes each. Appends the hash of each completed block to `out`.
+    /// Adds token ids of a token keyspace, 4 little-endian bytes each. Appends the hash of each completed block to
+    /// `out`.
     pub fn tokens(&mut self, tokens: &[u32], out: &mut Vec<BlockHash>) {
         // Most platforms have the ids in this form already. Hashing them in place is 12 times as fast as one by one.
         if cfg!(target_endian = "little") {
@@ -184,15 +187,15 @@ impl BlockHasher {
         }
     }
 
-    /// Adds 64 bits that the next block depends on besides its tokens (a salt, multimodal input). All later blocks depend on
-    /// them through the chain.
+    /// Adds 64 bits that the next block depends on besides its tokens (a salt, multimodal input). All later blocks
+    /// depend on them through the chain.
     pub fn fold(&mut self, extra: u64) {
         self.previous = xxh3_64_with_seed(&extra.to_le_bytes(), self.previous);
     }
 }
 
-/// Returns the hash of a block after the block with hash `previous`. XXH3 derives a secret for each seeded input above 240
-/// bytes. Seeding only the short second step halves the cost of a 256-byte block (from 8.6 to 3.8 µs per 48 KiB).
+/// Returns the hash of a block after the block with hash `previous`. XXH3 derives a secret for each seeded input above
+/// 240 bytes. Seeding only the short second step halves the cost of a 256-byte block (from 8.6 to 3.8 µs per 48 KiB).
 #[inline(always)]
 fn chained(block: &[u8], previous: u64) -> u64 {
     xxh3_64_with_seed(&xxh3_64(block).to_le_bytes(), previous)

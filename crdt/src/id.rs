@@ -1,9 +1,7 @@
 //! Identifiers of gateways, replica IDs, models, workers and incarnations.
 //!
-//! Every text has at most [`NAME_BYTES_MAX`] printable bytes, so logs and metrics can contain it unchanged. Each op copies and
-//! compares several names, so short ones are stored inline.
-//!
-//! Not here: timestamps (`timestamp`), identity of blocks and chains (`hash`).
+//! Every text has at most [`NAME_BYTES_MAX`] printable bytes, so logs and metrics can contain it unchanged. Each op
+//! copies and compares several names, so short ones are stored inline.
 
 use std::borrow::Borrow;
 use std::fmt;
@@ -130,8 +128,8 @@ impl ModelName {
 pub struct ReplicaId(pub u128);
 
 impl ReplicaId {
-    /// Creates the id of a replica ID that started at `started_ms`, with the lower 80 bits of `random`. A time beyond 48 bits is
-    /// replaced by the largest one.
+    /// Creates the id of a replica ID that started at `started_ms`, with the lower 80 bits of `random`. A time beyond
+    /// 48 bits is replaced by the largest one.
     #[must_use]
     pub const fn new(started_ms: u64, random: u128) -> Self {
         let ms = if started_ms > STARTED_MS_MAX {
@@ -241,8 +239,9 @@ impl fmt::Debug for WorkerId {
     }
 }
 
-/// A value that changes when an engine restarts (boot id, process start time…). Boot IDs are compared for equality only.
-/// Their order only selects one of two incarnations with equal counters. The empty boot ID marks a removed worker (R5).
+/// A value that changes when an engine restarts (boot id, process start time…). Boot IDs are compared for equality
+/// only. Their order only selects one of two incarnations with equal counters. The empty boot ID marks a removed worker
+/// (R5).
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct BootId(SmolStr);
 

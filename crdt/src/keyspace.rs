@@ -1,8 +1,6 @@
 //! Keyspaces: sets of blocks with comparable hashes. Gateways with a difference in any field have disjoint hashes.
 //!
 //! Block size and hash scheme are part of the keyspace, so different settings of two gateways never mix coverage.
-//!
-//! Not here: hashing (`hash`).
 
 use crate::id::ModelName;
 use crate::limits::{
@@ -85,8 +83,8 @@ impl Keyspace {
             })
     }
 
-    /// Returns whether the blocks describe a KV cache. An engine keeps its stored responses when it clears that cache, and no other
-    /// worker can continue them.
+    /// Returns whether the blocks describe a KV cache. An engine keeps its stored responses when it clears that cache,
+    /// and no other worker can continue them.
     #[must_use]
     pub fn is_kv_cache(&self) -> bool {
         self.model.as_str() != RESPONSES_MODEL

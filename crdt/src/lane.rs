@@ -157,8 +157,8 @@ pub struct Layout {
 impl Layout {
     /// Creates a layout. `unit_tokens` is the block size of the feed's keyspace.
     ///
-    /// Returns `None` unless there are 1 to [`LANES_MAX`] lanes with ascending IDs, and each block size is a multiple of
-    /// `unit_tokens` up to [`BLOCK_UNITS_MAX`].
+    /// Returns `None` unless there are 1 to [`LANES_MAX`] lanes with ascending IDs, and each block size is a multiple
+    /// of `unit_tokens` up to [`BLOCK_UNITS_MAX`].
     #[must_use]
     pub fn new(unit_tokens: u32, lanes: Vec<LaneMeta>) -> Option<Self> {
         let is_valid = |meta: &LaneMeta| {

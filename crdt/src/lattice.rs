@@ -1,6 +1,6 @@
 //! Join-semilattices: the interface of all replicated values.
 //!
-//! Not here: the values. `tests/it/laws.rs` checks the laws generically.
+//! `tests/it/laws.rs` checks the laws generically.
 
 /// Whether a merge changed the receiver. Forwarding and dirty tracking use this result.
 #[must_use]

@@ -6,8 +6,6 @@
 //! - `state`: the replica and its parts: chains, placed and stored coverage, worker records
 //! - [`repair`]: comparison of two replicas and transfer of the difference
 //! - [`codec`]: byte encoding
-//!
-//! Not here: choosing peers and timing (`covey-mesh`), lookups (`covey`).
 
 pub mod change;
 pub mod codec;

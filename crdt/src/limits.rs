@@ -1,6 +1,6 @@
 //! All bounds of the replicated state. Their relations are checked at compile time.
 //!
-//! Not here: bounds of queues and frames (`covey-mesh`). Upholds I9.
+//! Upholds I9.
 
 /// Bytes in the text of a worker id, gateway name, model or boot ID.
 pub const NAME_BYTES_MAX: usize = 256;

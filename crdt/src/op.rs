@@ -1,8 +1,7 @@
 //! Ops of gateway logs. Ops of engine feeds have their own type (`stored`).
 //!
-//! Not here: sequence numbers and permission to write a log (`covey-mesh`), bytes (`codec`). An op with an older
-//! incarnation has no effect but counts as applied (R1). A newer incarnation is adopted from the op itself, so no op
-//! waits for another log.
+//! An op with an older incarnation has no effect but counts as applied (R1). A newer incarnation is adopted from the op
+//! itself, so no op waits for another log.
 
 use std::sync::Arc;
 
@@ -34,8 +33,8 @@ pub struct Touch {
     pub incarnation: Incarnation,
     /// End of the chain.
     pub tip: Tip,
-    /// Number of leading blocks that a request has looked up, at most the depth of the tip. It excludes output, and is 0 if the
-    /// prompt of the request was placed before. Only statistics use it: it is not part of the state.
+    /// Number of leading blocks that a request has looked up, at most the depth of the tip. It excludes output, and is
+    /// 0 if the prompt of the request was placed before. Only statistics use it: it is not part of the state.
     pub prompt_blocks: u32,
     /// Time of the placement.
     pub timestamp: Timestamp,
@@ -72,7 +71,8 @@ pub struct WorkerUpdate {
 }
 
 impl Op {
-    /// Returns the timestamp of the op. A replica holds the op back while it lies beyond the tolerance of the local clock.
+    /// Returns the timestamp of the op. A replica holds the op back while it lies beyond the tolerance of the local
+    /// clock.
     #[must_use]
     pub const fn timestamp(&self) -> Timestamp {
         match self {
@@ -101,7 +101,8 @@ impl Op {
         }
     }
 
-    /// Returns whether the op is valid in the log of `replica_id`: the replica ID issued its timestamp, and nothing in the op is later.
+    /// Returns whether the op is valid in the log of `replica_id`: the replica ID issued its timestamp, and nothing in
+    /// the op is later.
     #[must_use]
     pub fn belongs_to(&self, replica_id: ReplicaId) -> bool {
         let fits = match self {

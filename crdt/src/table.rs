@@ -1,7 +1,7 @@
 //! Hash tables that behave equally in every run.
 //!
-//! The hash function has no secret. Keys are local numbers, keyed block hashes, or come from members and engines, which are trusted.
-//! Not here: anything that depends on the order of a [`Table`]. Use a [`SortedTable`] or sort the entries.
+//! The hash function has no secret. Keys are local numbers, keyed block hashes, or come from members and engines, which
+//! are trusted. Use a [`SortedTable`] or sort the entries.
 
 use std::collections::BTreeSet;
 use std::hash::{BuildHasherDefault, Hash, Hasher};

@@ -1,9 +1,7 @@
 //! Timestamps of a hybrid logical clock, ranks and watermarks.
 //!
-//! A timestamp contains the replica ID that issued it. Timestamps are totally ordered by their canonical bytes: big-endian milliseconds,
-//! counter, replica ID (R4).
-//!
-//! Not here: reading a clock (`covey-mesh`).
+//! A timestamp contains the replica ID that issued it. Timestamps are totally ordered by their canonical bytes:
+//! big-endian milliseconds, counter, replica ID (R4).
 
 use crate::id::ReplicaId;
 
@@ -66,7 +64,8 @@ impl Hlc {
     }
 }
 
-/// Time of an op: clock reading and replica ID. Timestamps are totally ordered, and unique unless a gateway was cloned (P16).
+/// Time of an op: clock reading and replica ID. Timestamps are totally ordered, and unique unless a gateway was cloned
+/// (P16).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Timestamp {
     /// Reading of the hybrid logical clock.
@@ -82,7 +81,8 @@ impl Timestamp {
         replica_id: ReplicaId(0),
     };
 
-    /// Returns the canonical bytes, big-endian: 6 of milliseconds, 2 of counter, 16 of replica ID. They have the order of timestamps.
+    /// Returns the canonical bytes, big-endian: 6 of milliseconds, 2 of counter, 16 of replica ID. They have the order
+    /// of timestamps.
     #[must_use]
     pub fn to_bytes(self) -> [u8; 24] {
         let mut bytes = [0; 24];
@@ -92,8 +92,8 @@ impl Timestamp {
     }
 }
 
-/// Recency of a placed block: a newer timestamp has a higher rank, and within one touch, a smaller depth. Blocks of the lowest
-/// rank are cut first.
+/// Recency of a placed block: a newer timestamp has a higher rank, and within one touch, a smaller depth. Blocks of the
+/// lowest rank are cut first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Rank {
     /// Timestamp of the touch.

@@ -1,5 +1,5 @@
-//! A gateway in a hundred lines: it embeds the library, joins the mesh, and forwards chat requests to the worker that has most of the
-//! prompt in its cache.
+//! A gateway in a hundred lines: it embeds the library, joins the mesh, and forwards chat requests to the worker that
+//! has most of the prompt in its cache.
 //!
 //! ```text
 //! proxy LISTEN WORKERS [NAME MESH_LISTEN SEEDS SECRET_FILE]

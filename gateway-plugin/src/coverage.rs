@@ -80,7 +80,8 @@ impl Coverage {
 
     /// Adds a worker with the size of its KV cache. If gateways state different sizes, the smallest one counts.
     ///
-    /// All gateways must use the same ID for it. `covey gateway` uses that of [`WorkerSpec::parse`](crate::WorkerSpec::parse).
+    /// All gateways must use the same ID for it. `covey gateway` uses that of
+    /// [`WorkerSpec::parse`](crate::WorkerSpec::parse).
     pub fn add_worker(&self, worker: WorkerId, capacity_tokens: u64) {
         let mut workers = self.0.workers.write();
         workers
@@ -118,8 +119,8 @@ impl Coverage {
         Ok(PromptHasher { keyspace, hash_key })
     }
 
-    /// Returns this gateway's workers that have a prefix of the prompt, the longest first. It uses the placements of all
-    /// gateways, and the KV events that other gateways read.
+    /// Returns this gateway's workers that have a prefix of the prompt, the longest first. It uses the placements of
+    /// all gateways, and the KV events that other gateways read.
     #[must_use]
     pub fn holders(&self, prompt: &HashedPrompt) -> Vec<Holder> {
         if !self.is_ready() {
@@ -159,7 +160,8 @@ impl Coverage {
     /// Tells all gateways that a worker has the prompt. Call it when the worker has accepted the request. Lookups find
     /// the placement some milliseconds later.
     ///
-    /// Returns `false` if it is dropped: the worker was not added, the replica is not ready, or the mesh thread is busy.
+    /// Returns `false` if it is dropped: the worker was not added, the replica is not ready, or the mesh thread is
+    /// busy.
     pub fn place(&self, worker: &WorkerId, prompt: &HashedPrompt) -> bool {
         // Held to the end, because a record that follows a removal would list the worker again.
         let workers = self.0.workers.read();
@@ -182,8 +184,8 @@ impl Coverage {
         self.0.member.mesh.set_secrets(secrets);
     }
 
-    /// Tells the peers that this gateway leaves, so that they do not report it as dead, and saves the replica if that is
-    /// configured.
+    /// Tells the peers that this gateway leaves, so that they do not report it as dead, and saves the replica if that
+    /// is configured.
     pub fn leave(&self) -> Leaving {
         self.0.member.leave()
     }
@@ -230,7 +232,8 @@ impl Shared {
     }
 }
 
-/// Tells the mesh which workers this gateway has, until the [`Coverage`] is dropped. Otherwise, it would remove them (R5).
+/// Tells the mesh which workers this gateway has, until the [`Coverage`] is dropped. Otherwise, it would remove them
+/// (R5).
 fn reconcile(shared: &Weak<Shared>) {
     let mut replica_id = None;
     loop {

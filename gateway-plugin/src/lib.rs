@@ -79,7 +79,8 @@ pub use self::member::Leaving;
 pub use self::runtime::Covey;
 pub use self::start_error::StartError;
 
-/// What the commands of the `covey` binary share with the runtime. Like all hidden items, it can change with any version.
+/// What the commands of the `covey` binary share with the runtime. Like all hidden items, it can change with any
+/// version.
 #[cfg(feature = "routing")]
 #[doc(hidden)]
 pub mod internal {

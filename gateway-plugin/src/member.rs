@@ -38,8 +38,8 @@ impl Member {
         config: Config,
         subscriptions: Option<Arc<dyn Subscriptions>>,
     ) -> Result<Self, StartError> {
-        // Gateways with equal seeds sample the same workers. Without a mesh, those in containers can have equal names and
-        // process IDs.
+        // Gateways with equal seeds sample the same workers. Without a mesh, those in containers can have equal names
+        // and process IDs.
         let seed = RandomState::new().hash_one(config.mesh.name.as_str());
         let (node, settings) = (node(&config), config.mesh.clone());
         let router = Router::new(config, seed, Clock::default())?;

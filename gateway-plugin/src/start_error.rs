@@ -3,7 +3,6 @@
 use std::error::Error;
 
 use covey_crdt::id::WorkerId;
-
 use covey_router::InvalidConfig;
 
 /// Reason why a start or a change of the configuration failed. Nothing has changed.

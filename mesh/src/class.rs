@@ -1,6 +1,4 @@
 //! Traffic classes of frames.
-//!
-//! Not here: their streams and queues (`net`).
 
 /// Traffic class of a frame. The frames of one class and peer stay in order. Classes can overtake each other.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]

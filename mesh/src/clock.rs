@@ -9,7 +9,7 @@
 //! median includes the local clock (even count: the lower middle). So of two gateways, the one with the faster clock
 //! publishes no ops. Ops with timestamps more than 500 ms ahead wait.
 //!
-//! Not here: timestamps (`log`). Time is an argument; nothing here reads a clock.
+//! Time is an argument; nothing here reads a clock.
 
 use std::collections::BTreeMap;
 

@@ -1,6 +1,6 @@
 //! Time, identity, randomness and output queue of a node: the context that all components use.
 //!
-//! Not here: protocol state. Equal seeds and inputs produce equal outputs.
+//! Equal seeds and inputs produce equal outputs.
 
 use std::collections::VecDeque;
 

@@ -1,9 +1,7 @@
 //! Expiry of placements that were not touched for a long time.
 //!
-//! Only the first owner of a worker publishes these ops. If gateways disagree about the owner, the ops are published twice, which has
-//! the same effect.
-//!
-//! Not here: the cut to a worker's capacity (`covey_crdt::placed`), cleared caches (`events::cleared`).
+//! Only the first owner of a worker publishes these ops. If gateways disagree about the owner, the ops are published
+//! twice, which has the same effect.
 
 use std::sync::Arc;
 

@@ -1,6 +1,4 @@
 //! Events that a node handles. The list is closed: it is the contract between the protocol and its host.
-//!
-//! Not here: the handling (`node`), sockets and clocks (`net`).
 
 use std::sync::Arc;
 
@@ -52,8 +50,8 @@ pub enum Input {
     Local(Local),
     /// A frame from a peer. The transport has authenticated the peer's replica ID.
     ///
-    /// Links are reliable and ordered: the frames of one [`Class`](crate::class::Class) arrive in the order in which they
-    /// were sent, without gaps and without duplicates, until the link goes down.
+    /// Links are reliable and ordered: the frames of one [`Class`](crate::class::Class) arrive in the order in which
+    /// they were sent, without gaps and without duplicates, until the link goes down.
     Received {
         /// The peer.
         from: ReplicaId,
@@ -97,8 +95,8 @@ pub enum Local {
         /// The engine's cache capacity in tokens, if it reports one.
         capacity_tokens: Option<u64>,
     },
-    /// Whether the gateway's configuration or discovery lists a worker. A worker that no live gateway lists for a minute is
-    /// removed (R5). Only gateways that list a worker own its feed.
+    /// Whether the gateway's configuration or discovery lists a worker. A worker that no live gateway lists for a
+    /// minute is removed (R5). Only gateways that list a worker own its feed.
     Listed {
         /// The worker.
         worker: WorkerId,

@@ -1,8 +1,8 @@
 //! The coverage mesh: replication of coverage between gateways.
 //!
-//! [`node::Node`] is the protocol as a value: inputs in, outputs queued, time as an argument. It never blocks, spawns, logs, reads a
-//! clock or draws ambient randomness. `net` (feature `net`) drives it with tokio, quinn and chitchat. The simulator drives it in
-//! virtual time.
+//! [`node::Node`] is the protocol as a value: inputs in, outputs queued, time as an argument. It never blocks, spawns,
+//! logs, reads a clock or draws ambient randomness. `net` (feature `net`) drives it with tokio, quinn and chitchat. The
+//! simulator drives it in virtual time.
 //!
 //! Links are reliable and ordered for each traffic class (push, control, repair). A host never
 //! drops a frame silently: a frame that cannot be delivered breaks the link. The protocol therefore
@@ -15,8 +15,6 @@
 //! snapshot (R3), if a second process has the same ID (P16), or if its ID is below the watermark of
 //! the version vector (P14). It keeps its replica, except after a clock step. Events of the host
 //! that arrive between two replica IDs take effect under the second.
-//!
-//! Not here: the meaning of coverage (`covey-crdt`), lookups (`covey`).
 
 pub mod class;
 mod clock;

@@ -1,12 +1,13 @@
 //! Limits and periods of the mesh. Their relations are checked at compile time.
 //!
-//! Not here: limits of replicated state (`covey_crdt::limits`). Upholds I9.
+//! Upholds I9.
 
 use covey_crdt::limits::{
     HASHES_PER_OP_MAX, NAME_BYTES_MAX, OP_BYTES_MAX, RUN_BLOCKS_MAX, STORED_BLOCKS_MAX, WORKERS_MAX,
 };
 
-// --- Frames -----------------------------------------------------------------------------------------------------------
+// --- Frames
+// -----------------------------------------------------------------------------------------------------------
 
 /// Newest wire version of this build. A link uses the highest version that both of its gateways have.
 pub const WIRE_VERSION: u16 = 6 + cfg!(feature = "next-wire") as u16;
@@ -35,7 +36,8 @@ pub(crate) const FEEDS_PER_FRAME: usize = 128;
 /// Largest number that a frame may contain. Sums over all rows of a frame cannot overflow.
 pub const SEQ_MAX: u64 = 1 << 52;
 
-// --- Periods ----------------------------------------------------------------------------------------------------------
+// --- Periods
+// ----------------------------------------------------------------------------------------------------------
 
 /// Delay between the first op of a batch and its push, in milliseconds.
 pub const PUSH_DELAY_MS: u64 = 2;
@@ -54,7 +56,8 @@ pub(crate) const EXPIRY_MS: u64 = 5_000;
 /// Period of repair sessions without a reason, in milliseconds (jittered by an eighth; P13).
 pub const PERIODIC_REPAIR_MS: u64 = 60_000;
 
-// --- Logs -------------------------------------------------------------------------------------------------------------
+// --- Logs
+// -------------------------------------------------------------------------------------------------------------
 
 /// A gap is pulled after this time, because the missing push may be on its way, in milliseconds.
 pub(crate) const PULL_GRACE_MS: u64 = 60;
@@ -85,7 +88,8 @@ pub(crate) const STAGED_MS: u64 = 5_000;
 /// Chunks of such content.
 pub(crate) const STAGED_MAX: usize = 16_384;
 
-// --- Peers ------------------------------------------------------------------------------------------------------------
+// --- Peers
+// ------------------------------------------------------------------------------------------------------------
 
 /// Linked peers. Further links are closed.
 pub const PEERS_MAX: usize = 256;
@@ -104,7 +108,8 @@ pub const ALONE_MS: u64 = 3_000;
 /// If all reachable peers are joining, a gateway is ready after this time, in milliseconds (R7).
 pub const ALL_JOINING_MS: u64 = 1_000;
 
-// --- Repair -----------------------------------------------------------------------------------------------------------
+// --- Repair
+// -----------------------------------------------------------------------------------------------------------
 
 /// Bytes of one repair reply, including the chain content that it needs.
 pub const REPLY_BYTES: usize = 96 * 1024;
@@ -133,7 +138,8 @@ pub const SESSION_MS: u64 = 3_000;
 /// A dirty replica without progress stops waiting for lost ops after this time, in milliseconds (P6).
 pub const STUCK_MS: u64 = 5_000;
 
-// --- Workers ----------------------------------------------------------------------------------------------------------
+// --- Workers
+// ----------------------------------------------------------------------------------------------------------
 
 /// Boot ID changes of a worker within [`FLAP_MS`] after which further changes are ignored.
 pub const FLAPS_MAX: usize = 4;
@@ -154,7 +160,8 @@ pub(crate) const PENDING_BYTES_PER_FRAME: usize = 8 * 1024;
 /// Bytes of a row of pending prompts besides its worker's name and its hashes, at most.
 pub(crate) const PENDING_ROW_BYTES: usize = 16;
 
-// --- Feeds ------------------------------------------------------------------------------------------------------------
+// --- Feeds
+// ------------------------------------------------------------------------------------------------------------
 
 /// An op that the publisher does not publish within this time is published by the standby, in milliseconds.
 pub const TAKEOVER_MS: u64 = 300;
@@ -171,7 +178,8 @@ pub(crate) const FEED_STARTS: usize = 16;
 pub(crate) const REPORT_MS: u64 = 2_000;
 /// Ops of one feed that were created here and are not published yet.
 pub(crate) const UNPUBLISHED_MAX: usize = 8_192;
-/// Smallest delay between two generations that start because of conflicting states, in milliseconds. It doubles each time.
+/// Smallest delay between two generations that start because of conflicting states, in milliseconds. It doubles each
+/// time.
 pub const CONFLICT_MS: u64 = 5_000;
 /// Largest number of times that [`CONFLICT_MS`] doubles.
 pub(crate) const CONFLICT_DOUBLINGS: u32 = 6;
@@ -184,7 +192,8 @@ pub(crate) const TRANSFER_BYTES_MAX: usize = 64 * 1024 * 1024;
 /// A transfer without progress is aborted after this time (at least eight round trips), in milliseconds.
 pub(crate) const TRANSFER_MS: u64 = 3_000;
 
-// --- Summaries --------------------------------------------------------------------------------------------------------
+// --- Summaries
+// --------------------------------------------------------------------------------------------------------
 
 /// Workers in one summary.
 pub const SUMMARY_WORKERS: usize = 32;
@@ -208,8 +217,8 @@ pub const SUMMARY_FEEDS: usize = 128;
 /// milliseconds.
 pub(crate) const FEED_SEEN_MS: u64 = 3_000;
 
-/// Sizes that the simulator reduces, so that small clusters reach the limits of large ones. The defaults are the constants
-/// above.
+/// Sizes that the simulator reduces, so that small clusters reach the limits of large ones. The defaults are the
+/// constants above.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Sizes {
@@ -316,7 +325,8 @@ const _: () = assert!(2 * REPLY_BYTES + 16 * WINDOW_WORKERS < FRAME_BYTES_MAX);
 const _: () = assert!(18 * BUCKETS_MAX + 28 < REPLY_BYTES);
 const _: () = assert!(PERMIT_IDLE_MS > 2 * RETRY_MS && PERMIT_IDLE_MS < SESSION_MS);
 const _: () = assert!(LOADS_PER_FRAME * (NAME_BYTES_MAX + 32) < FRAME_BYTES_MAX / 2);
-// A push fits a frame if each of its parts is closed by an item of the largest size. An eighth is added for the lengths of ops.
+// A push fits a frame if each of its parts is closed by an item of the largest size. An eighth is added for the lengths
+// of ops.
 const _: () = {
     let ops = FRAME_BYTES_GOAL + FRAME_BYTES_GOAL / 8 + OP_BYTES_MAX;
     let content = FRAME_BYTES_GOAL + 30 + 8 * (RUN_BLOCKS_MAX as usize);

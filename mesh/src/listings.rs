@@ -1,7 +1,7 @@
 //! [`Listings`]: which peers list a worker, and which can read its events.
 //!
-//! Nearly all gateways list the same workers, so each worker has one entry with a bit for each peer. Upholds I9: a peer has at most
-//! [`WORKERS_MAX`] workers.
+//! Nearly all gateways list the same workers, so each worker has one entry with a bit for each peer. Upholds I9: a peer
+//! has at most [`WORKERS_MAX`] workers.
 
 use std::collections::BTreeMap;
 

@@ -1,12 +1,10 @@
-//! Load registers: the outstanding work of each gateway on each worker. Each register has a single writer, and only changed
-//! registers are sent.
+//! Load registers: the outstanding work of each gateway on each worker. Each register has a single writer, and only
+//! changed registers are sent.
 //!
-//! Registers also show which gateway lists which worker, so that workers that no live gateway lists can be removed (R5). Only
-//! gateways that list a worker and can read its events own its feed.
+//! Registers also show which gateway lists which worker, so that workers that no live gateway lists can be removed
+//! (R5). Only gateways that list a worker and can read its events own its feed.
 //!
 //! Pending prompts ([`crate::pending`]) are sent, withdrawn and restored with the registers.
-//!
-//! Not here: sending (`log::push`), counting requests (the gateway), routing by load (its policy).
 
 use std::collections::BTreeMap;
 use std::ops::Bound::{Excluded, Unbounded};
@@ -93,8 +91,8 @@ impl OwnLoads {
         true
     }
 
-    /// Removes the register that has been unused for the longest time: that of a worker that was replaced. Returns `false` if all
-    /// registers are used.
+    /// Removes the register that has been unused for the longest time: that of a worker that was replaced. Returns
+    /// `false` if all registers are used.
     fn remove_unused(&mut self) -> bool {
         let is_unused = |worker: &&WorkerId| {
             self.registers
@@ -125,7 +123,8 @@ impl OwnLoads {
             .is_some_and(|(register, _)| register.listing.can_own_feed())
     }
 
-    /// Returns registers that changed after version `since`, at most one frame of them, and the version that they reach.
+    /// Returns registers that changed after version `since`, at most one frame of them, and the version that they
+    /// reach.
     pub(crate) fn rows_since(&self, since: u64) -> (Vec<LoadRow>, u64) {
         if mutant::is_active("loads-dropped") {
             return (Vec::new(), self.version);
@@ -205,8 +204,8 @@ impl Loads {
         self.listings.set(from, listings.into_iter());
     }
 
-    /// Applies changes of a peer's pending prompts. The host receives those of live peers only. Returns `false` at the first row
-    /// that is invalid or exceeds a bound.
+    /// Applies changes of a peer's pending prompts. The host receives those of live peers only. Returns `false` at the
+    /// first row that is invalid or exceeds a bound.
     pub(crate) fn on_pending(
         &mut self,
         ctx: &mut Context,
@@ -356,8 +355,8 @@ mod tests {
         assert_eq!(own.rows_since(version).0.len(), 1);
     }
 
-    /// Hazard: after many deployments, registers of workers that were replaced leave no space for new workers. No gateway lists
-    /// those, so they are removed.
+    /// Hazard: after many deployments, registers of workers that were replaced leave no space for new workers. No
+    /// gateway lists those, so they are removed.
     #[test]
     fn registers_of_replaced_workers_leave_space_for_new_ones() {
         let mut own = OwnLoads::default();

@@ -1,9 +1,7 @@
 //! Peers: links, acceptance, liveness, and what each peer reported with its last exchange.
 //!
-//! A peer is *linked* while the transport has a connection, *accepted* after its first exchange with the same cluster name, and
-//! *live* while the membership service does not suspect it.
-//!
-//! Not here: creating and handling exchanges (`exchange`), gateways without a link (`observe::directory`).
+//! A peer is *linked* while the transport has a connection, *accepted* after its first exchange with the same cluster
+//! name, and *live* while the membership service does not suspect it.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -126,7 +124,8 @@ impl Members {
         }
     }
 
-    /// Returns the number of groups of peers, at least 1. Periods of traffic that grows with the square of the mesh are multiplied by it.
+    /// Returns the number of groups of peers, at least 1. Periods of traffic that grows with the square of the mesh are
+    /// multiplied by it.
     pub(crate) fn groups(&self) -> u64 {
         self.peers.len().div_ceil(GROUP_PEERS).max(1) as u64
     }

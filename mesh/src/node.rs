@@ -1,10 +1,9 @@
 //! A mesh member as a value: inputs in, outputs out, time as an argument.
 //!
-//! Each component owns its state and receives the parts of the others that it needs: `members` (peers and links), `clock`, `log`
-//! (replica, vector, ops), `repair` (sessions and the phase of the replica), `events` (engine feeds), `load`, `workers` (local
-//! events), `idle_placements`, `observe` (data for operators). Exchanges connect several of them.
-//!
-//! Not here: received frames (`frames`), sockets, threads, clocks, logging.
+//! Each component owns its state and receives the parts of the others that it needs: `members` (peers and links),
+//! `clock`, `log` (replica, vector, ops), `repair` (sessions and the phase of the replica), `events` (engine feeds),
+//! `load`, `workers` (local events), `idle_placements`, `observe` (data for operators). Exchanges connect several of
+//! them.
 
 mod saved;
 
@@ -177,8 +176,8 @@ impl Node {
         .min()
     }
 
-    /// Starts a new replica ID after [`Output::NewReplicaId`], when all links are closed. The node keeps its replica, except after
-    /// [`NewReplicaId::ClockStepped`].
+    /// Starts a new replica ID after [`Output::NewReplicaId`], when all links are closed. The node keeps its replica,
+    /// except after [`NewReplicaId::ClockStepped`].
     pub fn adopt_replica_id(&mut self, replica_id: ReplicaId, now: MonoTime, wall: WallMs) {
         let is_discarded = self.logs.clock().ms() > wall.0.saturating_add(EPS_MS / 2);
         for peer in self.members.peers.keys().copied().collect::<Vec<_>>() {
@@ -489,7 +488,8 @@ impl Node {
         self.events.role(worker)
     }
 
-    /// Test hook for real processes: from now on, placements are counted as applied but not applied. Repair does not correct this.
+    /// Test hook for real processes: from now on, placements are counted as applied but not applied. Repair does not
+    /// correct this.
     #[cfg(feature = "mutants")]
     pub const fn lose_placements(&mut self) {
         self.logs.loses_placements = true;
@@ -632,11 +632,12 @@ impl Node {
     }
 }
 
-/// Exchanges: four times a second, each gateway sends every peer its clock, phase, digest and the changed part of its vector.
+/// Exchanges: four times a second, each gateway sends every peer its clock, phase, digest and the changed part of its
+/// vector.
 ///
-/// Exchanges reveal gaps (the peer counts ops that are missing here), clocks that are wrong, and replicas that differ although
-/// their vectors are equal. Entries of feeds that this gateway does not read follow only every few seconds: the gateways that read
-/// them report every change.
+/// Exchanges reveal gaps (the peer counts ops that are missing here), clocks that are wrong, and replicas that differ
+/// although their vectors are equal. Entries of feeds that this gateway does not read follow only every few seconds:
+/// the gateways that read them report every change.
 ///
 /// With 2,000 busy feeds and 64 gateways, the longer period for feeds reduces the traffic of
 /// exchanges by a factor of about 30. Exchanges also contain a digest of each feed that changed. If
@@ -660,7 +661,8 @@ impl Node {
             .logs
             .vector
             .replica_ids_since(peer.sent.replica_ids, REPLICA_IDS_PER_FRAME);
-        // Entries of all feeds follow only every few seconds, those of feeds that this gateway reads with every exchange.
+        // Entries of all feeds follow only every few seconds, those of feeds that this gateway reads with every
+        // exchange.
         let own = peer.sent.feeds_at > self.ctx.now;
         let sent = if own {
             &mut peer.sent.own_feeds
@@ -729,7 +731,8 @@ impl Node {
         if exchange.cluster != self.config.cluster {
             return self.refuse(from, name, &exchange.cluster);
         }
-        // A gateway below its watermark takes a new replica ID. A wrong watermark would end all replica IDs of the mesh.
+        // A gateway below its watermark takes a new replica ID. A wrong watermark would end all replica IDs of the
+        // mesh.
         if ReplicaId::from(exchange.watermark) >= from {
             return self.ctx.malformed(from, 0);
         }

@@ -1,6 +1,4 @@
 //! Configuration of a node.
-//!
-//! Not here: configuration of the network (`net::config`).
 
 use covey_crdt::id::GatewayName;
 use covey_crdt::keyspace::HashKeyId;

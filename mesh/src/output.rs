@@ -1,6 +1,4 @@
 //! Actions that a node requests from its host.
-//!
-//! Not here: carrying them out (`net`, or the simulator).
 
 use bytes::Bytes;
 use covey_crdt::change::Change;
@@ -11,13 +9,15 @@ use crate::events::feed::Role;
 use crate::input::{Load, PendingHashes};
 use crate::observe::mesh_event::MeshEvent;
 
-/// Reason for a new replica ID. The host closes all links and calls [`Node::adopt_replica_id`](crate::node::Node::adopt_replica_id) with a
-/// new id. The node keeps its replica, except after [`Self::ClockStepped`].
+/// Reason for a new replica ID. The host closes all links and calls
+/// [`Node::adopt_replica_id`](crate::node::Node::adopt_replica_id) with a new id. The node keeps its replica, except
+/// after [`Self::ClockStepped`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum NewReplicaId {
     /// The wall clock stepped back behind timestamps that were already issued or applied (rule d, R8).
     ClockStepped,
-    /// A peer's vector counts more ops of this replica ID than the node wrote: the process was restored from a snapshot (R3).
+    /// A peer's vector counts more ops of this replica ID than the node wrote: the process was restored from a snapshot
+    /// (R3).
     Restored,
     /// A second process runs with this replica ID: the machine was cloned (P16).
     Cloned,
@@ -48,7 +48,8 @@ pub enum FeedCommand {
         /// The role.
         role: Role,
     },
-    /// Requests the subscriber's state for a peer. The host replies with [`Local::HandOff`](crate::input::Local::HandOff).
+    /// Requests the subscriber's state for a peer. The host replies with
+    /// [`Local::HandOff`](crate::input::Local::HandOff).
     Export {
         /// The peer.
         to: ReplicaId,
@@ -63,9 +64,9 @@ pub enum FeedCommand {
         /// The state, or `None` if no peer has one.
         state: Option<Bytes>,
     },
-    /// Starts a new generation above every replicated one, with the complete block set. The ops of the current generation
-    /// cannot be published: too many are queued, a higher generation was replicated (P15), or a peer has a different state
-    /// for the same position.
+    /// Starts a new generation above every replicated one, with the complete block set. The ops of the current
+    /// generation cannot be published: too many are queued, a higher generation was replicated (P15), or a peer has a
+    /// different state for the same position.
     OpenGeneration {
         /// The worker.
         worker: WorkerId,
@@ -114,7 +115,8 @@ pub enum Output {
     Feed(FeedCommand),
     /// An observation for metrics and logs.
     MeshEvent(MeshEvent),
-    /// Requests a new replica ID. The node ignores all input until [`Node::adopt_replica_id`](crate::node::Node::adopt_replica_id).
+    /// Requests a new replica ID. The node ignores all input until
+    /// [`Node::adopt_replica_id`](crate::node::Node::adopt_replica_id).
     NewReplicaId {
         /// The reason.
         why: NewReplicaId,

@@ -1,10 +1,9 @@
 //! [`PendingSets`]: the pending prompts of one gateway, as a set of block hashes for each worker.
 //!
-//! A chained hash identifies its keyspace and depth, so the sets need no chain content. They have one writer and are not part of
-//! the replica. The writer keeps the sets that each peer has and sends the difference. Links are reliable and ordered, and both
-//! sides start each link with empty sets.
+//! A chained hash identifies its keyspace and depth, so the sets need no chain content. They have one writer and are
+//! not part of the replica. The writer keeps the sets that each peer has and sends the difference. Links are reliable
+//! and ordered, and both sides start each link with empty sets.
 //!
-//! Not here: choosing the hashes and ending a prompt (the gateway), the sets of peers that are not live ([`crate::load`]).
 //! Upholds I9: the sets are within their bounds at the writer, and at a peer after each row.
 
 use std::collections::BTreeMap;
@@ -53,8 +52,8 @@ impl PendingSets {
         Arc::ptr_eq(self, other) || (self.sets.is_empty() && other.sets.is_empty())
     }
 
-    /// Returns the rows that change these sets into `target`, and the sets that a peer has after them. No row is added once the
-    /// rows have `bytes_max` bytes.
+    /// Returns the rows that change these sets into `target`, and the sets that a peer has after them. No row is added
+    /// once the rows have `bytes_max` bytes.
     pub(crate) fn rows_to(
         self: &Arc<Self>,
         target: &Arc<Self>,
@@ -86,8 +85,8 @@ impl PendingSets {
         (rows, Arc::clone(target))
     }
 
-    /// Applies a row of a peer. Returns its worker and the new set. If the row is invalid or exceeds a bound, this returns `None`
-    /// and changes nothing.
+    /// Applies a row of a peer. Returns its worker and the new set. If the row is invalid or exceeds a bound, this
+    /// returns `None` and changes nothing.
     pub(crate) fn apply(&mut self, row: &PendingRow) -> Option<(WorkerId, PendingHashes)> {
         let worker = WorkerId::new(&row.worker, row.rank).ok()?;
         let mut hashes = unpack(&row.added)?;
@@ -186,8 +185,8 @@ mod tests {
     proptest! {
         #![proptest_config(ProptestConfig::with_cases(24))]
 
-        /// Hazard: the sets change while a difference takes several frames. The peer then has other sets than the writer
-        /// assumes, or exceeds a bound between two rows.
+        /// Hazard: the sets change while a difference takes several frames. The peer then has other sets than the
+        /// writer assumes, or exceeds a bound between two rows.
         #[test]
         fn a_peer_has_the_sets_that_the_writer_assumes_after_each_frame(
             targets in prop::collection::vec((sets(), 1..40_000_usize), 1..5),

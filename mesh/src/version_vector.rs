@@ -1,9 +1,9 @@
 //! The vector: for each log, the position up to which its ops are applied.
 //!
-//! Entries of gateway replica IDs are limited to the newest ones by a shared, grow-only watermark (P14). Every change has a version, so
-//! that an exchange contains only the entries that changed since the last one.
+//! Entries of gateway replica IDs are limited to the newest ones by a shared, grow-only watermark (P14). Every change
+//! has a version, so that an exchange contains only the entries that changed since the last one.
 //!
-//! Not here: the ops (`log`). Upholds I4 (positions never regress) and I9.
+//! Upholds I4 (positions never regress) and I9.
 
 use covey_crdt::digest::Digest;
 use covey_crdt::id::{ReplicaId, WorkerId};
@@ -22,9 +22,11 @@ pub struct VersionVector {
     replica_ids: SortedTable<ReplicaId, LogPosition<u64>>,
     /// The key of each feed, and the low 64 bits of its digest.
     feeds: SortedTable<WorkerId, LogPosition<(StoredKey, u64)>>,
-    /// The replica IDs and their positions by the versions of their last changes. Those that still change are at the end, so an op moves few of them.
+    /// The replica IDs and their positions by the versions of their last changes. Those that still change are at the
+    /// end, so an op moves few of them.
     changed_replica_ids: Vec<(u64, (ReplicaId, u64))>,
-    /// The changes of feeds by version. Ops are frequent, so outdated changes are removed only when they are the majority.
+    /// The changes of feeds by version. Ops are frequent, so outdated changes are removed only when they are the
+    /// majority.
     changed_feeds: Vec<(u64, WorkerId)>,
     /// Feeds that this gateway reads, with the versions of their last changes.
     own_feeds: Table<WorkerId, u64>,
@@ -135,7 +137,8 @@ impl VersionVector {
         removed
     }
 
-    /// Returns the oldest replica ID if a vector of `most` replica IDs has no space for `replica_id`, because all others are newer.
+    /// Returns the oldest replica ID if a vector of `most` replica IDs has no space for `replica_id`, because all
+    /// others are newer.
     pub(crate) fn exceeded_by(&self, replica_id: ReplicaId, most: usize) -> Option<ReplicaId> {
         if self.replica_ids.keys().len() < most.min(REPLICA_IDS_MAX) {
             return None;
@@ -147,7 +150,8 @@ impl VersionVector {
             .filter(|oldest| replica_id < *oldest)
     }
 
-    /// Keeps the `most` newest replica IDs and returns the others. The watermark rises to the newest replica ID that does not fit.
+    /// Keeps the `most` newest replica IDs and returns the others. The watermark rises to the newest replica ID that
+    /// does not fit.
     pub(crate) fn cut(&mut self, most: usize) -> Vec<ReplicaId> {
         let excess = self
             .replica_ids
@@ -192,7 +196,8 @@ impl VersionVector {
             .remove(nth.expect("each replica ID is listed"));
     }
 
-    /// Sets the entry of a feed to the key of its replicated state. `None` removes it: the worker has a new incarnation.
+    /// Sets the entry of a feed to the key of its replicated state. `None` removes it: the worker has a new
+    /// incarnation.
     pub(crate) fn set_feed(&mut self, worker: &WorkerId, state: Option<&FeedState>) {
         let (version, is_full) = (self.version + 1, self.feeds.keys().len() >= WORKERS_MAX);
         let entry = state.map(|state| LogPosition {
@@ -242,8 +247,8 @@ impl VersionVector {
         }
     }
 
-    /// Returns up to `most` entries of replica IDs that changed after version `since`, and the version up to which they are
-    /// complete.
+    /// Returns up to `most` entries of replica IDs that changed after version `since`, and the version up to which they
+    /// are complete.
     pub(crate) fn replica_ids_since(
         &self,
         since: u64,
@@ -261,8 +266,8 @@ impl VersionVector {
         (some.iter().map(|(_, entry)| *entry).collect(), last)
     }
 
-    /// Returns up to `most` entries of feeds that changed after version `since` with their digests, and the version up to which they are
-    /// complete. With `own`, only feeds that this gateway reads.
+    /// Returns up to `most` entries of feeds that changed after version `since` with their digests, and the version up
+    /// to which they are complete. With `own`, only feeds that this gateway reads.
     pub(crate) fn feeds_since(
         &self,
         since: u64,

@@ -1,7 +1,6 @@
 //! Frames between gateways: a version, then a small typed rmp-serde envelope with packed columns in `bin`.
 //!
-//! Not here: the columns of ops, chain content and repair (`covey_crdt::codec`), framing and encryption (`net`). Golden bytes
-//! fix the layout of each version. A version can only append fields: CONTRIBUTING.md has the rules.
+//! Golden bytes fix the layout of each version. A version can only append fields: CONTRIBUTING.md has the rules.
 
 mod extensible;
 
@@ -20,8 +19,8 @@ use crate::observe::summary::Summary;
 /// Reason for rejecting a frame. Replicated state is unchanged in every case.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum RefuseFrame {
-    /// The frame has a version above [`WIRE_VERSION`]. Fault: the peer, which must send the version of the link. Keep the
-    /// link and count the frame.
+    /// The frame has a version above [`WIRE_VERSION`]. Fault: the peer, which must send the version of the link. Keep
+    /// the link and count the frame.
     NewerVersion {
         /// The frame's version.
         got: u16,
@@ -52,8 +51,8 @@ pub(crate) enum Message {
     Summary(Box<Summary>),
 }
 
-/// Identity, clock, phase and vector of the sender. The vector contains only entries that changed since the last exchange
-/// on this link.
+/// Identity, clock, phase and vector of the sender. The vector contains only entries that changed since the last
+/// exchange on this link.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub(crate) struct Exchange {
     pub name: String,
@@ -153,8 +152,8 @@ impl FeedRow {
     }
 }
 
-/// Consecutive ops of one gateway's log, ops of feeds, changed load registers and pending prompts, with the chain content that
-/// the ops need. One frame carries everything that changed within a push delay.
+/// Consecutive ops of one gateway's log, ops of feeds, changed load registers and pending prompts, with the chain
+/// content that the ops need. One frame carries everything that changed within a push delay.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub(crate) struct Ops {
     pub replica_id: Id,
@@ -231,7 +230,8 @@ pub(crate) struct Trimmed {
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub(crate) struct ContentRequest {
     pub tips: ByteBuf,
-    /// Whether the recipient must send these chains from their start, because it sent parts that continue missing content.
+    /// Whether the recipient must send these chains from their start, because it sent parts that continue missing
+    /// content.
     pub resend: bool,
 }
 
@@ -370,7 +370,8 @@ fn envelope<T: DeserializeOwned>(body: &[u8]) -> Result<T, RefuseFrame> {
     reader.set_max_depth(16);
     let value = T::deserialize(Extensible(&mut reader))
         .map_err(|_| RefuseFrame::Malformed { offset: 2 })?;
-    // This reader copies no bytes twice, but does not report its position. Only at the end of the body, it finds no further marker.
+    // This reader copies no bytes twice, but does not report its position. Only at the end of the body, it finds no
+    // further marker.
     let is_at_end = matches!(
         <()>::deserialize(&mut reader),
         Err(rmp_serde::decode::Error::InvalidMarkerRead(_))

@@ -1,7 +1,7 @@
 //! Events of the local gateway about workers, converted to ops: placements, probes, removals and resets.
 //!
-//! A gateway issues no timestamps before it has joined (rule e) and none while its clock is ahead of the mesh (rule a). Such ops are
-//! dropped and counted. They never delay a request.
+//! A gateway issues no timestamps before it has joined (rule e) and none while its clock is ahead of the mesh (rule a).
+//! Such ops are dropped and counted. They never delay a request.
 //!
 //! Workers that no gateway lists are removed here, too.
 //!
@@ -9,8 +9,6 @@
 //! can reappear if more than 4,096 workers were removed before an old op or replica names it.
 //! Replicas with equal vectors may then differ until the next repair session, and the owner removes
 //! the worker again.
-//!
-//! Not here: applying and pushing ops (`log`), expiry of idle placements (`idle_placements`).
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -82,7 +80,8 @@ impl Workers {
         !self.waiting.is_empty()
     }
 
-    /// Handles the events that waited for the gateway to join. If its replica ID ends during this, the others wait for the next one.
+    /// Handles the events that waited for the gateway to join. If its replica ID ends during this, the others wait for
+    /// the next one.
     pub(crate) fn handle_waiting(&mut self, ctx: &mut Context, logs: &mut Logs, allows_ops: bool) {
         while logs.can_publish(ctx)
             && let Some(local) = self.waiting.pop_front()
@@ -158,8 +157,8 @@ impl Workers {
         let record = logs.replica.record(&worker);
         let current = record.map_or(&unknown, |record| &record.incarnation);
         // P12: a probe that started before the incarnation was adopted may return the boot ID of the previous engine.
-        // Each probe of this process is later than a restored incarnation. So the first one already removes the saved coverage
-        // of an engine that has restarted.
+        // Each probe of this process is later than a restored incarnation. So the first one already removes the saved
+        // coverage of an engine that has restarted.
         let is_restored = self.restored.remove(&worker).as_ref() == Some(current);
         if current != started_at && !is_restored && !mutant::is_active("late-probe-believed") {
             return drop_op(ctx, DropReason::Incarnation);
@@ -174,8 +173,9 @@ impl Workers {
         }
     }
 
-    /// Removes workers that no live gateway has listed for a minute. The worker was removed before, and an old op or replica
-    /// created it again after its tombstone had been cut (R5). Only the first owner of a worker publishes the removal.
+    /// Removes workers that no live gateway has listed for a minute. The worker was removed before, and an old op or
+    /// replica created it again after its tombstone had been cut (R5). Only the first owner of a worker publishes the
+    /// removal.
     pub(crate) fn remove_unlisted(
         &mut self,
         ctx: &mut Context,

@@ -1,6 +1,4 @@
 //! `make bench-rivals`: Covey's index against ChainIndex, the fastest other index for KV events (crate `kv-index`).
-//!
-//! Not here: workload and measurements (`covey-benches`).
 
 #[cfg(test)]
 mod differential;

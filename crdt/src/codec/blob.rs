@@ -1,6 +1,6 @@
 //! Repair messages as blobs: tables of texts and replica IDs, followed by rows that refer to them.
 //!
-//! Not here: the rows. A table has at most 65,536 entries. Senders bound their messages far below that.
+//! A table has at most 65,536 entries. Senders bound their messages far below that.
 
 use std::collections::BTreeMap;
 

@@ -1,6 +1,4 @@
 //! Reading and writing of packed little-endian values.
-//!
-//! Not here: workers, keyspaces and timestamps (`names`).
 
 use crate::hash::{BlockHash, PathId};
 use crate::limits::{CHAIN_BLOCKS_MAX, NAME_BYTES_MAX};

@@ -1,6 +1,4 @@
 //! Encoding of chain content: the tip of the base, then the hashes after it.
-//!
-//! Not here: selection of the content (`chain`).
 
 use super::bytes::{ByteReader, ByteWriter, DecodeError};
 use crate::limits::CHAIN_BLOCKS_MAX;

@@ -1,9 +1,9 @@
 //! Byte encoding of ops, chain content, repair messages and feeds: packed little-endian columns.
 //!
-//! Every length is checked against the available bytes before anything is allocated. Decoding therefore takes at most a small
-//! multiple of the size of its input. Every value is checked against its bound. Trailing bytes are rejected.
+//! Every length is checked against the available bytes before anything is allocated. Decoding therefore takes at most a
+//! small multiple of the size of its input. Every value is checked against its bound. Trailing bytes are rejected.
 //!
-//! Not here: frames and their version (`covey-mesh`). Golden bytes in the tests fix the layout.
+//! Golden bytes in the tests fix the layout.
 
 mod blob;
 mod bytes;

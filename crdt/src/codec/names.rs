@@ -1,8 +1,6 @@
 //! Encoding of the values that contain texts or replica IDs: workers, incarnations, keyspaces and timestamps.
 //!
 //! An op contains its texts and replica IDs. A repair message repeats them often, so it refers to tables (`blob`).
-//!
-//! Not here: plain numbers (`bytes`).
 
 use std::sync::Arc;
 

@@ -1,6 +1,4 @@
 //! Encoding of an op of a replica ID's log.
-//!
-//! Not here: sequence numbers (`covey-mesh`).
 
 use super::bytes::{ByteReader, ByteWriter, DecodeError, Decoded};
 use super::names::{ReadNames, WriteNames};

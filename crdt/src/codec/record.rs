@@ -1,6 +1,4 @@
 //! Encoding of the parts of a worker record that ops and repair share.
-//!
-//! Not here: the rows that contain them (`ops`, `reply`).
 
 use super::bytes::{ByteReader, ByteWriter, Decoded};
 use super::names::{ReadNames, WriteNames};

@@ -1,6 +1,4 @@
 //! Encoding of repair replies. A segment takes 38 bytes.
-//!
-//! Not here: the meaning of the fields (`repair::reply`).
 
 use super::blob::{BlobReader, BlobWriter};
 use super::bytes::{DecodeError, Decoded};

@@ -1,6 +1,4 @@
 //! Encoding of repair requests. A bucket takes at most 19 bytes, a listed segment 5.
-//!
-//! Not here: the meaning of the fields (`repair::request`).
 
 use super::blob::{BlobReader, BlobWriter};
 use super::bytes::{DecodeError, Decoded};

@@ -1,7 +1,5 @@
 //! Encoding of feeds: one op, or one whole state. The bytes of an op are canonical, so the ops of two publishers
 //! can be compared (P3).
-//!
-//! Not here: selection of the receivers (`covey-mesh`).
 
 use std::sync::Arc;
 

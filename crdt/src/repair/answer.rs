@@ -1,9 +1,10 @@
 //! The donor's side: answers a request within a byte budget.
 //!
-//! A reply can end at any worker, holder or timestamp. Chain content counts towards the budget. If the chain of a segment does
-//! not fit, the reply ends before the segment but includes the content that fits, so each reply makes progress.
+//! A reply can end at any worker, holder or timestamp. Chain content counts towards the budget. If the chain of a
+//! segment does not fit, the reply ends before the segment but includes the content that fits, so each reply makes
+//! progress.
 //!
-//! Not here: comparison of one holder (`compare`). Upholds I9.
+//! Upholds I9.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::ControlFlow;
@@ -35,10 +36,11 @@ const ANSWER_BYTES: usize = 4;
 pub struct Answer {
     /// State for the receiver.
     pub reply: DiffReply,
-    /// Chain content that the receiver must store before it merges the reply, and the position at which each chunk ends.
+    /// Chain content that the receiver must store before it merges the reply, and the position at which each chunk
+    /// ends.
     pub chunks: Vec<(BlockRef, ChainChunk)>,
-    /// The unanswered part of the request. The donor answers it next without another request. `None`: the reply is complete,
-    /// or the next part needs another request.
+    /// The unanswered part of the request. The donor answers it next without another request. `None`: the reply is
+    /// complete, or the next part needs another request.
     pub rest: Option<DiffRequest>,
 }
 
@@ -198,8 +200,8 @@ impl<'a> Draft<'a> {
         self.reply.workers.push((id.clone(), record.clone()));
     }
 
-    /// Describes the holders of a worker that the receiver has, too. Beyond the budget, each description has one bucket, so
-    /// that the worker is completed.
+    /// Describes the holders of a worker that the receiver has, too. Beyond the budget, each description has one
+    /// bucket, so that the worker is completed.
     fn outlines(&mut self, id: &WorkerId, worker: &Worker) {
         for (key, holder) in worker.holders.iter() {
             if holder.placed.blocks() == 0 {
@@ -283,8 +285,8 @@ impl<'a> Draft<'a> {
         self.reply.holders.len() - 1
     }
 
-    /// Adds the segments with the given ascending timestamps to a holder. `Break`: the budget is spent after this timestamp, `None`:
-    /// before the first one.
+    /// Adds the segments with the given ascending timestamps to a holder. `Break`: the budget is spent after this
+    /// timestamp, `None`: before the first one.
     pub(super) fn segments(
         &mut self,
         nth: usize,
@@ -317,7 +319,8 @@ impl<'a> Draft<'a> {
         ControlFlow::Continue(())
     }
 
-    /// Adds the missing content of a chain. Returns whether the receiver can resolve it then; if not, the budget is spent.
+    /// Adds the missing content of a chain. Returns whether the receiver can resolve it then; if not, the budget is
+    /// spent.
     fn content(&mut self, end: BlockRef) -> bool {
         let chains = self.replica.chains();
         let known = |run| {
@@ -502,9 +505,9 @@ impl DiffRequest {
 }
 
 impl Replica {
-    /// Answers a request within `sizes.bytes`, chain content included. `known` returns the depth up to which the receiver has a run
-    /// of this replica; it must include the chunks of earlier answers of the session. A reply exceeds the budget by one row
-    /// and its names at most, or by one chunk if it contains nothing else.
+    /// Answers a request within `sizes.bytes`, chain content included. `known` returns the depth up to which the
+    /// receiver has a run of this replica; it must include the chunks of earlier answers of the session. A reply
+    /// exceeds the budget by one row and its names at most, or by one chunk if it contains nothing else.
     #[must_use]
     pub fn reply(
         &self,

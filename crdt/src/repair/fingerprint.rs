@@ -1,11 +1,11 @@
 //! Hashes that repair compares.
 //!
 //! Fingerprints of content are seeded with the number of the session and the incarnation of the worker. Two different
-//! contents with equal fingerprints in one session therefore differ in the next one. A segment is identified by timestamp and
-//! tip. Its start is left out: the blocks above it have newer timestamps anyway. So if two holders have equal fingerprints,
-//! each block of the donor is at the receiver with a timestamp that is at least as new.
+//! contents with equal fingerprints in one session therefore differ in the next one. A segment is identified by
+//! timestamp and tip. Its start is left out: the blocks above it have newer timestamps anyway. So if two holders have
+//! equal fingerprints, each block of the donor is at the receiver with a timestamp that is at least as new.
 //!
-//! Not here: names (`state::names`). Fingerprints are never stored and never compared across sessions.
+//! Fingerprints are never stored and never compared across sessions.
 
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 

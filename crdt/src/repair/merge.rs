@@ -1,6 +1,6 @@
 //! The receiver's side: joins a reply into the replica.
 //!
-//! Not here: the position in the walk (`walk`). Upholds I3 and I5: watermarks are merged first, then touches.
+//! Upholds I3 and I5: watermarks are merged first, then touches.
 
 use super::reply::DiffReply;
 use crate::lattice::Merged;

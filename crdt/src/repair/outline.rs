@@ -1,8 +1,6 @@
 //! A donor's short description of one of its holders.
 //!
 //! An outline consists of fingerprints of buckets of segments. The newest buckets are the smallest.
-//!
-//! Not here: what the receiver does with it (`question`).
 
 use super::fingerprint::{holder_fingerprint, seed, segment_fingerprint};
 use super::reply::{Outline, ReplySizes};

@@ -1,6 +1,4 @@
 //! The receiver's side: describes its own workers and holders, so that the donor sends only what is missing.
-//!
-//! Not here: the order of the questions (`walk`).
 
 use super::answer::{HolderRef, holders_by_hash};
 use super::fingerprint::{

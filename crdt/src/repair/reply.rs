@@ -1,6 +1,4 @@
 //! The message of a donor: state that the receiver is missing, and short descriptions of holders to compare.
-//!
-//! Not here: building it (`answer`), merging it (`merge`), bytes (`codec`).
 
 use std::sync::Arc;
 
@@ -62,7 +60,8 @@ pub struct DiffReply {
 }
 
 impl DiffReply {
-    /// Returns the latest timestamp or watermark. A receiver must not merge a reply from beyond the tolerance of its clock.
+    /// Returns the latest timestamp or watermark. A receiver must not merge a reply from beyond the tolerance of its
+    /// clock.
     #[must_use]
     pub fn newest(&self) -> Option<Timestamp> {
         let records = self.workers.iter().flat_map(|(_, record)| {

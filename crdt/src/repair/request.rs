@@ -1,6 +1,4 @@
 //! The message of a receiver: which workers and segments it has, so that the donor sends the others.
-//!
-//! Not here: building it (`question`, `walk`), answering it (`answer`), bytes (`codec`).
 
 use std::sync::Arc;
 

@@ -1,8 +1,6 @@
 //! [`Section`]: a part of a saved replica. It is the reply of a donor to a receiver that has nothing.
 //!
 //! A section contains whole workers and all their chain content, so the replica can change between two sections.
-//!
-//! Not here: vectors and files (`covey-mesh`).
 
 use super::answer::Draft;
 use super::merge::merge;
@@ -26,8 +24,8 @@ pub struct Section {
 pub struct IncompleteSection;
 
 impl Replica {
-    /// Returns the workers after `after`, up to the first one with which the section has about `bytes`. Also returns that
-    /// worker, unless none follows.
+    /// Returns the workers after `after`, up to the first one with which the section has about `bytes`. Also returns
+    /// that worker, unless none follows.
     #[must_use]
     pub fn section(&self, after: Option<&WorkerId>, bytes: usize) -> (Section, Option<WorkerId>) {
         let (request, sizes) = (

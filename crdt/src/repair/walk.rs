@@ -1,9 +1,7 @@
 //! The receiver's progress through the state of a donor.
 //!
-//! The walk over workers continues while holders that differ are compared. A session therefore takes one round trip more
-//! than there are replies to send, independent of the number of differing holders.
-//!
-//! Not here: sessions, timeouts and vectors (`covey-mesh`), the donor (`answer`).
+//! The walk over workers continues while holders that differ are compared. A session therefore takes one round trip
+//! more than there are replies to send, independent of the number of differing holders.
 
 use std::collections::VecDeque;
 
@@ -85,8 +83,8 @@ impl Walk {
         self.cursor.is_none() && self.pending.is_empty()
     }
 
-    /// Returns the next request. If the open request is not answered completely, returns its rest, built from the present
-    /// state of the replica.
+    /// Returns the next request. If the open request is not answered completely, returns its rest, built from the
+    /// present state of the replica.
     pub fn request(&mut self, replica: &Replica) -> DiffRequest {
         let mut request = DiffRequest {
             salt: self.salt,

@@ -1,10 +1,10 @@
-//! Ways to name a block of the chain store: within one replica ([`BlockRef`]), in placements ([`Tip`]) and in feeds ([`Address`]).
+//! Ways to name a block of the chain store: within one replica ([`BlockRef`]), in placements ([`Tip`]) and in feeds
+//! ([`Address`]).
 //!
-//! A table of all blocks would double the memory. The store therefore lists only *anchors* (every [`ANCHOR_BLOCKS`]th block of a chain) and
-//! the blocks of a run before its first anchor. Each block is listed, or is in one run with its anchor. Tips and addresses contain 32 bits of both hashes, so every
-//! replica finds the block, however its runs are divided.
-//!
-//! Not here: the store that resolves them (`chain`).
+//! A table of all blocks would double the memory. The store therefore lists only *anchors* (every [`ANCHOR_BLOCKS`]th
+//! block of a chain) and the blocks of a run before its first anchor. Each block is listed, or is in one run with its
+//! anchor. Tips and addresses contain 32 bits of both hashes, so every replica finds the block, however its runs are
+//! divided.
 
 use crate::hash::{BlockHash, PathId};
 use crate::limits::ANCHOR_BLOCKS;

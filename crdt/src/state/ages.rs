@@ -19,7 +19,8 @@ pub struct AgeProfile {
     pub free_blocks: u32,
     /// Number of covered blocks.
     pub blocks: u32,
-    /// The covered blocks in slices of equal size, least recent first: the time of the middle block of each, in Unix milliseconds.
+    /// The covered blocks in slices of equal size, least recent first: the time of the middle block of each, in Unix
+    /// milliseconds.
     pub used_ms: [u64; Self::SLICES],
     /// Time of the latest touch, in Unix milliseconds.
     pub newest_ms: u64,
@@ -87,7 +88,8 @@ impl Unprofiled {
             && self.updates.saturating_mul(SEGMENTS_PER_UPDATE) >= segments as u64
     }
 
-    /// Returns the profile of a holder. `segments` has the time and the number of blocks of each segment, least recent first.
+    /// Returns the profile of a holder. `segments` has the time and the number of blocks of each segment, least recent
+    /// first.
     pub(super) fn into_profile(
         self,
         capacity: u32,

@@ -1,10 +1,8 @@
 //! The chain store: the blocks of all placed and stored coverage, each stored once.
 //!
-//! Chains share their prefixes. A *run* is a list of up to [`RUN_BLOCKS_MAX`] block hashes that continues a block of another run. A run grows
-//! when its chain grows. It is never split: a branch is a new run. Chains are inserted by comparing all their hashes, so two chains that share a 64-bit
-//! hash remain two chains (P2).
-//!
-//! Not here: coverage (`placed`, `stored_set`).
+//! Chains share their prefixes. A *run* is a list of up to [`RUN_BLOCKS_MAX`] block hashes that continues a block of
+//! another run. A run grows when its chain grows. It is never split: a branch is a new run. Chains are inserted by
+//! comparing all their hashes, so two chains that share a 64-bit hash remain two chains (P2).
 
 mod directory;
 mod run;
@@ -37,7 +35,8 @@ pub struct TooDeep;
 /// Blocks of a run: those after the depth `start`, up to the depth `end`.
 pub(crate) type Depths = Range<u32>;
 
-/// All chains of one replica. A [`BlockRef`] is valid until the changes of the replica are taken, or as long as it is pinned.
+/// All chains of one replica. A [`BlockRef`] is valid until the changes of the replica are taken, or as long as it is
+/// pinned.
 #[derive(Clone, Debug)]
 pub struct Chains {
     /// Runs by their numbers. The first is the root.
@@ -264,7 +263,8 @@ impl Chains {
 
 /// Conversion between blocks of the chain store and their tips and addresses.
 ///
-/// A run stores the path ids of its anchors once a placement needs them. Any other path id is folded from the last anchor.
+/// A run stores the path ids of its anchors once a placement needs them. Any other path id is folded from the last
+/// anchor.
 impl Chains {
     /// Returns the last block of a chain, if the chain is stored.
     #[must_use]
@@ -422,7 +422,8 @@ impl Chains {
             .unwrap_or(BlockRef::ROOT)
     }
 
-    /// Returns the content of a chain that a peer does not have: up to about `bytes_max`, but at least one chunk if any is missing.
+    /// Returns the content of a chain that a peer does not have: up to about `bytes_max`, but at least one chunk if any
+    /// is missing.
     #[must_use]
     pub fn missing(
         &self,
@@ -481,8 +482,8 @@ pub(crate) struct Merge {
 
 /// Compaction: removing blocks that have no holder, and merging a run into the run that ends before it.
 ///
-/// Unused blocks wait in a short queue before they are removed. An op that is in transit, or that a peer pulls a moment later, therefore
-/// still finds its chain. The queue has a small share of all blocks, however many ops are retained.
+/// Unused blocks wait in a short queue before they are removed. An op that is in transit, or that a peer pulls a moment
+/// later, therefore still finds its chain. The queue has a small share of all blocks, however many ops are retained.
 ///
 /// Compaction runs when the changes are taken. The queue has room for 16,384 blocks plus 3 % of
 /// all, a million at most. A run that continues the end of its parent is merged into it only if
@@ -677,7 +678,8 @@ impl Chains {
         }
     }
 
-    /// Returns whether all counts are right and each block is needed or will be removed (I9). For tests and the simulator.
+    /// Returns whether all counts are right and each block is needed or will be removed (I9). For tests and the
+    /// simulator.
     pub(crate) fn is_consistent(&self) -> bool {
         let sum = |of: fn(&Run) -> usize| self.runs.iter().map(of).sum::<usize>() as u64;
         self.runs

@@ -1,6 +1,4 @@
 //! The content of a replica, block by block, for comparison in tests and in the simulator.
-//!
-//! Not here: bounded views for operators (`inspect`).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

@@ -1,6 +1,6 @@
 //! The state of one worker's feed: its position, its holders and its digest.
 //!
-//! Not here: keys and ops (`stored`), the blocks of a holder (`stored_set`), the choice of the ops that apply (`feeds`). Upholds I7.
+//! Upholds I7.
 
 use std::sync::Arc;
 
@@ -114,7 +114,8 @@ impl FeedState {
         }
     }
 
-    /// Changes one holder. The bounds depend only on earlier ops of the feed, so they have the same effect on all replicas.
+    /// Changes one holder. The bounds depend only on earlier ops of the feed, so they have the same effect on all
+    /// replicas.
     fn change(&mut self, shared: &mut Shared, worker: &WorkerId, change: &StoredLane) {
         let (keyspace, lane, is_full) = (
             &change.keyspace,

@@ -1,7 +1,7 @@
 //! [`Hashes`]: the block hashes of a run, shared by the replica and both copies of the read index.
 //!
-//! The hashes are stored in immutable pages. A longer or shorter version shares all pages but the last one, so a change copies at most
-//! one page. Pages have one size, so their memory is reused exactly. Not here: the position of the run (`run`).
+//! The hashes are stored in immutable pages. A longer or shorter version shares all pages but the last one, so a change
+//! copies at most one page. Pages have one size, so their memory is reused exactly.
 
 use std::ops::{Index, Range};
 use std::sync::Arc;
@@ -134,7 +134,8 @@ impl Index<usize> for Hashes {
     }
 }
 
-/// Returns a page with both lists. Copying them into a page of zeros needs one allocation, and is faster than chaining them.
+/// Returns a page with both lists. Copying them into a page of zeros needs one allocation, and is faster than chaining
+/// them.
 fn joined(first: &[BlockHash], second: &[BlockHash]) -> Page {
     if first.is_empty() {
         return second.into();

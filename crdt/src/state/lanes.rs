@@ -1,8 +1,6 @@
 //! [`Lanes`]: the holders of one worker, by keyspace and lane.
 //!
 //! Most workers have one holder. A list finds it with fewer cache misses than a tree, and without a copy of its key.
-//!
-//! Not here: the coverage of a holder (`placed`, `stored_set`).
 
 use std::sync::Arc;
 

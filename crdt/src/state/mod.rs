@@ -1,6 +1,4 @@
 //! The replicated state. `replica` is the entry point; the other modules are its parts, from the chain store up.
-//!
-//! Not here: transfer of state between replicas (`repair`).
 
 pub(crate) mod address;
 pub(crate) mod ages;

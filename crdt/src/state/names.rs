@@ -1,6 +1,6 @@
 //! Canonical bytes and hashes of workers, keyspaces and holders. Digests and repair use them.
 //!
-//! Not here: content. The bytes are part of the digest format, so a change is a new wire version.
+//! The bytes are part of the digest format, so a change is a new wire version.
 
 use xxhash_rust::xxh3::xxh3_64;
 

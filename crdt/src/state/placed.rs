@@ -1,17 +1,17 @@
 //! Placed coverage of one holder within one incarnation: `(watermark, block → timestamp)`, compressed.
 //!
-//! Timestamps never increase with depth. Therefore the blocks last raised by one touch form one path *segment*. Within one
-//! run of the chain store, the coverage of a holder is a short list of *marks*. A repeated touch, a cut and a digest
-//! update cost O(segments changed), not O(blocks).
+//! Timestamps never increase with depth. Therefore the blocks last raised by one touch form one path *segment*. Within
+//! one run of the chain store, the coverage of a holder is a short list of *marks*. A repeated touch, a cut and a
+//! digest update cost O(segments changed), not O(blocks).
 //!
-//! The rank of a block is `(timestamp, −depth)`. A block survives iff its rank is above the watermark. If more than `capacity`
-//! blocks survive, the watermark rises to the rank of the first block that does not fit.
+//! The rank of a block is `(timestamp, −depth)`. A block survives iff its rank is above the watermark. If more than
+//! `capacity` blocks survive, the watermark rises to the rank of the first block that does not fit.
 //!
-//! Segments are keyed by `(timestamp, tip path)`, because a cloned gateway can use one timestamp for two paths (P16). The
-//! segments of one timestamp are a function of the blocks that carry it: one for each deepest block. A block that several of
-//! these paths share belongs to the path with the largest id.
+//! Segments are keyed by `(timestamp, tip path)`, because a cloned gateway can use one timestamp for two paths (P16).
+//! The segments of one timestamp are a function of the blocks that carry it: one for each deepest block. A block that
+//! several of these paths share belongs to the path with the largest id.
 //!
-//! Not here: the cut to the capacity and the watermark (`capacity`), incarnations (`worker`), storage of chains (`chain`). Upholds I2, I3, I4 (watermark), I5 (watermark).
+//! Upholds I2, I3, I4 (watermark), I5 (watermark).
 
 use std::cmp::{Ordering, Reverse};
 use std::collections::BTreeMap;
@@ -82,7 +82,8 @@ impl Placed {
         }
     }
 
-    /// Raises all blocks from the root to `end` to `timestamp`, except those with a newer timestamp or below the watermark.
+    /// Raises all blocks from the root to `end` to `timestamp`, except those with a newer timestamp or below the
+    /// watermark.
     pub(crate) fn touch(
         &mut self,
         shared: &mut Shared,
@@ -136,8 +137,9 @@ impl Placed {
         Merged::Changed
     }
 
-    /// Raises the blocks of a run up to `at`. Returns the depth before the first raised block, `None` if all carry this or a newer timestamp
-    /// already. Adds the segments that lost blocks to `shortened`. The first entry of a segment is the deepest, because runs are visited from the tip up.
+    /// Raises the blocks of a run up to `at`. Returns the depth before the first raised block, `None` if all carry this
+    /// or a newer timestamp already. Adds the segments that lost blocks to `shortened`. The first entry of a segment is
+    /// the deepest, because runs are visited from the tip up.
     fn raise(
         &mut self,
         shared: &mut Shared,
@@ -475,7 +477,8 @@ impl Placed {
         }
     }
 
-    /// Removes and returns the segments of a timestamp, in the order of their path ids. No timestamp is older, so they need no search.
+    /// Removes and returns the segments of a timestamp, in the order of their path ids. No timestamp is older, so they
+    /// need no search.
     fn take_oldest(&mut self, timestamp: Timestamp) -> Segments {
         let mut taken = Segments::new();
         while let Some(entry) = self
@@ -557,8 +560,8 @@ fn segment((&(timestamp, path), span): (&(Timestamp, PathId), &Span)) -> Segment
     }
 }
 
-/// Returns the depth up to which the blocks of one timestamp remain when the deepest `excess` of them are removed. Blocks of
-/// equal depth have equal rank, so they are removed together.
+/// Returns the depth up to which the blocks of one timestamp remain when the deepest `excess` of them are removed.
+/// Blocks of equal depth have equal rank, so they are removed together.
 fn depth_without(segments: &[Segment], excess: u32) -> u32 {
     if let [one] = segments {
         return (one.start - 1).max(one.tip.depth.saturating_sub(excess));

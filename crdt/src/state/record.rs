@@ -2,7 +2,7 @@
 //!
 //! A record belongs to one incarnation. A higher incarnation replaces capacity and metadata (P1).
 //!
-//! Not here: coverage (`worker`), the bound on tombstones (`tombstones`). Upholds I4 and I5 for incarnations.
+//! Upholds I4 and I5 for incarnations.
 
 use std::cmp::Ordering;
 use std::sync::Arc;
@@ -32,7 +32,8 @@ pub struct WorkerRecord {
     pub capacity_tokens: Option<u64>,
     /// Labels; `None` until an update sets them.
     pub meta: Option<WorkerMeta>,
-    /// Latest removal of the worker, in any incarnation; `None`: never removed, or below the watermark of the tombstones.
+    /// Latest removal of the worker, in any incarnation; `None`: never removed, or below the watermark of the
+    /// tombstones.
     pub removed_at: Option<Timestamp>,
 }
 

@@ -3,7 +3,7 @@
 //! Input: ops and repair replies. Output: [`Change`]s. Merging is total: data of an older incarnation has no effect, a
 //! newer incarnation is adopted at once. The root digest is updated with every change.
 //!
-//! Not here: order of ops, vectors (`covey-mesh`); feeds (`feeds`); read-only views (`inspect`). Upholds I1 to I5.
+//! Upholds I1 to I5.
 
 use std::ops::Bound;
 use std::sync::Arc;
@@ -586,8 +586,8 @@ fn views(worker: &Worker) -> impl Iterator<Item = HolderView<'_>> {
 
 /// Bounded views of a replica for operators: workers with their holders, and stored coverage.
 ///
-/// All views are pages of bounded size, so the owner of the replica can serve them between two inputs. A page of stored coverage reads
-/// all blocks of its holders once.
+/// All views are pages of bounded size, so the owner of the replica can serve them between two inputs. A page of stored
+/// coverage reads all blocks of its holders once.
 ///
 /// Upholds I9.
 impl Replica {

@@ -1,6 +1,4 @@
 //! Segments: the canonical parts of placed coverage, which digests and repair use.
-//!
-//! Not here: the coverage that consists of them (`placed`).
 
 use super::address::{BlockRef, Tip};
 use crate::digest::Digest;

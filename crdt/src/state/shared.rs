@@ -1,6 +1,4 @@
 //! State that all workers of a replica share: chains, holder slots, root digest, counters and pending changes.
-//!
-//! Not here: the workers (`worker`, `replica`).
 
 use std::collections::VecDeque;
 

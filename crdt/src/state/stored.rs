@@ -1,16 +1,16 @@
 //! Stored coverage: the contents of a worker's caches as its KV events report them. The engine is the only writer. Its
 //! events form a *feed*. Its states are totally ordered by [`StoredKey`].
 //!
-//! The state is a set of blocks per holder. Join: the state with the larger key replaces the other. Equal keys have equal states, because
-//! an op is a pure function of the ingest state and the engine's batch (P3). Ops contain net effects and are applied
-//! strictly in sequence. A missing op is fetched, never guessed. An op refers only to blocks that its feed has, and to the blocks before these.
+//! The state is a set of blocks per holder. Join: the state with the larger key replaces the other. Equal keys have
+//! equal states, because an op is a pure function of the ingest state and the engine's batch (P3). Ops contain net
+//! effects and are applied strictly in sequence. A missing op is fetched, never guessed. An op refers only to blocks
+//! that its feed has, and to the blocks before these.
 //!
 //! An addition has the address of the block before it and the new hashes. A removal has the address
 //! of its last block and a number of blocks. A large batch is split into several ops: the state
 //! equals a state of the engine's cache only after the last one.
 //!
-//! Here: keys and ops. Not here: applying them (`feed`); hashes of the engine, copies and orphans (the gateway's `kv_events`); publishers and logs of feeds
-//! (`covey-mesh`).
+//! Here: keys and ops.
 
 use std::sync::Arc;
 
@@ -26,13 +26,14 @@ use crate::lane::{LaneId, Layout};
 /// Size of an [`Added`] without its hashes and of a [`Removed`], counted in hashes.
 pub const ENTRY_HASHES: usize = 3;
 
-/// One continuous count of an engine's events: `(counter, replica_id)`. A gap that cannot be filled starts the next one.
+/// One continuous count of an engine's events: `(counter, replica_id)`. A gap that cannot be filled starts the next
+/// one.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Generation {
     /// Number of restarts of the count.
     pub counter: u32,
-    /// Start of the replica ID that opened it, and a hash of its content; 0 in the first generation. Two processes with one replica ID therefore do
-    /// not open equal generations with different content.
+    /// Start of the replica ID that opened it, and a hash of its content; 0 in the first generation. Two processes with
+    /// one replica ID therefore do not open equal generations with different content.
     pub replica_id: u128,
 }
 
@@ -151,8 +152,8 @@ pub struct StoredOp {
     pub is_last: bool,
     /// Whether the state has all blocks of the cache: its history is complete since the start or a clear.
     pub is_complete: bool,
-    /// The lanes of the worker from this op on. `None`: they are unchanged, or the op begins the feed of a worker with one
-    /// cache.
+    /// The lanes of the worker from this op on. `None`: they are unchanged, or the op begins the feed of a worker with
+    /// one cache.
     pub layout: Option<Arc<Layout>>,
     /// Changes, at most one entry per holder.
     pub lanes: Vec<StoredLane>,

@@ -1,9 +1,9 @@
 //! The stored coverage of one holder: intervals in the runs of the chain store.
 //!
-//! Most runs have one interval, from their start. There are more where the engine has evicted a middle block. The chain store keeps
-//! the blocks before each stored one, so that a gap can be closed again.
+//! Most runs have one interval, from their start. There are more where the engine has evicted a middle block. The chain
+//! store keeps the blocks before each stored one, so that a gap can be closed again.
 //!
-//! Not here: the order of ops (`feed`). Digest and count depend on the blocks only, not on the runs.
+//! Digest and count depend on the blocks only, not on the runs.
 
 use smallvec::SmallVec;
 
@@ -44,7 +44,8 @@ impl StoredSet {
         }
     }
 
-    /// Finds a block in the holder's own runs. A faulty engine of another worker can report the same hash after other blocks.
+    /// Finds a block in the holder's own runs. A faulty engine of another worker can report the same hash after other
+    /// blocks.
     fn locate(&self, chains: &Chains, address: Address) -> Option<BlockRef> {
         chains.locate(address, |run| self.runs.contains_key(&run))
     }

@@ -1,9 +1,9 @@
 //! The bound on tombstones of removed workers: the newest remain, by a shared grow-only watermark (R5).
 //!
-//! The watermark is the largest timestamp that does not fit, taken over the latest removal of *each* worker, even if the worker
-//! was added again since. It is therefore a function of the set of removals, independent of their order.
+//! The watermark is the largest timestamp that does not fit, taken over the latest removal of *each* worker, even if
+//! the worker was added again since. It is therefore a function of the set of removals, independent of their order.
 //!
-//! Not here: the records (`record`), their removal from the replica (`replica`). Upholds I9.
+//! Upholds I9.
 
 use std::collections::BTreeSet;
 
@@ -94,7 +94,8 @@ impl Tombstones {
         cut
     }
 
-    /// Returns the digest of the watermark. The lowest watermark is no element, so an empty replica has the default digest.
+    /// Returns the digest of the watermark. The lowest watermark is no element, so an empty replica has the default
+    /// digest.
     pub(crate) fn digest(&self) -> Digest {
         if self.watermark == Timestamp::ZERO {
             return Digest::default();

@@ -1,6 +1,7 @@
 //! [`Touched`]: a placement as a replica has applied it, for statistics of the traffic.
 //!
-//! It is local and derived. Only ops of logs are reported: state from a repair shows what is cached, and not what was requested.
+//! It is local and derived. Only ops of logs are reported: state from a repair shows what is cached, and not what was
+//! requested.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -21,7 +22,8 @@ pub struct Touched {
     pub prompt_blocks: u32,
     /// Number of leading blocks that the worker had before, by its placements.
     pub held_blocks: u32,
-    /// The runs of the chain, deepest first, with the depths that it uses of each. They share the memory of the chain store.
+    /// The runs of the chain, deepest first, with the depths that it uses of each. They share the memory of the chain
+    /// store.
     runs: SmallVec<[(Range<u32>, Hashes); 4]>,
 }
 
@@ -52,8 +54,8 @@ impl Touched {
         (depth <= depths.end).then(|| hashes[(depth - depths.start - 1) as usize])
     }
 
-    /// Returns the hashes after the depth `depths.start` and up to the depth `depths.end`, in slices. The deepest slice is the
-    /// first. Each has the depth before its first block.
+    /// Returns the hashes after the depth `depths.start` and up to the depth `depths.end`, in slices. The deepest slice
+    /// is the first. Each has the depth before its first block.
     pub fn slices(&self, depths: Range<u32>) -> impl Iterator<Item = (u32, &[BlockHash])> {
         self.runs.iter().flat_map(move |(run, hashes)| {
             let from = depths.start.clamp(run.start, run.end) - run.start;

@@ -1,9 +1,9 @@
 //! A worker of a replica: its record and its holders.
 //!
-//! A higher incarnation removes placed and stored coverage, watermarks, capacity and metadata (P1). All lanes and watermarks of a
-//! worker therefore belong to one lifetime of its cache.
+//! A higher incarnation removes placed and stored coverage, watermarks, capacity and metadata (P1). All lanes and
+//! watermarks of a worker therefore belong to one lifetime of its cache.
 //!
-//! Not here: the coverage of a holder (`placed`), the replica (`replica`). Upholds I4 and I5 for incarnations.
+//! Upholds I4 and I5 for incarnations.
 
 use std::sync::Arc;
 

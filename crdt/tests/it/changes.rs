@@ -1,5 +1,5 @@
-//! The read index is built only from changes. Applied to a simple mirror, they must rebuild the coverage exactly and free
-//! everything that is not used.
+//! The read index is built only from changes. Applied to a simple mirror, they must rebuild the coverage exactly and
+//! free everything that is not used.
 
 use std::collections::BTreeMap;
 

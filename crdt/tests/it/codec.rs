@@ -1,4 +1,5 @@
-//! Encoding: values survive a round trip, arbitrary bytes never break a decoder, and the layout equals the golden bytes.
+//! Encoding: values survive a round trip, arbitrary bytes never break a decoder, and the layout equals the golden
+//! bytes.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -418,7 +419,8 @@ fn hex(bytes: &[u8]) -> String {
     bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
-/// After the first release, a change of the layout needs a new version with its own file. Until the first release, `COVEY_WRITE_GOLDEN=1` writes it again.
+/// After the first release, a change of the layout needs a new version with its own file. Until the first release,
+/// `COVEY_WRITE_GOLDEN=1` writes it again.
 #[test]
 fn the_layout_equals_the_golden_bytes() {
     let file = include_str!("../golden/wire-1.txt");

@@ -1,5 +1,5 @@
-//! Feeds: independent of the order of ops, repetitions and whole states, a replica has the state with the largest key, and
-//! the changes describe exactly that state.
+//! Feeds: independent of the order of ops, repetitions and whole states, a replica has the state with the largest key,
+//! and the changes describe exactly that state.
 
 mod faulty;
 mod samples;
@@ -42,7 +42,8 @@ struct FeedHistory {
     states: Vec<ExpandedFeed>,
 }
 
-/// Returns histories of incarnations × generations × batches. Each generation starts with the blocks of the previous one.
+/// Returns histories of incarnations × generations × batches. Each generation starts with the blocks of the previous
+/// one.
 fn history() -> impl Strategy<Value = FeedHistory> {
     let op = prop::collection::vec((0u8..2, 1u64..13), 0..5);
     let batch = prop::collection::vec(op, 1..3);
@@ -274,7 +275,8 @@ impl Mirror {
         }
     }
 
-    /// Returns whether each block of the state has one place, and the runs of each holder start with the blocks that it has.
+    /// Returns whether each block of the state has one place, and the runs of each holder start with the blocks that it
+    /// has.
     fn is(&self, state: Option<&ExpandedFeed>) -> bool {
         let mut placed: Vec<BlockHash> = self
             .runs

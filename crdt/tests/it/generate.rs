@@ -1,8 +1,8 @@
 //! Histories: ops of a few gateways with inaccurate clocks about a few workers that restart often.
 //!
-//! A strategy draws a list of small actions, which shrink well. [`History::build`] converts them to ops. Timestamps rise within
-//! a replica ID, but clocks are skewed, and clock readings of different replica IDs are often equal. Blocks have few different hashes,
-//! so chains branch at all kinds of positions, and one 64-bit hash occurs on many paths.
+//! A strategy draws a list of small actions, which shrink well. [`History::build`] converts them to ops. Timestamps
+//! rise within a replica ID, but clocks are skewed, and clock readings of different replica IDs are often equal. Blocks
+//! have few different hashes, so chains branch at all kinds of positions, and one 64-bit hash occurs on many paths.
 
 use std::sync::Arc;
 

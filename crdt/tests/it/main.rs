@@ -1,7 +1,6 @@
 //! The laws of the replicated state, as properties over generated histories.
 //!
-//! The replica is compared with a reference that keeps all ops and recomputes the state (`reference`). Not here: tests of
-//! single files (next to the code), and protocols over several replicas (`covey-sim`).
+//! The replica is compared with a reference that keeps all ops and recomputes the state (`reference`).
 
 /// Like `proptest!`, for expensive properties. Each gets a test with a tenth of the cases, and a slow one with all.
 macro_rules! sweep {

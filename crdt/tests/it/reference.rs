@@ -130,11 +130,11 @@ fn holders(
     all
 }
 
-/// Returns the most recent `capacity` blocks above every published watermark. The watermark is the largest published one, or the
-/// rank of the first block that does not fit.
+/// Returns the most recent `capacity` blocks above every published watermark. The watermark is the largest published
+/// one, or the rank of the first block that does not fit.
 ///
-/// Intermediate cuts lead to the same watermark: a block is cut if `capacity` other blocks have a higher rank. Ranks only rise,
-/// and a published watermark that removes one of the others is above the block, too.
+/// Intermediate cuts lead to the same watermark: a block is cut if `capacity` other blocks have a higher rank. Ranks
+/// only rise, and a published watermark that removes one of the others is above the block, too.
 fn holder(
     ops: &[Entry],
     worker: &WorkerId,

@@ -1,7 +1,5 @@
 //! Repair sessions: the receiver ends with at least the donor's state, for all sizes of messages and all ops that both
 //! replicas apply in the meantime.
-//!
-//! Not here: the traffic of a session (`traffic`).
 
 use std::collections::BTreeMap;
 

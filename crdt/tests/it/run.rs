@@ -1,6 +1,4 @@
 //! Applies a history to a replica in a generated order, and provides the checks for single states.
-//!
-//! Not here: the laws (`laws`), the checks of changes (`changes`).
 
 use std::collections::BTreeMap;
 

@@ -1,6 +1,4 @@
 //! The traffic of a repair session depends on the difference between two replicas, not on the size of their state.
-//!
-//! Not here: the results of sessions (`repair`).
 
 use covey_crdt::hash::BlockHash;
 use covey_crdt::replica::Replica;

@@ -1,18 +1,18 @@
 //! [`EngineCache`]: the contents of an engine's cache, derived from its events.
 //!
-//! Engines report physical copies: two requests that compute the same block store it twice, and a removal leaves the other
-//! copy. Copies are therefore counted in each lane. The mesh names a block by a chained hash, which depends on the name of
-//! its parent. A block that is reported before its parent gets its name when the parent does. With the key
+//! Engines report physical copies: two requests that compute the same block store it twice, and a removal leaves the
+//! other copy. Copies are therefore counted in each lane. The mesh names a block by a chained hash, which depends on
+//! the name of its parent. A block that is reported before its parent gets its name when the parent does. With the key
 //! [`HashKey::OF_ENGINES`], the name is the engine's own hash, and only groups with full attention are read.
 //!
 //! A hash identifies a position in a prompt, and is the same in all groups and tiers. So an event without positions or
 //! tokens, such as that of a sliding window or of an offloaded block, gets its names from other events.
 //!
-//! The state depends on the events only, never on the order of a hash table, so that two gateways create the same ops (P3).
-//! Not here: decoding (`decode`), the order of batches (`subscriber`). All tables are bounded. If one is full, the state
-//! becomes incomplete.
+//! The state depends on the events only, never on the order of a hash table, so that two gateways create the same ops
+//! (P3). All tables are bounded. If one is full, the state becomes incomplete.
 //!
-//! vLLM creates the events in its [block pool](https://github.com/vllm-project/vllm/blob/v0.32.0/vllm/v1/core/block_pool.py).
+//! vLLM creates the events in its [block
+//! pool](https://github.com/vllm-project/vllm/blob/v0.32.0/vllm/v1/core/block_pool.py).
 
 mod blocks;
 mod change;
@@ -79,8 +79,8 @@ pub struct EngineCache {
 }
 
 impl EngineCache {
-    /// Creates the empty cache of an engine that has just started. `block_tokens` is the number of tokens in a block until events
-    /// show it.
+    /// Creates the empty cache of an engine that has just started. `block_tokens` is the number of tokens in a block
+    /// until events show it.
     #[must_use]
     pub fn new(model: ModelName, key: HashKey, block_tokens: Option<u32>) -> Self {
         let mut cache = Self {
@@ -423,7 +423,8 @@ impl EngineCache {
         }
     }
 
-    /// Returns the tokens that the name of the `nth` block of an event depends on. `None`: the event does not determine the name.
+    /// Returns the tokens that the name of the `nth` block of an event depends on. `None`: the event does not determine
+    /// the name.
     fn tokens<'a>(&self, stored: &'a Stored, nth: usize) -> Option<&'a [u32]> {
         if self.key == HashKey::OF_ENGINES {
             // A copy to another tier can be reported by its hash alone. It need not start a prompt.
@@ -471,8 +472,8 @@ impl EngineCache {
 
     /// Names the blocks of a sparse store that no other group has named in the same batch.
     ///
-    /// The event does not contain their positions. A window ends with a block of the full-attention group, which has the
-    /// same hash. If the window has smaller blocks, the others precede that one without a gap.
+    /// The event does not contain their positions. A window ends with a block of the full-attention group, which has
+    /// the same hash. If the window has smaller blocks, the others precede that one without a gap.
     fn place_sparse(&mut self, stored: &Stored) {
         let units = stored.block_tokens / self.block_tokens().unwrap_or(1);
         let is_window = stored.kind == Some(LaneKind::SlidingWindow) && units > 0;
@@ -482,8 +483,8 @@ impl EngineCache {
         for &hash in stored.hashes.iter().rev() {
             let before_next =
                 next.and_then(|next| self.blocks.tree.ascend(next).nth(units as usize));
-            // An event can contain several windows. After a gap, the last block of one can lack its name, and must not get the
-            // position before the next window. So only full attention names the ends of its blocks (I7).
+            // An event can contain several windows. After a gap, the last block of one can lack its name, and must not
+            // get the position before the next window. So only full attention names the ends of its blocks (I7).
             let is_inner = |node: &NodeId| {
                 let depth = self.blocks.tree[*node].depth();
                 full_units.is_none_or(|units| !depth.is_multiple_of(units))
@@ -550,8 +551,8 @@ impl EngineCache {
         }
     }
 
-    /// Removes all copies after batches were lost, because any block may have been removed. The names stay valid, so that a
-    /// later store proves which blocks still exist ([`Self::restore_parents`]).
+    /// Removes all copies after batches were lost, because any block may have been removed. The names stay valid, so
+    /// that a later store proves which blocks still exist ([`Self::restore_parents`]).
     pub(crate) fn remove_copies(&mut self) {
         for hash in self.blocks.hashes() {
             let Some(block) = self.blocks.get(hash) else {
@@ -570,8 +571,8 @@ impl EngineCache {
         self.is_complete = false;
     }
 
-    /// Restores copies of the blocks before a stored one: with full attention, a request can only store a block in device
-    /// memory if all blocks before it are there.
+    /// Restores copies of the blocks before a stored one: with full attention, a request can only store a block in
+    /// device memory if all blocks before it are there.
     fn restore_parents(&mut self, last: u64, lane: LaneId) {
         let mut next = Some(last);
         while let Some(hash) = next
@@ -607,10 +608,10 @@ const REUSE_SIGNS_MIN: u32 = 8;
 
 /// Detects whether an engine reports reused blocks as stored.
 ///
-/// vLLM can do this for single requests (`kv_cache_report_mode`). Such an event contains cached blocks from the start of a
-/// prompt, and looks exactly like a second copy. Copies of such events are therefore uncertain. They count until the engine
-/// has shown that it reports reuse. The sign is a repeated store of at least two blocks, followed in the same batch by a
-/// store behind its last block: a request that computes a prompt again stores all of it in one event.
+/// vLLM can do this for single requests (`kv_cache_report_mode`). Such an event contains cached blocks from the start
+/// of a prompt, and looks exactly like a second copy. Copies of such events are therefore uncertain. They count until
+/// the engine has shown that it reports reuse. The sign is a repeated store of at least two blocks, followed in the
+/// same batch by a store behind its last block: a request that computes a prompt again stores all of it in one event.
 ///
 /// Source: vLLM's [cache manager](https://github.com/vllm-project/vllm/blob/v0.32.0/vllm/v1/core/kv_cache_manager.py).
 impl EngineCache {
@@ -683,10 +684,11 @@ impl EngineCache {
 
 /// What a cleared cache means for the blocks in host memory and storage.
 ///
-/// SGLang clears all tiers. vLLM clears the other tiers only with `reset_external=true`, and sends the same event in both
-/// cases ([router](https://github.com/vllm-project/vllm/blob/v0.32.0/vllm/entrypoints/serve/dev/cache/api_router.py)).
-/// Their copies therefore become uncertain. They count until the engine offloads one of them again: it never offloads a
-/// block that the tier has.
+/// SGLang clears all tiers. vLLM clears the other tiers only with `reset_external=true`, and sends the same event in
+/// both cases
+/// ([router](https://github.com/vllm-project/vllm/blob/v0.32.0/vllm/entrypoints/serve/dev/cache/api_router.py)). Their
+/// copies therefore become uncertain. They count until the engine offloads one of them again: it never offloads a block
+/// that the tier has.
 impl EngineCache {
     /// Empties the device, and the other tiers if the engine certainly has.
     fn clear(&mut self) {

@@ -1,7 +1,7 @@
 //! Decodes messages of vLLM (arrays up to version 0.23, maps from 0.24), SGLang and TensorRT-LLM.
 //!
-//! Unknown fields are ignored. An event that cannot be read is counted and does not affect the others. A decoded message takes at most 12 times the memory of the message, because all lengths
-//! are checked first.
+//! Unknown fields are ignored. An event that cannot be read is counted and does not affect the others. A decoded
+//! message takes at most 12 times the memory of the message, because all lengths are checked first.
 //!
 //! The structures are those of [vLLM](https://github.com/vllm-project/vllm/blob/v0.32.0/vllm/distributed/kv_events.py)
 //! and [SGLang](https://github.com/sgl-project/sglang/blob/v0.5.23/python/sglang/srt/disaggregation/kv_events.py).
@@ -21,8 +21,8 @@ const EVENT_BYTES_MIN: usize = 15;
 const BLOCK_TOKENS_MAX: u32 = 1 << 16;
 
 /// Values of the field `ownership` whose blocks the engine can load: the secondary tiers of
-/// [vLLM](https://github.com/vllm-project/vllm/blob/v0.32.0/vllm/v1/kv_offload/tiering/kvcr/manager.py). The engine's own
-/// blocks have no owner.
+/// [vLLM](https://github.com/vllm-project/vllm/blob/v0.32.0/vllm/v1/kv_offload/tiering/kvcr/manager.py). The engine's
+/// own blocks have no owner.
 const OWNERS: [&str; 1] = ["kvcr"];
 
 /// Names of the fields of `BlockStored`, in the order of the array form. Later fields exist only in maps.

@@ -1,6 +1,4 @@
 //! Events of engines, independent of engine, version and encoding.
-//!
-//! Not here: the encodings (`decode`).
 
 use std::num::NonZeroU64;
 

@@ -1,7 +1,6 @@
 //! Fields of the state that gateways transfer: little-endian numbers, and texts and lists after their lengths.
 //!
-//! Not here: the fields themselves (`cache`, `subscriber`). A length is compared with the remaining bytes before memory is
-//! allocated.
+//! A length is compared with the remaining bytes before memory is allocated.
 
 use bytes::{Buf as _, BufMut as _};
 use covey_crdt::lane::LaneId;

@@ -1,10 +1,8 @@
 //! KV events of vLLM, SGLang and TensorRT-LLM. They are treated as untrusted input.
 //!
 //! [`decode`] decodes a message. [`EngineCache`] derives the contents of an engine's cache from events, and names the
-//! blocks by the hashes of the mesh, because the hashes of two engines cannot be compared. [`subscriber`] follows the numbered
-//! batches of an engine and creates ops. Only the module `zmtp` (feature `zmtp`) has sockets.
-//!
-//! Not here: the assignment of engines to gateways, replication of the ops (`covey-mesh`).
+//! blocks by the hashes of the mesh, because the hashes of two engines cannot be compared. [`subscriber`] follows the
+//! numbered batches of an engine and creates ops. Only the module `zmtp` (feature `zmtp`) has sockets.
 
 mod cache;
 mod decode;

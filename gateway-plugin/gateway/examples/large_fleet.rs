@@ -1,8 +1,8 @@
 //! Measures the cost of the dashboard for a gateway in a mesh of 64 gateways and 2,000 workers.
 //!
-//! `cargo run --release -p covey-gateway --example large_fleet` builds the snapshots of 25 minutes, with one reader and one search each
-//! second. The report of the gateway itself comes from a real node. Those of its peers are generated, with differences in flight, and the
-//! mesh is partitioned for one minute of every five. Sockets are not included.
+//! `cargo run --release -p covey-gateway --example large_fleet` builds the snapshots of 25 minutes, with one reader and
+//! one search each second. The report of the gateway itself comes from a real node. Those of its peers are generated,
+//! with differences in flight, and the mesh is partitioned for one minute of every five. Sockets are not included.
 
 #![expect(clippy::print_stdout, reason = "the output is the result")]
 

@@ -72,8 +72,8 @@ fn with_exit_codes(command: Command) -> Command {
     command.after_help(text).mut_subcommands(with_exit_codes)
 }
 
-/// Returns where the commands of a program break the convention. Its help may also name the flags in `foreign`, which are those of
-/// other programs.
+/// Returns where the commands of a program break the convention. Its help may also name the flags in `foreign`, which
+/// are those of other programs.
 #[must_use]
 pub fn violations(program: &Command, foreign: &[&str]) -> Vec<String> {
     let (commands, mut found) = (with_subcommands(program), Vec::new());

@@ -22,8 +22,8 @@ pub fn is_forwarded(path: &str) -> bool {
     is_forwarded
 }
 
-/// Returns the body that an engine gets, or `None` if the request is rejected. All rules apply: it is a request of an isolated
-/// key with priority 0 to the responses API, in a fleet with prefill workers.
+/// Returns the body that an engine gets, or `None` if the request is rejected. All rules apply: it is a request of an
+/// isolated key with priority 0 to the responses API, in a fleet with prefill workers.
 #[must_use]
 pub fn apply_rules(body: &[u8]) -> Option<Vec<u8>> {
     let key = ApiKey {

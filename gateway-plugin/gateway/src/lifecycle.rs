@@ -102,8 +102,8 @@ impl Lifecycle {
         })
     }
 
-    /// Returns whether clients can use this gateway. After the replica was clean once, its temporary gaps do not matter here: they are
-    /// reported for each request.
+    /// Returns whether clients can use this gateway. After the replica was clean once, its temporary gaps do not matter
+    /// here: they are reported for each request.
     pub(crate) fn readiness(&self) -> Readiness {
         if self.is_draining() {
             return Readiness::Draining;

@@ -1,5 +1,5 @@
-//! The `covey` binary: `covey gateway`, `covey picker`, `covey indexer`, and the commands for operators: `status`, `diff`, `doctor`, `explain`,
-//! `trace`, `workers` and `hash-key`.
+//! The `covey` binary: `covey gateway`, `covey picker`, `covey indexer`, and the commands for operators: `status`,
+//! `diff`, `doctor`, `explain`, `trace`, `workers` and `hash-key`.
 //!
 //! Exit codes follow [`command_line`]. A gateway that is stopped by a signal exits with 0.
 
@@ -31,8 +31,9 @@ const _: () = assert!(
 /// Runs the command of the command line, and returns its exit code.
 #[must_use]
 pub fn main() -> ExitCode {
-    // With huge pages, one live byte keeps 2 MiB resident, and the kernel refills pages that the allocator has returned. The
-    // resident memory was then twice as large, and kept growing. They save CPU time with large bodies, so operators can ask for them.
+    // With huge pages, one live byte keeps 2 MiB resident, and the kernel refills pages that the allocator has
+    // returned. The resident memory was then twice as large, and kept growing. They save CPU time with large bodies, so
+    // operators can ask for them.
     #[cfg(target_os = "linux")]
     if std::env::var_os("MIMALLOC_ALLOW_THP").is_none() {
         let _ = rustix::thread::disable_transparent_huge_pages(true);
@@ -95,8 +96,8 @@ fn json_error(is_json: bool, error: &str) -> String {
     }
 }
 
-/// Runs a command that queries gateways. It returns whether all is fine, and the text to print. If it fails, this prints the error and
-/// the output that `on_error` returns.
+/// Runs a command that queries gateways. It returns whether all is fine, and the text to print. If it fails, this
+/// prints the error and the output that `on_error` returns.
 fn query<E: Display>(
     name: &str,
     command: impl Future<Output = Result<(bool, String), E>>,
@@ -122,7 +123,8 @@ fn query<E: Display>(
     }
 }
 
-/// Runs a gateway or a picker with the configuration that `load` returns. If `checked` is set, this only checks the configuration.
+/// Runs a gateway or a picker with the configuration that `load` returns. If `checked` is set, this only checks the
+/// configuration.
 fn serve(name: &str, checked: Option<PathBuf>, load: ConfigSource) -> ExitCode {
     let fail = |error: &dyn Display| {
         eprintln!("covey {name}: {error}");
@@ -163,8 +165,8 @@ fn serve(name: &str, checked: Option<PathBuf>, load: ConfigSource) -> ExitCode {
 /// Receives log events and spans.
 type LogLayer = Box<dyn Layer<Registry> + Send + Sync>;
 
-/// Returns the layer that writes log lines to standard error. A separate thread writes them: if standard error is blocked, lines are
-/// dropped, and requests do not wait. A span is a line when it ends.
+/// Returns the layer that writes log lines to standard error. A separate thread writes them: if standard error is
+/// blocked, lines are dropped, and requests do not wait. A span is a line when it ends.
 fn log_lines(config: &Config, writer: NonBlocking) -> LogLayer {
     let filter =
         EnvFilter::try_new(&config.log.filter).expect("the filter of a configuration is valid");

@@ -1,6 +1,4 @@
 //! [`Bits`]: a set of small numbers. Up to 256, it needs no allocation.
-//!
-//! Not here: the meaning of the numbers.
 
 const FEW_WORDS: usize = 4;
 
@@ -144,7 +142,8 @@ impl Bits {
             .all(|(at, word)| word & !other.get(at).copied().unwrap_or(0) == 0)
     }
 
-    /// Returns the words that are not 0, with their positions. Counting bits takes 20 instructions on the oldest x86-64.
+    /// Returns the words that are not 0, with their positions. Counting bits takes 20 instructions on the oldest
+    /// x86-64.
     fn used_words(&self) -> impl Iterator<Item = (usize, u64)> + '_ {
         let words = self.words().iter().copied().enumerate();
         words.filter(|(_, word)| *word != 0)

@@ -9,6 +9,7 @@ use covey_crdt::hash::HashKey;
 use covey_crdt::id::{GatewayName, ModelName, WorkerId};
 use covey_crdt::limits::BLOCK_UNITS_MAX;
 use covey_mesh::settings::{NetConfig, StateConfig};
+use covey_prompt::Tokenizer;
 use http::HeaderValue;
 use ipnet::IpNet;
 use serde::Deserialize;
@@ -16,7 +17,6 @@ use serde::Deserialize;
 use crate::index::ReuseSettings;
 use crate::policy::{Policy, RoutingMode};
 use crate::worker_spec::WorkerSpec;
-use covey_prompt::Tokenizer;
 
 /// Name that stands for all models in settings. It is also the pool of workers whose models are unknown.
 pub const ANY_MODEL: &str = "*";

@@ -12,11 +12,10 @@
 
 use std::num::NonZeroU32;
 
+use covey_events::subscriber::Batch;
 use serde::Deserialize;
 use serde_json::Value;
 use serde_json::value::RawValue;
-
-use covey_events::subscriber::Batch;
 
 /// Reason why a line cannot be used. Fault: the program that wrote it.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]

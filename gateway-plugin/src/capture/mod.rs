@@ -1,8 +1,9 @@
 //! Captures: recorded KV events and requests of one engine, and their replay without that engine.
 //!
-//! A capture has one JSON object in each line (`line`). The replay passes the events through the subscriber, the replica
-//! and the index of a gateway, and compares each prediction with the cached tokens that the engine has reported.
-//! Placements are left out, because they would hide wrong events. This module has no I/O: [`crate::runtime::Recorder`] writes captures.
+//! A capture has one JSON object in each line (`line`). The replay passes the events through the subscriber, the
+//! replica and the index of a gateway, and compares each prediction with the cached tokens that the engine has
+//! reported. Placements are left out, because they would hide wrong events. This module has no I/O:
+//! [`crate::runtime::Recorder`] writes captures.
 
 pub(crate) mod line;
 mod replay;
@@ -15,7 +16,8 @@ use self::line::{Captured, Line};
 use self::replay::Replay;
 pub use self::report::{Cause, LaneReport, Mismatch, Report};
 
-/// Maximum size of a line in bytes. The largest batch has 8 MiB, and a line can contain it in hexadecimal digits and decoded.
+/// Maximum size of a line in bytes. The largest batch has 8 MiB, and a line can contain it in hexadecimal digits and
+/// decoded.
 pub const LINE_BYTES_MAX: usize = 64 << 20;
 /// Maximum size of a file in bytes, after decompression. A replay keeps all lines in memory to sort them.
 pub const FILE_BYTES_MAX: u64 = 2 << 30;
@@ -77,8 +79,8 @@ impl Capture {
             .any(|(_, _, entry)| matches!(entry, Captured::Batch(_)))
     }
 
-    /// Replays the lines in the order of their times. `chunk_tokens` is the chunk size of chunked local attention, which
-    /// events do not contain. It overrides that of the capture.
+    /// Replays the lines in the order of their times. `chunk_tokens` is the chunk size of chunked local attention,
+    /// which events do not contain. It overrides that of the capture.
     #[must_use]
     pub fn replay(mut self, chunk_tokens: Option<NonZeroU32>) -> Report {
         // The sort is stable, so a line without a time stays behind the line before it.

@@ -211,7 +211,8 @@ impl Replay {
         self.replica.feed(self.worker.id())
     }
 
-    /// Returns whether a worker with several tiers has reported the whole prompt, and all blocks before the last were predicted.
+    /// Returns whether a worker with several tiers has reported the whole prompt, and all blocks before the last were
+    /// predicted.
     fn lacks_only_last_block(&self, request: &CapturedRequest, reuse: &Reuse) -> bool {
         let layout = self.feed().and_then(|feed| feed.layout.as_ref());
         let is_last = |meta: &LaneMeta| {

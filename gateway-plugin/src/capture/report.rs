@@ -74,8 +74,8 @@ pub enum Cause {
     /// The cache was emptied. vLLM publishes that only with the events of its next step.
     #[strum(serialize = "between a reset and its event")]
     Reset,
-    /// vLLM's [offloading connector] also loads the block with the last token, and reports that token as cached although
-    /// it computes it again. Events do not show whether an engine does that.
+    /// vLLM's [offloading connector] also loads the block with the last token, and reports that token as cached
+    /// although it computes it again. Events do not show whether an engine does that.
     ///
     /// [offloading connector]: https://github.com/vllm-project/vllm/blob/v0.32.0/vllm/distributed/kv_transfer/kv_connector/v1/offloading/scheduler.py
     #[strum(serialize = "the engine loaded the whole prompt")]

@@ -28,7 +28,8 @@ pub(super) fn new(connect_timeout: Duration) -> Result<reqwest::Client, reqwest:
     })
 }
 
-/// Creates an HTTP client that also works on a host without a CA bundle. There it trusts no https server: see [`check_ca_bundle`].
+/// Creates an HTTP client that also works on a host without a CA bundle. There it trusts no https server: see
+/// [`check_ca_bundle`].
 ///
 /// # Errors
 /// If the options that `configure` sets are invalid.
@@ -40,7 +41,8 @@ pub fn http_client(
         .or_else(|_| configure(builder()).tls_certs_only([]).build())
 }
 
-/// Checks that this host can verify the server at a URL. The bundle is read once, because clients do not read it again either.
+/// Checks that this host can verify the server at a URL. The bundle is read once, because clients do not read it again
+/// either.
 ///
 /// # Errors
 /// The reason and the solution, if the scheme is https and the host has no CA certificates.
@@ -60,7 +62,8 @@ fn builder() -> reqwest::ClientBuilder {
     reqwest::Client::builder()
 }
 
-/// Returns whether an error occurred because this host has no free file descriptors, ports or memory. The worker is not at fault.
+/// Returns whether an error occurred because this host has no free file descriptors, ports or memory. The worker is not
+/// at fault.
 #[must_use]
 pub fn is_local(error: &(dyn Error + 'static)) -> bool {
     const EXHAUSTED: [Errno; 5] = [

@@ -8,12 +8,11 @@ use covey_crdt::id::WorkerId;
 use covey_mesh::net::{Mesh, Secrets};
 use covey_mesh::status::Phase;
 use covey_prompt::{Api, Request, Work};
-use covey_router::{Dispatch, Lease, Rejection, session};
+use covey_router::{Config, Dispatch, Lease, Rejection, Router, TICK, WorkerSpec, session};
 use http::HeaderMap;
 use parking_lot::Mutex;
 use tokio::sync::watch;
-use tokio::task::JoinSet;
-use tokio::task::spawn_blocking;
+use tokio::task::{JoinSet, spawn_blocking};
 use tokio::time::{MissedTickBehavior, interval};
 
 use super::registry::{self, Registry};
@@ -21,9 +20,6 @@ use super::subscribers::{self, FeedBoard, Inbox, SubscriberView};
 use super::{client, peers, probes};
 use crate::member::{Leaving, Member};
 use crate::start_error::StartError;
-use covey_router::Config;
-use covey_router::WorkerSpec;
-use covey_router::{Router, TICK};
 
 /// A running gateway without its HTTP server. No method blocks.
 ///
@@ -128,7 +124,8 @@ impl Covey {
     /// Replaces the configuration. Requests in flight continue, and workers that operators added stay.
     ///
     /// # Errors
-    /// [`StartError`] if the configuration cannot be used, or changes a setting that [needs a restart](Config::keep_fixed).
+    /// [`StartError`] if the configuration cannot be used, or changes a setting that [needs a
+    /// restart](Config::keep_fixed).
     pub fn reconfigure(&self, config: Config) -> Result<(), StartError> {
         self.registry.reconfigure(config)
     }

@@ -4,9 +4,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use covey_mesh::net::Mesh;
-use tokio::time::{MissedTickBehavior, interval};
-
 use covey_router::Router;
+use tokio::time::{MissedTickBehavior, interval};
 
 /// Pause between two updates.
 const UPDATE_PAUSE: Duration = Duration::from_millis(250);

@@ -9,6 +9,7 @@ use std::hash::{BuildHasher as _, RandomState};
 use std::io::{self, Write};
 use std::time::{Duration, Instant, SystemTime};
 
+use covey_router::Source;
 use http::header::AUTHORIZATION;
 use http::{HeaderValue, Method};
 use serde_json::{Value, json};
@@ -19,7 +20,6 @@ use super::probes::{ModelList, ServerInfo};
 use crate::WorkerSpec;
 use crate::capture::FILE_BYTES_MAX;
 use crate::capture::line::cached_tokens;
-use covey_router::Source;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// Time limit of a request. An engine without a GPU needs long for a prompt.
@@ -113,8 +113,8 @@ impl Recorder {
         })
     }
 
-    /// Writes the events that the engine has kept, then sends the probe requests one by one. `pause` is the time in which
-    /// the events of a request must arrive.
+    /// Writes the events that the engine has kept, then sends the probe requests one by one. `pause` is the time in
+    /// which the events of a request must arrive.
     ///
     /// # Errors
     /// [`RecordError`] if a request, the subscription or `out` fails.

@@ -1,8 +1,8 @@
 //! [`Archive`]: the snapshots of the last 20 minutes in at most 16 MB, for any size of the mesh.
 //!
-//! Recent snapshots are all stored as JSON. Older ones are compressed, and thinned to a fixed number of bytes per second. Snapshots in
-//! which a verdict or the incidents change have a separate budget. The next snapshot inherits the events of a removed one, and its JSON
-//! has the additional field `merged`: the number of removed snapshots before it.
+//! Recent snapshots are all stored as JSON. Older ones are compressed, and thinned to a fixed number of bytes per
+//! second. Snapshots in which a verdict or the incidents change have a separate budget. The next snapshot inherits the
+//! events of a removed one, and its JSON has the additional field `merged`: the number of removed snapshots before it.
 
 use std::collections::VecDeque;
 use std::io::{Read as _, Write as _};
@@ -26,7 +26,8 @@ const RECENT_BYTES_MAX: usize = 3_000_000;
 const REGULAR: Budget = Budget::new(7_500, 75_000);
 /// Additional budget of the snapshots in which a verdict or the incidents change.
 const CHANGES: Budget = Budget::new(1_200, 1_500_000);
-/// A snapshot costs at least its JSON divided by this number, because each page that opens must read the JSON of all snapshots.
+/// A snapshot costs at least its JSON divided by this number, because each page that opens must read the JSON of all
+/// snapshots.
 const COMPRESSION_MAX: usize = 5;
 /// Smallest cost of a snapshot in bytes. It bounds their number.
 const COST_BYTES_MIN: usize = 3_000;

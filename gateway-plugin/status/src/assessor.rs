@@ -187,7 +187,8 @@ impl Assessor {
         }
     }
 
-    /// Returns whether no gateway serves requests. Others can still reach the workers, and only some requests of a model can fail.
+    /// Returns whether no gateway serves requests. Others can still reach the workers, and only some requests of a
+    /// model can fail.
     fn all_requests_fail(&self, cause: IncidentKind, reporters: &[Reporter<'_>]) -> bool {
         let have_failed = |window_ms: u64| {
             let recent = self.results.sum(self.now_ms, None, window_ms);
@@ -225,7 +226,8 @@ impl Assessor {
             };
             return (word, worst.text.what.clone());
         }
-        // These are no incident while they can be starting, and most have no pool yet. A wrong address must still be visible.
+        // These are no incident while they can be starting, and most have no pool yet. A wrong address must still be
+        // visible.
         let starting = match evidence.workers_in(WorkerState::Starting).count() {
             0 => String::new(),
             count => format!(

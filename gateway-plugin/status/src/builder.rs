@@ -1,6 +1,6 @@
 //! Builds the snapshots of a source. Stores data of earlier snapshots for times, trends and events.
 //!
-//! Not here: clocks and timers. The caller passes the time.
+//! The caller passes the time.
 
 use std::collections::{BTreeMap, VecDeque};
 

@@ -1,6 +1,6 @@
 //! State of the feeds of workers, from the reports of the gateways that read them.
 //!
-//! Not here: assigning feeds to gateways (`covey_mesh::feed`). Upholds I12: old reports are `stale`, and missing values are `None`.
+//! Upholds I12: old reports are `stale`, and missing values are `None`.
 
 use covey_mesh::feed::{FeedHealth, Role};
 use covey_mesh::summary::{Aged, FeedSeen};
@@ -25,7 +25,8 @@ impl Subscriber<'_> {
     }
 }
 
-/// Returns the feed of a worker; `None` if there are no events of it. The reports are older by `silent_ms` than their ages.
+/// Returns the feed of a worker; `None` if there are no events of it. The reports are older by `silent_ms` than their
+/// ages.
 pub(super) fn feed(
     worker: &WorkerReports<'_>,
     gateways: &[GatewayView],
@@ -91,8 +92,8 @@ fn subscriber<'a>(
     })
 }
 
-/// Returns the number of blocks by the worker's events, and whether these are all blocks. Prefers the replica of this gateway, then the
-/// most recent report.
+/// Returns the number of blocks by the worker's events, and whether these are all blocks. Prefers the replica of this
+/// gateway, then the most recent report.
 fn stored(worker: &WorkerReports<'_>, gateways: &[GatewayView]) -> Option<(u64, bool)> {
     let known = worker
         .coverage

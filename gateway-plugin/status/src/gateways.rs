@@ -1,6 +1,5 @@
-//! Builds the rows of gateways from their reports and from the status of the viewer, the gateway that builds the snapshot.
-//!
-//! Not here: groups, verdict, workers.
+//! Builds the rows of gateways from their reports and from the status of the viewer, the gateway that builds the
+//! snapshot.
 
 use std::collections::BTreeMap;
 
@@ -21,7 +20,8 @@ pub(super) fn natural(name: &str) -> (String, u64, String) {
     (head.to_owned(), tail.parse().unwrap_or(0), name.to_owned())
 }
 
-/// Returns a row for each gateway in the order of their names. `stopped` contains names and replica IDs of gateways that do not run.
+/// Returns a row for each gateway in the order of their names. `stopped` contains names and replica IDs of gateways
+/// that do not run.
 pub(super) fn rows(
     view: &MeshView,
     viewer: Option<&Status>,

@@ -1,6 +1,4 @@
 //! State groups: gateways with equal replicas, except for ops in flight.
-//!
-//! Not here: the verdict (`overall`).
 
 use covey_mesh::status::Phase;
 

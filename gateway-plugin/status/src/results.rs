@@ -1,6 +1,7 @@
 //! [`Results`]: recent requests, errors, times to first token and cache hits of the whole mesh, by model.
 //!
-//! Gateways report counters. Their increases are summed over a window, so a restart or a late report of one gateway causes no jump.
+//! Gateways report counters. Their increases are summed over a window, so a restart or a late report of one gateway
+//! causes no jump.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -19,7 +20,8 @@ const FAILED_SHARE_MIN: f64 = 0.05;
 const FAILING_MS_MIN: u64 = 3_000;
 /// Milliseconds with successes and without failures after which requests no longer count as failing.
 const RECOVERED_MS: u64 = 5_000;
-/// Failures that the successes must have avoided, at the earlier share. By chance, this happens with a probability of e⁻⁵, below 1 %.
+/// Failures that the successes must have avoided, at the earlier share. By chance, this happens with a probability of
+/// e⁻⁵, below 1 %.
 const AVOIDED_FAILURES_MIN: f64 = 5.0;
 /// Number of models with their own results. Peers supply the names.
 const MODELS_MAX: usize = 256;
@@ -70,7 +72,8 @@ pub(super) struct Results {
 }
 
 impl Results {
-    /// Adds the increases since the previous reports. The first report after a pause has none: its requests are not recent.
+    /// Adds the increases since the previous reports. The first report after a pause has none: its requests are not
+    /// recent.
     pub(super) fn update(&mut self, now_ms: u64, reporters: &[Reporter<'_>]) {
         let last = std::mem::take(&mut self.last);
         for reporter in reporters {
@@ -148,8 +151,8 @@ impl Results {
         sum
     }
 
-    /// Returns the models whose requests keep failing. Failures before `explained_ms` of a model belong to another incident.
-    /// `is_incident` tells whether the failures of a model are an incident already.
+    /// Returns the models whose requests keep failing. Failures before `explained_ms` of a model belong to another
+    /// incident. `is_incident` tells whether the failures of a model are an incident already.
     pub(super) fn failing(
         &self,
         now_ms: u64,

@@ -52,7 +52,8 @@ pub struct MeshSnapshot {
     pub models: Vec<ModelView>,
     /// Gateways in the order of their names.
     pub gateways: Vec<GatewayView>,
-    /// Up to [`WORKERS_MAX`] workers: first those that fail, then those on which replicas differ, then those that get no requests.
+    /// Up to [`WORKERS_MAX`] workers: first those that fail, then those on which replicas differ, then those that get
+    /// no requests.
     pub workers: Vec<ListedWorker>,
     /// Number of other workers.
     pub workers_hidden: u64,
@@ -99,7 +100,8 @@ pub struct VerdictView {
     pub worst_lag_ms: Option<u64>,
     /// While converging: estimated milliseconds until no ops are missing; `None` if the lag does not decrease.
     pub eta_ms: Option<u64>,
-    /// Number of gateways that this one reaches over any links, including itself. For the simulator: the largest such group.
+    /// Number of gateways that this one reaches over any links, including itself. For the simulator: the largest such
+    /// group.
     pub seen: u64,
     /// Number of other gateways, except those that have left.
     pub missing: u64,
@@ -124,8 +126,8 @@ pub struct GatewayView {
     pub digest: Option<String>,
     /// Hash of its vector: 16 hex digits.
     pub vector: Option<String>,
-    /// Number of its state group; 0 is the largest group, `None` means unknown. The replicas of a group are equal, except for ops in
-    /// flight.
+    /// Number of its state group; 0 is the largest group, `None` means unknown. The replicas of a group are equal,
+    /// except for ops in flight.
     pub group: Option<u32>,
     /// `good`, `ahead` or `behind`.
     pub clock: Option<String>,
@@ -389,7 +391,8 @@ pub struct EventView {
     pub t_ms: u64,
     /// The gateway; `None` for the whole mesh.
     pub gateway: Option<String>,
-    /// `verdict`, `incident`, `link`, `phase`, `repair`, `clock`, `replica_id`, `mismatch`, `worker`, `feed` or `fault`.
+    /// `verdict`, `incident`, `link`, `phase`, `repair`, `clock`, `replica_id`, `mismatch`, `worker`, `feed` or
+    /// `fault`.
     pub kind: String,
     /// `info`, `warn` or `bad`.
     pub level: String,

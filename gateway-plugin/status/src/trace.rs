@@ -75,7 +75,8 @@ pub struct TracedRequest {
     /// A block of an earlier line. The request starts with the prefix that ends with this block.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub parent: Option<Hex64>,
-    /// Chained hashes of the whole blocks behind `parent`: those of the prompt, then those of the response if it was read.
+    /// Chained hashes of the whole blocks behind `parent`: those of the prompt, then those of the response if it was
+    /// read.
     pub blocks: Vec<Hex64>,
 }
 

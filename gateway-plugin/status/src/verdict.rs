@@ -1,7 +1,8 @@
 //! The two verdicts: whether requests are served, and whether the replicas have converged.
 //!
-//! Both follow the incidents, which have hysteresis. [`StableVerdict`] also skips the states in between, so that one fault changes a verdict
-//! twice. Upholds I12: a verdict becomes `converged` only with recent exchanges from all peers, and is `unknown` without data.
+//! Both follow the incidents, which have hysteresis. [`StableVerdict`] also skips the states in between, so that one
+//! fault changes a verdict twice. Upholds I12: a verdict becomes `converged` only with recent exchanges from all peers,
+//! and is `unknown` without data.
 
 use serde::{Deserialize, Serialize};
 
@@ -9,9 +10,11 @@ use crate::hysteresis::Hysteresis;
 
 /// Largest age of a usable status or snapshot in milliseconds.
 pub const SILENT_MS_MAX: u64 = 3_000;
-/// Milliseconds for which a state in between must last before it is shown. After a partition, gateways reconnect within this time.
+/// Milliseconds for which a state in between must last before it is shown. After a partition, gateways reconnect within
+/// this time.
 const BETWEEN_MS: u64 = 8_000;
-/// Milliseconds for which some requests must fail before this is the verdict. If all workers have died, that is known by then.
+/// Milliseconds for which some requests must fail before this is the verdict. If all workers have died, that is known
+/// by then.
 const FAILING_MS: u64 = 3_000;
 
 /// Whether the replicas have converged, the best first.

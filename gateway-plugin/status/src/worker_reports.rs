@@ -18,7 +18,8 @@ pub(super) struct WorkerReports<'a> {
     pub(super) feeds: Vec<(usize, Aged<&'a FeedSeen>)>,
 }
 
-/// Returns the reports about the `known` workers, then those about other workers. `reports` has the order of the gateways.
+/// Returns the reports about the `known` workers, then those about other workers. `reports` has the order of the
+/// gateways.
 pub(super) fn collect<'a>(
     known: impl Iterator<Item = &'a WorkerId>,
     reports: &[Option<&'a GatewayReport>],

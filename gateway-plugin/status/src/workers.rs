@@ -1,6 +1,4 @@
 //! Builds the rows of workers from the reports of all gateways.
-//!
-//! Not here: the state of feeds (`feeds`).
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -53,7 +51,8 @@ pub struct WorkerIndex {
 }
 
 impl WorkerIndex {
-    /// Returns the workers whose ID, address or state contains `text`, ignoring case. `gateways` are those of the snapshot.
+    /// Returns the workers whose ID, address or state contains `text`, ignoring case. `gateways` are those of the
+    /// snapshot.
     #[must_use]
     pub fn search(&self, gateways: &[GatewayView], text: &str) -> FoundWorkers {
         let mut all = candidates(&self.view, gateways, &self.local, self.silent_ms);
@@ -166,8 +165,8 @@ fn coverage(worker: Aged<&WorkerSeen>) -> CoverageView {
     }
 }
 
-/// Returns whether replicas of different state groups differ. Within a group, differences result from ops in flight and from the
-/// times of the reports.
+/// Returns whether replicas of different state groups differ. Within a group, differences result from ops in flight and
+/// from the times of the reports.
 fn differs(worker: &WorkerReports<'_>, gateways: &[GatewayView]) -> bool {
     let rows = worker.coverage.iter().zip(gateways);
     let mut known = rows.filter_map(|(row, gateway)| Some(((*row)?.value.digest, gateway.group?)));

@@ -1,6 +1,4 @@
 //! Role and progress of a gateway that reads the KV events of a worker.
-//!
-//! Not here: assigning roles (`events::roles`), reading events (the gateway).
 
 use serde::{Deserialize, Serialize};
 

@@ -1,7 +1,8 @@
 //! Engine events: which gateway reads the feed of which worker, publishing its ops, and handing over subscriber state.
 //!
-//! The first two gateways in the rendezvous order of a worker read its events. The first one publishes. The second one publishes
-//! ops that are still missing after 300 ms, so no gateway has to detect a failure. An op is the same on every gateway (P3).
+//! The first two gateways in the rendezvous order of a worker read its events. The first one publishes. The second one
+//! publishes ops that are still missing after 300 ms, so no gateway has to detect a failure. An op is the same on every
+//! gateway (P3).
 //!
 //! A gateway that loses a feed keeps its subscriber for 10 s, so that its successor can fetch the
 //! subscriber's state and needs only the missing events from the engine.
@@ -54,7 +55,8 @@ use crate::observe::summary::FeedSeen;
 use crate::output::{FeedCommand, Output};
 use crate::phase::Phase;
 
-/// Roles are assigned again at least this often, in milliseconds. They follow changes of the worker lists within this time.
+/// Roles are assigned again at least this often, in milliseconds. They follow changes of the worker lists within this
+/// time.
 const ASSIGN_MS: u64 = 1_000;
 
 /// A feed that this gateway reads or has read.
@@ -83,15 +85,16 @@ enum Agreement {
     /// Its ops follow the replicated state.
     #[default]
     Same,
-    /// It has repeated the replicated generation, and none of these ops was retained. It may have read another engine process.
+    /// It has repeated the replicated generation, and none of these ops was retained. It may have read another engine
+    /// process.
     Unknown,
     /// Its ops are dropped until it starts a new generation or receives the state of another subscriber.
     Differs,
 }
 
 impl Feed {
-    /// Counts the blocks that a batch removes. Returns whether it removed all that were there before it: the engine has cleared
-    /// its cache.
+    /// Counts the blocks that a batch removes. Returns whether it removed all that were there before it: the engine has
+    /// cleared its cache.
     fn is_cleared_by(&mut self, op: &StoredOp, blocks_before: usize) -> bool {
         if op.key.part == 0 {
             self.retained = blocks_before;
@@ -237,8 +240,8 @@ impl Events {
         has_published
     }
 
-    /// Publishes ops that the publisher should have published. If ops before them were lost with their gateways, the subscriber
-    /// starts a new generation.
+    /// Publishes ops that the publisher should have published. If ops before them were lost with their gateways, the
+    /// subscriber starts a new generation.
     fn take_over(&mut self, ctx: &mut Context, logs: &mut Logs) {
         let (mut late, mut differing) = (Vec::new(), Vec::new());
         let waiting = self
@@ -280,8 +283,8 @@ impl Events {
         }
     }
 
-    /// Opens a generation for each published feed that stays behind its subscriber. The ops in between were lost with a replica.
-    /// The next op would show the gap, but an idle engine causes none (I10).
+    /// Opens a generation for each published feed that stays behind its subscriber. The ops in between were lost with a
+    /// replica. The next op would show the gap, but an idle engine causes none (I10).
     fn republish_lost(&mut self, ctx: &mut Context, logs: &Logs) {
         let published = self
             .feeds
@@ -321,8 +324,9 @@ impl Events {
         }
     }
 
-    /// Requests a new generation from the local subscriber if this gateway publishes the feed or the subscriber differs. A generation
-    /// can contain a million blocks, so the delay between two requests doubles. Returns whether this is a new conflict.
+    /// Requests a new generation from the local subscriber if this gateway publishes the feed or the subscriber
+    /// differs. A generation can contain a million blocks, so the delay between two requests doubles. Returns whether
+    /// this is a new conflict.
     fn open_generation(&mut self, ctx: &mut Context, worker: &WorkerId, key: StoredKey) -> bool {
         let Some(feed) = self.feeds.get_mut(worker) else {
             return false;
@@ -368,14 +372,14 @@ impl Events {
 
 /// Cleared caches: the only KV event that removes placements.
 ///
-/// The gateway that publishes the event raises the watermark of the worker's placements in every keyspace, because text and tokens
-/// describe the same cache. These watermarks are ops in the log of the gateway, not of the feed (P3).
+/// The gateway that publishes the event raises the watermark of the worker's placements in every keyspace, because text
+/// and tokens describe the same cache. These watermarks are ops in the log of the gateway, not of the feed (P3).
 ///
 /// Evictions remove no placements. The gateway's tokens can differ from the engine's, and then only placements find a
 /// conversation (I13).
 impl Events {
-    /// Removes the placements that workers had when their engines cleared their caches. It is called only while the gateway may
-    /// publish ops, which can be much later.
+    /// Removes the placements that workers had when their engines cleared their caches. It is called only while the
+    /// gateway may publish ops, which can be much later.
     pub(crate) fn remove_cleared(&mut self, ctx: &mut Context, logs: &mut Logs) {
         while !self.cleared.is_empty()
             && logs.can_publish(ctx)
@@ -383,7 +387,8 @@ impl Events {
         {
             let through = match ctx.now.since_ms(at) {
                 0 => logs.timestamp(ctx),
-                // Later placements are valid. The wall clock may have been wrong then, so the time is derived from the age.
+                // Later placements are valid. The wall clock may have been wrong then, so the time is derived from the
+                // age.
                 age_ms => Timestamp {
                     hlc: Hlc::new(ctx.wall.0.saturating_sub(age_ms - 1), 0),
                     replica_id: ReplicaId(0),
@@ -399,8 +404,8 @@ type Fit<'a> = (u64, &'a GatewayName, ReplicaId);
 
 /// Assigning roles: which feeds this gateway publishes, which it reads as standby, and when it stops reading.
 ///
-/// A gateway can own feeds after it has been reachable and ready for a while, so an unstable gateway owns none. During a partition,
-/// each side assigns all workers to its own gateways.
+/// A gateway can own feeds after it has been reachable and ready for a while, so an unstable gateway owns none. During
+/// a partition, each side assigns all workers to its own gateways.
 ///
 /// The owners of a feed are the first two gateways in rendezvous order that list its worker and can
 /// read its events, as their load registers show. The first one publishes the feed, the second is
@@ -691,8 +696,8 @@ pub(crate) fn is_owner(config: &NodeConfig, members: &Members, worker: &WorkerId
     owner(worker, members.live_names().chain([&config.name])) == Some(&config.name)
 }
 
-/// Returns the role of the gateway `own` for a worker's feed, by its rank among the gateways that can own it. `fit` starts with `own` if
-/// it contains it. Of two replica IDs with one name, the newer one counts.
+/// Returns the role of the gateway `own` for a worker's feed, by its rank among the gateways that can own it. `fit`
+/// starts with `own` if it contains it. Of two replica IDs with one name, the newer one counts.
 fn wanted_role(
     worker: &WorkerId,
     own: ReplicaId,

@@ -3,8 +3,7 @@
 //!
 //! The sender freezes the state, so that all chunks belong together. The receiver requests each chunk.
 //!
-//! Not here: the content (`covey_crdt::codec`, the gateway's subscriber). Upholds I9: few transfers at a time, limited in size and
-//! time.
+//! Upholds I9: few transfers at a time, limited in size and time.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -230,8 +229,8 @@ impl Events {
         }
     }
 
-    /// Sends the first chunk of a subscriber state that the host exported. Its ops are published first: the successor publishes only
-    /// later ones.
+    /// Sends the first chunk of a subscriber state that the host exported. Its ops are published first: the successor
+    /// publishes only later ones.
     pub(crate) fn on_export(
         &mut self,
         ctx: &mut Context,

@@ -1,12 +1,12 @@
 //! Record of the chain content that each peer has, so that content is sent once per link.
 //!
-//! Content counts as present only after the peer has confirmed its arrival (exchanges return the serial number of the last
-//! content frame per traffic class). Before that, it counts as present only for frames of the same class, which cannot overtake
-//! it.
+//! Content counts as present only after the peer has confirmed its arrival (exchanges return the serial number of the
+//! last content frame per traffic class). Before that, it counts as present only for frames of the same class, which
+//! cannot overtake it.
 //!
 //! Content is forgotten when it loses its last holder, because peers keep it only for a short time.
 //!
-//! Not here: the content (`covey_crdt::chain`). If the record is wrong, the peer requests the content.
+//! If the record is wrong, the peer requests the content.
 
 use std::cmp::Ordering;
 use std::collections::VecDeque;
@@ -134,7 +134,8 @@ impl ContentRecord {
             .map(|(_, replica_id)| replica_id)
     }
 
-    /// Returns depths of a run in descending order, each with peers that have the run up to it before the next frame of `class` arrives.
+    /// Returns depths of a run in descending order, each with peers that have the run up to it before the next frame of
+    /// `class` arrives.
     pub(crate) fn parts(
         &self,
         run: RunId,

@@ -6,8 +6,7 @@
 //! Retained ops keep no chains. If a pulled op needs a chain that was evicted and freed, a repair
 //! session follows.
 //!
-//! Not here: applying ops (`log`), sending them (`log::push`, `log::pull`). Upholds I9: retained ops are bounded in bytes and
-//! age, held ops in bytes.
+//! Upholds I9: retained ops are bounded in bytes and age, held ops in bytes.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::hash::Hash;
@@ -228,8 +227,8 @@ impl<Id: Clone + Hash + Ord, P: Ord + Clone, T> LogSet<Id, P, T> {
         self.logs.remove(id);
     }
 
-    /// Holds a received op until the ops before it are applied. If there is no room, the ops with the highest positions are
-    /// dropped. Returns the number of dropped ops.
+    /// Holds a received op until the ops before it are applied. If there is no room, the ops with the highest positions
+    /// are dropped. Returns the number of dropped ops.
     pub(crate) fn hold(
         &mut self,
         now: MonoTime,

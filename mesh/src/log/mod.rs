@@ -1,7 +1,7 @@
 //! The replica, the vector that describes it, and the logs of ops that lead to it.
 //!
-//! Ops are applied strictly in the order of their log. An op waits while its timestamp is ahead of the local clock or its chain
-//! content is missing. The vector counts applied ops only (rule b).
+//! Ops are applied strictly in the order of their log. An op waits while its timestamp is ahead of the local clock or
+//! its chain content is missing. The vector counts applied ops only (rule b).
 //!
 //! Submodules have the log type ([`entries`]), the queue of new ops ([`push`]), and the record of the chain content
 //! that each peer has ([`content`]). Upholds I1, I4, I9.
@@ -89,8 +89,8 @@ impl Logs {
         self.clock = self.clock.max(timestamp.hlc);
     }
 
-    /// Returns whether the node can publish ops now. If all replica IDs in a full vector are newer, the node requests a new replica ID: the
-    /// vector would not count the ops of this one (P14).
+    /// Returns whether the node can publish ops now. If all replica IDs in a full vector are newer, the node requests a
+    /// new replica ID: the vector would not count the ops of this one (P14).
     pub(crate) fn can_publish(&self, ctx: &mut Context) -> bool {
         if let Some(oldest) = self
             .vector
@@ -254,7 +254,8 @@ impl Logs {
         }
     }
 
-    /// Applies the next op of a log, which the caller then records. Returns `false` if it has to wait for the clock or for chain content.
+    /// Applies the next op of a log, which the caller then records. Returns `false` if it has to wait for the clock or
+    /// for chain content.
     fn apply_next(
         &mut self,
         ctx: &mut Context,
@@ -365,8 +366,9 @@ impl Logs {
 
 /// Ops of worker feeds: applying, holding and retaining them.
 ///
-/// A feed op is a pure function of the engine's events (P3), so it does not matter which gateway publishes or forwards it.
-/// Feeds never make a replica dirty: a state is reached op by op or adopted as a whole, and its vector entry is its own key.
+/// A feed op is a pure function of the engine's events (P3), so it does not matter which gateway publishes or forwards
+/// it. Feeds never make a replica dirty: a state is reached op by op or adopted as a whole, and its vector entry is its
+/// own key.
 impl Logs {
     /// Updates the vector entries of feeds that changed. Called after every change of the replica.
     pub(crate) fn sync_feeds(&mut self) {
@@ -503,7 +505,8 @@ impl Logs {
         key: StoredKey,
         digest: u64,
     ) {
-        // After a restart, each peer reports all feeds. Nearly all are known, which the vector shows with fewer cache misses.
+        // After a restart, each peer reports all feeds. Nearly all are known, which the vector shows with fewer cache
+        // misses.
         let is_known = |(own, own_digest): &(StoredKey, u64)| {
             key < *own || (key == *own && digest == *own_digest)
         };
@@ -675,7 +678,8 @@ impl Logs {
         }
         for (worker, after) in feeds {
             let Some(key) = self.replica.feed(&worker).map(|state| state.key.clone()) else {
-                // The feed was removed with its worker. Exchanges do not report this, so the peer would ask without end.
+                // The feed was removed with its worker. Exchanges do not report this, so the peer would ask without
+                // end.
                 trimmed.feeds.push(FeedRow::new(&worker, None, 0));
                 continue;
             };
@@ -698,7 +702,8 @@ impl Logs {
         true
     }
 
-    /// Sends ops of one log with the chain content that the peer needs, up to about `bytes_max`. Returns the number of bytes.
+    /// Sends ops of one log with the chain content that the peer needs, up to about `bytes_max`. Returns the number of
+    /// bytes.
     fn send_pulled(
         &mut self,
         ctx: &mut Context,
@@ -727,7 +732,8 @@ impl Logs {
             {
                 bytes += op.len();
                 if let Some(end) = self.chain_of(replica_id, &op) {
-                    // Content counts, too. Otherwise a frame could need more of it than a pull delivers, and no op would ever follow.
+                    // Content counts, too. Otherwise a frame could need more of it than a pull delivers, and no op
+                    // would ever follow.
                     let known = |run| self.content.depth(run, Class::Control, peer);
                     bytes += 8
                         * (end.depth - self.replica.chains().last_known(end, &known).depth)
@@ -752,7 +758,8 @@ impl Logs {
         spent
     }
 
-    /// Returns the chain of a retained op. If it was evicted, the op is sent without it. A peer that needs the chain then starts a repair session.
+    /// Returns the chain of a retained op. If it was evicted, the op is sent without it. A peer that needs the chain
+    /// then starts a repair session.
     fn chain_of(&self, replica_id: ReplicaId, op: &[u8]) -> Option<BlockRef> {
         self.replica
             .chains()
@@ -782,8 +789,8 @@ impl Logs {
         spent
     }
 
-    /// Handles the reply that ops are no longer retained. Returns the logs that need another way of repair, or `None` if the
-    /// message is invalid.
+    /// Handles the reply that ops are no longer retained. Returns the logs that need another way of repair, or `None`
+    /// if the message is invalid.
     pub(crate) fn on_trimmed(&mut self, from: ReplicaId, trimmed: &Trimmed) -> Option<NotRetained> {
         let replica_ids = decode_replica_ids(&trimmed.replica_ids)?;
         let feeds: Vec<(WorkerId, Option<StoredKey>)> = trimmed
@@ -821,8 +828,8 @@ struct AwaitedContent {
 
 /// Chain content: receiving it, requesting what is missing, and adding it to frames.
 ///
-/// Content is added to a frame only for peers that do not have it, in bounded amounts: a long chain takes several frames, and
-/// the op follows with the last one.
+/// Content is added to a frame only for peers that do not have it, in bounded amounts: a long chain takes several
+/// frames, and the op follows with the last one.
 impl Logs {
     /// Stores the content of a frame until its ops arrive. Returns whether it continues content that is missing here.
     fn learn(
@@ -860,7 +867,8 @@ impl Logs {
         Ok(has_gap)
     }
 
-    /// Releases content if its op did not follow. While a chain is requested, its first parts stay until the last one arrives.
+    /// Releases content if its op did not follow. While a chain is requested, its first parts stay until the last one
+    /// arrives.
     fn trim_staged(&mut self, now: MonoTime) {
         if !self.unresolved.is_empty() {
             return;
@@ -1024,8 +1032,8 @@ impl Logs {
         groups
     }
 
-    /// Collects content of these chains that the peers need, up to about `bytes_max` (at least one chunk). Returns whether the
-    /// peers can resolve all chains afterwards.
+    /// Collects content of these chains that the peers need, up to about `bytes_max` (at least one chunk). Returns
+    /// whether the peers can resolve all chains afterwards.
     fn gather(
         &mut self,
         peers: PeerSet,
@@ -1070,8 +1078,8 @@ impl Logs {
         )
     }
 
-    /// Sends ops with the chain content that each peer needs. If the content does not fit, only content is sent. Returns the peers
-    /// that received the ops, and the bytes that were encoded.
+    /// Sends ops with the chain content that each peer needs. If the content does not fit, only content is sent.
+    /// Returns the peers that received the ops, and the bytes that were encoded.
     fn send_ops(
         &mut self,
         ctx: &mut Context,

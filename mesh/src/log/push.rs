@@ -1,12 +1,13 @@
 //! Pushing new ops, load registers and pending prompts to all peers, a few milliseconds after they were published.
 //!
-//! Each peer has a cursor into the queue of published ops. Peers with equal cursors receive the same frame, which is encoded
-//! once. A blocked peer continues later from its cursor. If the queue no longer reaches back that far, it pulls the rest.
+//! Each peer has a cursor into the queue of published ops. Peers with equal cursors receive the same frame, which is
+//! encoded once. A blocked peer continues later from its cursor. If the queue no longer reaches back that far, it pulls
+//! the rest.
 //!
 //! Load registers, pending prompts and ops of feeds share the frame with the ops of gateways. A placement also
 //! changes the load, so this saves every second frame.
 //!
-//! Not here: which peers are open (`members`). Upholds I9: the queue and the bytes encoded per turn are bounded.
+//! Upholds I9: the queue and the bytes encoded per turn are bounded.
 
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, VecDeque};
@@ -85,7 +86,8 @@ impl PushQueue {
         self.first + self.queue.len() as u64
     }
 
-    /// Removes ops that every peer has received, and the oldest ones if there are too many. Returns the chains that they kept.
+    /// Removes ops that every peer has received, and the oldest ones if there are too many. Returns the chains that
+    /// they kept.
     fn trim(&mut self) -> Vec<BlockRef> {
         let end = self.end();
         let needed = self

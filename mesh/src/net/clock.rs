@@ -1,6 +1,4 @@
 //! The only file of the mesh that reads clocks and the random numbers of the operating system.
-//!
-//! Not here: decisions that depend on them.
 
 #![expect(
     clippy::disallowed_methods,

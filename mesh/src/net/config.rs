@@ -1,6 +1,4 @@
 //! Configuration of a mesh member.
-//!
-//! Not here: checking it (`start`), configuration files (the gateway).
 
 use std::time::Duration;
 

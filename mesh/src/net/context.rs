@@ -1,6 +1,4 @@
 //! State shared by the tasks of one replica ID, and the events that they send to the loop.
-//!
-//! Not here: the loop (`driver`).
 
 use std::net::SocketAddr;
 use std::sync::Arc;

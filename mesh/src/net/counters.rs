@@ -1,6 +1,4 @@
 //! Counters and histograms of the driver. All threads can update them.
-//!
-//! Not here: the snapshot of their values (`metrics`).
 
 use std::sync::atomic::{AtomicU64, Ordering};
 

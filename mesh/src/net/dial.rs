@@ -1,6 +1,4 @@
 //! Tasks that resolve names, dial addresses and accept connections, and log lines for their failures.
-//!
-//! Not here: selecting addresses and times (`dial_plan`), the connection afterwards (`handshake`).
 
 use std::net::SocketAddr;
 use std::sync::Arc;

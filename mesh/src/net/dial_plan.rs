@@ -2,8 +2,8 @@
 //! service reports them. The backoff grows from one to five seconds. After the loss of a link, its address is dialled
 //! every half second for some minutes.
 //!
-//! The plan is a plain value: time is an argument, jitter is seeded. Not here: resolving and dialling (`dial`). Upholds
-//! I9: targets and dials in progress are bounded.
+//! The plan is a plain value: time is an argument, jitter is seeded. Upholds I9: targets and dials in progress are
+//! bounded.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -159,7 +159,8 @@ impl Plan {
         due
     }
 
-    /// Returns the time of the next action if the plan does not change before. It is in the past if too many dials are in progress.
+    /// Returns the time of the next action if the plan does not change before. It is in the past if too many dials are
+    /// in progress.
     pub(super) fn next_due(&self) -> Option<MonoTime> {
         let seeds = self
             .seeds
@@ -358,8 +359,8 @@ impl Plan {
         }
     }
 
-    /// Returns whether the existing link with `replica_id` is kept if this gateway dials the same replica ID again. The peer relies
-    /// on it: it treats a later dial as evidence that this gateway has lost the link.
+    /// Returns whether the existing link with `replica_id` is kept if this gateway dials the same replica ID again. The
+    /// peer relies on it: it treats a later dial as evidence that this gateway has lost the link.
     pub(super) fn keeps_link(&self, replica_id: ReplicaId, now: MonoTime) -> bool {
         self.linked.get(&replica_id).is_some_and(|link| {
             link.dialer <= self.own_replica_id || now.since_ms(link.since) >= CONCURRENT_DIAL_MS

@@ -1,6 +1,5 @@
-//! The loop of the mesh thread: it opens the network, waits for events, and starts a new replica ID if the node requests one.
-//!
-//! Not here: handling events (`turn`), the thread and its supervision (`watchdog`), links (`links`), sockets (`network`).
+//! The loop of the mesh thread: it opens the network, waits for events, and starts a new replica ID if the node
+//! requests one.
 
 use std::future::pending;
 use std::sync::Arc;
@@ -31,8 +30,8 @@ const TICK_MS: u64 = 250;
 /// Limits of one turn, so that timers and the heartbeat are not delayed.
 const COMMANDS_PER_TURN: usize = 512;
 const EVENTS_PER_TURN: usize = 128;
-/// Smallest interval between two turns that are caused by commands. A busy gateway submits thousands of them per second and must
-/// not wake this thread for each one.
+/// Smallest interval between two turns that are caused by commands. A busy gateway submits thousands of them per second
+/// and must not wake this thread for each one.
 const COMMANDS_MS: u64 = 2;
 
 /// Smallest interval between two openings of the network.
@@ -66,8 +65,8 @@ pub(super) struct Setup {
     pub(super) state: Arc<RunState>,
 }
 
-/// Runs the mesh on the calling thread until it is stopped or replaced. Each replica ID has its own runtime, which ends all
-/// tasks and sockets of the replica ID. The error is for the log.
+/// Runs the mesh on the calling thread until it is stopped or replaced. Each replica ID has its own runtime, which ends
+/// all tasks and sockets of the replica ID. The error is for the log.
 pub(super) fn run(setup: &Setup) -> Result<(), String> {
     let mut driver = Driver::new(setup);
     driver.restore();
@@ -191,7 +190,8 @@ impl<'a> Driver<'a> {
         }
     }
 
-    /// Runs one replica ID. After [`End::NewReplicaId`], the new replica ID has begun and this method must be called again.
+    /// Runs one replica ID. After [`End::NewReplicaId`], the new replica ID has begun and this method must be called
+    /// again.
     pub(super) async fn run_with_replica_id(&mut self) -> End {
         info!(name = %self.setup.config.node.name, replica_id = %self.node.replica_id(), "the mesh starts");
         loop {
@@ -340,8 +340,8 @@ impl<'a> Driver<'a> {
     }
 }
 
-/// One turn of the mesh thread: it passes waiting events to the node, carries out the node's outputs and publishes the result.
-/// It makes no protocol decisions.
+/// One turn of the mesh thread: it passes waiting events to the node, carries out the node's outputs and publishes the
+/// result. It makes no protocol decisions.
 impl Driver<'_> {
     /// Handles all waiting events up to the limits of a turn, then publishes the result.
     fn turn(&mut self, wake: Wake) {

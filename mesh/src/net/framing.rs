@@ -1,7 +1,7 @@
 //! Format of the streams: one byte for the traffic class, then frames with a little-endian u32 length prefix. The
 //! control stream starts with a hello, which proves that the sender has accepted the peer's certificate.
 //!
-//! Not here: the content of frames (`node`). Upholds I9: each length is checked before allocation.
+//! Upholds I9: each length is checked before allocation.
 
 use std::net::SocketAddr;
 
@@ -100,7 +100,8 @@ pub(super) fn prefix(frame: &[u8]) -> Bytes {
     Bytes::copy_from_slice(&bytes.to_le_bytes())
 }
 
-/// Returns the bytes to write for a frame of the node, on a link with this wire version. The first two bytes of a frame are its version.
+/// Returns the bytes to write for a frame of the node, on a link with this wire version. The first two bytes of a frame
+/// are its version.
 pub(super) fn with_header(frame: Bytes, version: u16) -> [Bytes; 2] {
     if version == WIRE_VERSION {
         return [prefix(&frame), frame];

@@ -1,7 +1,7 @@
 //! Start of a connection after the TLS handshake: identification of the peer and exchange of hellos.
 //!
 //! A link is established only after both hellos, because with TLS 1.3 a dialler is connected before the peer has
-//! checked the dialler's certificate. Not here: dialling and accepting (`dial`), the streams afterwards (`streams`).
+//! checked the dialler's certificate.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -34,8 +34,8 @@ pub(super) struct Failed {
     pub(super) replica_id: Option<ReplicaId>,
 }
 
-/// Identifies the peer, exchanges hellos and passes the link to the loop. Returns the peer's replica ID. `dial` is the number
-/// of the connection if this side dialled.
+/// Identifies the peer, exchanges hellos and passes the link to the loop. Returns the peer's replica ID. `dial` is the
+/// number of the connection if this side dialled.
 pub(super) async fn establish(
     context: &Arc<NetContext>,
     connection: Connection,

@@ -2,7 +2,7 @@
 //! one and need no files. Each gateway issues a short-lived certificate to itself.
 //!
 //! A process that has the secret can create any identity: certificates protect against mistakes, not against malicious
-//! members. Not here: TLS settings (`tls`), the clock (times and seeds are arguments).
+//! members.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -167,7 +167,8 @@ impl MeshCa {
         self.certificate.clone()
     }
 
-    /// Returns whether this authority has signed a certificate. Its dates are not checked, because a link can outlive it.
+    /// Returns whether this authority has signed a certificate. Its dates are not checked, because a link can outlive
+    /// it.
     pub(super) fn has_signed(&self, leaf: &CertificateDer<'_>) -> bool {
         let key = UnparsedPublicKey::new(&ED25519, self.issuer.key().public_key_raw());
         X509Certificate::from_der(leaf).is_ok_and(|(_, leaf)| {

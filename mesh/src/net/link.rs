@@ -1,6 +1,4 @@
 //! An established connection with a peer and its send queues.
-//!
-//! Not here: the tasks that read and write the streams (`streams`), the set of links (`links`).
 
 use std::net::SocketAddr;
 use std::sync::Arc;

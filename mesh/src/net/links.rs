@@ -1,7 +1,7 @@
 //! The links of one replica ID: at most one per peer. Both sides keep the same connection.
 //!
-//! Not here: the tasks of a link (`streams`). All code here runs on the loop. Upholds the transport contract: a frame
-//! is delivered in order, or the link goes down.
+//! All code here runs on the loop. Upholds the transport contract: a frame is delivered in order, or the link goes
+//! down.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -33,13 +33,14 @@ pub(super) struct Links {
     context: Arc<NetContext>,
     links: BTreeMap<ReplicaId, Link>,
     undecided: BTreeMap<ReplicaId, Undecided>,
-    /// Replica IDs that the membership service reports as live, for peers with a link that is established after the report.
+    /// Replica IDs that the membership service reports as live, for peers with a link that is established after the
+    /// report.
     members: BTreeSet<ReplicaId>,
     inputs: VecDeque<Input>,
 }
 
-/// A connection of a peer that already has a settled link. If the existing link still carries traffic, two processes use
-/// the peer's replica ID (P16). Otherwise, the peer has lost that link.
+/// A connection of a peer that already has a settled link. If the existing link still carries traffic, two processes
+/// use the peer's replica ID (P16). Otherwise, the peer has lost that link.
 struct Undecided {
     link: Link,
     is_kept: oneshot::Sender<bool>,

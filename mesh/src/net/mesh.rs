@@ -1,7 +1,6 @@
 //! Handle of a running mesh member, used by request threads.
 //!
-//! Not here: the threads (`watchdog`, `driver`). Upholds I11: no method blocks on the mesh thread, except
-//! [`Mesh::leave`] and [`Mesh::shutdown`].
+//! Upholds I11: no method blocks on the mesh thread, except [`Mesh::leave`] and [`Mesh::shutdown`].
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -189,7 +188,8 @@ impl Mesh {
             .snapshot(shared.current.load().links.load().to_vec())
     }
 
-    /// Returns the addresses of the gateways that keep refusing this one, or that it keeps refusing, each with the cause.
+    /// Returns the addresses of the gateways that keep refusing this one, or that it keeps refusing, each with the
+    /// cause.
     #[must_use]
     pub fn refusals(&self) -> Vec<(SocketAddr, RefusalCause)> {
         let shared = self.shared();
@@ -197,8 +197,8 @@ impl Mesh {
         shared.refusals.current(&links, shared.platform.mono())
     }
 
-    /// Replaces the secrets. New connections use them within 250 ms. A link stays up if its peer presents one of them, and ends
-    /// otherwise. The hash key does not change.
+    /// Replaces the secrets. New connections use them within 250 ms. A link stays up if its peer presents one of them,
+    /// and ends otherwise. The hash key does not change.
     pub fn set_secrets(&self, secrets: Secrets) {
         self.shared().secrets.send_replace(Some(secrets));
     }
@@ -221,8 +221,9 @@ impl Mesh {
         self.owner.advertised
     }
 
-    /// Announces the shutdown to the peers, sends queued frames, closes all links, saves the replica and stops the threads.
-    /// Blocks for at most `timeout` plus half a second. Returns `false` if the shutdown was not complete within `timeout`.
+    /// Announces the shutdown to the peers, sends queued frames, closes all links, saves the replica and stops the
+    /// threads. Blocks for at most `timeout` plus half a second. Returns `false` if the shutdown was not complete
+    /// within `timeout`.
     #[must_use]
     pub fn leave(&self, timeout: Duration) -> bool {
         self.shared().request_stop(Stop::Graceful);

@@ -1,6 +1,4 @@
 //! Snapshot of the driver's counters and links as plain data.
-//!
-//! Not here: counting (`counters`), metric names (the gateway), observations of the node (`observe`).
 
 use crate::class::Class;
 

@@ -1,8 +1,7 @@
 //! The driver: one loop on its own thread that passes events to a [`Node`](crate::node::Node) and carries out the
 //! node's outputs. It makes no protocol decisions.
 //!
-//! Not here: the protocol (`node`), the read index (the gateway). Upholds I11: request threads never wait for the mesh
-//! thread, even if it panics or stalls.
+//! Upholds I11: request threads never wait for the mesh thread, even if it panics or stalls.
 
 mod clock;
 mod config;

@@ -1,6 +1,4 @@
 //! The network of one replica ID: endpoint, background tasks and certificate.
-//!
-//! Not here: the loop (`driver`).
 
 use std::net::SocketAddr;
 use std::sync::Arc;

@@ -1,6 +1,6 @@
 //! A value that the mesh thread builds only if a reader has requested it.
 //!
-//! Not here: the values (`shared`). Readers never wait for the mesh thread, except in [`OnRequest::newer_than`].
+//! Readers never wait for the mesh thread, except in [`OnRequest::newer_than`].
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};

@@ -1,7 +1,6 @@
 //! OS services that the driver uses: clocks, randomness, UDP ports, timers and tasks of QUIC, name resolution.
 //!
 //! Tests replace them with a simulated network in virtual time and run the rest of the driver unchanged.
-//! Not here: decisions of the driver.
 
 use std::fmt;
 use std::io;

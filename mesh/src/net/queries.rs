@@ -1,7 +1,7 @@
 //! Queue of queries for the replica. The mesh thread answers one query per turn, so a turn is extended by at most one
 //! page.
 //!
-//! Not here: queries and pages (`observe`), their creation (`node`). Upholds I9: the queue is bounded.
+//! Upholds I9: the queue is bounded.
 
 use std::time::Duration;
 

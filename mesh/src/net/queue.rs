@@ -1,6 +1,6 @@
 //! Bounded queue of frames for one stream of a link.
 //!
-//! Not here: writing them (`streams`), closing the link if the queue is full (`links`). Upholds I9.
+//! Upholds I9.
 
 use std::collections::VecDeque;
 

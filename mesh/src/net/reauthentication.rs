@@ -1,8 +1,10 @@
-//! Authenticates an established link again when secrets change, so that a rotation closes no link and a revocation does.
+//! Authenticates an established link again when secrets change, so that a rotation closes no link and a revocation
+//! does.
 //!
-//! TLS checks certificates only in the handshake. After each change, a gateway therefore sends a proof of its presented secret on
-//! each link: an HMAC of keying material that is exported from this TLS session for this direction (RFC 8446, section 7.5). A proof
-//! is useless on another link, and cannot be reflected. A link ends when its peer has shown no secret that is still accepted.
+//! TLS checks certificates only in the handshake. After each change, a gateway therefore sends a proof of its presented
+//! secret on each link: an HMAC of keying material that is exported from this TLS session for this direction (RFC 8446,
+//! section 7.5). A proof is useless on another link, and cannot be reflected. A link ends when its peer has shown no
+//! secret that is still accepted.
 
 use std::sync::Arc;
 
@@ -23,8 +25,8 @@ pub(super) const PROOF_STREAM: u8 = 0x80;
 const PROOF_BYTES_MAX: u32 = 64;
 const EXPORTER_LABEL: &[u8] = b"EXPORTER-covey-proof-v1";
 
-/// Sends a proof after each change of the secrets. A link that starts after a change gets one at once, because its handshake
-/// may have used the earlier secrets.
+/// Sends a proof after each change of the secrets. A link that starts after a change gets one at once, because its
+/// handshake may have used the earlier secrets.
 pub(super) async fn send_proofs(
     context: Arc<NetContext>,
     connection: Connection,
@@ -69,7 +71,8 @@ pub(super) async fn enforce(
     mut latest: watch::Receiver<Bytes>,
 ) -> Result<(), FrameError> {
     let mut changes = context.shared.secrets.subscribe();
-    // The last proof that was valid. It replaces the certificate. A peer that presents the next secret too early keeps its link.
+    // The last proof that was valid. It replaces the certificate. A peer that presents the next secret too early keeps
+    // its link.
     let mut proven = None;
     loop {
         let secrets = changes.borrow_and_update().clone();

@@ -1,6 +1,7 @@
 //! [`Refusals`]: the gateways that have recently refused this one, or were refused by it.
 //!
-//! Both sides record each refused attempt, and keep it until the next one is overdue. Upholds I9: strangers cannot make the list grow.
+//! Both sides record each refused attempt, and keep it until the next one is overdue. Upholds I9: strangers cannot make
+//! the list grow.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;

@@ -1,7 +1,5 @@
 //! Sampling of this gateway's own load registers and pending prompts: immediately after a change that follows a quiet
 //! period, every 10 ms while they change, and every 100 ms otherwise.
-//!
-//! Not here: the registers (the host), sending them to peers (`node`).
 
 use std::sync::atomic::{AtomicBool, Ordering, fence};
 

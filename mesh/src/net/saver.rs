@@ -1,8 +1,7 @@
 //! [`Saver`]: saves the replica periodically and at a graceful shutdown. [`restore`] merges the file at the start.
 //!
-//! The mesh thread encodes one section in each turn. Another thread writes it, so a slow disk delays only the file. Upholds I11.
-//!
-//! Not here: the layout of the file (`state_file`), the content of sections (`repair::saved`).
+//! The mesh thread encodes one section in each turn. Another thread writes it, so a slow disk delays only the file.
+//! Upholds I11.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -84,8 +83,8 @@ impl Saver {
         }
     }
 
-    /// Records a change of the replica. The labels of a worker say whether an operator has drained or added it. Traffic restores lost
-    /// coverage, but nothing restores labels, so they are saved early.
+    /// Records a change of the replica. The labels of a worker say whether an operator has drained or added it. Traffic
+    /// restores lost coverage, but nothing restores labels, so they are saved early.
     pub(super) fn record_change(&mut self, change: &Change) {
         let Change::Worker(record) = change else {
             return;
@@ -247,8 +246,8 @@ enum Read {
     End(io::Result<u64>),
 }
 
-/// Merges the saved replica into a node that has had no input. `proceeds` takes the outputs of the node, and is called at
-/// least ten times per second. If it returns `false`, the rest of the file is skipped.
+/// Merges the saved replica into a node that has had no input. `proceeds` takes the outputs of the node, and is called
+/// at least ten times per second. If it returns `false`, the rest of the file is skipped.
 pub(super) fn restore(
     config: &StateConfig,
     shared: &Shared,

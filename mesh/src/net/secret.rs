@@ -1,6 +1,6 @@
 //! The shared secret of the mesh: reading it from a file, and keys derived from it.
 //!
-//! Not here: certificates (`identity`). Keys are not stretched, so short secrets are rejected.
+//! Keys are not stretched, so short secrets are rejected.
 
 use std::fs::File;
 use std::io::{self, Read};
@@ -14,7 +14,8 @@ use ring::hkdf::{HKDF_SHA256, Salt};
 pub const SECRET_BYTES_MIN: usize = 32;
 /// Largest size of a secret file. A larger file is probably a different one.
 pub const SECRET_BYTES_MAX: usize = 4_096;
-/// Largest number of secrets that a gateway accepts in addition to its own. Each costs a signature check in a handshake.
+/// Largest number of secrets that a gateway accepts in addition to its own. Each costs a signature check in a
+/// handshake.
 pub const ACCEPTED_SECRETS_MAX: usize = 4;
 
 const HASH_KEY_PURPOSE: &[u8] = b"covey/hash-key/v1";
@@ -139,7 +140,8 @@ pub fn derive_hash_key(secret: &[u8]) -> HashKey {
     HashKey::new(derive(secret, HASH_KEY_PURPOSE, &[]))
 }
 
-/// Returns the key of [`derive_hash_key`] as 64 hex digits. With them in a key file, the secret can change and the key stays.
+/// Returns the key of [`derive_hash_key`] as 64 hex digits. With them in a key file, the secret can change and the key
+/// stays.
 #[must_use]
 pub fn hash_key_text(secret: &[u8]) -> String {
     let key = derive(secret, HASH_KEY_PURPOSE, &[]);

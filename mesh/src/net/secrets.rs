@@ -1,6 +1,4 @@
 //! [`Secrets`]: the secret that a gateway presents, and those that it also accepts during a rotation.
-//!
-//! Not here: files (`secret`), the effect of a change on established links (`reauthentication`).
 
 use std::sync::Arc;
 

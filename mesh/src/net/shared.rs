@@ -1,7 +1,7 @@
 //! State shared by request threads, the watchdog and the mesh thread.
 //!
-//! Not here: the public handle (`mesh`). Upholds I11: nothing here waits for the mesh thread, except
-//! [`Shared::wait_stopped`], and I9: the command queue is bounded.
+//! Upholds I11: nothing here waits for the mesh thread, except [`Shared::wait_stopped`], and I9: the command queue is
+//! bounded.
 
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};

@@ -1,6 +1,4 @@
 //! Start of a mesh member. All errors that an operator can cause are detected before a thread is started.
-//!
-//! Not here: the threads (`watchdog`, `driver`).
 
 use std::net::SocketAddr;
 use std::sync::Arc;

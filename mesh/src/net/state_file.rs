@@ -1,10 +1,10 @@
 //! The file of a saved replica, and its replacement in one step.
 //!
-//! Layout: [`MAGIC`], then records, then the XXH3-128 checksum of everything before it. A record is its length (32 bits, little
-//! endian) and its bytes. The first record is the [`Header`], the others are sections, and an empty one ends them.
+//! Layout: [`MAGIC`], then records, then the XXH3-128 checksum of everything before it. A record is its length (32
+//! bits, little endian) and its bytes. The first record is the [`Header`], the others are sections, and an empty one
+//! ends them.
 //!
 //! The checksum detects damage. It does not authenticate: the directory is trusted like a member of the mesh.
-//! Not here: the content of sections (`repair::saved`), threads (`saver`).
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, BufReader, BufWriter, Read, Seek, Write};
@@ -23,7 +23,8 @@ const MAGIC: &[u8] = b"covey replica 1\n";
 /// An older file is ignored, in milliseconds. The mesh may have lost its state since then, and have counted the
 /// incarnations again. Higher counters in the file would then replace newer coverage.
 const AGE_MS_MAX: u64 = 24 * 3_600_000;
-/// Written bytes after which the file is flushed, because unwritten pages count towards the memory limit of a container.
+/// Written bytes after which the file is flushed, because unwritten pages count towards the memory limit of a
+/// container.
 const UNSYNCED_BYTES_MAX: usize = 32 << 20;
 
 /// The origin of a file.
@@ -140,7 +141,8 @@ pub(super) struct SectionReader {
 }
 
 impl SectionReader {
-    /// Opens a file and checks all of it, so that no part of a damaged file is used. `progress` is called for each record.
+    /// Opens a file and checks all of it, so that no part of a damaged file is used. `progress` is called for each
+    /// record.
     ///
     /// # Errors
     /// The text of the error is the reason for ignoring the file.
@@ -209,7 +211,8 @@ pub(super) fn check_dir(dir: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// Returns the options for a file that only its owner can read: it has the addresses of workers and the hashes of prompts.
+/// Returns the options for a file that only its owner can read: it has the addresses of workers and the hashes of
+/// prompts.
 fn private() -> OpenOptions {
     let mut options = OpenOptions::new();
     #[cfg(unix)]

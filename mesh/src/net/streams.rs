@@ -1,7 +1,6 @@
 //! The streams of a link: one per traffic class and direction, the proofs of secrets, and the membership stream.
 //!
-//! Not here: hellos (`handshake`), the format of streams (`framing`), the content of frames (`node`). A stream that
-//! fails closes the whole link, so no frame is lost silently.
+//! A stream that fails closes the whole link, so no frame is lost silently.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU8, Ordering};

@@ -1,6 +1,4 @@
 //! Limits log lines about a connection problem to one per minute, address and reason.
-//!
-//! Not here: counting, which is not limited (`counters`).
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;

@@ -1,9 +1,9 @@
 //! TLS settings: version 1.3 only, certificates of the mesh's authority on both sides, no resumption, no early data.
 //! The cryptography provider is set explicitly, independent of the process default.
 //!
-//! The application protocols (ALPN) are one for each wire version, newest first, each with the ID of the hash key. TLS thus selects
-//! the highest common version. With a last protocol, two members without a common one can complete the handshake and report the
-//! difference. Otherwise, the failure would look like a wrong secret. Not here: QUIC settings (`transport`), identities (`identity`).
+//! The application protocols (ALPN) are one for each wire version, newest first, each with the ID of the hash key. TLS
+//! thus selects the highest common version. With a last protocol, two members without a common one can complete the
+//! handshake and report the difference. Otherwise, the failure would look like a wrong secret.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -48,7 +48,8 @@ pub(super) struct Tls {
 }
 
 impl Tls {
-    /// Issues a certificate at the time `now`, and creates the settings. An error indicates a bug or a limit of the TLS library; its text is for the log.
+    /// Issues a certificate at the time `now`, and creates the settings. An error indicates a bug or a limit of the TLS
+    /// library; its text is for the log.
     pub(super) fn new(
         secrets: &Secrets,
         identity: &Identity,

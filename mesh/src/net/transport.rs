@@ -1,7 +1,6 @@
 //! QUIC endpoints: the limits of a connection and the meaning of close codes.
 //!
-//! Not here: TLS (`tls`), streams (`streams`, `framing`). Upholds I9: windows, streams, buffers and handshakes are
-//! bounded.
+//! Upholds I9: windows, streams, buffers and handshakes are bounded.
 
 use std::io;
 use std::net::{IpAddr, SocketAddr};
@@ -34,7 +33,8 @@ pub(super) const HANDSHAKES_UNPROVEN_MAX: usize = 16;
 const IDLE: Duration = Duration::from_secs(3);
 const KEEP_ALIVE: Duration = Duration::from_secs(1);
 const INITIAL_RTT: Duration = Duration::from_millis(10);
-/// One stream per class, one for proofs of secrets, and one more, so that a second stream of a class is received and rejected.
+/// One stream per class, one for proofs of secrets, and one more, so that a second stream of a class is received and
+/// rejected.
 const UNI_STREAMS: u32 = 5;
 /// The membership stream.
 const BI_STREAMS: u32 = 1;
@@ -84,8 +84,9 @@ impl CloseCode {
 
 /// Creates an endpoint. Must be called on the mesh runtime.
 ///
-/// Connection ids and reset tokens are derived from the secret and the gateway's name. Packets for an earlier replica ID are
-/// therefore answered with a valid reset, and the peer detects the restart immediately instead of after [`IDLE`].
+/// Connection ids and reset tokens are derived from the secret and the gateway's name. Packets for an earlier replica
+/// ID are therefore answered with a valid reset, and the peer detects the restart immediately instead of after
+/// [`IDLE`].
 pub(super) fn endpoint(
     socket: Arc<dyn AsyncUdpSocket>,
     platform: &dyn Platform,

@@ -1,6 +1,4 @@
 //! The UDP port of a gateway.
-//!
-//! Not here: QUIC endpoints on it (`transport`).
 
 use std::fmt;
 use std::io;

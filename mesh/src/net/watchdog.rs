@@ -1,8 +1,8 @@
 //! The watchdog thread. It starts the mesh thread and replaces it after a panic or a stall. The new thread starts with
 //! a new replica ID, the saved replica or an empty one, and a new host.
 //!
-//! Not here: the loop of the mesh thread (`driver`). Upholds I11: a stalled thread is never waited for. It detects that
-//! it was replaced and ends without publishing anything.
+//! Upholds I11: a stalled thread is never waited for. It detects that it was replaced and ends without publishing
+//! anything.
 
 use std::any::Any;
 use std::io;

@@ -1,7 +1,6 @@
 //! [`WireVersions`]: the range of wire versions that a gateway can use.
 //!
-//! Each certificate states it, so two gateways without a common version can both report both ranges. Not here: the selection
-//! of a link's version (`tls`).
+//! Each certificate states it, so two gateways without a common version can both report both ranges.
 
 use std::fmt;
 

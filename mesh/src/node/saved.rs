@@ -1,12 +1,12 @@
 //! Warm restart: a saved replica is a repair session whose donor is the gateway's previous process.
 //!
-//! A node saves its replica in sections, and continues to apply ops between them. Each section contains the changes of the
-//! vector. The next process is dirty from the first section that it merges (P4), and adopts the first vector after the last
-//! one. Its vector therefore describes its state, and gateways that saved at different times find their differences as
-//! they do after a partition.
+//! A node saves its replica in sections, and continues to apply ops between them. Each section contains the changes of
+//! the vector. The next process is dirty from the first section that it merges (P4), and adopts the first vector after
+//! the last one. Its vector therefore describes its state, and gateways that saved at different times find their
+//! differences as they do after a partition.
 //!
 //! Feeds are not saved: they may be far behind after a restart, and subscribers read them from the engines again.
-//! Not here: the file (`net::state_file`). Upholds I1.
+//! Upholds I1.
 
 use std::collections::BTreeMap;
 
@@ -69,7 +69,8 @@ pub enum RestoreError {
 }
 
 impl Node {
-    /// Starts to save the replica. Returns `None` while the node is joining, because an earlier file may be more complete.
+    /// Starts to save the replica. Returns `None` while the node is joining, because an earlier file may be more
+    /// complete.
     #[must_use]
     pub fn start_save(&self) -> Option<Save> {
         self.repair.has_joined().then_some(Save {
@@ -80,8 +81,8 @@ impl Node {
         })
     }
 
-    /// Returns the next section. It has the size of a repair reply, plus that of its last worker. Returns `None` if the node
-    /// has taken a new replica ID: it may have discarded its replica, so the earlier sections must not be used.
+    /// Returns the next section. It has the size of a repair reply, plus that of its last worker. Returns `None` if the
+    /// node has taken a new replica ID: it may have discarded its replica, so the earlier sections must not be used.
     pub fn save_section(&self, save: &mut Save) -> Option<Vec<u8>> {
         if save.replica_id != self.ctx.replica_id {
             return None;

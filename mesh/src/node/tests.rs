@@ -1,7 +1,7 @@
 //! Tests of the node by hazard: two or three nodes in virtual time.
 //!
 //! Here: the harness. Links are reliable and ordered per traffic class, and frames take a millisecond. A test can
-//! inspect frames, delay them, or cut links. Not here: sockets, random faults (the simulator).
+//! inspect frames, delay them, or cut links.
 
 mod budgets;
 mod cleared;

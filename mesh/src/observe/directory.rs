@@ -1,6 +1,7 @@
-//! Gateways that this node or its peers have received reports about, by name, so that an unreachable gateway stays visible.
+//! Gateways that this node or its peers have received reports about, by name, so that an unreachable gateway stays
+//! visible.
 //!
-//! Not here: linked peers (`members`). Upholds I9: a gateway is removed after some time without reports.
+//! Upholds I9: a gateway is removed after some time without reports.
 
 use std::collections::BTreeMap;
 
@@ -11,8 +12,8 @@ use crate::limits::{GONE_MAX, GONE_MS};
 use crate::members::Members;
 use crate::observe::summary::PeerSeen;
 
-/// Reports with a smaller difference between their times describe the same exchange, in milliseconds. Each report adds the delay of its link, and
-/// reports circulate, so a gateway that is gone would otherwise never grow old.
+/// Reports with a smaller difference between their times describe the same exchange, in milliseconds. Each report adds
+/// the delay of its link, and reports circulate, so a gateway that is gone would otherwise never grow old.
 const SAME_MS: i64 = 500;
 
 /// A gateway.
@@ -20,8 +21,8 @@ const SAME_MS: i64 = 500;
 pub(crate) struct KnownGateway {
     /// Its current replica ID; `None` if only other gateways reported it.
     pub(crate) replica_id: Option<ReplicaId>,
-    /// Monotonic time of its last exchange, received directly or by another gateway, in milliseconds. It is negative if that was
-    /// before this process started.
+    /// Monotonic time of its last exchange, received directly or by another gateway, in milliseconds. It is negative if
+    /// that was before this process started.
     seen_ms: i64,
     /// Whether it shut down gracefully.
     pub(crate) left: bool,
@@ -45,8 +46,8 @@ pub(crate) struct Directory {
 }
 
 impl Directory {
-    /// Records an exchange that `members` has seen. A name stands for its newest replica ID that stays in the mesh. That can be an
-    /// earlier one: two gateways shared the name, or the gateway restarted with an earlier clock.
+    /// Records an exchange that `members` has seen. A name stands for its newest replica ID that stays in the mesh.
+    /// That can be an earlier one: two gateways shared the name, or the gateway restarted with an earlier clock.
     pub(crate) fn on_exchange(&mut self, now: MonoTime, members: &Members, from: ReplicaId) {
         let Some(name) = members.get(from).and_then(|peer| peer.name.as_ref()) else {
             return;
@@ -123,7 +124,8 @@ mod tests {
     use super::*;
     use crate::observe::status::PeerStatus;
 
-    /// Hazard: each new gateway reports all dead ones as seen at its start. They then seem to have died together, and are never forgotten.
+    /// Hazard: each new gateway reports all dead ones as seen at its start. They then seem to have died together, and
+    /// are never forgotten.
     #[test]
     fn an_exchange_from_before_the_start_keeps_its_age() {
         let seen = PeerSeen::from(PeerStatus {

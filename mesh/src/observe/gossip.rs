@@ -3,8 +3,7 @@
 //! A summary is also sent shortly after links or the phase have changed. It describes 32 workers,
 //! in round robin. With 64 gateways, summaries take about 2 kB per peer and second.
 //!
-//! Not here: creating a summary (`report`), its content (`summary`). A lost or wrong summary changes what operators see and nothing
-//! else.
+//! A lost or wrong summary changes what operators see and nothing else.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -50,7 +49,8 @@ pub(crate) struct Observer {
 }
 
 impl Observer {
-    /// Returns whether a summary is due. Changes in a mesh and their recipients both grow with its size, so large meshes send more of them together.
+    /// Returns whether a summary is due. Changes in a mesh and their recipients both grow with its size, so large
+    /// meshes send more of them together.
     pub(crate) fn is_due(&self, now: MonoTime, groups: u64) -> bool {
         self.summary_at <= now
             || (self.has_changes && now >= self.last_at.plus_ms(MAINTENANCE_MS * groups * groups))
@@ -79,8 +79,8 @@ impl Observer {
         }
     }
 
-    /// Splits feeds into pages. All pages are sent once a second; summaries in between contain the latest changes. A page that is not
-    /// full shows that there are no other feeds.
+    /// Splits feeds into pages. All pages are sent once a second; summaries in between contain the latest changes. A
+    /// page that is not full shows that there are no other feeds.
     fn pages(&mut self, now: MonoTime, feeds: Vec<FeedSeen>) -> Vec<Vec<FeedSeen>> {
         if feeds.len() < SUMMARY_FEEDS {
             return vec![feeds];

@@ -1,9 +1,9 @@
 //! Queries for the state of a replica and their replies, in pages, as plain data for the admin port and `covey diff`.
 //!
-//! A page shows one moment. Each page carries the vector of that moment, so that a reader of several pages can determine
-//! which ops they contain. Pages contain names and keyed hashes only; prompts cannot be derived from them.
+//! A page shows one moment. Each page carries the vector of that moment, so that a reader of several pages can
+//! determine which ops they contain. Pages contain names and keyed hashes only; prompts cannot be derived from them.
 //!
-//! Not here: creating pages (`observe::pages`), passing a query to the mesh thread (`net`). Upholds I9 (pages are bounded).
+//! Upholds I9 (pages are bounded).
 
 use covey_crdt::id::{ReplicaId, WorkerId};
 use covey_crdt::timestamp::{Hlc, Rank, Timestamp};

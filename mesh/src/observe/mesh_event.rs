@@ -1,6 +1,4 @@
 //! Observations of a node as typed values. The host converts them to metrics and log lines; tests assert on the values.
-//!
-//! Not here: names of metrics (the gateway).
 
 use covey_crdt::id::{GatewayName, ReplicaId, WorkerId};
 use serde::{Deserialize, Serialize};

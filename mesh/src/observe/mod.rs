@@ -1,6 +1,5 @@
-//! Data for operators: mesh events, status, summaries of all gateways, and pages of the replica. The protocol makes no decision from it.
-//!
-//! Not here: display and metrics (the gateway).
+//! Data for operators: mesh events, status, summaries of all gateways, and pages of the replica. The protocol makes no
+//! decision from it.
 
 pub(crate) mod directory;
 pub(crate) mod gossip;

@@ -1,6 +1,6 @@
 //! Creating pages of a replica for queries, with bounded work per page.
 //!
-//! Not here: the types (`inspection`). Nothing here changes the node.
+//! Nothing here changes the node.
 
 use std::collections::BTreeMap;
 

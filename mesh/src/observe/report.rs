@@ -1,6 +1,4 @@
 //! Creating status, summary and view from the components of a node. Nothing is created without a request.
-//!
-//! Not here: the types (`status`, `summary`), sending summaries (`gossip`).
 
 use std::sync::Arc;
 

@@ -1,7 +1,7 @@
 //! [`Reported`]: the rows of one gateway about workers or feeds in a view of the mesh.
 //!
-//! A view shares the pages in which the rows arrived. With 64 gateways and 2,000 workers, the mesh thread would otherwise copy
-//! 128,000 rows for each view. Upholds I12: each row has its age.
+//! A view shares the pages in which the rows arrived. With 64 gateways and 2,000 workers, the mesh thread would
+//! otherwise copy 128,000 rows for each view. Upholds I12: each row has its age.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -40,7 +40,8 @@ pub struct RoutingStats {
 }
 
 impl RoutingStats {
-    /// Returns whether all lists, texts and numbers are within their limits. Readers can add such numbers up without overflow.
+    /// Returns whether all lists, texts and numbers are within their limits. Readers can add such numbers up without
+    /// overflow.
     #[must_use]
     pub fn is_valid(&self) -> bool {
         let sums = [
@@ -90,7 +91,8 @@ pub struct ModelStats {
     pub shadow_prompt_tokens: u64,
     /// The part of `shadow_prompt_tokens` that was predicted to be cached at the selected workers.
     pub shadow_selected_tokens: u64,
-    /// The part of `shadow_prompt_tokens` that was predicted to be cached at the workers that the mesh would have selected.
+    /// The part of `shadow_prompt_tokens` that was predicted to be cached at the workers that the mesh would have
+    /// selected.
     pub shadow_mesh_tokens: u64,
 }
 

@@ -1,7 +1,7 @@
 //! [`Rows`]: what the recent summaries of one peer have reported about workers or feeds.
 //!
-//! Summaries arrive from every peer each second, and are read far less often. So rows stay in the pages in which they arrive, and the reader
-//! finds the last one of each worker. Upholds I9 and I12: rows are bounded, and have their ages.
+//! Summaries arrive from every peer each second, and are read far less often. So rows stay in the pages in which they
+//! arrive, and the reader finds the last one of each worker. Upholds I9 and I12: rows are bounded, and have their ages.
 
 use std::collections::VecDeque;
 use std::sync::Arc;

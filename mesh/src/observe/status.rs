@@ -1,6 +1,6 @@
 //! Status of a node and its peers as plain data, for `/mesh`, `covey status`, metrics and tests.
 //!
-//! Not here: a verdict over several gateways (the reader derives it). Upholds I12: unknown values are `None`, never a default.
+//! Upholds I12: unknown values are `None`, never a default.
 
 use serde::{Deserialize, Serialize};
 
@@ -90,8 +90,8 @@ pub struct PeerStatus {
     pub offset_ms: Option<i64>,
 }
 
-/// Time after which a linked peer counts as unreachable, in milliseconds. Exchanges take place every 250 ms, and some of them are late on a
-/// busy machine.
+/// Time after which a linked peer counts as unreachable, in milliseconds. Exchanges take place every 250 ms, and some
+/// of them are late on a busy machine.
 pub const LAST_SEEN_MS_MAX: u64 = 1_200;
 
 impl PeerStatus {

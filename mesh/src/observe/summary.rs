@@ -1,7 +1,7 @@
-//! Summaries: plain numbers that each gateway sends to its peers once a second, so that any gateway can report the state
-//! of the whole mesh. The protocol makes no decision from them.
+//! Summaries: plain numbers that each gateway sends to its peers once a second, so that any gateway can report the
+//! state of the whole mesh. The protocol makes no decision from them.
 //!
-//! Not here: sending them (`observe::gossip`), display (the gateway). Upholds I12: unknown values are `None`.
+//! Upholds I12: unknown values are `None`.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -240,7 +240,8 @@ impl Summary {
             && self.routing.iter().all(RoutingStats::is_valid)
     }
 
-    /// Returns all numbers except hashes and those of the host. Each is bounded, so that readers can add them up without overflow.
+    /// Returns all numbers except hashes and those of the host. Each is bounded, so that readers can add them up
+    /// without overflow.
     fn numbers(&self) -> impl Iterator<Item = u64> + '_ {
         let ReplicaCounts {
             ops_applied,

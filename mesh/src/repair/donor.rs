@@ -1,8 +1,9 @@
-//! The donor's side of repair sessions: replies from its own state, to few receivers at the same time and within a byte budget.
+//! The donor's side of repair sessions: replies from its own state, to few receivers at the same time and within a byte
+//! budget.
 //!
 //! A donor stores only a permit per receiver. Requests contain everything else.
 //!
-//! Not here: the receiver's side (`repair`), the replies' content (`covey_crdt::repair`). Upholds P5 and I9.
+//! Upholds P5 and I9.
 
 use std::collections::BTreeMap;
 
@@ -96,8 +97,8 @@ impl Donor {
 }
 
 impl Repair {
-    /// Handles the end of a receiver's session. Exchanges then repeat the positions of all feeds: the receiver ignored those of
-    /// workers that it considered removed, and the session can have added such workers again.
+    /// Handles the end of a receiver's session. Exchanges then repeat the positions of all feeds: the receiver ignored
+    /// those of workers that it considered removed, and the session can have added such workers again.
     pub(crate) fn on_end(&mut self, members: &mut Members, from: ReplicaId, end: &RepairEnd) {
         self.donor.end(from, end.session);
         if let Some(peer) = members.peers.get_mut(&from) {

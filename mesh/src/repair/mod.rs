@@ -1,18 +1,17 @@
 //! Repair sessions and the phase of the replica: joining, clean, dirty (P4-P6, P13, R7).
 //!
-//! A session transfers the state that one donor has and this replica does not. The replica is dirty from the first merged reply,
-//! adopts the donor's first vector after the last one, and is clean again when its own vector reaches every position that a
-//! merged reply named. If an op was lost with its writer, the replica stops waiting after a while (P6).
+//! A session transfers the state that one donor has and this replica does not. The replica is dirty from the first
+//! merged reply, adopts the donor's first vector after the last one, and is clean again when its own vector reaches
+//! every position that a merged reply named. If an op was lost with its writer, the replica stops waiting after a while
+//! (P6).
 //!
-//! Adopting the first vector is exact: state that was equal when it was compared contained at least the ops of that vector, state
-//! that differed was sent, and both only grow.
+//! Adopting the first vector is exact: state that was equal when it was compared contained at least the ops of that
+//! vector, state that differed was sent, and both only grow.
 //!
 //! A session starts if ops are no longer retained, if digests differ at equal vectors (once for
 //! each digest), if chain content cannot be fetched, and once a minute with a random
 //! peer (anti-entropy, P13). After a session, the donor's next exchange repeats the positions of
 //! all feeds, because the receiver ignored those of workers that it considered removed.
-//!
-//! Not here: the donor's side (`donor`), deferrals and timeouts (`interruptions`), warm restarts (`saved`), comparing state (`covey_crdt::repair`).
 
 mod donor;
 mod session;
@@ -109,8 +108,8 @@ impl Repair {
         }
     }
 
-    /// Starts a session with a peer that has another digest. A state that was merged is not fetched again, from any peer: that
-    /// peer is the one that misses something, and it may be unable to fetch it for a while.
+    /// Starts a session with a peer that has another digest. A state that was merged is not fetched again, from any
+    /// peer: that peer is the one that misses something, and it may be unable to fetch it for a while.
     pub(crate) fn on_mismatch(
         &mut self,
         ctx: &mut Context,
@@ -449,7 +448,8 @@ impl Repair {
             return;
         };
         let avoid_ms = if why == AbortReason::FutureTimestamp {
-            // The receiver tries again until its clock has caught up. If it kept its permit, others would wait as long (I10).
+            // The receiver tries again until its clock has caught up. If it kept its permit, others would wait as long
+            // (I10).
             let end = RepairEnd {
                 session: session.id,
             };
@@ -484,7 +484,8 @@ impl Repair {
             None => {
                 session.count_overdue(ctx.now, logs, members);
                 if session.overdue_ms >= self.overdue_ms_max {
-                    // The limit doubles, so that a session also ends if all donors are slow, or only this one has the state.
+                    // The limit doubles, so that a session also ends if all donors are slow, or only this one has the
+                    // state.
                     self.overdue_ms_max = self.overdue_ms_max.saturating_mul(2);
                     // Ops are pulled from their writer, so the next session would return to this donor.
                     if let Some(donor) = members.peers.get_mut(&session.donor) {

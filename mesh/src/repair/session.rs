@@ -1,6 +1,4 @@
 //! State of one repair session at its receiver.
-//!
-//! Not here: decisions (`repair`), the request and reply contents (`covey_crdt::repair`).
 
 use std::collections::BTreeMap;
 
@@ -90,8 +88,8 @@ impl Session {
         self.progress_at = now;
     }
 
-    /// Adds one maintenance period to the overdue time if another donor would have replied by now. A donor that stalls most
-    /// of the time can answer each request within the timeout, and still delay the session by minutes (I10).
+    /// Adds one maintenance period to the overdue time if another donor would have replied by now. A donor that stalls
+    /// most of the time can answer each request within the timeout, and still delay the session by minutes (I10).
     pub(super) fn count_overdue(&mut self, now: MonoTime, logs: &Logs, members: &Members) {
         let waited_ms = now.since_ms(self.progress_at);
         let donors = members.donors(now).into_iter();

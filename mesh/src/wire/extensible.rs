@@ -1,7 +1,8 @@
 //! [`Extensible`]: a deserializer that skips the fields that a later wire version has appended to a struct, at any depth.
 //!
 //! rmp-serde writes a struct as an array and rejects an array that its reader does not consume. Field names would allow
-//! unknown fields, but would triple the size of small frames. The opposite case, a missing last field, is `#[serde(default)]`.
+//! unknown fields, but would triple the size of small frames. The opposite case, a missing last field, is
+//! `#[serde(default)]`.
 
 use std::fmt;
 

@@ -1,7 +1,7 @@
-//! Continuous batching in virtual time. In each step, every decoding request gets one token. Prefills share the rate of the engine in the order
-//! of their arrival, in chunks.
+//! Continuous batching in virtual time. In each step, every decoding request gets one token. Prefills share the rate of
+//! the engine in the order of their arrival, in chunks.
 //!
-//! Not here: a clock, the length of a step (`timing`). Upholds: equal calls give equal events, and an idle engine computes no step.
+//! Upholds: equal calls give equal events, and an idle engine computes no step.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -22,8 +22,8 @@ use super::stats::{Backlog, Stats};
 use super::timing::StepTimer;
 use super::upcoming::Upcoming;
 
-/// An engine. Call [`step`](Self::step) at [`next_deadline`](Self::next_deadline). After each call, read all events with
-/// [`poll_event`](Self::poll_event) and [`poll_kv`](Self::poll_kv).
+/// An engine. Call [`step`](Self::step) at [`next_deadline`](Self::next_deadline). After each call, read all events
+/// with [`poll_event`](Self::poll_event) and [`poll_kv`](Self::poll_kv).
 #[derive(Clone, Debug)]
 pub struct Engine {
     config: EngineConfig,
@@ -35,7 +35,8 @@ pub struct Engine {
     running: Vec<Sequence>,
     waiting: VecDeque<Sequence>,
     upcoming: Upcoming,
-    /// The [`BlockPool::relief`] below which the first waiting request does not fit. This saves a lookup of its prompt in each step.
+    /// The [`BlockPool::relief`] below which the first waiting request does not fit. This saves a lookup of its prompt
+    /// in each step.
     relief_wanted: u64,
     /// End of the current step.
     step_ends: Option<MonoTime>,
@@ -96,7 +97,8 @@ impl Engine {
         &self.pool
     }
 
-    /// Returns the tier, the group and the content of all cached blocks, including copies and those of the current step.
+    /// Returns the tier, the group and the content of all cached blocks, including copies and those of the current
+    /// step.
     pub fn contents(&self) -> impl Iterator<Item = (Tier, u32, &Arc<BlockContent>)> {
         kv::contents(&self.pool, &self.host)
     }
@@ -121,8 +123,8 @@ impl Engine {
         self.backlog
     }
 
-    /// Returns the prefix that a job would reuse if it were submitted now and nothing were evicted. Blocks that earlier requests are
-    /// going to compute count as blocks on the device.
+    /// Returns the prefix that a job would reuse if it were submitted now and nothing were evicted. Blocks that earlier
+    /// requests are going to compute count as blocks on the device.
     #[must_use]
     pub fn hit(&self, job: &Job) -> Hit {
         self.expected_hit(&job.blocks(self.config.block_tokens), job.prompt_tokens())
@@ -176,17 +178,19 @@ impl Engine {
         self.truth.take()
     }
 
-    /// Clears the device, but not host memory, like vLLM's `reset_prefix_cache`. The next batch reports it. During a step or while a block is in use, nothing
-    /// changes and the result is `false`.
+    /// Clears the device, but not host memory, like vLLM's `reset_prefix_cache`. The next batch reports it. During a
+    /// step or while a block is in use, nothing changes and the result is `false`.
     pub fn reset_cache(&mut self, now: MonoTime) -> bool {
         self.step(now);
         self.step_ends.is_none() && self.kv.reset(&mut self.pool, &self.host)
     }
 
-    /// Adds a request to the queue. An idle engine starts a step immediately. A busy one continues its current step first.
+    /// Adds a request to the queue. An idle engine starts a step immediately. A busy one continues its current step
+    /// first.
     ///
     /// # Errors
-    /// If too many requests are waiting, or if the request does not fit into the cache and the engine rejects such requests.
+    /// If too many requests are waiting, or if the request does not fit into the cache and the engine rejects such
+    /// requests.
     pub fn submit(&mut self, now: MonoTime, id: RequestId, job: Job) -> Result<(), Reject> {
         self.step(now);
         let (prompt_tokens, output_tokens) = (job.prompt_tokens(), job.output_tokens());
@@ -354,8 +358,8 @@ impl Engine {
         }
     }
 
-    /// Allocates and fills the blocks for the next `tokens` tokens of a running request. If none are free, the latest requests are
-    /// preempted. Returns `false` if this affects the request itself.
+    /// Allocates and fills the blocks for the next `tokens` tokens of a running request. If none are free, the latest
+    /// requests are preempted. Returns `false` if this affects the request itself.
     fn schedule(&mut self, index: usize, tokens: u32) -> bool {
         while let Some(request) = self.running.get_mut(index) {
             if request.grow(&mut self.pool, tokens) {

@@ -9,7 +9,8 @@ pub(crate) const MICRO: u64 = 1_000_000;
 /// Configuration of an engine.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct EngineConfig {
-    /// Size of the KV cache in tokens. It has at least one block. All groups share it, and a block belongs to one group.
+    /// Size of the KV cache in tokens. It has at least one block. All groups share it, and a block belongs to one
+    /// group.
     pub cache_tokens: u64,
     /// Tokens per block, at least 1.
     pub block_tokens: u32,
@@ -37,7 +38,8 @@ pub struct EngineConfig {
     pub waiting_max: usize,
     /// Seed of the hashes of blocks.
     pub hash_seed: u64,
-    /// Whether a request that is longer than the cache is rejected. Otherwise only its start gets blocks, and the rest only takes time.
+    /// Whether a request that is longer than the cache is rejected. Otherwise only its start gets blocks, and the rest
+    /// only takes time.
     pub rejects_long_requests: bool,
     /// Whether the engine publishes KV events.
     pub has_events: bool,

@@ -1,7 +1,7 @@
 //! The content of a cache: token IDs in chained blocks.
 //!
-//! Without a tokenizer, four bytes of UTF-8 are one token (R12). Therefore sizes in tokens are equal here and at a gateway. Not here:
-//! cached blocks (`pool`), hashes in events (`kv`).
+//! Without a tokenizer, four bytes of UTF-8 are one token (R12). Therefore sizes in tokens are equal here and at a
+//! gateway.
 
 use std::sync::Arc;
 
@@ -95,7 +95,8 @@ pub fn text_tokens(text: &[u8]) -> Vec<u32> {
     text.chunks(TOKEN_BYTES).map(token).collect()
 }
 
-/// Returns the full blocks of a sequence of tokens, root first. Sequences with different salts have no common blocks. An empty salt is none.
+/// Returns the full blocks of a sequence of tokens, root first. Sequences with different salts have no common blocks.
+/// An empty salt is none.
 #[must_use]
 pub fn chain(salt: &str, tokens: &[u32], block_tokens: u32) -> Vec<Arc<BlockContent>> {
     let mut before = xxh3_128(salt.as_bytes());

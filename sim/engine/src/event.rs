@@ -1,6 +1,4 @@
 //! Events of requests and reasons for rejecting them.
-//!
-//! Not here: events of the cache (`kv`).
 
 use std::fmt;
 
@@ -13,7 +11,8 @@ pub enum Event {
     Admitted {
         /// The request.
         id: RequestId,
-        /// Cached prompt tokens: whole blocks on the device, fewer than the prompt has, and those loaded from host memory.
+        /// Cached prompt tokens: whole blocks on the device, fewer than the prompt has, and those loaded from host
+        /// memory.
         cached_tokens: u32,
     },
     /// A token was generated.

@@ -1,7 +1,7 @@
 //! Attention groups: layers of a model with one kind of cache, and the blocks that each kind needs and retains.
 //!
-//! The rules are those of vLLM's [cache managers] with their defaults: sparse retention (`prefix_cache_retention_interval = 0`), and
-//! recurrent states in the mode `align`. Not here: the prefix that all groups accept (`hit`).
+//! The rules are those of vLLM's [cache managers] with their defaults: sparse retention
+//! (`prefix_cache_retention_interval = 0`), and recurrent states in the mode `align`.
 //!
 //! [cache managers]: https://github.com/vllm-project/vllm/blob/v0.32.0/vllm/v1/core/single_type_kv_cache_manager.py
 
@@ -42,7 +42,8 @@ impl Group {
             && index >= self.skipped_blocks(prefix_blocks * block_tokens, block_tokens)
     }
 
-    /// Returns the most blocks that a request of `blocks` holds at one time, if a step computes at most `chunk_tokens` of it.
+    /// Returns the most blocks that a request of `blocks` holds at one time, if a step computes at most `chunk_tokens`
+    /// of it.
     pub(crate) fn blocks_max(self, blocks: u64, chunk_tokens: u64, block_tokens: u32) -> u64 {
         match self {
             Self::Full => blocks,

@@ -9,7 +9,8 @@ pub(crate) type FastMap<K, V> = HashMap<K, V, BuildHasherDefault<FastHasher>>;
 /// 2^64 divided by the golden ratio.
 const MULTIPLIER: u128 = 0x9E37_79B9_7F4A_7C15;
 
-/// Mixes each word with one multiplication. Both halves of the product are used, because traces number their blocks in sequence.
+/// Mixes each word with one multiplication. Both halves of the product are used, because traces number their blocks in
+/// sequence.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct FastHasher(u64);
 

@@ -1,7 +1,7 @@
 //! The prefix of a prompt that an engine reuses: first from the device, then from host memory.
 //!
-//! This follows vLLM's [coordinator] and its [offloading connector] step by step, block by block. It shares no code with the gateway's
-//! index, because it is the reference for the index (I8). Not here: the allocation of the blocks (`request`).
+//! This follows vLLM's [coordinator] and its [offloading connector] step by step, block by block. It shares no code
+//! with the gateway's index, because it is the reference for the index (I8).
 //!
 //! [coordinator]: https://github.com/vllm-project/vllm/blob/v0.32.0/vllm/v1/core/kv_cache_coordinator.py
 //! [offloading connector]: https://github.com/vllm-project/vllm/blob/v0.32.0/vllm/distributed/kv_transfer/kv_connector/v1/offloading/scheduler.py
@@ -19,12 +19,14 @@ pub struct Hit {
     pub device_tokens: u32,
     /// Further tokens that are loaded from host memory.
     pub host_tokens: u32,
-    /// The longest prefix that some group has on the device. If it is longer than `device_tokens`, prompts branch there.
+    /// The longest prefix that some group has on the device. If it is longer than `device_tokens`, prompts branch
+    /// there.
     pub shared_tokens: u32,
 }
 
 impl Hit {
-    /// Looks up a prompt of at least one token. `holds(tier, group, index)` returns whether the prompt's block number `index` is cached.
+    /// Looks up a prompt of at least one token. `holds(tier, group, index)` returns whether the prompt's block number
+    /// `index` is cached.
     #[must_use]
     pub fn find(
         groups: &[Group],
@@ -54,8 +56,8 @@ impl Hit {
         }
     }
 
-    /// As [`find`](Self::find) for one group with full attention and no host memory. Such a cache evicts no block before its
-    /// successors, so a binary search is enough.
+    /// As [`find`](Self::find) for one group with full attention and no host memory. Such a cache evicts no block
+    /// before its successors, so a binary search is enough.
     pub(crate) fn find_plain(
         block_tokens: u32,
         prompt_tokens: u32,
@@ -119,10 +121,12 @@ impl Lookup<'_> {
         }
     }
 
-    /// Returns the tokens after the first `start` blocks that all kinds accept in host memory. Blocks on the device do not fill its gaps.
+    /// Returns the tokens after the first `start` blocks that all kinds accept in host memory. Blocks on the device do
+    /// not fill its gaps.
     fn host(&self, start: u32) -> u32 {
         let block = self.block_tokens;
-        // With full attention alone, the connector also loads the last token. It counts as cached, and is computed again.
+        // With full attention alone, the connector also loads the last token. It counts as cached, and is computed
+        // again.
         let mut end_tokens = self.prompt_tokens - u32::from(self.kinds != [Group::Full]);
         if self.kinds.contains(&Group::Recurrent) {
             end_tokens -= end_tokens % block;
@@ -160,8 +164,8 @@ impl Lookup<'_> {
         missing.unwrap_or(blocks.end)
     }
 
-    /// Returns the end of the last `window` successive cached blocks in a range. At the end of the range, `window_at_end` are needed. At
-    /// its start, fewer are enough.
+    /// Returns the end of the last `window` successive cached blocks in a range. At the end of the range,
+    /// `window_at_end` are needed. At its start, fewer are enough.
     fn last_window(
         &self,
         tier: Tier,
@@ -197,7 +201,8 @@ mod tests {
 
     const SLIDING: Group = Group::Sliding { window_tokens: 8 };
 
-    /// Looks up a prompt with blocks of 4 tokens. Each group has a letter for each block: `d` on the device, `h` in host memory, `b` in both.
+    /// Looks up a prompt with blocks of 4 tokens. Each group has a letter for each block: `d` on the device, `h` in
+    /// host memory, `b` in both.
     fn find(groups: &[(Group, &str)], prompt_tokens: u32) -> (u32, u32) {
         let holds = |tier, group: u32, index: u32| {
             let letter = groups[group as usize].1.as_bytes()[index as usize];

@@ -1,4 +1,5 @@
-//! Hazards of groups and tiers: blocks that leak, requests that never finish, events that differ from the cache, prefixes that are lost.
+//! Hazards of groups and tiers: blocks that leak, requests that never finish, events that differ from the cache,
+//! prefixes that are lost.
 
 use std::collections::BTreeMap;
 
@@ -105,7 +106,8 @@ impl Driver {
     }
 }
 
-/// Returns a prompt whose first `shared` tokens are those of all prompts, and whose other tokens are those of its number.
+/// Returns a prompt whose first `shared` tokens are those of all prompts, and whose other tokens are those of its
+/// number.
 fn prompt(number: u32, shared: u32, tokens: u32) -> Vec<u32> {
     let token = |at| if at < shared { at } else { number * 1_000 + at };
     (0..tokens).map(token).collect()
@@ -122,7 +124,8 @@ fn a_shared_prefix_is_reusable_after_a_second_prompt_has_missed_it() {
 
 #[test]
 fn blocks_that_are_not_retained_evict_nothing() {
-    // Two prompts need 22 blocks for full attention. Without the blocks of their windows, 22 others would pass through the pool.
+    // Two prompts need 22 blocks for full attention. Without the blocks of their windows, 22 others would pass through
+    // the pool.
     let mut driver = Driver::new(config(&[SLIDING, Group::Full], 31, 0));
     let cached = [1, 2, 1].map(|number| driver.complete(&prompt(number, 0, 42)));
     assert_eq!(cached, [0, 0, 40]);
@@ -210,7 +213,8 @@ fn group() -> impl Strategy<Value = Group> {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(100))]
 
-    /// Each job has a number, shared tokens, prompt tokens, output tokens, the steps until the next job, and a choice of rare cases.
+    /// Each job has a number, shared tokens, prompt tokens, output tokens, the steps until the next job, and a choice
+    /// of rare cases.
     #[test]
     fn events_equal_the_cache_and_all_requests_end(
         groups in prop::collection::vec(group(), 1..4),

@@ -10,7 +10,8 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::content::{BlockContent, BlockKey, BlockTokens, chain, text_tokens, tokens_in};
 
-/// The tokens of a request. The response is known before; the engine only simulates its timing. A clone takes constant time.
+/// The tokens of a request. The response is known before; the engine only simulates its timing. A clone takes constant
+/// time.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Job {
     content: Content,

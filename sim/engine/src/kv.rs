@@ -1,10 +1,11 @@
 //! The KV events of an engine, and the content of its cache at the position of these events.
 //!
-//! As in vLLM: each step that changes the cache publishes one batch, numbered from 0. Physical copies are reported, so two requests that
-//! compute the same block store it twice, and an eviction of one copy is reported although the other one remains. Only full blocks are
-//! reported. Hashes are different for each engine. Not here: encoding and sending (`http::kv`).
+//! As in vLLM: each step that changes the cache publishes one batch, numbered from 0. Physical copies are reported, so
+//! two requests that compute the same block store it twice, and an eviction of one copy is reported although the other
+//! one remains. Only full blocks are reported. Hashes are different for each engine.
 //!
-//! A block has the same hash in all groups and tiers. The events of the device come first in a batch, then those of vLLM's [offloading
+//! A block has the same hash in all groups and tiers. The events of the device come first in a batch, then those of
+//! vLLM's [offloading
 //! connector](https://github.com/vllm-project/vllm/blob/v0.32.0/vllm/distributed/kv_transfer/kv_connector/v1/offloading/events.py).
 
 use std::collections::BTreeMap;

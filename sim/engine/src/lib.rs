@@ -1,11 +1,12 @@
 //! A model of an inference engine in virtual time: a prefix cache of blocks and continuous batching, like vLLM.
 //!
-//! [`Engine`] receives requests and the time, and returns events. [`BlockPool`] is its cache, which all attention groups ([`Group`]) share.
-//! Host memory can hold further copies. A [`KvBatch`] contains the changes of both tiers in one step. The worker ([`http`]) runs the same
-//! model in real time. Tests that need exact bytes or faults use the worker in `scripted`.
+//! [`Engine`] receives requests and the time, and returns events. [`BlockPool`] is its cache, which all attention
+//! groups ([`Group`]) share. Host memory can hold further copies. A [`KvBatch`] contains the changes of both tiers in
+//! one step. The worker ([`http`]) runs the same model in real time. Tests that need exact bytes or faults use the
+//! worker in `scripted`.
 //!
-//! Not here: sockets, responses, chat templates ([`http`]). Not modelled: vLLM's reserved null block, LoRA, speculative decoding, chunked
-//! local attention, groups with different block sizes, storage on disk.
+//! Not modelled: vLLM's reserved null block, LoRA, speculative decoding, chunked local attention, groups with different
+//! block sizes, storage on disk.
 
 mod batch;
 mod config;

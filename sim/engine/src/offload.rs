@@ -1,7 +1,8 @@
-//! Copies of blocks in host memory, like vLLM's [`CPUOffloadingManager`] with its default policy: the least recently used block is evicted.
+//! Copies of blocks in host memory, like vLLM's [`CPUOffloadingManager`] with its default policy: the least recently
+//! used block is evicted.
 //!
-//! Each content has at most one copy. A block takes its space when the transfer starts, and can be used and evicted from the next step
-//! on. Not here: the blocks that a request offloads (`request`).
+//! Each content has at most one copy. A block takes its space when the transfer starts, and can be used and evicted
+//! from the next step on.
 //!
 //! [`CPUOffloadingManager`]: https://github.com/vllm-project/vllm/blob/v0.32.0/vllm/v1/kv_offload/cpu/manager.py
 
@@ -75,7 +76,8 @@ impl HostPool {
         std::mem::take(&mut self.changes)
     }
 
-    /// Starts the transfer of the blocks that are missing. If they do not all fit, nothing changes and the result is `false`.
+    /// Starts the transfer of the blocks that are missing. If they do not all fit, nothing changes and the result is
+    /// `false`.
     pub(crate) fn store(&mut self, blocks: Vec<GroupBlock>) -> bool {
         let (present, missing): (Vec<_>, Vec<_>) = blocks
             .into_iter()

@@ -1,8 +1,9 @@
-//! A prefix cache of blocks like vLLM's `BlockPool`: reference counts, eviction in the order of release, and copies of equal blocks.
+//! A prefix cache of blocks like vLLM's `BlockPool`: reference counts, eviction in the order of release, and copies of
+//! equal blocks.
 //!
-//! Released blocks keep their content until they are used again. The end of a chain is evicted before its start. Upholds: a referenced
-//! block is never evicted, every block is either free or referenced, and cancelled requests release blocks in the same order as completed
-//! ones. Not here: the allocation of blocks to requests (`batch`).
+//! Released blocks keep their content until they are used again. The end of a chain is evicted before its start.
+//! Upholds: a referenced block is never evicted, every block is either free or referenced, and cancelled requests
+//! release blocks in the same order as completed ones.
 
 mod free_queue;
 
@@ -77,8 +78,8 @@ impl BlockPool {
         }
     }
 
-    /// Creates a pool that uses released blocks without content first, as vLLM does. This matters for hybrid models: most blocks of their
-    /// windows and states are not retained, and would push all cached blocks out.
+    /// Creates a pool that uses released blocks without content first, as vLLM does. This matters for hybrid models:
+    /// most blocks of their windows and states are not retained, and would push all cached blocks out.
     #[must_use]
     pub fn preferring_empty(blocks: u32) -> Self {
         Self {
@@ -107,7 +108,8 @@ impl BlockPool {
         self.free.len()
     }
 
-    /// Returns a number that grows by one if a block becomes free or stores a content. Each of these can save a request one free block.
+    /// Returns a number that grows by one if a block becomes free or stores a content. Each of these can save a request
+    /// one free block.
     pub(crate) fn relief(&self) -> u64 {
         self.stored + u64::from(self.free.len())
     }
@@ -144,7 +146,8 @@ impl BlockPool {
         std::mem::take(&mut self.changes)
     }
 
-    /// Clears all blocks and keeps the order of eviction. If a block is referenced, nothing changes and the result is `false`.
+    /// Clears all blocks and keeps the order of eviction. If a block is referenced, nothing changes and the result is
+    /// `false`.
     pub fn clear(&mut self) -> bool {
         if self.free_blocks() < self.size() {
             return false;
@@ -173,8 +176,8 @@ impl BlockPool {
         (fresh + free_hits as u32).saturating_sub(self.free.len())
     }
 
-    /// Adds a reference to each of `hits` and to `fresh` new blocks, for which the oldest free blocks are evicted. Returns all of them in
-    /// this order. If not enough blocks are free, nothing changes and the result is `None`.
+    /// Adds a reference to each of `hits` and to `fresh` new blocks, for which the oldest free blocks are evicted.
+    /// Returns all of them in this order. If not enough blocks are free, nothing changes and the result is `None`.
     #[must_use]
     pub fn acquire(&mut self, hits: &[BlockId], fresh: u32) -> Option<Vec<BlockId>> {
         if self.shortage(hits, fresh) > 0 {
@@ -190,8 +193,8 @@ impl BlockPool {
         Some(hits.iter().copied().chain(evicted).collect())
     }
 
-    /// Stores the contents of referenced blocks of a group. A content without a block is not retained. If a content is cached already, the
-    /// block is another copy of it.
+    /// Stores the contents of referenced blocks of a group. A content without a block is not retained. If a content is
+    /// cached already, the block is another copy of it.
     pub fn cache(
         &mut self,
         group: u32,

@@ -1,7 +1,5 @@
 //! A request of an engine and its blocks in each attention group, like vLLM's [`KVCacheManager`].
 //!
-//! Not here: the schedule (`batch`), the rules of the groups (`group`, `hit`).
-//!
 //! [`KVCacheManager`]: https://github.com/vllm-project/vllm/blob/v0.32.0/vllm/v1/core/kv_cache_manager.py
 
 use std::ops::Range;
@@ -148,8 +146,8 @@ impl Sequence {
             .flat_map(|table| table.blocks.iter().flatten().copied())
     }
 
-    /// Returns the lengths in blocks of the prefixes that stay reusable in all groups: the one that a repeated prompt reuses, and the one
-    /// that the prompt shares with an earlier prompt if some group has missed it.
+    /// Returns the lengths in blocks of the prefixes that stay reusable in all groups: the one that a repeated prompt
+    /// reuses, and the one that the prompt shares with an earlier prompt if some group has missed it.
     fn retained_prefixes(&self) -> [u32; 2] {
         let is_missed = self.hit.shared_tokens > self.hit.device_tokens;
         let shared_tokens = if is_missed { self.hit.shared_tokens } else { 0 };
@@ -170,8 +168,9 @@ impl Sequence {
         let (start, block) = (self.computed, self.block_tokens);
         let mut end = start + self.missing().min(budget);
         if self.groups.contains(&Group::Recurrent) {
-            // A state exists only where a step ends. So steps end at the ends of blocks, and at each state that is retained. See
-            // `_mamba_block_aligned_split` in https://github.com/vllm-project/vllm/blob/v0.32.0/vllm/v1/core/sched/scheduler.py.
+            // A state exists only where a step ends. So steps end at the ends of blocks, and at each state that is
+            // retained. See `_mamba_block_aligned_split` in
+            // https://github.com/vllm-project/vllm/blob/v0.32.0/vllm/v1/core/sched/scheduler.py.
             if end < self.tokens() && end / block > start / block {
                 end -= end % block;
             }
@@ -184,8 +183,8 @@ impl Sequence {
         end - start
     }
 
-    /// Reuses the cached prefix and allocates the blocks of the first step. Returns the tokens of this step, at most `budget`. If not
-    /// enough blocks are free, the pool does not change and the error is the number of missing blocks.
+    /// Reuses the cached prefix and allocates the blocks of the first step. Returns the tokens of this step, at most
+    /// `budget`. If not enough blocks are free, the pool does not change and the error is the number of missing blocks.
     pub(crate) fn admit(
         &mut self,
         pool: &mut BlockPool,
@@ -242,8 +241,8 @@ impl Sequence {
         }
     }
 
-    /// Releases the blocks that are no longer needed, and allocates those for the next `tokens` tokens. Returns `false` if not enough
-    /// blocks are free.
+    /// Releases the blocks that are no longer needed, and allocates those for the next `tokens` tokens. Returns `false`
+    /// if not enough blocks are free.
     pub(crate) fn grow(&mut self, pool: &mut BlockPool, tokens: u32) -> bool {
         let computed = self.held(self.computed);
         for (group, table) in self.groups.iter().zip(&mut self.tables) {
@@ -282,7 +281,8 @@ impl Sequence {
         Ok(())
     }
 
-    /// Stores the blocks that are full when the next `tokens` tokens are computed. As in vLLM, this happens at the start of the step.
+    /// Stores the blocks that are full when the next `tokens` tokens are computed. As in vLLM, this happens at the
+    /// start of the step.
     pub(crate) fn fill(&mut self, pool: &mut BlockPool, host: &mut HostPool, tokens: u32) {
         self.cache(pool, self.computed + tokens);
         let is_offloaded = !host.is_enabled() || self.offload(host, self.computed + tokens);
@@ -308,8 +308,8 @@ impl Sequence {
         computed + distances.min().unwrap_or(0)
     }
 
-    /// Offers the full blocks of the first `tokens` tokens to host memory. If it has no room, the result is `false`, and the next step
-    /// tries again.
+    /// Offers the full blocks of the first `tokens` tokens to host memory. If it has no room, the result is `false`,
+    /// and the next step tries again.
     fn offload(&mut self, host: &mut HostPool, tokens: u32) -> bool {
         // By default, vLLM offloads only prompts (`offload_prompt_only`).
         let full = self.held(tokens.min(self.job.prompt_tokens())) / self.block_tokens;

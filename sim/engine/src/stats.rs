@@ -36,7 +36,8 @@ pub struct Stats {
 /// The work that an engine has accepted and not completed.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Backlog {
-    /// Uncached prompt tokens that no complete step has computed. For a waiting request, this is the estimate at its arrival.
+    /// Uncached prompt tokens that no complete step has computed. For a waiting request, this is the estimate at its
+    /// arrival.
     pub queued_tokens: u64,
     /// Prompt tokens and generated tokens of all requests.
     pub context_tokens: u64,

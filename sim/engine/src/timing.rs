@@ -1,7 +1,7 @@
 //! [`StepTimer`]: the prompt tokens that a step may compute, and the time that it takes.
 //!
-//! The time follows the roofline model. A step reads the weights while it computes, so the slower of the two counts. Then it reads the
-//! context of each decoding request:
+//! The time follows the roofline model. A step reads the weights while it computes, so the slower of the two counts.
+//! Then it reads the context of each decoding request:
 //!
 //! ```text
 //! max(decode_step_us, Σ (1 + position / attention_tokens) / prefill_tokens_per_s) + context / decode_read_tokens_per_s
@@ -64,7 +64,8 @@ impl StepTimer {
         let rate = u64::from(config.prefill_tokens_per_s.max(1));
         let work = self.work.saturating_sub(self.prepaid);
         let prefill_us = work / rate;
-        // The next step takes the rest below a microsecond, so that the size of chunks does not change the time of a prompt.
+        // The next step takes the rest below a microsecond, so that the size of chunks does not change the time of a
+        // prompt.
         let is_compute_bound = prefill_us >= config.decode_step_us;
         self.work = if is_compute_bound { work % rate } else { 0 };
         let context_tokens = std::mem::take(&mut self.context_tokens);

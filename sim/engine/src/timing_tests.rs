@@ -1,4 +1,5 @@
-//! Hazards of the engines of plans: wrong times, rejected long prompts, and estimates that differ from the later course.
+//! Hazards of the engines of plans: wrong times, rejected long prompts, and estimates that differ from the later
+//! course.
 
 use covey_mesh::input::MonoTime;
 use proptest::prelude::*;

@@ -1,6 +1,7 @@
 //! [`Upcoming`]: the blocks that waiting and prefilling requests are going to store on the device.
 //!
-//! Prefills run in the order of their arrival, so a new request finds these blocks in the cache unless they are evicted before.
+//! Prefills run in the order of their arrival, so a new request finds these blocks in the cache unless they are evicted
+//! before.
 
 use std::collections::hash_map::Entry;
 

@@ -1,7 +1,7 @@
 //! The parts that the fuzz targets in `bin` share: seeds, inputs with several messages, and the limit of memory.
 //!
-//! Seeds are created when a target starts, from recordings of engines and from the real encoders, so that they cannot become stale.
-//! Not here: the limits of time and input size, and the dictionaries (`run.sh`).
+//! Seeds are created when a target starts, from recordings of engines and from the real encoders, so that they cannot
+//! become stale.
 
 use std::path::Path;
 use std::{env, fs};

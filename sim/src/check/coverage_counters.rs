@@ -1,7 +1,5 @@
-//! Coverage counters: names of rare paths, counted during a run, so that a batch of runs shows which paths it took. Mesh events of the core and
-//! faults of the simulator set coverage counters.
-//!
-//! Not here: the faults (`world`).
+//! Coverage counters: names of rare paths, counted during a run, so that a batch of runs shows which paths it took.
+//! Mesh events of the core and faults of the simulator set coverage counters.
 
 use covey_events::subscriber;
 use covey_mesh::mesh_event::{AbortReason, DropReason, MeshEvent, RepairReason};

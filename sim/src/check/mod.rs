@@ -1,4 +1,5 @@
-//! Checks of simulated runs: the invariants, the oracle that they compare with, and the search for scenarios that violate them.
+//! Checks of simulated runs: the invariants, the oracle that they compare with, and the search for scenarios that
+//! violate them.
 
 pub mod convergence_times;
 pub mod coverage_counters;

@@ -1,4 +1,5 @@
-//! Shows that the swarm finds each mutant: replays its stored seed, and searches another one if that no longer finds it.
+//! Shows that the swarm finds each mutant: replays its stored seed, and searches another one if that no longer finds
+//! it.
 //!
 //! A seed that also fails without the mutant does not count. A run that does not end is aborted.
 

@@ -1,7 +1,5 @@
 //! Runs many seeds on several threads. A panic or a different second run is a failure of the seed, and the
 //! others continue.
-//!
-//! Not here: a single run (`world`), printing (`cli`).
 
 use std::any::Any;
 use std::cell::Cell;

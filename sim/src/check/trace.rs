@@ -1,8 +1,6 @@
 //! Traces: the last events of a run as text, their causes, and the first difference between two runs.
 //!
 //! A run without a [`Tracer`] builds no descriptions.
-//!
-//! Not here: the effects of events (`world`).
 
 use std::collections::{BTreeSet, VecDeque};
 use std::fmt;
@@ -126,8 +124,8 @@ impl Collected {
         self.0.get(usize::try_from(seq.checked_sub(first)?).ok()?)
     }
 
-    /// Returns at most `most` events before the last one, oldest first: its causes, and the last events at `nodes` with their
-    /// causes. An empty list means all nodes.
+    /// Returns at most `most` events before the last one, oldest first: its causes, and the last events at `nodes` with
+    /// their causes. An empty list means all nodes.
     #[must_use]
     pub fn causes(&self, nodes: &[usize], most: usize) -> Vec<&Step> {
         let mut due: BTreeSet<u64> = self.0.back().map(|last| last.seq).into_iter().collect();

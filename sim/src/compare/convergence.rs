@@ -1,7 +1,7 @@
 //! [`Convergence`]: measures the time from the end of a fault until the mesh has recovered from it.
 //!
-//! Under load, replicas are never equal, because new ops are always in transit. The mesh has therefore converged when all running
-//! gateways are clean and have applied everything that any of them had at the end of the fault.
+//! Under load, replicas are never equal, because new ops are always in transit. The mesh has therefore converged when
+//! all running gateways are clean and have applied everything that any of them had at the end of the fault.
 
 use std::collections::BTreeMap;
 

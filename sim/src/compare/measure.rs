@@ -1,7 +1,8 @@
 //! Runs one plan of a comparison, and divides its requests into the calm time and the faults.
 //!
-//! A request belongs to the period in which it arrives. A failed request belongs to the period in which it fails, because a fault also
-//! ends requests that arrived before it. The [`CALM_MS`] after a fault are not calm time, and their failures count for the fault.
+//! A request belongs to the period in which it arrives. A failed request belongs to the period in which it fails,
+//! because a fault also ends requests that arrived before it. The [`CALM_MS`] after a fault are not calm time, and
+//! their failures count for the fault.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -14,14 +15,15 @@ use crate::scenario::Plan;
 use crate::scenario::file::{CALM_MS, FaultWindow, Scenario};
 use crate::world::{Checks, Served, Watch, World};
 
-/// Virtual time between two observations of the gateways, in microseconds. It is the resolution of the time to converge.
+/// Virtual time between two observations of the gateways, in microseconds. It is the resolution of the time to
+/// converge.
 const TICK_US: u64 = 10_000;
 /// Virtual time between two searches for failed requests, in microseconds.
 const FAILURE_TICK_US: u64 = 100_000;
 /// Resident memory of a busy gateway without coverage, in bytes.
 ///
-/// This and [`BYTES_PER_LOG_BYTE`] are fitted to two real gateways. With 70,000 to 200,000 blocks and 0.7 to 2.5 MB of retained ops, they
-/// had 40 to 53 MiB, and the estimate was within 2 MiB of that.
+/// This and [`BYTES_PER_LOG_BYTE`] are fitted to two real gateways. With 70,000 to 200,000 blocks and 0.7 to 2.5 MB of
+/// retained ops, they had 40 to 53 MiB, and the estimate was within 2 MiB of that.
 const BASE_BYTES: u64 = 35 << 20;
 /// Bytes of the replica and the index for each block of each worker (`bytes_per_pair_churned` in `docs/index.md`).
 const BYTES_PER_BLOCK: u64 = 12;
@@ -178,7 +180,8 @@ fn aftermaths_us(faults: &[FaultWindow]) -> Vec<Range<u64>> {
     faults.iter().map(aftermath).collect()
 }
 
-/// Returns the measured time without the disturbed times. The last part has no end, because requests can end after the last arrival.
+/// Returns the measured time without the disturbed times. The last part has no end, because requests can end after the
+/// last arrival.
 fn calm_us(measured_us: &Range<u64>, disturbed_us: &[Range<u64>]) -> Vec<Range<u64>> {
     let mut disturbed_us = disturbed_us.to_vec();
     disturbed_us.sort_by_key(|range| range.start);

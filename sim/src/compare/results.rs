@@ -44,7 +44,8 @@ impl Results {
         }
     }
 
-    /// Returns the longest time to converge in seconds: 0 without faults, and `None` if the mesh did not converge after one.
+    /// Returns the longest time to converge in seconds: 0 without faults, and `None` if the mesh did not converge after
+    /// one.
     #[must_use]
     pub fn converge_s_max(&self) -> Option<f64> {
         let mut times = self.faults.iter().map(|fault| fault.converge_s);
@@ -89,7 +90,8 @@ pub struct FaultResults {
 pub struct GatewayCost {
     /// Mean traffic to all peers, without the headers of QUIC.
     pub sent_bytes_per_s: f64,
-    /// Largest resident memory, estimated from the sizes of the replica and the logs. Requests in flight are not included.
+    /// Largest resident memory, estimated from the sizes of the replica and the logs. Requests in flight are not
+    /// included.
     pub memory_estimate_bytes: f64,
 }
 

@@ -1,7 +1,7 @@
 //! [`Rival`]: a router with the rule of another project, and the state that it decides by.
 //!
-//! A rival sees the exact caches and queues of all engines without delay, also in a partition, which no real router does. Only
-//! `llm-d-syncer` has an index, like llm-d's approximate prefix cache. Even that one has the exact load.
+//! A rival sees the exact caches and queues of all engines without delay, also in a partition, which no real router
+//! does. Only `llm-d-syncer` has an index, like llm-d's approximate prefix cache. Even that one has the exact load.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -37,7 +37,8 @@ struct Uses {
     by_block: HashMap<u64, u64>,
 }
 
-/// llm-d's peer syncer. Each picker records the prompts that it routes, and sends them to the others at each tick of 20 ms.
+/// llm-d's peer syncer. Each picker records the prompts that it routes, and sends them to the others at each tick of 20
+/// ms.
 #[derive(Debug)]
 struct Syncer {
     /// By gateway and worker. Each is as large as the worker's cache, and not as llm-d's default.
@@ -163,8 +164,8 @@ impl Rival {
 }
 
 impl Uses {
-    /// Counts a prompt, and returns the ID of its shortest prefix that is not hot. For DualMap, a prefix is hot if it has more
-    /// requests than two workers should get.
+    /// Counts a prompt, and returns the ID of its shortest prefix that is not hot. For DualMap, a prefix is hot if it
+    /// has more requests than two workers should get.
     fn first_cold(&mut self, blocks: &[u64], workers: usize) -> Option<u64> {
         self.requests += 1;
         let uses_max = 2 * self.requests.max(REQUESTS_MIN) / workers.max(1) as u64;

@@ -1,7 +1,7 @@
 //! The routing rules of other projects, restated from their publications and sources with their default parameters.
 //!
-//! A rule is a pure function of the request and the state of all workers. Where a source leaves a choice between equal workers, the
-//! one with the lower load is selected.
+//! A rule is a pure function of the request and the state of all workers. Where a source leaves a choice between equal
+//! workers, the one with the lower load is selected.
 
 use std::cmp::Reverse;
 
@@ -16,7 +16,8 @@ use covey_engine::Backlog;
 pub(super) enum Rule {
     /// The lowest product of the tokens to compute and the requests.
     LMetric,
-    /// The least load for a first turn. Later turns go to the deepest holder, unless it would miss the limit for the first token.
+    /// The least load for a first turn. Later turns go to the deepest holder, unless it would miss the limit for the
+    /// first token.
     SMetric,
     /// The fewest tokens in flight among the workers that have most of the prompt.
     LlmD,
@@ -122,7 +123,8 @@ fn deepest(workers: &[WorkerState]) -> Option<&WorkerState> {
 
 fn smetric<'a>(query: &Query<'_>, workers: &'a [WorkerState]) -> Option<&'a WorkerState> {
     let holder = deepest(workers)?;
-    // SMetric reads the turn from the messages. Without sessions, a prefix that most workers lack stands for a later turn.
+    // SMetric reads the turn from the messages. Without sessions, a prefix that most workers lack stands for a later
+    // turn.
     let is_followup = query.is_followup.unwrap_or_else(|| {
         let equal = workers
             .iter()
@@ -189,8 +191,8 @@ fn dual_map<'a>(query: &Query<'_>, workers: &'a [WorkerState]) -> Option<&'a Wor
 mod tests {
     use super::*;
 
-    /// Selects among workers with cached tokens, queued tokens and requests, for a later turn with 10,000 tokens. An engine
-    /// computes 1,000 tokens per second, and each request has a context of 1,000 tokens.
+    /// Selects among workers with cached tokens, queued tokens and requests, for a later turn with 10,000 tokens. An
+    /// engine computes 1,000 tokens per second, and each request has a context of 1,000 tokens.
     fn selected(rule: Rule, workers: &[(u64, u64, u32)]) -> usize {
         let engine = EnginePlan {
             prefill_tokens_per_s: 1_000,

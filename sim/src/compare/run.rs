@@ -53,7 +53,8 @@ pub struct Verdict {
     pub is_met: bool,
 }
 
-/// Runs a scenario. `on_tick` sees each run every 10 virtual milliseconds, with its number. Run 0 has the first method and seed.
+/// Runs a scenario. `on_tick` sees each run every 10 virtual milliseconds, with its number. Run 0 has the first method
+/// and seed.
 ///
 /// # Errors
 /// If a run has ended early because of a bug in Covey or in the simulator.
@@ -93,7 +94,8 @@ fn run_all(
     let seeds = scenario.seeds as usize;
     let method_of = |run: usize| scenario.methods[run / seeds];
     let mut order: Vec<usize> = (0..scenario.methods.len() * seeds).collect();
-    // With a mesh, each gateway applies the ops of all others. If these runs started last, the other cores would be idle at the end.
+    // With a mesh, each gateway applies the ops of all others. If these runs started last, the other cores would be
+    // idle at the end.
     order.sort_by_key(|run| {
         Reverse((
             method_of(*run) == Method::MeshEvents,

@@ -1,6 +1,4 @@
 //! The wall clock of a gateway: its error, drift, jumps and stops.
-//!
-//! Not here: monotonic time, which starts at 0 with each process.
 
 use covey_crdt::timestamp::WallMs;
 

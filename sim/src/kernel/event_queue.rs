@@ -1,7 +1,5 @@
-//! Scheduled events in order of time. Events with equal times have a random order, so that no result depends on the order of
-//! insertion.
-//!
-//! Not here: the events (`world::event`).
+//! Scheduled events in order of time. Events with equal times have a random order, so that no result depends on the
+//! order of insertion.
 
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;

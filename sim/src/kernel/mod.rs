@@ -1,4 +1,5 @@
-//! The parts of a simulation that know nothing about gateways: clocks, the queue of events, random numbers and the network.
+//! The parts of a simulation that know nothing about gateways: clocks, the queue of events, random numbers and the
+//! network.
 //!
 //! Upholds: equal seeds give equal results.
 

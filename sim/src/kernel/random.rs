@@ -1,6 +1,5 @@
-//! Seeded random numbers. Each concern has its own sequence, so that a change in one concern does not change the others.
-//!
-//! Not here: the use of the numbers (`draw`, `network`, `world`, `workload`).
+//! Seeded random numbers. Each concern has its own sequence, so that a change in one concern does not change the
+//! others.
 
 use rand_chacha::ChaCha8Rng;
 use rand_chacha::rand_core::{Rng, SeedableRng};

@@ -1,8 +1,6 @@
 //! Validation of plans. An error names the invalid field and the valid values.
 //!
 //! Fields are named by their path in the plan's JSON, for example `events[3].fault.step.node`.
-//!
-//! Not here: reading plans from files ([`super::file`]).
 
 use std::fmt;
 

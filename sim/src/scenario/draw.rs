@@ -4,8 +4,6 @@
 //! equal names, newer versions and frozen clocks (0.25), clocks decades ahead (0.1), long runs (0.05).
 //!
 //! Every third seed has clients, real routers and engines (`serving`). In the others, the nodes receive generated ops.
-//!
-//! Not here: the effects of faults (`world`).
 
 mod links;
 mod nodes;
@@ -110,8 +108,8 @@ impl Plan {
         random.below(self.faults_ms)
     }
 
-    /// Small limits let small meshes reach the states of large ones. Limits that would make a repair session take hundreds
-    /// of round trips are avoided, because they only make runs longer.
+    /// Small limits let small meshes reach the states of large ones. Limits that would make a repair session take
+    /// hundreds of round trips are avoided, because they only make runs longer.
     fn draw_sizes(&mut self) {
         let (mut random, mut bounds) = (self.random("sizes"), self.random("bounds"));
         let mut unused = self.random("unused");

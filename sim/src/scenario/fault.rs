@@ -1,6 +1,4 @@
 //! Faults and the time at which they occur.
-//!
-//! Not here: their effects (`world`), the choice of times (`draw`).
 
 use serde::{Deserialize, Serialize};
 
@@ -214,7 +212,8 @@ pub enum Fault {
         /// The worker.
         worker: usize,
     },
-    /// Only some gateways list a worker from now on. This outlasts the faults, unless none of these gateways is healthy.
+    /// Only some gateways list a worker from now on. This outlasts the faults, unless none of these gateways is
+    /// healthy.
     ListedBy {
         /// The worker.
         worker: usize,

@@ -1,6 +1,4 @@
 //! Fields of a plan that describe the network and its connections.
-//!
-//! Not here: partitions (`fault`), the simulation of links (`network`).
 
 use serde::{Deserialize, Serialize};
 

@@ -1,9 +1,9 @@
 //! Plans: the complete description of a simulated run. A plan is drawn from a seed, printed as JSON and replayed.
 //!
-//! Each class of fault is a separate field or kind of event. It is off if it is absent, empty or zero. Each class uses its
-//! own random numbers, so that the removal of one class does not change the others. Shrinking depends on this.
+//! Each class of fault is a separate field or kind of event. It is off if it is absent, empty or zero. Each class uses
+//! its own random numbers, so that the removal of one class does not change the others. Shrinking depends on this.
 //!
-//! Here: the fields of a plan. Not here: drawing a plan (`draw`), validation (`check`), execution (`world`).
+//! Here: the fields of a plan.
 
 mod check;
 mod draw;
@@ -96,8 +96,8 @@ pub struct Plan {
     pub quiet_ms: u64,
     /// Number of bits kept of each block hash. With few bits, different paths often share a 64-bit hash.
     pub hash_bits: u32,
-    /// Largest set of pending prompts that a gateway announces for a worker; 0: none. Above the mesh's bound, gateways also exceed
-    /// the bound for all workers.
+    /// Largest set of pending prompts that a gateway announces for a worker; 0: none. Above the mesh's bound, gateways
+    /// also exceed the bound for all workers.
     #[serde(default)]
     pub pending_hashes_max: u64,
     /// Reduced limits of the core.
@@ -138,8 +138,8 @@ pub struct Plan {
     /// Engine events; `None` if the gateways read none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub feeds: Option<FeedPlan>,
-    /// Kinds of the engines' caches, for plans with events. Workers take them round robin, and an engine takes the next one when it
-    /// restarts. If empty, all caches are plain.
+    /// Kinds of the engines' caches, for plans with events. Workers take them round robin, and an engine takes the next
+    /// one when it restarts. If empty, all caches are plain.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub caches: Vec<CachePlan>,
     /// Blocks that each turn adds to a conversation; 0 for chains of random length.

@@ -1,7 +1,6 @@
 //! The text that generated sessions quote.
 //!
-//! The files are part of the binary, so that workloads depend only on the seed and on these sources. Not here: the selection of quotes
-//! (`session`).
+//! The files are part of the binary, so that workloads depend only on the seed and on these sources.
 
 macro_rules! files {
     ($($path:literal),* $(,)?) => {

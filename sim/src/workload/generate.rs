@@ -1,4 +1,5 @@
-//! Generated workloads: sessions start at random times, their prompts grow, and each turn follows the previous response after a pause.
+//! Generated workloads: sessions start at random times, their prompts grow, and each turn follows the previous response
+//! after a pause.
 //!
 //! This is the only place that draws lengths and pauses. [`super::Workload`] renders the same sessions as text.
 
@@ -33,7 +34,8 @@ pub enum Kind {
     HotPrefix,
     /// Single requests that share nothing.
     Uniform,
-    /// One system prompt, a long first message, and about 8 turns with the result of a tool: the load of the demo and the race.
+    /// One system prompt, a long first message, and about 8 turns with the result of a tool: the load of the demo and
+    /// the race.
     CodingAgents,
     /// Eight short system prompts, short messages and few turns: the other load of the race.
     ShortChat,
@@ -187,7 +189,8 @@ impl Shape {
         (0..sessions).map(draw).collect()
     }
 
-    /// Draws the sessions of a closed loop. The longest ones start first. Otherwise, the last one would run alone for a long time.
+    /// Draws the sessions of a closed loop. The longest ones start first. Otherwise, the last one would run alone for a
+    /// long time.
     pub(super) fn longest_first(&self, sessions: usize, seed: u64) -> Vec<Outline> {
         let mut outlines = self.outlines(sessions, seed);
         outlines.sort_by_key(|outline| Reverse(outline.turns.len()));
@@ -276,7 +279,8 @@ pub fn sessions(kind: Kind, per_s: f64, for_ms: u64, seed: u64) -> Requests {
 
 /// Generates sessions of which `clients` run at a time. The clients start within a tenth of `for_ms` milliseconds.
 ///
-/// A request can wait only for a fixed earlier one. So each session is given to the client that is expected to be free first.
+/// A request can wait only for a fixed earlier one. So each session is given to the client that is expected to be free
+/// first.
 #[must_use]
 pub fn closed_loop(
     kind: Kind,
@@ -306,7 +310,8 @@ pub fn closed_loop(
     }
 }
 
-/// Returns the IDs of the whole blocks of a session. Those of the shared prefix depend on its number, the others on the session.
+/// Returns the IDs of the whole blocks of a session. Those of the shared prefix depend on its number, the others on the
+/// session.
 fn block_ids(shape: &Shape, prefix: u64, session: u64, tokens: u64) -> Arc<[u64]> {
     let block_tokens = u64::from(BLOCK_TOKENS);
     let id = |nth: u64| {

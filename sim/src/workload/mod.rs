@@ -1,8 +1,8 @@
 //! The requests of clients: generated sessions and recorded traces.
 //!
-//! The simulated world takes [`Requests`], which have lengths and block IDs. Real processes take a [`Workload`], which renders
-//! the same sessions as text that quotes this repository. Its responses are given, so that every compared method computes
-//! the same tokens.
+//! The simulated world takes [`Requests`], which have lengths and block IDs. Real processes take a [`Workload`], which
+//! renders the same sessions as text that quotes this repository. Its responses are given, so that every compared
+//! method computes the same tokens.
 //!
 //! Upholds: equal seeds and sources give equal requests.
 

@@ -1,6 +1,6 @@
 //! Recorded sessions of agents: JSON lines `{"timestamp": µs, "input": text, "output": text, "session_id": text}`.
 //!
-//! Upholds: prompts are sent exactly as they were recorded. Not here: files and lines (`lines`), sending requests (`live`).
+//! Upholds: prompts are sent exactly as they were recorded.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -12,7 +12,8 @@ use super::session::{Message, Prompts, Session, Turn, Workload};
 use crate::workload::lines;
 use covey_engine::TOKEN_BYTES;
 
-/// Replaces empty responses, because engines generate at least one token. Recordings do not contain the text of tool calls.
+/// Replaces empty responses, because engines generate at least one token. Recordings do not contain the text of tool
+/// calls.
 const NO_TEXT: &str = "call";
 
 /// Options for reading a recording.
@@ -47,11 +48,12 @@ pub(super) struct Line {
 }
 
 impl Recording {
-    /// Reads a file, plain or compressed with Zstandard. Recordings do not contain the times of responses, so the time between two requests
-    /// of a session becomes the pause after the response.
+    /// Reads a file, plain or compressed with Zstandard. Recordings do not contain the times of responses, so the time
+    /// between two requests of a session becomes the pause after the response.
     ///
     /// # Errors
-    /// If the file cannot be read, a line has another format or all prompts are empty. The text contains the file and the line.
+    /// If the file cannot be read, a line has another format or all prompts are empty. The text contains the file and
+    /// the line.
     pub fn read(path: &Path, config: &RecordingConfig) -> Result<Self, String> {
         let lines = lines::read::<Line>(path)?;
         let all = lines.len();
@@ -108,8 +110,8 @@ fn session(index: usize, requests: Vec<Line>, config: &RecordingConfig) -> Sessi
     }
 }
 
-/// Returns a turn with the whole prompt as one user message, because recordings do not contain the roles of its parts. The prompt usually starts
-/// with the previous one, also within a message.
+/// Returns a turn with the whole prompt as one user message, because recordings do not contain the roles of its parts.
+/// The prompt usually starts with the previous one, also within a message.
 fn turn(gap_us: f64, request: Line, config: &RecordingConfig) -> Turn {
     let mut answer = if request.output.is_empty() {
         NO_TEXT.to_owned()

@@ -26,8 +26,9 @@ pub struct ClientRequest {
     pub is_followup: bool,
     /// Number of its API key.
     pub client: u64,
-    /// IDs of the whole blocks of the prompt and the response, root first. An ID identifies the whole prefix. The turns of a
-    /// session can share one list, of which each uses a part. If the list is too short, no other request has the remaining tokens.
+    /// IDs of the whole blocks of the prompt and the response, root first. An ID identifies the whole prefix. The turns
+    /// of a session can share one list, of which each uses a part. If the list is too short, no other request has the
+    /// remaining tokens.
     pub blocks: Arc<[u64]>,
     /// Length of the prompt, at least 1.
     pub prompt_tokens: u32,

@@ -1,6 +1,7 @@
 //! [`Workload`]: sessions as text, for real processes.
 //!
-//! Upholds: with the chat template of the engine model, a generated prompt has the length that [`super::generate`] has drawn.
+//! Upholds: with the chat template of the engine model, a generated prompt has the length that [`super::generate`] has
+//! drawn.
 
 use std::fmt::Write as _;
 use std::time::Duration;

@@ -1,7 +1,7 @@
 //! The workload of the swarm: short requests of several API keys, of which one can flood the gateways.
 //!
-//! The prompts are prefixes of a few conversations with tiny blocks, so that small caches change often and checks can compare them
-//! block by block.
+//! The prompts are prefixes of a few conversations with tiny blocks, so that small caches change often and checks can
+//! compare them block by block.
 
 use std::sync::Arc;
 

@@ -72,7 +72,8 @@ impl Trace {
         })
     }
 
-    /// Returns what the user should know about the file: the requests that it lacks, those that are skipped, and assumptions.
+    /// Returns what the user should know about the file: the requests that it lacks, those that are skipped, and
+    /// assumptions.
     #[must_use]
     pub fn warnings(&self) -> &[String] {
         &self.warnings
@@ -163,7 +164,8 @@ fn order(list: &mut [ClientRequest]) {
     }
 }
 
-/// Distributes requests with equal times randomly until the next recorded time. Some traces have a resolution of seconds.
+/// Distributes requests with equal times randomly until the next recorded time. Some traces have a resolution of
+/// seconds.
 fn spread(list: &mut [ClientRequest], seed: u64) {
     let mut random = Random::new(seed, "trace ticks");
     let mut times: Vec<_> = list.iter().map(|request| request.at_us).collect();

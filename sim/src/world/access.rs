@@ -1,6 +1,4 @@
 //! Access to a run from outside: execution until its end, its nodes, its result.
-//!
-//! Not here: the events (`world`).
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 

@@ -1,6 +1,5 @@
-//! The time within which the mesh must converge after the faults (I10): the sum of the steps that can follow each other.
-//!
-//! Not here: the check (`recovery`).
+//! The time within which the mesh must converge after the faults (I10): the sum of the steps that can follow each
+//! other.
 
 use covey_mesh::limits::{
     ALL_JOINING_MS, ALONE_MS, EXCHANGE_MS, PERMIT_RETRY_MS, SESSION_MS, SETTLE_MS, STUCK_MS, Sizes,
@@ -14,8 +13,8 @@ const LINKS_DOWN_MS: u64 = 6_000;
 /// Time between two connection attempts and a handshake in milliseconds.
 const RECONNECT_MS: u64 = 1_500;
 
-/// Time without the transfer of state: broken links are replaced, a gateway joins, a repair session times out, and replicas
-/// stop waiting for lost ops twice (P6).
+/// Time without the transfer of state: broken links are replaced, a gateway joins, a repair session times out, and
+/// replicas stop waiting for lost ops twice (P6).
 pub const CONVERGE_MS: u64 = LINKS_DOWN_MS
     + RECONNECT_MS
     + ALONE_MS
@@ -33,7 +32,8 @@ pub(super) fn of_plan(plan: &Plan) -> u64 {
     // A donor that stops is given up after the session timeout, and every stop can last longer than that.
     let slow = plan.broken.iter().filter_map(|broken| match broken.defect {
         Defect::Slow { for_ms, .. } => Some(for_ms + SESSION_MS),
-        // Alone, a gateway cannot know that its clock is ahead. The others hold its ops until their clocks reach the timestamps.
+        // Alone, a gateway cannot know that its clock is ahead. The others hold its ops until their clocks reach the
+        // timestamps.
         Defect::Clock { ms } => u64::try_from(ms).ok(),
         Defect::Dead | Defect::Isolated | Defect::NoInbound | Defect::NoOutbound => None,
     });
@@ -43,8 +43,8 @@ pub(super) fn of_plan(plan: &Plan) -> u64 {
 /// Repair sessions that can follow each other: one that is aborted and one that is completed, twice.
 pub(super) const SESSIONS: u64 = 4;
 
-/// Returns the further sessions that spread the effects of lost ops, which no log has. Each gateway can hold different ones and runs
-/// one session at a time, so a round of sessions at most doubles the gateways whose state it has.
+/// Returns the further sessions that spread the effects of lost ops, which no log has. Each gateway can hold different
+/// ones and runs one session at a time, so a round of sessions at most doubles the gateways whose state it has.
 pub(super) fn spreading_sessions(gateways: usize) -> u64 {
     gateways.next_power_of_two().ilog2().into()
 }

@@ -1,7 +1,5 @@
-//! Periodic checks of the invariants. Cheap ones compare digests of all nodes. Expensive ones expand one random node per
-//! second, and all different replicas after convergence.
-//!
-//! Not here: the invariants (`invariants`), convergence (`convergence`).
+//! Periodic checks of the invariants. Cheap ones compare digests of all nodes. Expensive ones expand one random node
+//! per second, and all different replicas after convergence.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -219,8 +217,8 @@ impl World {
         }
     }
 
-    /// Checks I5 for incarnations: the counter does not exceed the number of boot IDs of the engine and of forced raises (P12),
-    /// and no other boot ID is used.
+    /// Checks I5 for incarnations: the counter does not exceed the number of boot IDs of the engine and of forced
+    /// raises (P12), and no other boot ID is used.
     fn check_boot_ids(&mut self) {
         let mut found = Vec::new();
         for (worker, engine) in self
@@ -280,7 +278,8 @@ impl World {
     /// Checks I12 for one node.
     fn check_reports(&mut self, nth: usize) {
         let slot = &self.slots[nth];
-        // A suspended node has not received the frames that wait for it. Reports about a copied replica ID are ambiguous.
+        // A suspended node has not received the frames that wait for it. Reports about a copied replica ID are
+        // ambiguous.
         let has_copy = (0..self.replica_ids.len()).any(|one| {
             self.replica_ids[one].is_some_and(|replica_id| self.oracle.is_copied(replica_id))
         });

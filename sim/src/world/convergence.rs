@@ -1,6 +1,6 @@
 //! Convergence (I10): the differences that remain between the healthy gateways.
 //!
-//! The defective minority is not included, and it must not prevent convergence. Not here: the time limit (`recovery`).
+//! The defective minority is not included, and it must not prevent convergence.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -52,7 +52,8 @@ impl World {
                     pair[0].1.name, pair[1].1.name
                 );
             }
-            // Ops with a future timestamp are held by some gateways, while others received their effects in a repair session.
+            // Ops with a future timestamp are held by some gateways, while others received their effects in a repair
+            // session.
             let is_held = one.waits_for_clock() || other.waits_for_clock();
             if one.vector().hash() != other.vector().hash() && !is_held {
                 return format!(
@@ -95,7 +96,8 @@ impl World {
         String::new()
     }
 
-    /// Returns the clock state that a gateway must report after the faults (P11, I12); `None` if it cannot determine it.
+    /// Returns the clock state that a gateway must report after the faults (P11, I12); `None` if it cannot determine
+    /// it.
     fn expected_clock(&self, nth: usize) -> Option<ClockState> {
         match self.plan.defect(nth) {
             None => Some(ClockState::Good),

@@ -1,7 +1,6 @@
 //! Warm restarts: gateways save their replicas while they apply ops, and merge them at their next start.
 //!
 //! A file is the list of its sections. Damaged files are ignored as a whole, so they are the same as a lost disk.
-//! Not here: processes (`processes`), the layout of real files (`covey-mesh`).
 
 use covey_mesh::node::{Restore, RestoreError, Save};
 

@@ -1,6 +1,4 @@
 //! The events of a simulated run.
-//!
-//! Not here: their effects (`world`).
 
 use covey_crdt::id::{BootId, Incarnation, ReplicaId, WorkerId};
 use covey_mesh::input::Member;

@@ -1,6 +1,4 @@
 //! The effects of faults and their continuation until the end of the fault phase.
-//!
-//! Not here: the times of faults (`scenario`), the recovery (`recovery`).
 
 use covey_mesh::input::{Input, Local, Member};
 

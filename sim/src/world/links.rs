@@ -1,7 +1,5 @@
-//! Connections between gateways: attempts, timeouts, and the time at which each side notices that a link is down; reports of
-//! the membership service.
-//!
-//! Not here: frames (`transport`).
+//! Connections between gateways: attempts, timeouts, and the time at which each side notices that a link is down;
+//! reports of the membership service.
 
 use covey_crdt::id::ReplicaId;
 use covey_mesh::input::{Input, Link, Member};
@@ -9,7 +7,8 @@ use covey_mesh::input::{Input, Link, Member};
 use super::World;
 use super::event::Event;
 
-/// A link that is older than this and delivers frames is not replaced by a new connection of the same replica ID, in microseconds.
+/// A link that is older than this and delivers frames is not replaced by a new connection of the same replica ID, in
+/// microseconds.
 const SETTLED_US: u64 = 4_000_000;
 
 impl World {
@@ -72,8 +71,8 @@ impl World {
         self.report_member(other, Member::Up(replica_ids.0), 100_000, 600_000);
     }
 
-    /// Returns whether `node` accepts a connection of `peer`. If another process with the same replica ID is connected and
-    /// delivers frames, `peer` learns that its replica ID is taken (P16). Otherwise the old connection is replaced.
+    /// Returns whether `node` accepts a connection of `peer`. If another process with the same replica ID is connected
+    /// and delivers frames, `peer` learns that its replica ID is taken (P16). Otherwise the old connection is replaced.
     fn accepts(&mut self, node: usize, replica_id: ReplicaId, peer: usize) -> bool {
         let Some(rival) = self
             .linked_slot(node, replica_id)

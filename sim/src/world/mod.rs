@@ -1,19 +1,17 @@
 //! The simulated mesh: real nodes in virtual time, one event at a time.
 //!
-//! Gateways get their work in one of two ways. If the plan has clients, real routers send their requests to engines (`serving`).
-//! Otherwise, the nodes receive generated ops (`random_ops`), including ones that no router would write.
+//! Gateways get their work in one of two ways. If the plan has clients, real routers send their requests to engines
+//! (`serving`). Otherwise, the nodes receive generated ops (`random_ops`), including ones that no router would write.
 //!
 //! A run has three phases. In the fault phase, the plan's faults and requests occur. Then everything except a defective
-//! minority recovers, and the replicas must converge within a bound that depends on the plan (I10). In the quiet phase, the
-//! mesh must stay equal and send only its regular exchanges.
+//! minority recovers, and the replicas must converge within a bound that depends on the plan (I10). In the quiet phase,
+//! the mesh must stay equal and send only its regular exchanges.
 //!
 //! A seed determines the plan. Each class of faults draws from its own random numbers, so the
 //! shrinker can remove one class without changing the others. In some plans, a minority of the
 //! gateways stays dead, partitioned, slow or with a wrong clock. The oracle stores every op and
 //! computes the state that a version vector stands for. Coverage counters count rare events; a long
 //! swarm fails if a required one stays at zero.
-//!
-//! Not here: the contents of a plan (`scenario`), the invariants (`invariants`), the generation of requests (`workload`).
 
 mod access;
 mod bound;
@@ -119,7 +117,8 @@ pub struct World {
     random_ops: RandomOps,
     announced: Announced,
     random: Randoms,
-    /// Gateways that have not noticed yet that their link with a replica ID is down, with the number of the pending report.
+    /// Gateways that have not noticed yet that their link with a replica ID is down, with the number of the pending
+    /// report.
     half_open: BTreeMap<(usize, ReplicaId), u64>,
     engines: Vec<Engine>,
     feeds: Option<Feeds>,

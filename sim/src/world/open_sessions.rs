@@ -1,6 +1,7 @@
 //! [`OpenSessions`]: places the turns of generated sessions on workers without a router, for the long scenarios.
 //!
-//! The sessions come from [`Shape`]. Their turns are taken in random order at the plan's rate, and mostly stay on one worker.
+//! The sessions come from [`Shape`]. Their turns are taken in random order at the plan's rate, and mostly stay on one
+//! worker.
 
 use std::sync::Arc;
 use std::vec;

@@ -1,6 +1,4 @@
 //! Options and result of a run.
-//!
-//! Not here: the run itself (`world`).
 
 use std::collections::BTreeMap;
 

@@ -1,6 +1,4 @@
 //! Pending prompts: the sets that gateways announce with their load, and the times at which they are checked.
-//!
-//! Not here: the checks (`invariants::i9_pending`).
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -24,7 +22,8 @@ const BURST_WORKERS: usize = PENDING_HASHES_MAX / PENDING_HASHES_PER_WORKER_MAX 
 pub(super) type Announced = BTreeMap<(ReplicaId, WorkerId), Vec<PendingSet>>;
 
 impl World {
-    /// Changes the pending prompts of a gateway at a worker. Plans with oversized sets also have bursts at many workers.
+    /// Changes the pending prompts of a gateway at a worker. Plans with oversized sets also have bursts at many
+    /// workers.
     pub(super) fn change_pending(&mut self, slot: usize, worker: WorkerId) {
         let (most, random) = (self.plan.pending_hashes_max, &mut self.random.pending);
         if most == 0 {
@@ -108,8 +107,8 @@ impl World {
         }
     }
 
-    /// Compares the sets at a healthy gateway with those that were written, by the rules for load registers. Returns a description
-    /// of a difference, or an empty text.
+    /// Compares the sets at a healthy gateway with those that were written, by the rules for load registers. Returns a
+    /// description of a difference, or an empty text.
     pub(super) fn wrong_pending(&self, slot: &Slot, own: ReplicaId) -> String {
         // All requests have ended by now, so a router withdraws everything.
         let load = slot
@@ -141,7 +140,8 @@ impl World {
     }
 }
 
-/// Draws a set with a size in `sizes`, or an empty one. It often overlaps with the previous set, so that a difference is sent.
+/// Draws a set with a size in `sizes`, or an empty one. It often overlaps with the previous set, so that a difference
+/// is sent.
 fn draw(random: &mut Random, before: Option<&PendingSet>, sizes: Range<u64>) -> PendingSet {
     let size = sizes.start + random.below(sizes.end - sizes.start);
     let first = match before {

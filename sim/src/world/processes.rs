@@ -1,6 +1,4 @@
 //! Processes and replica IDs: start, stop, suspension, new replica IDs, and copies of machines.
-//!
-//! Not here: the times of these events (`scenario`).
 
 use covey_crdt::id::ReplicaId;
 use covey_mesh::host::Host;
@@ -47,8 +45,8 @@ impl World {
         state.ended = Some(replica_id);
     }
 
-    /// Returns the next replica ID of a slot, and random numbers for its node. They depend only on the slot and the number of
-    /// its replica IDs.
+    /// Returns the next replica ID of a slot, and random numbers for its node. They depend only on the slot and the
+    /// number of its replica IDs.
     fn next_replica_id(&mut self, slot: usize, after_ms: u64) -> (ReplicaId, Random) {
         let mut random = Random::new(
             self.plan.seed,
@@ -248,7 +246,8 @@ impl World {
         }
     }
 
-    /// Continues a suspended gateway: first its timers, then the postponed inputs in order. Frames follow from the network.
+    /// Continues a suspended gateway: first its timers, then the postponed inputs in order. Frames follow from the
+    /// network.
     pub(super) fn end_pause(&mut self, slot: usize) {
         if self.slots[slot].paused_until_us.take().is_none() {
             return;

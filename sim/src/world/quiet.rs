@@ -1,6 +1,4 @@
 //! The quiet phase: a converged mesh without requests must stay equal and send only its regular frames.
-//!
-//! Not here: convergence (`recovery`).
 
 use covey_mesh::limits::{EXCHANGE_MS, SUMMARY_MS, SUMMARY_WORKERS, Sizes};
 
@@ -109,10 +107,11 @@ impl World {
         }
     }
 
-    /// Returns the time that an op needs to reach all gateways. A periodic session that transfers it first keeps the replica dirty
-    /// until its end. Ops of a defective gateway may need repair sessions.
+    /// Returns the time that an op needs to reach all gateways. A periodic session that transfers it first keeps the
+    /// replica dirty until its end. Ops of a defective gateway may need repair sessions.
     fn spread_ms(&self) -> u64 {
-        // A gateway with a replica ID that does not fit into the vectors takes a new one with its first op, and its links are replaced.
+        // A gateway with a replica ID that does not fit into the vectors takes a new one with its first op, and its
+        // links are replaced.
         let new_replica_id_ms = if self.plan.sizes.replica_ids < Sizes::default().replica_ids {
             NEW_REPLICA_ID_MS
         } else {

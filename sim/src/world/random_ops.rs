@@ -1,7 +1,8 @@
 //! [`RandomOps`]: placements and loads that nodes receive directly, in plans without routers.
 //!
-//! They test the protocol, and include ops that no router would write: chains of any length on any worker, and truncated hashes.
-//! If the plan sets `turn_blocks`, the chains are those of generated sessions instead ([`OpenSessions`]).
+//! They test the protocol, and include ops that no router would write: chains of any length on any worker, and
+//! truncated hashes. If the plan sets `turn_blocks`, the chains are those of generated sessions instead
+//! ([`OpenSessions`]).
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -110,8 +111,8 @@ impl RandomOps {
         }
     }
 
-    /// Returns the number of blocks of a chain before the first one that another chain has at the same depth. Only truncated hashes have such
-    /// aliases. The read index can confuse them, the replica must not (P2).
+    /// Returns the number of blocks of a chain before the first one that another chain has at the same depth. Only
+    /// truncated hashes have such aliases. The read index can confuse them, the replica must not (P2).
     pub(super) fn before_alias(&mut self, chain: &[BlockHash]) -> usize {
         let sessions = if self.mask == u64::MAX {
             0

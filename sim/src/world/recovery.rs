@@ -1,6 +1,4 @@
 //! The end of the fault phase: everything except a minority recovers, and the others must converge in time (I10).
-//!
-//! Not here: the definition of convergence (`convergence`), the time limit (`bound`), the quiet phase (`quiet`).
 
 use covey_crdt::id::ReplicaId;
 use covey_mesh::input::{Input, Member};
@@ -133,7 +131,8 @@ impl World {
         bound::SESSIONS * self.session_ms(0)
     }
 
-    /// Returns the time that a repair session over the largest replica takes with the sizes of this plan, if each reply is late by `stall_ms`.
+    /// Returns the time that a repair session over the largest replica takes with the sizes of this plan, if each reply
+    /// is late by `stall_ms`.
     fn session_ms(&self, stall_ms: u64) -> u64 {
         let sizes = self.nodes().map(|(_, _, node)| {
             let replica = node.replica();
@@ -165,7 +164,8 @@ impl World {
         }
     }
 
-    /// Extends the bound once, when a repair session needs a gateway that stays slow, because no healthy one has all its ops.
+    /// Extends the bound once, when a repair session needs a gateway that stays slow, because no healthy one has all
+    /// its ops.
     pub(super) fn allow_slow_donor(&mut self, donor: ReplicaId) {
         if !self.is_recovering || self.needs_slow_donor {
             return;

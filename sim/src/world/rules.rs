@@ -1,6 +1,5 @@
-//! Rules that a snapshot does not show: the conditions for writing ops and for some mesh events, and the effect of a reset.
-//!
-//! Not here: invariants of a state (`invariants`), convergence (`convergence`).
+//! Rules that a snapshot does not show: the conditions for writing ops and for some mesh events, and the effect of a
+//! reset.
 
 use covey_crdt::id::WorkerId;
 use covey_mesh::mesh_event::{ClockState, DropReason, MeshEvent};

@@ -1,6 +1,4 @@
 //! One gateway: its node, clock, configuration and the data of its host.
-//!
-//! Not here: the events that change it (`processes`, `links`, `faults`).
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -147,8 +145,8 @@ impl Slot {
         self.paused_until_us.is_some()
     }
 
-    /// Stores an input for a suspended gateway. A suspended process routes no requests and has no timers. Its frames wait in
-    /// the network.
+    /// Stores an input for a suspended gateway. A suspended process routes no requests and has no timers. Its frames
+    /// wait in the network.
     pub(super) fn postpone(&mut self, input: Input) {
         let is_discovery = matches!(
             input,

@@ -1,6 +1,7 @@
-//! Data of the whole mesh for the dashboard: the reports of all gateways or the view of one of them, and the present faults.
+//! Data of the whole mesh for the dashboard: the reports of all gateways or the view of one of them, and the present
+//! faults.
 //!
-//! Not here: conversion to frames (`history`). Reading the data does not change the run.
+//! Reading the data does not change the run.
 
 use std::collections::BTreeMap;
 
@@ -39,9 +40,11 @@ pub struct WorldSnapshot {
 }
 
 impl World {
-    /// Returns the view of a gateway, or the reports of all gateways for `None`. Returns `None` if the gateway does not run.
+    /// Returns the view of a gateway, or the reports of all gateways for `None`. Returns `None` if the gateway does not
+    /// run.
     ///
-    /// A run that only measures starts with its first request, as the times in its scenario file do. It has no snapshot before that.
+    /// A run that only measures starts with its first request, as the times in its scenario file do. It has no snapshot
+    /// before that.
     #[must_use]
     pub fn snapshot(&self, viewer: Option<usize>) -> Option<WorldSnapshot> {
         let serving = self

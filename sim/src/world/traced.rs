@@ -1,6 +1,4 @@
 //! The connection between a run and its tracer. Without a tracer, no event is described.
-//!
-//! Not here: storing and printing traces (`trace`).
 
 use bytes::Bytes;
 use covey_mesh::class::Class;

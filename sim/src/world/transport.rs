@@ -1,6 +1,4 @@
 //! Frames between gateways: sending, delivery, full queues, newer versions.
-//!
-//! Not here: delays and losses (`network`), connections (`links`).
 
 use bytes::Bytes;
 use covey_crdt::id::ReplicaId;
@@ -105,8 +103,8 @@ impl World {
         );
     }
 
-    /// Continues the routes on which frames arrive again, and starts the idle timeout of links that are silent. Must be called
-    /// after every change of partitions and suspensions.
+    /// Continues the routes on which frames arrive again, and starts the idle timeout of links that are silent. Must be
+    /// called after every change of partitions and suspensions.
     pub(super) fn paths_changed(&mut self) {
         for other in 0..self.slots.len() {
             for one in 0..other {

@@ -1,6 +1,4 @@
 //! True values for the checks of lookups (I8), status and summaries (I12), recorded during the run.
-//!
-//! Not here: the checks (`invariants`).
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -86,7 +84,8 @@ impl Truth {
         );
     }
 
-    /// Forgets the arrivals at a gateway that continues from a copy. The ages of its summaries lack the time since the copy.
+    /// Forgets the arrivals at a gateway that continues from a copy. The ages of its summaries lack the time since the
+    /// copy.
     pub(super) fn forget_summaries(&mut self, at: usize) {
         self.summaries.retain(|(slot, _), _| *slot != at);
     }
@@ -122,7 +121,8 @@ impl Truth {
             .map(|(_, (_, moment))| *moment)
     }
 
-    /// Returns the values of a replica ID when it sent the frame that arrived `age_ms` ago; empty if they are not recorded.
+    /// Returns the values of a replica ID when it sent the frame that arrived `age_ms` ago; empty if they are not
+    /// recorded.
     fn when_sent(
         &self,
         arrivals: &Arrivals,

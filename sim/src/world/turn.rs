@@ -1,6 +1,4 @@
 //! Turns of a node: one input, then all its outputs.
-//!
-//! Not here: the transport of frames (`transport`), the rules that are checked in each turn (`rules`).
 
 use covey_crdt::change::Change;
 use covey_crdt::id::{ReplicaId, WorkerId};

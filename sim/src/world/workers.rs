@@ -1,6 +1,4 @@
 //! Workers and their gateways: requests, probes, load registers, deployments.
-//!
-//! Not here: the generation of ops (`random_ops`), engine events (`feeds`).
 
 use covey_crdt::id::{Incarnation, WorkerId};
 use covey_mesh::input::{Input, Local};
@@ -164,7 +162,8 @@ impl World {
         }
     }
 
-    /// Accepts that a gateway has removed a running worker, if it had no stable link with any gateway that lists it (R5).
+    /// Accepts that a gateway has removed a running worker, if it had no stable link with any gateway that lists it
+    /// (R5).
     pub(super) fn removed_as_unlisted(&mut self, slot: usize, worker: &WorkerId) {
         let Some(worker) = self.worker_ids.number(worker) else {
             return;

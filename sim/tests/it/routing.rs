@@ -1,4 +1,5 @@
-//! Routing in the simulated world: what the mesh gains, how the policy compares with other rules, and what faults do to requests.
+//! Routing in the simulated world: what the mesh gains, how the policy compares with other rules, and what faults do to
+//! requests.
 
 use std::path::Path;
 
@@ -100,8 +101,8 @@ fn goodput_near_saturation_is_that_of_the_best_rival() {
     );
 }
 
-/// In Mooncake's conversations, all requests have the first block. A router that selects the longest match would send all of them to one
-/// worker.
+/// In Mooncake's conversations, all requests have the first block. A router that selects the longest match would send
+/// all of them to one worker.
 #[test]
 fn a_block_that_all_requests_have_does_not_attract_them() {
     let line = |nth: u64| {
@@ -228,7 +229,8 @@ fn requests_that_wait_in_a_gateway_are_all_served() {
     assert!(longest_us > Some(5_000_000), "the fleet is overloaded");
 }
 
-/// All conversations have the same first 32 blocks, whose hash was their affinity key. So one worker was the fallback of all of them.
+/// All conversations have the same first 32 blocks, whose hash was their affinity key. So one worker was the fallback
+/// of all of them.
 #[test]
 fn a_shared_prefix_does_not_attract_requests_to_one_worker_in_a_partition() {
     let fleet = r#"

@@ -1,6 +1,6 @@
 //! The directory: from depth and tag of a listed block to its run.
 //!
-//! An entry has 8 bytes and can be a false match, so callers compare the block in the run. Not here: which blocks are listed (`address`).
+//! An entry has 8 bytes and can be a false match, so callers compare the block in the run.
 
 use hashbrown::HashTable;
 

@@ -1,6 +1,4 @@
 //! One run of the chain store, and the holders and runs that use it.
-//!
-//! Not here: changes that involve several runs (`chain`, `compact`).
 
 use std::collections::BTreeSet;
 use std::ops::Range;
@@ -13,7 +11,8 @@ use crate::hash::{BlockHash, PathId};
 use crate::limits::{ANCHOR_BLOCKS, RUN_BLOCKS_MAX};
 use crate::state::address::{BlockRef, RunId, anchor_depth};
 
-/// Number of holders up to which a run grows. A run with more is a common prefix. Most prompts leave it at its end, which a lookup finds without a search.
+/// Number of holders up to which a run grows. A run with more is a common prefix. Most prompts leave it at its end,
+/// which a lookup finds without a search.
 const GROWING_HOLDERS_MAX: usize = 16;
 /// Number of users from which a tree is faster than a sorted list.
 const LISTED_USERS_MAX: usize = 32;
@@ -28,7 +27,8 @@ pub(super) struct Run {
     pub(super) paths: Vec<PathId>,
     pub(super) holders: Users<HolderSlot>,
     pub(super) children: Users<RunId>,
-    /// Number of references from outside the replica. While there are any, the run is neither cut nor merged into its parent.
+    /// Number of references from outside the replica. While there are any, the run is neither cut nor merged into its
+    /// parent.
     pub(super) pins: u32,
     /// Number of blocks with which the run counts in the queue of unused blocks; 0 if it is not in the queue.
     pub(super) unused: u32,
@@ -101,7 +101,8 @@ impl Run {
     }
 }
 
-/// Users of a run, each with the depth up to which it needs the run. Most runs have one, and a system prompt has thousands.
+/// Users of a run, each with the depth up to which it needs the run. Most runs have one, and a system prompt has
+/// thousands.
 #[derive(Clone, Debug)]
 pub(super) enum Users<T> {
     Few(SmallVec<[(u32, T); 2]>),

@@ -112,7 +112,8 @@ proptest! {
         }
     }
 
-    /// Chains of three different hashes share prefixes and hashes everywhere. The peer gets them in another order, so it has other runs.
+    /// Chains of three different hashes share prefixes and hashes everywhere. The peer gets them in another order, so
+    /// it has other runs.
     #[test]
     fn each_block_is_found_by_its_tip_here_and_at_a_peer(
         branches in prop::collection::vec((0..70usize, prop::collection::vec(0u64..3, 1..40)), 1..12),

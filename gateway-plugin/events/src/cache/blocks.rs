@@ -1,7 +1,7 @@
 //! [`Blocks`]: the blocks that an engine has reported, by its own hashes, and the names that each lane holds.
 //!
-//! Nearly every block has a unique name and one or two copies. It is stored in the node of its name. Any other block has
-//! an entry in a table. Callers see no difference. Not here: the meaning of events (`cache`).
+//! Nearly every block has a unique name and one or two copies. It is stored in the node of its name. Any other block
+//! has an entry in a table. Callers see no difference.
 
 use std::collections::BTreeMap;
 

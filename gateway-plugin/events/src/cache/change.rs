@@ -1,7 +1,7 @@
 //! Net changes of a cache, as ops contain them.
 //!
-//! An added block is named by the block before it. If replicas may not have that one, the op starts at the last block that they have.
-//! The result depends on the names only, so two gateways create the same ops (P3). Not here: events (`cache`), the division into ops (`split`).
+//! An added block is named by the block before it. If replicas may not have that one, the op starts at the last block
+//! that they have. The result depends on the names only, so two gateways create the same ops (P3).
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;

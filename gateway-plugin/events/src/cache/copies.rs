@@ -1,6 +1,4 @@
 //! Number of copies of a block in each lane.
-//!
-//! Not here: deciding whether a store is a copy (`reuse`).
 
 use covey_crdt::lane::{LaneId, Tier};
 use smallvec::SmallVec;

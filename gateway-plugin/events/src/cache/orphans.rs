@@ -1,6 +1,6 @@
 //! Blocks that need the names of their parents.
 //!
-//! Not here: naming (`names`). The number of orphans and their tokens are bounded. A block that does not fit gets no name.
+//! The number of orphans and their tokens are bounded. A block that does not fit gets no name.
 
 use std::collections::BTreeSet;
 

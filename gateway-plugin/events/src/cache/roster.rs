@@ -1,18 +1,17 @@
 //! [`ObservedLanes`]: the lanes of an engine, learned from its events.
 //!
-//! vLLM reports a store for every group at the same time, even an empty one, so the first batch lists all groups. What is
-//! learned stays when the cache is cleared. It depends on the events only (P3).
+//! vLLM reports a store for every group at the same time, even an empty one, so the first batch lists all groups. What
+//! is learned stays when the cache is cleared. It depends on the events only (P3).
 
 use std::collections::BTreeMap;
 
 use bytes::{Buf as _, BufMut as _};
-use covey_crdt::lane::{LaneId, LaneKind, LaneMeta, Layout, Tier};
+use covey_crdt::lane::{LaneId, LaneKind, LaneMeta, Layout, Tier, gcd};
 use covey_crdt::limits::{BLOCK_UNITS_MAX, LANES_MAX};
 
 use super::super::Malformed;
 use super::super::event::Stored;
 use super::super::fields::{put_count, take_bool, take_count};
-use covey_crdt::lane::gcd;
 
 /// Minimum size of an exported lane: ID, flag, window, block size and number of ends.
 const LANE_BYTES_MIN: usize = 2 + 4 + 4 + 1;
@@ -60,8 +59,8 @@ impl ObservedLanes {
 
     /// Records that a block outside the device ends after this many tokens.
     ///
-    /// vLLM can offload several blocks as one. Its default events then contain the last hash and no size, so the size is
-    /// the greatest common divisor of the ends.
+    /// vLLM can offload several blocks as one. Its default events then contain the last hash and no size, so the size
+    /// is the greatest common divisor of the ends.
     pub(super) fn observe_end(&mut self, lane: LaneId, tokens: u32) {
         if let Some(observed) = self.0.get_mut(&lane) {
             observed.block_tokens = gcd(observed.block_tokens, tokens);
@@ -115,7 +114,8 @@ impl ObservedLanes {
         lanes.find(|meta| meta.kind == LaneKind::Full)
     }
 
-    /// Returns the number of device blocks in a block of a tier. Only full attention shows it, because it stores every block.
+    /// Returns the number of device blocks in a block of a tier. Only full attention shows it, because it stores every
+    /// block.
     fn blocks_per_block(&self, tier: Tier) -> Option<u32> {
         let full = self.full_attention()?;
         let observed = self.0.get(&LaneId::of(full.lane.group(), tier)?);

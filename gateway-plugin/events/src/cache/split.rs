@@ -1,6 +1,5 @@
-//! The division of a batch into ops of bounded size. It depends on the changes only, so two gateways create the same ops (P3).
-//!
-//! Not here: the changes (`change`).
+//! The division of a batch into ops of bounded size. It depends on the changes only, so two gateways create the same
+//! ops (P3).
 
 use std::sync::Arc;
 
@@ -11,7 +10,8 @@ use covey_crdt::stored::{Added, ENTRY_HASHES, Removed, StoredLane};
 
 use super::LaneChange;
 
-/// Divides changes into the contents of one or more ops. Removals come last, because an added block can follow a removed one.
+/// Divides changes into the contents of one or more ops. Removals come last, because an added block can follow a
+/// removed one.
 pub(crate) fn split(
     changes: &[LaneChange],
     keyspace: Option<&Arc<Keyspace>>,
@@ -40,7 +40,8 @@ pub(crate) fn split(
             let (mut after, mut skipped) = (*after, *skipped);
             for hashes in hashes.chunks(HASHES_PER_OP_MAX - ENTRY_HASHES) {
                 let (count, last) = (hashes.len() as u32, after.extend(hashes));
-                // Replicas keep hashes only up to a stored block. If a gap fills a whole op, its last block is stored until the batch ends.
+                // Replicas keep hashes only up to a stored block. If a gap fills a whole op, its last block is stored
+                // until the batch ends.
                 if skipped >= count {
                     removals.push((*lane, Removed { last, blocks: 1 }));
                 }

@@ -1,7 +1,7 @@
 //! The tree of names: each named block of an engine's cache, and the blocks before it.
 //!
-//! Ops name blocks by their position in this tree. A node has 27 bytes, because a gateway has one for each block of each engine that it
-//! reads. Not here: the engine's hashes and copies (`blocks`).
+//! Ops name blocks by their position in this tree. A node has 27 bytes, because a gateway has one for each block of
+//! each engine that it reads.
 
 use std::collections::BTreeMap;
 use std::ops::{Index, IndexMut};

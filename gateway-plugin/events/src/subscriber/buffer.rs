@@ -1,6 +1,4 @@
 //! Batches that arrived before earlier ones, and the hashes of the last applied batches. Both are bounded.
-//!
-//! Not here: requesting missing batches (`replay`).
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -43,8 +41,8 @@ impl Buffer {
             .map(|(later, _)| later - 1)
     }
 
-    /// Inserts a batch, and drops the latest ones if there is no room. Returns the batch if there is a different one with
-    /// its number.
+    /// Inserts a batch, and drops the latest ones if there is no room. Returns the batch if there is a different one
+    /// with its number.
     pub(super) fn insert(&mut self, batch: Batch) -> Option<Batch> {
         if let Some(present) = self.batches.get(&batch.seq) {
             return (present.print != batch.print).then_some(batch);

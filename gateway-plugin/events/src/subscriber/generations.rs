@@ -1,9 +1,8 @@
 //! Starts and restarts the count of batches.
 //!
 //! A state that contains all batches of an engine is equal on all gateways, so the first generation needs no owner. All
-//! other generations belong to the replica ID of the gateway that starts them. They contain no blocks that may have been removed.
-//!
-//! Not here: requesting batches and states (`replay`, `hand_off`).
+//! other generations belong to the replica ID of the gateway that starts them. They contain no blocks that may have
+//! been removed.
 
 use covey_crdt::id::ReplicaId;
 use covey_crdt::mutant;
@@ -65,8 +64,8 @@ impl Subscriber {
         self.publish(&contents, Start::Generation);
     }
 
-    /// Returns the start of this gateway's replica ID with a hash of position and content. Copies of a machine have the same
-    /// replica ID.
+    /// Returns the start of this gateway's replica ID with a hash of position and content. Copies of a machine have the
+    /// same replica ID.
     fn generation_id(&self, contents: &[LaneChange]) -> ReplicaId {
         let mut hash = Xxh3::with_seed(self.config.replica_id.0 as u64);
         hash.update(&self.position.to_le_bytes());
@@ -100,8 +99,9 @@ impl Subscriber {
         }
     }
 
-    /// Compares the generation with the replicated one. If another gateway started a higher generation, a publisher with a
-    /// complete state starts a still higher one (P15). Otherwise, this gateway adopts the state of the other one.
+    /// Compares the generation with the replicated one. If another gateway started a higher generation, a publisher
+    /// with a complete state starts a still higher one (P15). Otherwise, this gateway adopts the state of the other
+    /// one.
     pub(super) fn check_generation(&mut self, now: MonoTime) {
         if !self.has_state
             || self.highest() <= self.generation

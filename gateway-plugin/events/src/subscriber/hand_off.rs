@@ -1,7 +1,6 @@
 //! Transfers the state of a subscriber to another gateway that reads the same engine.
 //!
-//! Not here: the transport (`covey-mesh`). A state is adopted only if it belongs to the same worker and incarnation, and is
-//! newer.
+//! A state is adopted only if it belongs to the same worker and incarnation, and is newer.
 
 use bytes::{Buf as _, BufMut as _};
 use covey_crdt::id::{BootId, Incarnation};
@@ -58,8 +57,8 @@ struct Imported {
 }
 
 impl Subscriber {
-    /// Returns the state for another gateway. `None` if there is no state, or it may belong to an earlier process of the
-    /// engine: the receiver continues it without asking the engine.
+    /// Returns the state for another gateway. `None` if there is no state, or it may belong to an earlier process of
+    /// the engine: the receiver continues it without asking the engine.
     #[must_use]
     pub fn export(&self) -> Option<Vec<u8>> {
         let is_overtaken = self
@@ -146,8 +145,8 @@ impl Subscriber {
         }
     }
 
-    /// Requests the state of another gateway unless there is a request. `why` is the reason for a new generation if there
-    /// is no state.
+    /// Requests the state of another gateway unless there is a request. `why` is the reason for a new generation if
+    /// there is no state.
     pub(super) fn request_state(&mut self, now: MonoTime, why: Option<Why>) {
         if self.hand_off.is_none() {
             self.hand_off = Some(HandOff {
@@ -208,8 +207,8 @@ impl Subscriber {
             (state.generation, state.position, state.cache);
         (self.prints, self.needs_history) = (state.prints, state.needs_history);
         self.rank = self.config.rank.or(state.rank);
-        // Buffered batches arrived over the current connection, so they show whether the state belongs to this process of
-        // the engine. If there are none, the next check shows it.
+        // Buffered batches arrived over the current connection, so they show whether the state belongs to this process
+        // of the engine. If there are none, the next check shows it.
         (self.has_state, self.is_verified) = (true, self.is_connected);
         self.replay = None;
         self.outputs
@@ -225,8 +224,8 @@ impl Subscriber {
     }
 
     /// Decides how to continue if no gateway has transferred a state. A publisher starts a generation. Another gateway
-    /// repeats its request as long as the replicated feed contains all batches that it has received, because its generation
-    /// would only remove blocks.
+    /// repeats its request as long as the replicated feed contains all batches that it has received, because its
+    /// generation would only remove blocks.
     fn continue_without_state(&mut self, now: MonoTime, hand_off: HandOff) {
         let (position, feed) = (self.position.max(self.buffer.end()), self.feed_position());
         let (is_publisher, is_early) = (self.role == Role::Publisher, hand_off.deadline > now);
@@ -272,8 +271,8 @@ impl Subscriber {
         }
     }
 
-    /// Skips the buffered batches before the last gap, unless a replay may still fill it. Otherwise each gap would take a replay, a request
-    /// for a state and a generation. Only the names of their blocks are kept.
+    /// Skips the buffered batches before the last gap, unless a replay may still fill it. Otherwise each gap would take
+    /// a replay, a request for a state and a generation. Only the names of their blocks are kept.
     fn skip_gaps(&mut self) {
         let Some(gap) = self.buffer.last_gap().filter(|_| self.replay.is_none()) else {
             return;
@@ -285,7 +284,8 @@ impl Subscriber {
         }
     }
 
-    /// Applies the buffered batches if they belong to the process of the state. Otherwise, a replay shows whether they do.
+    /// Applies the buffered batches if they belong to the process of the state. Otherwise, a replay shows whether they
+    /// do.
     fn continue_state(&mut self, now: MonoTime) {
         if self.is_verified {
             self.apply_buffered(now)

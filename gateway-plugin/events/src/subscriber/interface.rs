@@ -35,7 +35,8 @@ pub struct SubscriberConfig {
 pub struct Batch {
     /// The engine's number of the batch.
     pub seq: u64,
-    /// Hash of the payload. Batches with equal numbers and different hashes belong to different processes of the engine.
+    /// Hash of the payload. Batches with equal numbers and different hashes belong to different processes of the
+    /// engine.
     pub print: u64,
     /// Time of the batch by the engine's clock, in seconds since 1970.
     pub ts: f64,
@@ -165,8 +166,8 @@ pub enum Why {
     Restart,
     /// All batches of the engine are available again.
     Recovered,
-    /// A higher generation was replicated, and this gateway publishes the feed with its complete state (P15), or no gateway
-    /// has the state of that generation.
+    /// A higher generation was replicated, and this gateway publishes the feed with its complete state (P15), or no
+    /// gateway has the state of that generation.
     Outrun,
     /// The ops of the previous generation cannot be published: ops before them were lost, or another gateway has a
     /// different state with the same key.

@@ -1,15 +1,16 @@
 //! [`Subscriber`]: follows the numbered batches of one engine and creates ops. It has no I/O: the runtime and the
 //! simulator pass inputs and the time, and execute its outputs.
 //!
-//! An op depends on the previous state and the batch only (P3), so all gateways that read an engine create equal ops. Each
-//! process of an engine numbers its batches from 0, and batches do not identify the process. Repeated batches are therefore
-//! compared by a hash of their payload, and no batch is applied to a state that may belong to another process.
+//! An op depends on the previous state and the batch only (P3), so all gateways that read an engine create equal ops.
+//! Each process of an engine numbers its batches from 0, and batches do not identify the process. Repeated batches are
+//! therefore compared by a hash of their payload, and no batch is applied to a state that may belong to another
+//! process.
 //!
-//! Missing batches are requested from the engine (`replay`), then the state is requested from another gateway (`hand_off`).
-//! If neither has it, a new generation starts without the old blocks (`generations`).
+//! Missing batches are requested from the engine (`replay`), then the state is requested from another gateway
+//! (`hand_off`). If neither has it, a new generation starts without the old blocks (`generations`).
 //!
-//! Not here: sockets, the meaning of events (`cache`), publishing (`covey-mesh`). Upholds I7: the accuracy is never
-//! [`FeedHealth::Exact`] if the state may differ from the engine's cache at its position.
+//! Upholds I7: the accuracy is never [`FeedHealth::Exact`] if the state may differ from the engine's cache at its
+//! position.
 
 mod buffer;
 mod generations;

@@ -1,7 +1,7 @@
 //! Requests missing batches from the engine.
 //!
-//! A replay starts with the last batch that was applied, not with the next one: if the engine has the same batch, it did
-//! not restart. Engines keep a limited number of batches, so a replay can start later than requested.
+//! A replay starts with the last batch that was applied, not with the next one: if the engine has the same batch, it
+//! did not restart. Engines keep a limited number of batches, so a replay can start later than requested.
 //!
 //! Each request has a deadline. The engine's side is `_service_replay` in
 //! [vLLM](https://github.com/vllm-project/vllm/blob/v0.32.0/vllm/distributed/kv_events.py) and
@@ -226,8 +226,8 @@ impl Subscriber {
             return self.apply_buffered(now);
         }
         if !replay.has_batches && replay.from < self.position {
-            // The engine does not have the last batch. If it published it over this connection, it keeps none. Otherwise,
-            // it restarted.
+            // The engine does not have the last batch. If it published it over this connection, it keeps none.
+            // Otherwise, it restarted.
             if self.has_replayed || !self.is_live {
                 return self.restart(now, None);
             }

@@ -8,10 +8,10 @@ use bytes::Bytes;
 use covey_crdt::digest::Digest;
 use covey_crdt::id::{BootId, Incarnation};
 use covey_crdt::stored::{Generation, StoredKey};
+use harness::{Action, Ends, World};
 use proptest::prelude::*;
 
 use super::*;
-use harness::{Action, Ends, World};
 
 fn action() -> impl Strategy<Value = Action> {
     let who = 0..2_usize;
@@ -37,8 +37,8 @@ fn action() -> impl Strategy<Value = Action> {
 proptest! {
     #![proptest_config(ProptestConfig { cases: ProptestConfig::default().cases.max(400), ..ProptestConfig::default() })]
 
-    /// Batches are lost, repeated and swapped, connections break and the engine restarts. The phase is exact only if the
-    /// state equals the engine's cache, and after the faults it becomes exact again.
+    /// Batches are lost, repeated and swapped, connections break and the engine restarts. The phase is exact only if
+    /// the state equals the engine's cache, and after the faults it becomes exact again.
     #[test]
     fn the_phase_is_exact_only_if_the_state_is(actions in prop::collection::vec(action(), 0..120), keeps in prop_oneof![Just(10_000_usize), Just(5)]) {
         let mut world = World::new(keeps);
@@ -219,7 +219,8 @@ fn a_gap_that_cannot_be_filled_starts_a_generation_without_old_blocks() {
     );
 }
 
-/// Hazard: each gap starts a generation at an old position. For seconds, they replace the newer state of another gateway.
+/// Hazard: each gap starts a generation at an old position. For seconds, they replace the newer state of another
+/// gateway.
 #[test]
 fn many_gaps_that_cannot_be_filled_start_one_generation() {
     let mut world = World::new(1);

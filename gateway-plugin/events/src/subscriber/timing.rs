@@ -1,15 +1,15 @@
 //! Deadlines, checks for lost batches, and the accuracy.
 //!
-//! The loss of the last batch of an engine is visible only in a replay. Therefore, replays are requested
-//! from silent engines, too. Not here: the replays (`replay`).
+//! The loss of the last batch of an engine is visible only in a replay. Therefore, replays are requested from silent
+//! engines, too.
 
 use covey_mesh::input::MonoTime;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::{FeedHealth, Output, Subscriber, SubscriberState};
 
-/// Time without batches before a check, in milliseconds. A random part of up to one half is added, so that gateways do not
-/// send their requests at the same time.
+/// Time without batches before a check, in milliseconds. A random part of up to one half is added, so that gateways do
+/// not send their requests at the same time.
 const QUIET_MS: u64 = 2_000;
 /// Maximum delay of an urgent check.
 const URGENT_MS: u64 = 250;
@@ -119,8 +119,8 @@ impl Subscriber {
         now.since_ms(self.proven_at)
     }
 
-    /// Returns the time between the creation and the arrival of the last batch in milliseconds; `None` if the clocks of the
-    /// two hosts differ too much. `wall_ms` is the wall clock of the gateway.
+    /// Returns the time between the creation and the arrival of the last batch in milliseconds; `None` if the clocks of
+    /// the two hosts differ too much. `wall_ms` is the wall clock of the gateway.
     #[must_use]
     pub fn lag_ms(&self, now: MonoTime, wall_ms: u64) -> Option<u64> {
         let (ts, arrived_at) = self.batch_ts?;

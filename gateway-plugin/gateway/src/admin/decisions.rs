@@ -1,6 +1,4 @@
 //! `/decisions` and `/decisions/ID`: the last routing decisions of this gateway, with the results of their requests.
-//!
-//! Not here: storing them (`server::decisions`), the text of `covey explain` (`explain`).
 
 use std::sync::Arc;
 

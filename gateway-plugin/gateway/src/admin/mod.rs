@@ -1,6 +1,8 @@
-//! The admin port (`/metrics`, `/mesh`, `/doctor`, `/decisions`, `/healthz`, `/readyz`, the dashboard). Its clients are in [`crate::cli`].
+//! The admin port (`/metrics`, `/mesh`, `/doctor`, `/decisions`, `/healthz`, `/readyz`, the dashboard). Its clients are
+//! in [`crate::cli`].
 //!
-//! Only `/reload`, `/trace`, `/workers/…` and `/test/…` change the gateway. The last one exists only with the flag `--test-hooks`.
+//! Only `/reload`, `/trace`, `/workers/…` and `/test/…` change the gateway. The last one exists only with the flag
+//! `--test-hooks`.
 
 mod assessment;
 pub(crate) mod decisions;
@@ -103,7 +105,8 @@ async fn readyz(State(gateway): State<Arc<Gateway>>) -> Response {
     (status, text).into_response()
 }
 
-/// Returns the metrics as OpenMetrics if the client accepts this format, as Prometheus does. Otherwise, returns the older text format.
+/// Returns the metrics as OpenMetrics if the client accepts this format, as Prometheus does. Otherwise, returns the
+/// older text format.
 async fn serve_metrics(
     State((gateway, history)): State<(Arc<Gateway>, Arc<History>)>,
     headers: HeaderMap,

@@ -1,6 +1,7 @@
 //! [`OwnReport`]: builds the [`RoutingStats`] that this gateway sends to the others.
 //!
-//! It adds the settings and problems of the process to those of its router ([`covey_status::own`]): discovery, refusals and the mesh thread.
+//! It adds the settings and problems of the process to those of its router ([`covey_status::own`]): discovery, refusals
+//! and the mesh thread.
 
 use std::collections::BTreeMap;
 
@@ -99,7 +100,8 @@ fn settings(gateway: &Gateway) -> Vec<(&'static str, String)> {
     settings
 }
 
-/// Returns whether a lack of workers is a problem. It is none while the first lookups run, or for an indexer, which serves no requests.
+/// Returns whether a lack of workers is a problem. It is none while the first lookups run, or for an indexer, which
+/// serves no requests.
 fn expects_workers(gateway: &Gateway, failed: &BTreeMap<Service, String>) -> bool {
     let (config, found) = (gateway.config(), gateway.services.found.lock());
     let has_none = |service: &Service| {

@@ -1,5 +1,5 @@
-//! Makes texts from the network safe for a terminal. They must not contain escape sequences, line breaks or characters that
-//! change the direction of writing.
+//! Makes texts from the network safe for a terminal. They must not contain escape sequences, line breaks or characters
+//! that change the direction of writing.
 
 use serde::Serialize;
 use serde::de::DeserializeOwned;

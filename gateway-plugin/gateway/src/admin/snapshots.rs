@@ -1,7 +1,5 @@
-//! Records the snapshots of the dashboard: one each second, and one immediately after an important change. Also sends the results of
-//! routing to the other gateways, for their dashboards.
-//!
-//! Not here: the content of a snapshot (`snapshot`), its routes (`dashboard`).
+//! Records the snapshots of the dashboard: one each second, and one immediately after an important change. Also sends
+//! the results of routing to the other gateways, for their dashboards.
 
 use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
@@ -36,7 +34,8 @@ pub(crate) async fn record(gateway: Arc<Gateway>, history: Arc<History>) {
     restart_on_panic(|| record_until_panic(&gateway, &history)).await;
 }
 
-/// Runs a task until it returns. Without this one, the gateway would have no verdicts, and would send its last problems forever.
+/// Runs a task until it returns. Without this one, the gateway would have no verdicts, and would send its last problems
+/// forever.
 async fn restart_on_panic<F: Future<Output = ()>>(mut start: impl FnMut() -> F) {
     while AssertUnwindSafe(start()).catch_unwind().await.is_err() {
         error!("building a snapshot has panicked and starts again; this is a defect");
@@ -114,8 +113,8 @@ fn record_one(
     history.push(snapshot, Some(workers));
 }
 
-/// Returns the state that causes a snapshot immediately when it changes: for each gateway its replica ID, its phase, and whether it is connected,
-/// silent and equal.
+/// Returns the state that causes a snapshot immediately when it changes: for each gateway its replica ID, its phase,
+/// and whether it is connected, silent and equal.
 fn important_state(status: &Status, silent_ms: u64) -> Vec<(String, Option<Phase>, [bool; 4])> {
     let mut state = vec![(
         status.replica_id.clone(),

@@ -1,6 +1,6 @@
 //! `/mesh/state` and `/mesh/state/stored`: the replica in pages.
 //!
-//! Pages contain names and keyed hashes, never prompts. Not here: creating pages (`covey_mesh::inspection`).
+//! Pages contain names and keyed hashes, never prompts.
 
 use std::sync::Arc;
 

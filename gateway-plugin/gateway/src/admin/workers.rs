@@ -1,7 +1,6 @@
 //! `POST /workers/…` : operators add, drain and remove a worker on all gateways.
 //!
-//! Only bodies of the type JSON are accepted, so that a page of another site cannot send the request. Not here: replication to the other
-//! gateways ([`covey::Covey::add_worker`]).
+//! Only bodies of the type JSON are accepted, so that a page of another site cannot send the request.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -215,8 +214,9 @@ pub(super) async fn serve_remove(
     )
 }
 
-/// Removes the coverage of a worker on all gateways, for example after its cache was reset without a restart. If a gateway reads the
-/// worker's KV events, their coverage is restored from them. 404: there is no such worker. 503: the mesh thread is busy.
+/// Removes the coverage of a worker on all gateways, for example after its cache was reset without a restart. If a
+/// gateway reads the worker's KV events, their coverage is restored from them. 404: there is no such worker. 503: the
+/// mesh thread is busy.
 pub(super) async fn serve_forget(
     State(gateway): State<Arc<Gateway>>,
     Json(Body { worker }): Json<Body>,

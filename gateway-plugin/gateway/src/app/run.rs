@@ -1,6 +1,4 @@
 //! Starts a gateway, reloads its configuration on SIGHUP, and stops it without losing a request.
-//!
-//! Not here: handling requests (`proxy`), applying a configuration (`reload`).
 
 use std::io;
 use std::net::SocketAddr;
@@ -247,9 +245,10 @@ impl Running {
         )
     }
 
-    /// Stops the gateway without losing a request. `/readyz` reports the shutdown, and for `delay` the gateway still accepts
-    /// connections, because load balancers need some seconds to stop sending. Then the listener closes, requests in flight end,
-    /// and the gateway leaves the mesh. Returns whether all requests ended within the drain timeout.
+    /// Stops the gateway without losing a request. `/readyz` reports the shutdown, and for `delay` the gateway still
+    /// accepts connections, because load balancers need some seconds to stop sending. Then the listener closes,
+    /// requests in flight end, and the gateway leaves the mesh. Returns whether all requests ended within the drain
+    /// timeout.
     pub async fn stop(mut self, delay: Duration) -> bool {
         self.gateway.lifecycle.drain();
         sleep(delay).await;

@@ -41,13 +41,13 @@ pub enum Command {
     Doctor(DoctorArgs),
     /// Show why a request was sent to its worker. Name all gateways that may have handled it with --admin.
     Explain(ExplainArgs),
-    /// Record the requests of gateways for the simulator: times, lengths and keyed hashes, and no text. Name all gateways with
-    /// --admin; a host name stands for all its addresses.
+    /// Record the requests of gateways for the simulator: times, lengths and keyed hashes, and no text. Name all
+    /// gateways with --admin; a host name stands for all its addresses.
     Trace(TraceArgs),
     /// List the workers, or add, drain and remove one on all gateways while they run.
     Workers(WorkersArgs),
-    /// Print the hash key that gateways derive from a mesh secret. With it in `mesh.hash_key_file`, the secret can be rotated
-    /// without a loss of coverage.
+    /// Print the hash key that gateways derive from a mesh secret. With it in `mesh.hash_key_file`, the secret can be
+    /// rotated without a loss of coverage.
     HashKey {
         /// File with the secret with which the gateways were started.
         #[arg(value_name = "FILE")]

@@ -17,7 +17,8 @@ use super::incidents;
 use crate::admin::DoctorReport;
 use crate::admin::printable::{json_line, printable_report};
 
-/// Requests the report of a gateway, or records or replays a capture. Returns whether nothing needs attention, and the text to print.
+/// Requests the report of a gateway, or records or replays a capture. Returns whether nothing needs attention, and the
+/// text to print.
 ///
 /// # Errors
 /// [`ToolError`] if the gateway or the worker does not reply, or if a file cannot be read or written.

@@ -1,7 +1,5 @@
-//! `covey explain ID`: the reason for a routing decision, and its result. Requests the decision from each given gateway until one
-//! has it.
-//!
-//! Not here: storing decisions (`server::decisions`), the routes (`decisions`).
+//! `covey explain ID`: the reason for a routing decision, and its result. Requests the decision from each given gateway
+//! until one has it.
 
 mod text;
 

@@ -27,7 +27,8 @@ pub struct GatewayArgs {
     /// TCP address for operators: dashboard, metrics, health. Default: 127.0.0.1:9080.
     #[arg(long, env = "COVEY_ADMIN_LISTEN", value_name = "ADDR:PORT", value_parser = address)]
     pub admin_listen: Option<SocketAddr>,
-    /// Inference worker (repeatable; comma-separated in the environment). Needed here or in the file. Default ID: the URL.
+    /// Inference worker (repeatable; comma-separated in the environment). Needed here or in the file. Default ID: the
+    /// URL.
     #[arg(
         long,
         env = "COVEY_WORKER",
@@ -39,8 +40,8 @@ pub struct GatewayArgs {
     /// without a model mean the first. Default: none, the workers report their models.
     #[arg(long, env = "COVEY_MODEL", value_delimiter = ',', value_name = "NAME")]
     pub model: Vec<String>,
-    /// Tokenizer of a model, or of all: `tokenizer.json`, or the directory that contains it (repeatable). Default: none,
-    /// prompts are compared by their text.
+    /// Tokenizer of a model, or of all: `tokenizer.json`, or the directory that contains it (repeatable). Default:
+    /// none, prompts are compared by their text.
     #[arg(
         long,
         env = "COVEY_TOKENIZER",
@@ -48,7 +49,8 @@ pub struct GatewayArgs {
         value_name = "[MODEL=]PATH"
     )]
     pub tokenizer: Vec<String>,
-    /// Directory in which the replica is saved, so that coverage and drains survive a restart of all gateways. Default: none.
+    /// Directory in which the replica is saved, so that coverage and drains survive a restart of all gateways. Default:
+    /// none.
     #[arg(long, env = "COVEY_STATE_DIR", value_name = "DIR")]
     pub state_dir: Option<PathBuf>,
     /// Name of this gateway, unique in the mesh. Default: the host's name.
@@ -77,8 +79,8 @@ pub struct GatewayArgs {
         value_parser = address
     )]
     pub mesh_advertise: Option<SocketAddr>,
-    /// Addresses of other gateways (repeatable or comma-separated). Names are resolved at each attempt. Default: none, this is
-    /// the first gateway.
+    /// Addresses of other gateways (repeatable or comma-separated). Names are resolved at each attempt. Default: none,
+    /// this is the first gateway.
     #[arg(
         long,
         env = "COVEY_MESH_SEEDS",
@@ -87,7 +89,8 @@ pub struct GatewayArgs {
         value_name = "HOST:PORT"
     )]
     pub mesh_seeds: Vec<String>,
-    /// File with the secret that all gateways of the mesh share, at least 32 bytes. Default: none, the gateway is alone.
+    /// File with the secret that all gateways of the mesh share, at least 32 bytes. Default: none, the gateway is
+    /// alone.
     #[arg(
         long,
         env = "COVEY_MESH_SECRET_FILE",

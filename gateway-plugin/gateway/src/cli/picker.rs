@@ -17,7 +17,8 @@ pub struct PickerArgs {
     /// The settings that a picker shares with a gateway.
     #[command(flatten)]
     pub gateway: GatewayArgs,
-    /// Maximum number of addresses in a response: the selected worker and its fallbacks. agentgateway needs 1. Default: 4.
+    /// Maximum number of addresses in a response: the selected worker and its fallbacks. agentgateway needs 1.
+    /// Default: 4.
     #[arg(long, env = "COVEY_ENDPOINTS_MAX", value_name = "N")]
     pub endpoints_max: Option<usize>,
     /// TCP port for Envoy. Default: that of --listen.

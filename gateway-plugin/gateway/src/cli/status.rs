@@ -1,6 +1,7 @@
 //! `covey status`: the two verdicts, the incidents and the results of the mesh; then its gateways and workers.
 //!
-//! Each list has a bounded length, and starts with the unusual entries. The verdicts are determined in [`covey_status`].
+//! Each list has a bounded length, and starts with the unusual entries. The verdicts are determined in
+//! [`covey_status`].
 
 use std::fmt::Write as _;
 
@@ -153,7 +154,8 @@ fn rollout(rollout: &Rollout) -> String {
     text
 }
 
-/// Compares the replica of a peer with that of the gateway. It uses state groups, because digests differ while ops are in flight.
+/// Compares the replica of a peer with that of the gateway. It uses state groups, because digests differ while ops are
+/// in flight.
 fn replica(report: &MeshReport, peer: &PeerStatus) -> &'static str {
     let group = |name: &str| report.assessment.groups.get(name);
     let is_present = !peer.left && peer.is_reachable();

@@ -1,6 +1,4 @@
 //! [`WorkerList`]: the workers in the configuration, and the services that stand for workers: DNS names, and objects in Kubernetes.
-//!
-//! Not here: looking the services up (`crate::discovery`), the checks of a worker (`workers`).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
@@ -177,8 +175,8 @@ impl WorkerList {
         u16::try_from(earlier.count()).unwrap_or(u16::MAX)
     }
 
-    /// Returns the same as [`Self::with`], or the workers of `current` if no worker could generate a response only because a service
-    /// has not been looked up.
+    /// Returns the same as [`Self::with`], or the workers of `current` if no worker could generate a response only
+    /// because a service has not been looked up.
     ///
     /// # Errors
     /// [`ConfigError`] if two workers are in conflict.

@@ -1,6 +1,4 @@
 //! The mesh's part of the configuration.
-//!
-//! Not here: binding and dialling (`covey-mesh`).
 
 use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;

@@ -4,7 +4,6 @@
 //! file ──Settings::read──▶ Settings ──Config::new──▶ Config
 //! flags ──────────────────────┘
 //! ```
-//! Not here: flags (`cli`), whether ports are free (`app`).
 
 mod discovery;
 mod endpoint;
@@ -75,7 +74,8 @@ pub struct Config {
     pub workers: WorkerList,
     /// DNS server for these services; `None` for those of the system.
     pub dns_server: Option<SocketAddr>,
-    /// File with the address of the Kubernetes API; `None` for the usual places: `$KUBECONFIG`, `~/.kube/config`, and the cluster of the pod.
+    /// File with the address of the Kubernetes API; `None` for the usual places: `$KUBECONFIG`, `~/.kube/config`, and
+    /// the cluster of the pod.
     pub kubeconfig: Option<PathBuf>,
     /// Models by their other names.
     pub aliases: BTreeMap<String, ModelName>,
@@ -111,7 +111,8 @@ pub struct Config {
     pub endpoints_max: usize,
     /// Whether operators can break the mesh thread. For tests.
     pub test_hooks: bool,
-    /// Whether the clients of a picker can use any path and select their workers. For the extension's conformance tests.
+    /// Whether the clients of a picker can use any path and select their workers. For the extension's conformance
+    /// tests.
     pub conformance_testing: bool,
 }
 
@@ -190,8 +191,8 @@ impl Config {
         })
     }
 
-    /// Turns the configuration of a gateway into that of an endpoint picker. Without a certificate, it uses TLS with a new
-    /// self-signed one, unless `is_plain`.
+    /// Turns the configuration of a gateway into that of an endpoint picker. Without a certificate, it uses TLS with a
+    /// new self-signed one, unless `is_plain`.
     ///
     /// # Errors
     /// [`ConfigError`] if Envoy has to do what a setting requests, or a worker has no address that Envoy can use.

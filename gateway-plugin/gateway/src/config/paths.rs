@@ -1,7 +1,8 @@
 //! Makes the paths in a configuration file relative to that file.
 //!
-//! A setting is a path by its name: it ends with `file`, `files` or `dir`. The rule applies to the document before it becomes
-//! [`Settings`](super::Settings), so it covers new settings, and never flags or the environment. A test compares it with the types of all settings.
+//! A setting is a path by its name: it ends with `file`, `files` or `dir`. The rule applies to the document before it
+//! becomes [`Settings`](super::Settings), so it covers new settings, and never flags or the environment. A test
+//! compares it with the types of all settings.
 
 use std::path::Path;
 
@@ -17,7 +18,8 @@ const BY_MODEL: [&str; 3] = ["aliases", "routing_mode", "attention_chunks"];
 
 /// Reads a document whose relative paths start at `directory`.
 ///
-/// Symbolic links are not resolved. Kubernetes mounts a file as a link into a directory that it deletes at the next update.
+/// Symbolic links are not resolved. Kubernetes mounts a file as a link into a directory that it deletes at the next
+/// update.
 ///
 /// # Errors
 /// [`ConfigError`] with the line and the key.

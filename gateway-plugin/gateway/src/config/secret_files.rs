@@ -1,6 +1,4 @@
 //! [`SecretFiles`]: the files with the secrets and the hash key of the mesh.
-//!
-//! Not here: reading them again while the gateway runs (`reload::rotation`).
 
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};

@@ -1,6 +1,4 @@
 //! Files with secrets: API keys of clients and workers, the token of operators, and certificates.
-//!
-//! Not here: the secret of the mesh (`mesh`), checking requests (`server`).
 
 use std::collections::{HashMap, HashSet};
 use std::fmt;

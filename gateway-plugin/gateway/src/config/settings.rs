@@ -1,6 +1,4 @@
 //! [`Settings`]: a configuration file in TOML. `docs/covey.toml` lists every key with its default.
-//!
-//! Not here: flags (`cli`), and checks that need more than one setting or a file (`config`).
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -34,7 +32,8 @@ pub struct Settings {
     pub workers: Vec<WorkerSettings>,
     /// DNS server for workers with `discover`. Default: those of the system.
     pub dns_server: Option<SocketAddr>,
-    /// Kubeconfig file for workers in Kubernetes. Default: `$KUBECONFIG`, `~/.kube/config`, then the cluster of the pod.
+    /// Kubeconfig file for workers in Kubernetes. Default: `$KUBECONFIG`, `~/.kube/config`, then the cluster of the
+    /// pod.
     pub kubeconfig: Option<PathBuf>,
     /// Settings of all workers.
     pub engines: EngineSettings,

@@ -1,6 +1,4 @@
 //! Tokenizers, block and chunk sizes, and the costs of memory tiers in the configuration.
-//!
-//! Not here: the tokenizers themselves, and block sizes in events (`covey_prompt::`).
 
 use std::num::NonZeroU32;
 use std::path::PathBuf;

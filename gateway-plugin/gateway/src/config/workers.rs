@@ -1,7 +1,6 @@
 //! Workers in the configuration: their addresses, data-parallel ranks, and the endpoints of their KV events.
 //!
 //! A data-parallel engine is as many workers as it has ranks. Rank R publishes its events R ports above the first.
-//! Not here: reading events (`covey_events`).
 
 use std::collections::BTreeMap;
 
@@ -142,7 +141,8 @@ fn host(worker: &WorkerSpec) -> Option<String> {
     Url::parse(&worker.url).ok()?.host_str().map(str::to_owned)
 }
 
-/// Checks that no socket of a data-parallel engine is also another one's. vLLM's usual ports, 5557 and 5558, are such a case.
+/// Checks that no socket of a data-parallel engine is also another one's. vLLM's usual ports, 5557 and 5558, are such a
+/// case.
 fn check_overlap(workers: &[WorkerSpec]) -> Result<(), ConfigError> {
     let mut taken: BTreeMap<String, (String, bool)> = BTreeMap::new();
     for worker in workers {

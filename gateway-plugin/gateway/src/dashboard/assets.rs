@@ -1,6 +1,4 @@
 //! The files of the dashboard. An optimized build contains them, and a debug build reads them once from the checkout.
-//!
-//! Not here: routes.
 
 use std::fs;
 use std::path::Path;

@@ -111,8 +111,8 @@ impl History {
         self.lock().archive.after(seq).cloned()
     }
 
-    /// Returns a stream of server-sent events: the stored snapshots after `seq`, then new ones. Without `seq`, it starts with the last
-    /// snapshot. A slow reader misses snapshots. Returns `None` if there are too many readers.
+    /// Returns a stream of server-sent events: the stored snapshots after `seq`, then new ones. Without `seq`, it
+    /// starts with the last snapshot. A slow reader misses snapshots. Returns `None` if there are too many readers.
     #[must_use]
     pub fn events(
         self: &Arc<Self>,
@@ -125,7 +125,8 @@ impl History {
             .archive
             .last()
             .map_or(0, |snapshot| snapshot.seq);
-        // A larger number is from before a restart of the source. The reader does not have any of the present snapshots.
+        // A larger number is from before a restart of the source. The reader does not have any of the present
+        // snapshots.
         let last = seq.map_or(newest_seq.saturating_sub(1), |seq| {
             if seq > newest_seq { 0 } else { seq }
         });

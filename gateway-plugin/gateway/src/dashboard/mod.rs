@@ -1,7 +1,5 @@
-//! The dashboard over HTTP: the page, the plain page, and the snapshots that they show. A gateway serves it live, `covey-sim play`
-//! with a recording.
-//!
-//! Not here: the content of snapshots (`snapshot`), the source of the page (`gateway-plugin/dashboard`, embedded by `build.rs`).
+//! The dashboard over HTTP: the page, the plain page, and the snapshots that they show. A gateway serves it live,
+//! `covey-sim play` with a recording.
 
 mod assets;
 mod history;

@@ -1,5 +1,5 @@
-//! `/plain`: the last snapshot as a page without scripts, which reloads every two seconds. For text browsers, and for binaries
-//! without the dashboard's page.
+//! `/plain`: the last snapshot as a page without scripts, which reloads every two seconds. For text browsers, and for
+//! binaries without the dashboard's page.
 
 use std::fmt::Write as _;
 
@@ -10,7 +10,8 @@ use super::{assets, results_text};
 
 pub(super) const STYLE: &str = include_str!("plain.css");
 
-/// Returns the page for a snapshot. It is a placeholder if there is none, or if it is stale at `now_ms`. A recording has no such time.
+/// Returns the page for a snapshot. It is a placeholder if there is none, or if it is stale at `now_ms`. A recording
+/// has no such time.
 pub(super) fn render(label: &str, snapshot: Option<&MeshSnapshot>, now_ms: Option<u64>) -> String {
     let age_ms = |snapshot: &MeshSnapshot| now_ms.map_or(0, |ms| ms.saturating_sub(snapshot.t_ms));
     let recent = snapshot.filter(|snapshot| age_ms(snapshot) <= SILENT_MS_MAX);

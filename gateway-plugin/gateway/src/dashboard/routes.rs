@@ -1,6 +1,4 @@
 //! Routes of the dashboard.
-//!
-//! Not here: authentication; the admin port is private.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -169,8 +167,8 @@ async fn api_workers(State(served): State<Served>, Query(query): Query<Search>) 
     if query.search.len() > SEARCH_BYTES_MAX {
         return (StatusCode::URI_TOO_LONG, "the search text is too long\n").into_response();
     }
-    // A search reads the reports of all gateways about all workers, so only one runs at a time. The thread holds the lock, because it
-    // continues if the client disconnects.
+    // A search reads the reports of all gateways about all workers, so only one runs at a time. The thread holds the
+    // lock, because it continues if the client disconnects.
     let running = served.search.lock_owned().await;
     let search = move || {
         let _running = running;

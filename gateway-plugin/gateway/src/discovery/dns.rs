@@ -22,7 +22,8 @@ const PAUSE: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs
 /// Time limit for all lookups of a service.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Looks up the service until the task is aborted. A response without addresses is ignored, because servers have temporary gaps.
+/// Looks up the service until the task is aborted. A response without addresses is ignored, because servers have
+/// temporary gaps.
 pub(super) async fn watch(services: Arc<Services>, service: Service) {
     let lookup = services.failed_lookups.start(&service);
     let mut has_failed = false;
@@ -119,7 +120,8 @@ async fn look_up(
     Ok((addresses, valid_until))
 }
 
-/// Returns a resolver for the given server, or for those of the system. It is new for each lookup, because the servers of the system can change.
+/// Returns a resolver for the given server, or for those of the system. It is new for each lookup, because the servers
+/// of the system can change.
 fn resolver(server: Option<SocketAddr>) -> Result<TokioResolver, NetError> {
     let mut builder = match server {
         None => Resolver::builder_tokio()?,

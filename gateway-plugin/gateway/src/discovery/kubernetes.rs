@@ -1,7 +1,7 @@
 //! Watches the pods of a Kubernetes Service or InferencePool.
 //!
-//! The API server sends a list, and then each change. If it cannot be reached, the last pods stay. A pod is listed until it is deleted, so
-//! that its coverage stays while it is not ready.
+//! The API server sends a list, and then each change. If it cannot be reached, the last pods stay. A pod is listed
+//! until it is deleted, so that its coverage stays while it is not ready.
 
 use std::collections::BTreeMap;
 use std::fmt::Debug;
@@ -28,8 +28,8 @@ use super::lookup::Lookup;
 use super::services::Services;
 use crate::config::{AddressState, Addresses, Discovery, Service};
 
-/// Time after which the API server ends a watch, in seconds. The watch continues immediately. A lost connection is detected five seconds
-/// later.
+/// Time after which the API server ends a watch, in seconds. The watch continues immediately. A lost connection is
+/// detected five seconds later.
 const WATCH_S: u32 = 30;
 /// Time limit for any response. It is longer than a watch.
 const READ_TIMEOUT: Duration = Duration::from_secs(45);
@@ -184,7 +184,8 @@ impl<'a> WatchHealth<'a> {
     async fn next<S: Stream + Unpin>(&mut self, events: &mut S) -> Option<S::Item> {
         self.polled = Instant::now();
         if let Some(time) = self.failed_after {
-            // A watch that continues has no event until an object changes. Only the lack of another error shows that it works.
+            // A watch that continues has no event until an object changes. Only the lack of another error shows that it
+            // works.
             match timeout(time + FAILURE_MARGIN, events.next()).await {
                 Ok(event) => return event,
                 Err(_) => self.succeed(),

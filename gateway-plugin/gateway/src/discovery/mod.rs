@@ -3,11 +3,9 @@
 //! ```text
 //! dns, kubernetes (one task for each service) ──record──▶ Services ──use_found──▶ Covey::reconfigure
 //! ```
-//! If a lookup fails, the last addresses stay, and health checks determine which workers are used. The coverage of a worker that
-//! disappears stays for a minute, and for as long as another gateway lists it. A worker that is not ready gets no requests, and keeps its
-//! coverage.
-//!
-//! Not here: the services in the configuration (`config::discovery`).
+//! If a lookup fails, the last addresses stay, and health checks determine which workers are used. The coverage of a
+//! worker that disappears stays for a minute, and for as long as another gateway lists it. A worker that is not ready
+//! gets no requests, and keeps its coverage.
 
 mod dns;
 #[cfg(feature = "kubernetes")]

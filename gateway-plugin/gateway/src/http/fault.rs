@@ -1,7 +1,7 @@
-//! Reasons for which the gateway itself fails a request, as one closed list. Each has a response in the form of OpenAI's
-//! errors, a counter and a log line.
+//! Reasons for which the gateway itself fails a request, as one closed list. Each has a response in the form of
+//! OpenAI's errors, a counter and a log line.
 //!
-//! Not here: error responses of engines. The gateway forwards them. Messages contain no addresses, because clients read them.
+//! The gateway forwards them. Messages contain no addresses, because clients read them.
 
 use axum::http::header::{CONTENT_TYPE, RETRY_AFTER};
 use axum::http::{HeaderValue, Response, StatusCode};

@@ -1,7 +1,8 @@
 //! Headers that pass through the gateway, in both directions.
 //!
-//! End-to-end headers pass. Hop-by-hop headers (RFC 9110, 7.6.1), headers that the HTTP library writes, and the gateway's own
-//! `x-covey-*` do not. `Authorization` passes unless the gateway itself checks keys or has a key for the workers.
+//! End-to-end headers pass. Hop-by-hop headers (RFC 9110, 7.6.1), headers that the HTTP library writes, and the
+//! gateway's own `x-covey-*` do not. `Authorization` passes unless the gateway itself checks keys or has a key for the
+//! workers.
 
 use axum::http::header::{
     ACCEPT_ENCODING, AUTHORIZATION, CONNECTION, CONTENT_LENGTH, COOKIE, EXPECT, HOST, HeaderMap,

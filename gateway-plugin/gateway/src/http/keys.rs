@@ -1,6 +1,4 @@
 //! API keys: identifies the client of a request, and applies the limits of its key.
-//!
-//! Not here: reading keys (`config`), the queue in which keys take turns (`admission`).
 
 use std::collections::HashMap;
 use std::sync::Arc;

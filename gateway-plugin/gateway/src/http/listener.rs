@@ -1,9 +1,10 @@
 //! Accepts connections of clients, of Envoy or of routers, within limits, and closes them without losing a request.
 //!
-//! When the gateway shuts down, load balancers still send for some seconds. Until the listener closes, new connections are
-//! accepted, and each response contains `Connection: close`, or is followed by a GOAWAY. Idle connections are closed last.
+//! When the gateway shuts down, load balancers still send for some seconds. Until the listener closes, new connections
+//! are accepted, and each response contains `Connection: close`, or is followed by a GOAWAY. Idle connections are
+//! closed last.
 //!
-//! Not here: handling requests (`proxy`, `picker`, `indexer`). Upholds I9: connections are bounded.
+//! Upholds I9: connections are bounded.
 
 use std::io;
 use std::sync::Arc;

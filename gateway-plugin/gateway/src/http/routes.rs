@@ -2,8 +2,6 @@
 //!
 //! The gateway forwards the listed paths for inference, tokenizers and information, and those that the operator allows.
 //! It compares them after decoding, as engines do.
-//!
-//! Not here: routes for operators (`admin`).
 
 use std::borrow::Cow;
 
@@ -183,7 +181,8 @@ fn decoded(path: &str) -> Cow<'_, str> {
 
 /// Returns whether engines, and proxies in front of them, cannot read a decoded path as another one.
 fn is_plain(path: &str) -> bool {
-    // In Python's patterns, `$` also matches before a final newline. Proxies can decode again, or treat the others as separators.
+    // In Python's patterns, `$` also matches before a final newline. Proxies can decode again, or treat the others as
+    // separators.
     let is_ambiguous = |c: char| {
         c.is_control()
             || matches!(

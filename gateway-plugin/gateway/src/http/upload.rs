@@ -1,7 +1,7 @@
 //! Receives request bodies.
 //!
-//! A body is kept in memory, so that its prompt can be read and the request can be sent to another worker. If the client's
-//! share of the memory is used up, a body is sent to a worker while it arrives, and its prompt is not read.
+//! A body is kept in memory, so that its prompt can be read and the request can be sent to another worker. If the
+//! client's share of the memory is used up, a body is sent to a worker while it arrives, and its prompt is not read.
 //!
 //! Upholds I9 and I14: memory for request bodies is bounded, and counts as long as any part of a body exists.
 
@@ -134,8 +134,8 @@ pub(crate) async fn receive(
 
 /// Discards the rest of a rejected body for some seconds. `request` is dropped afterwards.
 ///
-/// Otherwise, hyper would close an HTTP/1.1 connection without saying so. Many clients read the response only after they
-/// have sent the whole request, or send their next request on that connection.
+/// Otherwise, hyper would close an HTTP/1.1 connection without saying so. Many clients read the response only after
+/// they have sent the whole request, or send their next request on that connection.
 pub(crate) fn discard(mut body: impl Body + Unpin + Send + 'static, request: impl Send + 'static) {
     if !body.is_end_stream() {
         tokio::spawn(timeout(LINGER, async move {
@@ -145,8 +145,8 @@ pub(crate) fn discard(mut body: impl Body + Unpin + Send + 'static, request: imp
     }
 }
 
-/// A request body that is sent to a worker while it arrives. Clones share the body: as long as no byte was taken, the request
-/// can be sent to another worker.
+/// A request body that is sent to a worker while it arrives. Clones share the body: as long as no byte was taken, the
+/// request can be sent to another worker.
 #[derive(Clone)]
 pub(crate) struct Streamed(Arc<Mutex<Rest>>);
 

@@ -1,13 +1,14 @@
 //! The gRPC service `kv_indexer.v1.KVIndexer` for SGLang's router: returns the workers that have a prefix of a prompt.
 //!
-//! The router computes the hashes of the prompt as SGLang's engines do, and selects the worker itself. Of the service's methods, it calls only
-//! `MatchExternalKvPrefix`. The coverage comes from the events of the engines and from the mesh, so no method changes it.
+//! The router computes the hashes of the prompt as SGLang's engines do, and selects the worker itself. Of the service's
+//! methods, it calls only `MatchExternalKvPrefix`. The coverage comes from the events of the engines and from the mesh,
+//! so no method changes it.
 //!
 //! A call names no model, so all pools are searched. The router ignores the addresses that are not
 //! among its candidates.
 //!
-//! If the state is not complete or a limit is reached, the status is UNAVAILABLE: the router then selects a worker by load. Any other error would be returned to
-//! its client.
+//! If the state is not complete or a limit is reached, the status is UNAVAILABLE: the router then selects a worker by
+//! load. Any other error would be returned to its client.
 
 mod upload;
 

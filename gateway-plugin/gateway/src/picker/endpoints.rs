@@ -1,6 +1,4 @@
 //! Addresses of workers as Envoy names them, and the subset of workers that Envoy allows for a request.
-//!
-//! Not here: the selection (`process`).
 
 use std::net::{IpAddr, SocketAddr};
 

@@ -1,6 +1,4 @@
 //! gRPC calls of Envoy and of health checks.
-//!
-//! Not here: connections (`clients`), the handling of a request (`process`).
 
 use std::future::{Ready, ready};
 use std::sync::Arc;

@@ -1,6 +1,6 @@
 //! Messages of Envoy's external processing protocol (`envoy.service.ext_proc.v3`) and of gRPC's health protocol.
 //!
-//! Only the fields that a picker reads or writes are here. Others are skipped when a message is read. Not here: their order (`process`).
+//! Only the fields that a picker reads or writes are here. Others are skipped when a message is read.
 
 use std::collections::BTreeMap;
 

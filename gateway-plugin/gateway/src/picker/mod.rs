@@ -7,10 +7,8 @@
 //!                   ▼ │
 //!                  picker ──▶ Router
 //! ```
-//! Envoy calls the picker over gRPC with every request (its filter `ext_proc`), and forwards the request to the endpoint in the reply.
-//! Configuration, mesh, admin port and admission are those of a gateway.
-//!
-//! Not here: connections (`clients`), settings (`config`).
+//! Envoy calls the picker over gRPC with every request (its filter `ext_proc`), and forwards the request to the
+//! endpoint in the reply. Configuration, mesh, admin port and admission are those of a gateway.
 
 mod endpoints;
 #[cfg(feature = "fuzzing")]

@@ -1,7 +1,7 @@
 //! [`Exchange`]: one HTTP request that Envoy forwards, from its head to the end of the response.
 //!
-//! Envoy sends the parts of the request, and then those of the response. Each part gets a reply. The worker is selected when the whole body
-//! has arrived:
+//! Envoy sends the parts of the request, and then those of the response. Each part gets a reply. The worker is selected
+//! when the whole body has arrived:
 //!
 //! | mode of the request body | reply to the head | the selection is in the reply to |
 //! |---|---|---|
@@ -209,7 +209,8 @@ impl Exchange {
         }
     }
 
-    /// Selects the worker for a streamed request, and sends the body back. Nothing happens if the worker is selected already.
+    /// Selects the worker for a streamed request, and sends the body back. Nothing happens if the worker is selected
+    /// already.
     async fn select_after_body(&mut self, is_last: bool) -> Result<(), Closed> {
         let Some(received) = self.received.take() else {
             return Ok(());
@@ -252,8 +253,8 @@ impl Exchange {
         Ok(())
     }
 
-    /// Selects a worker and replies with its endpoint, or with an error for the client. Returns the pieces of the body that
-    /// have to be sent back.
+    /// Selects a worker and replies with its endpoint, or with an error for the client. Returns the pieces of the body
+    /// that have to be sent back.
     async fn select_for(
         &mut self,
         received: Received,

@@ -1,6 +1,6 @@
 //! [`Received`]: the parts of a request that Envoy has sent.
 //!
-//! Not here: the selection of the worker (`process`). Upholds I9: the memory of bodies has one budget.
+//! Upholds I9: the memory of bodies has one budget.
 
 use axum::http::header::CONTENT_LENGTH;
 use axum::http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode};

@@ -1,6 +1,4 @@
 //! Contents of the replies to Envoy.
-//!
-//! Not here: their order (`process`).
 
 use bytes::Bytes;
 
@@ -104,7 +102,8 @@ pub(super) fn selected(selected: &Selected, body: Option<Vec<u8>>) -> CommonRepl
     }
 }
 
-/// Returns the reply to the head of a response. The header shows tests of the extension that the picker has seen the response.
+/// Returns the reply to the head of a response. The header shows tests of the extension that the picker has seen the
+/// response.
 pub(super) fn response_head() -> CommonReply {
     headers(vec![header("x-went-into-resp-headers", "true")])
 }

@@ -1,6 +1,4 @@
 //! [`ClientBody`]: the body of a response to a client.
-//!
-//! Not here: reading request bodies (`upload`), observing responses (`relay`).
 
 use std::io;
 use std::pin::Pin;

@@ -1,9 +1,7 @@
 //! Connections to workers, and the idle ones that are kept for the next requests.
 //!
-//! The task that handles a request also drives its connection. With a separate task for the connection, both tasks would wake each other
-//! several times per request and for each event of a stream.
-//!
-//! Not here: opening connections, failures (`upstream`).
+//! The task that handles a request also drives its connection. With a separate task for the connection, both tasks
+//! would wake each other several times per request and for each event of a stream.
 
 use std::collections::HashMap;
 use std::future::poll_fn;
@@ -131,8 +129,8 @@ impl Idle {
     }
 }
 
-/// The body of a response. At its end, its connection is kept for another request. If it is dropped before, the connection is
-/// closed, and the engine stops generating.
+/// The body of a response. At its end, its connection is kept for another request. If it is dropped before, the
+/// connection is closed, and the engine stops generating.
 pub(crate) struct ResponseBody {
     incoming: Incoming,
     /// `None` after the end.

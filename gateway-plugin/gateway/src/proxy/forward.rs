@@ -60,7 +60,8 @@ pub(crate) async fn handle(
     response
 }
 
-/// Discards the body of a request that counts against no limit. HTTP/1.1 has one at a time, and HTTP/2 resets its stream.
+/// Discards the body of a request that counts against no limit. HTTP/1.1 has one at a time, and HTTP/2 resets its
+/// stream.
 fn discard_unadmitted(request: Request<Incoming>) {
     if request.version() != Version::HTTP_2 {
         upload::discard(request.into_body(), ());

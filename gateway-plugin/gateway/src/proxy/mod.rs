@@ -8,7 +8,8 @@
 //! Nothing waits for the mesh (I11). The gateway itself answers the
 //! list of models (`models`), and sends a reset of the cache to all workers (`reset`).
 //!
-//! Workers are reached with HTTP/1.1. A WebSocket handshake (`websocket`) takes the same path, and continues as a `tunnel`.
+//! Workers are reached with HTTP/1.1. A WebSocket handshake (`websocket`) takes the same path, and continues as a
+//! `tunnel`.
 //!
 //! Responses are not compressed, because the gateway reads them.
 

@@ -1,8 +1,8 @@
-//! Observes a request at a worker, from the routing decision to the end of the response: reports it to the library, and records it for
-//! operators.
+//! Observes a request at a worker, from the routing decision to the end of the response: reports it to the library, and
+//! records it for operators.
 //!
-//! An observer never rejects, delays or changes a response. Dropping it ends the request: if the client disconnects, the server drops
-//! the response body, and the observer with it.
+//! An observer never rejects, delays or changes a response. Dropping it ends the request: if the client disconnects,
+//! the server drops the response body, and the observer with it.
 
 use std::fmt::Display;
 use std::sync::Arc;

@@ -1,14 +1,14 @@
-//! Prefill and decode at different workers: one computes the prompt, and the other one receives its KV blocks and generates the response.
+//! Prefill and decode at different workers: one computes the prompt, and the other one receives its KV blocks and
+//! generates the response.
 //!
 //! | engine | handshake |
 //! |---|---|
 //! | vLLM | The prefill worker gets the request for one token. Its response describes the KV blocks. The decode worker gets the client's request with this description. |
 //! | SGLang | Both get the client's request at the same time, with a number that is used once (`bootstrap_room`). |
 //!
-//! Only the prefill worker becomes a holder of the prompt. If it fails before a part of the response was sent to the client, the request
-//! is sent again (`proxy`): a decode worker of vLLM then computes the prompt itself. One of SGLang cannot, and needs another prefill worker.
-//!
-//! Not here: the selection of both workers (`covey`), reading the response of the decode worker (`exchange`).
+//! Only the prefill worker becomes a holder of the prompt. If it fails before a part of the response was sent to the
+//! client, the request is sent again (`proxy`): a decode worker of vLLM then computes the prompt itself. One of SGLang
+//! cannot, and needs another prefill worker.
 
 use std::future::pending;
 use std::sync::Arc;
@@ -53,7 +53,8 @@ pub(super) struct Prefilled {
     /// The pieces of the body for the decode worker.
     body: Vec<Bytes>,
     api: Api,
-    /// Whether the prefill worker has failed while the decode worker has the request; `None` with vLLM, where it has ended before.
+    /// Whether the prefill worker has failed while the decode worker has the request; `None` with vLLM, where it has
+    /// ended before.
     failed: Option<Failed>,
 }
 
@@ -151,7 +152,8 @@ pub(super) async fn start(
             Ok(None)
         };
     };
-    // The decode worker reports an invalid body. Bodies are not validated, because engines accept more than strict JSON.
+    // The decode worker reports an invalid body. Bodies are not validated, because engines accept more than strict
+    // JSON.
     let Some(open) = without_end(bytes) else {
         return Ok(None);
     };
@@ -171,8 +173,8 @@ pub(super) async fn start(
         }
         Transfer::Sglang => match dispatch.prefill(decode)? {
             Some(lease) => {
-                // The worker can need minutes to detect that the client has disconnected. The request counts until then,
-                // but not against the key's `max_requests`.
+                // The worker can need minutes to detect that the client has disconnected. The request counts until
+                // then, but not against the key's `max_requests`.
                 let in_flight = context.frontend.enter(context.in_flight.client, None);
                 let context = RequestContext {
                     in_flight: in_flight.ok_or(Rejection::QueueFull)?,

@@ -3,7 +3,8 @@
 //! Dropping it (the client disconnected) closes the connection to the worker, and the engine stops generating.
 //!
 //! The server does not poll a body while its client does not read. Engines continue anyway, so the request would count
-//! as load after its end. Therefore, the [`supervisor`] drives the relay in that time, and ends it after a timeout (I14).
+//! as load after its end. Therefore, the [`supervisor`] drives the relay in that time, and ends it after a timeout
+//! (I14).
 
 use std::collections::VecDeque;
 use std::io;
@@ -97,7 +98,8 @@ impl Relay {
         Self(state)
     }
 
-    /// Records that the current task sends this body from now on. The response of a failed attempt is kept, but not sent.
+    /// Records that the current task sends this body from now on. The response of a failed attempt is kept, but not
+    /// sent.
     pub(crate) fn start_sending(&self) {
         supervisor::watch(&self.0);
     }

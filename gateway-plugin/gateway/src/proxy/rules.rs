@@ -41,8 +41,8 @@ const TRANSFER_FIELDS: [&str; 13] = [
 ];
 /// Fields with which TensorRT-LLM passes the tokens of a chat to a decode worker. They replace the messages.
 const CHAT_TRANSFER_FIELDS: [&str; 2] = ["prompt_token_ids", "prompt_token_ids_b64"];
-/// Headers that describe a transfer: those of llm-d's sidecar, and those with which SGLang
-/// [replaces fields](https://github.com/sgl-project/sglang/blob/v0.5.23/python/sglang/srt/entrypoints/request_headers.py).
+/// Headers that describe a transfer: those of llm-d's sidecar, and those with which SGLang [replaces
+/// fields](https://github.com/sgl-project/sglang/blob/v0.5.23/python/sglang/srt/entrypoints/request_headers.py).
 const TRANSFER_HEADERS: [&str; 9] = [
     "x-prefiller-host-port",
     "x-prefiller-url",

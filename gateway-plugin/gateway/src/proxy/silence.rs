@@ -14,8 +14,8 @@ pub(crate) const SILENCE_MAX: Duration = Duration::from_secs(30);
 /// Pause between two checks of a silent worker.
 const CHECK_PAUSE: Duration = Duration::from_secs(5);
 
-/// Timeout of a request at a dead worker. A live worker can be silent for minutes, because engines withhold long tool calls and need time
-/// for prefill. The timeout therefore expires only if the worker does not answer probes either.
+/// Timeout of a request at a dead worker. A live worker can be silent for minutes, because engines withhold long tool
+/// calls and need time for prefill. The timeout therefore expires only if the worker does not answer probes either.
 pub(crate) struct SilenceTimeout {
     router: Arc<Router>,
     worker: Arc<Worker>,

@@ -1,6 +1,4 @@
 //! Sends requests to workers and classifies failures by the question that matters: can the request be sent again?
-//!
-//! Not here: the choice of the worker (`proxy`), the response (`relay`).
 
 use std::error::Error;
 use std::future::poll_fn;
@@ -23,7 +21,8 @@ use crate::http::fault::Fault;
 /// A request that got no response.
 #[derive(Debug)]
 pub(crate) struct SendError {
-    /// [`Fault::Connect`] and [`Fault::Resources`]: nothing was sent. [`Fault::Broken`]: the worker may have the request.
+    /// [`Fault::Connect`] and [`Fault::Resources`]: nothing was sent. [`Fault::Broken`]: the worker may have the
+    /// request.
     pub(crate) fault: Fault,
     pub(crate) detail: String,
 }

@@ -1,8 +1,8 @@
 //! The opening handshake of a WebSocket ([RFC 6455, 4](https://www.rfc-editor.org/rfc/rfc6455#section-4)).
 //! It is routed and retried like other requests. The worker checks its `Sec-WebSocket-*` headers.
 //!
-//! The query parameter `model` selects the pool, as in OpenAI's Realtime API. vLLM 0.32 ignores it
-//! and checks the model of a later `session.update` event
+//! The query parameter `model` selects the pool, as in OpenAI's Realtime API. vLLM 0.32 ignores it and checks the model
+//! of a later `session.update` event
 //! ([connection.py](https://github.com/vllm-project/vllm/blob/v0.32.0/vllm/entrypoints/speech_to_text/realtime/connection.py)).
 //! The gateway cannot wait for that event, because the worker speaks first.
 

@@ -1,7 +1,7 @@
 //! [`Rotation`]: reads the secret files of a running gateway again, and passes changed secrets to the mesh.
 //!
-//! The files are polled, because Kubernetes replaces a mounted file by changing a link above it. The hash key never changes while
-//! a gateway runs. Not here: the effect of new secrets on links (`covey-mesh`).
+//! The files are polled, because Kubernetes replaces a mounted file by changing a link above it. The hash key never
+//! changes while a gateway runs.
 
 use covey_crdt::hash::HashKey;
 use covey_mesh::input::Problem;
@@ -55,8 +55,9 @@ impl Rotation {
         ))
     }
 
-    /// Applies the result of a poll if the previous poll had the same one. A single poll can see a file that is half written, or
-    /// one file before an update and another one after it. It could then drop a secret that peers still present.
+    /// Applies the result of a poll if the previous poll had the same one. A single poll can see a file that is half
+    /// written, or one file before an update and another one after it. It could then drop a secret that peers still
+    /// present.
     pub(super) fn on_poll(&mut self, mesh: &Mesh, read: Result<MeshKeys, String>) {
         if self.last_read.as_ref() != Some(&read) {
             (self.last_read, self.is_last_read_applied) = (Some(read), false);

@@ -1,8 +1,8 @@
 //! Ring buffer of the last routing decisions with the compared workers, the prediction and the result of the request.
 //!
-//! Storing a decision swaps one pointer, so requests never wait. Decisions contain names of workers and numbers of tokens, never text of
-//! prompts. Not here: the routes (`admin::decisions`), the text for operators (`admin::explain`). Upholds I9: at most
-//! [`Decisions::capacity`] decisions are stored, and the oldest ones are replaced.
+//! Storing a decision swaps one pointer, so requests never wait. Decisions contain names of workers and numbers of
+//! tokens, never text of prompts. Upholds I9: at most [`Decisions::capacity`] decisions are stored, and the oldest ones
+//! are replaced.
 
 mod view;
 

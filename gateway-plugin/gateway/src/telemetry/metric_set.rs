@@ -21,12 +21,12 @@ macro_rules! metric_set {
     (@initial) => { Default::default() };
     (@initial $initial:expr) => { $initial };
     ($(#[$doc:meta])* $vis:vis struct $set:ident {
-        $(#[doc = $help:literal] #[name = $name:literal] $field:ident: $kind:ty $(= $initial:expr)?,)*
+        $($(#[doc = $help:literal])+ #[name = $name:literal] $field:ident: $kind:ty $(= $initial:expr)?,)*
     }) => {
         $(#[$doc])*
         #[derive(Debug)]
         $vis struct $set {
-            $(#[doc = $help] $vis $field: $kind,)*
+            $($(#[doc = $help])+ $vis $field: $kind,)*
         }
 
         impl Default for $set {
@@ -41,7 +41,7 @@ macro_rules! metric_set {
                 page: &mut $crate::telemetry::page::Page<'_>,
                 sets: impl Iterator<Item = ([(&'a str, &'a str); N], &'a Self)> + Clone,
             ) -> std::fmt::Result {
-                $(page.family($name, $help.trim(), sets.clone().map(|(labels, set)| (labels, &set.$field)))?;)*
+                $(page.family($name, concat!($($help),+).trim(), sets.clone().map(|(labels, set)| (labels, &set.$field)))?;)*
                 Ok(())
             }
         }

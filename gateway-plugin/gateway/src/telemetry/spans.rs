@@ -1,8 +1,9 @@
-//! Spans of a request: `request` with the children `receive`, `render`, and for each tried worker `route` (with `lookup` and
-//! `policy`), `first_byte` and `answer`. Their target is `covey::decision`, their level is debug. With the setting
-//! `log.filter = "info,covey::decision=debug"`, each span is a log line. With the feature `otel`, they are sent as traces.
+//! Spans of a request: `request` with the children `receive`, `render`, and for each tried worker `route` (with
+//! `lookup` and `policy`), `first_byte` and `answer`. Their target is `covey::decision`, their level is debug. With the
+//! setting `log.filter = "info,covey::decision=debug"`, each span is a log line. With the feature `otel`, they are sent
+//! as traces.
 //!
-//! Not here: the spans inside a decision (`plugin::spans`), the export (`otel`). A span without a subscriber costs one atomic load.
+//! A span without a subscriber costs one atomic load.
 
 use axum::http::HeaderMap;
 use covey_crdt::id::WorkerId;
@@ -47,8 +48,8 @@ impl Spans {
         debug_span!(target: DECISION_TARGET, parent: &self.request, "render")
     }
 
-    /// Starts the span for selecting a worker. Spans inside the decision become its children if it is entered. The span of the
-    /// request must not be entered: for OpenTelemetry, a span ends when it is exited.
+    /// Starts the span for selecting a worker. Spans inside the decision become its children if it is entered. The span
+    /// of the request must not be entered: for OpenTelemetry, a span ends when it is exited.
     pub(crate) fn route(&self) -> Span {
         debug_span!(
             target: DECISION_TARGET, parent: &self.request, "route", covey.worker = Empty, covey.outcome = Empty,

@@ -1,7 +1,7 @@
 //! [`Recorders`]: the queues through which a gateway passes its requests to `covey trace`.
 //!
-//! Upholds I9: the number of recorders and the memory of each are bounded. A request never waits for a recorder: if a queue
-//! is full, its line is dropped and counted. Without a recorder, a request costs one atomic load.
+//! Upholds I9: the number of recorders and the memory of each are bounded. A request never waits for a recorder: if a
+//! queue is full, its line is dropped and counted. Without a recorder, a request costs one atomic load.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};

@@ -83,8 +83,8 @@ impl Answer {
         }
     }
 
-    /// Returns the ids of the generated tokens without the last one, which the engine has not computed. Empty if the engine
-    /// does not report them.
+    /// Returns the ids of the generated tokens without the last one, which the engine has not computed. Empty if the
+    /// engine does not report them.
     #[must_use]
     pub fn computed_ids(&self) -> &[u32] {
         self.token_ids

@@ -1,8 +1,9 @@
 //! [`Body`]: the fields of a request body that routing needs, in all APIs.
 //!
 //! Invalid values count as missing, because the engine decides whether it accepts them. The native APIs are defined by
-//! `GenerateReqInput` in [SGLang](https://github.com/sgl-project/sglang/blob/v0.5.23/python/sglang/srt/managers/io_struct.py)
-//! and by `GenerateRequest` in
+//! `GenerateReqInput` in
+//! [SGLang](https://github.com/sgl-project/sglang/blob/v0.5.23/python/sglang/srt/managers/io_struct.py) and by
+//! `GenerateRequest` in
 //! [vLLM](https://github.com/vllm-project/vllm/blob/v0.32.0/vllm/entrypoints/scale_out/token_in_token_out/protocol.py).
 
 use std::borrow::Cow;
@@ -54,7 +55,8 @@ fields! {
 }
 
 impl<'a> Body<'a> {
-    /// Reads a body without the fields of other APIs. Engines ignore those, so they must cause neither load nor coverage.
+    /// Reads a body without the fields of other APIs. Engines ignore those, so they must cause neither load nor
+    /// coverage.
     pub(super) fn of(api: Api, json: Json<'a>) -> Self {
         let mut body = Self::read(json);
         if !matches!(api, Api::Chat | Api::Completions) {

@@ -1,15 +1,13 @@
 //! [`RequestKey`]: the block hashes of a prompt, and the state of the hasher, with which the response continues them.
-//!
-//! Not here: rendering a request (`request`), the hashes of token ids (`kv_events::Scope`).
 
 use std::sync::Arc;
 
 use covey_crdt::hash::{BlockHash, BlockHasher, HashKey};
 use covey_crdt::keyspace::{Keyspace, Unit};
 use covey_crdt::limits::CHAIN_BLOCKS_MAX;
+use covey_crdt::scope::Scope;
 
 use super::length::PromptLength;
-use covey_crdt::scope::Scope;
 
 /// The key of a prompt in the index.
 #[derive(Clone, Debug)]
@@ -62,7 +60,8 @@ impl RequestKey {
     }
 
     fn new(keyspace: &Arc<Keyspace>, chain: &[BlockHash], units: u64, behind: BlockHasher) -> Self {
-        // A loop copies the hashes. On some processors, `memcpy` takes microseconds for the alignment that an `Arc` has.
+        // A loop copies the hashes. On some processors, `memcpy` takes microseconds for the alignment that an `Arc`
+        // has.
         let chain = chain
             .iter()
             .take(CHAIN_BLOCKS_MAX as usize)
@@ -91,8 +90,8 @@ impl RequestKey {
     /// Returns a hash that identifies the first 2, 8, 32, 128, … blocks, as many as the prompt has. Later turns of the
     /// conversation have the same hash, and few other prompts do. `None` if the prompt has less than two blocks.
     ///
-    /// If these blocks lie within the first `shared_blocks`, which many conversations have, it returns the hash of the block after
-    /// those. Otherwise, all conversations with one system prompt would have one key.
+    /// If these blocks lie within the first `shared_blocks`, which many conversations have, it returns the hash of the
+    /// block after those. Otherwise, all conversations with one system prompt would have one key.
     #[must_use]
     pub fn affinity_key(&self, shared_blocks: usize) -> Option<u64> {
         let blocks = self.chain.len().checked_ilog2()?.checked_sub(1)? / 2;
@@ -119,8 +118,8 @@ impl RequestKey {
         self.length.reusable_tokens(blocks)
     }
 
-    /// Returns the hashes of the prompt with the response `output`, rendered as in the next turn. In a token keyspace, text
-    /// adds nothing: use [`Self::extended_by`].
+    /// Returns the hashes of the prompt with the response `output`, rendered as in the next turn. In a token keyspace,
+    /// text adds nothing: use [`Self::extended_by`].
     #[must_use]
     pub fn extended(&self, output: &[u8]) -> Arc<[BlockHash]> {
         match self.keyspace.unit {
@@ -129,8 +128,8 @@ impl RequestKey {
         }
     }
 
-    /// Returns the hashes of the prompt with the token ids that follow it in the next turn. In a byte keyspace, each id is
-    /// four bytes.
+    /// Returns the hashes of the prompt with the token ids that follow it in the next turn. In a byte keyspace, each id
+    /// is four bytes.
     #[must_use]
     pub fn extended_by(&self, tokens: &[u32]) -> Arc<[BlockHash]> {
         self.with_more(tokens.len(), |behind, more| behind.tokens(tokens, more))
@@ -204,9 +203,9 @@ impl<'a> KeyBuilder<'a> {
 #[cfg(test)]
 mod tests {
     use covey_crdt::id::ModelName;
+    use covey_events::EngineCache;
 
     use super::*;
-    use covey_events::EngineCache;
 
     fn keyspace(unit: Unit, block_units: u32) -> Arc<Keyspace> {
         let model = ModelName::new("m").expect("a name");

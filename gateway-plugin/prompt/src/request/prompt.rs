@@ -11,6 +11,7 @@ use std::sync::Arc;
 use covey_crdt::hash::{BlockHash, BlockHasher, HashKey};
 use covey_crdt::id::ModelName;
 use covey_crdt::keyspace::{Keyspace, Unit};
+use covey_crdt::scope::Scope;
 
 use super::answer::Answer;
 use super::body::Body;
@@ -19,7 +20,6 @@ use super::key::{KeyBuilder, RequestKey};
 use super::view::{self, AnswerForm, Prompts};
 use super::{Api, RequestKind, Tokenizer, Unscorable};
 use crate::EngineKind;
-use covey_crdt::scope::Scope;
 
 /// Maximum size of an output that is encoded without delaying other requests.
 const SHORT_OUTPUT_BYTES_MAX: usize = 8 << 10;
@@ -165,7 +165,8 @@ impl Prompt {
             Some(keyspace) => (keyspace, scope.begin(keyspace, &format.hash_key)),
             None => (&format.text_keyspace, text_hasher(body, format)),
         };
-        // The IDs of placeholders are equal for all images, and only the model knows them. So media separate whole chains.
+        // The IDs of placeholders are equal for all images, and only the model knows them. So media separate whole
+        // chains.
         let [hashes] = body.features.fields(["mm_hashes"]);
         // So does `extra_key`. Events can show neither.
         let hidden = view::digest(&[

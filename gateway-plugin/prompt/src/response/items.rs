@@ -1,7 +1,7 @@
 //! Events and bodies of the responses API and of the messages API.
 //!
-//! A stream of the responses API ends with an event that contains the whole response, so its other events are not read. The
-//! messages API has no final event of this kind.
+//! A stream of the responses API ends with an event that contains the whole response, so its other events are not read.
+//! The messages API has no final event of this kind.
 
 use serde_json::Value;
 

@@ -1,7 +1,7 @@
 //! A parser of server-sent events with bounded memory.
 //!
-//! Not here: the contents of the events (`response`). A line or event above [`EVENT_BYTES_MAX`] is an error, so that a stream
-//! without line ends cannot fill the memory (I9).
+//! A line or event above [`EVENT_BYTES_MAX`] is an error, so that a stream without line ends cannot fill the memory
+//! (I9).
 
 /// Maximum size of a line, and of the data of an event, in bytes.
 const EVENT_BYTES_MAX: usize = 4 << 20;

@@ -4,18 +4,19 @@
 //! needs many successes to pass again. The results are local to this gateway.
 
 use covey_crdt::id::ModelName;
+use covey_prompt::RequestKind;
 use parking_lot::Mutex;
 use strum::{EnumCount as _, VariantArray as _};
 use tracing::{info, warn};
 
 use super::detector::Mismatch;
-use covey_prompt::RequestKind;
 
 /// Successes in a row that a kind needs after a failure. The number doubles each time that it loses its pass, so that a
 /// rare shape of request with wrong tokens cannot lose its cache again and again.
 const SUCCESSES_AFTER_FAILURE: u32 = 16;
 const DOUBLINGS_MAX: u32 = 6;
-/// Number of the last eight reports that must exceed the events for a failure. Single ones result from events in transit.
+/// Number of the last eight reports that must exceed the events for a failure. Single ones result from events in
+/// transit.
 const EXCESS_REPORTS_MIN: u32 = 4;
 
 /// Result of the self-check for one kind of request.

@@ -1,11 +1,11 @@
 //! [`Correction`]: lowers the estimates for a worker to the share that its reports have confirmed.
 //!
 //! Without KV events, estimates are too high for many reasons: the groups of a hybrid model share one cache, engines
-//! keep windows and recurrent states only at some positions, blocks are large, or the weights were replaced. The reports
-//! show their sum, so one factor corrects all of them.
+//! keep windows and recurrent states only at some positions, blocks are large, or the weights were replaced. The
+//! reports show their sum, so one factor corrects all of them.
 //!
-//! It is local to this gateway. Upholds I14: a client can cause misses, so reports never remove replicated coverage, and
-//! each client is corrected by the reports of its own group of clients.
+//! It is local to this gateway. Upholds I14: a client can cause misses, so reports never remove replicated coverage,
+//! and each client is corrected by the reports of its own group of clients.
 
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicBool, AtomicU8, Ordering};
@@ -22,8 +22,8 @@ const REPORTS_MIN: usize = 3;
 const ESTIMATE_TOKENS_MIN: u64 = 64;
 /// Largest error that is not corrected. The size of a token differs that much between texts.
 const TOLERANCE_PERCENT: u8 = 3;
-/// Number of groups into which clients are hashed, differently for each worker, as in stochastic fair queuing. It bounds
-/// the memory, and the reports that a gateway with many clients needs.
+/// Number of groups into which clients are hashed, differently for each worker, as in stochastic fair queuing. It
+/// bounds the memory, and the reports that a gateway with many clients needs.
 const GROUPS: usize = 16;
 /// Part of the estimates of a whole window from which a worker counts as having lost its cache.
 const LOST_PERCENT_MIN: u8 = 90;
@@ -43,8 +43,8 @@ impl Correction {
         tokens - tokens.saturating_mul(self.lowered_percent.into()) / 100
     }
 
-    /// Returns the part of `tokens` that counts in the score. The factor is a mean of hits and misses, but a request that
-    /// leaves its holder misses for certain. So a holder keeps its score while it has hits.
+    /// Returns the part of `tokens` that counts in the score. The factor is a mean of hits and misses, but a request
+    /// that leaves its holder misses for certain. So a holder keeps its score while it has hits.
     pub(crate) fn scored(self, tokens: u64) -> u64 {
         if self.is_lost {
             self.expected(tokens)

@@ -1,7 +1,8 @@
 //! [`CacheCurve`]: the hit ratio that the recent traffic of a pool would have with one pooled LRU cache of several sizes.
 //!
-//! The input is the placements of all gateways. The actual hits are counted exactly. The sample ([`stack`]) estimates only the
-//! misses that a pooled cache would avoid or add. A block that all requests share is a hit in both, so it does not distort the result.
+//! The input is the placements of all gateways. The actual hits are counted exactly. The sample ([`stack`]) estimates
+//! only the misses that a pooled cache would avoid or add. A block that all requests share is a hit in both, so it does
+//! not distort the result.
 
 mod stack;
 
@@ -14,8 +15,8 @@ use self::stack::{Reuse, Stack};
 /// Sizes of the pooled caches, as multiples of the capacity of the pool.
 pub const CURVE_SIZES: [f64; 5] = [0.25, 0.5, 1.0, 2.0, 4.0];
 const SIZE_MAX: u64 = 4;
-/// Number of samples in a cache of size 1, when the sample starts. With half as many, the error at size ¼ often exceeds 2 points for
-/// long conversations, whose curve is steep there.
+/// Number of samples in a cache of size 1, when the sample starts. With half as many, the error at size ¼ often exceeds
+/// 2 points for long conversations, whose curve is steep there.
 const SAMPLES: u64 = 8_192;
 /// The sample starts again if the capacity has changed so much that this number is outside the range.
 const SAMPLES_ALLOWED: std::ops::RangeInclusive<u64> = SAMPLES / 2..=SAMPLES * 3 / 2;

@@ -3,12 +3,12 @@
 use std::sync::Arc;
 
 use covey_crdt::id::ModelName;
+use covey_prompt::EngineKind;
 use serde_json::Value;
 
 use crate::config::{Config, any_model};
 use crate::event_source::Source;
 use crate::worker_spec::WorkerSpec;
-use covey_prompt::EngineKind;
 
 /// What a worker serves.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

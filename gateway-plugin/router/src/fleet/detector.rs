@@ -3,16 +3,13 @@
 //! The first cause that fits is named: different lengths of prompts (tokenization), reports that are not multiples of
 //! the block size, differences of requests with salts or adapters only, and blocks that the worker does not reuse.
 //! Estimates from text can only show the last cause.
-//!
-//! Not here: reading the reports (`response`), log lines (`predictions`).
 
 use std::collections::{BTreeSet, VecDeque};
 use std::fmt;
 
+use covey_prompt::RequestKind;
 use serde::{Deserialize, Serialize};
 use strum::EnumCount as _;
-
-use covey_prompt::RequestKind;
 
 /// Number of compared requests.
 const WINDOW: usize = 64;

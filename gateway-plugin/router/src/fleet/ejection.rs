@@ -1,4 +1,5 @@
-//! Outlier ejection: a worker with several failures in a row gets no requests for some seconds, and then a growing share.
+//! Outlier ejection: a worker with several failures in a row gets no requests for some seconds, and then a growing
+//! share.
 //!
 //! A worker that fails immediately seems to be idle, so it would attract requests. The rule follows Envoy's
 //! [outlier detection](https://www.envoyproxy.io/docs/envoy/latest/intro/arch_overview/upstream/outlier). The limit for

@@ -1,11 +1,11 @@
 //! Decides whether a worker can get a request. Selection, admission, retries and readiness all use [`eligibility`].
 
 use covey_crdt::change::WorkerView;
+use covey_prompt::Subset;
 
 use super::worker::{Worker, WorkerNo};
 use crate::bits::Bits;
 use crate::worker_spec::Role;
-use covey_prompt::Subset;
 
 /// Label in the record of a worker that gets no new requests from any gateway.
 pub const DRAINED: &str = "drained";
@@ -30,7 +30,8 @@ pub(crate) struct Needs<'a> {
     /// ID of its client, for which a worker can be ejected.
     pub(crate) client: u64,
     /// Whether unhealthy workers are eligible, because no worker is healthy. Health checks can be wrong. Envoy calls
-    /// this [panic mode](https://www.envoyproxy.io/docs/envoy/latest/intro/arch_overview/upstream/load_balancing/panic_threshold).
+    /// this [panic
+    /// mode](https://www.envoyproxy.io/docs/envoy/latest/intro/arch_overview/upstream/load_balancing/panic_threshold).
     pub(crate) ignores_health: bool,
     pub(crate) now_us: u64,
     /// A random number of the request. It selects the share that a readmitted worker gets.

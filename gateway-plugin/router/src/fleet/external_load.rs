@@ -1,12 +1,11 @@
-//! Estimates the load of requests that do not belong to connected gateways: those of unreachable gateways, and of clients that
-//! bypass the gateways.
+//! Estimates the load of requests that do not belong to connected gateways: those of unreachable gateways, and of
+//! clients that bypass the gateways.
 //!
-//! Engines report their number of requests every few seconds, but not the size of prompts. Additional requests are assumed
-//! to be as large as the average of this gateway's requests, and the worker to compute them since the report. Ignores
-//! gauges that have not changed for 15 s, because a stalled engine keeps reporting its last value.
+//! Engines report their number of requests every few seconds, but not the size of prompts. Additional requests are
+//! assumed to be as large as the average of this gateway's requests, and the worker to compute them since the report.
+//! Ignores gauges that have not changed for 15 s, because a stalled engine keeps reporting its last value.
 //!
-//! Not here: reading the reports (`workers`), the speed of a worker (`progress`). If two threads update it at the same
-//! time, values may be mixed.
+//! If two threads update it at the same time, values may be mixed.
 
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 
@@ -81,8 +80,8 @@ impl ExternalLoad {
         }
     }
 
-    /// Returns the reported requests, and those that do not belong to connected gateways. Both are 0 if the report is not
-    /// valid.
+    /// Returns the reported requests, and those that do not belong to connected gateways. Both are 0 if the report is
+    /// not valid.
     pub(crate) fn counts(&self, now_us: u64) -> (u32, u32) {
         if !self.is_valid(now_us) {
             return (0, 0);
@@ -115,8 +114,8 @@ impl Averages {
         is_due
     }
 
-    /// Adds a sample: the load of this gateway at all workers, the requests that these report, and those that do not belong
-    /// to connected gateways.
+    /// Adds a sample: the load of this gateway at all workers, the requests that these report, and those that do not
+    /// belong to connected gateways.
     pub(crate) fn sample(&self, own: Load, reported: u32, external_load: u32) {
         let moved = |old: &AtomicU64, now: f64, is_first: bool| {
             let before = f64::from_bits(old.load(Ordering::Relaxed));

@@ -7,6 +7,7 @@ use std::sync::Arc;
 
 use covey_crdt::id::ModelName;
 use covey_crdt::table::Table;
+use covey_prompt::{EngineKind, PromptFormat};
 
 use super::description::{Description, ModelCard};
 use super::pool::Pool;
@@ -14,8 +15,6 @@ use super::worker::{Worker, WorkerNo};
 use crate::bits::Bits;
 use crate::config::{ANY_MODEL, Config, any_model};
 use crate::policy::RoutingMode;
-use covey_prompt::EngineKind;
-use covey_prompt::PromptFormat;
 
 /// Number of models up to which those without workers are kept for a cold start.
 const KEPT_MODELS_MAX: usize = 1_024;

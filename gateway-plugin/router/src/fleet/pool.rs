@@ -10,6 +10,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use covey_crdt::id::ModelName;
 use covey_crdt::keyspace::{Keyspace, Unit};
 use covey_crdt::limits::BYTES_PER_TOKEN;
+use covey_prompt::{EngineKind, RequestKind, Tokenizer};
 use parking_lot::Mutex;
 
 use super::check_results::{CheckResult, CheckResults};
@@ -22,8 +23,6 @@ use super::retry_budget::RetryBudget;
 use super::worker::{Worker, WorkerNo};
 use crate::config::{Config, any_model};
 use crate::index::ReuseSettings;
-use covey_prompt::EngineKind;
-use covey_prompt::{RequestKind, Tokenizer};
 
 /// Time for which a request occupies a slot of an engine, before one has ended.
 const SERVICE_FIRST_US: u64 = 2_000_000;
@@ -132,8 +131,8 @@ impl Pool {
         BYTES_PER_TOKEN as f64 / self.state.density.mean()
     }
 
-    /// Returns its cache curve at a time of the router's clock; `None` if its capacity is unknown, or there were too few recent
-    /// requests.
+    /// Returns its cache curve at a time of the router's clock; `None` if its capacity is unknown, or there were too
+    /// few recent requests.
     #[must_use]
     pub fn curve(&self, now_us: u64) -> Option<Curve> {
         self.state.curve.lock().curve(now_us)
@@ -174,8 +173,8 @@ impl PoolState {
         }
     }
 
-    /// Returns the share of the requests in flight that are decoding; 1 before the first stream. By Little's law, it is the share of
-    /// their time that follows the first token.
+    /// Returns the share of the requests in flight that are decoding; 1 before the first stream. By Little's law, it is
+    /// the share of their time that follows the first token.
     pub(crate) fn decoding_share(&self) -> f64 {
         let mean = |us: &AtomicU64| us.load(Ordering::Relaxed) as f64;
         (1.0 - mean(&self.first_token_us) / mean(&self.stream_us).max(1.0)).max(0.0)

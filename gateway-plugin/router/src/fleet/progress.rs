@@ -1,10 +1,11 @@
-//! Estimates how much of a worker's queue is computed. The tokens of a prompt count as queued until its response starts.
+//! Estimates how much of a worker's queue is computed. The tokens of a prompt count as queued until its response
+//! starts.
 //!
 //! The speed of a worker is the sum of the tokens that left its queue, divided by the sum of the times between these
 //! events. It therefore includes prompts that are computed at the same time. The estimate never exceeds the queue, so a
 //! wrong speed has a limited effect.
 //!
-//! Not here: the queue (`cell`, `index`). Times are microseconds of the router's clock.
+//! Times are microseconds of the router's clock.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -73,8 +74,9 @@ impl Progress {
 
     /// Records that tokens were added to a queue of `before_tokens`.
     ///
-    /// The prompt of a non-streaming request stays in the queue long after it was computed. That time must not count for the new
-    /// tokens. So if the queue is overdue, its start advances until the part that is not computed has grown by exactly these tokens.
+    /// The prompt of a non-streaming request stays in the queue long after it was computed. That time must not count
+    /// for the new tokens. So if the queue is overdue, its start advances until the part that is not computed has grown
+    /// by exactly these tokens.
     pub(crate) fn grew(&self, before_tokens: u64, added_tokens: u64, pool: &Pace, now_us: u64) {
         let since_us = now_us.saturating_sub(self.moved_us());
         let possible = self.tokens_in(since_us, pool);
@@ -108,8 +110,8 @@ impl Progress {
     pub(crate) fn computed_of(&self, queued_tokens: u64, pool: &Pace, now_us: u64) -> u64 {
         let since_us = now_us.saturating_sub(self.moved_us.load(Ordering::Relaxed));
         let (queued, possible) = (queued_tokens as f64, self.tokens_in(since_us, pool) as f64);
-        // A prompt that takes longer than expected is not complete: it has missed the cache, or its context is long. So the result
-        // starts at the worker's speed, and only approaches the whole queue.
+        // A prompt that takes longer than expected is not complete: it has missed the cache, or its context is long. So
+        // the result starts at the worker's speed, and only approaches the whole queue.
         (possible / (1.0 + possible / queued.max(1.0))).min(queued) as u64
     }
 

@@ -8,10 +8,10 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::task::{Context, Poll, Waker};
 
+use covey_prompt::Client;
 use parking_lot::Mutex;
 
 use crate::shares::{Limit, Shares};
-use covey_prompt::Client;
 
 /// The queue of one pool.
 #[derive(Debug, Default)]

@@ -1,12 +1,11 @@
 //! Estimates the number of requests that an engine runs at the same time (its slots), from its reports of running and
 //! waiting requests.
 //!
-//! If requests wait and the number of running ones stays the same, the engine uses all slots. While none waits, the number
-//! is assumed to be twice that of the running ones. Requests can also wait for the next step of the engine or for long
-//! prompts, but then the number of running ones changes. An engine without reports counts as unlimited.
+//! If requests wait and the number of running ones stays the same, the engine uses all slots. While none waits, the
+//! number is assumed to be twice that of the running ones. Requests can also wait for the next step of the engine or
+//! for long prompts, but then the number of running ones changes. An engine without reports counts as unlimited.
 //!
-//! Not here: reading the reports, the queue of the gateway. A wrong number is corrected by the next report without waiting
-//! requests.
+//! A wrong number is corrected by the next report without waiting requests.
 
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 
@@ -72,10 +71,12 @@ impl Slots {
         count > 0 && requests >= count
     }
 
-    /// Returns whether one of `gateways` should delay its requests. `requests` are those of all gateways, `own` its own.
+    /// Returns whether one of `gateways` should delay its requests. `requests` are those of all gateways, `own` its
+    /// own.
     ///
-    /// Half as many requests as there are slots should wait in the engine, so that no slot becomes idle. Each gateway can
-    /// always use its share of the slots. Otherwise, the gateways with requests at the worker would replace them forever.
+    /// Half as many requests as there are slots should wait in the engine, so that no slot becomes idle. Each gateway
+    /// can always use its share of the slots. Otherwise, the gateways with requests at the worker would replace them
+    /// forever.
     pub(crate) fn is_full(&self, requests: u32, own: u32, gateways: u32) -> bool {
         let count = self.count.load(Ordering::Relaxed);
         let limit = count.saturating_add((count / 2).max(2));

@@ -44,8 +44,8 @@ pub struct Worker {
     no: WorkerNo,
     id_hash: u64,
     spec: ArcSwap<WorkerSpec>,
-    /// Those of `spec`, which each decision reads for many workers. A load of `spec` is a memory fence, which would make these
-    /// reads wait for each other.
+    /// Those of `spec`, which each decision reads for many workers. A load of `spec` is a memory fence, which would
+    /// make these reads wait for each other.
     role: AtomicCell<Role>,
     is_drained: AtomicBool,
     description: ArcSwap<Description>,

@@ -1,7 +1,7 @@
 //! The index: which workers have how much of a prompt.
 //!
-//! It is derived from the changes of the replica, the load registers and the pending prompts. Readers ([`Index::load`]) take no
-//! lock. Each replica ID of the node has one [`IndexWriter`]. Not here: coverage (`covey-crdt`), the selection of a worker (`router`).
+//! It is derived from the changes of the replica, the load registers and the pending prompts. Readers ([`Index::load`])
+//! take no lock. Each replica ID of the node has one [`IndexWriter`].
 
 mod op;
 mod overlap;

@@ -1,7 +1,6 @@
 //! Changes of the index: those of the replica with the numbers of workers, load registers and pending prompts.
 //!
-//! Each op is applied to both copies of the index, so its effect depends on the copy only. Not here: applying ops
-//! (`tables`), the time of doing so (`publish`).
+//! Each op is applied to both copies of the index, so its effect depends on the copy only.
 
 use std::ops::Range;
 use std::sync::Arc;

@@ -1,7 +1,6 @@
 //! [`Overlap`]: the result of a lookup.
 //!
-//! Its size depends on the number of different depths, not on the number of workers. Not here: the lookup
-//! (`tables`).
+//! Its size depends on the number of different depths, not on the number of workers.
 
 use std::sync::Arc;
 
@@ -47,7 +46,8 @@ impl Step {
         }
     }
 
-    /// Returns a step of the workers in one word of a bitset. A single one needs no bitset, which saves an allocation in large fleets.
+    /// Returns a step of the workers in one word of a bitset. A single one needs no bitset, which saves an allocation
+    /// in large fleets.
     pub(super) fn of_word(depth: u32, word: usize, bits: u64) -> Self {
         if bits.is_power_of_two() {
             return Self {
@@ -150,7 +150,8 @@ impl Step {
     }
 }
 
-/// Most results have two steps, which need no allocation: the holders of the conversation, and those of its system prompt.
+/// Most results have two steps, which need no allocation: the holders of the conversation, and those of its system
+/// prompt.
 pub(super) type Steps = SmallVec<[Step; 2]>;
 
 /// The workers that have a prefix of a prompt.
@@ -218,7 +219,8 @@ impl Overlap {
                 continue;
             }
             for (word, mut bits) in step.words() {
-                // Most workers have the system prompt. Consecutive numbers are written as a range, which the compiler vectorizes.
+                // Most workers have the system prompt. Consecutive numbers are written as a range, which the compiler
+                // vectorizes.
                 while bits != 0 {
                     let first = word as u32 * 64 + bits.trailing_zeros();
                     let count = (bits >> bits.trailing_zeros()).trailing_ones();

@@ -1,6 +1,4 @@
 //! [`Pending`]: the pending prompts of the other gateways, found by block hash.
-//!
-//! Not here: those of this gateway (`router`), their bounds (the mesh).
 
 use std::sync::Arc;
 

@@ -4,25 +4,22 @@
 //! reader has released it. Until then, it queues its ops. Writer and readers therefore never wait for each other, and a
 //! reader sees one version (I8). If a reader keeps its copy for long, the writer creates a third one, so the queue is
 //! bounded (I9).
-//!
-//! Not here: the contents of a copy (`tables`).
 
-use super::reuse_ages::ReuseAges;
-use covey_crdt::change::AgeProfile;
-use parking_lot::Mutex;
 use std::sync::Arc;
 use std::time::Duration;
 
 use arc_swap::{ArcSwap, Guard};
-use covey_crdt::change::{Change, Coverage, FeedView, WorkerView};
+use covey_crdt::change::{AgeProfile, Change, Coverage, FeedView, WorkerView};
 use covey_crdt::hash::BlockHash;
 use covey_crdt::id::{ReplicaId, WorkerId};
 use covey_crdt::keyspace::Keyspace;
 use covey_mesh::input::{Load, PendingHashes};
+use parking_lot::Mutex;
 
 use super::op::Op;
 use super::overlap::{Overlap, Version};
 use super::reuse::{ReuseLookup, ReuseSettings};
+use super::reuse_ages::ReuseAges;
 use super::tables::Tables;
 use crate::fleet::{Fleet, WorkerNo};
 
@@ -57,7 +54,8 @@ impl Index {
         Reading(self.published.load())
     }
 
-    /// Returns the writer of a new replica ID. The index is empty from now on, and the writers of earlier replica IDs have no effect.
+    /// Returns the writer of a new replica ID. The index is empty from now on, and the writers of earlier replica IDs
+    /// have no effect.
     #[must_use]
     pub fn writer(self: &Arc<Self>, replica_id: ReplicaId) -> IndexWriter {
         let number = {
@@ -88,8 +86,8 @@ impl Reading {
         self.0.version()
     }
 
-    /// Returns the workers that have a prefix of `chain`. For the KV events of workers with several groups or tiers, see
-    /// [`Self::reuse`].
+    /// Returns the workers that have a prefix of `chain`. For the KV events of workers with several groups or tiers,
+    /// see [`Self::reuse`].
     #[must_use]
     pub fn lookup(&self, keyspace: &Arc<Keyspace>, chain: &[BlockHash]) -> Overlap {
         self.0.lookup(None, keyspace, chain)
@@ -180,7 +178,8 @@ pub struct IndexWriter {
     index: Arc<Index>,
     replica_id: ReplicaId,
     number: u64,
-    /// The copy of the writer. If it was published before, readers may still use it. `None`: a later replica ID has started.
+    /// The copy of the writer. If it was published before, readers may still use it. `None`: a later replica ID has
+    /// started.
     spare: Option<Arc<Tables>>,
     /// Ops that only the published copy has.
     published: Vec<Op>,
@@ -257,7 +256,8 @@ impl IndexWriter {
         None
     }
 
-    /// Runs `then` if no later replica ID has started, and prevents one from starting during this. `then` must not block.
+    /// Runs `then` if no later replica ID has started, and prevents one from starting during this. `then` must not
+    /// block.
     pub fn if_current(&self, then: impl FnOnce()) -> bool {
         let current = self.index.replica_id.lock();
         let is_current = *current == self.number;

@@ -8,7 +8,8 @@ use covey_crdt::change::AgeProfile;
 const TAU_MS_PRIOR: f64 = 60_000.0;
 /// Weight of the prior: that of 100 blocks that are reused at this age.
 const PRIOR_AGES_MS: f64 = 100.0 * TAU_MS_PRIOR;
-/// Bounds of τ in milliseconds. Within them, its value has little effect on the hit ratio, so no client can do harm by moving it.
+/// Bounds of τ in milliseconds. Within them, its value has little effect on the hit ratio, so no client can do harm by
+/// moving it.
 const TAU_MS_MIN: f64 = 10_000.0;
 const TAU_MS_MAX: f64 = 300_000.0;
 /// Time after which the weight of a reuse has fallen to 1/e, in milliseconds.
@@ -16,9 +17,10 @@ const MEMORY_MS: f64 = 600_000.0;
 
 /// The ages at which the blocks of one keyspace were recently reused.
 ///
-/// τ is their mean, weighted by age: `Σ age² / Σ age`. For exponentially distributed ages, this is twice the plain mean. But the plain
-/// mean would be near 0, because a system prompt is reused all the time, and a request is placed again when it ends. With this
-/// weight, blocks count by the time for which they have occupied a cache, however often a client touches them.
+/// τ is their mean, weighted by age: `Σ age² / Σ age`. For exponentially distributed ages, this is twice the plain
+/// mean. But the plain mean would be near 0, because a system prompt is reused all the time, and a request is placed
+/// again when it ends. With this weight, blocks count by the time for which they have occupied a cache, however often a
+/// client touches them.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct ReuseAges {
     newest_ms: u64,

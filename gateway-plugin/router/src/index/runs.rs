@@ -1,9 +1,9 @@
-//! The runs of the chain store as lookups need them: found by their first block, each with the workers that have its prefix.
+//! The runs of the chain store as lookups need them: found by their first block, each with the workers that have its
+//! prefix.
 //!
-//! A chained hash identifies all blocks before it. A run is therefore found without its parent, and compared by one hash. If two chains have
-//! the same 64-bit hash at the same depth, a lookup can confuse them. The replica never does (P2).
-//!
-//! Not here: the workers (`tables`), lookups (`walk`).
+//! A chained hash identifies all blocks before it. A run is therefore found without its parent, and compared by one
+//! hash. If two chains have the same 64-bit hash at the same depth, a lookup can confuse them. The replica never does
+//! (P2).
 
 use covey_crdt::chain::Hashes;
 use covey_crdt::change::RunId;
@@ -20,8 +20,8 @@ use super::seats::Seat;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(super) struct SpaceNo(pub(super) u32);
 
-/// Workers that have the same number of blocks from the start of a run: one word of a bitset of seats. Empty words are left out, so the size of a run does not
-/// depend on the size of the fleet.
+/// Workers that have the same number of blocks from the start of a run: one word of a bitset of seats. Empty words are
+/// left out, so the size of a run does not depend on the size of the fleet.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Reach {
     pub(super) space: SpaceNo,

@@ -1,7 +1,7 @@
 //! [`Seats`]: small numbers for the workers of one keyspace.
 //!
-//! The bitsets of the index contain seats, so the cost of a lookup depends on the workers of its keyspace and not on the
-//! fleet. Not here: the time for which a worker has a seat (`tables`).
+//! The bitsets of the index contain seats, so the cost of a lookup depends on the workers of its keyspace and not on
+//! the fleet.
 
 use covey_crdt::table::Table;
 
@@ -42,7 +42,8 @@ impl Seats {
         self.by_worker.is_empty()
     }
 
-    /// Returns the seat of a worker. A new worker gets its own number if that is small and free, or else the lowest free seat.
+    /// Returns the seat of a worker. A new worker gets its own number if that is small and free, or else the lowest
+    /// free seat.
     pub(super) fn take(&mut self, worker: WorkerNo) -> Seat {
         if let Some(seat) = self.of(worker) {
             return seat;

@@ -1,8 +1,7 @@
 //! [`Tables`]: one version of the index.
 //!
-//! Placed and stored coverage are looked up together or separately. Workers with several groups or tiers have their stored
-//! coverage in `reuse` instead. Not here: the two copies of the
-//! index (`publish`). Upholds I8: a published version does not change.
+//! Placed and stored coverage are looked up together or separately. Workers with several groups or tiers have their
+//! stored coverage in `reuse` instead. Upholds I8: a published version does not change.
 
 mod entries;
 
@@ -92,7 +91,8 @@ impl Tables {
         )
     }
 
-    /// Returns the steps of placed and stored coverage. If it were inlined, a prompt without coverage would pay for its stack frame.
+    /// Returns the steps of placed and stored coverage. If it were inlined, a prompt without coverage would pay for its
+    /// stack frame.
     #[inline(never)]
     fn follow(
         &self,

@@ -1,6 +1,7 @@
-//! A lookup of one kind of coverage. It follows the runs from the root and removes workers that do not have the next blocks.
+//! A lookup of one kind of coverage. It follows the runs from the root and removes workers that do not have the next
+//! blocks.
 //!
-//! Workers are handled 64 at a time, by their seats. Not here: the runs (`runs`), the result (`overlap`).
+//! Workers are handled 64 at a time, by their seats.
 
 use covey_crdt::hash::BlockHash;
 
@@ -8,7 +9,8 @@ use super::overlap::{Step, Steps};
 use super::runs::{Run, Runs, SpaceNo};
 use crate::bits::Bits;
 
-/// Appends the depths of those of `workers` that have a prefix of `chain` in a space, shallowest first. `first` is the run at which it starts.
+/// Appends the depths of those of `workers` that have a prefix of `chain` in a space, shallowest first. `first` is the
+/// run at which it starts.
 pub(super) fn walk(
     runs: &Runs,
     first: &Run,

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use covey_crdt::keyspace::Keyspace;
 use covey_mesh::input::Load;
+use covey_prompt::{Request, Work};
 
 use super::decision::Candidate;
 use super::eviction::eviction_cost;
@@ -17,7 +18,6 @@ use crate::fleet::{
 };
 use crate::index::Reading;
 use crate::worker_spec::Role;
-use covey_prompt::{Request, Work};
 
 /// Time after which the measured speed of an idle worker is ignored.
 const SLOWNESS_AGE_US_MAX: u64 = 30_000_000;

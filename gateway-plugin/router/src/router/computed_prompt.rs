@@ -8,10 +8,10 @@ use std::sync::Arc;
 use covey_crdt::hash::BlockHash;
 use covey_crdt::id::Incarnation;
 use covey_crdt::limits::BYTES_PER_TOKEN;
+use covey_prompt::{Answer, Prompt, Request};
 
 use super::mesh_link::MeshLink;
 use crate::fleet::Worker;
-use covey_prompt::{Answer, Prompt, Request};
 
 /// Highest plausible mean size of a token. Indented code has 6 bytes.
 const BYTES_PER_TOKEN_MAX: u64 = 2 * BYTES_PER_TOKEN;

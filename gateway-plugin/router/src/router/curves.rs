@@ -17,7 +17,8 @@ pub(super) fn record(touched: &Touched, roster: &Roster, index: &Index, now_us: 
     }
 }
 
-/// Returns the capacity of the workers that get placements; `None` if none of them reports one. The others count with the mean.
+/// Returns the capacity of the workers that get placements; `None` if none of them reports one. The others count with
+/// the mean.
 fn capacity_tokens(pool: &Pool, roster: &Roster, reading: &Reading) -> Option<u64> {
     let records = roster
         .of(pool.workers())

@@ -3,12 +3,12 @@
 use std::time::Duration;
 
 use covey_crdt::id::{ModelName, WorkerId};
+use covey_prompt::RequestKind;
 
 use crate::fleet::CheckState;
 use crate::index::{Reuse, Version};
 use crate::policy::Policy;
 use crate::worker_spec::Role;
-use covey_prompt::RequestKind;
 
 /// A selected worker with its reasons. It is plain data, so drivers can keep it for logs.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -76,7 +76,8 @@ pub struct Terms {
     pub uncached: u64,
     /// Cached tokens that the request evicts, each weighted by how recently it was used.
     pub evicted: u64,
-    /// Delay of the worker's running requests: half of the two first terms for each one that decodes, and 128 tokens for each request.
+    /// Delay of the worker's running requests: half of the two first terms for each one that decodes, and 128 tokens
+    /// for each request.
     pub delay: u64,
     /// Tokens that an average worker could compute while the request waits for a slot.
     pub busy: u64,
@@ -119,7 +120,8 @@ pub struct Prediction {
     pub known_tokens: u64,
     /// The result: `claimed_tokens`, lowered if the worker has reported fewer than earlier estimates.
     pub tokens: u64,
-    /// The number in the score: the result without the cost of loading it from other tiers. It exceeds the result if the reason for ignoring coverage can be an error.
+    /// The number in the score: the result without the cost of loading it from other tiers. It exceeds the result if
+    /// the reason for ignoring coverage can be an error.
     pub scored_tokens: u64,
 }
 

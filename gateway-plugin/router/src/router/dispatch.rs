@@ -10,6 +10,8 @@ use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
+use covey_prompt::{Client, Request, Work};
+
 use super::candidates::{Attempt, Candidates, Moment};
 use super::lease::{End, Lease};
 use super::prefill::PrefillPlan;
@@ -21,7 +23,6 @@ use super::{Router, admission};
 use crate::clock::micros;
 use crate::fleet::{Model, ModelCard, Place, Pool, Roster, Worker};
 use crate::worker_spec::Role;
-use covey_prompt::{Client, Request, Work};
 
 /// Time for which a request waits for the placement of its stored response. Another gateway may have received the
 /// response a moment ago.

@@ -1,10 +1,10 @@
 //! [`Feedback`]: compares the usage that a worker reported for a request with the router's estimates, and corrects later ones.
 
+use covey_prompt::{Request, Usage};
+
 use super::decision::Decision;
 use super::predictions::Predictions;
 use crate::fleet::{Comparison, Observation, Pool, Worker};
-use covey_prompt::Request;
-use covey_prompt::Usage;
 
 /// The usage of a request that has ended, and the decision that it is compared with.
 pub(super) struct Feedback<'a> {

@@ -8,6 +8,7 @@ use std::sync::atomic::Ordering;
 
 use covey_crdt::id::Incarnation;
 use covey_mesh::input::Load;
+use covey_prompt::{Answer, Output, Request, RequestKey, Usage, Work};
 
 use super::Router;
 use super::candidates::has_exact_feed;
@@ -18,8 +19,6 @@ use super::pending::{AFTER_ABORT_US, AFTER_PLACEMENT_US, PendingId, Table};
 use super::self_checks::SelfCheck;
 use crate::fleet::{ALL_CLIENTS, Pool, Worker, sum};
 use crate::worker_spec::{Role, WorkerSpec};
-use covey_prompt::{Answer, Request, RequestKey, Work};
-use covey_prompt::{Output, Usage};
 
 /// End of a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -307,7 +306,8 @@ impl Lease {
         self.status.is_some() && !self.is_accepted()
     }
 
-    /// Returns whether the worker computes the prompt. With a decode worker, a prefill worker computes the next one, too.
+    /// Returns whether the worker computes the prompt. With a decode worker, a prefill worker computes the next one,
+    /// too.
     fn is_holder(&self) -> bool {
         self.decision.role != Role::Decode
     }

@@ -1,6 +1,6 @@
 //! Counters of a node's observations by kind. All kinds and their names in metrics are listed here.
 //!
-//! Not here: log lines. A kind is a name and a reason. The reason is empty if there is only one.
+//! A kind is a name and a reason. The reason is empty if there is only one.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 

@@ -85,13 +85,14 @@ use self::shared_prefixes::SharedPrefixes;
 pub use self::sink::Sink;
 pub use self::subscriptions::Subscriptions;
 pub use self::view::{VIEW_AGE_MAX, View};
+use covey_prompt::{Api, Client, Object, PromptFormat, Request, RequestKey, Unscorable};
+
 use self::waitlist::Waitlist;
 use crate::clock::Clock;
 use crate::config::{Config, InvalidConfig, any_model};
 use crate::fleet::{Fleet, Ineligible, ModelCard, Needs, Pool, Roster, Worker, eligibility};
 use crate::policy::Policy;
 use crate::random::mix;
-use covey_prompt::{Api, Client, Object, PromptFormat, Request, RequestKey, Unscorable};
 
 /// Time between two calls of [`Router::tick`].
 pub const TICK: Duration = Duration::from_millis(20);
@@ -274,8 +275,8 @@ impl Router {
         )
     }
 
-    /// Applies the workers' new descriptions, wakes waiting requests, ends pending prompts and runs self-checks. Call it
-    /// every [`TICK`]. Returns whether the pools have changed.
+    /// Applies the workers' new descriptions, wakes waiting requests, ends pending prompts and runs self-checks. Call
+    /// it every [`TICK`]. Returns whether the pools have changed.
     pub fn tick(&self) -> bool {
         let has_changed = self.fleet.is_outdated() && {
             let _configuring = self.configuring.lock();
@@ -454,7 +455,8 @@ impl Router {
     /// Returns the position of a decision in the round robin of its pool, and a random number for it.
     fn next_turn(&self, pool: &Pool) -> (u64, u64) {
         let turn = pool.state.turns.fetch_add(1, Ordering::Relaxed);
-        // If all gateways started at the same worker, those with equal rates would select the same workers at the same time.
+        // If all gateways started at the same worker, those with equal rates would select the same workers at the same
+        // time.
         let start = mix(self.seed) >> 32;
         (start + turn, mix(self.seed ^ mix(turn)))
     }

@@ -1,13 +1,14 @@
 //! [`OwnPlacements`]: the chains that this gateway has placed itself. The rest of a prediction is known through other gateways.
 //!
-//! A chain is recorded at the points of a geometric grid of depths, with its length. If a prompt leaves a recorded chain between
-//! two points, all blocks up to the next point count as known. This understates the gain of the mesh, by at most 1/5 of the prompt.
-//! The table has a fixed size, and new entries replace old ones. Not here: the replica, which keeps only the last writer of a block.
+//! A chain is recorded at the points of a geometric grid of depths, with its length. If a prompt leaves a recorded
+//! chain between two points, all blocks up to the next point count as known. This understates the gain of the mesh, by
+//! at most 1/5 of the prompt. The table has a fixed size, and new entries replace old ones.
 
 use std::sync::atomic::Ordering;
 
 use covey_crdt::hash::BlockHash;
 use covey_crdt::table::mix;
+use covey_prompt::PromptLength;
 use parking_lot::Mutex;
 
 use super::decision::Prediction;
@@ -15,11 +16,11 @@ use super::pending::Table;
 use super::sources::estimate_error;
 use super::view::View;
 use crate::fleet::Worker;
-use covey_prompt::PromptLength;
 
 /// Entries of the table, 4 bytes each. A chain of 1,250 blocks has 36 points.
 const ENTRIES: usize = 1 << 19;
-/// The lower bits of an entry: the length of the longest chain through its point. The upper bits are a tag of worker and block.
+/// The lower bits of an entry: the length of the longest chain through its point. The upper bits are a tag of worker
+/// and block.
 const LENGTH_MASK: u32 = (1 << 18) - 1;
 
 const _: () = assert!(covey_crdt::limits::CHAIN_BLOCKS_MAX <= LENGTH_MASK);
@@ -63,8 +64,8 @@ impl OwnPlacements {
     }
 }
 
-/// Returns the predicted tokens at a worker that this gateway would not know of from its own placements, its own pending prompts and
-/// the KV events that it reads itself.
+/// Returns the predicted tokens at a worker that this gateway would not know of from its own placements, its own
+/// pending prompts and the KV events that it reads itself.
 pub(super) fn through_mesh_tokens(
     placements: &OwnPlacements,
     view: &View,

@@ -1,4 +1,5 @@
-//! Compares predicted cached tokens with those that workers report, and logs when a cause of differences appears or disappears.
+//! Compares predicted cached tokens with those that workers report, and logs when a cause of differences appears or
+//! disappears.
 //!
 //! The counters contain only predictions that should be exact. The cause is found by [`crate::fleet::Detector`].
 

@@ -1,13 +1,14 @@
 //! [`PrefillPlan`]: decides whether a prefill worker computes the prompt of a request for its decode worker.
 //!
-//! A decode worker of vLLM can compute the prompt itself, so a failed prefill worker costs only time
-//! ([disaggregated prefilling](https://docs.vllm.ai/en/latest/features/disagg_prefill/)). One of SGLang cannot, and needs
-//! another prefill worker ([PD disaggregation](https://docs.sglang.io/advanced_features/pd_disaggregation.html)). The
+//! A decode worker of vLLM can compute the prompt itself, so a failed prefill worker costs only time ([disaggregated
+//! prefilling](https://docs.vllm.ai/en/latest/features/disagg_prefill/)). One of SGLang cannot, and needs another
+//! prefill worker ([PD disaggregation](https://docs.sglang.io/advanced_features/pd_disaggregation.html)). The
 //! handshakes are the drivers' part.
+
+use covey_prompt::Request;
 
 use crate::config::{Config, Transfer};
 use crate::fleet::WorkerNo;
-use covey_prompt::Request;
 
 /// Prefill workers of vLLM that are tried for one request. After that, the decode worker computes the prompt.
 const VLLM_ATTEMPTS_MAX: usize = 2;

@@ -3,9 +3,10 @@
 //! A request is repeated only if no engine can have generated output for it. Responses that end an attempt use the
 //! budget of the pool, so that an overloaded pool does not get more requests than its clients send.
 
+use covey_prompt::Request;
+
 use super::candidates::Attempt;
 use crate::fleet::{Model, Roster, Worker, WorkerNo};
-use covey_prompt::Request;
 
 /// Workers that are tried for one request.
 const ATTEMPTS_MAX: u32 = 8;

@@ -1,11 +1,13 @@
-//! Selects a worker: compares the two deepest useful holders of each source with sampled other workers, by the work that each choice causes.
+//! Selects a worker: compares the two deepest useful holders of each source with sampled other workers, by the work
+//! that each choice causes.
 //!
 //! ```text
 //! score = queued + 2 × uncached + 4 × evicted + delay + busy
 //! ```
 //!
-//! [`Terms`] explains the terms. Not all workers are compared, because load is some milliseconds old and many gateways would select the
-//! same worker. The session's worker is compared, too, and wins ties. While some gateways are unreachable, so is the prompt's fallback worker.
+//! [`Terms`] explains the terms. Not all workers are compared, because load is some milliseconds old and many gateways
+//! would select the same worker. The session's worker is compared, too, and wins ties. While some gateways are
+//! unreachable, so is the prompt's fallback worker.
 //!
 //! The selection is pure: equal arguments give equal choices.
 
@@ -22,26 +24,30 @@ use crate::random::mix;
 /// Bounds of the number of compared workers that are sampled.
 const SAMPLES_MIN: usize = 2;
 const SAMPLES_MAX: usize = 32;
-/// Samples for a short prompt, and workers for each of them. If a large part of a pool is compared, gateways select the same worker,
-/// and never a slow one.
+/// Samples for a short prompt, and workers for each of them. If a large part of a pool is compared, gateways select the
+/// same worker, and never a slow one.
 const SHORT_SAMPLES_MAX: usize = 4;
 const WORKERS_PER_SAMPLE: usize = 4;
-/// Tokens at stake for each sample. Long prompts gain most from a good worker. They are also too rare to meet at one worker before the
-/// load has reached the other gateways: an engine computes only a few hundred tokens in that time.
+/// Tokens at stake for each sample. Long prompts gain most from a good worker. They are also too rare to meet at one
+/// worker before the load has reached the other gateways: an engine computes only a few hundred tokens in that time.
 const TOKENS_PER_SAMPLE: u64 = 1_024;
 /// Number of other compared workers that a decision keeps.
 const RUNNERS_UP_MAX: usize = 5;
 /// Smallest share of the prompt that makes a holder useful.
 const USEFUL_SHARE: f64 = 0.1;
-/// Weight of an uncached token compared with a queued one. Computing it also delays later requests, while waiting does not.
+/// Weight of an uncached token compared with a queued one. Computing it also delays later requests, while waiting does
+/// not.
 const UNCACHED_WEIGHT: f64 = 2.0;
 /// Weight of an evicted token that was just used. It becomes an uncached token, and then evicts another one.
 const EVICTED_WEIGHT: f64 = 4.0;
-/// Weight of the delay of one stream, compared with that of the request itself. With 1, conversations leave lightly loaded holders.
+/// Weight of the delay of one stream, compared with that of the request itself. With 1, conversations leave lightly
+/// loaded holders.
 const STREAM_WEIGHT: f64 = 0.5;
-/// Weight of a running request in tokens: small compared with a prompt, but enough to distribute requests whose prompts are cached.
+/// Weight of a running request in tokens: small compared with a prompt, but enough to distribute requests whose prompts
+/// are cached.
 const REQUEST_TOKENS: u64 = 128;
-/// Part of the prompt that its fallback worker is expected to have, divided by the share of requests that arrive at unreachable gateways.
+/// Part of the prompt that its fallback worker is expected to have, divided by the share of requests that arrive at
+/// unreachable gateways.
 const FALLBACK_FACTOR: f64 = 2.0;
 
 /// Recent requests with the same prefix above which the prefix counts as shared, such as a system prompt.
@@ -91,15 +97,18 @@ pub(super) trait Workers {
     fn external_load(&self, worker: WorkerNo, accounted: u64) -> Load;
     /// Returns how many of the queued tokens the worker has computed by now.
     fn computed_of(&self, worker: WorkerNo, queued_tokens: u64) -> u64;
-    /// Returns the number of tokens that an average worker could compute while one of `requests` requests waits for a slot.
+    /// Returns the number of tokens that an average worker could compute while one of `requests` requests waits for a
+    /// slot.
     fn waiting_tokens(&self, worker: WorkerNo, requests: u32) -> u64;
-    /// Returns the sum of `exp(−age / τ)` over the cached tokens that `tokens` new ones evict, if `after_tokens` other new ones arrive first.
+    /// Returns the sum of `exp(−age / τ)` over the cached tokens that `tokens` new ones evict, if `after_tokens` other
+    /// new ones arrive first.
     fn evicted(&self, worker: WorkerNo, after_tokens: u64, tokens: u64) -> f64;
     /// Returns the share of the requests in flight that have their first token, 0 to 1.
     fn decoding_share(&self) -> f64;
     /// Returns the worker's time for a token divided by the fleet's; 1 if it is similar or unknown.
     fn slowness(&self, worker: WorkerNo) -> f64;
-    /// Returns all workers with the hashes of their IDs, in ascending order of these. They are the same on every gateway.
+    /// Returns all workers with the hashes of their IDs, in ascending order of these. They are the same on every
+    /// gateway.
     fn ring(&self) -> &[(u64, WorkerNo)];
 }
 
@@ -160,7 +169,8 @@ pub(super) fn rank(
     }
 }
 
-/// Returns the tokens that workers have of the prompt, if they are only a short prefix that many requests share; otherwise 0.
+/// Returns the tokens that workers have of the prompt, if they are only a short prefix that many requests share;
+/// otherwise 0.
 fn short_shared_prefix(query: &Query<'_>) -> u64 {
     let deepest = || query.sources.all().iter().map(Source::deepest_tokens).max();
     let shared = (query.uses > SHARING).then(deepest).flatten();
@@ -214,7 +224,8 @@ impl<F: Workers> Scorer<'_, F> {
 
     /// Adds random workers to the holders: the more, the higher the cost at the best holder is.
     fn add_samples(&self, compared: &mut Vec<Scored>, rng: &mut Rng) {
-        // A long queue does not raise the number beyond that of the prompt. Otherwise, all gateways would find the same idle worker.
+        // A long queue does not raise the number beyond that of the prompt. Otherwise, all gateways would find the same
+        // idle worker.
         let scores = compared.iter().map(|holder| holder.score);
         let at_stake = scores.fold(self.query.sources.tokens(), u64::min);
         let workers = self.fleet.all().len();
@@ -315,8 +326,9 @@ impl<F: Workers> Scorer<'_, F> {
         })
     }
 
-    /// Returns the eligible worker whose ID has the highest hash together with `key` (rendezvous hashing). The result changes only if this
-    /// worker cannot be used. Only the `workers` that follow the key on the ring are compared, so that the cost does not grow with the pool.
+    /// Returns the eligible worker whose ID has the highest hash together with `key` (rendezvous hashing). The result
+    /// changes only if this worker cannot be used. Only the `workers` that follow the key on the ring are compared, so
+    /// that the cost does not grow with the pool.
     fn highest(&self, key: u64, workers: usize) -> Option<WorkerNo> {
         let ring = self.fleet.ring();
         let (before, after) = ring.split_at(ring.partition_point(|(hash, _)| *hash < mix(key)));
@@ -348,7 +360,8 @@ impl<F: Workers> Scorer<'_, F> {
         })
     }
 
-    /// Returns the fallback worker and the number of tokens that it is expected to have; `None` if the number is too low to matter.
+    /// Returns the fallback worker and the number of tokens that it is expected to have; `None` if the number is too
+    /// low to matter.
     fn expected_at(&self, fallback: Fallback) -> Option<(WorkerNo, u64)> {
         let share = (fallback.external_share * FALLBACK_FACTOR).clamp(0.0, 1.0);
         if share < USEFUL_SHARE {
@@ -381,8 +394,8 @@ impl<F: Workers> Scorer<'_, F> {
         let shared = shared.saturating_sub(cached.settled_tokens);
         let queued_cost = queued.saturating_sub(shared) as f64 * slowness;
         let uncached_cost = uncached as f64 * (slowness + UNCACHED_WEIGHT - 1.0);
-        // Each step of a prefill is also a step of all streams of its worker. The queue counts because these streams are late
-        // already. LMetric multiplies the same tokens by the number of requests.
+        // Each step of a prefill is also a step of all streams of its worker. The queue counts because these streams
+        // are late already. LMetric multiplies the same tokens by the number of requests.
         let streams = STREAM_WEIGHT * f64::from(requests) * self.decoding_share;
         let delay = (streams * (queued_cost + uncached_cost)) as u64;
         let waiting = self

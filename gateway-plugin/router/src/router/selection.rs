@@ -9,6 +9,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use covey_crdt::id::Incarnation;
+use covey_prompt::Request;
 use tracing::debug_span;
 
 use super::Router;
@@ -23,7 +24,6 @@ use super::sources::{Lookups, Sources};
 use crate::fleet::{CheckState, Ineligible, Roster, WorkerNo};
 use crate::index::Step;
 use crate::policy::{Policy, RoutingMode};
-use covey_prompt::Request;
 
 /// Time after which a worker that has never answered counts as dead, and no longer as starting.
 pub const ENGINE_START_MAX: Duration = Duration::from_secs(15 * 60);

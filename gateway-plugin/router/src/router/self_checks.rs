@@ -5,11 +5,11 @@
 
 use std::sync::Arc;
 
+use covey_prompt::{RequestKey, RequestKind};
 use parking_lot::Mutex;
 
 use super::mesh_link::MeshLink;
 use crate::fleet::{Mismatch, Pool, Worker};
-use covey_prompt::{RequestKey, RequestKind};
 
 /// Time after a response within which its events must have arrived. Engines publish them with each step.
 const EVENTS_WAIT_US: u64 = 2_000_000;

@@ -3,8 +3,7 @@
 //! A worker without this prefix has it after one request, so load should decide. Without this rule, a worker with an
 //! empty cache would get no requests as long as another one has the prefix.
 //!
-//! Not here: the effect on a choice (`score`). Each gateway counts its own requests. Two requests at the same time can
-//! count as one.
+//! Each gateway counts its own requests. Two requests at the same time can count as one.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 

@@ -4,12 +4,12 @@
 //! current. Everywhere else, the best of the three counts, so wrong tokens cost nothing.
 
 use covey_crdt::change::Coverage;
+use covey_prompt::{Prompt, PromptLength};
 
 use super::decision::Prediction;
 use super::pending::Table;
 use crate::fleet::{Correction, Pool, WorkerNo};
 use crate::index::{Overlap, Reading, Reuse, ReuseLookup, ReuseSettings, Step};
-use covey_prompt::{Prompt, PromptLength};
 
 /// Number of compared workers that have the most of the prompt. It results from simulations (`docs/policy.md`).
 pub(super) const HOLDERS: usize = 2;
@@ -81,7 +81,8 @@ impl Source<'_> {
         step.map_or(0, |step| self.length.reusable_tokens(step.depth))
     }
 
-    /// Returns the blocks of the prompt that so many workers have that they are a shared prefix, and not one conversation.
+    /// Returns the blocks of the prompt that so many workers have that they are a shared prefix, and not one
+    /// conversation.
     pub(super) fn shared_blocks(&self) -> usize {
         let mut holders = 0;
         let shared = self.steps.iter().find(|step| {

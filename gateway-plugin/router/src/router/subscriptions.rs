@@ -1,6 +1,6 @@
 //! Interface to the component that reads engine events: commands of the node, and the replicated state that it needs.
 //!
-//! Not here: reading events (`kv_events`, `feeds`). The methods are called on the mesh thread and must not block.
+//! The methods are called on the mesh thread and must not block.
 
 use covey_crdt::change::{FeedView, WorkerView};
 use covey_crdt::id::{ReplicaId, WorkerId};

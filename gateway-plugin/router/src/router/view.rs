@@ -1,6 +1,4 @@
 //! [`View`]: whether the index is complete and current. It is set by the feed and read by request threads.
-//!
-//! Not here: the effect on routing (`plugin`).
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
@@ -84,8 +82,9 @@ impl View {
     }
 }
 
-/// Returns the share of the other gateways that are unreachable. Gateways are compared by name, because a restarted one has another replica ID.
-/// Gateways that shut down gracefully do not count. If the gateway should have peers and has met none, the share is 1.
+/// Returns the share of the other gateways that are unreachable. Gateways are compared by name, because a restarted one
+/// has another replica ID. Gateways that shut down gracefully do not count. If the gateway should have peers and has
+/// met none, the share is 1.
 pub(super) fn unreachable_share(status: &Status) -> f64 {
     if status.has_met_no_peer {
         return 1.0;

@@ -8,10 +8,10 @@ use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
 
 use covey_crdt::id::ModelName;
+use covey_prompt::Client;
 use parking_lot::Mutex;
 
 use crate::shares::{Limit, Shares};
-use covey_prompt::Client;
 
 /// Number of unknown models for which requests can wait. Clients choose these names, and they become metric labels.
 const UNKNOWN_MODELS_MAX: u64 = 64;

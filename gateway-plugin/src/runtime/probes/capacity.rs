@@ -4,8 +4,8 @@
 //! cache hits, and it cannot grow within an incarnation (I4). One that is too large only makes estimates too high, and
 //! each gateway [corrects](covey_router::fleet::Correction) these.
 
-/// Size of an offloading tier that the engine does not report, in caches of its device. A host with eight GPUs has up to
-/// 2 or 3 TB of memory, and their weights leave 300 to 800 GB for the cache.
+/// Size of an offloading tier that the engine does not report, in caches of its device. A host with eight GPUs has up
+/// to 2 or 3 TB of memory, and their weights leave 300 to 800 GB for the cache.
 const UNKNOWN_OFFLOAD_FACTOR: u64 = 8;
 
 /// Returns the tokens of prompts that a device can keep, from the tokens of all its blocks and vLLM's

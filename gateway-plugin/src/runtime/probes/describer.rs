@@ -6,6 +6,7 @@
 
 use std::time::Duration;
 
+use covey_router::fleet::{Check, Description, OptionalProbe};
 use parking_lot::Mutex;
 use tokio::time::timeout;
 use tracing::info;
@@ -13,7 +14,6 @@ use tracing::info;
 use super::engine::{Engine, FetchError};
 use super::model_list::ModelList;
 use super::server_info::ServerInfo;
-use covey_router::fleet::{Check, Description, OptionalProbe};
 
 /// Failed reads in a row after which a healthy engine is used without its models or metrics.
 pub(super) const FAILURES_MAX: u32 = 3;

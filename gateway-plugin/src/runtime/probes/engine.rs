@@ -7,6 +7,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::Poll;
 use std::time::Duration;
 
+use covey_router::Router;
+use covey_router::fleet::{Check, OptionalProbe, Signal, Worker};
 use http::StatusCode;
 use http::header::AUTHORIZATION;
 use parking_lot::Mutex;
@@ -15,8 +17,6 @@ use tokio::time::timeout;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use crate::runtime::registry::Registry;
-use covey_router::Router;
-use covey_router::fleet::{Check, OptionalProbe, Signal, Worker};
 
 /// Maximum size of a response.
 const BODY_BYTES_MAX: usize = 16 << 20;

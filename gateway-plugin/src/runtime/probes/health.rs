@@ -6,13 +6,13 @@
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use covey_router::fleet::Check;
 use tokio::time::{sleep, timeout};
 
 use super::describer::{Describer, FAILURES_MAX};
 use super::engine::Engine;
 use super::reporter::Reporter;
 use crate::runtime::client::is_local;
-use covey_router::fleet::Check;
 
 /// Timeout of a health check.
 const HEALTH_TIMEOUT: Duration = Duration::from_secs(2);

@@ -6,14 +6,14 @@
 //! Without `process_start_time_seconds`, restarts cannot be detected, and the old coverage stays
 //! until it expires.
 
-use crate::member::UNTRACKED;
 use std::collections::BTreeMap;
 
 use covey_crdt::id::BootId;
+use covey_router::fleet::{Report, Requests};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::capacity::{Offload, usable_tokens};
-use covey_router::fleet::{Report, Requests};
+use crate::member::UNTRACKED;
 
 /// Metrics of an engine with one or several data-parallel ranks.
 #[derive(Clone, Debug)]

@@ -8,6 +8,8 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use covey_crdt::id::{BootId, Incarnation, WorkerId};
+use covey_router::fleet::{OptionalProbe, Report, Worker};
+use covey_router::{REGISTERS_SETTLE, URGENT_PAUSE_MAX};
 use parking_lot::Mutex;
 use tokio::time::sleep;
 use tracing::warn;
@@ -17,8 +19,6 @@ use super::describer::{Describer, FAILURES_MAX};
 use super::engine::{Engine, FetchError};
 use super::metrics::Metrics;
 use crate::member::UNTRACKED;
-use covey_router::fleet::{OptionalProbe, Report, Worker};
-use covey_router::{REGISTERS_SETTLE, URGENT_PAUSE_MAX};
 
 /// Timeout for reading the metrics. Busy engines are slow.
 const METRICS_TIMEOUT: Duration = Duration::from_secs(5);

@@ -31,7 +31,8 @@ pub(in crate::runtime) struct ServerInfo {
 }
 
 impl ServerInfo {
-    /// Reads [vLLM's response](https://github.com/vllm-project/vllm/blob/v0.32.0/vllm/entrypoints/serve/instrumentator/basic.py).
+    /// Reads [vLLM's
+    /// response](https://github.com/vllm-project/vllm/blob/v0.32.0/vllm/entrypoints/serve/instrumentator/basic.py).
     /// Returns `None` if it has another format.
     pub(in crate::runtime) fn of_vllm(body: &[u8], url: &str) -> Option<Self> {
         let document: Value = serde_json::from_slice(body).ok()?;

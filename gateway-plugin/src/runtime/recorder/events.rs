@@ -6,6 +6,7 @@ use std::pin::pin;
 use std::time::Duration;
 
 use bytes::Bytes;
+use covey_router::{Endpoint, Source};
 use serde_json::json;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
@@ -13,7 +14,6 @@ use tokio::time::timeout;
 
 use super::super::subscribers::{ZmtpSocket, numbered};
 use super::{Lines, RecordError};
-use covey_router::{Endpoint, Source};
 
 /// Maximum number of queued messages.
 const MESSAGES_MAX: usize = 16;

@@ -9,8 +9,8 @@ const TOKEN_IDS: std::ops::Range<u64> = 110..250;
 const CONVERSATIONS: usize = 3;
 const TURNS: usize = 6;
 
-/// Returns interleaved conversations with a shared prefix. Each ends with a repetition and with an edit of an earlier turn,
-/// which sliding windows and recurrent states may not be able to continue.
+/// Returns interleaved conversations with a shared prefix. Each ends with a repetition and with an edit of an earlier
+/// turn, which sliding windows and recurrent states may not be able to continue.
 pub(super) fn conversations(seed: u64, context_tokens: Option<u64>) -> Vec<Vec<u32>> {
     // Engines need room for the response.
     let longest = context_tokens.map_or(PROMPT_TOKENS_MAX, |tokens| {

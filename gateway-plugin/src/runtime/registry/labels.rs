@@ -5,9 +5,7 @@ use std::sync::Arc;
 use covey_crdt::change::WorkerView;
 use covey_crdt::id::ModelName;
 use covey_crdt::limits::NAME_BYTES_MAX;
-
-use covey_router::{Endpoint, Source};
-use covey_router::{Role, WorkerSpec};
+use covey_router::{Endpoint, Role, Source, WorkerSpec};
 
 /// Keys of the labels that describe an added worker.
 const KEYS: [&str; 11] = [
@@ -118,9 +116,9 @@ pub(super) fn others(record: &WorkerView) -> impl Iterator<Item = Arc<str>> {
 #[cfg(test)]
 mod tests {
     use covey_crdt::id::Incarnation;
+    use covey_router::fleet::DRAINED;
 
     use super::*;
-    use covey_router::fleet::DRAINED;
 
     #[test]
     fn the_labels_of_a_record_contain_the_worker_and_its_overrides() {

@@ -17,6 +17,8 @@ use std::time::Duration;
 use covey_crdt::change::WorkerView;
 use covey_crdt::id::WorkerId;
 use covey_mesh::input::Local;
+use covey_router::fleet::DRAINED;
+use covey_router::{Config, InvalidConfig, Router, WorkerSpec};
 use http::Uri;
 use parking_lot::Mutex;
 use tokio::time::sleep;
@@ -24,10 +26,6 @@ use tracing::{info, warn};
 
 use super::client::check_ca_bundle;
 use crate::start_error::StartError;
-use covey_router::Router;
-use covey_router::WorkerSpec;
-use covey_router::fleet::DRAINED;
-use covey_router::{Config, InvalidConfig};
 
 /// Pause between two comparisons of the records with the workers of this gateway.
 const PAUSE: Duration = Duration::from_millis(250);

@@ -6,11 +6,11 @@ use covey_crdt::change::FeedView;
 use covey_crdt::id::WorkerId;
 use covey_mesh::feed::{FeedHealth, Role};
 use covey_mesh::inspection::Hex128;
+use covey_router::Router;
 use parking_lot::Mutex;
 use serde::Serialize;
 
 use super::runner::RunnerReport;
-use covey_router::Router;
 
 /// The subscriber of this gateway for a feed, with the replicated position, as `/feeds` shows it.
 #[derive(Clone, Debug, Default, Serialize)]
@@ -25,7 +25,8 @@ pub struct SubscriberView {
     pub incarnation: Option<u64>,
     /// Number of the next batch in the replicated feed.
     pub position: Option<u64>,
-    /// Whether the replicated feed is at the end of a batch. Between the ops of one batch, the engine's cache never had this state.
+    /// Whether the replicated feed is at the end of a batch. Between the ops of one batch, the engine's cache never had
+    /// this state.
     pub is_last: bool,
     /// Generation of the feed.
     pub generation: Option<u32>,

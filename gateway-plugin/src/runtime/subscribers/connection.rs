@@ -11,13 +11,12 @@ use std::io;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use tokio::sync::mpsc;
-use tokio::task::JoinHandle;
-use tokio::time::sleep;
-
 use covey_events::subscriber::{Batch, Input, ReplayEnd};
 use covey_events::zmtp::ZmtpSocket;
 use covey_router::{Endpoint, Source};
+use tokio::sync::mpsc;
+use tokio::task::JoinHandle;
+use tokio::time::sleep;
 
 /// Maximum number of queued messages.
 const MESSAGES_MAX: usize = 16;

@@ -11,11 +11,9 @@ use covey_crdt::change::{FeedView, WorkerView};
 use covey_crdt::id::{Incarnation, ModelName, ReplicaId, WorkerId};
 use covey_mesh::feed::Role;
 use covey_mesh::output::FeedCommand;
+use covey_router::{Source, Subscriptions};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
-
-use covey_router::Source;
-use covey_router::Subscriptions;
 
 /// Maximum number of peers that wait for the state of one subscriber. Others ask another gateway
 /// after their timeout.
@@ -195,8 +193,9 @@ impl Subscriptions for Inbox {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use covey_router::Endpoint;
+
+    use super::*;
 
     fn inbox_of(worker: &WorkerId) -> (Inbox, BTreeMap<WorkerId, Target>) {
         let events = Endpoint::parse("tcp://h:1").expect("an endpoint");

@@ -5,15 +5,14 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use bytes::Bytes;
 use covey_crdt::stored::StoredKey;
-use covey_mesh::input::MonoTime;
-use tokio::time::sleep_until;
-
-use super::connection::{Connection, Signal};
 use covey_events::subscriber::{
     Counters, Input, Output, Subscriber, SubscriberConfig, SubscriberState,
 };
-use covey_router::Source;
-use covey_router::micros;
+use covey_mesh::input::MonoTime;
+use covey_router::{Source, micros};
+use tokio::time::sleep_until;
+
+use super::connection::{Connection, Signal};
 
 /// Time between two reports.
 const REPORT_INTERVAL: Duration = Duration::from_secs(1);

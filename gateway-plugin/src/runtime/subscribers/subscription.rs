@@ -6,9 +6,12 @@ use std::sync::Arc;
 
 use covey_crdt::change::FeedView;
 use covey_crdt::id::{Incarnation, ReplicaId, WorkerId};
+use covey_events::subscriber::{Input, Output, SubscriberConfig, SubscriberEvent, Why};
 use covey_mesh::feed::{FeedHealth, FeedReport, Role};
 use covey_mesh::input::Local;
 use covey_mesh::net::Mesh;
+use covey_router::Router;
+use covey_router::fleet::FeedState;
 use tokio::sync::Notify;
 use tracing::{info, warn};
 
@@ -16,9 +19,6 @@ use super::board::FeedBoard;
 use super::inbox::{Inbox, Target, Unread};
 use super::outbox::Outbox;
 use super::runner::{Runner, RunnerReport};
-use covey_events::subscriber::{Input, Output, SubscriberConfig, SubscriberEvent, Why};
-use covey_router::Router;
-use covey_router::fleet::FeedState;
 
 /// What all subscriptions share.
 pub(in crate::runtime) struct Context {

@@ -3,13 +3,13 @@
 use std::net::UdpSocket;
 
 use covey_mesh::net::NetConfig;
+use covey_prompt::Api;
+use covey_router::MeshSettings;
 use serde_json::json;
 use tokio::io::AsyncReadExt as _;
 use tokio::net::TcpListener;
 
 use super::*;
-use covey_prompt::Api;
-use covey_router::MeshSettings;
 
 #[tokio::test]
 async fn dropping_the_gateway_stops_everything_although_a_lease_exists() {

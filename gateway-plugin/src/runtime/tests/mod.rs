@@ -10,13 +10,12 @@ mod subscribers;
 use std::sync::Arc;
 use std::time::Duration;
 
+use covey_router::fleet::Worker;
+use covey_router::{Config, WorkerSpec};
 use tokio::time::{sleep, timeout};
 
 use self::engine::FakeEngine;
 use super::Covey;
-use covey_router::Config;
-use covey_router::WorkerSpec;
-use covey_router::fleet::Worker;
 
 /// Returns a configuration with the engine's URL and short intervals.
 fn config(engine: &FakeEngine) -> Config {

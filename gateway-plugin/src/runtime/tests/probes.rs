@@ -1,13 +1,13 @@
 //! Workers that describe themselves, and workers that cannot work.
 
+use covey_prompt::Api;
+use covey_router::End;
+use covey_router::fleet::OptionalProbe;
 use http::HeaderValue;
 use serde_json::json;
 
 use super::engine::HANGS;
 use super::*;
-use covey_prompt::Api;
-use covey_router::End;
-use covey_router::fleet::OptionalProbe;
 
 const NEVER: Duration = Duration::from_secs(3_600);
 

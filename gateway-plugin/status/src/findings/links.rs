@@ -1,4 +1,5 @@
-//! Problems of the network, from the graph of the links that the gateways report: partitions, cut pairs and silent gateways.
+//! Problems of the network, from the graph of the links that the gateways report: partitions, cut pairs and silent
+//! gateways.
 
 use std::collections::BTreeSet;
 

@@ -1,7 +1,7 @@
 //! [`Finding`]: a problem that one snapshot shows. [`super::tracker`] decides when it is an incident.
 //!
-//! [`links`] finds the problems of the network, [`replicas`] those of single gateways, [`settings`] differences between gateways,
-//! and [`reported`] merges what each gateway has found by itself.
+//! [`links`] finds the problems of the network, [`replicas`] those of single gateways, [`settings`] differences between
+//! gateways, and [`reported`] merges what each gateway has found by itself.
 
 pub(super) mod links;
 pub(super) mod replicas;
@@ -66,7 +66,8 @@ impl Finding {
             // These can last for days, while the linked gateways replicate and read events as usual.
             (SettingsDiffer, _) | (Refused, EventsUnread) => false,
             (GatewaySilent, EventsUnread) => self.for_ms < TAKEN_OVER_MS,
-            // Replicas cannot become equal before the mesh works, and the subscribers of a feed can be on the other side.
+            // Replicas cannot become equal before the mesh works, and the subscribers of a feed can be on the other
+            // side.
             (kind, Lagging | EventsUnread) => kind.verdict().is_some(),
             _ => false,
         }

@@ -1,4 +1,5 @@
-//! Merges the problems that gateways have found by themselves: one finding for each kind and subject, however many report it.
+//! Merges the problems that gateways have found by themselves: one finding for each kind and subject, however many
+//! report it.
 
 use std::collections::BTreeMap;
 

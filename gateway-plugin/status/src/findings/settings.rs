@@ -32,7 +32,8 @@ pub(crate) fn findings(reporters: &[Reporter<'_>]) -> Vec<Finding> {
         .collect()
 }
 
-/// Secrets differ in each step of a rotation, but all gateways accept each presented one. `secrets` has the gateways by their fingerprints.
+/// Secrets differ in each step of a rotation, but all gateways accept each presented one. `secrets` has the gateways by
+/// their fingerprints.
 fn unaccepted_secret(secrets: &BTreeMap<&str, Vec<&str>>) -> Option<Finding> {
     secrets.iter().find_map(|(own, presenting)| {
         let presented = own.split(' ').next()?;

@@ -1,7 +1,8 @@
-//! What a gateway reports about itself to the others: the results of its pools, its settings, and the problems that it has found.
+//! What a gateway reports about itself to the others: the results of its pools, its settings, and the problems that it
+//! has found.
 //!
 //! Everything here needs only a router, so the simulator uses it too. All values respect the limits of
-//! [`RoutingStats`](covey_mesh::input::RoutingStats). Not here: problems of the process, its links and its discovery (`admin::own_report`).
+//! [`RoutingStats`](covey_mesh::input::RoutingStats).
 
 mod pool_counters;
 mod problems;

@@ -1,7 +1,7 @@
 //! [`PoolCounters`]: the results of a gateway's requests by pool, as it sends them to the other gateways.
 //!
-//! Readers subtract successive reports, so a counter never shrinks and never moves to another name. The metrics by model cannot
-//! serve here: they drop the series of removed adapters, and have coarser buckets.
+//! Readers subtract successive reports, so a counter never shrinks and never moves to another name. The metrics by
+//! model cannot serve here: they drop the series of removed adapters, and have coarser buckets.
 
 use std::time::Duration;
 
@@ -82,8 +82,8 @@ impl PoolCounters {
         self.pools[self.last].1.add(&ended.stats());
     }
 
-    /// Counts a request that was rejected before its model was read. It counts for the pool of the previous request, so each pool
-    /// gets its share of an overload.
+    /// Counts a request that was rejected before its model was read. It counts for the pool of the previous request, so
+    /// each pool gets its share of an overload.
     pub fn count_unread(&mut self, ended: &Ended<'_>) {
         match self.pools.get_mut(self.last) {
             Some((_, stats)) => stats.add(&ended.stats()),
@@ -106,7 +106,8 @@ impl PoolCounters {
                 None => ANY_MODEL.to_owned(),
             };
             let model = short_text(&name);
-            // Readers find the earlier counters by name. A gateway without pools and the pool of any model have the same one.
+            // Readers find the earlier counters by name. A gateway without pools and the pool of any model have the
+            // same one.
             if let Some(nth) = self.pools.iter().position(|(_, it)| it.model == model) {
                 self.pools[nth].0 = pool.cloned();
                 return nth;

@@ -26,8 +26,8 @@ pub struct OwnProblems {
 }
 
 impl OwnProblems {
-    /// Returns the problems of a router together with `others`, the worst first. `expects_workers` is `false` while it is normal that
-    /// the router has no workers.
+    /// Returns the problems of a router together with `others`, the worst first. `expects_workers` is `false` while it
+    /// is normal that the router has no workers.
     pub fn report(
         &mut self,
         router: &Router,
@@ -37,7 +37,8 @@ impl OwnProblems {
         let now_us = router.clock().now_us();
         let mut problems = others;
         problems.extend(self.workers.find(router, expects_workers));
-        // The other reasons for dropping a placement are a wrong clock, which is its own incident, and restarts of workers.
+        // The other reasons for dropping a placement are a wrong clock, which is its own incident, and restarts of
+        // workers.
         let lost = router.link().dropped() + router.mesh_events().of("dropped", "limit");
         if self.lost_placements.update(lost, now_us) {
             problems.push(problem(IncidentKind::PlacementsLost, "", &[], ""));

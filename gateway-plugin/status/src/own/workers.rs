@@ -16,7 +16,8 @@ use crate::incident_kind::{IncidentKind, problem};
 /// The state between two reports.
 #[derive(Debug, Default)]
 pub(super) struct WorkerProblems {
-    /// The workers that are down and have never been up, with the time on the router's clock at which this was first seen.
+    /// The workers that are down and have never been up, with the time on the router's clock at which this was first
+    /// seen.
     starting_us: BTreeMap<WorkerId, u64>,
 }
 
@@ -43,7 +44,8 @@ impl WorkerProblems {
             problems.extend(group.failures(&model));
             problems.extend(self_check(pool, &model).or_else(|| group.predictions(&model)));
         }
-        // A worker that has never answered has no pool. It can belong to any, so it causes an outage only if no pool is usable.
+        // A worker that has never answered has no pool. It can belong to any, so it causes an outage only if no pool is
+        // usable.
         let unknown = (roster.workers()).filter(|worker| roster.pool_of(worker).is_none());
         let has_outage = (problems.iter()).any(|it| it.kind == IncidentKind::NoWorker.name());
         let is_needed = needs_workers && !is_any_usable && !has_outage;

@@ -1,8 +1,7 @@
 //! The membership service based on chitchat. A gateway is identified by its address, because names need not be unique.
 //! The only key is the replica ID, because each message contains all keys.
 //!
-//! Not here: the transport of its messages (`tunnel`), several generations of one gateway (`members`). A message from a
-//! peer can make chitchat panic. It is then restarted with a higher generation.
+//! A message from a peer can make chitchat panic. It is then restarted with a higher generation.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -229,8 +228,8 @@ impl Service {
     }
 
     /// Gossips with linked peers that chitchat does not contain yet: it has no seeds. Returns the highest other
-    /// generation of this gateway that is not lower than the current one. It belongs to an earlier replica ID with a clock that
-    /// was ahead.
+    /// generation of this gateway that is not lower than the current one. It belongs to an earlier replica ID with a
+    /// clock that was ahead.
     async fn introduce_peers(&self, handle: &ChitchatHandle) -> Option<u64> {
         let peers = self.tunnel.peers();
         let (missing, higher) = handle

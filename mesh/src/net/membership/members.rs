@@ -1,7 +1,7 @@
 //! The live members, one per address: the one with the highest generation.
 //!
-//! Not here: the membership service (`chitchat`). After a restart of a gateway, entries of its previous generation
-//! remain for a while. They must not replace the new one.
+//! After a restart of a gateway, entries of its previous generation remain for a while. They must not replace the new
+//! one.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;

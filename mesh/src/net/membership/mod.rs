@@ -1,6 +1,6 @@
 //! The membership service: reports which gateways are live and at which address they can be dialled.
 //!
-//! Its messages travel inside the connections of the mesh, never over a separate port. Not here: dialling (`dial_plan`).
+//! Its messages travel inside the connections of the mesh, never over a separate port.
 
 mod chitchat;
 mod members;

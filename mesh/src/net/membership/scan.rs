@@ -1,8 +1,8 @@
 //! Checks a membership message before chitchat decodes it. Chitchat's decoder does not limit its output: a message of
 //! 65 kB can expand to 195 MB. These checks cover the outer structure and the expanded size.
 //!
-//! Not here: the content of messages. Sources of the format: chitchat 0.13 `message_serialize.rs` and `serialize.rs`;
-//! zstd frame format, RFC 8878 sections 3.1.1.1 and 3.1.1.2.
+//! Sources of the format: chitchat 0.13 `message_serialize.rs` and `serialize.rs`; zstd frame format, RFC 8878 sections
+//! 3.1.1.1 and 3.1.1.2.
 
 /// Bytes of the largest datagram that chitchat sends.
 pub(super) const MESSAGE_BYTES_MAX: u32 = 65_507;

@@ -1,6 +1,6 @@
 //! Interface of the membership service.
 //!
-//! Not here: its implementation (`chitchat`). Tests use a simulated one.
+//! Tests use a simulated one.
 
 use std::fmt;
 use std::net::SocketAddr;

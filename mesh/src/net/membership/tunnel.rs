@@ -1,9 +1,8 @@
 //! Forwards chitchat's datagrams through the connections of the mesh.
 //!
 //! Chitchat sends and receives messages only through a UDP socket. It therefore has a socket on the loopback interface,
-//! and each connection has a proxy socket that exchanges datagrams with it. Not here: the service (`chitchat`), checks
-//! of received messages (`scan`). A peer is identified by the address that it advertises on its connection, never by a
-//! UDP source address.
+//! and each connection has a proxy socket that exchanges datagrams with it. A peer is identified by the address that it
+//! advertises on its connection, never by a UDP source address.
 
 use std::collections::BTreeMap;
 use std::net::{Ipv4Addr, SocketAddr};

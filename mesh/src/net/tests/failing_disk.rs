@@ -1,6 +1,4 @@
 //! Saves whose disk fails or does not respond, with real files and in virtual time.
-//!
-//! Not here: saves of a whole gateway (the gateway's integration tests).
 
 use std::fs::File;
 use std::sync::Arc;

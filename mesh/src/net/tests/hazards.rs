@@ -1,7 +1,5 @@
 //! Single hazards of connections: cuts of various lengths, half-open links, simultaneous dials, restarts, simultaneous
 //! starts, other secrets, stalls, shutdowns under load, changed addresses.
-//!
-//! Not here: streams within a connection (`streams`), combinations (`swarm`), cloned processes (`cloned`).
 
 use std::ops::Range;
 use std::time::Duration;
@@ -78,8 +76,8 @@ fn cuts_heal(cuts_ms: &[u64]) {
 
 #[test]
 fn a_half_open_link_is_replaced_when_the_peer_dials_again() {
-    // The gateway with the dead link has dialled it and has the smaller replica ID. The rule for simultaneous dials would
-    // keep the link.
+    // The gateway with the dead link has dialled it and has the smaller replica ID. The rule for simultaneous dials
+    // would keep the link.
     let mut tried = 0;
     for seed in 0..12 {
         run(async {

@@ -1,7 +1,5 @@
 //! A member with a valid certificate that breaks the rules of a link, over real sockets. Each violation closes its link
 //! and is counted, and the mesh continues.
-//!
-//! Not here: processes without the secret (the integration tests).
 
 use std::net::{SocketAddr, UdpSocket};
 use std::sync::Arc;
@@ -365,8 +363,8 @@ fn invalid_membership_messages_are_rejected_and_a_panic_of_chitchat_only_restart
         send_message(b"").await;
         send_message(&[0; 60_000]).await;
         reached(&victim, |metrics| metrics.membership_refused == 1).await;
-        // After the introduction of a node, a delta with a last version that is lower than the version of its keys violates an
-        // assertion.
+        // After the introduction of a node, a delta with a last version that is lower than the version of its keys
+        // violates an assertion.
         let numbers: Vec<u8> = [1u64, 0, 0].iter().flat_map(|n| n.to_le_bytes()).collect();
         send_message(&message(0, &[member_id(), numbers].concat(), &text("test"))).await;
         let node = [vec![0], member_id(), vec![0; 16]].concat();

@@ -5,8 +5,7 @@
 //! datagrams are the same for the same seed (`repeats`). Their contents differ, because TLS uses randomness of the
 //! operating system, so no check depends on them.
 //!
-//! Not here: the protocol without sockets (the simulator), processes (the integration tests). Upholds I1, I9, I10 and
-//! I11 with the driver in the loop.
+//! Upholds I1, I9, I10 and I11 with the driver in the loop.
 
 mod cloned;
 mod contract;

@@ -1,8 +1,6 @@
 //! The simulated network. It carries datagrams between ports in virtual time, with seeded delay, jitter (which changes
 //! their order), loss, duplication, a path MTU, cuts in one or both directions, bounded receive queues, and a NAT that
 //! can change the address of a host. Time, addresses and size of each datagram are added to a trace hash.
-//!
-//! Not here: the sockets (`socket`), faults (`script`).
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, BinaryHeap, VecDeque};

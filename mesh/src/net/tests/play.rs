@@ -1,6 +1,4 @@
 //! Runs a script: faults, their end, convergence within a bound, a period without changes, and the end of all tasks.
-//!
-//! Not here: the selection of faults (`script`), invariants (`world`).
 
 use std::time::Duration;
 

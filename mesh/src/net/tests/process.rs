@@ -1,6 +1,4 @@
 //! A simulated gateway process: the real driver as a task, and a supervisor that does the work of the watchdog.
-//!
-//! Not here: the watchdog itself, which starts threads (the integration tests cover it), faults (`script`).
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;

@@ -1,6 +1,6 @@
 //! Checks that a seed determines time, addresses and size of all datagrams, also in another process.
 //!
-//! Not here: checks of the results (`swarm`). The contents of datagrams differ between runs.
+//! The contents of datagrams differ between runs.
 
 use std::process::Command;
 use std::time::Duration;

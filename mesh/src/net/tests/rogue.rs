@@ -1,6 +1,4 @@
 //! A member with a valid certificate that uses QUIC directly, to simulate a faulty or malicious version.
-//!
-//! Not here: its faults (`streams`), the same over real sockets (`loopback`).
 
 use std::net::SocketAddr;
 use std::sync::Arc;

@@ -1,6 +1,4 @@
 //! The script of a simulation, derived from a seed: number of gateways, properties of the network, and faults.
-//!
-//! Not here: carrying it out (`play`).
 
 use std::time::Duration;
 

@@ -1,6 +1,4 @@
 //! UDP sockets on the simulated network, and gates that stall the tasks of a process.
-//!
-//! Not here: delay and loss (`network`).
 
 use std::fmt;
 use std::future::Future;

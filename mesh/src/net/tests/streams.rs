@@ -1,7 +1,5 @@
 //! Faults within an open connection: streams that are reset within a frame, streams that are refused, a peer that does
 //! not read.
-//!
-//! Not here: connections that end (`hazards`), frames that are too long and streams without class (`loopback`).
 
 use std::time::Duration;
 

@@ -1,8 +1,6 @@
 //! Runs the scripts of many seeds, in shards that the test runner distributes to the cores. Each seed prints its
 //! script. To run one seed, with the driver's log in virtual time:
 //! `COVEY_SEED=17 cargo test -p covey-mesh --features net --lib swarm::one_seed -- --nocapture`.
-//!
-//! Not here: single hazards (`hazards`).
 
 use std::sync::OnceLock;
 use std::time::Duration;

@@ -1,6 +1,4 @@
 //! A set of processes on one network, the chains that were placed through them, and checks of invariants.
-//!
-//! Not here: faults (`script`).
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;

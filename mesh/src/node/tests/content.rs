@@ -280,7 +280,8 @@ fn a_push_contains_content_that_is_still_in_transit_in_a_slower_class() {
     assert_eq!(requests(&net), 0);
 }
 
-/// Hazard: the ops that wait for a blocked peer keep an evicted chain at the sender. It takes the other peers to have the chain, too.
+/// Hazard: the ops that wait for a blocked peer keep an evicted chain at the sender. It takes the other peers to have
+/// the chain, too.
 #[test]
 fn an_evicted_chain_is_sent_again_although_a_blocked_peer_keeps_it_stored() {
     let mut net = Net::mesh_of(

@@ -335,8 +335,8 @@ fn clocks_that_stand_still_or_jump_lose_no_ops_and_cause_no_conflict() {
     );
 }
 
-/// Hazard: a subscriber replays the events of a new engine process before a probe has found the restart. Its next op is added to
-/// the blocks of the old process.
+/// Hazard: a subscriber replays the events of a new engine process before a probe has found the restart. Its next op is
+/// added to the blocks of the old process.
 #[test]
 fn a_replay_that_cannot_be_compared_with_the_feed_starts_a_generation() {
     let after_replay = |log_age_ms| {

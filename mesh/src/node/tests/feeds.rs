@@ -155,8 +155,8 @@ fn two_states_for_one_position_are_reported_and_the_publisher_opens_a_generation
     assert_eq!(restarts(&net, publisher), 1);
 }
 
-/// Hazard: two gateways read two processes of an engine with one boot ID. The ops of one process are appended to the state of the
-/// other one.
+/// Hazard: two gateways read two processes of an engine with one boot ID. The ops of one process are appended to the
+/// state of the other one.
 #[test]
 fn a_standby_with_other_ops_does_not_continue_the_feed() {
     let mut net = mesh(&["a", "b", "c"]);

@@ -92,8 +92,8 @@ fn a_gateway_takes_its_state_from_the_only_peer_that_is_ready() {
     );
 }
 
-/// Hazard: the peer's side of the link is up later, so the peer drops the first exchange. It then ignores a repair request, and the
-/// gateway waits 3 s for the reply.
+/// Hazard: the peer's side of the link is up later, so the peer drops the first exchange. It then ignores a repair
+/// request, and the gateway waits 3 s for the reply.
 #[test]
 fn a_peer_that_has_not_accepted_the_gateway_is_no_donor() {
     let mut net = Net::new(&["a"]);

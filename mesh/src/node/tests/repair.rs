@@ -195,7 +195,8 @@ fn a_lost_op_is_repaired_although_vectors_are_never_equal_p13() {
     assert_eq!(net.count(1, started(RepairReason::Mismatch)), 0);
 }
 
-/// Hazard: while peers cannot fetch what they miss, their digest causes a session with each exchange, or with each of them.
+/// Hazard: while peers cannot fetch what they miss, their digest causes a session with each exchange, or with each of
+/// them.
 #[test]
 fn an_unchanged_state_of_peers_is_fetched_once() {
     let mut net = Net::mesh(&["a", "b", "c"]);
@@ -225,7 +226,8 @@ fn an_unchanged_state_of_peers_is_fetched_once() {
     assert_eq!(sessions(&net), 2, "another state of the peer is fetched");
 }
 
-/// `a` has seen all workers restart, and retains no ops. `b` needs one slow round trip for each worker. Returns the donors of its sessions.
+/// `a` has seen all workers restart, and retains no ops. `b` needs one slow round trip for each worker. Returns the
+/// donors of its sessions.
 fn donors_next_to_a_slow_writer(has_other_holder: bool) -> Vec<usize> {
     let sizes = Sizes {
         log_bytes: 1,

@@ -144,8 +144,8 @@ fn events_of_the_host_between_two_replica_ids_take_effect_in_the_next_one() {
     );
 }
 
-/// Hazard: a gateway joins with many waiting placements, and the first op raises the watermark above its replica ID. The other ops are
-/// applied without a number, so no peer receives them.
+/// Hazard: a gateway joins with many waiting placements, and the first op raises the watermark above its replica ID.
+/// The other ops are applied without a number, so no peer receives them.
 #[test]
 fn waiting_placements_are_published_in_the_next_replica_id_if_the_vector_is_cut_meanwhile_p14() {
     let mut net = Net::new(&[]);

@@ -1,4 +1,5 @@
-//! Hazards of gateways that list different workers: feeds without a subscriber, roles that outlast a change of the lists.
+//! Hazards of gateways that list different workers: feeds without a subscriber, roles that outlast a change of the
+//! lists.
 
 use super::feed_faults::named;
 use super::feed_fixtures::with;

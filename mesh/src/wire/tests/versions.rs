@@ -8,7 +8,8 @@ const SUPPORTED: [(u16, &str); 1] = [(6, GOLDEN)];
 /// A field of a later version: `{"a": [1, nil, "b", bin(7)]}`.
 const FIELD: &[u8] = b"\x81\xa1a\x94\x01\xc0\xa1b\xc4\x01\x07";
 
-/// Copies one MessagePack value, and appends [`FIELD`] to each array that is a struct. `is_struct` has one answer for each array.
+/// Copies one MessagePack value, and appends [`FIELD`] to each array that is a struct. `is_struct` has one answer for
+/// each array.
 fn append(from: &mut &[u8], to: &mut Vec<u8>, is_struct: &mut impl FnMut() -> bool) {
     let (length, head) = match **from {
         [marker @ 0x90..=0x9f, ..] => (u16::from(marker & 0xf), 1),

@@ -8,8 +8,8 @@ use crate::{EngineConfig, Group};
 /// Attention groups and the host tier of an engine.
 #[derive(Args, Clone, Debug)]
 pub struct CacheArgs {
-    /// Attention groups in the order of their numbers: full, recurrent, or sliding:TOKENS with the size of the window. For example,
-    /// sliding:64,sliding:64,full. Each group takes its own blocks from --cache-tokens
+    /// Attention groups in the order of their numbers: full, recurrent, or sliding:TOKENS with the size of the window.
+    /// For example, sliding:64,sliding:64,full. Each group takes its own blocks from --cache-tokens
     #[arg(
         long,
         value_name = "KINDS",
@@ -17,10 +17,12 @@ pub struct CacheArgs {
         default_value = "full"
     )]
     pub groups: Vec<Group>,
-    /// Size of the host memory to which prompts are offloaded, in tokens. Each group takes its own blocks from it. 0 turns offloading off
+    /// Size of the host memory to which prompts are offloaded, in tokens. Each group takes its own blocks from it. 0
+    /// turns offloading off
     #[arg(long, value_name = "TOKENS", default_value_t = 0, value_parser = clap::value_parser!(u64).range(0..=1 << 32))]
     pub host_tokens: u64,
-    /// Report offloaded blocks of full attention with their tokens, like vLLM's self_describing_kv_events. Default: only their hashes
+    /// Report offloaded blocks of full attention with their tokens, like vLLM's self_describing_kv_events. Default:
+    /// only their hashes
     #[arg(long, requires = "host_tokens")]
     pub self_describing_events: bool,
 }

@@ -1,6 +1,6 @@
 //! Bodies of completion requests.
 //!
-//! Unknown fields are ignored, as in engines. Not here: the engine.
+//! Unknown fields are ignored, as in engines.
 
 use serde::Deserialize;
 use serde::de::DeserializeOwned;

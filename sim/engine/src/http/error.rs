@@ -1,6 +1,4 @@
 //! Error responses in vLLM's format: a status and a JSON object.
-//!
-//! Not here: the reasons for which an engine rejects requests (`engine`).
 
 use std::fmt;
 

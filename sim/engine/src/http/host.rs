@@ -1,7 +1,7 @@
 //! Runs an engine in real time, with one ticket for each request.
 //!
-//! After a restart, the engine has an empty cache and new hashes. Its KV events are sent to the publisher in their order. Not here: HTTP,
-//! sockets. Upholds: dropping a ticket cancels the request, so a disconnected client releases its blocks.
+//! After a restart, the engine has an empty cache and new hashes. Its KV events are sent to the publisher in their
+//! order. Upholds: dropping a ticket cancels the request, so a disconnected client releases its blocks.
 
 use std::collections::HashMap;
 use std::hash::{BuildHasher as _, RandomState};
@@ -104,7 +104,8 @@ impl Host {
         self.lock().started_unix_s
     }
 
-    /// Returns the content of the cache after the last batch, and the start of the engine. Waits for the end of the current step.
+    /// Returns the content of the cache after the last batch, and the start of the engine. Waits for the end of the
+    /// current step.
     pub(super) async fn truth(&self) -> (KvTruth, f64) {
         loop {
             let (sender, truth) = oneshot::channel();

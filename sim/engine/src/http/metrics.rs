@@ -148,8 +148,9 @@ pub(super) fn render(ranks: &Ranks, models: &Models, is_awake: bool) -> String {
     text
 }
 
-/// Returns the label with the tokens that fit into the cache of a hybrid model, if all requests have the context length. See
-/// `get_kv_cache_capacity` in <https://github.com/vllm-project/vllm/blob/v0.32.0/vllm/v1/core/kv_cache_utils.py>.
+/// Returns the label with the tokens that fit into the cache of a hybrid model, if all requests have the context
+/// length. See `get_kv_cache_capacity` in
+/// <https://github.com/vllm-project/vllm/blob/v0.32.0/vllm/v1/core/kv_cache_utils.py>.
 fn size_label(config: &EngineConfig, context_tokens: u64) -> String {
     if !config.is_hybrid() {
         return String::new();

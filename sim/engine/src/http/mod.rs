@@ -1,16 +1,18 @@
 //! The engine model as a process: an HTTP server with vLLM's API, metrics and KV events.
 //!
-//! - `/v1/chat/completions` and `/v1/completions`, with and without streaming, and their `/render` routes, which return the token IDs of the
-//!   prompt. `{"covey_script": {"answer": "text"}}` or `{"metadata": {"covey_script": "text"}}` in the body sets the response, so that clients
-//!   can build the next prompt. Without it, the response depends on the prompt and has `max_tokens` tokens.
+//! - `/v1/chat/completions` and `/v1/completions`, with and without streaming, and their `/render` routes, which return
+//!   the token IDs of the prompt. `{"covey_script": {"answer": "text"}}` or `{"metadata": {"covey_script": "text"}}` in
+//!   the body sets the response, so that clients can build the next prompt. Without it, the response depends on the
+//!   prompt and has `max_tokens` tokens.
 //! - `/v1/models`, `/kv_event_sources`, `/health` and `/metrics`.
 //! - Adapters, sleep and resets of the cache (`control`).
-//! - Transfers of KV blocks between a prefill and a decode worker, as vLLM's NIXL connector and SGLang organize them (`transfer`).
-//! - `GET /covey/truth` returns the content of the cache after the last batch of events. `POST /covey/fault` restarts the engines or clears
-//!   their caches.
+//! - Transfers of KV blocks between a prefill and a decode worker, as vLLM's NIXL connector and SGLang organize them
+//!   (`transfer`).
+//! - `GET /covey/truth` returns the content of the cache after the last batch of events. `POST /covey/fault` restarts
+//!   the engines or clears their caches.
 //!
-//! With `--data-parallel-size`, the worker has several engines (`ranks`). Not here: cache and timing (`engine`). Not supported: sampling, log
-//! probabilities, several choices.
+//! With `--data-parallel-size`, the worker has several engines (`ranks`). Not supported: sampling, log probabilities,
+//! several choices.
 
 mod answer;
 mod cache_args;
@@ -117,14 +119,16 @@ pub struct WorkerArgs {
     /// Maximum number of running requests
     #[arg(long, default_value_t = 256, value_parser = clap::value_parser!(u32).range(1..))]
     pub running_max: u32,
-    /// Number of data-parallel ranks. Each is an engine with its own cache. The header X-data-parallel-rank selects one. Without it, the
-    /// least busy one computes the request
+    /// Number of data-parallel ranks. Each is an engine with its own cache. The header X-data-parallel-rank selects
+    /// one. Without it, the least busy one computes the request
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=64))]
     pub data_parallel_size: u32,
-    /// Tokenizer: a tokenizer.json or the directory with it and the chat template. Without it, four bytes of text are one token
+    /// Tokenizer: a tokenizer.json or the directory with it and the chat template. Without it, four bytes of text are
+    /// one token
     #[arg(long, value_name = "FILE")]
     pub tokenizer: Option<PathBuf>,
-    /// Part of the requests that an SGLang worker processes. Default: none, the worker is like vLLM and can have any part
+    /// Part of the requests that an SGLang worker processes. Default: none, the worker is like vLLM and can have any
+    /// part
     #[arg(long, value_name = "MODE")]
     pub disaggregation_mode: Option<Mode>,
     /// Answer chats and the messages and responses APIs at once, with a fixed text and without the engine
@@ -279,7 +283,8 @@ impl Worker {
     }
 }
 
-/// Serves until the process receives a signal or, with `--exit-with-stdin`, standard input is closed. Prints the addresses, one per line.
+/// Serves until the process receives a signal or, with `--exit-with-stdin`, standard input is closed. Prints the
+/// addresses, one per line.
 ///
 /// # Errors
 /// If an address cannot be bound or the listener fails.

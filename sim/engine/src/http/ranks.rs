@@ -1,7 +1,7 @@
 //! The data-parallel ranks of a worker, each with its own engine.
 //!
-//! As in vLLM, a header selects the rank of a request, and the least busy one is the default. In contrast to vLLM, a header that is not a
-//! number is rejected, because the gateway that sends it has an error.
+//! As in vLLM, a header selects the rank of a request, and the least busy one is the default. In contrast to vLLM, a
+//! header that is not a number is rejected, because the gateway that sends it has an error.
 
 use std::sync::Arc;
 

@@ -1,6 +1,4 @@
 //! Responses in vLLM's format: one JSON object, or server-sent events.
-//!
-//! Not here: their text (`answer`) and timing (`engine`).
 
 use std::io;
 use std::time::{SystemTime, UNIX_EPOCH};

@@ -1,7 +1,7 @@
 //! The chat template of workers without a tokenizer, similar to ChatML.
 //!
-//! Upholds: a rendered conversation with its response is a prefix of the next one, if the client returns the response unchanged.
-//! Gateways may render the same messages differently.
+//! Upholds: a rendered conversation with its response is a prefix of the next one, if the client returns the response
+//! unchanged. Gateways may render the same messages differently.
 
 use std::fmt::Write as _;
 

@@ -1,6 +1,4 @@
 //! Conversion of texts to token IDs.
-//!
-//! Not here: the chat template without a tokenizer (`template`).
 
 use std::path::Path;
 
@@ -14,8 +12,8 @@ use crate::{text_tokens, tokens_in};
 pub(super) enum Tokenize {
     /// Four bytes of UTF-8 are one token (R12).
     FourBytes,
-    /// The tokenizer and the chat template of a model. Gateways use the same code, so differences between predicted and reported tokens are
-    /// differences between caches.
+    /// The tokenizer and the chat template of a model. Gateways use the same code, so differences between predicted and
+    /// reported tokens are differences between caches.
     Model(Box<Tokenizer>),
 }
 

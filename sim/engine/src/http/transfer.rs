@@ -1,9 +1,11 @@
-//! Transfers of KV blocks: a prefill worker offers the blocks of a prompt, and a decode worker receives them before it generates the response.
+//! Transfers of KV blocks: a prefill worker offers the blocks of a prompt, and a decode worker receives them before it
+//! generates the response.
 //!
-//! - vLLM (NIXL connector): the response of the prefill worker contains `kv_transfer_params`, and the decode worker gets them unchanged.
+//! - vLLM (NIXL connector): the response of the prefill worker contains `kv_transfer_params`, and the decode worker
+//!   gets them unchanged.
 //! - SGLang: both workers get the same `bootstrap_room`, and the decode worker waits for the blocks.
 //!
-//! Blocks are not sent. A decode worker requests the permission to use them, and simulates their content. Not here: the engine's schedule.
+//! Blocks are not sent. A decode worker requests the permission to use them, and simulates their content.
 
 use std::collections::{HashMap, HashSet};
 use std::net::SocketAddr;
@@ -123,7 +125,8 @@ impl Drop for Offer {
 }
 
 impl Offer {
-    /// Offers the blocks, and returns the response with their description. In SGLang, the response follows the transfer.
+    /// Offers the blocks, and returns the response with their description. In SGLang, the response follows the
+    /// transfer.
     pub(super) async fn complete(mut self, mut response: Value) -> Value {
         self.offered
             .lock()

@@ -5,7 +5,8 @@ use super::BlockId;
 /// A doubly linked ring over the numbers of the blocks. All changes take constant time.
 #[derive(Clone, Debug)]
 pub(crate) struct FreeQueue {
-    /// One link for each block. The last one is the head of the ring: it is before the oldest block and after the newest.
+    /// One link for each block. The last one is the head of the ring: it is before the oldest block and after the
+    /// newest.
     links: Vec<Link>,
     len: u32,
 }

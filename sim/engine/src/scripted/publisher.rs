@@ -80,7 +80,8 @@ impl Publisher {
         self.send(payload.expect("JSON can be encoded")).await;
     }
 
-    /// Publishes a prompt in the array format of vLLM. Its blocks have four tokens. Tokens and hashes count from `first`.
+    /// Publishes a prompt in the array format of vLLM. Its blocks have four tokens. Tokens and hashes count from
+    /// `first`.
     pub async fn stored(&mut self, first: u32, blocks: u32) {
         let [hashes, tokens] =
             [blocks, 4 * blocks].map(|count| Vec::from_iter(first..first + count));

@@ -1,4 +1,5 @@
-//! Edits of request bodies. serde_json takes the place of the engine: it must never find a member that the gateway has removed.
+//! Edits of request bodies. serde_json takes the place of the engine: it must never find a member that the gateway has
+//! removed.
 
 #![no_main]
 

@@ -1,4 +1,5 @@
-//! Messages of Envoy to a picker: protobuf, headers, pieces of bodies and metadata. Their order is left to the picker's tests.
+//! Messages of Envoy to a picker: protobuf, headers, pieces of bodies and metadata. Their order is left to the picker's
+//! tests.
 
 #![no_main]
 

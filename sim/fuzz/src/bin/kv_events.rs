@@ -15,7 +15,8 @@ const CAPTURES: [&str; 3] = [
     include_str!("../../../../gateway-plugin/tests/captures/gemma3_bs32.events.jsonl"),
     include_str!("../../../../gateway-plugin/tests/captures/reencoded_as_vllm_0.11.0.events.jsonl"),
 ];
-/// Batches with blocks of one token, in which a mutation often hits a hash: store 1 and 2, store 3 after 2, remove 2, clear.
+/// Batches with blocks of one token, in which a mutation often hits a hash: store 1 and 2, store 3 after 2, remove 2,
+/// clear.
 const SMALL: [&[u8]; 4] = [
     b"\x92\x01\x91\x97\xabBlockStored\x92\x01\x02\xc0\x92\x07\x08\x01\xc0\xa3GPU",
     b"\x92\x02\x91\x97\xabBlockStored\x91\x03\x02\x91\x09\x01\xc0\xa3CPU",

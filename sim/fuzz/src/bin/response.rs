@@ -1,4 +1,5 @@
-//! Responses of each API, in pieces. The first byte selects the API. The events of a stream must not depend on its pieces.
+//! Responses of each API, in pieces. The first byte selects the API. The events of a stream must not depend on its
+//! pieces.
 
 #![no_main]
 

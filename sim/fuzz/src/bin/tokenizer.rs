@@ -1,4 +1,5 @@
-//! Chat templates and tokenizers. The first byte selects API, model and engine. The cache of encoded text must not change any ID.
+//! Chat templates and tokenizers. The first byte selects API, model and engine. The cache of encoded text must not
+//! change any ID.
 
 #![no_main]
 

@@ -1,7 +1,5 @@
-//! The text of a failure: the violations, the command that repeats them, the state of the gateways and workers involved, and
-//! the events that caused them.
-//!
-//! Not here: finding violations (`invariants`).
+//! The text of a failure: the violations, the command that repeats them, the state of the gateways and workers
+//! involved, and the events that caused them.
 
 use std::collections::BTreeSet;
 use std::fmt::Write as _;

@@ -1,4 +1,5 @@
-//! Commands of the simulator: run a scenario, play a recording, run many seeds, shrink a failure, run the built-in scenarios.
+//! Commands of the simulator: run a scenario, play a recording, run many seeds, shrink a failure, run the built-in
+//! scenarios.
 //!
 //! Results go to standard output, and `--json` replaces their text. Progress and hints go to standard error.
 
@@ -30,8 +31,8 @@ pub use scenarios::{ScenariosArgs, scenarios};
 pub use shrink::{ShrinkArgs, shrink};
 pub use swarm::{SwarmArgs, swarm};
 
-/// Prints a text. A closed pipe is not an error. Any other error, such as a full disk, ends the process with exit code 2, so that a
-/// script does not continue with half of the results.
+/// Prints a text. A closed pipe is not an error. Any other error, such as a full disk, ends the process with exit code
+/// 2, so that a script does not continue with half of the results.
 fn print(text: &str) {
     if let Err(error) = io::stdout().write_all(text.as_bytes())
         && error.kind() != io::ErrorKind::BrokenPipe

@@ -1,6 +1,4 @@
 //! `covey-sim play` and `run --watch`: shows a recording of real gateways or a simulated run on the dashboard's page.
-//!
-//! Not here: the page and its routes (`covey_gateway::dashboard`), recording runs ([`super::history`]).
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};

@@ -1,6 +1,4 @@
 //! `covey-sim shrink`: finds a smaller plan that violates the same invariant, prints it and writes it as a regression.
-//!
-//! Not here: the search (`shrink`).
 
 use std::path::PathBuf;
 use std::process::ExitCode;

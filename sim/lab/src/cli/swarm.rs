@@ -1,6 +1,4 @@
 //! `covey-sim swarm`: runs many seeds and prints the result as text or JSON.
-//!
-//! Not here: the execution (`swarm`).
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;

@@ -182,7 +182,8 @@ fn spawn(name: &str, command: &mut Command, dir: &TempDir) -> Result<std::proces
     })
 }
 
-/// Returns the CPU time in `/proc/PID/stat`, including that of children that have ended; `None` for other process groups.
+/// Returns the CPU time in `/proc/PID/stat`, including that of children that have ended; `None` for other process
+/// groups.
 fn ticks(stat: &str, group: u32) -> Option<u64> {
     // The name of the program may contain spaces and brackets.
     let fields: Vec<_> = stat.rsplit_once(") ")?.1.split(' ').collect();

@@ -1,6 +1,7 @@
 //! Starts gateways, engine models and other programs on loopback, for measurements and for tests.
 //!
-//! Upholds: dropping a value ends what it has started. Errors are texts for the user, with the last output of the program.
+//! Upholds: dropping a value ends what it has started. Errors are texts for the user, with the last output of the
+//! program.
 
 mod child;
 mod engine;

@@ -28,8 +28,8 @@ impl Settings {
         }
     }
 
-    /// Adds the lines of `entries`. A line with ` = ` is a setting, and replaces an earlier one. The setting of a worker
-    /// starts with its name, as in `w0.data_parallel = 2`. All other lines are flags.
+    /// Adds the lines of `entries`. A line with ` = ` is a setting, and replaces an earlier one. The setting of a
+    /// worker starts with its name, as in `w0.data_parallel = 2`. All other lines are flags.
     #[must_use]
     pub fn with(mut self, entries: &[&str]) -> Self {
         for line in entries.iter().flat_map(|entry| entry.lines()) {

@@ -1,8 +1,7 @@
 //! The kinds of gateways that are compared, and the command lines of other routers and nginx.
 //!
-//! The routers run as their documentation shows for workers with plain URLs: with cache-aware routing and default settings.
-//!
-//! Not here: Covey's command line (`gateway`), installing the others (`make race`, `make cpu`).
+//! The routers run as their documentation shows for workers with plain URLs: with cache-aware routing and default
+//! settings.
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};

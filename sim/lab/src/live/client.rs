@@ -1,7 +1,7 @@
 //! Client that sends chats with scripted responses and measures them.
 //!
-//! Not here: which chats, to which gateway and when (`load`). Upholds: a response that differs from its script is an error, so a
-//! gateway that corrupts responses cannot go unnoticed.
+//! Upholds: a response that differs from its script is an error, so a gateway that corrupts responses cannot go
+//! unnoticed.
 
 use std::fmt;
 use std::sync::Arc;
@@ -46,7 +46,8 @@ pub enum Form {
 }
 
 impl Chat<'_> {
-    /// Returns the body of the request. The script is in `metadata` because some routers drop fields that OpenAI's API does not have.
+    /// Returns the body of the request. The script is in `metadata` because some routers drop fields that OpenAI's API
+    /// does not have.
     ///
     /// # Errors
     /// If the engine model rejects the chat.

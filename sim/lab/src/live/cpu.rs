@@ -1,9 +1,8 @@
 //! `covey-sim live cpu`: CPU time per request of Covey, nginx and other routers.
 //!
-//! Each gateway runs on the first core. Clients and engines run in one thread on another core. This thread never sleeps: waking it would
-//! take the gateway longer than the rest of a request, and faster gateways would have to do it less often.
-//!
-//! Not here: measuring (`run`).
+//! Each gateway runs on the first core. Clients and engines run in one thread on another core. This thread never
+//! sleeps: waking it would take the gateway longer than the rest of a request, and faster gateways would have to do it
+//! less often.
 
 use std::process::ExitCode;
 use std::time::Duration;

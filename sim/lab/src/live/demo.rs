@@ -1,6 +1,4 @@
 //! `covey-sim demo`: the same conversations through gateways with and without the mesh.
-//!
-//! Not here: measuring (`run`).
 
 use std::io::{IsTerminal as _, stdout};
 use std::path::{Path, PathBuf};
@@ -51,13 +49,15 @@ pub struct DemoArgs {
     /// Mean pause between a response and the next request, in milliseconds
     #[arg(long, default_value_t = 300, conflicts_with = "conversations")]
     think_ms: u64,
-    /// Use recorded conversations: JSON lines {"timestamp": µs, "input": text, "output": text, "session_id": text}, plain or .zst
+    /// Use recorded conversations: JSON lines {"timestamp": µs, "input": text, "output": text, "session_id": text},
+    /// plain or .zst
     #[arg(long, value_name = "FILE")]
     conversations: Option<PathBuf>,
     /// Record the run with the mesh to this new file with `covey trace`, for `covey-sim run --trace`
     #[arg(long, value_name = "FILE", conflicts_with = "fault")]
     record: Option<PathBuf>,
-    /// Repeat the run with the mesh in the simulator, from its conversations and from its recording, and compare the results
+    /// Repeat the run with the mesh in the simulator, from its conversations and from its recording, and compare the
+    /// results
     #[arg(long, conflicts_with_all = ["fault", "conversations", "think_ms", "stay"])]
     simulate: bool,
     /// Continue with light load until Ctrl-C, with the dashboard. This is the default on a terminal
@@ -201,7 +201,8 @@ fn duration(elapsed: Duration) -> String {
     )
 }
 
-/// Starts gateways with the mesh, prints the address of the dashboard, and sends conversations until the future is dropped.
+/// Starts gateways with the mesh, prints the address of the dashboard, and sends conversations until the future is
+/// dropped.
 async fn stay(args: &DemoArgs, load: &mut Load) -> Result<(), String> {
     let client = Client::new()?;
     let fleet = Fleet::start(&Setup::new(&args.options, Arm::Mesh), &client).await?;

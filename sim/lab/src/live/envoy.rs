@@ -1,6 +1,4 @@
 //! `covey-sim live envoy`: the real Envoy with Covey's pickers, compared with Covey's gateways.
-//!
-//! Not here: measuring (`run`), installing Envoy (`make check-envoy`).
 
 use std::path::PathBuf;
 use std::process::ExitCode;

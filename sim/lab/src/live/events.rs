@@ -1,9 +1,7 @@
 //! `covey-sim live events`: gateways that read the engines' KV events, while caches are full and while processes fail.
 //!
-//! It compares the cached tokens that gateways predict with those that engines report, and the states that gateways show with the
-//! engines' caches.
-//!
-//! Not here: measuring (`run`), comparing states (`states`).
+//! It compares the cached tokens that gateways predict with those that engines report, and the states that gateways
+//! show with the engines' caches.
 
 use std::process::ExitCode;
 use std::time::Duration;

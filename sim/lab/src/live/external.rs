@@ -1,6 +1,7 @@
 //! `covey-sim live send`: conversations of agents for gateways that the caller has started.
 //!
-//! The workers must be engine models, because each response is compared with its script. `make check-sidecars` uses this command.
+//! The workers must be engine models, because each response is compared with its script. `make check-sidecars` uses
+//! this command.
 
 use std::process::ExitCode;
 use std::time::Duration;

@@ -1,6 +1,6 @@
 //! The fleet of a run: engine models as tasks of this process, and gateways as processes.
 //!
-//! Not here: requests (`load`), faults (`recovery`). Upholds: dropping the fleet ends all its processes.
+//! Upholds: dropping the fleet ends all its processes.
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;

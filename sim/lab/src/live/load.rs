@@ -1,7 +1,6 @@
 //! The load driver: plays conversations against gateways, in a closed or an open loop.
 //!
-//! Not here: the conversations (`workload`), results (`report`). Upholds: the gateway of each request depends on the seed alone,
-//! except while a fault has stopped it.
+//! Upholds: the gateway of each request depends on the seed alone, except while a fault has stopped it.
 
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::time::Duration;
@@ -64,7 +63,8 @@ pub(super) struct Targets {
     pub(super) urls: Vec<String>,
     /// Model name in requests.
     pub(super) model: String,
-    /// Gateways that a fault has stopped. Clients do not use them, like clients behind a load balancer that checks readiness.
+    /// Gateways that a fault has stopped. Clients do not use them, like clients behind a load balancer that checks
+    /// readiness.
     pub(super) stopped: Vec<AtomicBool>,
     /// Counts the starts and ends of restarts of an engine. Clients repeat the requests that a restart breaks off.
     pub(super) restart_steps: AtomicU32,

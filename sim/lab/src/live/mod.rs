@@ -1,10 +1,11 @@
 //! Benchmarks with real processes on this machine: gateways of Covey, other routers or nginx in front of engine models.
 //!
-//! `run` measures one fleet (`fleet`) under one load (`load`), with at most one fault (`fault`). `report` prints the same table
-//! for all scenarios: [`demo`], [`race`], [`cpu`], [`events`] and [`envoy`]. The engine models are tasks of this process.
-//! [`soak`] uses the same fleet and load for a long run, with engine models as processes. [`external`] sends such a load to gateways that run already.
+//! `run` measures one fleet (`fleet`) under one load (`load`), with at most one fault (`fault`). `report` prints the
+//! same table for all scenarios: [`demo`], [`race`], [`cpu`], [`events`] and [`envoy`]. The engine models are tasks of
+//! this process. [`soak`] uses the same fleet and load for a long run, with engine models as processes. [`external`]
+//! sends such a load to gateways that run already.
 //!
-//! Not here: the engine model (`engine`), the conversations (`workload`). Upholds: dropping a fleet ends all its processes.
+//! Upholds: dropping a fleet ends all its processes.
 
 mod arm;
 pub mod client;

@@ -1,6 +1,4 @@
 //! `covey-sim live race`: Covey and other routers under the same load, in an open loop.
-//!
-//! Not here: measuring (`run`), installing the routers (`make race`).
 
 use std::process::ExitCode;
 use std::time::Duration;

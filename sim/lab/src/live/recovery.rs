@@ -1,6 +1,4 @@
 //! Injects a fault in the middle of a run, and measures the time until the fleet has recovered.
-//!
-//! Not here: sending requests (`load`), comparing the states of gateways and engines (`states`).
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -34,10 +32,12 @@ pub(super) struct Recovery {
     pub(super) fault: Fault,
     #[serde(skip)]
     began: Instant,
-    /// Time at which the recovery was seen. It is later than `began` plus `recovered_ms`, because the injection takes time.
+    /// Time at which the recovery was seen. It is later than `began` plus `recovered_ms`, because the injection takes
+    /// time.
     #[serde(skip)]
     ended: Instant,
-    /// Time until the fleet worked as before. It begins when a killed gateway is started again, or when a network cut ends.
+    /// Time until the fleet worked as before. It begins when a killed gateway is started again, or when a network cut
+    /// ends.
     pub(super) recovered_ms: f64,
     /// Requests with a response in the meantime: by the affected gateway and by the others.
     pub(super) answered: [usize; 2],
@@ -119,8 +119,9 @@ impl Recovery {
         problems
     }
 
-    /// Returns whether the gateway predicted that the restarted engine has the conversation, but the engine did not have it. This is
-    /// no error if the engine got the conversation after the restart: it can have evicted it just before the request.
+    /// Returns whether the gateway predicted that the restarted engine has the conversation, but the engine did not
+    /// have it. This is no error if the engine got the conversation after the restart: it can have evicted it just
+    /// before the request.
     fn is_outdated(&self, sample: &Sample, samples: &[Sample], engine: &str) -> bool {
         let is_there = |sample: &Sample| sample.reply.worker.as_deref() == Some(engine);
         let mut earlier = samples

@@ -1,6 +1,6 @@
 //! Results of runs: one table for all scenarios, and the same as JSON.
 //!
-//! Not here: measuring (`run`). Upholds: unknown values are a dash in the table and null in JSON, never 0.
+//! Upholds: unknown values are a dash in the table and null in JSON, never 0.
 
 use std::fmt::Write as _;
 use std::io;
@@ -144,7 +144,8 @@ pub(super) fn table(runs: &[Run]) -> String {
     text
 }
 
-/// Prints a text and then the problems of all runs. With `is_json`, also prints the runs as JSON. The command fails if there are problems.
+/// Prints a text and then the problems of all runs. With `is_json`, also prints the runs as JSON. The command fails if
+/// there are problems.
 ///
 /// # Errors
 /// If a result cannot be written.

@@ -1,6 +1,4 @@
 //! One run: a fleet under a load, with at most one fault.
-//!
-//! Not here: comparing runs (`report`).
 
 use tokio::time::{Instant, sleep};
 
@@ -150,7 +148,8 @@ fn exact_share(samples: &[Sample]) -> Option<f64> {
     (!samples.is_empty()).then(|| exact as f64 / samples.len() as f64)
 }
 
-/// Returns the median of the gateways' medians, and the largest 99th percentile. Histograms cannot be merged from quantiles.
+/// Returns the median of the gateways' medians, and the largest 99th percentile. Histograms cannot be merged from
+/// quantiles.
 fn over_all(measured: &[Measured]) -> Option<Quantiles> {
     let known = || measured.iter().filter(|of| of.count > 0);
     let p99 = known().map(|of| of.p99).max()? as f64;

@@ -1,6 +1,7 @@
 //! The demo in the simulator, to check the simulator against real processes.
 //!
-//! It runs twice: with the sessions from which the demo has rendered its texts, and with the trace that `covey trace` has recorded.
+//! It runs twice: with the sessions from which the demo has rendered its texts, and with the trace that `covey trace`
+//! has recorded.
 
 use std::path::Path;
 

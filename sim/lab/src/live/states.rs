@@ -1,9 +1,10 @@
 //! Compares the engine states that gateways show with what the engines' caches contained at the same positions.
 //!
-//! A recorder loads the states from each gateway. After the run, the events are replayed up to the position of each state. They come
-//! from the engines directly: a subscriber loses events on a busy machine, and no later state could be compared.
+//! A recorder loads the states from each gateway. After the run, the events are replayed up to the position of each
+//! state. They come from the engines directly: a subscriber loses events on a busy machine, and no later state could be
+//! compared.
 //!
-//! Not here: faults (`recovery`). Upholds I7 for real processes.
+//! Upholds I7 for real processes.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -1,8 +1,8 @@
 //! A network switch in user space. It forwards every datagram between gateways, and can cut one gateway off.
 //!
-//! Each gateway has a port here, which is the address that it advertises. A datagram for a gateway's port is sent on from the port of its
-//! sender. Each gateway thus sees the others at their ports only, and replies take the same way back. Datagrams from unknown senders
-//! are dropped.
+//! Each gateway has a port here, which is the address that it advertises. A datagram for a gateway's port is sent on
+//! from the port of its sender. Each gateway thus sees the others at their ports only, and replies take the same way
+//! back. Datagrams from unknown senders are dropped.
 
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr};

@@ -132,8 +132,8 @@ fn streams_with_eviction_are_exact_except_after_their_resets() {
     );
 }
 
-/// Replays a stream of `make_streams.py`. Returns its report, and predicted minus reported tokens of each mismatch without
-/// a harmless cause.
+/// Replays a stream of `make_streams.py`. Returns its report, and predicted minus reported tokens of each mismatch
+/// without a harmless cause.
 fn stream(layout: &str) -> (Value, Vec<i64>) {
     let (_, report) = replay(&format!("stream_{layout}.jsonl.gz"), &[]);
     assert_eq!(

@@ -1,4 +1,5 @@
-//! The routes of the dashboard on two real gateways: snapshots, the stream, the plain page, and the content security policy.
+//! The routes of the dashboard on two real gateways: snapshots, the stream, the plain page, and the content security
+//! policy.
 
 use covey_gateway::dashboard;
 use covey_status::{EventView, MeshSnapshot, Verdict};

@@ -89,8 +89,8 @@ impl Setup {
     }
 }
 
-/// Returns a text that shares no block with those of other numbers. Its tokens are long, because the estimated length of
-/// a prompt limits predictions until the self-check has passed.
+/// Returns a text that shares no block with those of other numbers. Its tokens are long, because the estimated length
+/// of a prompt limits predictions until the self-check has passed.
 fn text(number: u8) -> String {
     format!("{number}{}", " assistant".repeat(40))
 }

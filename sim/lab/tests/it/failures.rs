@@ -1,5 +1,5 @@
-//! Workers that fail, stall or disappear, and gateways that exhaust a resource. The gateway is a real process, as in production.
-//! Each test is named after a hazard that was found with real engines and clients.
+//! Workers that fail, stall or disappear, and gateways that exhaust a resource. The gateway is a real process, as in
+//! production. Each test is named after a hazard that was found with real engines and clients.
 
 use std::time::{Duration, Instant};
 

@@ -1,5 +1,5 @@
-//! KV events with real gateway processes: two gateways read the events of a worker, and both use them for predictions. If the one that
-//! publishes them in the mesh dies, no event is lost.
+//! KV events with real gateway processes: two gateways read the events of a worker, and both use them for predictions.
+//! If the one that publishes them in the mesh dies, no event is lost.
 
 use serde_json::Value;
 
@@ -115,8 +115,8 @@ async fn the_standby_publishes_events_after_the_publisher_has_died() {
     assert_eq!(predicted(&left, 200..209).await, Some(8));
 }
 
-/// Publishes batches to a mesh of three gateways. Returns the prediction of the gateway that does not subscribe. This is the first
-/// request, so no placement can hide missing coverage.
+/// Publishes batches to a mesh of three gateways. Returns the prediction of the gateway that does not subscribe. This
+/// is the first request, so no placement can hide missing coverage.
 async fn predicted_without_subscription(payloads: Vec<Vec<u8>>, prompt: Vec<u32>) -> Option<u64> {
     let mesh = Mesh::new().unwrap();
     let worker = FakeWorker::start(|_| vec![chat_json("hi")]).await;

@@ -1,4 +1,5 @@
-//! Faults of the mesh thread do not affect requests, and a new replica ID starts. Only a hidden flag enables the hooks that cause them.
+//! Faults of the mesh thread do not affect requests, and a new replica ID starts. Only a hidden flag enables the hooks
+//! that cause them.
 
 use std::time::{Duration, Instant};
 
@@ -10,7 +11,8 @@ async fn post(gateway: &TestGateway, what: &str) -> u16 {
     status_of(gateway.admin_post(&format!("/test/mesh/{what}"))).await
 }
 
-/// Sends requests until the mesh has a new replica ID that is clean. Returns whether a request was routed by load alone.
+/// Sends requests until the mesh has a new replica ID that is clean. Returns whether a request was routed by load
+/// alone.
 async fn chats_until_a_new_replica_id(
     gateway: &TestGateway,
     before: covey_crdt::id::ReplicaId,

@@ -1,4 +1,5 @@
-//! One client cannot harm another (I14). Each promise of `SECURITY.md` names one of these tests. Gateways are processes.
+//! One client cannot harm another (I14). Each promise of `SECURITY.md` names one of these tests. Gateways are
+//! processes.
 
 mod attacks;
 mod engines;

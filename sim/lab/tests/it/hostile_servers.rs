@@ -1,5 +1,5 @@
-//! `covey status` and `covey diff` with hostile servers: endless bodies and pages, extreme numbers, escape sequences. The commands
-//! must not hang, panic, exhaust memory or pass escape sequences to the terminal.
+//! `covey status` and `covey diff` with hostile servers: endless bodies and pages, extreme numbers, escape sequences.
+//! The commands must not hang, panic, exhaust memory or pass escape sequences to the terminal.
 
 use std::time::Instant;
 

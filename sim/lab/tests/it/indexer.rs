@@ -1,4 +1,5 @@
-//! The prefix index for SGLang's router. The client is created from the schema file, and the hashes are computed as SGLang's engines do.
+//! The prefix index for SGLang's router. The client is created from the schema file, and the hashes are computed as
+//! SGLang's engines do.
 
 mod client;
 mod hostile;
@@ -125,8 +126,8 @@ async fn until_found(client: &Client, hashes: &[i64]) {
     .await;
 }
 
-/// Hazard: the indexer changes or drops the hashes of partial pages, of EAGLE's pairs or of salted prompts. The events contain the golden
-/// hashes of SGLang, and the queries contain hashes that are computed from the tokens.
+/// Hazard: the indexer changes or drops the hashes of partial pages, of EAGLE's pairs or of salted prompts. The events
+/// contain the golden hashes of SGLang, and the queries contain hashes that are computed from the tokens.
 #[tokio::test(flavor = "multi_thread")]
 async fn golden_hashes_in_events_are_found() {
     let tens = [

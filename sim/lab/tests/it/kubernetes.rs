@@ -29,7 +29,8 @@ fn workers(gateway: &TestGateway) -> BTreeMap<String, bool> {
         .collect()
 }
 
-/// Hazard: after a lost watch, the list of all objects is requested again, which overloads the API server of a large cluster.
+/// Hazard: after a lost watch, the list of all objects is requested again, which overloads the API server of a large
+/// cluster.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_lost_watch_continues_from_the_last_bookmark() {
     let cluster = Cluster::start().await;

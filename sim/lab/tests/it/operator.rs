@@ -1,4 +1,5 @@
-//! `covey status` and `covey diff` with real gateway processes that are joining, killed, stopped or diverged: texts and exit codes.
+//! `covey status` and `covey diff` with real gateway processes that are joining, killed, stopped or diverged: texts and
+//! exit codes.
 
 use std::process::Output;
 use std::time::{Duration, Instant};

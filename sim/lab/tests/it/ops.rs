@@ -1,7 +1,5 @@
-//! Compares the files in `ops/` (alert rules, their tests, the Grafana dashboard) with the metrics of a real gateway, and checks them
-//! with promtool.
-//!
-//! Not here: firing alerts (`ops/*.test.yml`, run by promtool), a real Prometheus (`make check`).
+//! Compares the files in `ops/` (alert rules, their tests, the Grafana dashboard) with the metrics of a real gateway,
+//! and checks them with promtool.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::Write;

@@ -1,5 +1,5 @@
-//! Whatever an engine accepts and sends passes through the gateway unchanged. Each test is named after a hazard that was found
-//! with real engines and clients.
+//! Whatever an engine accepts and sends passes through the gateway unchanged. Each test is named after a hazard that
+//! was found with real engines and clients.
 
 use serde_json::json;
 

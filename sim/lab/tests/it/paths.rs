@@ -1,4 +1,5 @@
-//! Paths in a configuration file are relative to that file. Those in flags and the environment are relative to the working directory.
+//! Paths in a configuration file are relative to that file. Those in flags and the environment are relative to the
+//! working directory.
 
 use std::fs;
 use std::os::unix::fs::symlink;
@@ -15,7 +16,8 @@ fn write(path: &Path, text: &str) {
     write_private(path, text).unwrap();
 }
 
-/// Creates or updates the volume `etc` as the kubelet does: each file is a link through `..data` into a directory of one version.
+/// Creates or updates the volume `etc` as the kubelet does: each file is a link through `..data` into a directory of
+/// one version.
 fn mount(root: &Path, version: &str, files: &[(&str, &str)]) {
     let volume = root.join("etc");
     let previous = fs::read_link(volume.join("..data"));

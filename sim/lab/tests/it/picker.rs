@@ -1,4 +1,5 @@
-//! Endpoint pickers, called as Envoy calls them. Some cases are those of the hermetic tests of llm-d's picker, with their numbers.
+//! Endpoint pickers, called as Envoy calls them. Some cases are those of the hermetic tests of llm-d's picker, with
+//! their numbers.
 
 mod endpoints_max;
 mod envoy;
@@ -67,7 +68,8 @@ async fn a_subset_limits_the_endpoints_and_an_empty_one_is_an_error() {
     assert!(Envoy::new(&picker).await.request(b"", None).await.is_ok());
 }
 
-/// Hazard: a healthy worker outside the subset causes 503 for a subset whose workers are ready, but fail their health checks.
+/// Hazard: a healthy worker outside the subset causes 503 for a subset whose workers are ready, but fail their health
+/// checks.
 #[tokio::test]
 async fn health_is_ignored_if_the_subset_has_no_healthy_worker() {
     let workers = workers(3).await;
@@ -259,7 +261,8 @@ async fn a_full_picker_answers_429_and_one_without_workers_503() {
     );
 }
 
-/// Hazard: a worker that was added on a gateway has a host name. Envoy uses another worker than the one that gets the placement.
+/// Hazard: a worker that was added on a gateway has a host name. Envoy uses another worker than the one that gets the
+/// placement.
 #[tokio::test]
 async fn a_worker_without_an_address_is_never_selected() {
     let workers = workers(2).await;

@@ -109,8 +109,8 @@ async fn the_decode_worker_gets_the_description_of_the_blocks_unchanged() {
     );
 }
 
-/// Hazard: a prefill worker is lost while the decode worker receives the blocks. vLLM reports this as an error of the request, or in the
-/// first event of a stream.
+/// Hazard: a prefill worker is lost while the decode worker receives the blocks. vLLM reports this as an error of the
+/// request, or in the first event of a stream.
 #[tokio::test(flavor = "multi_thread")]
 async fn the_decode_worker_computes_the_prompt_if_the_transfer_fails() {
     let error = r#"{"error": {"message": "KV load failure", "type": "InternalServerError", "param": null, "code": 500}}"#;

@@ -130,8 +130,8 @@ async fn a_worker_is_added_drained_and_removed_on_all_gateways() {
     );
 }
 
-/// Hazard: a worker is removed and added with another URL, and a gateway receives only the last record. The test writes the labels as
-/// the other gateways do.
+/// Hazard: a worker is removed and added with another URL, and a gateway receives only the last record. The test writes
+/// the labels as the other gateways do.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_gateway_that_misses_a_removal_uses_the_new_url_and_the_old_one_does_not_return() {
     let listed = FakeWorker::start(|_| vec![chat_json("hi")]).await;

@@ -1,6 +1,4 @@
 //! `state_dir` of one gateway process: shutdown, unusable files and directories, and requests during a large save.
-//!
-//! Not here: the restart of a whole mesh with engines (the simulator's tests).
 
 use std::path::Path;
 use std::sync::Arc;
@@ -153,7 +151,8 @@ fn a_state_dir_that_cannot_be_created_stops_the_start() {
     );
 }
 
-/// Blocks of each worker in a large replica, and of each of its prompts. No block is shared, which gives the largest file.
+/// Blocks of each worker in a large replica, and of each of its prompts. No block is shared, which gives the largest
+/// file.
 const WORKER_BLOCKS: u64 = 30_000;
 const PROMPT_BLOCKS: u64 = 250;
 
@@ -203,7 +202,8 @@ fn write_replica(dir: &Path, workers: u64) {
     assert!(mesh.saved_state().bytes > 8 * workers * WORKER_BLOCKS);
 }
 
-/// Sends requests until `is_done` holds for the number of saves, and prints their times. Returns the number of those that did not use the coverage.
+/// Sends requests until `is_done` holds for the number of saves, and prints their times. Returns the number of those
+/// that did not use the coverage.
 async fn measure(title: &str, gateway: &Process, is_done: impl Fn(f64) -> bool) -> usize {
     let (mut times, mut others) = (Vec::new(), 0);
     while !is_done(gateway.metric(SAVES).await) {

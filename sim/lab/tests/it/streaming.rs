@@ -99,7 +99,8 @@ fn load(gateway: &TestGateway) -> Load {
     gateway.workers()[0].own_load()
 }
 
-/// Agents that do not stream send their next request within a millisecond after the response, and through another gateway.
+/// Agents that do not stream send their next request within a millisecond after the response, and through another
+/// gateway.
 #[tokio::test]
 async fn a_prompt_is_pending_until_its_non_streaming_response_arrives() {
     let worker = FakeWorker::start(|_| vec![Step::Await, chat_json("hi")]).await;

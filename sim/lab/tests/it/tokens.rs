@@ -1,4 +1,5 @@
-//! Lookups by token ids, end to end: predictions are equal to the worker's reports. If they are not, the gateway reports the cause.
+//! Lookups by token ids, end to end: predictions are equal to the worker's reports. If they are not, the gateway
+//! reports the cause.
 
 mod unknown_parts;
 

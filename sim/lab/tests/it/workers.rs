@@ -182,7 +182,8 @@ async fn a_probe_reads_start_time_and_capacity() {
     .await;
 }
 
-/// Clients that bypass the gateways, and gateways without a connection, also send requests. Only the worker can report them.
+/// Clients that bypass the gateways, and gateways without a connection, also send requests. Only the worker can report
+/// them.
 #[tokio::test]
 async fn a_worker_that_is_busy_with_requests_of_others_gets_none() {
     let busy = FakeWorker::start(|_| vec![chat_json("hi")]).await;

@@ -1,7 +1,6 @@
-//! I11: the mesh never fails or delays a request. If a gateway lists a worker that no operator has withdrawn, a new request gets a
-//! worker at once, unless it waits for full engines. This holds in every state of the replica, the links and the clocks.
-//!
-//! Not here: a mesh thread that panics or stalls (tests of the gateway).
+//! I11: the mesh never fails or delays a request. If a gateway lists a worker that no operator has withdrawn, a new
+//! request gets a worker at once, unless it waits for full engines. This holds in every state of the replica, the links
+//! and the clocks.
 
 use covey_router::Rejection;
 
@@ -16,8 +15,8 @@ pub enum Unrouted<'a> {
     Rejected(&'a Rejection),
 }
 
-/// Checks the answer of a gateway that lists `usable_workers`. Their health does not matter: a router that finds no healthy worker
-/// tries the others.
+/// Checks the answer of a gateway that lists `usable_workers`. Their health does not matter: a router that finds no
+/// healthy worker tries the others.
 #[must_use]
 pub fn check(name: &str, answer: Unrouted<'_>, usable_workers: usize) -> Option<Violation> {
     let is_overload = matches!(

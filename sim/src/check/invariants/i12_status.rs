@@ -1,7 +1,6 @@
-//! I12: the status of a node agrees with the simulator within one exchange interval, and unknown values are `None`. Values
-//! about the node itself must be true now. Values about a peer must have been true when the peer sent its last exchange.
-//!
-//! Not here: collecting the true values (`world::truth`), the clock state after the faults (`world::convergence`).
+//! I12: the status of a node agrees with the simulator within one exchange interval, and unknown values are `None`.
+//! Values about the node itself must be true now. Values about a peer must have been true when the peer sent its last
+//! exchange.
 
 use std::collections::BTreeMap;
 
@@ -127,7 +126,8 @@ fn wrong_peer(peer: &PeerStatus, truth: &PeerTruth) -> Option<String> {
             && peer.digest == moment.reported_digest()
             && peer.vector == Some(hash(moment.vector))
     };
-    // The values of a peer without a link are unknown, and other gateways may report when they received its last exchange.
+    // The values of a peer without a link are unknown, and other gateways may report when they received its last
+    // exchange.
     if !peer.linked {
         return peer
             .phase
@@ -143,8 +143,8 @@ fn wrong_peer(peer: &PeerStatus, truth: &PeerTruth) -> Option<String> {
     wrong_lag(peer, truth)
 }
 
-/// Vectors only grow, so the reported lag can be too small but not too large. It is exact if the peer's vector has not changed
-/// since its last exchange.
+/// Vectors only grow, so the reported lag can be too small but not too large. It is exact if the peer's vector has not
+/// changed since its last exchange.
 fn wrong_lag(peer: &PeerStatus, truth: &PeerTruth) -> Option<String> {
     let (now, actual, lag) = (truth.vector?, truth.lag_ops?, peer.lag_ops?);
     let is_current = peer.vector == Some(hash(now));

@@ -1,8 +1,6 @@
-//! I12 for the data that the dashboard shows: numbers agree with the simulator, and the verdict does not claim more than the
-//! node can determine. A summary must have been true when it was sent. The verdict `converged` requires recent exchanges
-//! from all peers.
-//!
-//! Not here: the status of a node (`i12_status`), collecting the true values (`world::truth`).
+//! I12 for the data that the dashboard shows: numbers agree with the simulator, and the verdict does not claim more
+//! than the node can determine. A summary must have been true when it was sent. The verdict `converged` requires recent
+//! exchanges from all peers.
 
 use std::collections::BTreeMap;
 

@@ -1,5 +1,5 @@
-//! I14: an API key takes at most its share of a gateway's waiting places and always gets this share. A request that a worker rejects
-//! changes no coverage and leaves no pending prompt.
+//! I14: an API key takes at most its share of a gateway's waiting places and always gets this share. A request that a
+//! worker rejects changes no coverage and leaves no pending prompt.
 //!
 //! The places are counted from the requests that the simulated clients see waiting, not from the router's own table.
 
@@ -51,8 +51,8 @@ pub struct Published {
 }
 
 impl Published {
-    /// Compares the state before the selection of a worker with that after the worker has not taken the request. Other pending prompts
-    /// can have ended.
+    /// Compares the state before the selection of a worker with that after the worker has not taken the request. Other
+    /// pending prompts can have ended.
     #[must_use]
     pub fn check_rejected(self, after: Self, name: &str) -> Option<Violation> {
         let what = || format!("{name}: a rejected request changed {self:?} to {after:?}");

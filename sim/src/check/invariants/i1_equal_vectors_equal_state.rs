@@ -1,6 +1,4 @@
 //! I1: equal clean vectors imply equal states and digests.
-//!
-//! Not here: the comparison of incremental digests with recomputed ones (`world::checks`).
 
 use std::collections::BTreeMap;
 
@@ -38,8 +36,8 @@ pub(super) fn check(nodes: &[NodeState], oracle: &Oracle) -> Vec<Violation> {
     found
 }
 
-/// Returns whether two states are equal except for records without content and coverage. A repair session transfers the record of a
-/// worker before its feed, and the feed can be the only origin of the record.
+/// Returns whether two states are equal except for records without content and coverage. A repair session transfers the
+/// record of a worker before its feed, and the feed can be the only origin of the record.
 #[must_use]
 pub fn are_equal(one: &Expanded, other: &Expanded) -> bool {
     let records = |state: &Expanded| {

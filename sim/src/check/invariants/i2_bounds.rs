@@ -1,7 +1,5 @@
 //! I2 for workers with a state that the vector does not determine: the state contains at least the ops that the vector
 //! counts, and nothing that was never written.
-//!
-//! Not here: all other workers (`i2_top_k`).
 
 use super::{NodeState, Violation};
 use crate::check::oracle::Oracle;

@@ -1,7 +1,5 @@
-//! I2: the placed coverage of a clean replica consists of the most recent blocks of all touches that its vector counts, up
-//! to the capacity and above the watermark. The expected state is computed from the list of all ops.
-//!
-//! Not here: workers with a state that the vector does not determine (`i2_bounds`).
+//! I2: the placed coverage of a clean replica consists of the most recent blocks of all touches that its vector counts,
+//! up to the capacity and above the watermark. The expected state is computed from the list of all ops.
 
 use covey_crdt::id::WorkerId;
 

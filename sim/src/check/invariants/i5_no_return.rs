@@ -1,6 +1,4 @@
 //! I5: coverage that a watermark or the removal of a worker retired does not return.
-//!
-//! Not here: tokens of engines that have stopped (`world::checks`).
 
 use covey_crdt::timestamp::Rank;
 

@@ -1,8 +1,7 @@
-//! I7: an event-fed holder equals its lane of the worker's cache at the position of the holder. The check covers the feeds in every
-//! replica and every subscriber that reports an exact state.
+//! I7: an event-fed holder equals its lane of the worker's cache at the position of the holder. The check covers the
+//! feeds in every replica and every subscriber that reports an exact state.
 //!
-//! Feeds without the complete cache can miss blocks but must not contain others. Not here: the progress of feeds
-//! (`world::feeds`).
+//! Feeds without the complete cache can miss blocks but must not contain others.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -40,8 +39,9 @@ impl<'a> EngineStates<'a> {
         self.0.get(worker).copied().unwrap_or_default()
     }
 
-    /// Returns the processes that had these blocks at a position, or at least these blocks if they are not complete. Two processes can
-    /// have the same boot ID, and after a restart the incarnation can still have the boot ID of the previous process.
+    /// Returns the processes that had these blocks at a position, or at least these blocks if they are not complete.
+    /// Two processes can have the same boot ID, and after a restart the incarnation can still have the boot ID of the
+    /// previous process.
     pub(super) fn matching<'b>(
         &self,
         worker: &WorkerId,

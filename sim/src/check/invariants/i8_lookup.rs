@@ -1,7 +1,5 @@
-//! I8: a lookup in the read index equals a brute-force result for the same state. Every simulated node feeds the gateway's
-//! own read index. The check looks up random chains in it and in the expanded replica.
-//!
-//! Not here: the rules of hybrid engines (`i8_reuse`), concurrent readers (tests of the index).
+//! I8: a lookup in the read index equals a brute-force result for the same state. Every simulated node feeds the
+//! gateway's own read index. The check looks up random chains in it and in the expanded replica.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

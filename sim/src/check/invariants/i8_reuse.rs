@@ -1,7 +1,8 @@
-//! I8 for engines with events: the index predicts the tokens that the engine would reuse, in each tier, at the position of its feed.
+//! I8 for engines with events: the index predicts the tokens that the engine would reuse, in each tier, at the position
+//! of its feed.
 //!
-//! The reference is the engine model's own lookup with the engine's real groups. It runs on the blocks of the feed, which I7 compares
-//! with the cache. So the check also covers the layout, and feeds that lack some blocks. Not here: placements (`i8_lookup`).
+//! The reference is the engine model's own lookup with the engine's real groups. It runs on the blocks of the feed,
+//! which I7 compares with the cache. So the check also covers the layout, and feeds that lack some blocks.
 
 use std::collections::BTreeSet;
 
@@ -27,7 +28,8 @@ pub struct IndexedFeed<'a> {
     pub feed: &'a ExpandedFeed,
 }
 
-/// Compares the predictions for a worker with the hits of its engine. Returns the hits; none if the state cannot be compared.
+/// Compares the predictions for a worker with the hits of its engine. Returns the hits; none if the state cannot be
+/// compared.
 ///
 /// # Errors
 /// If the feed was never the cache of the engine (I7), or a prediction differs.
@@ -91,8 +93,8 @@ pub(super) fn check(
 }
 
 fn hit(cache: &Cache, blocks: &BTreeSet<LaneBlock>, prompt: &Prompt) -> Hit {
-    // A gateway never predicts the block of the last token. vLLM can load it from host memory if the prompt ends with this block. Without
-    // its last token, such a prompt has the same other blocks.
+    // A gateway never predicts the block of the last token. vLLM can load it from host memory if the prompt ends with
+    // this block. Without its last token, such a prompt has the same other blocks.
     let tokens = prompt.tokens - u32::from(prompt.tokens.is_multiple_of(BLOCK_TOKENS));
     cache.hit(blocks, &prompt.chain, tokens)
 }

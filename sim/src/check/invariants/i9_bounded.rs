@@ -1,6 +1,4 @@
 //! I9: logs, vectors, tombstones, held ops and the output of one turn are bounded.
-//!
-//! Not here: blocks of the chain store that nothing needs (`Replica::is_consistent`).
 
 use covey_mesh::limits::{FEED_LOG_BYTES_MAX, FRAME_BYTES_MAX, PULL_BYTES_MAX, Sizes};
 use covey_mesh::node::Node;

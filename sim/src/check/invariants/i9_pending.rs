@@ -1,7 +1,6 @@
-//! Pending prompts. A host has only hashes that their writer announced (I6), within the bounds (I9), and none of a peer that it
-//! has lost. Its read index returns exactly these (I8). After the faults, it has the present sets of all live peers (I10).
-//!
-//! Not here: drawing the sets and the time of the checks (`world::pending`).
+//! Pending prompts. A host has only hashes that their writer announced (I6), within the bounds (I9), and none of a peer
+//! that it has lost. Its read index returns exactly these (I8). After the faults, it has the present sets of all live
+//! peers (I10).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;

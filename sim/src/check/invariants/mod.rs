@@ -1,7 +1,6 @@
 //! The invariants, one file each. Each check is a function of a snapshot and returns the violations.
 //!
-//! The tests of each file show that the check finds a violation. Not here: the time of the checks (`world`), I10
-//! (convergence, `world`).
+//! The tests of each file show that the check finds a violation.
 
 #[cfg(test)]
 mod fixture;

@@ -1,6 +1,5 @@
-//! Bounds for the state of uncertain workers: at least the ops that the vector counts, and nothing that was never written.
-//!
-//! Not here: exact states (`oracle`).
+//! Bounds for the state of uncertain workers: at least the ops that the vector counts, and nothing that was never
+//! written.
 
 use std::collections::BTreeMap;
 

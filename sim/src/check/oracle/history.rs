@@ -1,9 +1,7 @@
 //! All ops about one worker, sorted so that the effect of the ops that a vector counts can be computed.
 //!
-//! Coverage is computed in the simplest way: touches from the newest to the oldest, each from the root to its tip, until
-//! the holder is full or the watermark is reached.
-//!
-//! Not here: the choice between exact coverage and bounds (`oracle`).
+//! Coverage is computed in the simplest way: touches from the newest to the oldest, each from the root to its tip,
+//! until the holder is full or the watermark is reached.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

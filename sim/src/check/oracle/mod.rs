@@ -1,14 +1,13 @@
-//! The oracle: all ops that were written, all chains that workers accepted, and a simple model that computes the state of a
-//! replica from its vector.
+//! The oracle: all ops that were written, all chains that workers accepted, and a simple model that computes the state
+//! of a replica from its vector.
 //!
-//! The model shares no code with the replicated types. It keeps all ops (`history`) and recomputes the state from those that
-//! a vector counts.
+//! The model shares no code with the replicated types. It keeps all ops (`history`) and recomputes the state from those
+//! that a vector counts.
 //!
-//! In some cases, a vector does not determine the state: an op was lost with its writer (P6), a replica ID was cut from the vector
-//! (P14), or two processes used one replica ID (P16). The workers that such ops name are *uncertain*. For them, the oracle
-//! computes bounds: the state contains at least the ops that its vector counts, and nothing that was never written.
-//!
-//! Not here: the comparison with replicas (`invariants`).
+//! In some cases, a vector does not determine the state: an op was lost with its writer (P6), a replica ID was cut from
+//! the vector (P14), or two processes used one replica ID (P16). The workers that such ops name are *uncertain*. For
+//! them, the oracle computes bounds: the state contains at least the ops that its vector counts, and nothing that was
+//! never written.
 
 mod bounds;
 mod history;
@@ -146,7 +145,8 @@ impl Oracle {
         }
     }
 
-    /// Records that a second process uses a replica ID from op number `shared + 1` on. Returns the number of the process.
+    /// Records that a second process uses a replica ID from op number `shared + 1` on. Returns the number of the
+    /// process.
     pub fn copy_process(&mut self, replica_id: ReplicaId, shared: u64) -> u32 {
         self.is_inexact = true;
         let certain = self.copied.entry(replica_id).or_insert(shared);
@@ -176,7 +176,8 @@ impl Oracle {
         process
     }
 
-    /// Records that a replica stopped waiting for ops (P6): it may contain effects of ops that its vector does not count.
+    /// Records that a replica stopped waiting for ops (P6): it may contain effects of ops that its vector does not
+    /// count.
     pub fn dropped_targets(&mut self, node: &Node) {
         self.is_inexact = true;
         let beyond = self.logs.iter().flat_map(|((replica_id, _), log)| {
@@ -186,7 +187,8 @@ impl Oracle {
         self.uncertain.extend(beyond.map(|op| op.worker().clone()));
     }
 
-    /// Records that a replica cut replica IDs from its vector (P14): it contains effects of ops that its vector does not count.
+    /// Records that a replica cut replica IDs from its vector (P14): it contains effects of ops that its vector does
+    /// not count.
     pub fn cut_vector(&mut self, node: &Node) {
         self.is_inexact = true;
         let watermark = node.vector().watermark();
@@ -284,7 +286,8 @@ impl Oracle {
         self.paths.was_accepted(worker, incarnation, path)
     }
 
-    /// Returns the incarnation of every certain worker and the coverage of its holders in a clean replica with this vector.
+    /// Returns the incarnation of every certain worker and the coverage of its holders in a clean replica with this
+    /// vector.
     ///
     /// `feeds` contains the incarnations that the replica has adopted from feeds: feed ops are not part of the vector.
     #[must_use]

@@ -1,6 +1,4 @@
 //! All paths that were placed, with parent, depth, last block, and the incarnations that accepted them.
-//!
-//! Not here: the coverage of a holder (`history`).
 
 use std::collections::{BTreeMap, HashMap};
 

@@ -1,5 +1,5 @@
-//! The fast computation from the history against one that keeps every op and recomputes the state, and the effect of copied
-//! processes.
+//! The fast computation from the history against one that keeps every op and recomputes the state, and the effect of
+//! copied processes.
 
 use std::sync::Arc;
 

@@ -1,11 +1,9 @@
-//! Finds a smaller plan that violates the same invariant: fewer gateways, workers, ops and faults, smaller numbers, an earlier
-//! end.
+//! Finds a smaller plan that violates the same invariant: fewer gateways, workers, ops and faults, smaller numbers, an
+//! earlier end.
 //!
-//! Each pass tries plans that are smaller in one way and keeps those that still violate the invariant. Passes repeat until
-//! none finds a smaller plan or the limit of runs is reached. Equal plans and limits have equal results, because a run is
-//! deterministic and the removal of one fault does not change the random numbers of the others.
-//!
-//! Not here: the command line (`cli`), running plans (`world`).
+//! Each pass tries plans that are smaller in one way and keeps those that still violate the invariant. Passes repeat
+//! until none finds a smaller plan or the limit of runs is reached. Equal plans and limits have equal results, because
+//! a run is deterministic and the removal of one fault does not change the random numbers of the others.
 
 mod numbers;
 mod sizes;

@@ -1,7 +1,7 @@
 //! Passes over single numbers of a plan: 0, the smallest value, then smaller values by bisection.
 //!
-//! The passes process the JSON form of a plan, so they cover new fields automatically. Invalid plans are rejected by their own
-//! check. Not here: counts of gateways, workers and faults (`sizes`).
+//! The passes process the JSON form of a plan, so they cover new fields automatically. Invalid plans are rejected by
+//! their own check.
 
 use serde::Serialize;
 use serde_json::Value;

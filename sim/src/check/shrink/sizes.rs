@@ -1,6 +1,4 @@
 //! Passes over the number of gateways, workers and faults, and the duration.
-//!
-//! Not here: single numbers (`numbers`).
 
 use std::collections::BTreeSet;
 

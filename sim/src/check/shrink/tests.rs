@@ -1,5 +1,5 @@
-//! Hazards of shrinking: another violation, an endless search, different results of equal searches. The runs are simulated by
-//! a function, so that the smallest plan can be computed.
+//! Hazards of shrinking: another violation, an endless search, different results of equal searches. The runs are
+//! simulated by a function, so that the smallest plan can be computed.
 
 use super::*;
 use crate::scenario::{Cut, EnginePlan, Event, Fault, SendQueuePlan, Slow};

@@ -1,10 +1,8 @@
 //! The virtual network. Links are reliable and ordered per traffic class, like QUIC streams: frames are never lost,
 //! duplicated, damaged or reordered while a link is up. A link that breaks loses all frames in transit.
 //!
-//! A partition stops delivery. If it is shorter than the idle timeout of connections, the frames arrive late. Otherwise the
-//! link breaks (`world::links`).
-//!
-//! Not here: the content of frames, the time at which each side notices a broken link (`world`).
+//! A partition stops delivery. If it is shorter than the idle timeout of connections, the frames arrive late. Otherwise
+//! the link breaks (`world::links`).
 
 mod queues;
 mod stream;
@@ -226,8 +224,8 @@ impl Network {
         true
     }
 
-    /// Closes a link. Frames of the gateway that closes it still arrive; all others are dropped. Returns the arrival time of
-    /// the last frame in microseconds.
+    /// Closes a link. Frames of the gateway that closes it still arrive; all others are dropped. Returns the arrival
+    /// time of the last frame in microseconds.
     pub fn close(&mut self, by: usize, other: usize) -> Option<u64> {
         let link = self.link(by, other);
         self.links[link].closed_by = Some(by);

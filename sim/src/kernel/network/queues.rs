@@ -1,10 +1,8 @@
 //! Bounded send queues of a gateway towards one peer, one per traffic class.
 //!
 //! They behave like those of the driver: the node receives `Blocked` when the push queue is three quarters full, and
-//! `Writable` when it has drained to one quarter. An overflow breaks the link. A frame larger than the queue is accepted if
-//! the queue is empty.
-//!
-//! Not here: which gateways have small queues (`scenario`).
+//! `Writable` when it has drained to one quarter. An overflow breaks the link. A frame larger than the queue is
+//! accepted if the queue is empty.
 
 use covey_mesh::class::Class;
 

@@ -1,6 +1,4 @@
 //! Frames in transit on one direction and traffic class of a link. They stay in order.
-//!
-//! Not here: delays (`network`), the events that deliver frames (`world`).
 
 use std::collections::VecDeque;
 

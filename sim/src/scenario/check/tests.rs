@@ -1,4 +1,5 @@
-//! Every kind of invalid plan is rejected with the field and the valid values. Every drawn plan is valid and survives JSON.
+//! Every kind of invalid plan is rejected with the field and the valid values. Every drawn plan is valid and survives
+//! JSON.
 
 use super::super::{Broken, Cut, Event, Fault, NetworkPlan, SendQueuePlan, Slow};
 use super::*;

@@ -7,7 +7,8 @@ use crate::scenario::{CachePlan, EnginePlan, Fault, Plan, Serving};
 use crate::workload::Source;
 
 impl Plan {
-    /// Gives every third seed clients and engines instead of generated ops. This changes the size of the plan, so it precedes all faults.
+    /// Gives every third seed clients and engines instead of generated ops. This changes the size of the plan, so it
+    /// precedes all faults.
     pub(super) fn draw_serving(&mut self) {
         if self.seed % 3 != 2 {
             return;

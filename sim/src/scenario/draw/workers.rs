@@ -1,5 +1,5 @@
-//! Draws faults of workers: restarts, tokens, removals, deployments, capacities, resets, labels, engine events, kinds of
-//! caches, lists, pending prompts.
+//! Draws faults of workers: restarts, tokens, removals, deployments, capacities, resets, labels, engine events, kinds
+//! of caches, lists, pending prompts.
 
 use covey_mesh::limits::PENDING_HASHES_PER_WORKER_MAX;
 
@@ -178,7 +178,8 @@ impl Plan {
     }
 }
 
-/// Draws up to four groups in any order. At least one has full attention, as in the models that gateways score by events.
+/// Draws up to four groups in any order. At least one has full attention, as in the models that gateways score by
+/// events.
 pub(super) fn draw_cache(random: &mut Random) -> CachePlan {
     let mut groups = vec![Group::Full];
     for _ in 0..random.below(4) {

@@ -11,7 +11,8 @@ const SIMILAR: f64 = 0.7;
 /// The keys whose value is one table.
 const TABLES: [&str; 5] = ["workload", "engine", "network", "goodput", "expect"];
 
-/// Rejects the values that serde would misread. It takes a list as the fields of a table in their order, and `nan` or `inf` as absent.
+/// Rejects the values that serde would misread. It takes a list as the fields of a table in their order, and `nan` or
+/// `inf` as absent.
 pub(super) fn check_values(file: &Value) -> Result<(), Invalid> {
     if let Some(key) = TABLES.iter().find(|key| file[**key].is_array()) {
         let problem = format!("expected one table, not a list; write its header as [{key}]");

@@ -8,7 +8,8 @@ use serde_json::Value;
 use super::error::Invalid;
 use super::quantity::{duration, number, rate_per_s, text_of};
 
-/// Each operator with the orders of result and bound that satisfy it. Longer operators come first, because `<` is a prefix of `<=`.
+/// Each operator with the orders of result and bound that satisfy it. Longer operators come first, because `<` is a
+/// prefix of `<=`.
 const OPERATORS: [(&str, &[Ordering]); 5] = [
     (">=", &[Ordering::Greater, Ordering::Equal]),
     ("<=", &[Ordering::Less, Ordering::Equal]),

@@ -15,7 +15,8 @@ use crate::scenario::{Cut, Event, Fault};
 pub const CALM_MS: u64 = 5_000;
 /// Default duration of a fault in milliseconds.
 const FAULT_MS: u64 = 15_000;
-/// In a rolling restart, a gateway is down for this time by default, and the next one stops this much later. In milliseconds.
+/// In a rolling restart, a gateway is down for this time by default, and the next one stops this much later. In
+/// milliseconds.
 const RESTART_STEP_MS: u64 = 1_000;
 /// Default error of a wrong clock in milliseconds.
 const CLOCK_ERROR_MS: i64 = 60_000;
@@ -46,7 +47,8 @@ pub(super) struct Timeline {
 }
 
 impl Timeline {
-    /// Schedules the faults of a fleet of `size` in a plan with `workers`. The first one starts at `first_ms` by default.
+    /// Schedules the faults of a fleet of `size` in a plan with `workers`. The first one starts at `first_ms` by
+    /// default.
     pub(super) fn new(
         faults: &[FaultKeys],
         size: FleetSize,

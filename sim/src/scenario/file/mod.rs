@@ -1,7 +1,8 @@
 //! [`Scenario`]: a scenario file in TOML, and the plans that it describes.
 //!
-//! Times in a file count from the first request. Times in a [`Scenario`] are those of its [`Plan`], in which the gateways start
-//! [`START_MS`] earlier. `gateway-plugin/docs/simulator.md` documents each key, and a test compares that page with this module.
+//! Times in a file count from the first request. Times in a [`Scenario`] are those of its [`Plan`], in which the
+//! gateways start [`START_MS`] earlier. `gateway-plugin/docs/simulator.md` documents each key, and a test compares that
+//! page with this module.
 
 mod advanced;
 mod decode;

@@ -1,6 +1,7 @@
 //! [`Outages`]: the times in which gateways and workers are down.
 //!
-//! Upholds: a process is down while any fault keeps it down. The end of a short fault does not start it during a longer one.
+//! Upholds: a process is down while any fault keeps it down. The end of a short fault does not start it during a longer
+//! one.
 
 use std::collections::BTreeMap;
 use std::ops::Range;

@@ -1,4 +1,5 @@
-//! Converts the keys of a file to a [`Scenario`]: checks their ranges, and fills in the defaults that depend on other keys.
+//! Converts the keys of a file to a [`Scenario`]: checks their ranges, and fills in the defaults that depend on other
+//! keys.
 
 use std::path::Path;
 
@@ -33,7 +34,8 @@ const QUICK_TRACE_MS: u64 = 300_000;
 const SESSIONS_MAX: f64 = 20e6;
 /// Longest run in days. With the start of the gateways, it is within the limit of [`Plan::check`].
 const DAYS_MAX: u64 = 30;
-/// Most tokens in the caches of all workers. Engines allocate all their blocks at the start, which then takes about 5 GB.
+/// Most tokens in the caches of all workers. Engines allocate all their blocks at the start, which then takes about 5
+/// GB.
 const FLEET_CACHE_TOKENS_MAX: u64 = 8_000_000_000;
 
 pub(super) fn scenario(

@@ -95,7 +95,8 @@ impl Targets {
         Ok(nearest)
     }
 
-    /// Returns the same share of a fleet that has `to` workers instead of `from`: at least one, and all only if these are all.
+    /// Returns the same share of a fleet that has `to` workers instead of `from`: at least one, and all only if these
+    /// are all.
     pub(super) fn scaled(mut self, from: usize, to: usize) -> Self {
         if self.role == Role::Worker {
             let named = self.numbers.len();

@@ -1,7 +1,6 @@
 //! Scenarios: long scenarios with the real core in virtual time, with results and limits.
 //!
-//! The results are deterministic, so a change of the protocol's cost is visible as a difference. Not here: the command line
-//! (`cli`), scenarios with real processes (`live`).
+//! The results are deterministic, so a change of the protocol's cost is visible as a difference.
 
 mod observer;
 mod plans;

@@ -1,6 +1,4 @@
 //! Measures traffic, delays and the time until gateways are ready during a scenario.
-//!
-//! Not here: the results (`results`).
 
 use std::sync::Arc;
 

@@ -1,7 +1,7 @@
 //! The plans of the scenarios. Connections behave as with the real driver.
 //!
-//! Most scenarios have eight gateways, 120 workers, links of 50 ms and 500 placements per second. The fleet scenarios have up to 64
-//! gateways and 2,000 workers. Not here: plans that are drawn from seeds (`scenario::draw`).
+//! Most scenarios have eight gateways, 120 workers, links of 50 ms and 500 placements per second. The fleet scenarios
+//! have up to 64 gateways and 2,000 workers.
 
 use super::Limits;
 use crate::scenario::{Broken, Cut, Defect, Event, Fault, FeedPlan, LinkPlan, NetworkPlan, Plan};

@@ -1,6 +1,4 @@
 //! The results of a scenario and their limits.
-//!
-//! Not here: measuring them (`observer` and the parent module).
 
 use serde::{Deserialize, Serialize};
 
@@ -11,8 +9,8 @@ pub struct Limits {
     pub heal_ms: u64,
     /// Virtual milliseconds between the start of a gateway and its readiness.
     pub ready_ms: u64,
-    /// 99th percentile of the time between an op and its application at a peer, without the link delay, in milliseconds.
-    /// `None` if faults delay ops.
+    /// 99th percentile of the time between an op and its application at a peer, without the link delay, in
+    /// milliseconds. `None` if faults delay ops.
     pub delay_p99_ms: Option<u64>,
 }
 
@@ -67,7 +65,8 @@ pub struct Results {
     pub bytes: u64,
     /// Longest time between the start of a gateway and its readiness, in virtual milliseconds.
     pub ready_ms: u64,
-    /// 99th percentile of the time between an op and its application at a peer, without the link delay, in milliseconds.
+    /// 99th percentile of the time between an op and its application at a peer, without the link delay, in
+    /// milliseconds.
     pub delay_p99_ms: u64,
     /// Largest number of replica IDs in a vector at the end.
     pub replica_ids: u64,

@@ -1,8 +1,9 @@
 //! The files of `covey trace`.
 //!
-//! A recorded block of text has a fixed number of bytes, and an unknown number of tokens. A simulated block has a fixed number
-//! of tokens. So each recorded block gets a position in tokens at its first use, from the reported length of that prompt.
-//! Then every prompt keeps its real length, and requests share what they shared in the recording, to within one block.
+//! A recorded block of text has a fixed number of bytes, and an unknown number of tokens. A simulated block has a fixed
+//! number of tokens. So each recorded block gets a position in tokens at its first use, from the reported length of
+//! that prompt. Then every prompt keeps its real length, and requests share what they shared in the recording, to
+//! within one block.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
@@ -201,8 +202,8 @@ impl Tree {
         parent.is_some_and(|parent| self.blocks[*parent].ends_prompt)
     }
 
-    /// Returns the simulated blocks of a request with `tokens` tokens. `lists` has a key for the last block of each request. Its
-    /// value is a list that starts with the simulated blocks up to there, once there is one.
+    /// Returns the simulated blocks of a request with `tokens` tokens. `lists` has a key for the last block of each
+    /// request. Its value is a list that starts with the simulated blocks up to there, once there is one.
     fn ids(
         &self,
         tip: usize,
@@ -234,8 +235,8 @@ impl Tree {
     }
 }
 
-/// Returns the number of simulated blocks whose middle is within the first `tokens` tokens. Their ends would lose half a block
-/// of each shared prefix, in addition to the half that the recording has lost.
+/// Returns the number of simulated blocks whose middle is within the first `tokens` tokens. Their ends would lose half
+/// a block of each shared prefix, in addition to the half that the recording has lost.
 fn simulated_blocks(tokens: f64) -> usize {
     (tokens / f64::from(BLOCK_TOKENS)).round() as usize
 }

@@ -1,5 +1,5 @@
-//! Traces in the format of [Mooncake](https://github.com/kvcache-ai/Mooncake/tree/main/FAST25-release/traces), with an optional
-//! field `session`. The format does not state its block size.
+//! Traces in the format of [Mooncake](https://github.com/kvcache-ai/Mooncake/tree/main/FAST25-release/traces), with an
+//! optional field `session`. The format does not state its block size.
 
 use covey_crdt::limits::BLOCK_UNITS_MAX;
 use serde::Deserialize;
@@ -84,7 +84,8 @@ fn read_lines(file: &mut Lines<'_>) -> Result<Vec<Line>, String> {
     Ok(lines)
 }
 
-/// Returns the block size that explains the most numbers of IDs. Some traces have an ID for an incomplete block, and some do not.
+/// Returns the block size that explains the most numbers of IDs. Some traces have an ID for an incomplete block, and
+/// some do not.
 fn block_tokens(lines: &[Line]) -> Option<u32> {
     // A short file fits many sizes, so the usual one needs no evidence.
     let allows_usual = |line: &Line| {

@@ -1,6 +1,6 @@
 //! Caches of simulated engines: the blocks of all lanes after each batch, and the events of each batch.
 //!
-//! The caches are small and change often. Not here: time and subscriptions (`world::feeds`), the rules of groups and tiers (`engine`).
+//! The caches are small and change often.
 
 mod turns;
 
@@ -97,8 +97,8 @@ pub struct Cache {
 }
 
 impl Cache {
-    /// Creates the empty cache of an engine that computes random turns of the conversations. `seed` is that of the engine's own block
-    /// hashes.
+    /// Creates the empty cache of an engine that computes random turns of the conversations. `seed` is that of the
+    /// engine's own block hashes.
     #[must_use]
     pub fn new(
         token: u64,

@@ -1,6 +1,6 @@
 //! [`Turns`]: an engine without clients, as a source of events.
 //!
-//! Its events pass through the worker's encoder and the gateway's decoder. Not here: the states after each batch (the parent module).
+//! Its events pass through the worker's encoder and the gateway's decoder.
 
 use std::collections::HashMap;
 use std::sync::LazyLock;
@@ -60,7 +60,8 @@ impl Turns {
         }
     }
 
-    /// Runs the engine up to its next batch. Returns the events and the blocks after them; `None` if the engine has become idle.
+    /// Runs the engine up to its next batch. Returns the events and the blocks after them; `None` if the engine has
+    /// become idle.
     pub(super) fn step(&mut self, random: &mut Random) -> Option<(Vec<Event>, Vec<LaneBlock>)> {
         if self.engine.next_deadline().is_none() {
             if random.chance(0.04) {

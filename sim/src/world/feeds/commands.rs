@@ -1,6 +1,4 @@
 //! Outputs of nodes that concern subscribers: roles, transfers of state, changes of feeds and incarnations.
-//!
-//! Not here: the subscribers' connections (`subscribers`).
 
 use bytes::Bytes;
 use covey_crdt::change::{Change, FeedView};

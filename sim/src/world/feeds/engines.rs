@@ -1,6 +1,4 @@
 //! Engines: batches, restarts, replacements, replies to replay requests.
-//!
-//! Not here: the reading gateways (`subscribers`).
 
 use covey_crdt::id::WorkerId;
 use covey_events::Event as KvEvent;

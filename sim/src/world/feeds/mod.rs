@@ -1,10 +1,8 @@
-//! Engine events and the gateways that read them: subscriptions and replays with their faults, and the subscribers of each
-//! gateway.
+//! Engine events and the gateways that read them: subscriptions and replays with their faults, and the subscribers of
+//! each gateway.
 //!
-//! The subscriber is the gateway's own code. Its sockets are replaced by delays and probabilities. Outputs of a node that
-//! concern subscribers are processed after the present event, so that no node handles two inputs at the same time.
-//!
-//! Not here: the contents of caches (`caches`), their comparison with feeds (`invariants::i7_stored`).
+//! The subscriber is the gateway's own code. Its sockets are replaced by delays and probabilities. Outputs of a node
+//! that concern subscribers are processed after the present event, so that no node handles two inputs at the same time.
 
 mod commands;
 mod engines;

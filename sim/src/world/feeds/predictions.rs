@@ -1,6 +1,4 @@
 //! The moments at which the predictions of gateways are compared with the hits of engines.
-//!
-//! Not here: the comparison (`invariants::i8_reuse`).
 
 use super::super::World;
 use super::super::outcome::Checks;
@@ -19,7 +17,8 @@ impl World {
         }
     }
 
-    /// Checks the gateways that have joined or were repaired since the last call, before further ops can hide a missing layout.
+    /// Checks the gateways that have joined or were repaired since the last call, before further ops can hide a missing
+    /// layout.
     pub(in crate::world) fn check_repaired(&mut self) {
         let Some(feeds) = &mut self.feeds else { return };
         for node in std::mem::take(&mut feeds.repaired) {

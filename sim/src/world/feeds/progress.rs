@@ -1,6 +1,4 @@
 //! Progress of feeds: the caches that replicas must contain, and the feeds that are not up to date.
-//!
-//! Not here: the comparison of single states (`invariants::i7_stored`).
 
 use covey_mesh::feed::FeedHealth;
 use covey_mesh::feed::Role;

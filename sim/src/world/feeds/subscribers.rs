@@ -1,6 +1,4 @@
 //! Subscribers: their connections, signals, timers and reports.
-//!
-//! Not here: commands of the node (`commands`), engines (`engines`).
 
 use covey_events::subscriber::{Input as In, Output as Out};
 use covey_mesh::feed::FeedReport;

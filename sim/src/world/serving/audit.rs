@@ -168,7 +168,8 @@ impl World {
         }
     }
 
-    /// Records that an engine has computed the prompt of a request, or also its response. Only these blocks may be placed (I6).
+    /// Records that an engine has computed the prompt of a request, or also its response. Only these blocks may be
+    /// placed (I6).
     pub(super) fn audit_computed(&mut self, nth: usize, has_response: bool) {
         let Some(service) = &self.service else { return };
         if let Some(Course::Sent {
@@ -231,7 +232,8 @@ impl World {
         self.outcome.violations.extend(found);
     }
 
-    /// Returns whether no operator has removed, replaced or drained a worker so far. A gateway may learn late that this has ended.
+    /// Returns whether no operator has removed, replaced or drained a worker so far. A gateway may learn late that this
+    /// has ended.
     fn is_usable(&self, worker: &Worker) -> bool {
         let Some(number) = self.worker_ids.number(worker.id()) else {
             return false;

@@ -45,7 +45,8 @@ impl Clients {
         self.requests.block_tokens
     }
 
-    /// Removes the next request that waits for no response. Returns its time since the start of the workload, and its index.
+    /// Removes the next request that waits for no response. Returns its time since the start of the workload, and its
+    /// index.
     pub(super) fn next_opener(&mut self) -> Option<(u64, usize)> {
         let nth = self.openers.pop()?;
         Some((self.requests.list[nth].at_us, nth))

@@ -1,8 +1,8 @@
 //! Requests in the simulated world: clients send them to gateways, whose real routers select engines.
 //!
-//! A load balancer sends each request to a random gateway that is ready. It learns of faults without delay. Messages between clients,
-//! gateways and engines take no time, and partitions affect only the mesh. A gateway that shuts down gracefully completes its requests,
-//! but no longer publishes them.
+//! A load balancer sends each request to a random gateway that is ready. It learns of faults without delay. Messages
+//! between clients, gateways and engines take no time, and partitions affect only the mesh. A gateway that shuts down
+//! gracefully completes its requests, but no longer publishes them.
 //!
 //! | question | module |
 //! |---|---|

@@ -1,4 +1,5 @@
-//! What a real gateway does for its router besides requests: ticks, samples of the load, health checks and reads of metrics.
+//! What a real gateway does for its router besides requests: ticks, samples of the load, health checks and reads of
+//! metrics.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -216,7 +217,8 @@ impl World {
             accounted: link.accounted(listed).requests,
         };
         self.signal_at(now_us + REGISTERS_SETTLE.as_micros() as u64, total);
-        // The boot ID takes the same way as in plans without requests, on which it can be late or come from another engine.
+        // The boot ID takes the same way as in plans without requests, on which it can be late or come from another
+        // engine.
         self.probe_one(node, worker);
     }
 

@@ -92,8 +92,8 @@ fn lost(world: &World) -> usize {
     clean.map(|pair| differing(pair[0], pair[1])).sum()
 }
 
-/// P13: a cloned gateway publishes while it is isolated, with op numbers that the original one uses, too. Vectors are never equal under
-/// load, so only periodic sessions find the differences.
+/// P13: a cloned gateway publishes while it is isolated, with op numbers that the original one uses, too. Vectors are
+/// never equal under load, so only periodic sessions find the differences.
 #[test]
 fn lost_ops_remain_lost_in_a_busy_mesh_without_periodic_repair() {
     let clone = |plan: &mut Plan| {
@@ -179,7 +179,8 @@ fn longest_feed_outage_ms(fault: Fault) -> u64 {
     longest_us / 1_000
 }
 
-/// Without P15 or R11, a feed still recovers after 2 s, when it counts as stuck. These rules avoid the outage until then.
+/// Without P15 or R11, a feed still recovers after 2 s, when it counts as stuck. These rules avoid the outage until
+/// then.
 fn assert_outage_only_with(name: &'static str, fault: Fault) {
     let sound_ms = longest_feed_outage_ms(fault);
     let mutated_ms = mutant::with(name, || longest_feed_outage_ms(fault));
@@ -205,7 +206,8 @@ fn a_raised_incarnation_interrupts_a_feed_unless_its_subscriber_repeats_the_bloc
     assert_outage_only_with("raised-continues", Fault::Raise { node: 0, worker: 0 });
 }
 
-/// Plays sessions with equal prefixes at a rate that keeps the workers busy, so that missing load information has an effect.
+/// Plays sessions with equal prefixes at a rate that keeps the workers busy, so that missing load information has an
+/// effect.
 fn hot(mutant: Option<&'static str>) -> Period {
     let text = r#"
         gateways = 8

@@ -8,10 +8,10 @@ use covey_crdt::id::{BootId, Incarnation, ReplicaId, WorkerId};
 use covey_crdt::lattice::Merged;
 use covey_crdt::replica::Replica;
 use covey_crdt::stored::{Generation, StoredKey, StoredOp};
-
-use super::*;
 use covey_router::fleet::WorkerNo;
 use covey_router::index::{Index, IndexWriter, Reuse, ReuseSettings};
+
+use super::*;
 
 struct Feed {
     index: Arc<Index>,
@@ -122,7 +122,8 @@ impl Feed {
     }
 }
 
-/// Returns the store or removal of a part of a prompt. Prompt `n` shares `9 n` blocks with prompt 0. The engine has other hashes for a `twin`.
+/// Returns the store or removal of a part of a prompt. Prompt `n` shares `9 n` blocks with prompt 0. The engine has
+/// other hashes for a `twin`.
 fn event(is_store: bool, prompt: u32, twin: bool, blocks: Range<u32>, medium: Tier) -> Event {
     let owner = |block| if block < 9 * prompt { 0 } else { prompt };
     let hash = |block| u64::from(twin) << 60 | u64::from(owner(block)) << 32 | u64::from(block);

@@ -1,6 +1,4 @@
 //! A simple engine: its batches, and the contents of its cache after each.
-//!
-//! Not here: the delivery of batches (`harness`).
 
 use std::collections::{BTreeMap, BTreeSet};
 

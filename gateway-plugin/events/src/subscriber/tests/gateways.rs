@@ -67,8 +67,8 @@ fn a_generation_of_an_isolated_gateway_does_not_replace_a_complete_feed() {
     );
 }
 
-/// Hazard: a standby that is behind opens a generation because no gateway transfers its state to it. The replicated feed
-/// then goes back to the older state.
+/// Hazard: a standby that is behind opens a generation because no gateway transfers its state to it. The replicated
+/// feed then goes back to the older state.
 #[test]
 fn a_standby_that_is_behind_waits_for_the_state_of_the_publisher() {
     let opens = |output: &Output| matches!(output, Output::Publish(op) if op.begins);
@@ -143,7 +143,8 @@ fn a_standby_that_is_behind_waits_for_the_state_of_the_publisher() {
     }
 }
 
-/// Hazard: subscribers that are behind answer each higher generation with one of their own, as fast as the network allows.
+/// Hazard: subscribers that are behind answer each higher generation with one of their own, as fast as the network
+/// allows.
 #[test]
 fn overtaken_gateways_do_not_overtake_each_other_without_end() {
     let mut publisher = begun(false);

@@ -1,6 +1,7 @@
 //! An engine, two intakes with faulty connections to it, and the replica that contains their ops.
 //!
-//! After each step: a subscriber in the phase exact equals the engine at its position, and ops with equal keys are equal.
+//! After each step: a subscriber in the phase exact equals the engine at its position, and ops with equal keys are
+//! equal.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 

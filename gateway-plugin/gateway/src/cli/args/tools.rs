@@ -1,6 +1,4 @@
 //! Flags of the commands for operators. Most of them request data from running gateways.
-//!
-//! Not here: the gateway's own flags.
 
 use std::num::NonZeroU32;
 use std::path::PathBuf;
@@ -62,8 +60,8 @@ pub struct DiffArgs {
     /// Print one JSON object instead of text.
     #[arg(long)]
     pub json: bool,
-    /// Pause between two readings of the gateways, so that ops in flight can arrive. There are 2 to 6 readings (seconds, or
-    /// with a unit: ms, s, m, h).
+    /// Pause between two readings of the gateways, so that ops in flight can arrive. There are 2 to 6 readings
+    /// (seconds, or with a unit: ms, s, m, h).
     #[arg(long, default_value = "500ms", value_parser = parse_duration, value_name = "TIME")]
     pub settle: Duration,
     /// Time limit for one reading of a gateway (seconds, or with a unit: ms, s, m, h).
@@ -114,8 +112,8 @@ pub struct DoctorArgs {
 #[derive(Debug, Args)]
 #[command(next_help_heading = "Record a capture")]
 pub struct RecordArgs {
-    /// Send 24 probe requests to a worker, and write them with its KV events to this new file (compressed if it ends in .gz).
-    /// The events contain the token IDs of all prompts that the engine has served.
+    /// Send 24 probe requests to a worker, and write them with its KV events to this new file (compressed if it ends in
+    /// .gz). The events contain the token IDs of all prompts that the engine has served.
     #[arg(long, requires = "worker", conflicts_with_all = ["capture", "json"], value_name = "FILE")]
     pub record: Option<PathBuf>,
     /// The worker: its URL, or its ID in --config.
@@ -167,7 +165,8 @@ pub struct TraceArgs {
     /// Record only this base model, with its adapters. Default: all models.
     #[arg(long, value_name = "NAME")]
     pub model: Option<String>,
-    /// File with the gateways' admin token (setting `admin.token_file`). Default: none, which is enough at a loopback address.
+    /// File with the gateways' admin token (setting `admin.token_file`). Default: none, which is enough at a loopback
+    /// address.
     #[arg(long, env = "COVEY_ADMIN_TOKEN_FILE", value_name = "FILE")]
     pub token_file: Option<PathBuf>,
     /// Time limit for the first response of each gateway (seconds, or with a unit: ms, s, m, h).
@@ -184,7 +183,8 @@ pub struct WorkersArgs {
     /// Admin address of one of the gateways.
     #[command(flatten)]
     pub gateways: AdminArgs,
-    /// File with the gateway's admin token (setting `admin.token_file`). Default: none, which is enough at a loopback address.
+    /// File with the gateway's admin token (setting `admin.token_file`). Default: none, which is enough at a loopback
+    /// address.
     #[arg(
         long,
         global = true,
@@ -212,8 +212,8 @@ pub enum WorkersCommand {
         #[arg(value_name = "[ID=]URL")]
         worker: String,
     },
-    /// Send no new requests to a worker from any gateway. Requests in flight continue, and its coverage stays. It gets requests
-    /// again after `add`, or when its engine restarts.
+    /// Send no new requests to a worker from any gateway. Requests in flight continue, and its coverage stays. It gets
+    /// requests again after `add`, or when its engine restarts.
     Drain {
         /// ID of the worker.
         #[arg(value_name = "ID")]

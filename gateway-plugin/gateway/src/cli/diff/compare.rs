@@ -1,8 +1,8 @@
 //! Compares two gateways by two readings of each.
 //!
-//! Replicas only grow, and clean replicas with the same ops are equal (I1). Suppose that at the second reading, each gateway
-//! has applied all ops that the other one had applied at the first reading. A part that did not change between the readings must
-//! then be equal on both gateways. If it is not, an update was lost.
+//! Replicas only grow, and clean replicas with the same ops are equal (I1). Suppose that at the second reading, each
+//! gateway has applied all ops that the other one had applied at the first reading. A part that did not change between
+//! the readings must then be equal on both gateways. If it is not, an update was lost.
 
 use std::collections::BTreeSet;
 

@@ -1,9 +1,9 @@
 //! `covey diff`: compares the replicas of two running gateways, and explains their differences.
 //!
-//! Traffic changes both replicas, and two gateways are never read at the same moment. They are therefore read several times,
-//! until the difference is explained.
+//! Traffic changes both replicas, and two gateways are never read at the same moment. They are therefore read several
+//! times, until the difference is explained.
 //!
-//! Not here: the pages of a gateway (`state`). Upholds I12: parts that cannot be compared are reported as such.
+//! Upholds I12: parts that cannot be compared are reported as such.
 
 mod compare;
 mod reading;

@@ -1,6 +1,6 @@
 //! Reads the state of a gateway from its admin port.
 //!
-//! The pages of a reading show different moments. Not here: comparing readings (`compare`).
+//! The pages of a reading show different moments.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

@@ -1,7 +1,8 @@
 //! [`TraceFile`]: writes the requests of all gateways, with new hashes.
 //!
-//! Upholds: the file has no hash that can be computed from a guessed prompt or session. The hashes of a gateway can: its key
-//! is public without a mesh, and sessions are hashed without one. The key of the file exists only in this process.
+//! Upholds: the file has no hash that can be computed from a guessed prompt or session. The hashes of a gateway can:
+//! its key is public without a mesh, and sessions are hashed without one. The key of the file exists only in this
+//! process.
 
 use std::collections::BTreeMap;
 use std::fs::{File, OpenOptions};
@@ -98,8 +99,8 @@ impl TraceFile {
 
     /// Writes a request of a gateway's stream.
     pub(super) fn write(&mut self, mut request: TracedRequest) -> Result<(), ToolError> {
-        // Models have no blocks in common, so no later line has its parent in a skipped one. A request for an unknown model
-        // has no blocks.
+        // Models have no blocks in common, so no later line has its parent in a skipped one. A request for an unknown
+        // model has no blocks.
         if self.model.is_some() && request.model != self.model {
             return Ok(());
         }

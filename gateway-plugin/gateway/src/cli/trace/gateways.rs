@@ -1,7 +1,7 @@
 //! [`Gateways`]: the gateways behind the addresses of `--admin`.
 //!
-//! The mesh does not carry admin addresses. So a host name stands for all its addresses, as that of a headless service does,
-//! and members of the mesh without an address are reported.
+//! The mesh does not carry admin addresses. So a host name stands for all its addresses, as that of a headless service
+//! does, and members of the mesh without an address are reported.
 
 use std::collections::BTreeSet;
 use std::time::Duration;

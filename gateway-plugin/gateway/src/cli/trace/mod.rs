@@ -27,8 +27,8 @@ use crate::clock::unix_ms;
 /// Longest wait for the requests that are in flight at the end of a recording.
 const IN_FLIGHT_WAIT: Duration = Duration::from_secs(60);
 
-/// Records until `--for` has passed or a signal arrives. Returns whether no request was dropped and no gateway was lost, and
-/// the text to print.
+/// Records until `--for` has passed or a signal arrives. Returns whether no request was dropped and no gateway was
+/// lost, and the text to print.
 ///
 /// # Errors
 /// [`ToolError`] if a gateway does not start its recording, or the file cannot be written.

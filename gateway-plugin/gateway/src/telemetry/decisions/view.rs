@@ -1,5 +1,5 @@
-//! JSON form of a decision. The admin port returns it, and `covey explain` reads it. Unknown fields are ignored, so that both can have
-//! different versions.
+//! JSON form of a decision. The admin port returns it, and `covey explain` reads it. Unknown fields are ignored, so
+//! that both can have different versions.
 
 use std::time::Duration;
 
@@ -31,7 +31,8 @@ pub struct CandidateView {
     /// Tokens that an average worker could compute while the request waits for a slot.
     #[serde(default)]
     pub busy_tokens: u64,
-    /// Cost of the request at this worker; the lowest wins. It is the sum of the five terms before it, which include their weights.
+    /// Cost of the request at this worker; the lowest wins. It is the sum of the five terms before it, which include
+    /// their weights.
     pub score: u64,
 }
 
@@ -44,7 +45,8 @@ pub struct SourcesView {
     pub pending_tokens: u64,
     /// By KV events.
     pub event_tokens: u64,
-    /// The lanes and tiers that have less of the prompt than the worker as a whole, such as `sliding window: 1,024 of 8,192 tokens`.
+    /// The lanes and tiers that have less of the prompt than the worker as a whole, such as
+    /// `sliding window: 1,024 of 8,192 tokens`.
     #[serde(default)]
     pub limits: Vec<String>,
     /// Why the events of the worker cannot be used, and what to do.
@@ -87,14 +89,15 @@ pub struct IndexVersion {
 /// Result of the request.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AnswerView {
-    /// `waiting`, `answering`, `completed`, `aborted` (by the client), `failed`, `refused`, or `unread` (complete, but the gateway could
-    /// not read all of it).
+    /// `waiting`, `answering`, `completed`, `aborted` (by the client), `failed`, `refused`, or `unread` (complete, but
+    /// the gateway could not read all of it).
     pub state: String,
     /// Kind of failure in state `failed`.
     pub fault: Option<String>,
     /// Status code of the worker in state `refused`.
     pub status: Option<u16>,
-    /// Time from the decision to the first part of the response, in milliseconds. A response that is not streamed has one part.
+    /// Time from the decision to the first part of the response, in milliseconds. A response that is not streamed has
+    /// one part.
     pub ttft_ms: Option<u64>,
     /// Prompt tokens that the worker reported.
     pub reported_prompt_tokens: Option<u64>,

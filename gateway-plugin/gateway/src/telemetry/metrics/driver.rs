@@ -1,6 +1,4 @@
 //! Metrics of the network driver: frames, connection attempts, queues, membership, new replica IDs.
-//!
-//! Not here: connections with single peers (`peers`).
 
 use std::fmt::Error;
 

@@ -1,7 +1,6 @@
 //! Metrics of the feeds that this gateway reads, summed by role and state.
 //!
-//! Not here: single feeds (`/feeds`). The number of series does not depend on the number of workers. Upholds I12: an unknown delay is
-//! absent.
+//! The number of series does not depend on the number of workers. Upholds I12: an unknown delay is absent.
 
 use std::fmt::Error;
 

@@ -1,6 +1,6 @@
 //! Metrics of the gateway: its state, workers, the process.
 //!
-//! Not here: the mesh. Only configured workers have series, so that peers cannot create series.
+//! Only configured workers have series, so that peers cannot create series.
 
 use std::fmt::Error;
 use std::sync::Arc;

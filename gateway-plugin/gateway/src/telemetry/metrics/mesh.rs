@@ -1,6 +1,6 @@
 //! Metrics of the mesh: the verdict, the replica, the clock, and counters of events.
 //!
-//! Not here: single peers (`peers`), connections and bytes (`driver`). Upholds I12: unknown values are absent.
+//! Upholds I12: unknown values are absent.
 
 use std::fmt::Error;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
@@ -77,7 +77,8 @@ const COUNTED: [(&str, &str, &str); 12] = [
     ),
 ];
 
-/// Kinds of mesh events that are values of labels below, or that the driver counts. All other kinds are values of one counter.
+/// Kinds of mesh events that are values of labels below, or that the driver counts. All other kinds are values of one
+/// counter.
 const LABELLED: [&str; 13] = [
     "applied",
     "duplicate_ops",
@@ -94,8 +95,8 @@ const LABELLED: [&str; 13] = [
     "sent_bytes",
 ];
 
-/// Writes verdicts, incidents and replica. `silent` is the age of the status. The verdict is that of the dashboard, which includes reports of
-/// other gateways. Before the first snapshot, it is unknown.
+/// Writes verdicts, incidents and replica. `silent` is the age of the status. The verdict is that of the dashboard,
+/// which includes reports of other gateways. Before the first snapshot, it is unknown.
 pub(super) fn write(
     page: &mut Page<'_>,
     status: &Status,

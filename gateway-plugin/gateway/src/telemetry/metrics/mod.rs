@@ -94,8 +94,9 @@ pub(crate) fn text(scrape: Scrape) -> String {
     })
 }
 
-/// Converts OpenMetrics text to the older text format of Prometheus, in which the comments of a counter have its full name.
-/// The library's encoder for that format spells the label `le` differently, so the series would depend on the format.
+/// Converts OpenMetrics text to the older text format of Prometheus, in which the comments of a counter have its full
+/// name. The library's encoder for that format spells the label `le` differently, so the series would depend on the
+/// format.
 pub(crate) fn classic(open: &str) -> String {
     let types = open
         .lines()

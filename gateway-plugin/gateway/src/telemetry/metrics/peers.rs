@@ -1,7 +1,7 @@
 //! Metrics of each peer by its name: lag, last exchange, clock, connection.
 //!
-//! Not here: sums over peers (`mesh`, `driver`). Gateways that have left have no series. The lag has two metrics: the duration, and
-//! the time up to which all ops are applied. If the mesh thread stalls, the duration is absent (I12), and the age of the time grows.
+//! Gateways that have left have no series. The lag has two metrics: the duration, and the time up to which all ops are
+//! applied. If the mesh thread stalls, the duration is absent (I12), and the age of the time grows.
 
 use std::fmt::Error;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
@@ -182,7 +182,8 @@ impl Peers<'_> {
         )
     }
 
-    /// Returns the connection of the present replica ID. An older replica ID with the same name can be connected for a moment.
+    /// Returns the connection of the present replica ID. An older replica ID with the same name can be connected for a
+    /// moment.
     fn link(&self, peer: &PeerStatus) -> Option<&LinkSnapshot> {
         self.links
             .iter()

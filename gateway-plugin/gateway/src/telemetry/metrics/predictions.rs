@@ -1,6 +1,4 @@
 //! Metrics of token ids: the cost of tokenization, and the accuracy of predictions.
-//!
-//! Not here: sums over all measured requests (`gateway`).
 
 use std::fmt::Error;
 use std::sync::Arc;

@@ -1,6 +1,6 @@
 //! HTTP client of the exporter. It uses the gateway's HTTP and TLS libraries, so that no others are linked.
 //!
-//! Not here: the content of requests. Time and response size are bounded.
+//! Time and response size are bounded.
 
 use std::time::Duration;
 

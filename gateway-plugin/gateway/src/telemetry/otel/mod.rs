@@ -1,8 +1,7 @@
-//! Sends traces of routing decisions to an OpenTelemetry collector (OTLP over HTTP, feature `otel`). They consist of the spans with
-//! the target `covey::decision`.
+//! Sends traces of routing decisions to an OpenTelemetry collector (OTLP over HTTP, feature `otel`). They consist of
+//! the spans with the target `covey::decision`.
 //!
-//! Not here: the spans (`server::trace`, `plugin::spans`). Upholds I11: requests put spans into a bounded queue without waiting. If it
-//! is full, spans are dropped and counted.
+//! Upholds I11: requests put spans into a bounded queue without waiting. If it is full, spans are dropped and counted.
 
 mod client;
 mod queue;

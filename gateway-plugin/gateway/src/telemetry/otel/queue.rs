@@ -1,6 +1,6 @@
 //! Bounded queue of finished spans, and a thread that sends them in batches.
 //!
-//! Not here: HTTP (`client`). The batch processor of the SDK does not count the spans that it drops.
+//! The batch processor of the SDK does not count the spans that it drops.
 
 use std::io;
 use std::sync::Arc;

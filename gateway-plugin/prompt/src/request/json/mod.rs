@@ -181,7 +181,8 @@ impl<'a> Json<'a> {
         self.members().select(&names)
     }
 
-    /// Returns the items of an array. Any other value is its only item, because APIs accept one value in place of a list.
+    /// Returns the items of an array. Any other value is its only item, because APIs accept one value in place of a
+    /// list.
     pub(crate) fn items(self) -> impl Iterator<Item = Self> {
         let mut cursor = self.cursor();
         std::iter::from_fn(move || cursor.advance().then(|| cursor.value()))

@@ -1,10 +1,10 @@
 //! Requests of real clients: their chains, kinds and routing properties.
 
+use covey_crdt::scope::Scope;
 use serde_json::json;
 
 use super::*;
 use crate::response::Output;
-use covey_crdt::scope::Scope;
 
 /// Returns a text of some blocks.
 fn long(word: &str) -> String {

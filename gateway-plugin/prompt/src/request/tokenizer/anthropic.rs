@@ -1,7 +1,8 @@
 //! Converts a request of Anthropic's messages API to the chat request that the engine renders.
 //!
-//! The rules are those of [vLLM](https://github.com/vllm-project/vllm/blob/v0.32.0/vllm/entrypoints/anthropic/serving.py)
-//! and [SGLang](https://github.com/sgl-project/sglang/blob/v0.5.23/python/sglang/srt/entrypoints/anthropic/serving.py).
+//! The rules are those of
+//! [vLLM](https://github.com/vllm-project/vllm/blob/v0.32.0/vllm/entrypoints/anthropic/serving.py) and
+//! [SGLang](https://github.com/sgl-project/sglang/blob/v0.5.23/python/sglang/srt/entrypoints/anthropic/serving.py).
 //! Blocks that change the list of tools, and results of built-in tools, have no token IDs here.
 
 use serde_json::{Value, json};

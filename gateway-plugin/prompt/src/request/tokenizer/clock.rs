@@ -1,7 +1,7 @@
 //! `strftime_now`: the current date, which some templates write into system prompts.
 //!
-//! The time zone is UTC, as in the containers of engines. The prompts of an engine with another time zone differ for some
-//! hours a day.
+//! The time zone is UTC, as in the containers of engines. The prompts of an engine with another time zone differ for
+//! some hours a day.
 
 use time::OffsetDateTime;
 use time::format_description::parse_strftime_borrowed;

@@ -52,7 +52,8 @@ impl Dialect {
     }
 }
 
-/// Returns `low` if the template rejects or ignores the effort `none`, as vLLM's `_probe_disabled_thinking_effort` does.
+/// Returns `low` if the template rejects or ignores the effort `none`, as vLLM's `_probe_disabled_thinking_effort`
+/// does.
 fn effort_without_thinking(renderer: &Renderer) -> &'static str {
     let render = |effort: &str| {
         let request: Value =

@@ -1,11 +1,10 @@
-//! Reads the tokenizer files of a model: `tokenizer.json`, special tokens and chat templates. Templates in separate files
-//! take precedence over those in `tokenizer_config.json`.
+//! Reads the tokenizer files of a model: `tokenizer.json`, special tokens and chat templates. Templates in separate
+//! files take precedence over those in `tokenizer_config.json`.
 //!
-//! Not here: their use. The size of a file is checked before it is read.
+//! The size of a file is checked before it is read.
 
-use std::fmt;
-use std::io;
 use std::path::{Path, PathBuf};
+use std::{fmt, io};
 
 use serde_json::{Map, Value};
 

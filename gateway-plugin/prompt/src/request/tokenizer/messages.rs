@@ -1,8 +1,8 @@
 //! Converts the messages of a chat request to the values that the engine passes to templates.
 //!
 //! The order of fields matters, because some templates write whole objects as JSON. The rules are those of
-//! `parse_chat_messages` in [vLLM](https://github.com/vllm-project/vllm/blob/v0.32.0/vllm/renderers/chat_utils.py) and of
-//! `process_content_for_template_format` in
+//! `parse_chat_messages` in [vLLM](https://github.com/vllm-project/vllm/blob/v0.32.0/vllm/renderers/chat_utils.py) and
+//! of `process_content_for_template_format` in
 //! [SGLang](https://github.com/sgl-project/sglang/blob/v0.5.23/python/sglang/srt/parser/jinja_template_utils.py).
 
 use serde_json::Value;

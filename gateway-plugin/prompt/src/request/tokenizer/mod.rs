@@ -1,11 +1,11 @@
 //! Converts requests to the token IDs that an engine computes, with the model's tokenizer file and chat template.
 //!
-//! A body is parsed once. `responses` and `anthropic` convert it to a chat request, `renderer` renders that with `messages`
-//! and `tools`, and the text is encoded. Long conversations are encoded in parts (`segments`), with the same result. Each
-//! step follows the code of the [`EngineKind`]. The fixtures of the tests come from that code.
+//! A body is parsed once. `responses` and `anthropic` convert it to a chat request, `renderer` renders that with
+//! `messages` and `tools`, and the text is encoded. Long conversations are encoded in parts (`segments`), with the same
+//! result. Each step follows the code of the [`EngineKind`]. The fixtures of the tests come from that code.
 //!
-//! If the IDs are unknown, the result is an [`Unscorable`]. Differences that depend on the engine's flags, such as default
-//! template options, cannot be seen here. The self-check of KV events finds them.
+//! If the IDs are unknown, the result is an [`Unscorable`]. Differences that depend on the engine's flags, such as
+//! default template options, cannot be seen here. The self-check of KV events finds them.
 
 mod anthropic;
 mod clock;

@@ -1,6 +1,4 @@
 //! Writes values as Python does in templates: `str`, `repr` and `json.dumps`.
-//!
-//! Not here: the functions of templates (`template`).
 
 use std::fmt::Write;
 
@@ -245,7 +243,8 @@ fn float_repr(float: f64) -> String {
     )
 }
 
-/// Returns whether `str.strip()` removes the character. Python counts four separators as white space that Unicode does not.
+/// Returns whether `str.strip()` removes the character. Python counts four separators as white space that Unicode does
+/// not.
 pub(super) fn is_space(c: char) -> bool {
     c.is_whitespace() || ('\u{1c}'..='\u{1f}').contains(&c)
 }

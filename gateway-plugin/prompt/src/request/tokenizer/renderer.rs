@@ -1,7 +1,8 @@
 //! [`Renderer`]: renders a chat request to the text that the engine encodes.
 //!
-//! It follows `render_chat` in [vLLM](https://github.com/vllm-project/vllm/blob/v0.32.0/vllm/renderers/online_renderer.py)
-//! and `_apply_jinja_template` in
+//! It follows `render_chat` in
+//! [vLLM](https://github.com/vllm-project/vllm/blob/v0.32.0/vllm/renderers/online_renderer.py) and
+//! `_apply_jinja_template` in
 //! [SGLang](https://github.com/sgl-project/sglang/blob/v0.5.23/python/sglang/srt/entrypoints/openai/serving_chat.py).
 //! The result for a request that the engine rejects does not matter.
 

@@ -1,7 +1,8 @@
 //! Converts a request of the responses API to the chat request that the engine renders.
 //!
-//! The rules are those of [vLLM](https://github.com/vllm-project/vllm/blob/v0.32.0/vllm/entrypoints/openai/responses/utils.py)
-//! and of `_make_request` in
+//! The rules are those of
+//! [vLLM](https://github.com/vllm-project/vllm/blob/v0.32.0/vllm/entrypoints/openai/responses/utils.py) and of
+//! `_make_request` in
 //! [SGLang](https://github.com/sgl-project/sglang/blob/v0.5.23/python/sglang/srt/entrypoints/openai/serving_responses.py).
 
 use serde_json::{Value, json};

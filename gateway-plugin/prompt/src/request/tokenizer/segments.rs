@@ -1,18 +1,18 @@
-//! Encodes growing conversations incrementally: the text is divided into parts that are encoded independently, and their
-//! ids are cached.
+//! Encodes growing conversations incrementally: the text is divided into parts that are encoded independently, and
+//! their ids are cached.
 //!
-//! The library divides a text at its added tokens before it normalizes and encodes the parts. Dividing a text at the start
-//! of such a token therefore does not change the result, with two exceptions: tokens that include the white space before
-//! them, and tokens that depend on the characters around them. Texts are not divided at the former. Tokenizers with the
-//! latter are not divided at all.
+//! The library divides a text at its added tokens before it normalizes and encodes the parts. Dividing a text at the
+//! start of such a token therefore does not change the result, with two exceptions: tokens that include the white space
+//! before them, and tokens that depend on the characters around them. Texts are not divided at the former. Tokenizers
+//! with the latter are not divided at all.
 //!
-//! Not here: rendering. The size of the cache is bounded.
+//! The size of the cache is bounded.
 
-use parking_lot::Mutex;
 use std::collections::HashMap;
 use std::sync::Arc;
 
 use aho_corasick::{AhoCorasick, MatchKind};
+use parking_lot::Mutex;
 use tokenizers::AddedToken;
 use xxhash_rust::xxh3::xxh3_128_with_seed;
 
@@ -141,8 +141,8 @@ impl Segments {
         }
     }
 
-    /// Returns the ids of a text. `encode` is called for parts that are not cached. The last part is not cached, because
-    /// the next turn changes it.
+    /// Returns the ids of a text. `encode` is called for parts that are not cached. The last part is not cached,
+    /// because the next turn changes it.
     pub(super) fn encode(
         &self,
         text: &str,

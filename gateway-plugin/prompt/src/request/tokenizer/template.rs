@@ -1,9 +1,8 @@
-//! Compiles and renders chat templates as `transformers` does: Jinja with `trim_blocks`, `lstrip_blocks`, loop controls,
-//! `tojson`, `raise_exception` and `strftime_now`.
+//! Compiles and renders chat templates as `transformers` does: Jinja with `trim_blocks`, `lstrip_blocks`, loop
+//! controls, `tojson`, `raise_exception` and `strftime_now`.
 //!
-//! Known differences: the operator for concatenation writes `true` and `none` instead of `True` and `None`, and integers
-//! above 64 bits are floats. Templates are untrusted, so steps and recursion are bounded. Not here: the variables
-//! (`renderer`).
+//! Known differences: the operator for concatenation writes `true` and `none` instead of `True` and `None`, and
+//! integers above 64 bits are floats. Templates are untrusted, so steps and recursion are bounded.
 
 use minijinja::syntax::SyntaxConfig;
 use minijinja::value::{Kwargs, Rest, Serde, Value, ValueKind};
@@ -84,8 +83,8 @@ impl Templates {
         }
     }
 
-    /// Renders messages as engines do to examine a template: with plain Jinja, and without other variables. Returns `None`
-    /// if this fails.
+    /// Renders messages as engines do to examine a template: with plain Jinja, and without other variables. Returns
+    /// `None` if this fails.
     pub(super) fn probe(
         &self,
         template: &Template,

@@ -1,5 +1,5 @@
-//! Token ids compared with those of the Python libraries that engines use (`tests/tokens/make.py`), and parts compared with
-//! whole texts.
+//! Token ids compared with those of the Python libraries that engines use (`tests/tokens/make.py`), and parts compared
+//! with whole texts.
 
 use std::path::PathBuf;
 use std::sync::OnceLock;

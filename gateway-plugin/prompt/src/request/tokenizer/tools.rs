@@ -2,8 +2,9 @@
 //!
 //! Templates write tools as JSON, so the order of fields and the fields with default values matter. They follow
 //! `ChatCompletionToolsParam` in
-//! [vLLM](https://github.com/vllm-project/vllm/blob/v0.32.0/vllm/entrypoints/openai/chat_completion/protocol.py) and `Tool`
-//! in [SGLang](https://github.com/sgl-project/sglang/blob/v0.5.23/python/sglang/srt/entrypoints/openai/protocol.py).
+//! [vLLM](https://github.com/vllm-project/vllm/blob/v0.32.0/vllm/entrypoints/openai/chat_completion/protocol.py) and
+//! `Tool` in
+//! [SGLang](https://github.com/sgl-project/sglang/blob/v0.5.23/python/sglang/srt/entrypoints/openai/protocol.py).
 
 use serde_json::{Map, Value};
 

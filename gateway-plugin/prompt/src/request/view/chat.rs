@@ -1,7 +1,7 @@
 //! The messages of the chat API.
 //!
-//! Fields that no chat template uses (`refusal`, `annotations`, `audio`, …) are ignored, because clients may omit them in
-//! the next turn.
+//! Fields that no chat template uses (`refusal`, `annotations`, `audio`, …) are ignored, because clients may omit them
+//! in the next turn.
 
 use super::content;
 use super::frame::{ANSWERS, NAME};

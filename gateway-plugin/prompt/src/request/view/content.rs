@@ -3,8 +3,7 @@
 //! A string and a list with one text part have the same view.
 
 use super::frame::PART;
-use super::writer::Digest;
-use super::writer::ViewWriter;
+use super::writer::{Digest, ViewWriter};
 use crate::request::json::Json;
 
 /// Types of parts with text.

@@ -1,8 +1,8 @@
 //! Bytes that separate the fields of a text view. They are invalid in UTF-8, so that no valid content contains them.
 //!
-//! A chat message is `MESSAGE role BODY [REASONING text BODY] content [CALL name ARGUMENTS text CALL_ID id]* [NAME name]
-//! [ANSWERS id] END`. The other APIs have the same fields in the order of their items or blocks. `OPTIONS json` and
-//! `TOOLS json` can precede the messages.
+//! A chat message is `MESSAGE role BODY [REASONING text BODY] content [CALL name ARGUMENTS text CALL_ID id]* [NAME
+//! name] [ANSWERS id] END`. The other APIs have the same fields in the order of their items or blocks. `OPTIONS json`
+//! and `TOOLS json` can precede the messages.
 
 /// Options of the template as compact JSON.
 pub(super) const OPTIONS: u8 = 0xC0;

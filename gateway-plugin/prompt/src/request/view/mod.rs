@@ -6,8 +6,8 @@
 //! - Text is unchanged except for its [canonical escapes](super::json::Text), so four bytes are about one token (R12).
 //! - It cannot fail. Unknown tools, items and parts count by their bytes.
 //!
-//! The view is written once, from start to end, into the hasher. Keys can come in any order, so the members of the body,
-//! of a message and of a part are located before they are written.
+//! The view is written once, from start to end, into the hasher. Keys can come in any order, so the members of the
+//! body, of a message and of a part are located before they are written.
 
 mod chat;
 mod content;
@@ -19,8 +19,7 @@ mod responses;
 mod writer;
 
 pub(super) use self::prompts::Prompts;
-use self::writer::Digest;
-use self::writer::ViewWriter;
+use self::writer::{Digest, ViewWriter};
 use super::body::Body;
 use super::json::Json;
 use super::{Answer, Api};

@@ -6,8 +6,7 @@
 use memchr::memchr_iter;
 
 use super::frame::PART;
-use super::writer::Digest;
-use super::writer::ViewWriter;
+use super::writer::{Digest, ViewWriter};
 use crate::request::body::Body;
 use crate::request::json::{Json, Text};
 use crate::request::{AnswerForm, Api};

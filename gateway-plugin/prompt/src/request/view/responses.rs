@@ -6,8 +6,7 @@
 
 use super::content;
 use super::frame::{ANSWERS, BODY, REASONING};
-use super::writer::Digest;
-use super::writer::{ASSISTANT, SYSTEM, ViewWriter};
+use super::writer::{ASSISTANT, Digest, SYSTEM, ViewWriter};
 use crate::request::AnswerForm;
 use crate::request::body::Body;
 use crate::request::json::{Document, Json};

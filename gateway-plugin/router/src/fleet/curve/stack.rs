@@ -1,10 +1,11 @@
 //! [`Stack`]: the LRU order of a sample of blocks, and the distance from its top at which each is used again.
 //!
-//! A block is in the sample if its hash is below a threshold, and then stands for all bytes between two samples. This is SHARDS:
-//! <https://www.usenix.org/conference/fast15/technical-sessions/presentation/waldspurger>.
+//! A block is in the sample if its hash is below a threshold, and then stands for all bytes between two samples. This
+//! is SHARDS: <https://www.usenix.org/conference/fast15/technical-sessions/presentation/waldspurger>.
 //!
-//! The samples form a tree, like their chains. Therefore, a placement reads only the hashes after the deepest block that is known.
-//! A tick is the number of a placement. A sample is never older than its descendants. Sizes are in bytes of prompts, so that keyspaces can be mixed.
+//! The samples form a tree, like their chains. Therefore, a placement reads only the hashes after the deepest block
+//! that is known. A tick is the number of a placement. A sample is never older than its descendants. Sizes are in bytes
+//! of prompts, so that keyspaces can be mixed.
 
 use covey_crdt::change::Touched;
 use covey_crdt::hash::BlockHash;
@@ -88,7 +89,8 @@ impl Stack {
             + (self.ends.len() + self.sums.len()) * size_of::<u64>()
     }
 
-    /// Moves the blocks of a placement to the top, and reports where they were. Blocks below `bytes_max` can be removed.
+    /// Moves the blocks of a placement to the top, and reports where they were. Blocks below `bytes_max` can be
+    /// removed.
     pub(super) fn touch(
         &mut self,
         touched: &Touched,

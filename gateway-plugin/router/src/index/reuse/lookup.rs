@@ -14,8 +14,8 @@ use crate::fleet::WorkerNo;
 use crate::index::Overlap;
 use crate::random::mix;
 
-/// Maximum number of evaluations of the rule in a search: of workers with equal bounds, and of all. A holder
-/// is missed only behind this many workers whose sparsest group promises as much, and whose other groups do not have it.
+/// Maximum number of evaluations of the rule in a search: of workers with equal bounds, and of all. A holder is missed
+/// only behind this many workers whose sparsest group promises as much, and whose other groups do not have it.
 const EQUAL_PROBES_MAX: usize = 32;
 const PROBES_MAX: usize = 2 * EQUAL_PROBES_MAX;
 /// Savings are whole multiples of this part of a token, so that a bound and the result that reaches it are equal.
@@ -89,7 +89,8 @@ impl<'a> ReuseLookup<'a> {
         known.map_or_else(|| self.evaluate(lanes), |(_, reuse)| *reuse)
     }
 
-    /// Returns the holders by the blocks that they save: all workers with one cache, and those of [`Self::find_holders`].
+    /// Returns the holders by the blocks that they save: all workers with one cache, and those of
+    /// [`Self::find_holders`].
     #[must_use]
     pub const fn holders(&self) -> &Overlap {
         &self.holders

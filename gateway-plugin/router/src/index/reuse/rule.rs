@@ -1,7 +1,7 @@
 //! [`Rule`]: how the engine of one worker combines its lanes.
 //!
-//! It follows vLLM 0.32: the [coordinator] for the device, the [finders] of the kinds, and the [offloading connector] for
-//! the other tiers. All lengths are positions: multiples of the layout's unit.
+//! It follows vLLM 0.32: the [coordinator] for the device, the [finders] of the kinds, and the [offloading connector]
+//! for the other tiers. All lengths are positions: multiples of the layout's unit.
 //!
 //! [coordinator]: https://github.com/vllm-project/vllm/blob/v0.32.0/vllm/v1/core/kv_cache_coordinator.py
 //! [finders]: https://github.com/vllm-project/vllm/blob/v0.32.0/vllm/v1/core/single_type_kv_cache_manager.py
@@ -9,11 +9,10 @@
 
 use std::ops::Range;
 
-use covey_crdt::lane::{LaneId, LaneKind, LaneMeta, Layout, Tier};
+use covey_crdt::lane::{LaneId, LaneKind, LaneMeta, Layout, Tier, lcm};
 
 use super::ReuseSettings;
 use super::spans::{OnPath, Track};
-use covey_crdt::lane::lcm;
 
 /// An attention group in the lookup of one tier.
 #[derive(Clone, Copy, Debug)]
@@ -169,7 +168,8 @@ impl Stage {
         }
     }
 
-    /// Returns the largest position up to `limit` that all groups accept, and the kind of the group that lowered it last.
+    /// Returns the largest position up to `limit` that all groups accept, and the kind of the group that lowered it
+    /// last.
     fn settle(
         &self,
         groups: &[Group],

@@ -32,7 +32,8 @@ fn chain(conversation: u64, blocks: u64) -> impl Iterator<Item = u64> {
 }
 
 impl Rig {
-    /// Creates worker 0 with a capacity in blocks. Worker 1 has room for one block, so each of its placements advances the time.
+    /// Creates worker 0 with a capacity in blocks. Worker 1 has room for one block, so each of its placements advances
+    /// the time.
     fn new(capacity: Option<u64>) -> Self {
         let (index, writer) = index();
         let mut rig = Self {
@@ -83,7 +84,8 @@ impl Rig {
             / BLOCK_TOKENS as f64
     }
 
-    /// Returns the weight of each position of worker 0 in the order of eviction: free room, then blocks, then new blocks.
+    /// Returns the weight of each position of worker 0 in the order of eviction: free room, then blocks, then new
+    /// blocks.
     fn weights(&self, now_ms: u64, tau_ms: f64) -> impl Iterator<Item = f64> {
         let (_, _, placed) = self.replica.holders().next().expect("a holder");
         let free = (placed.blocks()..placed.capacity()).map(|_| 0.0);

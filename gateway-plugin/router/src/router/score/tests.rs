@@ -5,11 +5,11 @@ mod policies;
 use covey_crdt::id::ModelName;
 use covey_crdt::keyspace::{HashKeyId, Keyspace, Unit};
 use covey_mesh::input::Load;
+use covey_prompt::PromptLength;
 
 use super::*;
 use crate::fleet::WorkerNo;
 use crate::index::Overlap;
-use covey_prompt::PromptLength;
 
 mod guards;
 mod partitioned;
@@ -301,7 +301,8 @@ fn no_policy_selects_an_unusable_worker() {
     );
 }
 
-/// Eight gateways have the same outdated view, in which one worker is idle. A greedy choice would send all requests to it.
+/// Eight gateways have the same outdated view, in which one worker is idle. A greedy choice would send all requests to
+/// it.
 #[test]
 fn gateways_with_the_same_stale_view_do_not_select_the_same_worker() {
     let mut arrived = [0u32; 32];

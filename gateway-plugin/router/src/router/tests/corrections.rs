@@ -1,11 +1,11 @@
 //! Reported cached tokens correct the estimates.
 
+use covey_prompt::Client;
 use serde_json::json;
 
 use super::placements::{predict, serve, serve_request, text};
 use super::*;
 use crate::fleet::Mismatch;
-use covey_prompt::Client;
 
 /// Serves 24 conversations in turns of 1,000 tokens. `report` gets the number of a follow-up and the length of its
 /// previous turn, and returns the cached tokens. Returns the predicted tokens for each reported one.

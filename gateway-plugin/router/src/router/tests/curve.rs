@@ -142,7 +142,8 @@ fn the_curve_is_unknown_without_a_capacity_at_first_and_after_hours_without_requ
     assert_eq!(traffic.curve_after(4 * 3_600), None);
 }
 
-/// Hazard: a gateway that starts has not seen the blocks that the workers have, and counts them as misses of a pooled cache.
+/// Hazard: a gateway that starts has not seen the blocks that the workers have, and counts them as misses of a pooled
+/// cache.
 #[test]
 fn a_curve_that_starts_late_is_not_below_the_actual_ratio() {
     let mut traffic = Traffic::new(Some(WORKER_TOKENS));

@@ -160,8 +160,8 @@ fn the_queue_of_a_stopped_gateway_does_not_affect_the_speed() {
     );
 }
 
-/// Hazard: the prompt of a non-streaming request counts as queued until its response ends. If that time counted for later prompts,
-/// the worker would seem idle however many it gets.
+/// Hazard: the prompt of a non-streaming request counts as queued until its response ends. If that time counted for
+/// later prompts, the worker would seem idle however many it gets.
 #[test]
 fn the_time_of_a_long_non_streaming_request_does_not_count_for_later_prompts() {
     let (router, now_us) = on_a_clock(config(&["a"]));

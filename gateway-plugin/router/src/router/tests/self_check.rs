@@ -4,13 +4,13 @@ mod lanes;
 
 use std::collections::BTreeSet;
 
+use covey_events::subscriber::{self, Batch, Subscriber, SubscriberConfig};
+use covey_prompt::{RequestKind, Tokenizer, TokenizerOptions};
 use serde_json::{Value, json};
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::*;
 use crate::fleet::{CheckState, Comparison, Mismatch};
-use covey_events::subscriber::{self, Batch, Subscriber, SubscriberConfig};
-use covey_prompt::{RequestKind, Tokenizer, TokenizerOptions};
 
 const WORKERS: [&str; 4] = ["a", "b", "c", "d"];
 const BLOCK: usize = 16;

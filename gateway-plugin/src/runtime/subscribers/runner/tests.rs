@@ -2,14 +2,14 @@
 
 use covey_crdt::hash::HashKey;
 use covey_crdt::id::{BootId, Incarnation, ModelName, ReplicaId, WorkerId};
+use covey_events::subscriber::FeedHealth;
+use covey_router::Endpoint;
 use rmp_serde::to_vec;
 use serde_json::json;
 use tokio::time::timeout;
 use zeromq::{RouterSocket, Socket as _, SocketRecv as _, SocketSend as _, XPubSocket, ZmqMessage};
 
 use super::*;
-use covey_events::subscriber::FeedHealth;
-use covey_router::Endpoint;
 
 const TIMEOUT: Duration = Duration::from_secs(20);
 

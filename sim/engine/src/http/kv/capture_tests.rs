@@ -1,4 +1,5 @@
-//! Hazard: the engine model differs from vLLM. It computes the requests of real captures, and must publish the same bytes.
+//! Hazard: the engine model differs from vLLM. It computes the requests of real captures, and must publish the same
+//! bytes.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -85,7 +86,8 @@ impl Replay {
         *cached_tokens
     }
 
-    /// Compares the next batch with one of vLLM. Only the hashes can differ, and each must always stand for the same hash of vLLM.
+    /// Compares the next batch with one of vLLM. Only the hashes can differ, and each must always stand for the same
+    /// hash of vLLM.
     fn compare(&mut self, captured: &[u8]) {
         let mut events = self.engine.poll_kv().expect("another batch").events;
         let decoded = decode(captured);

@@ -1,6 +1,4 @@
 //! KV events of the engines on ZMQ sockets, in vLLM's format.
-//!
-//! Not here: the events (`engine`).
 
 pub mod payload;
 mod publisher;
@@ -17,8 +15,8 @@ const FREE_PORTS_TRIES: u32 = 32;
 /// Arguments of `covey-sim worker` for KV events.
 #[derive(Args, Clone, Debug)]
 pub struct KvArgs {
-    /// Publish KV events on this address, for example tcp://*:5557. Port 0 selects a free port, which is printed. Each further rank uses
-    /// the next port
+    /// Publish KV events on this address, for example tcp://*:5557. Port 0 selects a free port, which is printed. Each
+    /// further rank uses the next port
     #[arg(long, value_name = "ADDRESS")]
     pub kv_events: Option<String>,
     /// Serve replays of KV events on this address

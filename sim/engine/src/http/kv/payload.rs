@@ -1,6 +1,4 @@
 //! Batches of KV events in the format of vLLM 0.24 and later.
-//!
-//! Not here: sequence numbers (`publisher`), decoding (`covey_events`).
 
 use covey_crdt::lane::Tier;
 use rmp::encode::{self, ByteBuf};

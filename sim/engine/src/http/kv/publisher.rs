@@ -1,7 +1,5 @@
-//! The sockets of an engine: PUB for batches and ROUTER for replays. As in vLLM, one task serves both, so nothing is published during a
-//! replay.
-//!
-//! Not here: the format of batches (`payload`).
+//! The sockets of an engine: PUB for batches and ROUTER for replays. As in vLLM, one task serves both, so nothing is
+//! published during a replay.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -124,7 +122,8 @@ impl Publisher {
         }
     }
 
-    /// Publishes the batches of an engine. Returns `true` if the engine restarts, and `false` if all senders of orders are dropped.
+    /// Publishes the batches of an engine. Returns `true` if the engine restarts, and `false` if all senders of orders
+    /// are dropped.
     async fn run_until_restart(&mut self, orders: &mut Orders) -> bool {
         let mut delayed: VecDeque<(Instant, u64, Bytes)> = VecDeque::new();
         let mut kept: VecDeque<(u64, Bytes)> = VecDeque::new();
@@ -156,7 +155,8 @@ impl Publisher {
         }
     }
 
-    /// Sends the kept batches from a sequence number on. Like engines, it ignores requests in other forms than `[client, "", 8 bytes]`.
+    /// Sends the kept batches from a sequence number on. Like engines, it ignores requests in other forms than
+    /// `[client, "", 8 bytes]`.
     async fn send_replay(&mut self, request: &[Bytes], kept: &VecDeque<(u64, Bytes)>) {
         let (Some(router), [client, empty, start]) = (&mut self.router, request) else {
             return;
@@ -195,7 +195,8 @@ async fn receive(router: &mut Option<RouterSocket>) -> Option<Vec<Bytes>> {
     }
 }
 
-/// Returns the frames of a batch: an empty topic, the sequence number and the payload. Replays start with the client and an empty frame.
+/// Returns the frames of a batch: an empty topic, the sequence number and the payload. Replays start with the client
+/// and an empty frame.
 fn message(client: Option<&Bytes>, seq: u64, payload: &Bytes) -> ZmqMessage {
     let head = client
         .into_iter()

@@ -1,7 +1,7 @@
-//! Converts a run to the snapshots that the dashboard shows, at a fixed interval. The snapshots contain the reports of all gateways,
-//! or the view of one of them.
+//! Converts a run to the snapshots that the dashboard shows, at a fixed interval. The snapshots contain the reports of
+//! all gateways, or the view of one of them.
 //!
-//! Not here: the content of a snapshot (`covey_status`), the page (`play`). Recording does not change a run.
+//! Recording does not change a run.
 
 use std::collections::BTreeMap;
 
@@ -166,8 +166,8 @@ impl Recorder {
     }
 }
 
-/// Runs a plan and records a snapshot every `every_ms` of virtual time. `take` receives each snapshot and returns whether to
-/// continue recording.
+/// Runs a plan and records a snapshot every `every_ms` of virtual time. `take` receives each snapshot and returns
+/// whether to continue recording.
 ///
 /// # Panics
 /// If the core panics.

@@ -1,4 +1,5 @@
-//! The changes of a soak: workers come and go, engines and gateways are killed and restarted, and the configuration is reloaded.
+//! The changes of a soak: workers come and go, engines and gateways are killed and restarted, and the configuration is
+//! reloaded.
 //!
 //! Upholds: one change happens at a time, and the measured gateway is never killed.
 

@@ -1,7 +1,8 @@
-//! `covey-sim live soak`: a long run with full caches, changing workers and restarts. It finds leaks of memory and of open files.
+//! `covey-sim live soak`: a long run with full caches, changing workers and restarts. It finds leaks of memory and of
+//! open files.
 //!
-//! The first gateway is never restarted, so it is the one that is measured. Upholds: the memory of this program does not depend on
-//! the number of requests.
+//! The first gateway is never restarted, so it is the one that is measured. Upholds: the memory of this program does
+//! not depend on the number of requests.
 
 mod churn;
 

@@ -8,7 +8,8 @@ use serde::Serialize;
 
 use crate::live::report::quantiles;
 
-/// Time in which the bounded buffers of a gateway fill. The dashboard's history is the slowest one: it has up to an hour.
+/// Time in which the bounded buffers of a gateway fill. The dashboard's history is the slowest one: it has up to an
+/// hour.
 const WARM_UP: Duration = Duration::from_secs(3_600);
 /// Largest growth of the resident memory, as a share.
 const MEMORY_GROWTH_MAX: f64 = 0.01;

@@ -1,7 +1,7 @@
 //! The same conversations through gateways with different settings, each time with empty caches.
 //!
-//! Checks I13: a tokenizer and events never lower the cached tokens, even with a wrong chat template. The judge is the usage
-//! that the engines report.
+//! Checks I13: a tokenizer and events never lower the cached tokens, even with a wrong chat template. The judge is the
+//! usage that the engines report.
 
 use serde_json::Value;
 

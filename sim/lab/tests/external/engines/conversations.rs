@@ -1,5 +1,5 @@
-//! Conversations of many turns through alternating gateways. For each turn, the tokens that the gateway predicted to be cached
-//! are compared with those that the engine reports.
+//! Conversations of many turns through alternating gateways. For each turn, the tokens that the gateway predicted to be
+//! cached are compared with those that the engine reports.
 
 use std::fmt;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -10,8 +10,8 @@ use serde_json::{Value, json};
 use super::installation::BLOCK_TOKENS;
 use crate::kit::*;
 
-/// Time between a response and the next turn. The engine's events need some milliseconds to reach every gateway, more if the
-/// machine is busy.
+/// Time between a response and the next turn. The engine's events need some milliseconds to reach every gateway, more
+/// if the machine is busy.
 const PAUSE: Duration = Duration::from_millis(100);
 
 /// A successful response.

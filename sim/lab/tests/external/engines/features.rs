@@ -1,5 +1,5 @@
-//! Runs `features.py` against an engine and against the gateways, and compares the results: status codes, the paths and types
-//! of all fields, and the bytes of the bodies on both sides of the gateway.
+//! Runs `features.py` against an engine and against the gateways, and compares the results: status codes, the paths and
+//! types of all fields, and the bytes of the bodies on both sides of the gateway.
 
 use std::collections::{BTreeSet, HashMap};
 use std::path::Path;
@@ -53,7 +53,8 @@ pub(crate) async fn run(python: &Path, urls: &[String]) -> Vec<Feature> {
         .collect()
 }
 
-/// Compares the results of direct requests with those of requests through the gateways. The relays have recorded the latter at the engines.
+/// Compares the results of direct requests with those of requests through the gateways. The relays have recorded the
+/// latter at the engines.
 pub(crate) fn compare(
     report: &mut Report,
     direct: &[Feature],

@@ -1,7 +1,7 @@
 //! Predictions for engines with several caches: sliding windows, recurrent states, or a tier in host memory.
 //!
-//! The same conversations run with and without events, first with room in the caches and then under eviction. The gateways
-//! have no setting that describes the caches.
+//! The same conversations run with and without events, first with room in the caches and then under eviction. The
+//! gateways have no setting that describes the caches.
 
 use super::comparison::{Arm, Run};
 use super::engine::Engine;
@@ -116,8 +116,8 @@ fn sums(samples: &[Sample]) -> (u64, u64) {
     )
 }
 
-/// Returns whether a turn only appends to the previous one, and has found less than half of it. The blocks of these engines
-/// differ in size, so [`Sample::is_full_hit`] does not apply.
+/// Returns whether a turn only appends to the previous one, and has found less than half of it. The blocks of these
+/// engines differ in size, so [`Sample::is_full_hit`] does not apply.
 fn is_loss(sample: &Sample) -> bool {
     sample.shape != Shape::Retrieval && sample.cached_tokens * 2 < sample.previous_tokens
 }

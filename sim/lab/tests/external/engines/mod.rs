@@ -1,7 +1,7 @@
-//! Real engines on the CPU behind the gateways of one mesh: `make check-vllm` and `make check-sglang`. Not part of a plain
-//! `cargo test`, because it needs an installation of the engine.
+//! Real engines on the CPU behind the gateways of one mesh: `make check-vllm` and `make check-sglang`. Not part of a
+//! plain `cargo test`, because it needs an installation of the engine.
 //!
-//! `ARGS` selects [`Part`]s. Not here: speed, because a tiny model on a CPU is not representative.
+//! `ARGS` selects [`Part`]s.
 
 mod comparison;
 mod conversations;

@@ -142,8 +142,8 @@ impl Model {
 
     /// Writes a Llama with random weights.
     ///
-    /// The weights that engines generate themselves (`--load-format dummy`) are so small that the output depends only on the
-    /// last token. It would not show a wrong KV cache.
+    /// The weights that engines generate themselves (`--load-format dummy`) are so small that the output depends only
+    /// on the last token. It would not show a wrong KV cache.
     pub(crate) fn with_weights() -> Self {
         const LAYERS: usize = 2;
         let model = Self::text(MODEL, LAYERS);

@@ -63,8 +63,8 @@ async fn outputs(urls: &[String]) -> Vec<String> {
         let mut messages: Vec<Value> = Vec::new();
         for turn in 0..TURNS {
             let id = format!("prefill-{conversation}-{turn}");
-            // Each turn adds more than `engines.prefill_tokens_min`. All prompts have the same end, so their outputs differ only
-            // because of the transferred blocks.
+            // Each turn adds more than `engines.prefill_tokens_min`. All prompts have the same end, so their outputs
+            // differ only because of the transferred blocks.
             let words = (0..250).map(|nth| format!("word {}", nth * (conversation + 2) + turn));
             let text = words.collect::<Vec<_>>().join(", ") + &" Go on.".repeat(20);
             messages.push(json!({"role": "user", "content": format!("{id}: {text}")}));

@@ -1,5 +1,5 @@
-//! A TCP relay between gateways and an engine. It keeps the bytes of both directions, so that a test can compare the bodies
-//! that the engine received and sent with those of the client.
+//! A TCP relay between gateways and an engine. It keeps the bytes of both directions, so that a test can compare the
+//! bodies that the engine received and sent with those of the client.
 //!
 //! The relay forwards bytes as they arrive. It parses HTTP only afterwards, in [`Relay::exchanges`].
 

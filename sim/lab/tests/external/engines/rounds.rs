@@ -10,8 +10,8 @@ use super::installation::{BLOCK_TOKENS, Kind};
 use super::shape::{Conversation, Shape};
 use crate::kit::*;
 
-/// Time between two turns. It is longer than a pending prompt lasts after its response, because pending prompts would hide wrong
-/// coverage from events.
+/// Time between two turns. It is longer than a pending prompt lasts after its response, because pending prompts would
+/// hide wrong coverage from events.
 pub(crate) const PAUSE: Duration = Duration::from_millis(2_500);
 
 /// Time between two requests. Until the other gateway has learned of its end, a request still counts as load there.
@@ -21,7 +21,8 @@ const LOAD_PAUSE: Duration = Duration::from_millis(30);
 #[derive(Clone, Copy)]
 pub(crate) struct Rounds<'a> {
     pub(crate) shapes: &'a [Shape],
-    /// Conversations of each shape. With two or more, the first round lets both gateways check their tokens for this shape.
+    /// Conversations of each shape. With two or more, the first round lets both gateways check their tokens for this
+    /// shape.
     pub(crate) conversations: usize,
     pub(crate) turns: usize,
     pub(crate) words: usize,
@@ -93,8 +94,8 @@ impl Rounds<'_> {
         }
         let mut samples = Vec::new();
         for turn in 0..self.turns {
-            // In a fixed order, a full LRU cache would lose every conversation just before its turn, and round robin would keep
-            // every conversation at its worker.
+            // In a fixed order, a full LRU cache would lose every conversation just before its turn, and round robin
+            // would keep every conversation at its worker.
             conversations.sort_by_key(|(one, _)| {
                 xxh3_64_with_seed(&[one.shape as u8, one.number as u8], turn as u64)
             });

@@ -1,7 +1,7 @@
 //! The shapes of requests that clients send, as conversations.
 //!
-//! A request is a pure function of its conversation and turn, so all gateways that are compared get the same bytes. The replies
-//! are therefore scripted, too. Two conversations never share a block in the engine.
+//! A request is a pure function of its conversation and turn, so all gateways that are compared get the same bytes. The
+//! replies are therefore scripted, too. Two conversations never share a block in the engine.
 
 use serde_json::{Value, json};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
@@ -38,8 +38,8 @@ pub(crate) enum Shape {
     LaterImage,
     /// All conversations have the same text, and differ in the image at their start.
     FirstImage,
-    /// The last message ends with documents that the next turn leaves out. Full attention still has the text before them,
-    /// but no sliding window or recurrent state ends there.
+    /// The last message ends with documents that the next turn leaves out. Full attention still has the text before
+    /// them, but no sliding window or recurrent state ends there.
     Retrieval,
 }
 
@@ -259,7 +259,8 @@ impl Conversation {
 
     /// Returns gray noise of 336 × 336 pixels, which are 144 tokens.
     fn image(self, turn: usize) -> Value {
-        // `P5 336 336 255\n`, the header of a portable graymap, in Base64. It has no padding, so any digits can follow it.
+        // `P5 336 336 255\n`, the header of a portable graymap, in Base64. It has no padding, so any digits can follow
+        // it.
         let mut url = "data:image/x-portable-graymap;base64,UDUgMzM2IDMzNiAyNTUK".to_owned();
         let digits = self.random("image", turn).take(336 * 336 / 3 * 4);
         url.extend(digits.map(|random| char::from(b'a' + (random % 26) as u8)));

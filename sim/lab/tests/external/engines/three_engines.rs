@@ -1,9 +1,10 @@
 //! Three vLLM engines with two models behind three gateways.
 //!
-//! - [`features`] compares what the clients of OpenAI and Anthropic receive directly and through the gateways. Between both is
-//!   a [`Relay`] that keeps the engine's bytes.
+//! - [`features`] compares what the clients of OpenAI and Anthropic receive directly and through the gateways. Between
+//!   both is a [`Relay`] that keeps the engine's bytes.
 //! - [`token_ids`] compares the gateway's token ids with the engine's.
-//! - [`super::conversations`] compares predicted and reported cached tokens, with the engine's own replies and short pauses.
+//! - [`super::conversations`] compares predicted and reported cached tokens, with the engine's own replies and short
+//!   pauses.
 //! - [`pools`] sends requests for both models. No setting names a model.
 //! - [`faults`] resets the caches, and kills an engine.
 
@@ -66,7 +67,8 @@ async fn compare_features(
     features::compare(report, &direct, &proxied, &relays);
 }
 
-/// Sends a first chat for each model to each gateway. Until its self-check has passed, a gateway only estimates cached tokens.
+/// Sends a first chat for each model to each gateway. Until its self-check has passed, a gateway only estimates cached
+/// tokens.
 async fn pass_self_checks(fleet: &Fleet) {
     for model in [MODEL, OTHER_MODEL] {
         let plan = Plan {

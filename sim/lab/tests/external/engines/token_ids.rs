@@ -1,7 +1,8 @@
 //! Compares the gateway's token ids of requests with those that the engine's `/render` returns.
 //!
-//! The requests are those of the fixture `tests/tokens/cases.json`, each with the chat template of its model, and some that the
-//! fixture cannot have, because only the engine converts them: `developer` messages and the responses and messages APIs.
+//! The requests are those of the fixture `tests/tokens/cases.json`, each with the chat template of its model, and some
+//! that the fixture cannot have, because only the engine converts them: `developer` messages and the responses and
+//! messages APIs.
 
 use covey_prompt::{Api, Tokenizer, TokenizerOptions, Unscorable};
 use serde_json::{Value, json};

@@ -1,7 +1,5 @@
-//! The real Envoy with a picker, in both modes of the request body: `make check-envoy`. Not part of a plain `cargo test`, because it needs
-//! the binary of Envoy.
-//!
-//! Not here: load and killed pickers (`covey-sim live envoy`).
+//! The real Envoy with a picker, in both modes of the request body: `make check-envoy`. Not part of a plain
+//! `cargo test`, because it needs the binary of Envoy.
 
 use std::net::SocketAddr;
 use std::process::Command;
@@ -85,7 +83,8 @@ async fn requests_pass_unchanged_in_both_modes_and_fail_as_documented() {
     }
 }
 
-/// Hazard: Envoy does not use the fallbacks, or does not report the served endpoint. The prompt is then placed at a dead worker.
+/// Hazard: Envoy does not use the fallbacks, or does not report the served endpoint. The prompt is then placed at a
+/// dead worker.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_prompt_is_placed_at_the_fallback_that_served_it() {
     for is_streamed in [false, true] {

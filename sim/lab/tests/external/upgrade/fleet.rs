@@ -200,7 +200,8 @@ impl Fleet {
             .push(Process::launch(program, &self.settings[GATEWAYS]).await);
     }
 
-    /// Stops a gateway with SIGTERM while it has requests, and starts `program` in its place. The new process has no state.
+    /// Stops a gateway with SIGTERM while it has requests, and starts `program` in its place. The new process has no
+    /// state.
     pub(crate) async fn replace(&mut self, nth: usize, program: &Path) {
         self.shared.is_in_service[nth].store(false, Ordering::SeqCst);
         let gateway = &mut self.gateways[nth];
@@ -222,7 +223,8 @@ impl Fleet {
         until_read(what, async || self.gateways[nth].json("/mesh").await, holds).await
     }
 
-    /// Waits until all gateways have converged, and show groups of these sizes, in ascending order, for `versions` or `secrets`.
+    /// Waits until all gateways have converged, and show groups of these sizes, in ascending order, for `versions` or
+    /// `secrets`.
     pub(crate) async fn until_groups(&self, subject: &str, sizes: &[usize]) {
         let holds = |page: &Value| {
             let Some(groups) = page["rollout"][subject].as_object() else {

@@ -1,7 +1,7 @@
 //! A secret rotation, and a rolling upgrade and its rollback, with real processes under load: `make check-upgrade`.
 //!
-//! Not part of a plain `cargo test`, because it needs a second build: the example `covey_next`, which has the next wire version.
-//! No gateway has a `state_dir`, so a restarted one gets all its coverage from the others.
+//! Not part of a plain `cargo test`, because it needs a second build: the example `covey_next`, which has the next wire
+//! version. No gateway has a `state_dir`, so a restarted one gets all its coverage from the others.
 
 mod fleet;
 

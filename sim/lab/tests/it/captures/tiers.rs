@@ -7,7 +7,8 @@ use super::*;
 const BLOCK_TOKENS: usize = 32;
 
 /// Returns a request for each prefix that an engine has stored, to be sent after its last event, and the sum of their
-/// tokens in host memory. The real captures have no requests, so this reads their decoded events without the code of Covey.
+/// tokens in host memory. The real captures have no requests, so this reads their decoded events without the code of
+/// Covey.
 fn requests_after(capture: &str) -> (Vec<Value>, usize) {
     let (batches, mut copies) = (lines(capture), BTreeMap::<(u64, bool), i32>::new());
     // The hashes and the tokens from the start of a prompt up to each block, and its salt.

@@ -149,8 +149,8 @@ async fn check_unusual_calls(client: &Client) {
     );
 }
 
-/// Four connections send 2,000 queries per second for 512 pages each, while the engine stores 200 prompts per second. The latency is
-/// printed and not checked, because other tests run at the same time.
+/// Four connections send 2,000 queries per second for 512 pages each, while the engine stores 200 prompts per second.
+/// The latency is printed and not checked, because other tests run at the same time.
 #[tokio::test(flavor = "multi_thread")]
 async fn concurrent_queries_are_correct_while_events_arrive() {
     let (indexer, mut engine, _worker) = with_one_engine().await;

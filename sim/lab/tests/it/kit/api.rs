@@ -111,7 +111,8 @@ impl Api {
     }
 }
 
-/// Returns the sum of all series of a metric that have these labels; `None` if there is none. `name` can be a whole series.
+/// Returns the sum of all series of a metric that have these labels; `None` if there is none. `name` can be a whole
+/// series.
 pub(crate) async fn metric(api: &Api, name: &str, labels: &[(&str, &str)]) -> Option<f64> {
     let value = |line: &str| {
         let (rest, value) = line.strip_prefix(name)?.rsplit_once(' ')?;

@@ -158,8 +158,8 @@ impl Process {
         .await;
     }
 
-    /// Waits until the gateway has joined the mesh and checked its workers. Before this, requests find only a part of the
-    /// workers, and their placements are dropped.
+    /// Waits until the gateway has joined the mesh and checked its workers. Before this, requests find only a part of
+    /// the workers, and their placements are dropped.
     pub(crate) async fn started(&self) {
         let is_started =
             |it: &str| it.starts_with("ready") || it.starts_with("no worker can be used");
@@ -221,8 +221,8 @@ pub(crate) fn status(admin: &str, extra: &[&str]) -> Output {
         .expect("it runs")
 }
 
-/// Returns whether `covey status` finds nothing wrong, and the replica is equal to those of `peers` other gateways at this moment. The
-/// verdict alone does not show this, because it has hysteresis.
+/// Returns whether `covey status` finds nothing wrong, and the replica is equal to those of `peers` other gateways at
+/// this moment. The verdict alone does not show this, because it has hysteresis.
 pub(crate) fn has_converged(gateway: &Process, peers: usize) -> bool {
     let (code, report) = report(gateway);
     let present = report.status.peers.iter().filter(|peer| !peer.left);

@@ -171,7 +171,8 @@ impl Clients {
         .await;
     }
 
-    /// Checks that no prompt is sent to these engines. They answer 500, because the gateway would repeat a refused connection elsewhere.
+    /// Checks that no prompt is sent to these engines. They answer 500, because the gateway would repeat a refused
+    /// connection elsewhere.
     async fn avoid(&mut self, engines: &[FakeWorker]) {
         // The requests in flight end first.
         self.advance(2).await;

@@ -1,6 +1,4 @@
 //! Traces of decisions with a real collector.
-//!
-//! Not here: spans as log lines (`tests/it/binary.rs`).
 
 mod collector;
 

@@ -116,7 +116,8 @@ impl Envoy {
             .expect("a reply")
     }
 
-    /// Sends a whole request in the mode `FULL_DUPLEX_STREAMED`. Returns the selected endpoints, or the status of an error.
+    /// Sends a whole request in the mode `FULL_DUPLEX_STREAMED`. Returns the selected endpoints, or the status of an
+    /// error.
     pub(super) async fn request(
         &mut self,
         body: &[u8],

@@ -71,7 +71,8 @@ async fn the_prefill_worker_is_named_for_the_sidecar_and_has_the_coverage() {
     );
 }
 
-/// Hazard: a prefill worker that fails each request is never ejected, because the errors come from the sidecar of the decode worker.
+/// Hazard: a prefill worker that fails each request is never ejected, because the errors come from the sidecar of the
+/// decode worker.
 #[tokio::test]
 async fn errors_of_the_sidecar_eject_the_prefill_worker() {
     // Two workers count as failing, and no worker is ejected if more than half of them fail.

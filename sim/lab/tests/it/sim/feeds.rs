@@ -47,8 +47,8 @@ pub(crate) async fn post(gateway: &Api, path: &str, body: &Value) -> Answered {
     }
 }
 
-/// Waits until the gateway reads the events of every rank and has received the first ones. They contain the block size, without which
-/// it cannot look up prompts of token ids.
+/// Waits until the gateway reads the events of every rank and has received the first ones. They contain the block size,
+/// without which it cannot look up prompts of token ids.
 pub(crate) async fn warm(gateway: &Api, served: &Served, ranks: usize) {
     let is_read = |feed: &Value| feed["role"] == "publisher" && feed["trouble"].is_null();
     gateway

@@ -1,5 +1,5 @@
-//! Hazards of a whole fleet, with eight gateway processes in one mesh before six workers: agents that do not stream lose their cache,
-//! and gateways that wait for full engines leave slots idle.
+//! Hazards of a whole fleet, with eight gateway processes in one mesh before six workers: agents that do not stream
+//! lose their cache, and gateways that wait for full engines leave slots idle.
 
 use std::time::Duration;
 
@@ -15,8 +15,8 @@ use crate::kit::*;
 const GATEWAYS: usize = 8;
 const WORKERS: usize = 6;
 
-/// Plays a conversation without pauses. Each turn uses another gateway. Returns the number of follow-ups, and the number of those that
-/// reached the worker of the previous turn.
+/// Plays a conversation without pauses. Each turn uses another gateway. Returns the number of follow-ups, and the
+/// number of those that reached the worker of the previous turn.
 async fn agent(number: usize, turns: usize, gateways: &[Process]) -> (usize, usize) {
     // Agents start one after the other, because queues would affect the selection of workers otherwise.
     tokio::time::sleep(Duration::from_millis(100) * number as u32).await;

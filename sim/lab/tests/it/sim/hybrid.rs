@@ -1,5 +1,5 @@
-//! Hazards of hybrid models and host tiers, with real gateways: predictions from full attention alone, host memory that is not counted,
-//! a gateway that joins and does not know the lanes.
+//! Hazards of hybrid models and host tiers, with real gateways: predictions from full attention alone, host memory that
+//! is not counted, a gateway that joins and does not know the lanes.
 
 use serde_json::{Value, json};
 
@@ -16,8 +16,9 @@ fn request(conversation: u32, shared: u32, own: u32) -> Value {
     json!({"model": "demo", "prompt": prompt, "max_tokens": 1})
 }
 
-/// Checks the predicted and the reported tokens of three prompts at a gateway, and of three others at a gateway that joins later: the
-/// next turn of a recent conversation, a prompt that leaves one after 100 tokens, and the next turn of one that the device has evicted.
+/// Checks the predicted and the reported tokens of three prompts at a gateway, and of three others at a gateway that
+/// joins later: the next turn of a recent conversation, a prompt that leaves one after 100 tokens, and the next turn of
+/// one that the device has evicted.
 async fn check(flags: &[&str], expected: [u64; 3]) {
     let served = Served::with_events(&[&["--cache-tokens=2560"], flags].concat()).await;
     let mesh = Mesh::new().unwrap();

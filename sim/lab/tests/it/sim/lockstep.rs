@@ -58,7 +58,8 @@ impl Lockstep {
         }
     }
 
-    /// Sends `count` requests at once, and runs the engines until all are complete. Their responses must be equally long.
+    /// Sends `count` requests at once, and runs the engines until all are complete. Their responses must be equally
+    /// long.
     pub(crate) async fn burst(&self, count: usize, send: impl AsyncFn(usize)) -> Burst {
         let generated = self.sum(|stats| stats.generated_tokens);
         let requests = join_all((0..count).map(|number| send(number)));

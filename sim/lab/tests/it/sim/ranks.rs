@@ -1,4 +1,5 @@
-//! Hazards of data-parallel ranks with one address: requests computed by the wrong rank, events assigned to the wrong rank.
+//! Hazards of data-parallel ranks with one address: requests computed by the wrong rank, events assigned to the wrong
+//! rank.
 
 use std::collections::BTreeSet;
 

@@ -12,8 +12,8 @@ const SESSIONS: u64 = 6;
 const TURNS: u64 = 6;
 const FEW: [&str; 6] = ["--gateways", "2", "--workers", "3", "--live", "4"];
 
-/// Returns conversations in which each prompt begins with the previous one. Each has one request without a prompt, and a long last
-/// response.
+/// Returns conversations in which each prompt begins with the previous one. Each has one request without a prompt, and
+/// a long last response.
 fn small_trace() -> Vec<u8> {
     let mut lines = Vec::new();
     for session in 0..SESSIONS {

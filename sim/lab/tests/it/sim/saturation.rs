@@ -1,5 +1,5 @@
-//! Hazards of full engines: no spill-over, requests that a free worker could take wait for a full one, a restarted engine without
-//! requests, waiting requests that are lost.
+//! Hazards of full engines: no spill-over, requests that a free worker could take wait for a full one, a restarted
+//! engine without requests, waiting requests that are lost.
 
 use covey_lab::live::client::{Chat, Client};
 use covey_sim::workload::Message;

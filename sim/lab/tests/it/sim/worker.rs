@@ -1,4 +1,5 @@
-//! Hazards of the worker: streams that differ from vLLM's, wrong numbers of cached tokens, blocks of cancelled requests.
+//! Hazards of the worker: streams that differ from vLLM's, wrong numbers of cached tokens, blocks of cancelled
+//! requests.
 
 use covey_lab::live::client::{Chat, Client, Failure};
 use covey_sim::workload::{Kind, Message, Workload};

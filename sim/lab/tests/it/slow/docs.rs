@@ -1,4 +1,5 @@
-//! Runs the commands in the documents at the top level and in `gateway-plugin/docs`, and checks their configurations and links.
+//! Runs the commands in the documents at the top level and in `gateway-plugin/docs`, and checks their configurations
+//! and links.
 //!
 //! - Blocks marked `sh` are commands. All blocks of a page run once, in one shell and in an empty directory.
 //! - A block marked `text` directly after commands is their output: they must print each of its lines. A line
@@ -8,7 +9,8 @@
 //!   valid scenario.
 //! - Wildcard addresses and `10.0.0.*` become loopback addresses. Numbers from 5000 to 9999 are ports, which are
 //!   replaced by free ones.
-//! - Blocks in HTML comments, and lines `<!-- test: COMMAND -->`, are for the test only. They wait where a reader would.
+//! - Blocks in HTML comments, and lines `<!-- test: COMMAND -->`, are for the test only. They wait where a reader
+//!   would.
 //! - A line `<!-- run by: make check-NAME, FILE -->` leaves the following blocks to that check, whose FILE reads them
 //!   from the page. `<!-- run by: make check -->` ends this.
 //!

@@ -1,5 +1,5 @@
-//! Gateways that read KV events while gateways and engines fail, with real processes. The states of gateways must be correct whatever the
-//! load of the machine. Recovery may take longer than the limits of `covey-sim live events`.
+//! Gateways that read KV events while gateways and engines fail, with real processes. The states of gateways must be
+//! correct whatever the load of the machine. Recovery may take longer than the limits of `covey-sim live events`.
 
 use serde_json::Value;
 
@@ -69,7 +69,8 @@ fn nothing_is_predicted_from_the_old_cache_of_an_engine_after_its_restart_is_det
     );
 }
 
-/// Hazard: the comparison depends on a subscription, which loses events on a busy machine. Without replays, each loss is permanent.
+/// Hazard: the comparison depends on a subscription, which loses events on a busy machine. Without replays, each loss
+/// is permanent.
 #[test]
 fn states_are_compared_even_if_engines_keep_no_events_for_replays() {
     with_fault("restart-engine", &["--workers", "1", "--replay-steps", "0"]);

@@ -7,8 +7,8 @@ fn long(name: &str) -> String {
     format!("{name}: {}", question(0))
 }
 
-/// Sends a conversation that grows by one element of `turns` at a time, with and without a tokenizer. Each element contains one [`long`]
-/// text and at most one image, which the next turn must find.
+/// Sends a conversation that grows by one element of `turns` at a time, with and without a tokenizer. Each element
+/// contains one [`long`] text and at most one image, which the next turn must find.
 async fn assert_turns_hit(path: &str, turns: &[Vec<Value>], request: impl Fn(Vec<Value>) -> Value) {
     let model = model_dir("chatml");
     let tokenizer = [

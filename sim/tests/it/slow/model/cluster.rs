@@ -1,7 +1,6 @@
 //! Real nodes on links without faults: the state before the exploration and the convergence after it.
 //!
-//! Frames are delivered immediately and in order. Time passes in rounds. Not here: the interleavings (`interleavings`), the checks of
-//! single turns (`turns`).
+//! Frames are delivered immediately and in order. Time passes in rounds.
 
 use std::collections::VecDeque;
 

@@ -1,13 +1,14 @@
 //! The model: three nodes on reliable, ordered links, and a list of actions for each gateway.
 //!
-//! A state consists of the node states with their clocks, the frames in transit per link and traffic class, the number of
-//! executed actions per gateway, and the number of links that can still break. Steps: the next frame of any route arrives; a
-//! gateway executes its next action; a link breaks with all its frames and is replaced.
+//! A state consists of the node states with their clocks, the frames in transit per link and traffic class, the number
+//! of executed actions per gateway, and the number of links that can still break. Steps: the next frame of any route
+//! arrives; a gateway executes its next action; a link breaks with all its frames and is replaced.
 //!
-//! Time is discrete: frames need no time, writing an op takes two milliseconds, and timers fire only in the action `Wait`.
+//! Time is discrete: frames need no time, writing an op takes two milliseconds, and timers fire only in the action
+//! `Wait`.
 //!
-//! Convergence is checked in every state: if all links are replaced and no further action occurs, rounds of exchanges make all
-//! nodes clean and equal. Not here: single turns (`turns`), the lists of actions (`scenario`).
+//! Convergence is checked in every state: if all links are replaced and no further action occurs, rounds of exchanges
+//! make all nodes clean and equal.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{Hash, Hasher};

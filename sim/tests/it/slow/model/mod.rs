@@ -1,8 +1,9 @@
 //! Model checking: the real core with every interleaving of a few ops between three nodes.
 //!
-//! The simulator runs long random histories. This test explores *all* short ones. Each test explores one scenario completely.
-//! It fails with a short history that violates a property, if the scenario has become trivial, or if an expected event never
-//! occurs. Not covered: different clocks, different choices of the random generator (see `turns`), loads and engine events.
+//! The simulator runs long random histories. This test explores *all* short ones. Each test explores one scenario
+//! completely. It fails with a short history that violates a property, if the scenario has become trivial, or if an
+//! expected event never occurs. Not covered: different clocks, different choices of the random generator (see `turns`),
+//! loads and engine events.
 //!
 //! `cargo test -p covey-sim model:: -- --nocapture` prints the number of states.
 

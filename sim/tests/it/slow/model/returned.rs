@@ -1,8 +1,8 @@
-//! I5, checked against the ops: no replica covers a block that an applied watermark has removed, or that was placed in an earlier
-//! incarnation of the worker.
+//! I5, checked against the ops: no replica covers a block that an applied watermark has removed, or that was placed in
+//! an earlier incarnation of the worker.
 //!
-//! The simulator's check uses the watermark of the replica. This check uses the watermark ops, so it also finds a watermark that the
-//! replica has lost.
+//! The simulator's check uses the watermark of the replica. This check uses the watermark ops, so it also finds a
+//! watermark that the replica has lost.
 
 use covey_crdt::change::HolderKey;
 use covey_crdt::id::Incarnation;

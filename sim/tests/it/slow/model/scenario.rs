@@ -1,6 +1,4 @@
 //! The start and the actions of each gateway. Each scenario is one model.
-//!
-//! Not here: the order of the events (`model` explores all orders).
 
 use std::sync::Arc;
 
@@ -150,7 +148,8 @@ fn behind() -> (Cluster, Vec<Frame>) {
     with_sessions(cluster, 1)
 }
 
-/// Gateway 1 has missed an op that gateway 0 no longer retains, and gateway 2 joins from gateway 1. Both start a session.
+/// Gateway 1 has missed an op that gateway 0 no longer retains, and gateway 2 joins from gateway 1. Both start a
+/// session.
 fn relay() -> (Cluster, Vec<Frame>) {
     let mut cluster = equal(small(), NODES - 1);
     cluster.unlink(0, 1);

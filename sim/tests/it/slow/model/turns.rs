@@ -1,12 +1,12 @@
-//! Turns of single nodes. Each one is executed once: the resulting state, the sent frames and the violations are stored.
+//! Turns of single nodes. Each one is executed once: the resulting state, the sent frames and the violations are
+//! stored.
 //!
-//! Most interleavings differ in the combination of node states, not in the states of one node. Nodes are therefore stored by
-//! fingerprint, and turns by fingerprint, time and input. The fingerprint is a 128-bit hash of the node's `Debug` text, which
-//! contains every field. Replica IDs, paths and digests are abbreviated there, but they are different in the printed part. The root
-//! digest is included completely. The state of the random generator is not printed. It decides jitter, session numbers and the
-//! choice between several donors, so only one of these choices is explored.
-//!
-//! Not here: the interleavings (`interleavings`).
+//! Most interleavings differ in the combination of node states, not in the states of one node. Nodes are therefore
+//! stored by fingerprint, and turns by fingerprint, time and input. The fingerprint is a 128-bit hash of the node's
+//! `Debug` text, which contains every field. Replica IDs, paths and digests are abbreviated there, but they are
+//! different in the printed part. The root digest is included completely. The state of the random generator is not
+//! printed. It decides jitter, session numbers and the choice between several donors, so only one of these choices is
+//! explored.
 
 use std::collections::BTreeMap;
 use std::fmt::Write;

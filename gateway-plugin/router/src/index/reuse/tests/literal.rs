@@ -96,7 +96,8 @@ pub(super) fn hit(groups: &[Group], unit: u32, prompt_tokens: u32) -> u32 {
     }
 }
 
-/// Returns the hit in a slower tier, after a hit of `from` tokens: the engine has all that it needs before that position.
+/// Returns the hit in a slower tier, after a hit of `from` tokens: the engine has all that it needs before that
+/// position.
 pub(super) fn continued(groups: &[Group], unit: u32, prompt_tokens: u32, from: u32) -> u32 {
     let with_hit = |group: &Group| {
         let step = if group.kind == LaneKind::Recurrent {

@@ -1,5 +1,5 @@
-//! Hazards of a policy that uses coverage. Most tests simulate conversations on workers with a queue, a speed and an unlimited cache, in
-//! steps of time. The simulated view is always current; other tests use outdated views.
+//! Hazards of a policy that uses coverage. Most tests simulate conversations on workers with a queue, a speed and an
+//! unlimited cache, in steps of time. The simulated view is always current; other tests use outdated views.
 
 use std::collections::VecDeque;
 
@@ -182,8 +182,8 @@ fn gateways_with_the_same_stale_view_do_not_select_the_same_holder() {
     );
 }
 
-/// All workers have a system prompt, and one worker has one block more. A router that selects the longest match would send all requests to
-/// this worker.
+/// All workers have a system prompt, and one worker has one block more. A router that selects the longest match would
+/// send all requests to this worker.
 #[test]
 fn one_block_more_of_a_common_prefix_does_not_attract_requests() {
     for deep in [1, 12, 30] {

@@ -1,7 +1,7 @@
-//! A real Prometheus with the rules of `ops/` scrapes three real gateways: `make check`. Not part of `cargo test`, because
-//! it needs the binary `prometheus`.
+//! A real Prometheus with the rules of `ops/` scrapes three real gateways: `make check`. Not part of `cargo test`,
+//! because it needs the binary `prometheus`.
 //!
-//! Each `for:` of the rules is reduced to two seconds, and each `interval:` to one. Not here: tests of single alerts (`ops/covey.rules.test.yml`).
+//! Each `for:` of the rules is reduced to two seconds, and each `interval:` to one.
 
 mod server;
 
