@@ -3,7 +3,7 @@
 // A check returns `null`, or the position and the error (`.gateways[2].name is not text`). It only creates text for errors, because it
 // runs for each cell of each snapshot.
 //
-// Not here: implausible values. Panels must be able to draw them.
+// Implausible values pass, so panels must be able to draw them.
 
 export type Check = (value: unknown) => string | null;
 

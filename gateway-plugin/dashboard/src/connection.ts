@@ -2,8 +2,6 @@
 //
 // A stream is only live while valid snapshots arrive. After an error of the page itself, the state is `broken` with `reload` and does not
 // change any more, because panels may be incomplete.
-//
-// Not here: receiving snapshots (`source`), showing the state (`panel`, `panels/verdict`).
 
 /** Time without valid snapshots after which a stream is broken. There is one snapshot per second. */
 export const QUIET_MS = 3000;

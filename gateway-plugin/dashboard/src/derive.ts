@@ -3,8 +3,6 @@
 // The numbers of a gateway have the age of its report, so rates refer to the time between reports, not between snapshots. The counters of
 // traffic, repair and propagation start at 0 in each replica ID. The counters of routing results start at 0 with the process; a decrease
 // shows that it was restarted.
-//
-// Not here: storing snapshots (`store`), sums over a window (`series`).
 import type { CoverageView, EffectView, GatewayView, MeshSnapshot, Phase, RepairView, TrafficView } from './snapshot';
 
 export const CLASSES = ['push', 'control', 'repair'] as const;

@@ -1,6 +1,4 @@
 // Text for the feed of a worker: subscribers, state and delay.
-//
-// Not here: cells and columns (`panels/workers`).
 import { count, duration } from './format';
 import type { FeedView } from './snapshot';
 

@@ -1,6 +1,4 @@
 // Types and checks of the mesh snapshot. `gateway-plugin/status/src/snapshot.rs` documents the fields. Unknown values are `null`.
-//
-// Not here: values that are computed from snapshots (`derive`).
 import { amount, anyNumber, each, fields, later, list, maybe, row, text, whole, yesNo, type Check } from './check';
 
 export const SCHEMA = 'covey-mesh-snapshot';

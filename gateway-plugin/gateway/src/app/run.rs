@@ -52,17 +52,12 @@ fn advice(error: &io::Error) -> &'static str {
 
 /// Describes an error of the library with the setting that causes it.
 fn with_setting(error: &StartError) -> String {
-    match error {
-        StartError::Mesh(error @ MeshError::Listen { .. }) => {
-            format!("mesh.listen (--mesh-listen): {error}")
-        }
-        StartError::Mesh(error @ MeshError::AdvertiseWildcard { .. }) => {
-            format!("mesh.advertise (--mesh-advertise): {error}")
-        }
-        StartError::Config(_)
-        | StartError::Worker { .. }
-        | StartError::Mesh(_)
-        | StartError::Client(_) => error.to_string(),
+    if let StartError::Mesh(error @ MeshError::Listen { .. }) = error {
+        format!("mesh.listen (--mesh-listen): {error}")
+    } else if let StartError::Mesh(error @ MeshError::AdvertiseWildcard { .. }) = error {
+        format!("mesh.advertise (--mesh-advertise): {error}")
+    } else {
+        error.to_string()
     }
 }
 

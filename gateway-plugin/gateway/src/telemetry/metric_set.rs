@@ -15,7 +15,7 @@ use prometheus_client::metrics::histogram::Histogram;
 
 use super::page::Series;
 
-/// Defines a struct of metrics. The doc comment of a field is its description, in one line. A field without an initial
+/// Defines a struct of metrics. The doc comment of a field is its description. A field without an initial
 /// value has its default.
 macro_rules! metric_set {
     (@initial) => { Default::default() };
