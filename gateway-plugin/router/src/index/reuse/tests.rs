@@ -62,7 +62,7 @@ fn a_window_counts_only_where_it_ends_and_is_named_as_the_limit() {
 }
 
 #[test]
-fn hazard_6_a_lane_without_coverage_accepts_nothing() {
+fn a_lane_without_coverage_accepts_nothing() {
     let (mut rig, prompt) = (windowed(1), chain(1, 0, 200));
     rig.set((0, lane(1, Tier::Device)), &prompt, 1..=100, true);
     let reuse = rig.reuse(0, &prompt, 9_000);
@@ -70,7 +70,7 @@ fn hazard_6_a_lane_without_coverage_accepts_nothing() {
 }
 
 #[test]
-fn hazard_8_a_checkpoint_is_one_position() {
+fn a_checkpoint_is_one_position() {
     let (mut rig, prompt) = (Rig::new(16), chain(1, 0, 20));
     rig.set_layout(0, &layout(16, &[(Recurrent, 64, 0), (Full, 16, 0)], DEVICE));
     rig.set((0, lane(1, Tier::Device)), &prompt, 1..=12, true);
@@ -80,7 +80,7 @@ fn hazard_8_a_checkpoint_is_one_position() {
 }
 
 #[test]
-fn hazard_5_a_gateway_that_joins_gets_the_layout_with_the_blocks() {
+fn a_gateway_that_joins_gets_the_layout_with_the_blocks() {
     let (mut rig, prompt) = (windowed(1), chain(1, 0, 200));
     compute(&mut rig, 0, &prompt, 32);
     rig.set((0, lane(1, Tier::Device)), &prompt, 33..=50, true);
@@ -93,7 +93,7 @@ fn hazard_5_a_gateway_that_joins_gets_the_layout_with_the_blocks() {
 }
 
 #[test]
-fn hazard_2_few_workers_are_evaluated_although_all_have_the_system_prompt() {
+fn few_workers_are_evaluated_although_all_have_the_system_prompt() {
     let (mut rig, system) = (windowed(240), chain(1, 100, 100));
     for worker in 0..240 {
         compute(&mut rig, worker, &system, 100);
