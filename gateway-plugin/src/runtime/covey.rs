@@ -159,7 +159,8 @@ impl Covey {
         self.member.leave()
     }
 
-    /// Replaces the secrets of the mesh, for a rotation.
+    /// Replaces the secrets of the mesh, for a rotation. [`Self::reconfigure`] still expects the mesh settings of the
+    /// start, which [`Config::keep_fixed`] copies.
     pub fn set_secrets(&self, secrets: Secrets) {
         self.member.mesh.set_secrets(secrets);
     }

@@ -68,7 +68,7 @@ impl WorkerView {
                 && description.events.is_some(),
             capacity_tokens: configured.or(probed),
             capacity_source: source.map(str::to_owned),
-            requests: load.requests.into(),
+            requests: router.link().in_flight(worker).into(),
             queued_tokens: load.queued_tokens,
         }
     }

@@ -118,7 +118,7 @@ pub(super) async fn serve_drain(
     let requests: u32 = ids
         .iter()
         .filter_map(|id| gateway.router().worker(id))
-        .map(|worker| gateway.router().link().accounted(&worker).requests)
+        .map(|worker| gateway.router().link().in_flight(&worker))
         .sum();
     (
         StatusCode::OK,

@@ -185,7 +185,7 @@ impl Picked {
             match worker.and_then(|worker| self.dispatch.redirected(worker)) {
                 Some(lease) => self.observer.moved(lease),
                 None => {
-                    self.observer.lost();
+                    self.observer.lost(status);
                     self.before = [None, None];
                 }
             }

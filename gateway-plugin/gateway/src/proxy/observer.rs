@@ -114,7 +114,8 @@ impl Observer {
     }
 
     /// Records that a worker took the request that this gateway does not know.
-    pub(crate) fn lost(&mut self) {
+    pub(crate) fn lost(&mut self, status: StatusCode) {
+        self.status = Some(status.as_u16());
         drop(self.record_end(Ending::Unread));
     }
 

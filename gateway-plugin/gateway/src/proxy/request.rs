@@ -13,7 +13,7 @@ use covey_router::{Router, session};
 
 use super::alias;
 use super::context::RequestContext;
-use super::rules::{Checked, Rules};
+use super::rules::{Checked, Rules, has_foreign_charset};
 use crate::http::fault::Fault;
 use crate::http::upload::Buffer;
 use crate::http::{headers, routes};
@@ -51,6 +51,9 @@ pub(crate) async fn prepare(
     if encodings.any(|encoding| encoding != "identity")
         && rules.needs_body(&buffer.bytes[..buffer.bytes.len().min(64)])
     {
+        return Err(Fault::BodyUnreadable);
+    }
+    if rules.needs_form() && has_foreign_charset(head.headers) {
         return Err(Fault::BodyUnreadable);
     }
     let (frontend, own_rules, api) = (
@@ -101,7 +104,7 @@ pub(crate) fn of_start(
     start: &[u8],
 ) -> Result<Request, Fault> {
     // While its body arrives, a request is load of a worker. With other keys, slow uploads must not take their slots.
-    if rules.has_several_keys || rules.needs_body(start) {
+    if rules.has_several_keys || rules.needs_form() || rules.needs_body(start) {
         return Err(Fault::Overloaded);
     }
     let mut request = context.frontend.router.read(rules.endpoint.api, start);

@@ -12,6 +12,7 @@
 
 use std::sync::Arc;
 
+use axum::http::header::CONTENT_TYPE;
 use axum::http::{HeaderMap, HeaderName, HeaderValue};
 use covey::{Api, Work};
 use covey_prompt::{Edit, EngineKind, Object};
@@ -129,6 +130,13 @@ impl Rules {
             || (self.has_several_keys && work != Work::Information && may_be_json(start))
             || (self.removes_transfers && self.key.is_some() && can_transfer)
             || (self.has_prefill_workers && work == Work::Generation && !is_form)
+    }
+
+    /// Returns whether the body is a form that must be searched for a transfer.
+    pub(crate) fn needs_form(&self) -> bool {
+        self.endpoint.is_form
+            && self.removes_transfers
+            && (self.key.is_some() || self.has_prefill_workers)
     }
 
     /// Checks a complete body that is not compressed. `object` has its members, if it is a JSON object.
@@ -271,9 +279,29 @@ fn form_may_transfer(mut form: &[u8]) -> bool {
     false
 }
 
-/// Returns whether JSON has this ASCII text, or an escape that could hide it.
+/// Returns whether a form names a charset such as UTF-7, in which a search of its bytes can miss a name. Starlette
+/// decodes the fields with any codec of Python.
+pub(super) fn has_foreign_charset(headers: &HeaderMap) -> bool {
+    headers.get_all(CONTENT_TYPE).iter().any(|value| {
+        let value = String::from_utf8_lossy(value.as_bytes()).to_ascii_lowercase();
+        let mut charsets = value
+            .split(';')
+            .filter_map(|parameter| parameter.trim().strip_prefix("charset"));
+        charsets.any(|name| {
+            !matches!(
+                name.trim_matches(['=', '"']),
+                "utf-8" | "utf8" | "us-ascii" | "iso-8859-1"
+            )
+        })
+    })
+}
+
+/// Returns whether JSON has this lowercase name, or an escape that could hide it.
 fn may_contain(json: &[u8], text: &[u8]) -> bool {
-    find(json, text).or_else(|| find(json, br"\u00")).is_some()
+    // These are the escapes of `_` and of lowercase letters. Python escapes all that is not ASCII.
+    [text, br"\u005", br"\u006", br"\u007"]
+        .iter()
+        .any(|needle| find(json, needle).is_some())
 }
 
 /// Returns whether Python could read a body with this start as a JSON object, in any of its encodings.

@@ -136,6 +136,14 @@ impl MeshLink {
         sum(worker.own_load(), self.reading().others(worker.no()))
     }
 
+    /// Returns what a stop of the worker would interrupt: the requests of all connected gateways, and the WebSocket
+    /// sessions of this one.
+    #[must_use]
+    pub fn in_flight(&self, worker: &Worker) -> u32 {
+        let sessions = worker.load.websockets.load(Ordering::Relaxed);
+        self.accounted(worker).requests.saturating_add(sessions)
+    }
+
     /// Reports all listed workers again, for a node that started with an empty replica.
     pub fn report_listed(&self) {
         for worker in self.fleet.roster().workers() {

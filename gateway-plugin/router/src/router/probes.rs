@@ -61,7 +61,10 @@ impl Probes<'_> {
         // vLLM reports an idle WebSocket session as a waiting request. It shows neither work nor a lack of slots.
         let websockets = worker.load.websockets.load(Ordering::Relaxed);
         if let Some(requests) = report.requests {
-            let waiting = requests.waiting.saturating_sub(websockets);
+            // Sessions that the engine does not report must not hide the requests of the gateways that wait there.
+            let sent = router.link.accounted(worker).requests;
+            let certain = sent.saturating_sub(requests.running).min(requests.waiting);
+            let waiting = requests.waiting.saturating_sub(websockets).max(certain);
             worker.load.slots.reported(requests.running, waiting);
         }
         self.apply(worker, health.record_sleep(report.is_asleep));

@@ -234,6 +234,11 @@ async fn idle_sessions_are_spread_and_make_no_request_wait() {
         sessions.push(session(&gateway, "/v1/realtime", "").await);
     }
     assert_eq!(gateway.chat(&chat_body("x", false)).await.status(), 200);
+    let in_flight = |worker: &std::sync::Arc<_>| gateway.router().link().in_flight(worker);
+    until("a drain would report the sessions", || {
+        gateway.workers().iter().map(in_flight).sum::<u32>() == 64
+    })
+    .await;
     for worker in ["w0", "w1"] {
         assert!(
             sessions

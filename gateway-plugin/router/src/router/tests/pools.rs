@@ -447,3 +447,20 @@ fn large_bodies_of_all_apis_are_slow_to_read_without_a_tokenizer() {
         assert!(router.is_slow_to_read(api, 600_000));
     }
 }
+
+#[test]
+fn sessions_that_an_engine_does_not_report_do_not_hide_its_queue() {
+    let (router, _) = on_a_clock(serving(&[("a", "m")]));
+    let lease = |_| now(&mut router.dispatch(request(&router, "m", 10))).expect("a slot");
+    let mut leases: Vec<_> = (0..28).map(lease).collect();
+    leases[..20].iter_mut().for_each(Lease::upgraded);
+    let full = Report {
+        requests: Some(Requests {
+            running: 4,
+            waiting: 4,
+        }),
+        ..Report::default()
+    };
+    (0..3).for_each(|_| report(&router, "a", &full));
+    assert!(poll(&mut router.dispatch(request(&router, "m", 10))).is_pending());
+}

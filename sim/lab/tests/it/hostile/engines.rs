@@ -167,3 +167,26 @@ async fn transfer_fields_need_the_operators_permission_also_without_prefill_work
         (body.as_bytes(), Some("evil"))
     );
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_charset_cannot_hide_a_transfer_in_a_form_and_other_escapes_pass() {
+    let worker = idle_worker().await;
+    let gateway = Tenants::start(&[&worker], &[]).await;
+    for (charset, xargs, status) in [
+        ("; CharSet=utf-7", r#"{"kv+AF8-transfer_params":1}"#, 400),
+        ("; charset=utf-8; charset*=''utf-7", "{}", 400),
+        ("", r#"{"kv\u005Ftransfer_params":1}"#, 400),
+        ("; charset=\"UTF-8\"", r#"{"hotwords":"caf\u00e9"}"#, 200),
+    ] {
+        let form = format!(
+            "--x\r\ncontent-disposition: form-data; name=vllm_xargs\r\n\r\n{xargs}\r\n--x--"
+        );
+        let request = gateway.post(A, "/v1/audio/transcriptions", form);
+        let kind = format!("multipart/form-data; boundary=x{charset}");
+        assert_eq!(
+            status_of(request.header("content-type", kind)).await,
+            status,
+            "{xargs}"
+        );
+    }
+}
