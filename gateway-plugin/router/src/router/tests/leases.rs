@@ -88,7 +88,7 @@ proptest! {
             }
         }
         let _in_use = worker(&router, "a");
-        router.configure(config(&names[1..])).expect("valid settings");
+        router.configure(Config { policy: Policy::LeastLoad, ..config(&names[1..]) }).expect("valid settings");
         open.clear();
         let mut sampled = Vec::new();
         router.mesh_host(ReplicaId(1), None).sample_load(&mut sampled);

@@ -123,7 +123,7 @@ async fn a_connection_stays_usable_after_a_rejection_whose_body_was_not_read() {
         (A, CHAT, 1, 200),
     ] {
         let request = axum::http::Request::post(path).header("x-api-key", key);
-        let request = request.body(Full::new(bytes::Bytes::from(vec![b'x'; bytes])));
+        let request = request.body(Full::new(bytes::Bytes::from(" ".repeat(bytes) + "{}")));
         sender.ready().await.expect("it is open");
         let response = sender
             .send_request(request.expect("a request"))

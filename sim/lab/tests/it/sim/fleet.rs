@@ -84,15 +84,22 @@ async fn requests_wait_for_full_engines_without_idle_slots() {
         client.chat(&url, chat).await.unwrap();
     };
     // The gateways learn from reports how many requests the engines run at once. Only then do requests wait in them.
-    fleet.burst(100, send).await;
+    // A burst lasts for several reports.
+    let waited = async || join_all(gateways.iter().map(|it| it.metric(WAITED))).await;
     let mut bursts = 1..=10;
-    for gateway in &gateways {
-        while gateway.metric(WAITED).await == 0.0 {
-            bursts.next().expect("requests wait in every gateway");
-            fleet.burst(200, send).await;
+    let steps = loop {
+        bursts.next().expect("requests wait in every gateway");
+        let before = waited().await;
+        let steps = fleet.burst(600, send).await;
+        if waited()
+            .await
+            .iter()
+            .zip(before)
+            .all(|(now, before)| *now > before)
+        {
+            break steps;
         }
-    }
-    let steps = fleet.burst(600, send).await;
+    };
     eprintln!("{steps:?}");
     assert!(steps.measured.total <= 1.15 * steps.ideal.total);
 }
