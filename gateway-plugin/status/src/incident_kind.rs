@@ -6,6 +6,8 @@
 //!    or else in `gateway/src/admin/own_report.rs`. If it takes the reports of several gateways, create a `Finding`
 //!    with its sentences in the module `findings`, and leave out `reported` here.
 //! 3. Add its alert and the alert's test in `gateway-plugin/ops`, and its entry in `gateway-plugin/docs/runbook.md`.
+//!
+//! The alert is named `Covey<Kind>`, and the runbook has the order of this file. `make test ARGS=ops::` checks both.
 
 use covey_mesh::input::{Problem, short_text};
 use covey_mesh::limits::{SUMMARY_NAMES_MAX, SUMMARY_TEXT_BYTES_MAX};
