@@ -10,9 +10,8 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use opentelemetry::Context;
-use opentelemetry_otlp::SpanExporter;
 use opentelemetry_sdk::error::{OTelSdkError, OTelSdkResult};
-use opentelemetry_sdk::trace::{Span, SpanData, SpanExporter as _, SpanProcessor};
+use opentelemetry_sdk::trace::{Span, SpanData, SpanExporter, SpanProcessor};
 use parking_lot::Mutex;
 use tracing::{info, warn};
 
@@ -51,7 +50,7 @@ pub(super) struct Queue {
 }
 
 impl Queue {
-    pub(super) fn start(exporter: SpanExporter) -> io::Result<Self> {
+    pub(super) fn start(exporter: impl SpanExporter + 'static) -> io::Result<Self> {
         let (spans, queued) = sync_channel(QUEUE_MAX);
         let stopping = Arc::new(AtomicBool::new(false));
         let runtime = tokio::runtime::Builder::new_current_thread()
@@ -105,15 +104,15 @@ impl SpanProcessor for Queue {
     }
 }
 
-struct Sender {
-    exporter: SpanExporter,
+struct Sender<E> {
+    exporter: E,
     queued: Receiver<SpanData>,
     runtime: tokio::runtime::Runtime,
     stopping: Arc<AtomicBool>,
     is_failing: bool,
 }
 
-impl Sender {
+impl<E: SpanExporter> Sender<E> {
     fn run(mut self) {
         loop {
             let is_last = self.stopping.load(Ordering::Acquire);
@@ -160,5 +159,33 @@ impl Sender {
                 }
             }
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use opentelemetry::trace::{Tracer as _, TracerProvider as _};
+    use opentelemetry_sdk::trace::SdkTracerProvider;
+
+    use super::*;
+
+    /// A collector that never answers. A real one would be given up after a timeout, which a slow machine reaches first.
+    #[derive(Debug)]
+    struct Silent;
+
+    impl SpanExporter for Silent {
+        async fn export(&self, _: Vec<SpanData>) -> OTelSdkResult {
+            std::future::pending().await
+        }
+    }
+
+    #[test]
+    fn spans_beyond_the_queue_and_a_batch_are_dropped_without_waiting() {
+        let queue = Queue::start(Silent).expect("a thread");
+        let provider = SdkTracerProvider::builder().with_span_processor(queue);
+        let tracer = provider.build().tracer("test");
+        (0..QUEUE_MAX + BATCH_MAX + 100).for_each(|_| drop(tracer.start("span")));
+        let dropped = span_counts().dropped as usize;
+        assert!((100..=100 + BATCH_MAX).contains(&dropped), "{dropped}");
     }
 }
