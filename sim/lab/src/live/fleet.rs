@@ -218,6 +218,7 @@ impl Fleet {
         // Clients of Envoy do not know the pickers.
         if self.envoys.is_empty() {
             self.targets.stopped[gateway].store(true, Ordering::SeqCst);
+            self.targets.kills[gateway].fetch_add(1, Ordering::SeqCst);
         }
         self.gateways[gateway].child.kill();
     }

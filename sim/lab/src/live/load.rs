@@ -66,6 +66,8 @@ pub(super) struct Targets {
     /// Gateways that a fault has stopped. Clients do not use them, like clients behind a load balancer that checks
     /// readiness.
     pub(super) stopped: Vec<AtomicBool>,
+    /// Counts the kills of each gateway. A slow client can notice one only after the restart.
+    pub(super) kills: Vec<AtomicU32>,
     /// Counts the starts and ends of restarts of an engine. Clients repeat the requests that a restart breaks off.
     pub(super) restart_steps: AtomicU32,
 }
@@ -74,6 +76,7 @@ impl Targets {
     pub(super) fn new(urls: Vec<String>) -> Self {
         let stopped = urls.iter().map(|_| AtomicBool::new(false)).collect();
         Self {
+            kills: urls.iter().map(|_| AtomicU32::new(0)).collect(),
             urls,
             model: MODEL.to_owned(),
             stopped,
@@ -157,6 +160,7 @@ impl Player<'_> {
         let mut retries = 0;
         loop {
             gateway = self.targets.running(gateway);
+            let kills = self.targets.kills[gateway].load(Ordering::SeqCst);
             let (sent, steps) = (
                 Instant::now(),
                 self.targets.restart_steps.load(Ordering::SeqCst),
@@ -167,7 +171,8 @@ impl Player<'_> {
                 .await;
             let overlaps_restart =
                 steps % 2 == 1 || steps != self.targets.restart_steps.load(Ordering::SeqCst);
-            let is_broken = self.targets.is_stopped(gateway) || overlaps_restart;
+            let was_killed = kills != self.targets.kills[gateway].load(Ordering::SeqCst);
+            let is_broken = self.targets.is_stopped(gateway) || was_killed || overlaps_restart;
             match reply {
                 Ok(reply) => {
                     return Ok(Sample {
