@@ -83,16 +83,14 @@ async fn chat(State(proxy): State<Arc<Proxy>>, headers: HeaderMap, body: Bytes) 
             .client
             .post(url)
             .header(header::CONTENT_TYPE, "application/json");
-        match request.body(body.clone()).send().await {
+        let failure = match request.body(body.clone()).send().await {
             Ok(response) => break (lease, response),
-            Err(error) if error.is_connect() => {
-                if dispatch.retry(lease, Failure::Unreachable) {
-                    continue;
-                }
-            }
-            Err(_) => lease.finish(End::Failed),
+            Err(error) if error.is_connect() => Failure::Unreachable,
+            Err(_) => Failure::Broken,
+        };
+        if !dispatch.retry(lease, failure) {
+            return StatusCode::BAD_GATEWAY.into_response();
         }
-        return StatusCode::BAD_GATEWAY.into_response();
     };
     lease.responded(response.status().as_u16());
     let status = response.status();

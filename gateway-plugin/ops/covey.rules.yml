@@ -247,6 +247,17 @@ groups:
           runbook: "gateway-plugin/docs/runbook.md#worker_stalled"
           where: *where
           since: *since
+      - alert: CoveyWorkerUnauthorized
+        expr: covey:incidents:max{kind="worker_unauthorized"}
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.job }}: workers reject the API key of the gateways"
+          description: "Requests go to the other workers. They fail only if none accepts the key."
+          action: "Put the key of the engines into the file `engines.api_key_file`."
+          runbook: "gateway-plugin/docs/runbook.md#worker_unauthorized"
+          where: *where
+          since: *since
       - alert: CoveyWorkerDisputed
         expr: covey:incidents:max{kind="worker_disputed"}
         for: 5m

@@ -54,7 +54,7 @@ impl Gateway {
             keys: Arc::clone(&keys),
             budgets: Arc::clone(&budgets),
             telemetry: Arc::clone(&telemetry),
-            upstream: Upstream::new(first.covey.connect_timeout),
+            upstream: Arc::new(Upstream::new(first.covey.connect_timeout)),
             readers: Readers::default(),
         });
         let reloader = Arc::new(Reloader {

@@ -69,6 +69,8 @@ pub struct Config {
     pub cold_start_timeout: Duration,
     /// Time from the first selection of a worker until the first token must arrive; `None` for no limit.
     pub first_token_timeout: Option<Duration>,
+    /// Whether a request is sent to a second worker if the first one may have started it, and fails before any output.
+    pub retry_started: bool,
     /// Timeout for connecting to a worker.
     pub connect_timeout: Duration,
     /// Time between two health checks of a worker.
@@ -106,6 +108,7 @@ impl Config {
             queue_timeout: Duration::from_secs(600),
             cold_start_timeout: Duration::ZERO,
             first_token_timeout: None,
+            retry_started: true,
             connect_timeout: Duration::from_secs(2),
             health_interval: Self::HEALTH_INTERVAL,
             probe_interval: Duration::from_secs(3),

@@ -106,6 +106,13 @@ incident_kinds! {
         "Check the log of the engine and its GPU, and restart it.",
     ));
 
+    /// Workers answer 401 to the gateway's own key. Fields as for [`Self::WorkerDown`].
+    WorkerUnauthorized = warning(REPORTED_MS).reported(|reports| Text::new(
+        format!("The gateway's API key is rejected by {}", reports.workers()),
+        "Requests go to the other workers. They fail only if none accepts the key.",
+        "Put the key of the engine's `--api-key` into the file `engines.api_key_file`.",
+    ));
+
     /// Gateways use one ID for different workers. Names and count: the IDs.
     WorkerDisputed = warning(REPORTED_MS).reported(|_| Text::new(
         "Gateways use the same ID for different workers",

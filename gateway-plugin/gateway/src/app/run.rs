@@ -231,8 +231,13 @@ impl Running {
             ClientProtocol::Picker { .. } => ("picker", "Envoy"),
             ClientProtocol::Indexer => ("indexer", "routers"),
         };
+        let hint = if config.workers.is_empty() && own.workers.services().next().is_none() {
+            " (name them with --worker URL, or add them with `covey workers add`)"
+        } else {
+            ""
+        };
         format!(
-            "covey {name}: {clients} {scheme}://{}, admin http://{}, {mesh}, policy {}, {} workers, models {models}",
+            "covey {name}: {clients} {scheme}://{}, admin http://{}, {mesh}, policy {}, {} workers{hint}, models {models}",
             self.listen,
             self.admin_listen,
             config.policy,

@@ -59,14 +59,12 @@ impl WorkerList {
             .iter()
             .cloned()
             .partition(|worker| worker.discover.is_some());
-        if settings.workers.is_empty() {
-            let problem = "at least one is needed, for example --worker http://10.0.0.10:8000";
-            return Err(ConfigError::new("workers", problem));
-        }
-        if !settings
-            .workers
-            .iter()
-            .any(|worker| worker.role.generates())
+        // Without any, operators add them later.
+        if !settings.workers.is_empty()
+            && !settings
+                .workers
+                .iter()
+                .any(|worker| worker.role.generates())
         {
             let problem =
                 "no worker generates responses; add one with the role `decode`, or remove `role`";
@@ -185,6 +183,11 @@ impl WorkerList {
         current: &covey::Config,
         found: &Found,
     ) -> Result<Vec<WorkerSpec>, ConfigError> {
+        if self.listed.is_empty() && self.services.is_empty() && !current.workers.is_empty() {
+            // The file can be empty because it is being written.
+            let problem = "a reload cannot remove all of them; drain them, or restart the gateway";
+            return Err(ConfigError::new("workers", problem));
+        }
         let workers = self.with(found)?;
         let is_pending = self.services().any(|service| !found.contains_key(service));
         if is_pending && !workers.iter().any(|worker| worker.role.generates()) {

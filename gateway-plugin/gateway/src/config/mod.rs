@@ -425,6 +425,7 @@ fn library(settings: &Settings, list: &WorkerList) -> Result<covey::Config, Conf
         .collect::<Result<_, _>>()?;
     config.cold_start_timeout = limits.cold_start_timeout;
     config.first_token_timeout = limits.first_token_timeout;
+    config.retry_started = limits.retry_started;
     config.connect_timeout = limits.connect_timeout;
     config.health_interval = limits.health_interval;
     config.probe_interval = limits.probe_interval;

@@ -58,6 +58,8 @@ pub struct ApiKey {
     pub priority: i32,
     /// Whether its requests use no cached blocks of other keys, and others none of its blocks.
     pub is_isolated: bool,
+    /// Whether it can send the commands in `allow_paths`.
+    pub allows_commands: bool,
     /// Whether the gateway has no other key.
     pub is_alone: bool,
 }
@@ -125,6 +127,7 @@ pub(super) fn api_keys(given: &[KeySettings]) -> Result<Vec<ApiKey>, ConfigError
             requests_per_minute: key.requests_per_minute,
             priority: key.priority,
             is_isolated: key.isolate,
+            allows_commands: key.allow_commands,
             is_alone: given.len() == 1,
         });
     }

@@ -279,6 +279,9 @@ pub struct KeySettings {
     /// Whether its requests get their own cache salt.
     #[serde(default)]
     pub isolate: bool,
+    /// Whether it can send the commands in `allow_paths`, which affect all keys.
+    #[serde(default)]
+    pub allow_commands: bool,
 }
 
 /// Certificate of the port for clients.
@@ -341,6 +344,17 @@ pub struct LimitSettings {
     /// Time from the first selection of a worker until the first token must arrive.
     #[serde(deserialize_with = "optional_duration")]
     pub first_token_timeout: Option<Duration>,
+    /// Time after one token of a stream in which the next one must arrive.
+    #[serde(deserialize_with = "optional_duration")]
+    pub inter_token_timeout: Option<Duration>,
+    /// Time after which a stream without output gets its head, and between its keep-alives. Zero turns both off.
+    #[serde(deserialize_with = "duration_or_zero")]
+    pub keep_alive_interval: Duration,
+    /// Time after which a client connection without a request is closed.
+    #[serde(deserialize_with = "duration")]
+    pub idle_timeout: Duration,
+    /// Whether a request is sent to a second worker if the first one may have started it, and fails before any output.
+    pub retry_started: bool,
     /// Time for which a request waits if its model has no healthy worker.
     #[serde(deserialize_with = "duration_or_zero")]
     pub cold_start_timeout: Duration,
@@ -369,6 +383,11 @@ impl Default for LimitSettings {
             send_timeout: Duration::from_secs(60),
             connect_timeout: Duration::from_secs(2),
             first_token_timeout: None,
+            inter_token_timeout: None,
+            keep_alive_interval: Duration::from_secs(15),
+            // Longer than that of common load balancers (60 s), so that they close idle connections, not the gateway.
+            idle_timeout: Duration::from_secs(90),
+            retry_started: true,
             cold_start_timeout: Duration::ZERO,
             drain_delay: Duration::from_secs(5),
             drain_timeout: Duration::from_secs(3_600),

@@ -205,10 +205,9 @@ fn flags_have_precedence_and_the_same_effect() {
         .map(|worker| worker.id.to_string())
         .collect();
     assert_eq!(workers, ["http://h:1", "x"]);
-    contains(
-        &flags(&["--model", "m"]).expect_err("rejected"),
-        &["workers (--worker)", "--worker http://"],
-    );
+    let empty = flags(&["--model", "m"]).expect("workers can be added later");
+    let reload = empty.workers.replacing(&config.covey, &Default::default());
+    assert!(reload.is_err(), "an empty file must not remove all workers");
 }
 
 #[test]

@@ -44,6 +44,8 @@ pub enum Fault {
     Broken,
     /// The worker sent nothing and answered no probe for too long.
     Silent,
+    /// The worker rejected the gateway's own key. Fault: the operator.
+    WorkerUnauthorized,
     /// A decode worker did not receive the KV blocks of a prefill worker, and the request was sent again.
     Transfer,
     /// No worker serves the model that the request names.
@@ -52,6 +54,8 @@ pub enum Fault {
     ContextLengthExceeded,
     /// The first token did not arrive within `limits.first_token_timeout`.
     FirstTokenTimeout,
+    /// A stream had no token for `limits.inter_token_timeout`.
+    InterTokenTimeout,
     /// The path and query are too long for a URI at the worker.
     UriTooLong,
     /// The request body exceeds `limits.body_size`. Fault: the client.
@@ -62,7 +66,9 @@ pub enum Fault {
     ForbiddenField,
     /// The key is isolated, and the engine would ignore its salt. Or a WebSocket would evade the rules of a key.
     NotIsolated,
-    /// The request has waited for `limits.queue_timeout`.
+    /// The key is not permitted to send commands to engines.
+    CommandForbidden,
+    /// The request has waited for `limits.queue_timeout`, or is expected to wait longer.
     QueueTimeout,
     /// The key has not created the stored response that the request names.
     ResponseNotFound,
@@ -87,14 +93,16 @@ impl Fault {
             Self::NoWorker | Self::Resources | Self::Connect | Self::Busy | Self::Transfer => {
                 StatusCode::SERVICE_UNAVAILABLE
             }
-            Self::Broken => StatusCode::BAD_GATEWAY,
-            Self::Silent | Self::FirstTokenTimeout => StatusCode::GATEWAY_TIMEOUT,
+            Self::Broken | Self::WorkerUnauthorized => StatusCode::BAD_GATEWAY,
+            Self::Silent | Self::FirstTokenTimeout | Self::InterTokenTimeout => {
+                StatusCode::GATEWAY_TIMEOUT
+            }
             Self::ModelNotFound | Self::ResponseNotFound => StatusCode::NOT_FOUND,
             Self::ContextLengthExceeded | Self::BodyUnreadable | Self::ForbiddenField => {
                 StatusCode::BAD_REQUEST
             }
             Self::BodyTooLarge => StatusCode::PAYLOAD_TOO_LARGE,
-            Self::NotIsolated => StatusCode::FORBIDDEN,
+            Self::NotIsolated | Self::CommandForbidden => StatusCode::FORBIDDEN,
             Self::UriTooLong => StatusCode::URI_TOO_LONG,
         }
     }
@@ -110,13 +118,18 @@ impl Fault {
             | Self::BodyUnreadable
             | Self::ForbiddenField
             | Self::NotIsolated
+            | Self::CommandForbidden
             | Self::ResponseNotFound
             | Self::SlowClient => "invalid_request_error",
             Self::KeyLimit | Self::Overloaded | Self::QueueTimeout => "rate_limit_error",
             Self::NoWorker | Self::Resources | Self::Connect | Self::Busy | Self::Transfer => {
                 "service_unavailable"
             }
-            Self::Broken | Self::Silent | Self::FirstTokenTimeout => "upstream_error",
+            Self::Broken
+            | Self::Silent
+            | Self::FirstTokenTimeout
+            | Self::InterTokenTimeout
+            | Self::WorkerUnauthorized => "upstream_error",
         }
     }
 
@@ -134,6 +147,10 @@ impl Fault {
             Self::ModelNotFound => "The model does not exist.",
             Self::ContextLengthExceeded => "The prompt exceeds the model's maximum context length.",
             Self::FirstTokenTimeout => "The worker did not generate the first token in time.",
+            Self::InterTokenTimeout => "The worker did not generate the next token in time.",
+            Self::WorkerUnauthorized => {
+                "The worker rejects the gateway's own key. Its operator must check `engines.api_key_file`."
+            }
             Self::UriTooLong => "The path and query of the request are too long.",
             Self::BodyTooLarge => {
                 "The request body is larger than the gateway allows (limits.body_size)."
@@ -147,7 +164,10 @@ impl Fault {
             Self::NotIsolated => {
                 "The gateway cannot keep this request apart from those of other API keys. Use chat completions over HTTP."
             }
-            Self::QueueTimeout => "The request has waited too long for a free worker. Retry later.",
+            Self::QueueTimeout => "The wait for a free worker is too long. Retry later.",
+            Self::CommandForbidden => {
+                "This API key cannot send commands to engines. Operators can permit it with `allow_commands` of the key."
+            }
             Self::ResponseNotFound => "The response does not exist.",
             Self::SlowClient => "The client has not read the response in time.",
             Self::Resources => "The gateway is out of resources. Retry later.",

@@ -5,8 +5,8 @@
 //! workers.
 
 use axum::http::header::{
-    ACCEPT_ENCODING, AUTHORIZATION, CONNECTION, CONTENT_LENGTH, COOKIE, EXPECT, HOST, HeaderMap,
-    HeaderName, HeaderValue, PROXY_AUTHENTICATE, PROXY_AUTHORIZATION, TE, TRAILER,
+    ACCEPT_ENCODING, AUTHORIZATION, CONNECTION, CONTENT_LENGTH, CONTENT_TYPE, COOKIE, EXPECT, HOST,
+    HeaderMap, HeaderName, HeaderValue, PROXY_AUTHENTICATE, PROXY_AUTHORIZATION, TE, TRAILER,
     TRANSFER_ENCODING, UPGRADE,
 };
 
@@ -26,6 +26,8 @@ pub(crate) const REASON: HeaderName = HeaderName::from_static("x-covey-reason");
 pub(crate) const DATA_PARALLEL_RANK: HeaderName = HeaderName::from_static("x-data-parallel-rank");
 /// ID of a request.
 pub(crate) const REQUEST_ID: HeaderName = HeaderName::from_static("x-request-id");
+/// With the value `false`, the SDKs of OpenAI and Anthropic do not retry, whatever the status is.
+pub(crate) const SHOULD_RETRY: HeaderName = HeaderName::from_static("x-should-retry");
 
 /// Priority of a request, as vLLM reads it: lower numbers first.
 pub(crate) const PRIORITY: HeaderName = HeaderName::from_static("x-vllm-priority");
@@ -116,6 +118,14 @@ fn join_cookies(headers: &mut HeaderMap) {
 /// Returns the priority that a client set in a header. It has precedence over the one in the body.
 pub(crate) fn priority(client: &HeaderMap) -> Option<i32> {
     client.get(PRIORITY)?.to_str().ok()?.trim().parse().ok()
+}
+
+/// Returns whether a response consists of server-sent events.
+pub(crate) fn is_event_stream(headers: &HeaderMap) -> bool {
+    const KIND: &[u8] = b"text/event-stream";
+    let start = headers.get(CONTENT_TYPE);
+    let start = start.and_then(|it| it.as_bytes().get(..KIND.len()));
+    start.is_some_and(|start| start.eq_ignore_ascii_case(KIND))
 }
 
 /// Returns the headers for the client.

@@ -1,7 +1,7 @@
 //! IDs of requests: the client's `x-request-id` if it can be shown in headers, URLs and terminals, otherwise a new one.
 //! The response contains the ID in the same header.
 //!
-//! Workers receive the client's header, never a new ID.
+//! Workers receive the client's header, or else the new ID.
 
 use std::fmt;
 use std::sync::Arc;

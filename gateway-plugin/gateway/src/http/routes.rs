@@ -122,6 +122,26 @@ impl Endpoint {
 
 /// Paths with which vLLM and SGLang reset their prefix caches.
 const RESETS: [&str; 2] = ["/reset_prefix_cache", "/flush_cache"];
+/// Their other commands that concern all engines of a model, or a request at any of them.
+const COMMANDS: [&str; 17] = [
+    "/abort_request",
+    "/abort_requests",
+    "/pause",
+    "/resume",
+    "/pause_generation",
+    "/continue_generation",
+    "/sleep",
+    "/wake_up",
+    "/release_memory_occupation",
+    "/resume_memory_occupation",
+    "/reset_mm_cache",
+    "/reset_encoder_cache",
+    "/v1/load_lora_adapter",
+    "/v1/unload_lora_adapter",
+    "/load_lora_adapter",
+    "/unload_lora_adapter",
+    "/update_weights_from_disk",
+];
 /// Path of the list of models.
 const MODELS: &str = "/v1/models";
 const MODEL_PREFIX: &str = "/v1/models/";
@@ -137,8 +157,11 @@ pub(crate) enum Route {
     Forward(Option<Api>),
     /// Answers with the models of all workers.
     Models,
-    /// Sends the request to all workers of a pool, because it resets their caches.
-    Reset,
+    /// Sends the request to all workers of a pool.
+    Command {
+        /// Whether it empties their caches.
+        is_reset: bool,
+    },
     /// Rejects the request.
     Rejected,
 }
@@ -164,7 +187,8 @@ pub(crate) fn of(path: &str, allowed: &[String]) -> Route {
         (_, Some(_)) if path == MODELS || path.starts_with(MODEL_PREFIX) => Route::Models,
         (_, Some(endpoint)) => Route::Forward(endpoint.api),
         (_, None) if !is_allowed() => Route::Rejected,
-        (_, None) if RESETS.contains(&path) => Route::Reset,
+        (_, None) if RESETS.contains(&path) => Route::Command { is_reset: true },
+        (_, None) if COMMANDS.contains(&path) => Route::Command { is_reset: false },
         (_, None) => Route::Forward(None),
     }
 }
@@ -257,7 +281,7 @@ mod tests {
         }
         assert_eq!(
             of("/flush_cache", &["/flush_cache".to_owned()]),
-            Route::Reset
+            Route::Command { is_reset: true }
         );
         for path in ["/v1/models/org/name", "/v1/models/org%2Fname"] {
             assert_eq!(

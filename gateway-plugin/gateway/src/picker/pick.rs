@@ -23,7 +23,7 @@ use crate::proxy::frontend::Frontend;
 use crate::proxy::observer::Observer;
 use crate::proxy::request::{self, Head, Prepared};
 use crate::proxy::rules::{Rules, transfer_headers};
-use crate::proxy::{models, reset};
+use crate::proxy::{commands, models};
 use crate::telemetry::record::RequestRecord;
 use crate::telemetry::spans;
 
@@ -87,7 +87,7 @@ pub(super) async fn pick(
     }
     let span = context.record.spans.route();
     let lease = dispatch.lease().instrument(span.clone()).await;
-    let mut lease = lease.map_err(|rejection| context.reject(&rejection))?;
+    let mut lease = lease.map_err(|rejection| context.reject(&rejection, &dispatch))?;
     spans::record_decision(&span, lease.decision());
     // llm-d's sidecar at the decode worker sends the request to these workers first.
     let before = [
@@ -214,18 +214,14 @@ async fn own_response(
     match route {
         Route::Models if received.method == Method::GET => {
             let id = routes::model_id(&received.path);
-            models::answer(
-                &frontend.router.roster(),
-                id.as_deref(),
-                frontend.lifecycle.started_unix,
-            )
+            models::answer(frontend, id.as_deref())
         }
-        Route::Reset => {
+        Route::Command { is_reset } => {
             let headers = upstream_headers(&frontend.config.load_full(), &received.headers, route);
             Some(
-                reset::broadcast(
-                    &frontend.router,
-                    &frontend.upstream,
+                commands::broadcast(
+                    frontend,
+                    is_reset,
                     received.method.clone(),
                     received.target.clone(),
                     headers,

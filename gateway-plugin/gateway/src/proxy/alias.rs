@@ -19,12 +19,25 @@ struct ModelField<'a> {
 
 /// Replaces an alias in a body by the model that it stands for.
 pub(crate) fn resolve(body: &mut Vec<u8>, aliases: &BTreeMap<String, ModelName>) {
-    if let Some((range, model)) = find(body, aliases) {
+    if !aliases.is_empty()
+        && let Some(range) = covey_prompt::model_in_form(body)
+    {
+        let name = std::str::from_utf8(&body[range.clone()]).ok();
+        if let Some(model) = name.and_then(|name| target(name, aliases)) {
+            body.reserve_exact(model.len().saturating_sub(range.len()));
+            body.splice(range, model.into_bytes());
+        }
+    } else if let Some((range, model)) = find(body, aliases) {
         let model = serde_json::to_vec(&ModelCard::base(model).id()).expect("text serializes");
         // Otherwise, the buffer could double.
         body.reserve_exact(model.len().saturating_sub(range.len()));
         body.splice(range, model);
     }
+}
+
+/// Returns the ID of the model that `name` stands for, if it is an alias.
+pub(super) fn target(name: &str, aliases: &BTreeMap<String, ModelName>) -> Option<String> {
+    Some(ModelCard::base(aliases.get(name)?).id())
 }
 
 fn find<'a>(

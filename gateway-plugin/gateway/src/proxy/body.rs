@@ -1,5 +1,7 @@
 //! [`ClientBody`]: the body of a response to a client.
 
+mod waiting;
+
 use std::io;
 use std::pin::Pin;
 use std::task::{Context, Poll};
@@ -7,6 +9,7 @@ use std::task::{Context, Poll};
 use bytes::Bytes;
 use http_body::{Body, Frame, SizeHint};
 
+pub(crate) use self::waiting::Waiting;
 use super::relay::Relay;
 use super::tunnel::Tunnel;
 use super::worker_body::size;
@@ -20,6 +23,8 @@ pub(crate) enum ClientBody {
     Whole(Option<Bytes>),
     /// The body of a worker's response.
     Relay(Relay),
+    /// Keep-alives, and then one of these.
+    Waiting(Waiting),
     /// No body, but a WebSocket session that follows the response.
     Tunnel(Box<Tunnel>),
 }
@@ -34,7 +39,7 @@ impl ClientBody {
     pub(crate) fn take_tunnel(&mut self) -> Option<Box<Tunnel>> {
         match std::mem::replace(self, Self::Whole(None)) {
             Self::Tunnel(tunnel) => Some(tunnel),
-            body @ (Self::Whole(_) | Self::Relay(_)) => {
+            body @ (Self::Whole(_) | Self::Relay(_) | Self::Waiting(_)) => {
                 *self = body;
                 None
             }
@@ -59,6 +64,7 @@ impl Body for ClientBody {
         match self.get_mut() {
             Self::Whole(text) => Poll::Ready(text.take().map(|text| Ok(Frame::data(text)))),
             Self::Relay(relay) => relay.poll_frame(cx),
+            Self::Waiting(waiting) => waiting.poll_frame(cx),
             Self::Tunnel(_) => Poll::Ready(None),
         }
     }
@@ -67,6 +73,7 @@ impl Body for ClientBody {
         match self {
             Self::Whole(text) => text.is_none(),
             Self::Relay(relay) => relay.is_end_stream(),
+            Self::Waiting(_) => false,
             Self::Tunnel(_) => true,
         }
     }
@@ -75,6 +82,7 @@ impl Body for ClientBody {
         match self {
             Self::Whole(text) => size(text.as_ref()),
             Self::Relay(relay) => relay.size_hint(),
+            Self::Waiting(_) => SizeHint::default(),
             Self::Tunnel(_) => size(None),
         }
     }

@@ -32,9 +32,6 @@ use crate::http::outbox::{Delivery, Kind, Outbox};
 use crate::http::streams::Streams;
 use crate::http::supervisor::supervised;
 
-/// Time in which a client must send the head of its next request. It is longer than the idle time
-/// of common load balancers (60 s), so that they close idle connections, not the gateway.
-const HEAD_TIMEOUT: Duration = Duration::from_secs(90);
 /// Time in which a client without open streams must acknowledge a GOAWAY.
 const GOAWAY_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum size of the head of a request.
@@ -97,7 +94,8 @@ impl ClientConnection {
     ) {
         let this = Arc::clone(self);
         let service = service_fn(move |request| Arc::clone(&this).respond(request));
-        let builder = builder(self.streams.clone());
+        let idle_timeout = self.frontend.config.load().limits.idle_timeout;
+        let builder = builder(self.streams.clone(), idle_timeout);
         let mut connection =
             pin!(builder.serve_connection_with_upgrades(TokioIo::new(stream), service));
         let mut result = tokio::select! {
@@ -105,7 +103,7 @@ impl ClientConnection {
             result = connection.as_mut() => Some(result),
             () = stopped => None,
             () = self.go_away.notified() => None,
-            () = self.streams.idle_for(HEAD_TIMEOUT) => None,
+            () = self.streams.idle_for(idle_timeout) => None,
         };
         if result.is_none() {
             // With HTTP/2, requests that cross the GOAWAY are still served (RFC 9113, 6.8).
@@ -136,11 +134,16 @@ impl ClientConnection {
             // hyper omits the body only with HTTP/1.1.
             *response.body_mut() = ClientBody::Whole(None);
         }
-        let kind = if let ClientBody::Relay(relay) = response.body() {
-            relay.start_sending();
-            Kind::Relayed
-        } else {
-            Kind::Own
+        let kind = match response.body() {
+            ClientBody::Relay(relay) => {
+                relay.start_sending();
+                Kind::Relayed
+            }
+            ClientBody::Waiting(waiting) => {
+                waiting.start_sending();
+                Kind::Relayed
+            }
+            ClientBody::Whole(_) | ClientBody::Tunnel(_) => Kind::Own,
         };
         if let Some(tunnel) = response.body_mut().take_tunnel() {
             *self.tunnel.lock() = Some(tunnel);
@@ -161,16 +164,18 @@ impl ClientConnection {
     }
 }
 
-fn builder(streams: Streams) -> Builder<Streams> {
+fn builder(streams: Streams, idle_timeout: Duration) -> Builder<Streams> {
     let mut builder = Builder::new(streams);
     builder
         .http1()
         .timer(TokioTimer::new())
-        .header_read_timeout(HEAD_TIMEOUT)
+        .header_read_timeout(idle_timeout)
         .max_buf_size(HEAD_BYTES_MAX as usize);
     builder
         .http2()
         .max_concurrent_streams(STREAMS_MAX)
+        // A client can cancel all its streams at once. With the default of 20, that would close the connection.
+        .max_pending_accept_reset_streams(STREAMS_MAX as usize)
         .max_header_list_size(HEAD_BYTES_MAX)
         .initial_stream_window_size(STREAM_WINDOW_BYTES)
         .initial_connection_window_size(CONNECTION_WINDOW_BYTES)

@@ -3,8 +3,10 @@
 use std::sync::Arc;
 
 use axum::http::Response;
-use covey::{Api, Client, Rejection};
+use axum::http::header::RETRY_AFTER;
+use covey::{Api, Client, Dispatch, Rejection};
 use tracing::{debug, warn};
+use xxhash_rust::xxh3::xxh3_64;
 
 use super::frontend::Frontend;
 use super::in_flight::InFlight;
@@ -55,7 +57,11 @@ impl RequestContext {
     }
 
     /// Records that the router has rejected the request, and returns its response.
-    pub(crate) fn reject<B: From<String>>(&self, rejection: &Rejection) -> Response<B> {
+    pub(crate) fn reject<B: From<String>>(
+        &self,
+        rejection: &Rejection,
+        dispatch: &Dispatch,
+    ) -> Response<B> {
         let (fault, request_id) = (Fault::from(rejection), self.record.id.as_str());
         static LINES: LogLimit = LogLimit::new();
         if fault == Fault::NoWorker && LINES.allows() {
@@ -64,6 +70,15 @@ impl RequestContext {
             debug!(request_id, "a request was rejected: {rejection}");
         }
         self.record.rejected(fault);
-        fault::rejected(rejection)
+        let mut response = fault::rejected(rejection);
+        if matches!(rejection, Rejection::QueueFull | Rejection::QueueTimeout)
+            && let Some(wait) = dispatch.expected_wait()
+        {
+            // Up to a half more, so that clients that were rejected together do not return together.
+            let jitter = f64::from(xxh3_64(request_id.as_bytes()) as u16) / f64::from(u16::MAX);
+            let seconds = (wait.as_secs_f64() * (1.0 + jitter / 2.0)).ceil().max(1.0) as u64;
+            response.headers_mut().insert(RETRY_AFTER, seconds.into());
+        }
+        response
     }
 }

@@ -1,11 +1,15 @@
 //! Sends a request to one worker, and passes the response on. Further attempts are made in [`super::forward`].
+//!
+//! The commit point is the first generated output. The head and the events before it are held back, so that another
+//! worker can still take the request.
 
 use std::future::pending;
 
 use axum::http::StatusCode;
 use axum::http::response::Parts;
 use bytes::Bytes;
-use covey::Dispatch;
+use covey::{Dispatch, Failure};
+use http_body::Body as _;
 use http_body_util::BodyExt as _;
 use hyper::upgrade::{OnUpgrade, Upgraded};
 use tokio::time::sleep;
@@ -15,8 +19,7 @@ use super::connection::ResponseBody;
 use super::observer::Observer;
 use super::outgoing::Outgoing;
 use super::prefill::{Cause, Prefilled};
-use super::relay::Relay;
-use super::silence::SilenceTimeout;
+use super::relay::{Relay, SEGMENT_BYTES};
 use super::tunnel::Tunnel;
 use super::upstream::Upstream;
 use super::websocket;
@@ -25,6 +28,13 @@ use crate::http::headers;
 
 /// Size of the events before the first token up to which the head of a stream is held back.
 const HELD_BYTES_MAX: usize = 1 << 20;
+
+/// The result of an attempt.
+pub(super) struct Exchanged {
+    pub(super) result: Result<Response, Fault>,
+    /// Present if another worker could serve the request.
+    pub(super) failure: Option<Failure>,
+}
 
 /// What follows the head of a response.
 enum Rest {
@@ -59,10 +69,10 @@ pub(super) async fn exchange(
     upstream: &Upstream,
     dispatch: &Dispatch,
     outgoing: &Outgoing,
-    prefilled: Option<&mut Prefilled>,
+    mut prefilled: Option<&mut Prefilled>,
     mut observer: Observer,
-) -> Result<Response, Fault> {
-    let mut silence = SilenceTimeout::new(observer.router(), observer.worker());
+) -> Exchanged {
+    let mut silence = observer.silence_timeout();
     let timeout = dispatch.first_token_timeout();
     let timed_out = async {
         match timeout {
@@ -72,18 +82,29 @@ pub(super) async fn exchange(
     };
     let started = tokio::select! {
         biased;
-        started = start(upstream, dispatch, outgoing, prefilled, &mut observer) => started,
+        started = start(upstream, dispatch, outgoing, prefilled.as_deref_mut(), &mut observer) => started,
         () = silence.expired() => Err(Failed::new(Fault::Silent, "it sent nothing and answered no probe")),
         () = timed_out => Err(Failed::new(Fault::FirstTokenTimeout, "it sent no token within limits.first_token_timeout")),
     };
-    let (head, rest) = started.map_err(|Failed(cause, detail, fault)| {
-        if let Some(fault) = outgoing.upload_fault() {
-            // Dropping the observer reports a disconnect. The worker is not at fault.
-            return fault;
+    let (head, rest) = match (started, outgoing.upload_fault()) {
+        (Ok(started), _) => started,
+        // Dropping the observer reports a disconnect. The worker is not at fault.
+        (Err(_), Some(fault)) => {
+            return Exchanged {
+                result: Err(fault),
+                failure: None,
+            };
         }
-        observer.failed(cause, &detail);
-        fault
-    })?;
+        (Err(Failed(cause, detail, fault)), None) => {
+            observer.failed(cause, &detail);
+            let transfer = prefilled.filter(|_| fault == Fault::Transfer);
+            return Exchanged {
+                result: Err(fault),
+                failure: transfer.map(|it| it.failure()).or(observer.failure()),
+            };
+        }
+    };
+    let failure = observer.failure();
     let mut headers = headers::downstream(&head.headers);
     let mut response = Response::new(match rest {
         Rest::Ended(held) => ClientBody::whole(held),
@@ -100,7 +121,10 @@ pub(super) async fn exchange(
     });
     *response.status_mut() = head.status;
     *response.headers_mut() = headers;
-    Ok(response)
+    Exchanged {
+        result: Ok(response),
+        failure,
+    }
 }
 
 /// Sends the request, and waits until its response can no longer be replaced by another one.
@@ -124,24 +148,64 @@ async fn start(
     if head.status == StatusCode::SWITCHING_PROTOCOLS {
         return upgraded(head, outgoing, observer).await;
     }
-    let mut next = match prefilled {
-        Some(prefilled) => first_after_transfer(head.status, &mut body, prefilled).await?,
-        None => Some(Bytes::new()),
+    if outgoing.is_unauthorized(head.status) {
+        observer.unauthorized(head.status);
+        // The client would take 401 for a rejection of its own key. 403 can also be about the request.
+        if head.status == StatusCode::UNAUTHORIZED {
+            return Err(Failed::new(Fault::WorkerUnauthorized, ""));
+        }
+    }
+    let first = match prefilled.as_deref_mut() {
+        Some(prefilled) if !outgoing.is_unauthorized(head.status) => {
+            first_after_transfer(head.status, &mut body, prefilled).await?
+        }
+        Some(_) | None => Some(Bytes::new()),
     };
     observer.head(head.status, &head.headers);
-    // The status of a stream cannot change after its head, so a timeout needs the head to wait for the first token.
-    let is_held = dispatch.first_token_timeout().is_some();
-    let mut held = Vec::new();
+    let rest = tokio::select! {
+        biased;
+        rest = hold(dispatch, &head, first, body, observer) => rest?,
+        () = lost(prefilled) => return Err(Failed::transfer(Fault::Transfer)),
+    };
+    Ok((head, rest))
+}
+
+/// Reads a body up to its first output or error. `next` is a part that was read already; `None` at the end.
+async fn hold(
+    dispatch: &Dispatch,
+    head: &Parts,
+    mut next: Option<Bytes>,
+    mut body: ResponseBody,
+    observer: &mut Observer,
+) -> Result<Rest, Failed> {
+    let request = dispatch.request();
+    let is_events = headers::is_event_stream(&head.headers);
+    // The events of background responses and of tools matter before any output. Only a refusal precedes them.
+    let holds_events =
+        (is_events && request.is_repeatable) || dispatch.first_token_timeout().is_some();
+    let (mut held, mut memory) = (Vec::new(), observer.memory());
     while let Some(data) = &next {
-        observer.data(data, false);
+        let is_last = body.is_end_stream();
+        observer.data(data, is_last);
         held.extend_from_slice(data);
-        if !is_held || !observer.awaits_first_token() || held.len() > HELD_BYTES_MAX {
-            return Ok((head, Rest::Body(held, body)));
+        let is_held = request.api.is_some()
+            && observer.awaits_output()
+            && (holds_events || held.is_empty())
+            && held.len() <= HELD_BYTES_MAX
+            && memory.resize(held.len() / SEGMENT_BYTES * SEGMENT_BYTES);
+        if !is_held {
+            return Ok(Rest::Body(held, body));
         }
         next = read(&mut body).await?;
     }
+    if is_events && !observer.is_whole_stream() {
+        return Err(Failed::new(
+            Fault::Broken,
+            "its stream ended without output",
+        ));
+    }
     observer.end();
-    Ok((head, Rest::Ended(held.into())))
+    Ok(Rest::Ended(held.into()))
 }
 
 /// Takes the connection of a worker that has switched protocols.
@@ -182,10 +246,15 @@ async fn first_after_transfer(
         first = read(body) => first,
         () = prefilled.lost() => return Err(Failed::transfer(Fault::Transfer)),
     };
-    let has_error = first.as_ref().map_or(true, |data| {
-        data.as_ref().is_some_and(|data| prefilled.is_error(data))
+    // An error event stands for its status. A refusal or an error of the client says nothing about the transfer.
+    let has_failed = first.as_ref().map_or(true, |data| {
+        let in_body = data.as_ref().and_then(|data| prefilled.error_status(data));
+        let status = in_body
+            .filter(|_| status.is_success())
+            .unwrap_or(status.as_u16());
+        Failure::Status(status).may_have_started()
     });
-    if status.is_server_error() || has_error {
+    if has_failed {
         match prefilled.cause().await {
             Cause::Transfer => return Err(Failed::transfer(Fault::Transfer)),
             Cause::Unknown => return Err(Failed::transfer(Fault::Broken)),

@@ -6,24 +6,26 @@
 use std::sync::Arc;
 
 use axum::http::request::Parts;
-use axum::http::{HeaderMap, Method, Request, StatusCode, Version};
+use axum::http::{HeaderMap, HeaderValue, Method, Request, StatusCode, Version};
 use bytes::Bytes;
-use covey::{Client, Dispatch, Failure};
+use covey::{Client, Dispatch, Failure, Rejection, Work};
 use covey_router::Decision;
 use hyper::body::Incoming;
+use tokio::time::timeout;
 use tracing::{Instrument as _, debug};
 
-use super::body::Response;
+use super::body::{ClientBody, Response, Waiting};
 use super::context::RequestContext;
-use super::exchange::exchange;
+use super::events::Events;
+use super::exchange::{Exchanged, exchange};
 use super::frontend::Frontend;
 use super::observer::Observer;
 use super::outgoing::Outgoing;
-use super::prefill::Prefilled;
+use super::prefill::{Prefilled, Stopped};
 use super::request::{self, Head};
 use super::rules::Rules;
 use super::worker_body::WorkerBody;
-use super::{cors, models, prefill, reset, websocket};
+use super::{commands, cors, models, prefill, websocket};
 use crate::config::Config;
 use crate::http::connections::Slot;
 use crate::http::fault::{Fault, error, text};
@@ -49,9 +51,10 @@ pub(crate) async fn handle(
         None => match routes::of(request.uri().path(), &config.allowed_paths) {
             Route::Healthz => text(StatusCode::OK, "ok\n".to_owned()),
             Route::Readyz => readyz(&frontend.lifecycle),
-            route @ (Route::Forward(_) | Route::Models | Route::Reset | Route::Rejected) => {
-                forward(frontend, slot, route, request).await
-            }
+            route @ (Route::Forward(_)
+            | Route::Models
+            | Route::Command { .. }
+            | Route::Rejected) => forward(frontend, slot, route, request).await,
         },
     };
     if let Some(origin) = origin {
@@ -128,22 +131,21 @@ async fn forward(
     response
         .headers_mut()
         .insert(headers::REQUEST_ID, headers::value(record.id.as_str()));
-    record.responded(response.status().as_u16());
+    // The result of a stream that waits is not known yet.
+    if !matches!(response.body(), ClientBody::Waiting(_)) {
+        record.responded(response.status().as_u16());
+    }
     response
 }
 
 async fn serve(context: &RequestContext, route: Route, request: Request<Incoming>) -> Response {
     let frontend = &context.frontend;
-    let (config, router) = (frontend.config.load_full(), &frontend.router);
+    let config = frontend.config.load_full();
     let (parts, body) = request.into_parts();
     let model_id = routes::model_id(parts.uri.path()).filter(|_| route == Route::Models);
     if route == Route::Models
         && parts.method == Method::GET
-        && let Some(response) = models::answer(
-            &router.roster(),
-            model_id.as_deref(),
-            frontend.lifecycle.started_unix,
-        )
+        && let Some(response) = models::answer(frontend, model_id.as_deref())
     {
         return response;
     }
@@ -172,22 +174,22 @@ async fn answer(
 ) -> Response {
     let frontend = &context.frontend;
     let router = &frontend.router;
-    if route == Route::Reset {
+    if let Route::Command { is_reset } = route {
+        // A command affects the requests of all keys.
+        if context
+            .in_flight
+            .key()
+            .is_some_and(|key| !key.allows_commands)
+        {
+            return context.record.refuse(Fault::CommandForbidden);
+        }
         let body = match body {
             Upload::Whole(buffer) => buffer.freeze(),
             Upload::Streamed(body) => body.start(),
         };
         let headers = upstream_headers(config, &parts.headers, route);
         let path = path_and_query(&parts);
-        return reset::broadcast(
-            router,
-            &frontend.upstream,
-            parts.method,
-            path,
-            headers,
-            body,
-        )
-        .await;
+        return commands::broadcast(frontend, is_reset, parts.method, path, headers, body).await;
     }
     let (request, outgoing) = match prepare(context, config, route, parts, body).await {
         Ok(prepared) => prepared,
@@ -203,11 +205,21 @@ async fn answer(
         tokens = request.prompt.tokens(),
         "request received"
     );
-    let (mut response, decision) = send(context, router.dispatch(request), &outgoing).await;
-    if let Some(decision) = decision.filter(|_| config.exposes_decisions) {
-        label(&mut response, &decision);
+    let interval = config.limits.keep_alive_interval;
+    // The head of another response cannot be sent early, because an error could not follow it.
+    let can_wait = request.is_stream && request.work == Work::Generation && !interval.is_zero();
+    let Some(api) = request.api.filter(|_| can_wait) else {
+        return send(context.clone(), router.dispatch(request), outgoing).await;
+    };
+    let model = request.model.clone().unwrap_or_default();
+    let mut response = Box::pin(send(context.clone(), router.dispatch(request), outgoing));
+    match timeout(interval, &mut response).await {
+        Ok(response) => response,
+        Err(_) => {
+            let id = context.record.id.clone();
+            Waiting::response(context, Events { api, id }, &model, response)
+        }
     }
-    response
 }
 
 /// Creates the requests for the router and for workers.
@@ -225,6 +237,7 @@ async fn prepare(
         removes_transfers: !config.allows_transfer_fields,
         has_prefill_workers: context.frontend.router.roster().has_transfers(),
     };
+    let has_id = parts.headers.contains_key(headers::REQUEST_ID);
     rules.edit_headers(&mut parts.headers);
     let (upgrade, mut path) = (websocket::upgrade(&mut parts), path_and_query(&parts));
     let head = Head {
@@ -252,8 +265,18 @@ async fn prepare(
             Upload::Streamed(body),
         ),
     };
+    let mut headers = upstream_headers(config, &parts.headers, route);
+    // The rules can have removed the client's ID, which must not return.
+    if !has_id {
+        headers.insert(
+            headers::REQUEST_ID,
+            headers::value(context.record.id.as_str()),
+        );
+    }
     let outgoing = Outgoing {
-        headers: upstream_headers(config, &parts.headers, route),
+        headers,
+        // Commands can need another key than inference.
+        has_own_key: !forwards_key(config) && request.work != Work::Administration,
         method: parts.method,
         path,
         body,
@@ -303,58 +326,59 @@ fn path_and_query(parts: &Parts) -> String {
         .map_or_else(|| path.to_owned(), |query| format!("{path}?{query}"))
 }
 
-/// Returns the headers for a worker. It gets the client's key only if the gateway does not check keys and has none for
-/// the workers.
+/// Returns whether workers get the client's key: only if the gateway does not check keys and has none for them.
+fn forwards_key(config: &Config) -> bool {
+    config.covey.worker_authorization.is_none() && config.keys.is_empty()
+}
+
+/// Returns the headers for a worker.
 pub(crate) fn upstream_headers(config: &Config, client: &HeaderMap, route: Route) -> HeaderMap {
-    let authorization = match &config.covey.worker_authorization {
-        None if config.keys.is_empty() => Authorization::Client,
-        own => Authorization::Gateway(own.as_ref()),
+    let authorization = if forwards_key(config) {
+        Authorization::Client
+    } else {
+        Authorization::Gateway(config.covey.worker_authorization.as_ref())
     };
     headers::upstream(
         client,
         authorization,
-        route.api().is_some() || route == Route::Reset,
+        route.api().is_some() || matches!(route, Route::Command { .. }),
     )
 }
 
 /// Sends the request to a worker, and to others as long as the router allows it. Returns the last response.
-async fn send(
-    context: &RequestContext,
-    mut dispatch: Dispatch,
-    outgoing: &Outgoing,
-) -> (Response, Option<Decision>) {
-    // The response of a worker that has rejected the request. The client gets it if no other worker is left.
+async fn send(context: RequestContext, mut dispatch: Dispatch, outgoing: Outgoing) -> Response {
+    // The client gets the result of the last worker that has had the request, if no other one is left.
     let mut last = None;
-    loop {
-        let Attempted {
-            result,
-            decision,
-            failure,
-        } = match attempt(context, &mut dispatch, outgoing).await {
-            Ok(attempted) => attempted,
-            Err(rejection) => return last.unwrap_or_else(|| (context.reject(&rejection), None)),
-        };
+    let mut response = loop {
+        let (Exchanged { result, failure }, decision) =
+            match attempt(&context, &mut dispatch, &outgoing).await {
+                Ok(attempted) => attempted,
+                Err(rejection) => {
+                    break last.unwrap_or_else(|| context.reject(&rejection, &dispatch));
+                }
+            };
         let is_retried =
             failure.is_some_and(|failure| outgoing.can_repeat() && dispatch.retry_ended(failure));
-        match (result, is_retried) {
-            (Ok(response), false) => return (response, Some(decision)),
-            (Ok(response), true) => last = Some((response, Some(decision))),
-            (Err(_), true) => {}
-            (Err(fault), false) => {
-                return last
-                    .filter(|_| failure.is_some())
-                    .unwrap_or_else(|| (fault.response(), Some(decision)));
+        let has_result = !matches!(
+            failure,
+            Some(Failure::Unreachable | Failure::Transfer { .. })
+        );
+        if has_result || (last.is_none() && !is_retried) {
+            let response = last.insert(result.unwrap_or_else(Fault::response));
+            if context.frontend.config.load().exposes_decisions {
+                label(response, &decision);
             }
         }
+        if let Some(response) = last.take_if(|_| !is_retried) {
+            break response;
+        }
+    };
+    if dispatch.has_broken_twice() {
+        // Each retry of the client could break two more workers.
+        let headers = response.headers_mut();
+        headers.insert(headers::SHOULD_RETRY, HeaderValue::from_static("false"));
     }
-}
-
-/// The result of one attempt.
-struct Attempted {
-    result: Result<Response, Fault>,
-    decision: Decision,
-    /// Present if another worker could serve the request.
-    failure: Option<Failure>,
+    response
 }
 
 /// Sends the request to the next worker.
@@ -362,13 +386,21 @@ async fn attempt(
     context: &RequestContext,
     dispatch: &mut Dispatch,
     outgoing: &Outgoing,
-) -> Result<Attempted, covey::Rejection> {
+) -> Result<(Exchanged, Decision), Rejection> {
+    let ended = |fault| Exchanged {
+        result: Err(fault),
+        failure: None,
+    };
     let span = context.record.spans.route();
     let mut lease = dispatch.lease().instrument(span.clone()).await?;
     let mut decision = Decision::clone(lease.decision());
     spans::record_decision(&span, &decision);
     drop(span);
-    let mut prefilled = prefill::start(context, dispatch, outgoing, &mut lease).await?;
+    let mut prefilled = match prefill::start(context, dispatch, outgoing, &mut lease).await {
+        Ok(prefilled) => prefilled,
+        Err(Stopped::Rejected(rejection)) => return Err(rejection),
+        Err(Stopped::Broken) => return Ok((ended(Fault::Broken), decision)),
+    };
     if let Some(Prefilled {
         decision: prefill, ..
     }) = &prefilled
@@ -384,14 +416,10 @@ async fn attempt(
     {
         // The prefill worker has used up the time. The decode worker is not at fault.
         context.record.rejected(Fault::FirstTokenTimeout);
-        return Ok(Attempted {
-            result: Err(Fault::FirstTokenTimeout),
-            decision,
-            failure: None,
-        });
+        return Ok((ended(Fault::FirstTokenTimeout), decision));
     }
     let observer = Observer::new(context, lease);
-    let result = exchange(
+    let exchanged = exchange(
         &context.frontend.upstream,
         dispatch,
         outgoing,
@@ -399,19 +427,7 @@ async fn attempt(
         observer,
     )
     .await;
-    let failure = match &result {
-        Ok(response) if response.status().is_success() => None,
-        Ok(response) if response.status() == StatusCode::SWITCHING_PROTOCOLS => None,
-        Ok(response) => Some(Failure::Status(response.status().as_u16())),
-        Err(Fault::Connect) => Some(Failure::Unreachable),
-        Err(Fault::Transfer) => prefilled.map(|prefilled| prefilled.failure()),
-        Err(_) => None,
-    };
-    Ok(Attempted {
-        result,
-        decision,
-        failure,
-    })
+    Ok((exchanged, decision))
 }
 
 fn label(response: &mut Response, decision: &Decision) {

@@ -22,7 +22,7 @@ pub(crate) struct Frontend {
     pub(crate) keys: Arc<Keys>,
     pub(crate) budgets: Arc<Budgets>,
     pub(crate) telemetry: Arc<Telemetry>,
-    pub(crate) upstream: Upstream,
+    pub(crate) upstream: Arc<Upstream>,
     pub(crate) readers: Readers,
 }
 

@@ -6,7 +6,7 @@
 //! ```
 //! Requests and responses pass through byte for byte, except for aliases, `rules` and `prefill`.
 //! Nothing waits for the mesh (I11). The gateway itself answers the
-//! list of models (`models`), and sends a reset of the cache to all workers (`reset`).
+//! list of models (`models`), and sends `commands` to all workers. A stream that waits gets `events` from it.
 //!
 //! Workers are reached with HTTP/1.1. A WebSocket handshake (`websocket`) takes the same path, and continues as a
 //! `tunnel`.
@@ -16,9 +16,11 @@
 mod alias;
 pub(crate) mod body;
 mod client_connection;
+pub(crate) mod commands;
 mod connection;
 pub(crate) mod context;
 mod cors;
+mod events;
 mod exchange;
 pub(crate) mod forward;
 pub(crate) mod frontend;
@@ -30,7 +32,6 @@ mod prefill;
 pub(crate) mod readers;
 pub(crate) mod relay;
 pub(crate) mod request;
-pub(crate) mod reset;
 pub(crate) mod rules;
 mod silence;
 pub(crate) mod tunnel;

@@ -1,30 +1,44 @@
-//! `GET /v1/models`: the models and adapters of all workers, in
+//! `GET /v1/models`: the models and adapters of all workers, and their aliases, in
 //! [OpenAI's format](https://platform.openai.com/docs/api-reference/models) with the additional fields of vLLM.
 
 use axum::http::{Response, StatusCode};
-use covey_router::fleet::{Model, Roster};
+use covey_router::fleet::Model;
 use serde_json::{Value, json};
 
+use super::frontend::Frontend;
 use crate::http::fault::json_response;
 
 /// Returns the list, or the card of the model `id`. `None` if the gateway does not know the answer: the request is then
-/// routed like any other. `created` is a time in seconds since 1970.
+/// routed like any other.
 pub(crate) fn answer<B: From<String>>(
-    roster: &Roster,
+    frontend: &Frontend,
     id: Option<&str>,
-    created: u64,
 ) -> Option<Response<B>> {
-    let mut models = roster.models().iter().peekable();
+    let (roster, config) = (frontend.router.roster(), frontend.config.load());
+    let (models, created) = (roster.models(), frontend.lifecycle.started_unix);
+    let is_wanted = |name: &str| id.is_none_or(|id| id == name);
+    // An alias hides a model with the same name.
+    let is_listed = |name: String| is_wanted(&name) && !config.aliases.contains_key(&name);
+    let listed = models.iter().filter(|model| is_listed(model.card().id()));
+    let aliases = config.aliases.iter().filter(|(alias, _)| is_wanted(alias));
+    let aliases = aliases.filter_map(|(alias, name)| {
+        let mut card = card(models.iter().find(|it| it.card().name == *name)?, created);
+        card["id"] = alias.as_str().into();
+        Some(card)
+    });
+    let mut cards = listed
+        .map(|model| card(model, created))
+        .chain(aliases)
+        .peekable();
+    cards.peek()?;
     let body = match id {
-        Some(id) => card(models.find(|model| model.card().id() == id)?, created),
-        None => {
-            models.peek()?;
-            json!({"object": "list", "data": models.map(|model| card(model, created)).collect::<Vec<_>>()})
-        }
+        Some(_) => cards.next()?,
+        None => json!({"object": "list", "data": cards.collect::<Vec<_>>()}),
     };
     Some(json_response(StatusCode::OK, body.to_string()))
 }
 
+/// `created` is a time in seconds since 1970.
 fn card(model: &Model, created: u64) -> Value {
     let card = model.card();
     if let Some(mut entry) = card.entry.as_deref().cloned() {

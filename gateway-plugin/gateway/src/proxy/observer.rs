@@ -10,13 +10,14 @@ use std::time::{Duration, Instant};
 
 use axum::http::StatusCode;
 use axum::http::header::{CONTENT_ENCODING, HeaderMap};
-use covey::{End, Lease, Role};
+use covey::{End, Failure, Lease, Role};
 use covey_prompt::TrailingUsage;
 use covey_router::Router;
 use covey_router::fleet::Worker;
 use tracing::{Span, warn};
 
 use super::context::RequestContext;
+use super::silence::SilenceTimeout;
 use crate::http::budget::Share;
 use crate::http::fault::Fault;
 use crate::telemetry::attempt::{Attempt, AttemptResult, Ending, Tokens};
@@ -31,6 +32,8 @@ pub(crate) struct Observer {
     lease: Option<Lease>,
     attempt: Arc<Attempt>,
     status: Option<u16>,
+    /// Present if the attempt has ended before any output, and another worker could serve the request.
+    failure: Option<Failure>,
     is_compressed: bool,
     last_token: Option<Instant>,
     /// The end of a response of another API.
@@ -46,6 +49,7 @@ impl Observer {
             stage: context.record.spans.first_byte(lease.worker().id()),
             attempt: context.record.sent(lease.decision()),
             status: None,
+            failure: None,
             is_compressed: false,
             last_token: None,
             tail: TrailingUsage::default(),
@@ -68,6 +72,34 @@ impl Observer {
         self.lease
             .as_ref()
             .is_some_and(|lease| !lease.has_first_token())
+    }
+
+    /// Returns whether the response is read, and has had no output so far.
+    pub(super) fn awaits_output(&self) -> bool {
+        let is_read = |lease: &Lease| !lease.output().is_partial();
+        self.awaits_first_token() && self.lease.as_ref().is_some_and(is_read)
+    }
+
+    /// Returns why the attempt has failed, if another worker could still serve the request.
+    pub(super) const fn failure(&self) -> Option<Failure> {
+        self.failure
+    }
+
+    /// Returns the time by which the next token must arrive; `None` without a limit, or if tokens cannot be seen.
+    pub(super) fn token_deadline(&self, timeout: Duration) -> Option<Instant> {
+        let output = self.lease.as_ref()?.output();
+        let is_seen = !output.is_partial() && !output.is_ignored();
+        self.last_token.filter(|_| is_seen)?.checked_add(timeout)
+    }
+
+    pub(super) fn silence_timeout(&self) -> SilenceTimeout {
+        let frontend = &self.context.frontend;
+        SilenceTimeout::new(&frontend.router, &frontend.upstream, &self.worker)
+    }
+
+    pub(super) fn inter_token_timeout(&self) -> Option<Duration> {
+        let config = self.context.frontend.config.load();
+        config.limits.inter_token_timeout
     }
 
     /// Returns an empty share of the memory of the request's client.
@@ -136,6 +168,24 @@ impl Observer {
             self.is_compressed = !lease.output().is_ignored();
             lease.ignore_output();
         }
+    }
+
+    /// Observes the head of a response that rejects the gateway's own key.
+    pub(super) fn unauthorized(&mut self, status: StatusCode) {
+        self.status = Some(status.as_u16());
+        self.failed(
+            Fault::WorkerUnauthorized,
+            &"it rejects the gateway's key (engines.api_key_file)",
+        );
+    }
+
+    /// Observes the end of a stream. Returns `false` if it had no output, no error and no final event: without a
+    /// length, the death of an engine looks like this.
+    pub(super) fn is_whole_stream(&mut self) -> bool {
+        // A last event without its empty line is read only now.
+        self.lease.iter_mut().for_each(|it| it.read(b"", true));
+        self.data(b"", false);
+        !self.awaits_output()
     }
 
     /// Observes a part of the response body. `is_last` states that the body ends with it.
@@ -233,6 +283,7 @@ impl Observer {
         }
         match fault {
             Fault::Connect => lease.unreachable(),
+            Fault::WorkerUnauthorized => lease.unauthorized(self.status.unwrap_or_default()),
             // The worker is not the cause.
             Fault::Resources
             | Fault::Transfer
@@ -242,6 +293,7 @@ impl Observer {
             | Fault::BodyUnreadable
             | Fault::ForbiddenField
             | Fault::NotIsolated
+            | Fault::CommandForbidden
             | Fault::InvalidKey
             | Fault::KeyLimit
             | Fault::Overloaded
@@ -251,9 +303,11 @@ impl Observer {
             | Fault::ResponseNotFound
             | Fault::ContextLengthExceeded
             | Fault::SlowClient => drop(lease),
-            Fault::Busy | Fault::FirstTokenTimeout | Fault::Broken | Fault::Silent => {
-                lease.finish(End::Failed)
-            }
+            Fault::Busy
+            | Fault::FirstTokenTimeout
+            | Fault::InterTokenTimeout
+            | Fault::Broken
+            | Fault::Silent => lease.finish(End::Failed),
         }
     }
 
@@ -269,6 +323,15 @@ impl Observer {
         self.stage = Span::none();
         // A decode worker counts received blocks as cached. The prefill worker reports those that it had.
         let (output, has_prompt) = (lease.output(), lease.decision().role != Role::Decode);
+        self.failure = match (ending, output.error_status()) {
+            _ if lease.has_first_token() => None,
+            (Ending::Refused, _) => self.status.map(Failure::Status),
+            (_, Some(status)) => Some(Failure::Status(status)),
+            (Ending::Failed(Fault::Connect), _) => Some(Failure::Unreachable),
+            (Ending::Failed(Fault::WorkerUnauthorized), _) => Some(Failure::Unauthorized),
+            (Ending::Failed(Fault::Broken | Fault::Silent), _) => Some(Failure::Broken),
+            (Ending::Failed(_) | Ending::Completed | Ending::Aborted | Ending::Unread, _) => None,
+        };
         self.attempt.result.get_or_init(|| AttemptResult {
             ending,
             ended: Instant::now(),

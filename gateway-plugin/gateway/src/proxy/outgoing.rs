@@ -1,6 +1,6 @@
 //! [`Outgoing`]: a client's request in the form in which it can be sent to any worker.
 
-use axum::http::{HeaderMap, Method, Request};
+use axum::http::{HeaderMap, Method, Request, StatusCode};
 use bytes::Bytes;
 use covey::WorkerSpec;
 use hyper::upgrade::OnUpgrade;
@@ -18,6 +18,8 @@ pub(super) struct Outgoing {
     pub(super) path: String,
     pub(super) headers: HeaderMap,
     pub(super) body: Upload,
+    /// Whether a worker that rejects the request's key rejects the gateway, and not its client.
+    pub(super) has_own_key: bool,
     /// The future connection of a client that opens a WebSocket.
     pub(super) upgrade: Option<OnUpgrade>,
 }
@@ -29,6 +31,11 @@ impl Outgoing {
             Upload::Whole(_) => true,
             Upload::Streamed(body) => !body.is_taken(),
         }
+    }
+
+    /// Returns whether a worker has rejected the gateway's own key with this status.
+    pub(super) fn is_unauthorized(&self, status: StatusCode) -> bool {
+        self.has_own_key && is_about_key(status)
     }
 
     /// Returns why the client's body has ended early, if it has.
@@ -63,4 +70,9 @@ impl Outgoing {
         }
         Ok(request)
     }
+}
+
+/// Returns whether workers reject a key with this status.
+pub(super) const fn is_about_key(status: StatusCode) -> bool {
+    matches!(status.as_u16(), 401 | 403)
 }

@@ -14,7 +14,6 @@ use std::future::pending;
 use std::sync::Arc;
 use std::time::Duration;
 
-use axum::http::StatusCode;
 use bytes::Bytes;
 use covey::{Api, Dispatch, Failure, Lease, Rejection, Role, Transfer};
 use covey_prompt::{Object, Output};
@@ -30,8 +29,7 @@ use tracing::warn;
 
 use super::context::RequestContext;
 use super::observer::Observer;
-use super::outgoing::Outgoing;
-use super::silence::SilenceTimeout;
+use super::outgoing::{Outgoing, is_about_key};
 use super::upstream::Upstream;
 use super::worker_body::WorkerBody;
 use crate::http::fault::Fault;
@@ -79,8 +77,8 @@ pub(crate) enum Cause {
 
 enum Failed {
     /// Receives a message if it fails.
-    Possible(oneshot::Receiver<()>),
-    Yes,
+    Possible(oneshot::Receiver<Failure>),
+    Yes(Failure),
     No,
 }
 
@@ -94,13 +92,13 @@ impl Prefilled {
     pub(crate) async fn lost(&mut self) {
         match &mut self.failed {
             Some(Failed::Possible(failed)) => {
-                let is_lost = failed.await.is_ok();
-                self.failed = Some(if is_lost { Failed::Yes } else { Failed::No });
-                if !is_lost {
+                let failure = failed.await.ok();
+                self.failed = Some(failure.map_or(Failed::No, Failed::Yes));
+                if failure.is_none() {
                     pending().await
                 }
             }
-            Some(Failed::Yes) => {}
+            Some(Failed::Yes(_)) => {}
             Some(Failed::No) | None => pending().await,
         }
     }
@@ -110,7 +108,7 @@ impl Prefilled {
         let _ = timeout(CAUSE_MAX, self.lost()).await;
         match &self.failed {
             // Without a transfer, a decode worker of vLLM reports its own errors.
-            None | Some(Failed::Yes) => Cause::Transfer,
+            None | Some(Failed::Yes(_)) => Cause::Transfer,
             Some(Failed::No) => Cause::Decode,
             Some(Failed::Possible(_)) => Cause::Unknown,
         }
@@ -120,34 +118,46 @@ impl Prefilled {
     pub(super) const fn failure(&self) -> Failure {
         Failure::Transfer {
             is_prefill_at_fault: !matches!(self.failed, Some(Failed::Possible(_))),
+            may_have_started: !matches!(self.failed, Some(Failed::Yes(failure)) if !failure.may_have_started()),
         }
     }
 
-    /// Returns whether the first part of a response reports an error.
-    pub(crate) fn is_error(&self, first: &[u8]) -> bool {
+    /// Returns the status of an error in the first part of a response.
+    pub(crate) fn error_status(&self, first: &[u8]) -> Option<u16> {
         let mut output = Output::of(self.api);
         output.read(first, false);
-        output.has_error()
+        output.error_status()
+    }
+}
+
+/// Reason why a request does not continue to its decode worker.
+pub(super) enum Stopped {
+    /// The decode worker cannot compute the prompt itself, and no prefill worker can.
+    Rejected(Rejection),
+    /// A prefill worker has failed after it may have started, and the request is not repeated.
+    Broken,
+}
+
+impl From<Rejection> for Stopped {
+    fn from(rejection: Rejection) -> Self {
+        Self::Rejected(rejection)
     }
 }
 
 /// Sends the request to a prefill worker, if the router plans one for the worker of `decode`.
-///
-/// # Errors
-/// [`Rejection`] if the decode worker cannot compute the prompt itself, and no prefill worker can.
 pub(super) async fn start(
     context: &RequestContext,
     dispatch: &mut Dispatch,
     outgoing: &Outgoing,
     decode: &mut Lease,
-) -> Result<Option<Prefilled>, Rejection> {
+) -> Result<Option<Prefilled>, Stopped> {
     let (Role::Decode, Some(api)) = (decode.decision().role, dispatch.request().api) else {
         return Ok(None);
     };
     let Upload::Whole(bytes) = &outgoing.body else {
         // A prompt that is not in memory cannot be sent to two workers.
         return if dispatch.requires_prefill(decode) {
-            Err(Rejection::NoWorker(Default::default()))
+            Err(Rejection::NoWorker(Default::default()).into())
         } else {
             Ok(None)
         };
@@ -169,7 +179,9 @@ pub(super) async fn start(
             let Some(for_prefill) = edit.await else {
                 return Ok(None);
             };
-            Ok(ask_vllm(context, dispatch, original, for_prefill, decode).await)
+            ask_vllm(context, dispatch, original, for_prefill, decode)
+                .await
+                .transpose()
         }
         Transfer::Sglang => match dispatch.prefill(decode)? {
             Some(lease) => {
@@ -263,7 +275,7 @@ async fn ask_vllm(
     }: Original<'_>,
     body: Vec<Bytes>,
     decode: &mut Lease,
-) -> Option<Prefilled> {
+) -> Option<Result<Prefilled, Stopped>> {
     loop {
         let lease = dispatch.prefill(decode).ok()??;
         let (decision, spec) = (Arc::clone(lease.decision()), lease.worker().spec());
@@ -271,6 +283,7 @@ async fn ask_vllm(
         let sending = send(
             &context.frontend.upstream,
             request,
+            outgoing.has_own_key,
             Observer::new(context, lease),
             || true,
         );
@@ -294,33 +307,34 @@ async fn ask_vllm(
                     return None;
                 };
                 let fields = format!("\"kv_transfer_params\":{}", params.get());
-                return Some(Prefilled {
+                return Some(Ok(Prefilled {
                     decision,
                     body: with_fields(open, &fields),
                     api,
                     failed: None,
-                });
+                }));
             }
-            Err(Some(status)) if is_invalid_request(status) => return None,
-            Err(_) => dispatch.prefill_failed(),
+            Err(failure) if is_invalid_request(failure) => return None,
+            Err(failure) if dispatch.prefill_failed(failure) => {}
+            Err(_) => return Some(Err(Stopped::Broken)),
         }
     }
 }
 
 /// Returns whether the decode worker rejects the request for the same reason.
-fn is_invalid_request(status: StatusCode) -> bool {
-    status.is_client_error() && status != StatusCode::TOO_MANY_REQUESTS
+const fn is_invalid_request(failure: Failure) -> bool {
+    matches!(failure, Failure::Status(status @ 400..500) if status != 429)
 }
 
-/// Sends a request to a prefill worker and returns its response. If it has no success, the error contains its status.
-/// Failures are recorded if `matters` returns `true`.
+/// Sends a request to a prefill worker and returns its response. Failures are recorded if `matters` returns `true`.
 async fn send(
     upstream: &Upstream,
     request: axum::http::Request<WorkerBody>,
+    has_own_key: bool,
     mut observer: Observer,
     matters: impl Fn() -> bool,
-) -> Result<Bytes, Option<StatusCode>> {
-    let mut silence = SilenceTimeout::new(observer.router(), observer.worker());
+) -> Result<Bytes, Failure> {
+    let mut silence = observer.silence_timeout();
     let exchange = async {
         let response = upstream.send(request).await;
         let (head, body) = response
@@ -338,22 +352,20 @@ async fn send(
         () = silence.expired() => Err((Fault::Silent, "it sent nothing and answered no probe".to_owned())),
     };
     match result {
-        Ok((head, _)) if !head.status.is_success() && !matters() => Err(Some(head.status)),
-        Err(_) if !matters() => Err(None),
+        Ok((head, _)) if !head.status.is_success() && !matters() => {}
+        Err(_) if !matters() => {}
+        Ok((head, _)) if has_own_key && is_about_key(head.status) => {
+            observer.unauthorized(head.status)
+        }
         Ok((head, body)) => {
             observer.head(head.status, &head.headers);
             observer.data(&body, true);
-            if head.status.is_success() {
-                Ok(body)
-            } else {
-                Err(Some(head.status))
-            }
+            return observer.failure().map_or(Ok(body), Err);
         }
-        Err((fault, detail)) => {
-            observer.failed(fault, &detail);
-            Err(None)
-        }
+        Err((fault, detail)) => observer.failed(fault, &detail),
     }
+    // Without a failure of the worker, the gateway could not send the request, or no longer needs its result.
+    Err(observer.failure().unwrap_or(Failure::Unreachable))
 }
 
 /// Sends the client's request to a prefill worker of SGLang. It runs until its end, also if the response of the decode
@@ -381,21 +393,21 @@ fn ask_sglang(
     let fields = fields.to_string().trim_matches(['{', '}']).to_owned();
     let (body, frontend) = (with_fields(open, &fields), Arc::clone(&context.frontend));
     let request = outgoing.request(&spec, Some(body.clone())).ok()?;
-    let observer = Observer::new(context, lease);
+    let (observer, has_own_key) = (Observer::new(context, lease), outgoing.has_own_key);
     let (sender, failed) = oneshot::channel();
     tokio::spawn(async move {
-        let result = send(&frontend.upstream, request, observer, || {
+        let result = send(&frontend.upstream, request, has_own_key, observer, || {
             !sender.is_closed()
         })
         .await;
-        let Err(status) = result else { return };
+        let Err(failure) = result else { return };
         let mut sender = sender;
-        if status.is_some_and(is_invalid_request) {
+        if is_invalid_request(failure) {
             // Usually, the decode worker rejects the request, too. If not, it waits for blocks in vain.
             let _ = timeout(REJECTION_MAX, sender.closed()).await;
         }
         // Fails if the request has ended.
-        let _ = sender.send(());
+        let _ = sender.send(failure);
     });
     Some(Prefilled {
         decision,

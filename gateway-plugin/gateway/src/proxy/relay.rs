@@ -16,7 +16,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use http_body::{Body as _, Frame, SizeHint};
 use parking_lot::Mutex;
-use tokio::time::{Instant, Sleep, sleep_until};
+use tokio::time::{Instant, Sleep, sleep, sleep_until};
 
 use super::connection::ResponseBody;
 use super::observer::Observer;
@@ -26,7 +26,7 @@ use crate::http::fault::Fault;
 use crate::http::supervisor::{self, Supervised};
 
 /// Unit in which a response is buffered and its memory is counted. The first one is part of the cost of a request.
-const SEGMENT_BYTES: usize = 16 << 10;
+pub(super) const SEGMENT_BYTES: usize = 16 << 10;
 /// Bytes that are read ahead before other tasks get the thread.
 const TURN_BYTES_MAX: usize = 64 << 10;
 /// Time for which a stream can stay behind its worker without memory for the difference.
@@ -39,6 +39,8 @@ struct State {
     incoming: ResponseBody,
     observer: Observer,
     silence: SilenceTimeout,
+    /// `limits.inter_token_timeout`, and its timer.
+    token_timeout: Option<(Duration, Pin<Box<Sleep>>)>,
     source: Source,
     /// The part that was read and observed, and that the client has not taken yet.
     ahead: VecDeque<Vec<u8>>,
@@ -81,6 +83,7 @@ impl Relay {
         };
         let state = Arc::new(Mutex::new(State {
             memory: observer.memory(),
+            token_timeout: (observer.inter_token_timeout()).map(|it| (it, Box::pin(sleep(it)))),
             incoming,
             observer,
             silence,
@@ -189,11 +192,8 @@ impl State {
             }
             Poll::Pending => {
                 self.lagging_since = None;
-                ready!(self.silence.poll_expired(cx));
-                (
-                    Fault::Silent,
-                    "it sent nothing and answered no probe".to_owned(),
-                )
+                let (fault, detail) = ready!(self.poll_timeouts(cx));
+                (fault, detail.to_owned())
             }
         };
         self.observer.failed(fault, &detail);
@@ -202,6 +202,21 @@ impl State {
             has_paused: false,
         };
         Poll::Ready(None)
+    }
+
+    /// Completes if the worker has been silent for too long.
+    fn poll_timeouts(&mut self, cx: &mut Context<'_>) -> Poll<(Fault, &'static str)> {
+        if let Some((timeout, timer)) = &mut self.token_timeout
+            && let Some(deadline) = self.observer.token_deadline(*timeout)
+        {
+            timer.as_mut().reset(deadline.into());
+            if timer.as_mut().poll(cx).is_ready() {
+                let detail = "it sent no token within limits.inter_token_timeout";
+                return Poll::Ready((Fault::InterTokenTimeout, detail));
+            }
+        }
+        ready!(self.silence.poll_expired(cx));
+        Poll::Ready((Fault::Silent, "it sent nothing and answered no probe"))
     }
 
     /// Buffers all data that the worker has sent, as far as there is memory.

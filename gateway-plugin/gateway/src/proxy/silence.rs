@@ -5,9 +5,13 @@ use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
+use axum::http::Request;
 use covey_router::Router;
 use covey_router::fleet::Worker;
-use tokio::time::{Instant, Sleep, sleep};
+use tokio::time::{Instant, Sleep, sleep, timeout};
+
+use super::upstream::Upstream;
+use super::worker_body::WorkerBody;
 
 /// Time after which a worker that sends nothing and answers no probe counts as dead.
 pub(crate) const SILENCE_MAX: Duration = Duration::from_secs(30);
@@ -15,18 +19,24 @@ pub(crate) const SILENCE_MAX: Duration = Duration::from_secs(30);
 const CHECK_PAUSE: Duration = Duration::from_secs(5);
 
 /// Timeout of a request at a dead worker. A live worker can be silent for minutes, because engines withhold long tool
-/// calls and need time for prefill. The timeout therefore expires only if the worker does not answer probes either.
+/// calls and need time for prefill. The timeout therefore expires only if the worker gives no sign of life at all.
 pub(crate) struct SilenceTimeout {
     router: Arc<Router>,
+    upstream: Arc<Upstream>,
     worker: Arc<Worker>,
     since: Instant,
     next_check: Pin<Box<Sleep>>,
 }
 
 impl SilenceTimeout {
-    pub(crate) fn new(router: &Arc<Router>, worker: &Arc<Worker>) -> Self {
+    pub(crate) fn new(
+        router: &Arc<Router>,
+        upstream: &Arc<Upstream>,
+        worker: &Arc<Worker>,
+    ) -> Self {
         Self {
             router: Arc::clone(router),
+            upstream: Arc::clone(upstream),
             worker: Arc::clone(worker),
             since: Instant::now(),
             next_check: Box::pin(sleep(CHECK_PAUSE)),
@@ -36,16 +46,31 @@ impl SilenceTimeout {
     pub(super) fn poll_expired(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         loop {
             ready!(self.next_check.as_mut().poll(cx));
-            if self
-                .router
-                .last_seen(&self.worker)
-                .min(self.since.elapsed())
-                >= SILENCE_MAX
-            {
+            let silence = (self.router.last_seen(&self.worker)).min(self.since.elapsed());
+            if silence >= SILENCE_MAX {
                 return Poll::Ready(());
+            } else if silence >= SILENCE_MAX - 2 * CHECK_PAUSE {
+                self.ask();
             }
             self.next_check.as_mut().reset(Instant::now() + CHECK_PAUSE);
         }
+    }
+
+    /// Looks for a sign of life. A worker that leaves still finishes its requests, although it is no longer probed, or
+    /// fails its health checks.
+    fn ask(&self) {
+        let (router, upstream) = (Arc::clone(&self.router), Arc::clone(&self.upstream));
+        let (worker, mut request) = (
+            Arc::clone(&self.worker),
+            Request::new(WorkerBody::whole([])),
+        );
+        tokio::spawn(async move {
+            *request.uri_mut() = worker.spec().uri("/health").ok()?;
+            let result = timeout(CHECK_PAUSE, upstream.send(request)).await.ok()?;
+            // A server that shuts down closes its port first. If it had died, its host would have reset the request.
+            let is_alive = result.err().is_none_or(|error| error.is_refused);
+            is_alive.then(|| router.probes().record_seen(&worker))
+        });
     }
 
     /// Completes when the worker counts as dead.
@@ -59,26 +84,29 @@ mod tests {
     use covey::{Config, WorkerSpec};
     use covey_router::Clock;
     use covey_router::fleet::Check;
-    use tokio::time::timeout;
 
     use super::*;
 
-    fn router() -> (Arc<Router>, Arc<Worker>) {
-        let (spec, start) = (
-            WorkerSpec::parse("w=http://h:1").expect("a spec"),
-            Instant::now(),
-        );
+    /// Returns a router whose worker accepts connections as long as the listener exists, and never responds.
+    fn router() -> (Arc<Router>, Arc<Worker>, std::net::TcpListener) {
+        let listener = std::net::TcpListener::bind("127.0.0.1:0").expect("a port");
+        let url = format!("http://{}", listener.local_addr().expect("an address"));
+        let (spec, start) = (WorkerSpec::parse(&url).expect("a spec"), Instant::now());
         let clock = Clock::new(move || start.elapsed().as_micros() as u64);
         let router = Router::new(Config::new(vec![spec.clone()]), 1, clock).expect("a router");
         let worker = router.worker(&spec.id).expect("a worker");
-        (router, worker)
+        (router, worker, listener)
+    }
+
+    fn upstream() -> Arc<Upstream> {
+        Arc::new(Upstream::new(Duration::from_secs(2)))
     }
 
     /// A long tool call, or the prefill of a long prompt.
     #[tokio::test(start_paused = true)]
     async fn a_silent_response_is_not_cut_off_while_its_worker_is_alive() {
-        let (router, worker) = router();
-        let mut silence = SilenceTimeout::new(&router, &worker);
+        let (router, worker, _listener) = router();
+        let mut silence = SilenceTimeout::new(&router, &upstream(), &worker);
         for _ in 0..3_600 {
             assert!(
                 timeout(Duration::from_secs(1), silence.expired())
@@ -99,10 +127,12 @@ mod tests {
     /// The last health check may be older than the request.
     #[tokio::test(start_paused = true)]
     async fn the_timeout_starts_with_the_request() {
-        let (router, worker) = router();
+        let (router, worker, _listener) = router();
         sleep(Duration::from_secs(100)).await;
         let start = Instant::now();
-        SilenceTimeout::new(&router, &worker).expired().await;
+        SilenceTimeout::new(&router, &upstream(), &worker)
+            .expired()
+            .await;
         assert!(start.elapsed() >= SILENCE_MAX);
     }
 }

@@ -2,6 +2,7 @@
 
 use std::error::Error;
 use std::future::poll_fn;
+use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -25,6 +26,8 @@ pub(crate) struct SendError {
     /// request.
     pub(crate) fault: Fault,
     pub(crate) detail: String,
+    /// Whether the host has answered that nothing listens on the port.
+    pub(crate) is_refused: bool,
 }
 
 /// Connections to all workers.
@@ -97,6 +100,7 @@ impl Upstream {
                     return Err(SendError {
                         fault,
                         detail: causes(&error.into_error()),
+                        is_refused: false,
                     });
                 }
             }
@@ -113,6 +117,9 @@ impl Upstream {
             SendError {
                 fault,
                 detail: causes(error),
+                is_refused: chain(error)
+                    .filter_map(|cause| cause.downcast_ref::<io::Error>())
+                    .any(|cause| cause.kind() == io::ErrorKind::ConnectionRefused),
             }
         };
         let mut connector = self.connector.clone();

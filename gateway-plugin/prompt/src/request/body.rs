@@ -14,6 +14,21 @@ use super::json::Json;
 /// Maximum number of sequences that one request counts as.
 const SEQUENCES_MAX: u32 = 1024;
 
+/// Starts of the types of tools that the client runs, in the APIs of
+/// [OpenAI](https://platform.openai.com/docs/api-reference/responses/create) and of
+/// [Anthropic](https://docs.anthropic.com/en/docs/agents-and-tools/tool-use/overview), which appends a date.
+const CLIENT_TOOLS: [&str; 9] = [
+    "function",
+    "custom",
+    "namespace",
+    "local_shell",
+    "apply_patch",
+    "computer",
+    "bash_",
+    "text_editor_",
+    "memory_",
+];
+
 /// Defines a struct whose fields are the members of a JSON object with the same names.
 macro_rules! fields {
     ($(#[$doc:meta])* struct $name:ident { $($field:ident),* $(,)? }) => {
@@ -39,6 +54,8 @@ fields! {
     /// The values of a body's members. They can come in any order, so all are located before the prompt is hashed.
     struct Body {
         model, stream, user, metadata, priority, prompt_cache_key, previous_response_id, store,
+        // Effects outside the response.
+        background, mcp_servers,
         // The prompt.
         messages, input, prompt, text, input_ids, token_ids,
         // The parts before a conversation.
@@ -88,6 +105,21 @@ impl<'a> Body<'a> {
     pub(super) fn previous_response(&self, api: Api) -> Option<Cow<'a, str>> {
         let id = self.previous_response_id.string();
         id.filter(|_| api == Api::Responses)
+    }
+
+    /// Returns whether the request has no effect besides its response. A tool of an unknown type may have one.
+    pub(super) fn is_repeatable(&self, api: Api) -> bool {
+        // The other APIs have only functions.
+        if !matches!(api, Api::Responses | Api::Messages) {
+            return true;
+        }
+        let is_run_by_client = |(_, [kind]): (_, [Json<'_>; 1])| {
+            let is_known = |kind: Cow<'_, str>| CLIENT_TOOLS.iter().any(|it| kind.starts_with(it));
+            kind.string().is_none_or(is_known)
+        };
+        self.background.flag() != Some(true)
+            && self.mcp_servers.is_empty()
+            && self.tools.records(["type"]).all(is_run_by_client)
     }
 
     /// Returns the ID of the user.

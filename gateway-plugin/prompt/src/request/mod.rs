@@ -40,7 +40,7 @@ use self::json::Document;
 pub use self::key::RequestKey;
 pub use self::kind::RequestKind;
 pub use self::length::PromptLength;
-pub use self::model_name::model_name;
+pub use self::model_name::{model_in_form, model_name};
 pub use self::object::{Edit, Object};
 pub use self::prompt::Prompt;
 pub use self::prompt::PromptFormat;
@@ -83,6 +83,9 @@ pub struct Request {
     pub subset: Option<Subset>,
     /// Number of sequences that the engine generates: `n` times the prompts of a batch. At least 1.
     pub sequences: u32,
+    /// Whether it can be sent again after a worker may have started it. It cannot if it runs in the background, or has
+    /// tools that the server runs.
+    pub is_repeatable: bool,
     /// Whether the engine may store its response.
     #[doc(hidden)]
     pub is_stored: bool,
@@ -117,6 +120,7 @@ impl Request {
             client: Client::ANONYMOUS,
             stored_response: None,
             work: Work::Generation,
+            is_repeatable: true,
             is_stored: true,
             subset: None,
             sequences: 1,
@@ -190,6 +194,7 @@ impl Request {
         Self {
             is_stream: body.stream.flag() == Some(true),
             session: body.prompt_cache_key.string().map(hash),
+            is_repeatable: body.is_repeatable(api),
             is_stored: body.store.flag() != Some(false),
             user: body.user(api).map(hash),
             priority: body.priority.number().unwrap_or_default() as i32,

@@ -2,6 +2,8 @@
 //!
 //! The body can be incomplete or invalid after the name.
 
+use std::ops::Range;
+
 use memchr::memmem;
 
 use super::json::Document;
@@ -12,12 +14,16 @@ const LINE_BYTES_MAX: usize = 1024;
 /// Returns the field `model`; `None` if it is missing, empty or not a text.
 #[must_use]
 pub fn model_name(body: &[u8]) -> Option<String> {
-    let name = if body.trim_ascii_start().starts_with(b"--") {
-        in_form(body)
+    let name = if is_form(body) {
+        model_in_form(body).and_then(|range| String::from_utf8(body[range].to_vec()).ok())
     } else {
         in_json(body)
     };
     name.filter(|name| !name.is_empty())
+}
+
+fn is_form(body: &[u8]) -> bool {
+    body.trim_ascii_start().starts_with(b"--")
 }
 
 fn in_json(body: &[u8]) -> Option<String> {
@@ -26,10 +32,12 @@ fn in_json(body: &[u8]) -> Option<String> {
     model.string().map(Into::into)
 }
 
-/// Reads `multipart/form-data` ([RFC 7578](https://www.rfc-editor.org/rfc/rfc7578#section-4)). Its first line is the
-/// delimiter, so the request's header is not needed.
-fn in_form(body: &[u8]) -> Option<String> {
-    let body = body.trim_ascii_start();
+/// Returns the position of the field `model` if the body is `multipart/form-data`
+/// ([RFC 7578](https://www.rfc-editor.org/rfc/rfc7578#section-4)). Its first line is the delimiter, so the request's
+/// header is not needed.
+#[must_use]
+pub fn model_in_form(whole: &[u8]) -> Option<Range<usize>> {
+    let body = Some(whole.trim_ascii_start()).filter(|body| is_form(body))?;
     let line_bytes = memmem::find(body, b"\r\n").filter(|bytes| *bytes <= LINE_BYTES_MAX)?;
     let delimiter = [b"\r\n", &body[..line_bytes]].concat();
     let mut start = 0;
@@ -42,8 +50,9 @@ fn in_form(body: &[u8]) -> Option<String> {
             .split(|byte| matches!(byte, b';' | b'\r'))
             .any(|parameter| matches!(parameter.trim_ascii(), b"name=\"model\"" | b"name=model"))
         {
-            let name = &part[head_bytes + 4..];
-            return String::from_utf8(name[..name.len().min(LINE_BYTES_MAX)].to_vec()).ok();
+            let name_bytes = part.len() - (head_bytes + 4);
+            let at = whole.len() - body.len() + end - name_bytes;
+            return Some(at..at + name_bytes.min(LINE_BYTES_MAX));
         }
     }
     None

@@ -4,6 +4,7 @@
 //! on coverage is in [`crate::Lease`].
 
 mod chunks;
+mod error;
 mod generation;
 mod items;
 mod sse;
@@ -62,7 +63,7 @@ pub struct Output {
     has_id: bool,
     has_begun: bool,
     is_done: bool,
-    has_error: bool,
+    error_status: Option<u16>,
     is_partial: bool,
 }
 
@@ -156,7 +157,9 @@ impl Output {
             data => {
                 let part = self.part(data);
                 self.has_begun |= part.has_begun;
-                self.has_error |= part.has_error;
+                if part.has_error {
+                    self.error_status.get_or_insert_with(|| error::status(data));
+                }
                 self.output_events += u64::from(part.has_output);
                 self.output_tokens = part.output_tokens.or(self.output_tokens);
                 if let Some(prompt_tokens) = part.prompt_tokens {
@@ -242,7 +245,13 @@ impl Output {
     /// Returns whether the worker reported an error in the response.
     #[must_use]
     pub const fn has_error(&self) -> bool {
-        self.has_error
+        self.error_status.is_some()
+    }
+
+    /// Returns the HTTP status that the first such error stands for, from 400 to 599.
+    #[must_use]
+    pub const fn error_status(&self) -> Option<u16> {
+        self.error_status
     }
 
     /// Returns whether the body is not read.

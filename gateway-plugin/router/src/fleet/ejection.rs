@@ -5,10 +5,11 @@
 //! [outlier detection](https://www.envoyproxy.io/docs/envoy/latest/intro/arch_overview/upstream/outlier). The limit for
 //! a pool is in [`Fleet::eject`](super::Fleet::eject).
 //!
-//! A gateway cannot see whether a request has caused its own failure. So the failures of one client eject the worker
-//! only for that client (I14).
+//! A request can cause its own failure. So the failures of one client eject the worker only for that client (I14).
+//! The second attempt tells more: if it succeeds, the failure counts for all clients. If it breaks, too, further failures
+//! of the same request do not count.
 
-use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 
 use crate::random::mix;
 
@@ -30,6 +31,10 @@ pub(crate) struct Ejection {
     failures: AtomicU32,
     /// The scope of these failures.
     failing: AtomicU64,
+    /// Hash of the last request that has also broken another worker; 0 if there is none.
+    suspect_request: AtomicU64,
+    /// Whether the worker has rejected the gateway's own key since the last success.
+    pub(crate) rejects_key: AtomicBool,
     /// The scope of the last ejection.
     scope: AtomicU64,
     /// Ejections in a row.
@@ -43,6 +48,8 @@ impl Ejection {
     pub(crate) fn succeeded(&self, now_us: u64) {
         if self.failures.load(Ordering::Relaxed) > 0 {
             self.failures.store(0, Ordering::Relaxed);
+            self.suspect_request.store(0, Ordering::Relaxed);
+            self.rejects_key.store(false, Ordering::Relaxed);
         }
         let until_us = self.until_us.load(Ordering::Relaxed);
         if until_us > 0 && now_us >= until_us + RAMP_US {
@@ -59,6 +66,25 @@ impl Ejection {
         let until_us = self.until_us(scope);
         let is_on_trial = until_us > 0 && (until_us..until_us + RAMP_US).contains(&now_us);
         ((before >= FAILURES - 1 || is_on_trial) && now_us >= until_us).then_some(scope)
+    }
+
+    /// Records that the request with this hash has broken this worker and another one.
+    pub(crate) fn blame_request(&self, request: u64) {
+        self.suspect_request.store(request, Ordering::Relaxed);
+    }
+
+    /// Returns whether this request was the last one that did.
+    pub(crate) fn is_blamed(&self, request: u64) -> bool {
+        self.suspect_request.load(Ordering::Relaxed) == request
+    }
+
+    /// Records that another worker has served a request that has failed here. Returns whether this one should be
+    /// ejected for all clients.
+    pub(crate) fn confirm(&self) -> bool {
+        self.suspect_request.store(0, Ordering::Relaxed);
+        self.failing.store(ALL_CLIENTS, Ordering::Relaxed);
+        // After an ejection for all clients, `failed` decides about the next one. Late results must not prolong it.
+        self.failures.load(Ordering::Relaxed) >= FAILURES && self.until_us(ALL_CLIENTS) == 0
     }
 
     /// Ejects the worker. Returns the duration in microseconds.
@@ -106,6 +132,7 @@ impl Ejection {
     pub(crate) fn reset(&self) {
         self.clear();
         self.failures.store(0, Ordering::Relaxed);
+        self.rejects_key.store(false, Ordering::Relaxed);
     }
 
     /// Returns whether the worker can get a request. `random` is a random number for this request and worker.

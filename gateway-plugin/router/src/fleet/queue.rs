@@ -13,6 +13,12 @@ use parking_lot::Mutex;
 
 use crate::shares::{Limit, Shares};
 
+/// Bounds of the number of admissions over which their interval is averaged.
+const INTERVALS_MIN: u64 = 4;
+const INTERVALS_MAX: u64 = 256;
+/// Time without a queue after which that average is out of date, in microseconds.
+const INTERVALS_AGE_US_MAX: u64 = 60_000_000;
+
 /// The queue of one pool.
 #[derive(Debug, Default)]
 pub(crate) struct Queue {
@@ -32,6 +38,35 @@ struct Order {
     shares: Shares,
     /// Counts arrivals and admissions.
     clock: u64,
+    intervals: Intervals,
+}
+
+/// The times between admissions while requests waited. They include all that slows this queue down, also the requests
+/// of other gateways.
+#[derive(Debug, Default)]
+struct Intervals {
+    mean_us: f64,
+    count: u64,
+    last_admission_us: u64,
+    /// Whether requests have waited ever since.
+    is_open: bool,
+}
+
+impl Intervals {
+    fn is_outdated(&self, now_us: u64) -> bool {
+        !self.is_open && now_us > self.last_admission_us + INTERVALS_AGE_US_MAX
+    }
+
+    fn record_admission(&mut self, now_us: u64) {
+        if self.is_outdated(now_us) {
+            self.count = 0;
+        } else if self.is_open {
+            self.count = (self.count + 1).min(INTERVALS_MAX);
+            let interval_us = now_us.saturating_sub(self.last_admission_us) as f64;
+            self.mean_us += (interval_us - self.mean_us) / self.count as f64;
+        }
+        (self.last_admission_us, self.is_open) = (now_us, true);
+    }
 }
 
 #[derive(Debug)]
@@ -91,10 +126,39 @@ impl Queue {
     }
 
     /// Admits the first request.
-    pub(crate) fn admit_first(&self) {
-        if let Some(waker) = self.change(Order::remove_first) {
+    pub(crate) fn admit_first(&self, now_us: u64) {
+        let admit = |order: &mut Order| {
+            let waker = order.remove_first()?;
+            order.intervals.record_admission(now_us);
+            Some(waker)
+        };
+        if let Some(waker) = self.change(admit) {
             waker.wake();
         }
+    }
+
+    /// Returns the mean time between two admissions; `None` if there were too few. `in_flight` are this gateway's
+    /// requests at the workers. They can end in waves, so the mean must cover all of them.
+    pub(crate) fn admission_interval_us(&self, in_flight: u64, now_us: u64) -> Option<u64> {
+        let intervals = &self.order.lock().intervals;
+        let is_known = intervals.count >= in_flight.clamp(INTERVALS_MIN, INTERVALS_MAX);
+        (is_known && !intervals.is_outdated(now_us)).then_some(intervals.mean_us as u64)
+    }
+
+    /// Returns the number of waiting requests that would certainly be admitted before a new one. A client is not charged
+    /// with the whole line of another one, because they take turns (I14).
+    pub(crate) fn ahead(&self, client: Client, priority: i32) -> usize {
+        let (order, priority) = (self.order.lock(), priority.max(client.priority_min));
+        let own = order.lines.get(&client.id);
+        let own = own.map_or(0, |line| line.up_to(priority));
+        let ahead = |line: &Line| {
+            if line.priority_min == client.priority_min {
+                line.requests.len().min(own)
+            } else {
+                priority.checked_sub(1).map_or(0, |more| line.up_to(more))
+            }
+        };
+        order.lines.values().map(ahead).sum()
     }
 
     /// Removes and wakes the requests whose deadline is not after `now_us`.
@@ -117,8 +181,20 @@ impl Queue {
     fn change<T>(&self, change: impl FnOnce(&mut Order) -> T) -> T {
         let mut order = self.order.lock();
         let result = change(&mut order);
+        order.intervals.is_open &= !order.waiting.is_empty();
         self.len.store(order.waiting.len(), Ordering::Relaxed);
         result
+    }
+}
+
+impl Line {
+    /// Returns the number of its requests that have this priority, or a more urgent one.
+    fn up_to(&self, priority: i32) -> usize {
+        match self.requests.last() {
+            // Most lines have one priority, and can be long.
+            Some((last, _)) if *last <= priority => self.requests.len(),
+            Some(_) | None => self.requests.range(..=(priority, u64::MAX)).count(),
+        }
     }
 }
 
@@ -219,7 +295,7 @@ mod tests {
             |&(client, priority): &_| queue.join(client, priority, 1, places(99)).expect("room");
         let mut waiting: Vec<_> = requests.iter().map(join).enumerate().collect();
         let next = || {
-            queue.admit_first();
+            queue.admit_first(0);
             let at = waiting.iter().position(|(_, place)| has_left(place))?;
             Some(waiting.remove(at).0)
         };
@@ -253,11 +329,31 @@ mod tests {
     }
 
     #[test]
+    fn the_expected_wait_follows_the_admissions_and_the_turns() {
+        let queue = Arc::new(Queue::default());
+        let join = |_| queue.join(A, -1, u64::MAX, places(99)).expect("room");
+        let waiting: Vec<_> = (0..25).map(join).collect();
+        for nth in 1..=5 {
+            assert_eq!(queue.admission_interval_us(2, nth * 100), None);
+            queue.admit_first(nth * 100);
+        }
+        assert_eq!(queue.admission_interval_us(2, 500), Some(100));
+        assert_eq!(queue.admission_interval_us(8, 500), None);
+        let ahead = [(A, -1), (A, -2), (B, 0), (LOW, 0)].map(|it| queue.ahead(it.0, it.1));
+        assert_eq!(ahead, [20, 0, 0, 20]);
+        drop(waiting);
+        assert_eq!(
+            queue.admission_interval_us(2, 501 + INTERVALS_AGE_US_MAX),
+            None
+        );
+    }
+
+    #[test]
     fn an_admitted_request_is_noticed_until_it_gives_up_its_place() {
         let queue = Arc::new(Queue::default());
         let [first, _second] = [A, B].map(|client| queue.join(client, 0, 1, places(99)));
         assert!(!queue.is_admitting());
-        queue.admit_first();
+        queue.admit_first(0);
         assert!(queue.is_admitting());
         drop(first);
         assert!(!queue.is_admitting());

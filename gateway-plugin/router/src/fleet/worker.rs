@@ -169,6 +169,12 @@ impl Worker {
         &self.health
     }
 
+    /// Returns whether it has rejected the gateway's own key since its last success.
+    #[must_use]
+    pub fn rejects_key(&self) -> bool {
+        self.ejection.rejects_key.load(Ordering::Relaxed)
+    }
+
     /// Returns the load that this gateway has at the worker.
     #[must_use]
     pub fn own_load(&self) -> Load {

@@ -5,8 +5,9 @@
 //! the others.
 
 use std::sync::Arc;
+use std::time::Duration;
 
-use covey_prompt::Client;
+use covey_prompt::{Client, Request};
 
 use super::mesh_link::MeshLink;
 use crate::config::Config;
@@ -24,8 +25,23 @@ pub(super) fn must_wait(pool: &Pool, roster: &Roster, link: &MeshLink, now_us: u
 /// as load, so that the decision about the next one includes it.
 pub(super) fn admit(pool: &Pool, roster: &Roster, link: &MeshLink, now_us: u64) {
     if !is_full(pool, roster, link, now_us) {
-        pool.state.queue.admit_first();
+        pool.state.queue.admit_first(now_us);
     }
+}
+
+/// Returns how long a request would wait if it joined the queue now; `None` if that is not known yet.
+pub(super) fn expected_wait(
+    pool: &Pool,
+    roster: &Roster,
+    request: &Request,
+    now_us: u64,
+) -> Option<Duration> {
+    let workers = roster.of(pool.workers());
+    let in_flight = workers.map(|it| u64::from(it.own_load().requests)).sum();
+    let queue = &pool.state.queue;
+    let interval_us = queue.admission_interval_us(in_flight, now_us)?;
+    let ahead = queue.ahead(request.client, request.priority) as u64;
+    Some(Duration::from_micros(interval_us.saturating_mul(ahead)))
 }
 
 /// Returns the number of requests that can wait for one pool.

@@ -130,9 +130,11 @@ impl<'a> Candidates<'a> {
                 return Ok(self);
             }
             // A healthy worker that has failed this request shows that the health checks work.
-            let has_healthy = self
-                .checks()
-                .any(|check| check == Err(Ineligible::Excluded));
+            // It is no alternative for a request that only one worker can answer.
+            let has_healthy = self.needs.only.is_none()
+                && self
+                    .checks()
+                    .any(|check| check == Err(Ineligible::Excluded));
             self.needs.ignores_health = may_ignore_health && !has_healthy;
             if self.needs.ignores_health && self.any() {
                 return Ok(self);

@@ -21,7 +21,7 @@ use super::selection::select;
 use super::waitlist::{Demand, Timer};
 use super::{Router, admission};
 use crate::clock::micros;
-use crate::fleet::{Model, ModelCard, Place, Pool, Roster, Worker};
+use crate::fleet::{Model, ModelCard, Place, Pool, Roster, Worker, WorkerNo};
 use crate::worker_spec::Role;
 
 /// Time for which a request waits for the placement of its stored response. Another gateway may have received the
@@ -111,7 +111,7 @@ impl Dispatch {
                 None => {}
             }
             // Its place in the queue is kept until the request counts as load.
-            let ended = self.waiting.take();
+            let mut ended = self.waiting.take();
             if let Some(waiting) = &ended {
                 self.waited = self.router.clock.since(self.arrived_us);
                 if let Waiting::Queue(place) = waiting
@@ -120,7 +120,7 @@ impl Dispatch {
                     return Poll::Ready(Err(Rejection::QueueTimeout));
                 }
             }
-            self.waiting = self.next_wait()?;
+            self.waiting = self.next_wait(&mut ended)?;
             if self.waiting.is_none() {
                 let lease = self.select();
                 drop(ended);
@@ -131,7 +131,15 @@ impl Dispatch {
         }
     }
 
-    /// Ends an attempt that has failed. Returns whether the request should be sent again, with another [`Self::lease`].
+    /// Returns how long the request would wait if it joined the queue of its pool now; `None` if that is not known yet.
+    #[must_use]
+    pub fn expected_wait(&self) -> Option<Duration> {
+        let (pool, now_us) = (self.pool.as_ref()?, self.router.clock.now_us());
+        admission::expected_wait(pool, &self.router.fleet.peek(), &self.request, now_us)
+    }
+
+    /// Ends an attempt that has failed before the client has received any of its output. Returns whether the request
+    /// should be sent again, with another [`Self::lease`].
     pub fn retry(&mut self, mut lease: Lease, failure: Failure) -> bool {
         match failure {
             Failure::Unreachable => lease.unreachable(),
@@ -139,6 +147,8 @@ impl Dispatch {
                 lease.responded(status);
                 lease.finish(End::Failed);
             }
+            Failure::Unauthorized => lease.unauthorized(401),
+            Failure::Broken => lease.finish(End::Failed),
             // It must not count against the decode worker.
             Failure::Transfer { .. } => drop(lease),
         }
@@ -148,11 +158,14 @@ impl Dispatch {
     /// Does the same for a driver that ends the lease itself, because it still reads the response.
     #[doc(hidden)]
     pub fn retry_ended(&mut self, failure: Failure) -> bool {
-        let Some(worker) = self
-            .current
-            .clone()
-            .filter(|_| self.retries.has_attempts_left())
-        else {
+        let may_repeat = self.may_repeat(failure) && self.retries.has_attempts_left();
+        if let Some(tip) = self.request.prompt.key.chain().last()
+            && self.has_broken_twice()
+        {
+            let broken = self.retries.suspects().iter().chain(&self.current);
+            broken.for_each(|worker| worker.ejection.blame_request(tip.0));
+        }
+        let Some(worker) = self.current.clone().filter(|_| may_repeat) else {
             return false;
         };
         let roster = self.router.fleet.roster();
@@ -161,22 +174,42 @@ impl Dispatch {
         };
         match failure {
             Failure::Unreachable => self.retries.exclude_engine(&worker, &roster),
-            Failure::Status(status) => {
-                return self.retries.after_status(
-                    status,
-                    &self.request,
-                    &worker,
-                    model,
-                    self.router.clock.now_us(),
-                );
-            }
             Failure::Transfer {
                 is_prefill_at_fault,
+                ..
             } => {
                 self.exclude_transfer(&worker, is_prefill_at_fault, &roster, model);
             }
+            _ if failure.may_have_started() => {
+                self.retries.suspect(&worker);
+                // The ranks of an engine die and shut down together.
+                self.retries.exclude_engine(&worker, &roster);
+            }
+            Failure::Status(_) | Failure::Unauthorized | Failure::Broken => {
+                if failure == Failure::Unauthorized {
+                    self.retries.suspect(&worker);
+                }
+                let (request, now_us) = (&self.request, self.router.clock.now_us());
+                return (self.retries).after_refusal(failure, request, &worker, model, now_us);
+            }
         }
         true
+    }
+
+    /// Returns whether two workers have failed after they may have started the request. It is the likely cause, so its
+    /// client should not send it again.
+    #[must_use]
+    pub const fn has_broken_twice(&self) -> bool {
+        self.retries.has_broken_twice()
+    }
+
+    /// Counts a failure. Returns `false` if the attempt may have started, and must not be repeated.
+    fn may_repeat(&mut self, failure: Failure) -> bool {
+        let now_us = self.router.clock.now_us();
+        !failure.may_have_started()
+            || (self.retries.after_start(&self.request)
+                && self.router.config.load().retry_started
+                && (self.pool.as_ref()).is_some_and(|pool| pool.state.retries.withdraw(now_us)))
     }
 
     /// Returns the time that is left until the first token must have arrived; `None` without such a limit.
@@ -232,9 +265,11 @@ impl Dispatch {
         Ok(Some(lease))
     }
 
-    /// Records that the worker from [`Self::prefill`] has failed before the decode worker got the request.
-    pub fn prefill_failed(&mut self) {
+    /// Records that the worker from [`Self::prefill`] has failed before the decode worker got the request. Returns
+    /// whether the request can continue, with another prefill worker or without one.
+    pub fn prefill_failed(&mut self, failure: Failure) -> bool {
         self.prefill.exclude_current();
+        self.may_repeat(failure)
     }
 
     /// Returns whether the request's model has workers that encode media.
@@ -318,10 +353,21 @@ impl Dispatch {
             waited: self.waited,
             ..self.retries.next()
         };
-        let only = self.holder.as_ref().map(|holder| holder.no());
-        let at_holder = only.and_then(|_| self.select_for(&Attempt { only, ..attempt }).ok());
-        // Without the worker that has the response, another one reports that it does not exist.
-        let lease = at_holder.map_or_else(|| self.select_for(&attempt), Ok)?;
+        let only = self.available_holder();
+        let selected = self.select_for(&Attempt { only, ..attempt });
+        let mut lease = selected.map_err(|rejection| match rejection {
+            // The holder is starting. Clients do not retry after 404.
+            Rejection::UnknownModel { .. } if only.is_some() => {
+                Rejection::NoWorker(Default::default())
+            }
+            rejection @ (Rejection::UnknownModel { .. }
+            | Rejection::TooLong { .. }
+            | Rejection::QueueFull
+            | Rejection::QueueTimeout
+            | Rejection::UnknownResponse
+            | Rejection::NoWorker(_)) => rejection,
+        })?;
+        lease.follows(self.retries.suspects());
         self.retries.count_attempt();
         self.current = Some(Arc::clone(lease.worker()));
         self.first_attempt_us
@@ -329,8 +375,18 @@ impl Dispatch {
         Ok(lease)
     }
 
-    /// Returns what the request has to wait for before a worker is selected.
-    fn next_wait(&mut self) -> Result<Option<Waiting>, Rejection> {
+    /// Returns the worker that has the stored response, if it can answer now or later. Otherwise, any worker reports
+    /// that the response does not exist, which is final.
+    fn available_holder(&self) -> Option<WorkerNo> {
+        let (holder, roster) = (self.holder.as_ref()?, self.router.fleet.peek());
+        let model = roster.models().find(self.model_name().as_deref());
+        let may_serve = holder.description().base().is_none()
+            || model.is_some_and(|model| model.workers().contains(&holder.no()));
+        (may_serve && roster.is_listed(holder.no())).then_some(holder.no())
+    }
+
+    /// Returns what the request has to wait for before a worker is selected. `ended` is its previous wait.
+    fn next_wait(&mut self, ended: &mut Option<Waiting>) -> Result<Option<Waiting>, Rejection> {
         let (router, now_us) = (Arc::clone(&self.router), self.router.clock.now_us());
         // Before the roster is loaded, so that it contains what the workers have reported.
         let is_current = router.fleet.is_current();
@@ -351,10 +407,13 @@ impl Dispatch {
         if is_searching || awaits_descriptions || awaits_cold_start {
             let pause_us =
                 (now_us.saturating_sub(self.arrived_us) / 8).clamp(PAUSE_US_MIN, PAUSE_US_MAX);
-            let timer = router
-                .waitlist
-                .timer(client, now_us + pause_us, places)
-                .ok_or(Rejection::QueueFull)?;
+            let until_us = now_us + pause_us;
+            let timer = match ended.take() {
+                // It keeps its place, also in a full list.
+                Some(Waiting::Timer(timer)) => Some(timer.restarted(until_us)),
+                Some(Waiting::Queue(_)) | None => router.waitlist.timer(client, until_us, places),
+            };
+            let timer = timer.ok_or(Rejection::QueueFull)?;
             return Ok(Some(Waiting::Timer(timer)));
         }
         let Some(pool) = model
@@ -371,6 +430,9 @@ impl Dispatch {
             return Ok(None);
         }
         self.demand = None;
+        if self.expected_wait() > Some(config.queue_timeout) {
+            return Err(Rejection::QueueTimeout);
+        }
         let deadline_us = now_us.saturating_add(micros(config.queue_timeout));
         let place = pool
             .state

@@ -16,6 +16,7 @@ use super::computed_prompt::ComputedPrompt;
 use super::decision::Decision;
 use super::feedback::Feedback;
 use super::pending::{AFTER_ABORT_US, AFTER_PLACEMENT_US, PendingId, Table};
+use super::retry::Failure;
 use super::self_checks::SelfCheck;
 use crate::fleet::{ALL_CLIENTS, Pool, Worker, sum};
 use crate::worker_spec::{Role, WorkerSpec};
@@ -61,6 +62,9 @@ pub struct Lease {
     has_read: bool,
     first_token_us: Option<u64>,
     is_websocket: bool,
+    is_unauthorized: bool,
+    /// Workers that have failed the request before. They were at fault if this one serves it.
+    suspects: Vec<Arc<Worker>>,
     /// How the request ends when the lease is dropped.
     end: End,
 }
@@ -115,6 +119,8 @@ impl Lease {
             has_read: false,
             first_token_us: None,
             is_websocket: false,
+            is_unauthorized: false,
+            suspects: Vec::new(),
             end: End::Aborted,
         }
     }
@@ -289,6 +295,21 @@ impl Lease {
         self.router.probes().record_unreachable(&self.worker);
     }
 
+    /// Records that the worker has rejected the gateway's own key with this status.
+    #[doc(hidden)]
+    pub fn unauthorized(mut self, status: u16) {
+        self.responded(status);
+        self.is_unauthorized = true;
+        // A proxy in front of the engine can also answer 403 because of the request's content.
+        let rejects_key = &self.worker.ejection.rejects_key;
+        rejects_key.fetch_or(status == 401, Ordering::Relaxed);
+    }
+
+    /// Records the workers that have failed the request before.
+    pub(super) fn follows(&mut self, suspects: &[Arc<Worker>]) {
+        self.suspects.extend_from_slice(suspects);
+    }
+
     /// Removes the prompt from the worker's queued tokens, because it is computed, or another worker computes it.
     pub(super) fn unqueue(&mut self) {
         self.worker
@@ -323,6 +344,12 @@ impl Lease {
         }
         let (tokens, now_us) = (self.queued_tokens, self.router.clock.now_us());
         self.first_token_us = Some(now_us);
+        for worker in std::mem::take(&mut self.suspects) {
+            if worker.ejection.confirm() {
+                let why = "fails requests that other workers serve";
+                (self.router.probes()).eject(&worker, &self.pool, ALL_CLIENTS, why);
+            }
+        }
         if self.sequences > 0 {
             self.worker
                 .load
@@ -381,17 +408,26 @@ impl Lease {
 
     /// Counts the request for or against its worker. This waits for the end, because a stream can fail after its head.
     fn record_result(&self, end: End, now_us: u64) {
-        let is_failure = match (self.status, end) {
-            (Some(status), _) if self.is_rejected() => status >= 500,
-            (_, End::Aborted) => return,
-            (_, End::Completed | End::Failed) => end == End::Failed,
+        let status = self.status.filter(|_| self.is_rejected());
+        let failure = match (status.or(self.output.error_status()), end) {
+            _ if self.is_unauthorized => Some(Failure::Unauthorized),
+            (Some(status), _) => (status >= 500).then_some(Failure::Status(status)),
+            (None, End::Aborted) => return,
+            (None, End::Completed) => None,
+            (None, End::Failed) => Some(Failure::Broken),
         };
+        // Clients send a request again that breaks every worker. That says nothing new about this one.
+        let is_suspect = failure.is_some_and(Failure::may_have_started) && !self.has_first_token();
+        let tip = self.request.prompt.key.chain().last();
+        if is_suspect && tip.is_some_and(|tip| self.worker.ejection.is_blamed(tip.0)) {
+            return;
+        }
         let client = if self.request.client.is_alone {
             ALL_CLIENTS
         } else {
             self.request.client.id
         };
-        if !is_failure {
+        if failure.is_none() {
             self.worker.ejection.succeeded(now_us);
         } else if let Some(scope) = self.worker.ejection.failed(client, now_us) {
             let why = "failed several requests in a row";

@@ -45,6 +45,11 @@ impl Probes<'_> {
         );
     }
 
+    /// Records that the process of the worker is alive, even if it takes no new requests.
+    pub fn record_seen(self, worker: &Worker) {
+        worker.health().record_seen(self.0.clock.now_us());
+    }
+
     /// Records what the worker says that it serves. A description without models means that it reports none. The pools
     /// change at the next [`Router::tick`].
     pub fn record_description(self, worker: &Worker, description: Description) {

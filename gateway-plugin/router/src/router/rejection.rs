@@ -28,8 +28,9 @@ pub enum Rejection {
     /// Too many requests wait. The client can try again later.
     #[error("Too many requests wait for this model. Retry later.")]
     QueueFull,
-    /// The request has waited for the whole `queue_timeout`. The client can try again later.
-    #[error("The request has waited too long for a free worker. Retry later.")]
+    /// The request has waited for the whole `queue_timeout`, or is expected to wait longer. The client can try again
+    /// later.
+    #[error("The wait for a free worker is too long. Retry later.")]
     QueueTimeout,
     /// The request names a stored response that its client has not created. Fault: the client.
     #[error("The response does not exist.")]

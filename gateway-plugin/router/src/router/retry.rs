@@ -1,9 +1,15 @@
 //! [`Retries`]: decides whether a request that a worker did not serve goes to another one, and to which.
 //!
-//! A request is repeated only if no engine can have generated output for it. Responses that end an attempt use the
-//! budget of the pool, so that an overloaded pool does not get more requests than its clients send.
+//! One rule covers all failures before the first output, because the client has received nothing until then:
+//! - An error of the client passes through.
+//! - A worker that has refused the request has not started it, so the request goes to another one.
+//! - An attempt that may have started is repeated once. If that one breaks, too, the request is the likely cause.
+//!
+//! Retries use the budget of the pool, so that an overloaded pool does not get more requests than its clients send.
 
-use covey_prompt::Request;
+use std::sync::Arc;
+
+use covey_prompt::{Request, Work};
 
 use super::candidates::Attempt;
 use crate::fleet::{Model, Roster, Worker, WorkerNo};
@@ -13,18 +19,40 @@ const ATTEMPTS_MAX: u32 = 8;
 /// Workers that a request is sent to after the first one has rejected it.
 const REJECTIONS_MAX: u32 = 2;
 
-/// Reason why an attempt has ended without a result for the client.
+/// Reason why an attempt has ended before its first output.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Failure {
     /// No connection could be established, so nothing was sent.
     Unreachable,
-    /// The worker responded with this status.
+    /// The worker responded with this status, or with an error event that stands for it.
     Status(u16),
+    /// The worker rejected the gateway's own key.
+    Unauthorized,
+    /// The connection broke after the request was sent, or the worker is dead.
+    Broken,
     /// A decode worker did not receive the KV blocks of its prefill worker.
     Transfer {
         /// Whether it is certain that the decode worker is not the cause.
         is_prefill_at_fault: bool,
+        /// `false` if the prefill worker has refused the request, or was unreachable.
+        may_have_started: bool,
     },
+}
+
+impl Failure {
+    /// Returns whether an engine may have worked on the request, and so may have failed because of it.
+    #[must_use]
+    pub const fn may_have_started(self) -> bool {
+        match self {
+            // With 501, the engine lacks a feature. 529 is Anthropic's status for overload.
+            Self::Status(status) => status >= 500 && !matches!(status, 501 | 503 | 529),
+            Self::Unreachable | Self::Unauthorized => false,
+            Self::Broken => true,
+            Self::Transfer {
+                may_have_started, ..
+            } => may_have_started,
+        }
+    }
 }
 
 /// The attempts of one request.
@@ -32,6 +60,10 @@ pub enum Failure {
 pub(super) struct Retries {
     attempts: u32,
     rejections: u32,
+    /// Attempts that have failed after they may have started.
+    broken: u32,
+    /// Workers that are at fault if a later attempt succeeds.
+    suspects: Vec<Arc<Worker>>,
     tried: Vec<WorkerNo>,
     context_tokens_min: u64,
 }
@@ -61,7 +93,28 @@ impl Retries {
 
     /// Returns whether a worker has responded. The client gets that response instead of waiting for a cold start.
     pub(super) const fn was_rejected(&self) -> bool {
-        self.rejections > 0
+        self.rejections + self.broken > 0
+    }
+
+    pub(super) const fn has_broken_twice(&self) -> bool {
+        self.broken >= 2
+    }
+
+    pub(super) fn suspects(&self) -> &[Arc<Worker>] {
+        &self.suspects
+    }
+
+    pub(super) fn suspect(&mut self, worker: &Arc<Worker>) {
+        self.suspects.push(Arc::clone(worker));
+    }
+
+    /// Counts a failed attempt that may have started. Returns whether the request can be sent again.
+    pub(super) fn after_start(&mut self, request: &Request) -> bool {
+        self.broken += 1;
+        !self.has_broken_twice()
+            && request.is_repeatable
+            && request.work != Work::Administration
+            && request.stored_response.is_none()
     }
 
     pub(super) fn exclude(&mut self, worker: &Worker) {
@@ -80,11 +133,11 @@ impl Retries {
         self.tried.clear();
     }
 
-    /// Returns whether a request that the worker answered with `status` goes to another one, and excludes those that
-    /// would answer the same.
-    pub(super) fn after_status(
+    /// Returns whether a request that the worker has refused goes to another one, and excludes those that would answer
+    /// the same.
+    pub(super) fn after_refusal(
         &mut self,
-        status: u16,
+        failure: Failure,
         request: &Request,
         worker: &Worker,
         model: &Model,
@@ -93,18 +146,23 @@ impl Retries {
         let is_bound = request.stored_response.is_some();
         let has_longer_context =
             worker.context_tokens() < model.context_tokens().unwrap_or(u64::MAX);
-        let may_succeed_elsewhere = match status {
+        let may_succeed_elsewhere = match failure {
             // Another worker would report that the stored response does not exist.
-            429 | 503 => !is_bound,
+            Failure::Status(429 | 503 | 529) | Failure::Unauthorized => !is_bound,
             // The estimate of the length may have been too low. The message is not read, because engines word it
             // differently, and an invalid request costs a second worker nearly nothing.
-            400 => has_longer_context && !is_bound,
+            Failure::Status(400) => has_longer_context && !is_bound,
             // The worker may have unloaded the adapter or changed its model since it has described itself.
-            404 if request.api.is_some() && request.model.is_some() && !is_bound => {
+            Failure::Status(404)
+                if request.api.is_some() && request.model.is_some() && !is_bound =>
+            {
                 worker.probe_wanted.raise();
                 true
             }
-            _ => false,
+            Failure::Status(_)
+            | Failure::Unreachable
+            | Failure::Broken
+            | Failure::Transfer { .. } => false,
         };
         let is_retried = may_succeed_elsewhere
             && self.rejections < REJECTIONS_MAX
@@ -112,7 +170,7 @@ impl Retries {
         if is_retried {
             self.rejections += 1;
             self.exclude(worker);
-            if status == 400 {
+            if failure == Failure::Status(400) {
                 self.context_tokens_min = worker.context_tokens() + 1;
             }
         }

@@ -113,6 +113,16 @@ impl Waitlist {
 }
 
 impl Timer {
+    /// Waits again, until `until_us`.
+    pub(super) fn restarted(mut self, until_us: u64) -> Self {
+        let mut entries = self.list.0.lock();
+        entries.timers.remove(&self.position);
+        self.position.0 = until_us;
+        entries.timers.insert(self.position, Waker::noop().clone());
+        drop(entries);
+        self
+    }
+
     /// Completes when its time has come.
     pub(super) fn poll(&self, cx: &mut Context<'_>) -> Poll<()> {
         match self.list.0.lock().timers.get_mut(&self.position) {

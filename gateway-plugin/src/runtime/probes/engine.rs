@@ -171,12 +171,18 @@ impl Engine {
         }
     }
 
-    /// Reads a route, with the workers' key.
-    pub(super) async fn fetch(&self, path: &str, limit: Duration) -> Result<Vec<u8>, FetchError> {
-        let mut request = self.context.client.get(format!("{}{path}", self.url));
-        if let Some(key) = &self.router().config().worker_authorization {
-            request = request.header(AUTHORIZATION, key);
+    /// Returns the request for a route, with the workers' key.
+    pub(super) fn get(&self, path: &str) -> reqwest::RequestBuilder {
+        let request = self.context.client.get(format!("{}{path}", self.url));
+        match &self.router().config().worker_authorization {
+            Some(key) => request.header(AUTHORIZATION, key),
+            None => request,
         }
+    }
+
+    /// Reads a route.
+    pub(super) async fn fetch(&self, path: &str, limit: Duration) -> Result<Vec<u8>, FetchError> {
+        let request = self.get(path);
         let reading = async {
             let mut response = request.send().await.map_err(|_| FetchError::NoResponse)?;
             if !response.status().is_success() {

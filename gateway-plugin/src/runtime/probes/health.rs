@@ -58,8 +58,7 @@ pub(super) async fn watch(engine: &Engine, describer: &Describer<'_>, reporter: 
 /// free resources for the check.
 async fn check(engine: &Engine) -> Option<Check> {
     let started_us = engine.router().clock().now_us();
-    let request = engine.context.client.get(format!("{}/health", engine.url));
-    let result = timeout(HEALTH_TIMEOUT, request.send()).await;
+    let result = timeout(HEALTH_TIMEOUT, engine.get("/health").send()).await;
     let has_responded = matches!(result, Ok(Ok(_)));
     engine.has_responded.store(has_responded, Ordering::Relaxed);
     match result {

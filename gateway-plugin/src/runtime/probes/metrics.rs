@@ -144,6 +144,9 @@ impl Metrics {
             "sglang:max_total_num_tokens" if sample.value >= 1.0 => {
                 self.values(sample).capacity_tokens = Some(sample.value as u64);
             }
+            // With priority scheduling, SGLang reports the total with an empty label, and then its parts.
+            "sglang:num_running_reqs" | "sglang:num_queue_reqs"
+                if label(sample.labels, "priority").is_some_and(|it| !it.is_empty()) => {}
             "vllm:num_requests_running" | "sglang:num_running_reqs" => {
                 self.values(sample)
                     .add_requests(sample, |requests| &mut requests.running);

@@ -89,7 +89,11 @@ impl WorkerProblems {
         let mut group = Group::default();
         for worker in workers {
             let name = || worker.id().to_string();
-            match router.eligibility(worker) {
+            let eligibility = router.eligibility(worker);
+            if worker.rejects_key() && matches!(eligibility, Ok(()) | Err(Ineligible::Ejected)) {
+                group.unauthorized.push(name());
+            }
+            match eligibility {
                 Ok(()) => {
                     // Prefill workers cannot answer alone.
                     group.is_usable = group.is_usable || worker.spec().role.generates();
@@ -113,6 +117,7 @@ struct Group {
     is_usable: bool,
     down: Vec<String>,
     stalled: Vec<String>,
+    unauthorized: Vec<String>,
     mispredicted: Vec<String>,
     /// The cause at the first of `mispredicted`.
     mismatch: Option<Mismatch>,
@@ -129,6 +134,7 @@ impl Group {
         let problems = [
             of_workers(IncidentKind::WorkerDown, model, &self.down),
             of_workers(IncidentKind::WorkerStalled, model, &self.stalled),
+            of_workers(IncidentKind::WorkerUnauthorized, model, &self.unauthorized),
         ];
         problems.into_iter().flatten()
     }

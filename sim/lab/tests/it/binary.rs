@@ -25,7 +25,6 @@ fn an_invalid_configuration_is_reported_with_its_flag_and_exit_code_2() {
         "w=http://127.0.0.1:1",
     ];
     let with = |extra: &[&'static str]| [&base[..], extra].concat();
-    fails(&["gateway"], &[], 2, &["--worker http://"]);
     fails(
         &with(&["--mesh-seeds", "a:1"]),
         &[],

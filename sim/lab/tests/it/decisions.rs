@@ -48,10 +48,10 @@ async fn each_response_has_a_request_id_that_of_the_client_if_valid() {
         [
             Some("r-17".to_owned()),
             Some("two words".to_owned()),
-            None,
+            Some(header(&none, "x-request-id").to_owned()),
             Some("r-18".to_owned())
         ],
-        "the worker gets the header of the client"
+        "the worker gets the header of the client, or else the new ID"
     );
     assert_eq!(
         decisions(&gateway, &format!("/decisions/{made}"))

@@ -17,27 +17,6 @@ async fn chat(client: &reqwest::Client, process: &Process, nth: usize) -> Option
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_request_that_an_engine_received_is_never_sent_again() {
-    let crashes = |_: &_| vec![Step::Send(Vec::new())];
-    let workers = [
-        FakeWorker::start(crashes).await,
-        FakeWorker::start(crashes).await,
-    ];
-    let process = Process::for_workers(&[&workers[0], &workers[1]], &[]).await;
-    let client = client();
-    for nth in 1..=4 {
-        assert_eq!(chat(&client, &process, nth).await, Some(502));
-        assert_eq!(
-            workers
-                .iter()
-                .map(|worker| worker.requests().len())
-                .sum::<usize>(),
-            nth
-        );
-    }
-}
-
-#[tokio::test(flavor = "multi_thread")]
 async fn a_failing_worker_does_not_attract_traffic() {
     let slow = |_: &_| vec![Step::Pause(Duration::from_millis(20)), chat_json("hi")];
     let failing =
@@ -55,7 +34,11 @@ async fn a_failing_worker_does_not_attract_traffic() {
             .filter(|status| **status != Some(200))
             .count();
     }
-    assert!(failed <= 15, "{failed} of 300 requests failed");
+    let attracted = failing.requests().len();
+    assert!(
+        failed == 0 && attracted <= 15,
+        "of 300, it got {attracted}, and {failed} failed"
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]

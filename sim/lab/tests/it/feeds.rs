@@ -56,6 +56,11 @@ async fn the_standby_publishes_events_after_the_publisher_has_died() {
         }
     };
     until_feeds("both replicas have the batch", &[&one, &two], at(1, 3)).await;
+    for gateway in [&one, &two] {
+        // The pool takes the block size of the events at its next tick. This prompt places only the first block.
+        let read = async || predicted(gateway, 100..105).await;
+        until_read("the block size is known", read, |it| *it == Some(4)).await;
+    }
     assert_eq!(
         predicted(&one, 100..117).await,
         Some(12),

@@ -54,13 +54,13 @@ async fn an_engine_whose_token_counters_stand_still_under_load_is_ejected() {
         engines
             .iter()
             .for_each(|engine| engine.state().dialect = dialect);
-        let gateway = gateway_for(&engines, &[]).await;
+        let gateway = gateway_for(&engines, &[EARLY_HEAD]).await;
         let (name, engine) = start_conversation(&gateway, &engines).await;
         engine.state().response = Some(vec![sse_head(), Step::Await]);
         let body = streamed(chat("a", 0, 2_100));
         let sent = Instant::now();
         let hanging = gateway.chat(&body).await;
-        assert_eq!(header(&hanging, "x-covey-worker"), name);
+        until("the holder has it", || engine.state().accepted == 2).await;
         engine.state().is_generating = false;
         engine.state().running = running;
         until_metric(&gateway, UP, &[("worker", &name)], 0.0).await;
@@ -68,10 +68,15 @@ async fn an_engine_whose_token_counters_stand_still_under_load_is_ejected() {
         drop(hanging);
         until_probed(engine, "/metrics", 3).await;
         for _ in 0..6 {
-            let retry = gateway.chat(&body).await;
+            let before: usize = accepted(&engines).iter().sum();
+            let _retry = gateway.chat(&body).await;
+            until("a worker has it", || {
+                accepted(&engines).iter().sum::<usize>() > before
+            })
+            .await;
             // On a slow machine, the ejection can have ended.
             assert!(
-                header(&retry, "x-covey-worker") != name || sent.elapsed() > EJECTION,
+                engine.state().accepted == 2 || sent.elapsed() > EJECTION,
                 "{dialect:?}, {running} running"
             );
         }
@@ -86,7 +91,7 @@ async fn an_idle_engine_is_not_stalled_and_neither_is_its_next_request() {
     let engines = FakeWorker::fleet(&["a"]).await;
     engines[0].state().is_generating = false;
     engines[0].state().response = Some(vec![sse_head(), Step::Await]);
-    let gateway = gateway_for(&engines, &[]).await;
+    let gateway = gateway_for(&engines, &[EARLY_HEAD]).await;
     until_probed(&engines[0], "/metrics", PROBES_OF_A_STALL).await;
     let _in_flight = gateway.chat(&streamed(chat("a", 0, 200))).await;
     engines[0].state().running = 1;
@@ -121,7 +126,8 @@ async fn a_worker_that_fails_each_stream_after_status_200_is_ejected() {
     for steps in [broken, reported] {
         let engines = FakeWorker::fleet(&["a", "a"]).await;
         engines[0].state().response = Some(steps);
-        let gateway = gateway_for(&engines, &[]).await;
+        // Otherwise, the other worker would hide the failures before any output.
+        let gateway = gateway_for(&engines, &["limits.retry_started = false"]).await;
 
         assert_ejected(&gateway).await;
     }

@@ -329,3 +329,53 @@ async fn own_responses_beyond_their_memory_are_reset_at_once_and_others_are_serv
             .contains("\"hi\"")
     );
 }
+
+/// I14: the server does not poll a body for a client without a window.
+#[tokio::test]
+async fn a_waiting_stream_continues_and_ends_although_its_client_does_not_read() {
+    let worker = FakeWorker::start(|_| vec![Step::Await, reply("422 No", "text/plain", "")]).await;
+    let gateway = gateway(&[&worker], &[EARLY_HEAD, "limits.send_timeout = '10s'"]).await;
+    let sender = stalled(gateway.running.listen(), 0).await;
+    let _unread = send(&sender, chat(true)).await;
+    worker.release(1);
+    until("it is reset", || gateway.faults(Fault::SlowClient) == 1).await;
+    let read = metric(
+        &gateway,
+        "covey_upstream_responses_total",
+        &[("class", "4xx")],
+    );
+    assert_eq!(read.await, Some(1.0));
+}
+
+#[tokio::test]
+async fn many_requests_that_are_cancelled_at_once_do_not_close_their_connection() {
+    use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+    let frame = |kind: u8, flags: u8, stream: u32, payload: &[u8]| {
+        let head = [0, 0, payload.len() as u8, kind, flags];
+        [&head[..], &stream.to_be_bytes(), payload].concat()
+    };
+    // `GET /` with the scheme http, from the static table of HPACK. It ends its headers and its stream.
+    let get = |stream| frame(1, 5, stream, &[0x82, 0x86, 0x84]);
+    let cancelled = |stream| [get(stream), frame(3, 0, stream, &[0, 0, 0, 8])].concat();
+    let mut bytes = [
+        &b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"[..],
+        &frame(4, 0, 0, &[]),
+    ]
+    .concat();
+    bytes.extend(
+        (0..100)
+            .flat_map(|nth| cancelled(2 * nth + 1))
+            .chain(get(201)),
+    );
+    let worker = FakeWorker::start(|_| vec![chat_json("hi")]).await;
+    let gateway = gateway(&[&worker], &[]).await;
+    let mut connection = tcp(&gateway).await;
+    connection.write_all(&bytes).await.expect("sent");
+    let mut head = [0; 9];
+    while head[3] != 1 || head[5..] != 201_u32.to_be_bytes() {
+        connection.read_exact(&mut head).await.expect("a frame");
+        assert_ne!(head[3], 7, "GOAWAY");
+        let mut payload = vec![0; usize::from(u16::from_be_bytes([head[1], head[2]]))];
+        connection.read_exact(&mut payload).await.expect("a frame");
+    }
+}

@@ -10,6 +10,7 @@ async fn sent_with(mesh: &[&str]) -> Vec<Recorded> {
             .post(CHAT)
             .header("authorization", "Bearer k")
             .header("x-session-id", "s-1")
+            .header("x-request-id", "r-1")
             .header("user-agent", "client/1")
             .body(chat_body(&"turn ".repeat(200 + turn), true).to_string());
         request

@@ -400,3 +400,24 @@ async fn a_reset_reaches_all_workers_of_the_pool_and_removes_their_coverage() {
         assert_eq!(reset(dialect, path, "").await, [1, 1, 1, 1]);
     }
 }
+
+#[tokio::test]
+async fn an_alias_is_listed_and_works_in_forms_and_commands() {
+    let engines = FakeWorker::fleet(&["a", "b", "b"]).await;
+    let settings = [
+        "aliases = { other = 'b' }",
+        "allow_paths = ['/abort_request']",
+    ];
+    let gateway = gateway_for(&engines, &settings).await;
+    let get = async |path| text_of(gateway.client.get(gateway.url(path))).await;
+    for path in ["/v1/models", "/v1/models/other"] {
+        assert!(get(path).await.1.contains(r#""id":"other""#), "{path}");
+    }
+    let form = "--x\r\nContent-Disposition: form-data; name=\"model\"\r\n\r\nother\r\n--x--\r\n";
+    let request = gateway.post("/v1/audio/transcriptions").body(form);
+    assert_eq!(status_of(request).await, 200);
+    engines.iter().for_each(|it| it.state().accepted = 0);
+    let request = gateway.post("/abort_request?model=other").body("{}");
+    assert_eq!(status_of(request).await, 200);
+    assert_eq!(accepted(&engines), [0, 1, 1]);
+}

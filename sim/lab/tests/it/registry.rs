@@ -181,3 +181,17 @@ async fn a_gateway_that_misses_a_removal_uses_the_new_url_and_the_old_one_does_n
     .await;
     assert!(is_used(&new) && !is_published(&old));
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_gateway_starts_without_workers_and_uses_one_that_is_added() {
+    let gateway = gateway_at(&[], &["engines.allowed_networks = ['127.0.0.0/8']"]).await;
+    let status = async || gateway.chat(&chat_body("x", false)).await.status();
+    assert_eq!(status().await, 503);
+    let worker = FakeWorker::serving(MODEL).await;
+    let body = serde_json::json!({"worker": worker.url()});
+    assert_eq!(
+        status_of(gateway.admin_post("/workers/add").json(&body)).await,
+        200
+    );
+    until_read("it is used", status, |status| *status == 200).await;
+}

@@ -464,3 +464,92 @@ fn sessions_that_an_engine_does_not_report_do_not_hide_its_queue() {
     (0..3).for_each(|_| report(&router, "a", &full));
     assert!(poll(&mut router.dispatch(request(&router, "m", 10))).is_pending());
 }
+
+#[test]
+fn a_request_keeps_its_place_in_a_full_waitlist() {
+    let (router, now_us) = on_a_clock(scaled_to_zero(&[("a", "m")]));
+    let dispatch = || router.dispatch(request(&router, "cold", 10));
+    let mut waiting = [dispatch(), dispatch()];
+    for _ in 0..5 {
+        assert!(waiting.iter_mut().all(|it| poll(it).is_pending()));
+        advance(&router, &now_us, 300);
+        assert_eq!(now(&mut dispatch()).err(), Some(Rejection::QueueFull));
+    }
+}
+
+#[test]
+fn a_request_that_would_wait_too_long_is_rejected_at_once() {
+    let (router, now_us) = on_a_clock(Config {
+        queue_timeout: Duration::from_secs(20),
+        ..serving(&[("a", "m")])
+    });
+    let mut running = fill(&router);
+    let join = || {
+        let mut dispatch = router.dispatch(request(&router, "m", 10));
+        let is_waiting = poll(&mut dispatch).is_pending();
+        (dispatch, is_waiting)
+    };
+    let mut waiting: Vec<_> = (0..10).map(|_| join().0).collect();
+    // One request ends in each second.
+    for mut next in waiting.drain(..8) {
+        advance(&router, &now_us, 1_000);
+        running.pop();
+        running.push(now(&mut next).expect("the free slot"));
+    }
+    let later: Vec<_> = (0..30).map(|_| join()).collect();
+    assert_eq!(later.iter().filter(|it| it.1).count(), 21 - waiting.len());
+    assert_eq!(later[29].0.expected_wait(), Some(Duration::from_secs(21)));
+}
+
+/// Sends a request of the key 7 that breaks the worker `a`, and then the other one unless `is_served`.
+fn break_first(router: &Arc<Router>, tokens: usize, is_served: bool) {
+    let attempts = |_| {
+        let mut request = request(router, "m", tokens);
+        request.client = covey_prompt::Client::new(7);
+        let mut dispatch = router.dispatch(request);
+        let first = now(&mut dispatch).expect("a worker");
+        (first.worker().id() == &id("a")).then_some((dispatch, first))
+    };
+    let (mut dispatch, first) = (0..100).find_map(attempts).expect("`a` is eligible");
+    assert!(dispatch.retry(first, Failure::Broken));
+    let mut second = now(&mut dispatch).expect("another worker");
+    if is_served {
+        second.first_token();
+        second.finish(End::Completed);
+    } else {
+        assert!(!dispatch.retry(second, Failure::Status(500)) && dispatch.has_broken_twice());
+    }
+}
+
+#[test]
+fn the_second_attempt_tells_whether_the_worker_or_the_request_is_at_fault() {
+    let in_turn = || {
+        let policy = Policy::RoundRobin;
+        on_a_clock(Config {
+            policy,
+            ..serving(&[
+                ("a", "m"),
+                ("b", "m"),
+                ("c", "m"),
+                ("d", "m"),
+                ("e", "m"),
+                ("f", "m"),
+            ])
+        })
+        .0
+    };
+    let router = in_turn();
+    (0..9).for_each(|_| break_first(&router, 200, false));
+    assert_eq!(
+        reached(&router, "m", 10),
+        "abcdef",
+        "one request counts once"
+    );
+    let router = in_turn();
+    (0..3).for_each(|_| break_first(&router, 200, true));
+    assert_eq!(reached(&router, "m", 10), "bcdef", "also for other keys");
+    let router = in_turn();
+    (1..=3).for_each(|nth| break_first(&router, 200 * nth, false));
+    let ejection = &worker(&router, "a").ejection;
+    assert_eq!([7, 8].map(|key| ejection.admits(key, 1, 0)), [false, true]);
+}

@@ -210,3 +210,11 @@ fn progress_changes_only_with_series_that_show_computation() {
     );
     assert!(progress("sglang:realtime_tokens_total{mode=\"decode\"} 9\n", None).is_some());
 }
+
+#[test]
+fn a_gauge_with_a_total_and_its_parts_counts_once() {
+    let series =
+        |(priority, value)| format!("sglang:num_queue_reqs{{priority=\"{priority}\"}} {value}\n");
+    let metrics = Metrics::parse(&[("1", 2), ("", 5), ("7", 3)].map(series).concat());
+    assert_eq!(metrics.report(None).requests.map(Requests::all), Some(5));
+}

@@ -78,7 +78,9 @@ async fn a_client_cannot_name_the_host_of_a_transfer() {
 #[tokio::test(flavor = "multi_thread")]
 async fn failures_of_one_key_eject_a_worker_only_for_that_key() {
     let script = |request: &Recorded| match json_of(request)["user"].as_str() {
-        Some("poison") => vec![reply("500 Internal Server Error", "application/json", "{}")],
+        Some(user) if user.starts_with("poison") => {
+            vec![reply("500 Internal Server Error", "application/json", "{}")]
+        }
         _ => vec![chat_json_for(1_000, "hi")],
     };
     let workers = [
@@ -87,15 +89,16 @@ async fn failures_of_one_key_eject_a_worker_only_for_that_key() {
     ];
     let gateway = Tenants::start(&[&workers[0], &workers[1]], &[]).await;
     let worker_of = async |key, user: &str| {
-        let mut body = chat_body(&"the prefix of b ".repeat(900), false);
+        let mut body = chat_body(&("the prefix of b ".repeat(900) + &user.repeat(50)), false);
         body["user"] = json!(user);
         let response = response_of(gateway.post(key, CHAT, body.to_string())).await;
         response.headers()["x-covey-worker"].clone()
     };
     let holder = worker_of(B, "b").await;
     gateway.process.until_above("covey_mesh_blocks", 0.0).await;
-    for _ in 0..3 {
-        assert_eq!(worker_of(A, "poison").await, holder);
+    for nth in 0..3 {
+        // The response is that of the second attempt.
+        assert_ne!(worker_of(A, &format!("poison {nth}")).await, holder);
     }
     assert_eq!(worker_of(B, "b").await, holder);
     let log = gateway.process.stop().await;

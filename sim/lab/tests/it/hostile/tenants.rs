@@ -243,3 +243,16 @@ async fn an_isolated_key_cannot_use_an_api_whose_engine_ignores_salts() {
         403
     );
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn only_a_permitted_key_sends_commands_and_they_reach_all_workers() {
+    let workers = FakeWorker::fleet(&[MODEL, MODEL]).await;
+    let paths = ["allow_paths = ['/pause_generation', '/reset_prefix_cache']"];
+    let keys = ["", ", allow_commands = true"];
+    let gateway = Tenants::with_keys(&[&workers[0], &workers[1]], keys, &paths).await;
+    for path in ["/pause_generation", "/reset_prefix_cache"] {
+        assert_eq!(status_of(gateway.post(A, path, "{}")).await, 403);
+        assert_eq!(status_of(gateway.post(B, path, "{}")).await, 200);
+    }
+    assert!(workers.iter().all(|worker| worker.requests().len() == 2));
+}

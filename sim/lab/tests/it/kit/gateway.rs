@@ -25,6 +25,9 @@ pub(crate) const NO_MODELS: &str = "models = []";
 pub(crate) const FAST_PROBES: &str =
     "limits.health_interval = '50ms'\nlimits.probe_interval = '100ms'";
 
+/// A setting with which a stream soon gets its head, although its worker has sent no token.
+pub(crate) const EARLY_HEAD: &str = "limits.keep_alive_interval = '50ms'";
+
 /// Returns the settings that all tests start from.
 pub(crate) fn settings(command: &'static str, urls: &[String]) -> Settings {
     Settings::new(command, urls).with(&[

@@ -1,49 +1,52 @@
-//! Sends a request that resets the prefix cache to all workers of a pool, and removes their coverage.
+//! Sends a command to all workers of a pool. After a reset of the prefix cache, it also removes their coverage.
 //!
-//! Operators reset caches after they have replaced weights. A worker that is left out keeps blocks of the old weights.
+//! A worker that is left out would keep blocks of old weights, or go on generating while the others pause.
 
 use std::collections::BTreeSet;
-use std::sync::Arc;
 use std::time::Duration;
 
 use axum::http::{HeaderMap, Method, Response, StatusCode};
 use bytes::Bytes;
 use covey::WorkerSpec;
-use covey_router::Router;
-use covey_router::fleet::Worker;
 use futures_util::{StreamExt as _, stream};
 use http_body_util::{BodyExt as _, Limited};
 use serde_json::Value;
 use tokio::time::timeout;
 use tracing::warn;
 
+use super::alias;
+use super::frontend::Frontend;
 use super::outgoing::Outgoing;
 use super::upstream::Upstream;
 use crate::http::fault::{error, rejected};
 use crate::http::headers;
 use crate::http::upload::Upload;
 
-/// Timeout for one engine, and the number of engines that are reset at the same time.
-const TIMEOUT: Duration = Duration::from_secs(30);
+/// Timeout for one engine, and the number of engines that get a command at the same time. An engine can wait for its
+/// requests to end, or load weights.
+const TIMEOUT: Duration = Duration::from_secs(600);
+const RESET_TIMEOUT: Duration = Duration::from_secs(30);
 const CONCURRENCY: usize = 64;
 /// Maximum size of an engine's response.
 const RESPONSE_BYTES_MAX: usize = 64 << 10;
 
-/// Resets the workers of the model that the query or the body names, or else all workers. If all succeed, the result is
-/// the response of one of them. `path` contains the query.
+/// Sends a command to the workers of the model that the query or the body names, or else to all workers. If all succeed,
+/// the result is the response of one of them. `path` contains the query.
 pub(crate) async fn broadcast<B: From<String>>(
-    router: &Router,
-    upstream: &Upstream,
+    frontend: &Frontend,
+    is_reset: bool,
     method: Method,
     path: String,
     headers: HeaderMap,
     body: Bytes,
 ) -> Response<B> {
+    let (router, config) = (&frontend.router, frontend.config.load_full());
     let query = path.split_once('?').map_or("", |(_, query)| query);
     let in_query = url::form_urlencoded::parse(query.as_bytes()).find(|(key, _)| key == "model");
     let model = in_query
         .map(|(_, name)| name.into_owned())
-        .or_else(|| covey_prompt::model_name(&body));
+        .or_else(|| covey_prompt::model_name(&body))
+        .map(|name| alias::target(&name, &config.aliases).unwrap_or(name));
     let workers = match router.workers_of_pool(model.as_deref()) {
         Ok(workers) => workers,
         Err(rejection) => return rejected(&rejection),
@@ -53,20 +56,27 @@ pub(crate) async fn broadcast<B: From<String>>(
         path,
         headers,
         body: Upload::Whole(body),
+        has_own_key: false,
         upgrade: None,
     };
-    // One request resets all data-parallel ranks of an engine.
+    // One request reaches all data-parallel ranks of an engine.
     let mut urls = BTreeSet::new();
     let engines: Vec<_> = workers
         .iter()
         .map(|worker| worker.spec())
         .filter(|spec| urls.insert(spec.url.clone()))
         .collect();
-    let resets: Vec<_> = engines
-        .iter()
-        .map(|engine| reset(router, upstream, &outgoing, engine, &workers))
-        .collect();
-    let mut responses: Vec<_> = stream::iter(resets)
+    let limit = if is_reset { RESET_TIMEOUT } else { TIMEOUT };
+    let (outgoing, workers) = (&outgoing, &workers);
+    let sends = engines.iter().map(|engine| async move {
+        let response = send(&frontend.upstream, outgoing, engine, limit).await?;
+        let ranks = workers
+            .iter()
+            .filter(|it| is_reset && it.spec().url == engine.url);
+        ranks.for_each(|rank| router.probes().record_cache_reset(rank));
+        Some(response)
+    });
+    let mut responses: Vec<_> = stream::iter(sends.collect::<Vec<_>>())
         .buffer_unordered(CONCURRENCY)
         .collect()
         .await;
@@ -77,27 +87,26 @@ pub(crate) async fn broadcast<B: From<String>>(
     match responses.pop().flatten() {
         Some(response) if failed == 0 => response.map(B::from),
         Some(_) | None => {
+            let (task, code) = if is_reset {
+                ("reset their cache", "reset_incomplete")
+            } else {
+                ("execute the command", "command_incomplete")
+            };
             let message = format!(
-                "{failed} of {} engines did not reset their cache. The gateway's log names them. Send the request again.",
+                "{failed} of {} engines did not {task}. The gateway's log names them. Send the request again.",
                 engines.len()
             );
-            error(
-                StatusCode::BAD_GATEWAY,
-                &message,
-                "upstream_error",
-                "reset_incomplete",
-            )
+            error(StatusCode::BAD_GATEWAY, &message, "upstream_error", code)
         }
     }
 }
 
-/// Resets one engine. Returns its response, if it has succeeded.
-async fn reset(
-    router: &Router,
+/// Sends the command to one engine. Returns its response, if it has succeeded.
+async fn send(
     upstream: &Upstream,
     outgoing: &Outgoing,
     engine: &WorkerSpec,
-    workers: &[Arc<Worker>],
+    limit: Duration,
 ) -> Option<Response<String>> {
     let exchange = async {
         let request = outgoing
@@ -124,17 +133,13 @@ async fn reset(
             .remove(axum::http::header::CONTENT_LENGTH);
         Ok(response)
     };
-    let result = timeout(TIMEOUT, exchange)
+    let result = timeout(limit, exchange)
         .await
         .unwrap_or_else(|_| Err("it did not respond in time".to_owned()));
-    let response = result
-        .inspect_err(|why| warn!(worker = %engine.id, "a worker did not reset its cache: {why}"))
-        .ok()?;
-    for rank in workers
-        .iter()
-        .filter(|worker| worker.spec().url == engine.url)
-    {
-        router.probes().record_cache_reset(rank);
-    }
-    Some(response)
+    let path = outgoing.path.split('?').next().unwrap_or_default();
+    result
+        .inspect_err(
+            |why| warn!(worker = %engine.id, path, "a worker did not execute a command: {why}"),
+        )
+        .ok()
 }
