@@ -17,12 +17,13 @@ use covey_crdt::scope::Scope;
 use covey_mesh::input::Local;
 use covey_mesh::net::Secrets;
 use covey_prompt::RequestKey;
+use covey_router::engine::UNTRACKED;
 use covey_router::fleet::ModelCard;
 use covey_router::index::{ReuseSettings, Step};
 use covey_router::{Config, InvalidConfig, MeshSettings};
 use parking_lot::RwLock;
 
-use crate::member::{Leaving, Member, UNTRACKED};
+use crate::member::{Leaving, Member};
 use crate::start_error::StartError;
 
 /// Time between two reports of added and removed workers to the mesh thread.

@@ -18,8 +18,6 @@ use tokio::sync::{Semaphore, oneshot};
 
 use crate::start_error::StartError;
 
-/// Boot ID of an engine whose restarts cannot be detected.
-pub(crate) const UNTRACKED: &str = "untracked";
 /// Timeout for leaving the mesh.
 const LEAVE_TIMEOUT: Duration = Duration::from_secs(2);
 /// The same if the replica is saved.

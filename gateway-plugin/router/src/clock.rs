@@ -2,22 +2,37 @@
 
 use std::fmt;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::{Duration, Instant, SystemTime};
 
 /// A monotonic clock in microseconds.
 #[derive(Clone)]
-pub struct Clock(Arc<dyn Fn() -> u64 + Send + Sync>);
+pub struct Clock {
+    now_us: Arc<dyn Fn() -> u64 + Send + Sync>,
+    /// Whether the date is that of the system. Otherwise, the clock starts in 1970.
+    has_date: bool,
+}
 
 impl Clock {
     /// Creates a clock from a function.
     pub fn new(now_us: impl Fn() -> u64 + Send + Sync + 'static) -> Self {
-        Self(Arc::new(now_us))
+        Self {
+            now_us: Arc::new(now_us),
+            has_date: false,
+        }
     }
 
     /// Returns the time in microseconds.
     #[must_use]
     pub fn now_us(&self) -> u64 {
-        (self.0)()
+        (self.now_us)()
+    }
+
+    /// Returns the milliseconds since 1970, for deadlines that gateways share. This time can jump.
+    #[must_use]
+    pub fn unix_ms(&self) -> u64 {
+        let date = || micros(SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default());
+        let us = if self.has_date { date() } else { self.now_us() };
+        us / 1_000
     }
 
     /// Returns the time since `start_us`.
@@ -31,7 +46,10 @@ impl Default for Clock {
     /// Returns the monotonic clock of the process.
     fn default() -> Self {
         let start = Instant::now();
-        Self::new(move || micros(start.elapsed()))
+        Self {
+            has_date: true,
+            ..Self::new(move || micros(start.elapsed()))
+        }
     }
 }
 

@@ -7,6 +7,7 @@
 pub mod bits;
 mod clock;
 mod config;
+pub mod engine;
 mod event_source;
 pub mod fleet;
 pub mod index;

@@ -1,7 +1,7 @@
 //! [`WorkerSpec`]: the settings of one worker. Only its URL is required, because workers describe themselves.
 
 use covey_crdt::id::{ModelName, WorkerId};
-use http::Uri;
+use http::{HeaderValue, Uri};
 use serde::Deserialize;
 use url::{Host, Url};
 
@@ -38,6 +38,11 @@ pub struct WorkerSpec {
     pub context_tokens: Option<u64>,
     /// Tokens that it caches in host memory or on disk, instead of those that it reports.
     pub offload_tokens: Option<u64>,
+    /// Number of requests that it runs at the same time, instead of the reported or estimated one.
+    pub slots: Option<u32>,
+    /// Its `Authorization` header, instead of [`Config::worker_authorization`](crate::Config::worker_authorization).
+    /// It never leaves this gateway, so other gateways lack it for a worker that is added at run time.
+    pub authorization: Option<HeaderValue>,
     /// Endpoints of its KV events, instead of those that it reports.
     pub events: Option<Source>,
 }
@@ -59,6 +64,8 @@ impl WorkerSpec {
             adapters: Vec::new(),
             context_tokens: None,
             offload_tokens: None,
+            slots: None,
+            authorization: None,
             events: None,
         }
     }

@@ -2,12 +2,14 @@
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
 
 use bytes::Bytes;
 use covey_crdt::id::WorkerId;
 use covey_mesh::net::{Mesh, Secrets};
 use covey_mesh::status::Phase;
 use covey_prompt::{Api, Request, Work};
+use covey_router::fleet::Drain;
 use covey_router::{Config, Dispatch, Lease, Rejection, Router, TICK, WorkerSpec, session};
 use http::HeaderMap;
 use parking_lot::Mutex;
@@ -181,11 +183,18 @@ impl Covey {
         self.registry.refused()
     }
 
-    /// Sets whether the gateways of the mesh send no new requests to a worker. It applies until its
-    /// engine restarts. Returns `false` if the mesh thread is busy.
+    /// Makes all gateways send no new requests to a worker, until its engine restarts. Its conversations can continue
+    /// for the time `grace`. Returns `false` if the mesh thread is busy.
     #[must_use]
-    pub fn drain_worker(&self, worker: &WorkerId, is_drained: bool) -> bool {
-        self.registry.drain(worker, is_drained)
+    pub fn drain_worker(&self, worker: &WorkerId, grace: Duration) -> bool {
+        let drain = Drain::new(grace, self.router().clock());
+        self.router().link().set_drain(worker, Some(drain))
+    }
+
+    /// Ends the drain of a worker. Returns `false` if the mesh thread is busy.
+    #[must_use]
+    pub fn undrain_worker(&self, worker: &WorkerId) -> bool {
+        self.router().link().set_drain(worker, None)
     }
 
     /// Removes a worker and its coverage from the mesh. Gateways that have it in their configuration

@@ -10,13 +10,13 @@ use std::io::{self, Write};
 use std::time::{Duration, Instant, SystemTime};
 
 use covey_router::Source;
+use covey_router::engine::{ModelList, OTHER};
 use http::header::AUTHORIZATION;
 use http::{HeaderValue, Method};
 use serde_json::{Value, json};
 use tokio::time::sleep;
 
 use self::events::Events;
-use super::probes::{ModelList, ServerInfo};
 use crate::WorkerSpec;
 use crate::capture::FILE_BYTES_MAX;
 use crate::capture::line::cached_tokens;
@@ -163,14 +163,16 @@ impl Engine {
             return self.worker.events.clone();
         }
         let (url, rank) = (&self.worker.url, self.worker.rank());
-        let info = match self.send(Method::GET, "/kv_event_sources", None).await {
-            Ok(body) => ServerInfo::of_vllm(&body, url),
-            Err(_) => ServerInfo::of_sglang(
-                &self.send(Method::GET, "/server_info", None).await.ok()?,
-                url,
-            ),
-        };
-        info?.events(rank)
+        for route in OTHER.info_routes() {
+            let body = self.send(Method::GET, route.path, None).await;
+            let document = body
+                .ok()
+                .and_then(|body| serde_json::from_slice(&body).ok());
+            if let Some(info) = document.and_then(|it| (route.read)(&it, url)) {
+                return info.events(rank);
+            }
+        }
+        None
     }
 
     /// Returns the body of a successful response.

@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use covey_crdt::id::WorkerId;
 use covey_router::Router;
+use covey_router::engine::{EngineKind, UNTRACKED};
 use covey_router::fleet::{Diagnosis, FeedState, Ineligible, Mismatch, ModelCard, Pool, Worker};
 use serde::{Deserialize, Serialize};
 
@@ -24,6 +25,14 @@ pub struct WorkerDetails {
     pub models: Vec<String>,
     /// Its context length.
     pub context_tokens: Option<u64>,
+    /// The kind of its engine, such as `vLLM`, or `unknown`.
+    pub engine: String,
+    /// Number of requests that it runs at the same time, if it or the settings state it.
+    pub slots: Option<u32>,
+    /// What the gateway does not know about it, each with the setting or the effect.
+    pub unknown: Vec<String>,
+    /// What operators should know about its kind of engine.
+    pub advice: Vec<String>,
     /// Boot ID of its last probe.
     pub boot_id: Option<String>,
     /// Counter of its incarnation in this replica.
@@ -104,13 +113,19 @@ impl WorkerDetails {
             view: WorkerView::of(router, worker, overdue),
             models: description.models.iter().map(ModelCard::id).collect(),
             context_tokens: description.context_tokens,
+            engine: description.engine.name.to_owned(),
+            slots: description.slots,
+            unknown: unknown_facts(router, worker),
+            advice: base
+                .map(|_| advice(description.engine, &diagnosis))
+                .unwrap_or_default(),
             boot_id: worker.last_report().map(|report| report.boot_id),
             incarnation: router.link().incarnation(worker.id()).counter,
             drained: router.eligibility(worker) == Err(Ineligible::Drained),
             is_stalled: worker.health().is_stalled(),
             is_disputed: worker.is_disputed(router.clock().now_us()),
             failing_probes: (worker.probe_failures().into_iter())
-                .filter_map(|(probe, it)| Some(probe.describe(&it.error?)))
+                .filter_map(|(probe, it)| Some(probe.describe(&it.error?, description.engine)))
                 .collect(),
             feed,
             is_feed_late: feed != FeedState::None && !worker.has_current_events(),
@@ -120,6 +135,42 @@ impl WorkerDetails {
             diagnosis,
         }
     }
+}
+
+fn unknown_facts(router: &Router, worker: &Worker) -> Vec<String> {
+    // Until the first report, nearly everything is unknown.
+    let Some(report) = worker.last_report() else {
+        return Vec::new();
+    };
+    let (description, capacity) = (worker.description(), router.config().worker_capacity_tokens);
+    let facts = [
+        (
+            description.context_tokens.is_none(),
+            "its context length, so long prompts are not sent elsewhere: set `context_tokens` of the worker",
+        ),
+        (
+            description.slots.is_none() && report.requests.is_none(),
+            "its slots, so requests wait in the engine and not in the gateway: set `slots` of the worker",
+        ),
+        (
+            capacity.or(report.capacity_tokens).is_none(),
+            "the size of its cache, so evictions are not predicted: set engines.capacity_tokens",
+        ),
+        (
+            report.boot_id == UNTRACKED,
+            "its restarts, so its coverage outlasts them until it expires",
+        ),
+    ];
+    let unknown = facts.into_iter().filter(|(is_unknown, _)| *is_unknown);
+    unknown.map(|(_, text)| text.to_owned()).collect()
+}
+
+fn advice(engine: &EngineKind, diagnosis: &Diagnosis) -> Vec<String> {
+    let has_no_report = diagnosis.requests > 0 && diagnosis.reported == 0;
+    let why = engine.advice.cached_tokens;
+    let cached = has_no_report.then(|| format!("it has never reported cached tokens: {why}"));
+    let caveat = engine.advice.caveat.map(str::to_owned);
+    cached.into_iter().chain(caveat).collect()
 }
 
 /// The workers that serve one base model.

@@ -7,6 +7,8 @@
 //!    with its sentences in the module `findings`, and leave out `reported` here.
 //! 3. Add its alert and the alert's test in `gateway-plugin/ops`, and its entry in `gateway-plugin/docs/runbook.md`.
 //!
+//! If another incident has the same cause, hide one of them: `Finding::explains`, and `unless` in the alert.
+//!
 //! The alert is named `Covey<Kind>`, and the runbook has the order of this file. `make test ARGS=ops::` checks both.
 
 use covey_mesh::input::{Problem, short_text};

@@ -34,7 +34,7 @@ const RETRY_MS: u64 = 5_000;
 /// A file is ignored if the disk returns nothing for this time, in milliseconds.
 const READ_MS_MAX: u64 = 10_000;
 /// A save counts as failed while the disk accepts nothing for this time, in milliseconds.
-const WRITE_MS_MAX: u64 = 60_000;
+const WRITE_MS_MAX: u64 = 20_000;
 /// Longest wait of the mesh thread between two heartbeats.
 const POLL: Duration = Duration::from_millis(100);
 
@@ -101,6 +101,8 @@ impl Saver {
     pub(super) fn next_at(&self) -> MonoTime {
         let interval_ms = match self.open {
             Some(_) => 0,
+            // A small replica is passed to the writer at once. Its hang must be seen before the next save is due.
+            None if self.is_writing() => WRITE_MS_MAX.min(self.config.interval_ms()),
             None if self.is_urgent => URGENT_MS.min(self.config.interval_ms()),
             None if self.shared.saved.load().error.is_some() => {
                 RETRY_MS.min(self.config.interval_ms())

@@ -147,7 +147,8 @@ const REQUIRED: &str = "
     repair-bootstrap repair-deferred repair-done repair-periodic repair-trimmed restored rolling-restart same-name stagger
     targets-dropped boot-id-flaps boot-id-repeated tombstone-cut vector-cut worker-removed worker-replaced worker-returned
     writable content-requested repair-unresolved pending-burst partial-list hit-limited-by-lane hit-in-two-tiers
-    worker-killed request-rejected request-queued queue-full key-passed-flood request-preempted warm-restart warm-restart-in-sections
+    worker-killed request-rejected request-repeated request-queued queue-full key-passed-flood request-preempted
+    warm-restart warm-restart-in-sections
 ";
 
 /// Returns the coverage counters that every batch of at least 300 seeds must contain.

@@ -1,7 +1,7 @@
 //! The admin port (`/metrics`, `/mesh`, `/doctor`, `/decisions`, `/healthz`, `/readyz`, the dashboard). Its clients are
 //! in [`crate::cli`].
 //!
-//! Only `/reload`, `/trace`, `/workers/…` and `/test/…` change the gateway. The last one exists only with the flag
+//! Only `/reload`, `/trace`, `POST /workers/…` and `/test/…` change the gateway. The last one exists only with the flag
 //! `--test-hooks`.
 
 mod assessment;
@@ -68,6 +68,7 @@ pub(crate) fn router(gateway: Arc<Gateway>, history: &Arc<History>) -> Router {
         .route("/decisions", get(decisions::serve_last))
         .route("/decisions/{*id}", get(decisions::serve_one))
         .route("/feeds", get(serve_feeds))
+        .route("/workers/requests", get(workers::serve_requests))
         .route("/workers/add", post(workers::serve_add))
         .route("/workers/drain", post(workers::serve_drain))
         .route("/workers/remove", post(workers::serve_remove))

@@ -1,4 +1,4 @@
-//! `POST /workers/…` : operators add, drain and remove a worker on all gateways.
+//! `/workers/…`: operators add, drain and remove a worker on all gateways.
 //!
 //! Only bodies of the type JSON are accepted, so that a page of another site cannot send the request.
 
@@ -6,10 +6,10 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use axum::Json;
-use axum::extract::State;
+use axum::extract::{Query, State};
 use axum::http::StatusCode;
 use covey::WorkerId;
-use covey_router::fleet::{DRAINED, Worker};
+use covey_router::fleet::{Drain, Worker};
 use serde::Deserialize;
 use tokio::task::spawn_blocking;
 use tokio::time::sleep;
@@ -19,6 +19,8 @@ use crate::gateway::Gateway;
 
 /// Time limit until a change is in the replica of this gateway.
 const APPLIED_MAX: Duration = Duration::from_secs(1);
+/// Time limit until it is saved. A save starts within a second, and commands wait for three.
+const SAVED_MAX: Duration = Duration::from_millis(1_500);
 const POLL: Duration = Duration::from_millis(10);
 
 /// Body of the requests.
@@ -27,6 +29,16 @@ const POLL: Duration = Duration::from_millis(10);
 pub(super) struct Body {
     /// ID of a worker, or `[ID=]URL` of a new one.
     worker: String,
+}
+
+/// Body of a drain.
+#[derive(Debug, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(super) struct DrainBody {
+    worker: String,
+    /// Time for which its conversations continue.
+    #[serde(default)]
+    grace_ms: u64,
 }
 
 type Reply = (StatusCode, String);
@@ -77,53 +89,108 @@ fn busy() -> Reply {
     )
 }
 
-/// Waits until the replica of this gateway contains a change. Returns `false` if it was lost.
-async fn is_applied(is_so: impl Fn() -> bool) -> bool {
+/// Waits until a condition holds. Returns `false` if it does not within the time limit.
+async fn holds_within(limit: Duration, is_so: impl Fn() -> bool) -> bool {
     let start = Instant::now();
-    while !is_so() && start.elapsed() < APPLIED_MAX {
+    while !is_so() && start.elapsed() < limit {
         sleep(POLL).await;
     }
     is_so()
 }
 
-async fn set_drained(gateway: &Gateway, ids: &[WorkerId], is_drained: bool) -> bool {
-    let is_so = |id: &WorkerId| {
-        let mut records = gateway.router().link().records().into_iter();
-        let record = records.find(|record| record.worker == *id);
-        record.is_some_and(|record| {
-            record.labels.iter().any(|label| **label == *DRAINED) == is_drained
-        })
-    };
-    ids.iter()
-        .all(|id| is_so(id) || gateway.covey().drain_worker(id, is_drained))
-        && is_applied(|| ids.iter().all(is_so)).await
+/// Starts, replaces or ends the drain of workers. Replies with `text` when it is in the replica of this gateway.
+async fn set_drain(
+    gateway: &Gateway,
+    ids: &[WorkerId],
+    drain: Option<Drain>,
+    text: impl Fn() -> String,
+) -> Reply {
+    if let Some(reply) = unreached(gateway, ids) {
+        return reply;
+    }
+    let (link, saves) = (gateway.router().link(), gateway.mesh().saved_state().saves);
+    let is_so = |id: &WorkerId| link.drain(id) == drain;
+    let is_change = !ids.iter().all(is_so);
+    if !ids.iter().all(|id| is_so(id) || link.set_drain(id, drain))
+        || !holds_within(APPLIED_MAX, || ids.iter().all(is_so)).await
+    {
+        return busy();
+    }
+    let warning = unsaved(gateway, is_change.then_some(saves)).await;
+    (
+        StatusCode::OK,
+        format!("{}\n{}", text(), warning.unwrap_or_default()),
+    )
+}
+
+/// Returns a warning if the gateway has a `state_dir`, and has not saved a change. `saves` is the number of saves before
+/// the change; `None` if an earlier command has made it.
+async fn unsaved(gateway: &Gateway, saves: Option<u64>) -> Option<String> {
+    gateway.router().config().mesh.state.as_ref()?;
+    let state = || gateway.mesh().saved_state();
+    let has_ended = holds_within(SAVED_MAX, || Some(state().saves) > saves).await;
+    let slow = "the disk is slow, or another gateway has locked the directory";
+    let why = state()
+        .error
+        .clone()
+        .or((!has_ended).then(|| slow.to_owned()))?;
+    Some(format!(
+        "warning: this is not saved in state_dir yet ({why}); it is lost if all gateways restart before a save\n"
+    ))
 }
 
 /// 404: there is no such worker. 503: the mesh thread is busy, or the engine has just restarted.
 pub(super) async fn serve_drain(
     State(gateway): State<Arc<Gateway>>,
-    Json(Body { worker }): Json<Body>,
+    Json(DrainBody { worker, grace_ms }): Json<DrainBody>,
 ) -> Reply {
-    let ids = find(&gateway, &worker);
+    let (router, ids) = (gateway.router(), find(&gateway, &worker));
     if ids.is_empty() {
         return unknown(&worker);
     }
-    if let Some(reply) = unreached(&gateway, &ids) {
-        return reply;
-    }
-    if !set_drained(&gateway, &ids, true).await {
-        return busy();
-    }
-    tracing::info!(worker, "an operator drained the worker");
-    let requests: u32 = ids
-        .iter()
-        .filter_map(|id| gateway.router().worker(id))
-        .map(|worker| gateway.router().link().in_flight(&worker))
-        .sum();
-    (
-        StatusCode::OK,
-        format!("{worker} gets no new requests; {requests} are in flight\n"),
+    let grace = Duration::from_millis(grace_ms);
+    let text = || {
+        tracing::info!(worker, ?grace, "an operator drained the worker");
+        let workers = ids.iter().filter_map(|id| router.worker(id));
+        let requests: u32 = workers.map(|it| router.link().in_flight(&it)).sum();
+        let effect = match grace_ms {
+            0 => "gets no new requests".to_owned(),
+            _ => format!(
+                "gets only its own conversations for {}, and then no requests",
+                humantime::format_duration(grace)
+            ),
+        };
+        format!("{worker} {effect}; {requests} are in flight")
+    };
+    set_drain(
+        &gateway,
+        &ids,
+        Some(Drain::new(grace, router.clock())),
+        text,
     )
+    .await
+}
+
+/// Returns the number of requests that a stop of a worker would interrupt: 0 if there is no such worker.
+pub(super) async fn serve_requests(
+    State(gateway): State<Arc<Gateway>>,
+    Query(Body { worker }): Query<Body>,
+) -> Json<u32> {
+    let router = gateway.router();
+    let requests = |worker: Arc<Worker>| {
+        // Only the engine knows the requests of unreachable gateways, and the WebSockets of the others.
+        let report = worker.last_report().filter(|_| !worker.health().is_down());
+        let reported = report.and_then(|it| it.requests).map_or(0, |it| it.all());
+        worker.report_wanted.raise();
+        // The reports of a worker that is no longer listed are out of date.
+        let is_listed = router.roster().workers().any(|it| it.id() == worker.id());
+        router
+            .link()
+            .in_flight(&worker)
+            .max(if is_listed { reported } else { 0 })
+    };
+    let ids = find(&gateway, &worker);
+    Json((ids.iter().filter_map(|id| router.worker(id)).map(requests)).fold(0, u32::saturating_add))
 }
 
 /// 422: the address cannot be used. 503: the mesh thread is busy.
@@ -147,13 +214,7 @@ pub(super) async fn serve_add(
         .map(|known| known.id().clone())
         .collect();
     if !ids.is_empty() {
-        return match unreached(&gateway, &ids) {
-            Some(reply) => reply,
-            None if set_drained(&gateway, &ids, false).await => {
-                (StatusCode::OK, format!("{worker} gets requests\n"))
-            }
-            None => busy(),
-        };
+        return set_drain(&gateway, &ids, None, || format!("{worker} gets requests")).await;
     }
     let spec = match parsed {
         Ok(spec) => spec,
@@ -204,7 +265,9 @@ pub(super) async fn serve_remove(
     let covey = Arc::clone(gateway.covey());
     let removed = ids.clone();
     let is_sent = spawn_blocking(move || removed.iter().all(|id| covey.remove_worker(id))).await;
-    if !is_sent.unwrap_or(false) || !is_applied(|| find(&gateway, &worker).is_empty()).await {
+    if !is_sent.unwrap_or(false)
+        || !holds_within(APPLIED_MAX, || find(&gateway, &worker).is_empty()).await
+    {
         return busy();
     }
     tracing::info!(worker, "an operator removed the worker");

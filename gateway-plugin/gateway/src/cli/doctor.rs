@@ -175,11 +175,8 @@ fn worker_text(text: &mut String, worker: &WorkerDetails) {
     if diagnosis.mismatch.is_some() {
         let _ = writeln!(text, "  {}\n  to do: {}", diagnosis.evidence, worker.remedy);
     }
-    if diagnosis.requests > 0 && diagnosis.reported == 0 {
-        let _ = writeln!(
-            text,
-            "  it has never reported cached tokens: nothing was cached, or vLLM runs without --enable-prompt-tokens-details"
-        );
+    for advice in &worker.advice {
+        let _ = writeln!(text, "  {advice}");
     }
 }
 
@@ -188,11 +185,17 @@ fn service_text(text: &mut String, worker: &WorkerDetails) {
     let context = worker
         .context_tokens
         .map_or_else(|| "unknown".to_owned(), |tokens| format!("{tokens} tokens"));
+    let slots = worker.slots.map(|slots| format!("; slots: {slots}"));
     let _ = writeln!(
         text,
-        "  models: {}; context length: {context}",
-        models(&worker.models)
+        "  engine: {}; models: {}; context length: {context}{}",
+        worker.engine,
+        models(&worker.models),
+        slots.unwrap_or_default()
     );
+    for fact in &worker.unknown {
+        let _ = writeln!(text, "  unknown: {fact}");
+    }
     if let Some(lanes) = &worker.lanes {
         let _ = writeln!(text, "  lanes: {lanes}");
     }

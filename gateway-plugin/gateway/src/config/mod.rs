@@ -401,7 +401,9 @@ fn library(settings: &Settings, list: &WorkerList) -> Result<covey::Config, Conf
     config.adapters = models::adapters("adapters", &settings.adapters, &models)?;
     config.models = models;
     config.expected_models = list.expected_models()?;
-    config.worker_authorization = worker_key.map(secrets::authorization).transpose()?;
+    config.worker_authorization = worker_key
+        .map(|path| secrets::authorization("engines.api_key_file", path))
+        .transpose()?;
     config.tokens = tokens::parse(settings)?;
     config.discovers_events = engines.discover_events;
     config.worker_capacity_tokens = engines.capacity_tokens;

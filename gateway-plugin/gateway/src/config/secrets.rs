@@ -139,8 +139,8 @@ pub(super) fn admin_token(path: &Path) -> Result<Secret, ConfigError> {
 }
 
 /// Returns the `Authorization` header for workers.
-pub(super) fn authorization(path: &Path) -> Result<HeaderValue, ConfigError> {
-    let key = read("engines.api_key_file", path)?;
+pub(super) fn authorization(setting: &str, path: &Path) -> Result<HeaderValue, ConfigError> {
+    let key = read(setting, path)?;
     let mut value = HeaderValue::try_from(format!("Bearer {key}"))
         .expect("the key consists of graphic characters");
     value.set_sensitive(true);

@@ -136,6 +136,10 @@ pub struct WorkerSettings {
     pub context_tokens: Option<u64>,
     /// Tokens that each of its ranks caches in host memory or on disk. Default: `engines.offload_tokens`.
     pub offload_tokens: Option<u64>,
+    /// Number of requests that each of its ranks runs at the same time. Default: the reported or estimated one.
+    pub slots: Option<u32>,
+    /// File with its API key. Default: `engines.api_key_file`.
+    pub api_key_file: Option<PathBuf>,
     /// Number of data-parallel ranks behind the address.
     pub data_parallel: Option<u16>,
     /// The part of a request that the worker processes.

@@ -4,14 +4,15 @@
 
 use std::collections::BTreeMap;
 
+use axum::http::HeaderValue;
 use covey::{Role, WorkerSpec};
 use covey_crdt::id::{ModelName, WorkerId};
 use covey_router::{Endpoint, Source};
 use url::Url;
 
 use super::error::ConfigError;
-use super::models;
 use super::settings::{EngineSettings, WorkerSettings};
+use super::{models, secrets};
 
 /// Maximum number of ranks behind one address.
 const RANKS_MAX: u16 = 64;
@@ -77,6 +78,8 @@ fn spec(given: &WorkerSettings, has_remote_peers: bool) -> Result<WorkerSpec, Co
     spec.adapters = adapters;
     spec.context_tokens = given.context_tokens;
     spec.offload_tokens = given.offload_tokens;
+    spec.slots = given.slots;
+    spec.authorization = authorization(given)?;
     spec.role = given.role;
     spec.bootstrap_port = given.bootstrap_port.unwrap_or(spec.bootstrap_port);
     Ok(spec)
@@ -90,9 +93,20 @@ pub(super) fn overrides(
         let problem = "must be at least 1; without this setting, the worker reports it";
         return Err(ConfigError::new("workers.context_tokens", problem));
     }
+    if given.slots == Some(0) {
+        let problem = "must be at least 1; without this setting, it is reported or estimated";
+        return Err(ConfigError::new("workers.slots", problem));
+    }
+    // The workers of a service appear later, when an error could no longer stop the start.
+    authorization(given)?;
     let models = models::names("workers.models", &given.models)?;
     let adapters = models::adapters("workers.adapters", &given.adapters, &models)?;
     Ok((models, adapters))
+}
+
+fn authorization(given: &WorkerSettings) -> Result<Option<HeaderValue>, ConfigError> {
+    let read = |path| secrets::authorization("workers.api_key_file", path);
+    given.api_key_file.as_deref().map(read).transpose()
 }
 
 /// Returns the endpoints of a worker's events; `None` if the settings contain none.

@@ -120,28 +120,45 @@ impl Endpoint {
     }
 }
 
-/// Paths with which vLLM and SGLang reset their prefix caches.
-const RESETS: [&str; 2] = ["/reset_prefix_cache", "/flush_cache"];
-/// Their other commands that concern all engines of a model, or a request at any of them.
-const COMMANDS: [&str; 17] = [
-    "/abort_request",
-    "/abort_requests",
-    "/pause",
-    "/resume",
-    "/pause_generation",
-    "/continue_generation",
-    "/sleep",
-    "/wake_up",
-    "/release_memory_occupation",
-    "/resume_memory_occupation",
-    "/reset_mm_cache",
-    "/reset_encoder_cache",
-    "/v1/load_lora_adapter",
-    "/v1/unload_lora_adapter",
-    "/load_lora_adapter",
-    "/unload_lora_adapter",
-    "/update_weights_from_disk",
-];
+/// A command of vLLM or SGLang that concerns all engines of a model, or a request at any of them.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Command {
+    /// Whether it empties their caches.
+    pub(crate) is_reset: bool,
+    /// Whether it would harm the engines of another model.
+    pub(crate) needs_model: bool,
+}
+
+impl Command {
+    fn of(path: &str) -> Option<Self> {
+        let (is_reset, needs_model) = match path {
+            "/reset_prefix_cache" | "/flush_cache" => (true, false),
+            "/update_weights_from_disk" => (true, true),
+            "/v1/load_lora_adapter"
+            | "/v1/unload_lora_adapter"
+            | "/load_lora_adapter"
+            | "/unload_lora_adapter" => (false, true),
+            "/abort_request"
+            | "/abort_requests"
+            | "/pause"
+            | "/resume"
+            | "/pause_generation"
+            | "/continue_generation"
+            | "/sleep"
+            | "/wake_up"
+            | "/release_memory_occupation"
+            | "/resume_memory_occupation"
+            | "/reset_mm_cache"
+            | "/reset_encoder_cache" => (false, false),
+            _ => return None,
+        };
+        Some(Self {
+            is_reset,
+            needs_model,
+        })
+    }
+}
+
 /// Path of the list of models.
 const MODELS: &str = "/v1/models";
 const MODEL_PREFIX: &str = "/v1/models/";
@@ -158,10 +175,7 @@ pub(crate) enum Route {
     /// Answers with the models of all workers.
     Models,
     /// Sends the request to all workers of a pool.
-    Command {
-        /// Whether it empties their caches.
-        is_reset: bool,
-    },
+    Command(Command),
     /// Rejects the request.
     Rejected,
 }
@@ -187,9 +201,7 @@ pub(crate) fn of(path: &str, allowed: &[String]) -> Route {
         (_, Some(_)) if path == MODELS || path.starts_with(MODEL_PREFIX) => Route::Models,
         (_, Some(endpoint)) => Route::Forward(endpoint.api),
         (_, None) if !is_allowed() => Route::Rejected,
-        (_, None) if RESETS.contains(&path) => Route::Command { is_reset: true },
-        (_, None) if COMMANDS.contains(&path) => Route::Command { is_reset: false },
-        (_, None) => Route::Forward(None),
+        (_, None) => Command::of(path).map_or(Route::Forward(None), Route::Command),
     }
 }
 
@@ -281,7 +293,10 @@ mod tests {
         }
         assert_eq!(
             of("/flush_cache", &["/flush_cache".to_owned()]),
-            Route::Command { is_reset: true }
+            Route::Command(Command {
+                is_reset: true,
+                needs_model: false
+            })
         );
         for path in ["/v1/models/org/name", "/v1/models/org%2Fname"] {
             assert_eq!(

@@ -216,12 +216,12 @@ async fn own_response(
             let id = routes::model_id(&received.path);
             models::answer(frontend, id.as_deref())
         }
-        Route::Command { is_reset } => {
+        Route::Command(command) => {
             let headers = upstream_headers(&frontend.config.load_full(), &received.headers, route);
             Some(
                 commands::broadcast(
                     frontend,
-                    is_reset,
+                    command,
                     received.method.clone(),
                     received.target.clone(),
                     headers,

@@ -20,6 +20,7 @@ use super::outgoing::Outgoing;
 use super::upstream::Upstream;
 use crate::http::fault::{error, rejected};
 use crate::http::headers;
+use crate::http::routes::Command;
 use crate::http::upload::Upload;
 
 /// Timeout for one engine, and the number of engines that get a command at the same time. An engine can wait for its
@@ -34,7 +35,7 @@ const RESPONSE_BYTES_MAX: usize = 64 << 10;
 /// the result is the response of one of them. `path` contains the query.
 pub(crate) async fn broadcast<B: From<String>>(
     frontend: &Frontend,
-    is_reset: bool,
+    command: Command,
     method: Method,
     path: String,
     headers: HeaderMap,
@@ -47,6 +48,15 @@ pub(crate) async fn broadcast<B: From<String>>(
         .map(|(_, name)| name.into_owned())
         .or_else(|| covey_prompt::model_name(&body))
         .map(|name| alias::target(&name, &config.aliases).unwrap_or(name));
+    if command.needs_model && model.is_none() && router.roster().models().pools().len() > 1 {
+        let message = "The gateway has several models, and this command fits only one. Add `?model=NAME` to the URL.";
+        return error(
+            StatusCode::BAD_REQUEST,
+            message,
+            "invalid_request_error",
+            "model_required",
+        );
+    }
     let workers = match router.workers_of_pool(model.as_deref()) {
         Ok(workers) => workers,
         Err(rejection) => return rejected(&rejection),
@@ -56,7 +66,8 @@ pub(crate) async fn broadcast<B: From<String>>(
         path,
         headers,
         body: Upload::Whole(body),
-        has_own_key: false,
+        has_clients_key: false,
+        is_administrative: true,
         upgrade: None,
     };
     // One request reaches all data-parallel ranks of an engine.
@@ -66,26 +77,38 @@ pub(crate) async fn broadcast<B: From<String>>(
         .map(|worker| worker.spec())
         .filter(|spec| urls.insert(spec.url.clone()))
         .collect();
-    let limit = if is_reset { RESET_TIMEOUT } else { TIMEOUT };
+    // An engine may load weights for minutes, but resets its cache at once.
+    let is_quick = command.is_reset && !command.needs_model;
+    let limit = if is_quick { RESET_TIMEOUT } else { TIMEOUT };
     let (outgoing, workers) = (&outgoing, &workers);
     let sends = engines.iter().map(|engine| async move {
         let response = send(&frontend.upstream, outgoing, engine, limit).await?;
+        let is_reset = command.is_reset && response.status().is_success();
         let ranks = workers
             .iter()
             .filter(|it| is_reset && it.spec().url == engine.url);
         ranks.for_each(|rank| router.probes().record_cache_reset(rank));
         Some(response)
     });
-    let mut responses: Vec<_> = stream::iter(sends.collect::<Vec<_>>())
-        .buffer_unordered(CONCURRENCY)
-        .collect()
-        .await;
-    let failed = responses
-        .iter()
-        .filter(|response| response.is_none())
-        .count();
+    let responses = stream::iter(sends.collect::<Vec<_>>()).buffer_unordered(CONCURRENCY);
+    combined(responses.collect().await, is_quick)
+}
+
+/// Returns the response of one engine if all have succeeded, or if all have rejected the command as invalid.
+fn combined<B: From<String>>(
+    mut responses: Vec<Option<Response<String>>>,
+    is_reset: bool,
+) -> Response<B> {
+    let engines = responses.len();
+    let count = |holds: fn(&StatusCode) -> bool| {
+        let statuses = responses.iter().flatten().map(Response::status);
+        statuses.filter(holds).count()
+    };
+    let failed = engines - count(StatusCode::is_success);
+    // SGLang answers 400 to a reset while requests are running.
+    let is_invalid = count(StatusCode::is_client_error) == engines && !is_reset;
     match responses.pop().flatten() {
-        Some(response) if failed == 0 => response.map(B::from),
+        Some(response) if failed == 0 || is_invalid => response.map(B::from),
         Some(_) | None => {
             let (task, code) = if is_reset {
                 ("reset their cache", "reset_incomplete")
@@ -93,15 +116,14 @@ pub(crate) async fn broadcast<B: From<String>>(
                 ("execute the command", "command_incomplete")
             };
             let message = format!(
-                "{failed} of {} engines did not {task}. The gateway's log names them. Send the request again.",
-                engines.len()
+                "{failed} of {engines} engines did not {task}. The gateway's log names them. Send the request again."
             );
             error(StatusCode::BAD_GATEWAY, &message, "upstream_error", code)
         }
     }
 }
 
-/// Sends the command to one engine. Returns its response, if it has succeeded.
+/// Sends the command to one engine. Returns its response, if that is a success or an error status.
 async fn send(
     upstream: &Upstream,
     outgoing: &Outgoing,
@@ -119,11 +141,8 @@ async fn send(
         // While blocks are in use, vLLM 0.32 responds with status 200 and `{"success": false}`.
         let has_refused =
             serde_json::from_slice::<Value>(&body).is_ok_and(|body| body["success"] == false);
-        if !head.status.is_success() || has_refused {
-            return Err(format!(
-                "it refused with status {}, perhaps because requests are running",
-                head.status
-            ));
+        if head.status.is_success() && has_refused {
+            return Err("it refused, perhaps because requests are running".to_owned());
         }
         let mut response = Response::new(String::from_utf8_lossy(&body).into_owned());
         (*response.status_mut(), *response.headers_mut()) =
@@ -137,9 +156,11 @@ async fn send(
         .await
         .unwrap_or_else(|_| Err("it did not respond in time".to_owned()));
     let path = outgoing.path.split('?').next().unwrap_or_default();
-    result
-        .inspect_err(
-            |why| warn!(worker = %engine.id, path, "a worker did not execute a command: {why}"),
-        )
-        .ok()
+    let why = match &result {
+        Ok(response) if response.status().is_success() => return result.ok(),
+        Ok(response) => &format!("it refused with status {}", response.status()),
+        Err(why) => why,
+    };
+    warn!(worker = %engine.id, path, "a worker did not execute a command: {why}");
+    result.ok()
 }

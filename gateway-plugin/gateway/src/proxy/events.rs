@@ -25,6 +25,8 @@ const MODEL_CHARS_MAX: usize = 256;
 pub(super) struct Events {
     pub(super) api: Api,
     pub(super) id: RequestId,
+    /// Whether the client is opencode, which reads errors in a stream in its own way.
+    pub(super) is_opencode: bool,
 }
 
 impl Events {
@@ -80,6 +82,14 @@ impl Events {
             }
             Api::Chat | Api::Completions | Api::SglangGenerate | Api::VllmGenerate => {
                 let code = Some(given["code"].clone()).filter(|it| !it.is_null());
+                let message = match responses_code(status, &message) {
+                    // opencode 1.19 compacts its conversation only if the message of an event is this JSON.
+                    code @ "context_length_exceeded" if self.is_opencode => {
+                        json!({"type": "error", "error": {"code": code, "message": message}})
+                            .to_string()
+                    }
+                    _ => message,
+                };
                 let error = json!({
                     "message": message,
                     "type": given["type"].as_str().unwrap_or(kind),

@@ -4,6 +4,7 @@
 //! worker can still take the request.
 
 use std::future::pending;
+use std::time::Duration;
 
 use axum::http::StatusCode;
 use axum::http::response::Parts;
@@ -12,7 +13,7 @@ use covey::{Dispatch, Failure};
 use http_body::Body as _;
 use http_body_util::BodyExt as _;
 use hyper::upgrade::{OnUpgrade, Upgraded};
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 
 use super::body::{ClientBody, Response};
 use super::connection::ResponseBody;
@@ -28,6 +29,9 @@ use crate::http::headers;
 
 /// Size of the events before the first token up to which the head of a stream is held back.
 const HELD_BYTES_MAX: usize = 1 << 20;
+
+/// Time in which the message of a server error must follow its head.
+const MESSAGE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The result of an attempt.
 pub(super) struct Exchanged {
@@ -136,8 +140,9 @@ async fn start(
     observer: &mut Observer,
 ) -> Result<(Parts, Rest), Failed> {
     let body = prefilled.as_ref().map(|prefilled| prefilled.body());
+    let worker = observer.worker().spec();
     let request = outgoing
-        .request(&observer.worker().spec(), body)
+        .request(&worker, body)
         .map_err(|fault| Failed::new(fault, "the URI is too long"))?;
     let response = tokio::select! {
         biased;
@@ -148,20 +153,32 @@ async fn start(
     if head.status == StatusCode::SWITCHING_PROTOCOLS {
         return upgraded(head, outgoing, observer).await;
     }
-    if outgoing.is_unauthorized(head.status) {
+    let is_unauthorized = outgoing.key_rejections(&worker).contains(&head.status);
+    if is_unauthorized {
         observer.unauthorized(head.status);
         // The client would take 401 for a rejection of its own key. 403 can also be about the request.
         if head.status == StatusCode::UNAUTHORIZED {
             return Err(Failed::new(Fault::WorkerUnauthorized, ""));
         }
     }
-    let first = match prefilled.as_deref_mut() {
-        Some(prefilled) if !outgoing.is_unauthorized(head.status) => {
-            first_after_transfer(head.status, &mut body, prefilled).await?
-        }
-        Some(_) | None => Some(Bytes::new()),
-    };
-    observer.head(head.status, &head.headers);
+    let mut first = Some(Bytes::new());
+    if head.status == StatusCode::INTERNAL_SERVER_ERROR {
+        // Without the message, the status counts.
+        let message = timeout(MESSAGE_TIMEOUT, read(&mut body)).await;
+        first = message.unwrap_or(Ok(first))?;
+    }
+    let status = observer.meaning(head.status, first.as_deref().unwrap_or_default());
+    if let Some(prefilled) = prefilled.as_deref_mut().filter(|_| !is_unauthorized) {
+        let next = async {
+            if status.is_success() {
+                read(&mut body).await
+            } else {
+                Ok(first)
+            }
+        };
+        first = first_after_transfer(status, next, prefilled).await?;
+    }
+    observer.head(status, &head.headers);
     let rest = tokio::select! {
         biased;
         rest = hold(dispatch, &head, first, body, observer) => rest?,
@@ -238,12 +255,12 @@ async fn read(body: &mut ResponseBody) -> Result<Option<Bytes>, Failed> {
 /// head of a stream before they receive the KV blocks.
 async fn first_after_transfer(
     status: StatusCode,
-    body: &mut ResponseBody,
+    first: impl Future<Output = Result<Option<Bytes>, Failed>>,
     prefilled: &mut Prefilled,
 ) -> Result<Option<Bytes>, Failed> {
     let first = tokio::select! {
         biased;
-        first = read(body) => first,
+        first = first => first,
         () = prefilled.lost() => return Err(Failed::transfer(Fault::Transfer)),
     };
     // An error event stands for its status. A refusal or an error of the client says nothing about the transfer.

@@ -5,6 +5,7 @@
 
 use std::sync::Arc;
 
+use axum::http::header::USER_AGENT;
 use axum::http::request::Parts;
 use axum::http::{HeaderMap, HeaderValue, Method, Request, StatusCode, Version};
 use bytes::Bytes;
@@ -51,10 +52,9 @@ pub(crate) async fn handle(
         None => match routes::of(request.uri().path(), &config.allowed_paths) {
             Route::Healthz => text(StatusCode::OK, "ok\n".to_owned()),
             Route::Readyz => readyz(&frontend.lifecycle),
-            route @ (Route::Forward(_)
-            | Route::Models
-            | Route::Command { .. }
-            | Route::Rejected) => forward(frontend, slot, route, request).await,
+            route @ (Route::Forward(_) | Route::Models | Route::Command(_) | Route::Rejected) => {
+                forward(frontend, slot, route, request).await
+            }
         },
     };
     if let Some(origin) = origin {
@@ -174,7 +174,7 @@ async fn answer(
 ) -> Response {
     let frontend = &context.frontend;
     let router = &frontend.router;
-    if let Route::Command { is_reset } = route {
+    if let Route::Command(command) = route {
         // A command affects the requests of all keys.
         if context
             .in_flight
@@ -189,7 +189,7 @@ async fn answer(
         };
         let headers = upstream_headers(config, &parts.headers, route);
         let path = path_and_query(&parts);
-        return commands::broadcast(frontend, is_reset, parts.method, path, headers, body).await;
+        return commands::broadcast(frontend, command, parts.method, path, headers, body).await;
     }
     let (request, outgoing) = match prepare(context, config, route, parts, body).await {
         Ok(prepared) => prepared,
@@ -212,12 +212,23 @@ async fn answer(
         return send(context.clone(), router.dispatch(request), outgoing).await;
     };
     let model = request.model.clone().unwrap_or_default();
+    let agent = outgoing.headers.get(USER_AGENT);
+    let is_opencode = agent.is_some_and(|it| it.as_bytes().starts_with(b"opencode"));
     let mut response = Box::pin(send(context.clone(), router.dispatch(request), outgoing));
     match timeout(interval, &mut response).await {
         Ok(response) => response,
         Err(_) => {
             let id = context.record.id.clone();
-            Waiting::response(context, Events { api, id }, &model, response)
+            Waiting::response(
+                context,
+                Events {
+                    api,
+                    id,
+                    is_opencode,
+                },
+                &model,
+                response,
+            )
         }
     }
 }
@@ -275,8 +286,8 @@ async fn prepare(
     }
     let outgoing = Outgoing {
         headers,
-        // Commands can need another key than inference.
-        has_own_key: !forwards_key(config) && request.work != Work::Administration,
+        has_clients_key: forwards_key(config),
+        is_administrative: request.work == Work::Administration,
         method: parts.method,
         path,
         body,
@@ -341,7 +352,7 @@ pub(crate) fn upstream_headers(config: &Config, client: &HeaderMap, route: Route
     headers::upstream(
         client,
         authorization,
-        route.api().is_some() || matches!(route, Route::Command { .. }),
+        route.api().is_some() || matches!(route, Route::Command(_)),
     )
 }
 
@@ -373,8 +384,7 @@ async fn send(context: RequestContext, mut dispatch: Dispatch, outgoing: Outgoin
             break response;
         }
     };
-    if dispatch.has_broken_twice() {
-        // Each retry of the client could break two more workers.
+    if dispatch.forbids_client_retry() {
         let headers = response.headers_mut();
         headers.insert(headers::SHOULD_RETRY, HeaderValue::from_static("false"));
     }

@@ -151,6 +151,16 @@ impl Observer {
         drop(self.record_end(Ending::Unread));
     }
 
+    /// Returns the status that a response stands for. Some engines refuse a request with 500.
+    pub(super) fn meaning(&self, status: StatusCode, body: &[u8]) -> StatusCode {
+        let is_refusal = |lease: &Lease| lease.output().is_refusal(body);
+        if status == StatusCode::INTERNAL_SERVER_ERROR && self.lease.iter().any(is_refusal) {
+            StatusCode::SERVICE_UNAVAILABLE
+        } else {
+            status
+        }
+    }
+
     /// Observes the head of the response.
     pub(crate) fn head(&mut self, status: StatusCode, headers: &HeaderMap) {
         self.status = Some(status.as_u16());

@@ -1,5 +1,6 @@
 //! [`Outgoing`]: a client's request in the form in which it can be sent to any worker.
 
+use axum::http::header::AUTHORIZATION;
 use axum::http::{HeaderMap, Method, Request, StatusCode};
 use bytes::Bytes;
 use covey::WorkerSpec;
@@ -18,8 +19,10 @@ pub(super) struct Outgoing {
     pub(super) path: String,
     pub(super) headers: HeaderMap,
     pub(super) body: Upload,
-    /// Whether a worker that rejects the request's key rejects the gateway, and not its client.
-    pub(super) has_own_key: bool,
+    /// Whether `headers` have the client's key. A worker with its own key in the settings gets that one instead.
+    pub(super) has_clients_key: bool,
+    /// Whether it administers the engine, which can need another key than inference.
+    pub(super) is_administrative: bool,
     /// The future connection of a client that opens a WebSocket.
     pub(super) upgrade: Option<OnUpgrade>,
 }
@@ -33,9 +36,16 @@ impl Outgoing {
         }
     }
 
-    /// Returns whether a worker has rejected the gateway's own key with this status.
-    pub(super) fn is_unauthorized(&self, status: StatusCode) -> bool {
-        self.has_own_key && is_about_key(status)
+    /// Returns the statuses with which the worker rejects the gateway's own key; none if it does not get that key.
+    pub(super) fn key_rejections(&self, worker: &WorkerSpec) -> &'static [StatusCode] {
+        if self.is_administrative || (self.has_clients_key && worker.authorization.is_none()) {
+            &[]
+        } else if self.upgrade.is_some() {
+            // Starlette answers 403 to a handshake for any path that has no WebSocket.
+            &[StatusCode::UNAUTHORIZED]
+        } else {
+            &[StatusCode::UNAUTHORIZED, StatusCode::FORBIDDEN]
+        }
     }
 
     /// Returns why the client's body has ended early, if it has.
@@ -60,6 +70,10 @@ impl Outgoing {
         request.method_mut().clone_from(&self.method);
         *request.uri_mut() = worker.uri(&self.path).map_err(|_| Fault::UriTooLong)?;
         request.headers_mut().clone_from(&self.headers);
+        if let Some(key) = &worker.authorization {
+            request.headers_mut().remove(headers::API_KEY);
+            request.headers_mut().insert(AUTHORIZATION, key.clone());
+        }
         if self.upgrade.is_some() {
             websocket::add_headers(request.headers_mut());
         }
@@ -70,9 +84,4 @@ impl Outgoing {
         }
         Ok(request)
     }
-}
-
-/// Returns whether workers reject a key with this status.
-pub(super) const fn is_about_key(status: StatusCode) -> bool {
-    matches!(status.as_u16(), 401 | 403)
 }

@@ -29,7 +29,7 @@ use tracing::warn;
 
 use super::context::RequestContext;
 use super::observer::Observer;
-use super::outgoing::{Outgoing, is_about_key};
+use super::outgoing::Outgoing;
 use super::upstream::Upstream;
 use super::worker_body::WorkerBody;
 use crate::http::fault::Fault;
@@ -117,7 +117,8 @@ impl Prefilled {
     /// Returns the failure of an attempt whose decode worker did not receive the KV blocks.
     pub(super) const fn failure(&self) -> Failure {
         Failure::Transfer {
-            is_prefill_at_fault: !matches!(self.failed, Some(Failed::Possible(_))),
+            // A decode worker of vLLM also fails like this if it shuts down.
+            is_prefill_at_fault: matches!(self.failed, Some(Failed::Yes(_))),
             may_have_started: !matches!(self.failed, Some(Failed::Yes(failure)) if !failure.may_have_started()),
         }
     }
@@ -283,7 +284,7 @@ async fn ask_vllm(
         let sending = send(
             &context.frontend.upstream,
             request,
-            outgoing.has_own_key,
+            outgoing.key_rejections(&spec),
             Observer::new(context, lease),
             || true,
         );
@@ -330,7 +331,7 @@ const fn is_invalid_request(failure: Failure) -> bool {
 async fn send(
     upstream: &Upstream,
     request: axum::http::Request<WorkerBody>,
-    has_own_key: bool,
+    key_rejections: &[axum::http::StatusCode],
     mut observer: Observer,
     matters: impl Fn() -> bool,
 ) -> Result<Bytes, Failure> {
@@ -354,11 +355,11 @@ async fn send(
     match result {
         Ok((head, _)) if !head.status.is_success() && !matters() => {}
         Err(_) if !matters() => {}
-        Ok((head, _)) if has_own_key && is_about_key(head.status) => {
+        Ok((head, _)) if key_rejections.contains(&head.status) => {
             observer.unauthorized(head.status)
         }
         Ok((head, body)) => {
-            observer.head(head.status, &head.headers);
+            observer.head(observer.meaning(head.status, &body), &head.headers);
             observer.data(&body, true);
             return observer.failure().map_or(Ok(body), Err);
         }
@@ -393,12 +394,19 @@ fn ask_sglang(
     let fields = fields.to_string().trim_matches(['{', '}']).to_owned();
     let (body, frontend) = (with_fields(open, &fields), Arc::clone(&context.frontend));
     let request = outgoing.request(&spec, Some(body.clone())).ok()?;
-    let (observer, has_own_key) = (Observer::new(context, lease), outgoing.has_own_key);
+    let (observer, key_rejections) = (
+        Observer::new(context, lease),
+        outgoing.key_rejections(&spec),
+    );
     let (sender, failed) = oneshot::channel();
     tokio::spawn(async move {
-        let result = send(&frontend.upstream, request, has_own_key, observer, || {
-            !sender.is_closed()
-        })
+        let result = send(
+            &frontend.upstream,
+            request,
+            key_rejections,
+            observer,
+            || !sender.is_closed(),
+        )
         .await;
         let Err(failure) = result else { return };
         let mut sender = sender;

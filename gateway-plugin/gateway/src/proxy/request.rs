@@ -156,10 +156,10 @@ fn complete(
 }
 
 /// Returns the kind of the engines of a request's model, if it has workers.
-fn engine(router: &Router, request: &Request) -> Option<covey_prompt::EngineKind> {
+fn engine(router: &Router, request: &Request) -> Option<&'static covey_router::engine::EngineKind> {
     let roster = router.roster();
     let model = roster.models().find(request.model.as_deref())?;
-    (!model.workers().is_empty()).then(|| model.engine())
+    (!model.workers().is_empty()).then(|| model.pool().engine())
 }
 
 /// Adds the properties of the path and the headers. They have precedence over those of the body.
@@ -169,6 +169,9 @@ fn apply_head(request: &mut Request, head: &Head<'_>, work: Work) {
     if request.api.is_none() {
         request.stored_response = routes::response_id(head.path).or(request.stored_response.take());
         request.model = request.model.take().or_else(|| routes::model_id(head.path));
+        // The body of `/invocations` can be that of the responses API, with tools that the server runs.
+        request.is_repeatable =
+            !(work == Work::Generation && routes::Endpoint::of(head.path).can_continue);
     }
     // SGLang also accepts PUT for its native APIs.
     let has_prompt = [Method::POST, Method::PUT].contains(head.method);

@@ -15,7 +15,8 @@ use std::sync::Arc;
 use axum::http::header::CONTENT_TYPE;
 use axum::http::{HeaderMap, HeaderName, HeaderValue};
 use covey::{Api, Work};
-use covey_prompt::{Edit, EngineKind, Object};
+use covey_prompt::{Edit, EngineDialect, Object};
+use covey_router::engine::EngineKind;
 use memchr::memmem::find;
 
 use crate::config::ApiKey;
@@ -180,11 +181,16 @@ impl Rules {
     }
 
     /// Returns whether the engine of an isolated key's request would ignore its salt.
-    pub(crate) fn ignores_salt(&self, engine: impl FnOnce() -> Option<EngineKind>) -> bool {
+    pub(crate) fn ignores_salt(
+        &self,
+        engine: impl FnOnce() -> Option<&'static EngineKind>,
+    ) -> bool {
         self.salt().is_some()
             && match self.endpoint.salt {
-                Salt::Read => false,
-                Salt::ReadByVllm => engine() != Some(EngineKind::Vllm),
+                Salt::Read => engine().is_some_and(|kind| !kind.reads_cache_salt),
+                Salt::ReadByVllm => engine().is_none_or(|kind| {
+                    !kind.reads_cache_salt || kind.dialect != EngineDialect::Vllm
+                }),
                 Salt::Ignored => true,
             }
     }

@@ -154,6 +154,10 @@ fn host(uri: &Uri) -> HeaderValue {
 fn http(connect_timeout: Duration) -> HttpConnector {
     let mut connector = HttpConnector::new();
     connector.set_nodelay(true);
+    // Workers can be silent for minutes. Only these probes end a request whose host has lost the connection.
+    connector.set_keepalive(Some(Duration::from_secs(20)));
+    connector.set_keepalive_interval(Some(Duration::from_secs(5)));
+    connector.set_keepalive_retries(Some(4));
     connector.enforce_http(false);
     connector.set_connect_timeout(Some(connect_timeout));
     connector

@@ -172,5 +172,7 @@ mod tests {
         }
         let (count, [half, max]) = latency.quantiles([0.5, 1.0]);
         assert_eq!((count, half, max / 1_000_000), (7, 11, 600));
+        latency.record_us(u64::MAX / 2);
+        assert_eq!(latency.quantiles([0.5]), (8, [11]));
     }
 }

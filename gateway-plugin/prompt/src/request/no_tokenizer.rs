@@ -1,7 +1,7 @@
 //! The types of the module `tokenizer` in a build without the feature `tokens`, where no tokenizer can exist.
 
 use super::{Api, Unscorable};
-use crate::EngineKind;
+use crate::EngineDialect;
 
 /// Tokenizer of a model. It needs the feature `tokens`.
 #[derive(Debug)]
@@ -16,7 +16,7 @@ impl Tokenizer {
 
     pub(super) const fn token_ids(
         &self,
-        _: EngineKind,
+        _: EngineDialect,
         _: Api,
         _: &[u8],
     ) -> Result<Vec<u32>, Unscorable> {

@@ -19,7 +19,7 @@ use super::json::Json;
 use super::key::{KeyBuilder, RequestKey};
 use super::view::{self, AnswerForm, Prompts};
 use super::{Api, RequestKind, Tokenizer, Unscorable};
-use crate::EngineKind;
+use crate::EngineDialect;
 
 /// Maximum size of an output that is encoded without delaying other requests.
 const SHORT_OUTPUT_BYTES_MAX: usize = 8 << 10;
@@ -36,7 +36,7 @@ pub struct PromptFormat {
     /// Without one, only the token IDs of clients are hashed as tokens.
     pub tokenizer: Option<Arc<Tokenizer>>,
     /// The engine whose rendering of chats the tokenizer follows.
-    pub engine: EngineKind,
+    pub engine: EngineDialect,
     /// The LoRA adapter that the name of the model selects.
     pub adapter: Option<ModelName>,
 }
@@ -51,7 +51,7 @@ impl PromptFormat {
             text_keyspace,
             token_keyspace: None,
             tokenizer: None,
-            engine: EngineKind::default(),
+            engine: EngineDialect::default(),
             adapter: None,
         }
     }
@@ -69,6 +69,8 @@ pub struct Prompt {
     pub kind: RequestKind,
     /// Bytes of the text view that stand for media, at four bytes for each estimated token.
     pub media_bytes: u64,
+    /// Whether it has messages, and no earlier one of the model. Plain text and token IDs do not show this.
+    pub is_first_turn: bool,
     /// Whether the prompt can be compared with coverage. A body without a prompt cannot.
     pub is_scorable: bool,
     /// Reason why the engine's tokens are unknown although the block size in tokens is known.
@@ -139,6 +141,7 @@ impl Prompt {
                 let kind = RequestKind::of_text(api, !body.tools.is_empty());
                 Self {
                     media_bytes: written.media_bytes,
+                    is_first_turn: written.is_first_turn,
                     ..Self::new(key.finish(), Form::Text(written.form), kind)
                 }
             }
@@ -229,6 +232,7 @@ impl Prompt {
             form,
             kind,
             media_bytes: 0,
+            is_first_turn: false,
             is_scorable: true,
             untokenized: None,
             tokenize_us: None,

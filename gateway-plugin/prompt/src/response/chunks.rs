@@ -14,6 +14,8 @@ pub(super) struct Chunk {
     usage: Option<Usage>,
     error: Option<IgnoredAny>,
     object: Option<Value>,
+    /// llama.cpp's counts. Unlike `usage`, they are in every stream.
+    timings: Option<Value>,
 }
 
 fn is_error(field: Option<&Value>) -> bool {
@@ -100,7 +102,9 @@ impl Chunk {
             has_begun: !choices.is_empty() || self.usage.is_some(),
             has_output: choices.iter().any(Choice::has_output),
             has_error,
-            ..usage(self.usage)
+            is_aborted: (choices.iter())
+                .any(|it| it.finish_reason.as_ref().is_some_and(|it| it == "abort")),
+            ..usage(with_timings(self.usage, self.timings.as_ref()))
         };
         for choice in choices {
             if choice.index.unwrap_or_default() == 0 {
@@ -109,6 +113,24 @@ impl Chunk {
         }
         part
     }
+}
+
+/// Completes the usage. Earlier builds of llama.cpp have the cached tokens only in `timings`.
+fn with_timings(usage: Option<Usage>, timings: Option<&Value>) -> Option<Usage> {
+    let count = |name: &str| timings?[name].as_u64();
+    let (Some(cached), Some(computed)) = (count("cache_n"), count("prompt_n")) else {
+        return usage;
+    };
+    Some(Usage {
+        prompt_tokens_details: Some(PromptDetails {
+            cached_tokens: Some(cached),
+        }),
+        ..usage.unwrap_or(Usage {
+            prompt_tokens: Some(cached.saturating_add(computed)),
+            completion_tokens: count("predicted_n"),
+            prompt_tokens_details: None,
+        })
+    })
 }
 
 fn usage(usage: Option<Usage>) -> Part {

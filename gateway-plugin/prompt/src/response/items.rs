@@ -62,6 +62,7 @@ pub(super) fn response(event: &Value, answer: &mut Answer) -> Part {
         usage.and_then(|usage| number(usage.get("input_tokens_details")?, "cached_tokens"));
     let prompt_tokens = usage.and_then(|usage| number(usage, "input_tokens"));
     Part {
+        is_aborted: false,
         has_begun: true,
         has_output: false,
         has_error: has_error || text(whole, "status") == "failed",

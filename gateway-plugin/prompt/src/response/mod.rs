@@ -41,6 +41,8 @@ struct Part {
     /// Whether it contains generated text.
     has_output: bool,
     has_error: bool,
+    /// Whether the engine has ended the request without an error.
+    is_aborted: bool,
     prompt_tokens: Option<u64>,
     cached_tokens: Option<u64>,
     output_tokens: Option<u64>,
@@ -51,6 +53,8 @@ struct Part {
 pub struct Output {
     /// `None`: a chat API.
     api: Option<Api>,
+    /// See [`Self::with_refusals`].
+    refusals: &'static [&'static str],
     /// State of a response of SGLang's native API.
     generation: Generation,
     format: Format,
@@ -88,6 +92,20 @@ impl Output {
             api: Some(api),
             ..Self::default()
         }
+    }
+
+    /// Makes a server error or an abort before any output count as status 503, if it contains one of these texts.
+    #[must_use]
+    pub const fn with_refusals(mut self, refusals: &'static [&'static str]) -> Self {
+        self.refusals = refusals;
+        self
+    }
+
+    /// Returns whether an event or the body of an error contains one of these texts.
+    #[must_use]
+    pub fn is_refusal(&self, data: &[u8]) -> bool {
+        let contains = |text: &&str| memchr::memmem::find(data, text.as_bytes()).is_some();
+        self.refusals.iter().any(contains)
     }
 
     /// Creates a reader that ignores the body, for compressed bodies and other APIs.
@@ -157,10 +175,15 @@ impl Output {
             data => {
                 let part = self.part(data);
                 self.has_begun |= part.has_begun;
-                if part.has_error {
-                    self.error_status.get_or_insert_with(|| error::status(data));
-                }
                 self.output_events += u64::from(part.has_output);
+                if self.error_status.is_none() && (part.has_error || part.is_aborted) {
+                    let status = part.has_error.then(|| error::status(data));
+                    let may_be_refusal =
+                        self.output_events == 0 && status.is_none_or(|it| it == 500);
+                    self.error_status = (may_be_refusal && self.is_refusal(data))
+                        .then_some(503)
+                        .or(status);
+                }
                 self.output_tokens = part.output_tokens.or(self.output_tokens);
                 if let Some(prompt_tokens) = part.prompt_tokens {
                     // Some engines report usage with every event, and the cached tokens only once.

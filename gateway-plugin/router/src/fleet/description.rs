@@ -3,10 +3,10 @@
 use std::sync::Arc;
 
 use covey_crdt::id::ModelName;
-use covey_prompt::EngineKind;
 use serde_json::Value;
 
 use crate::config::{Config, any_model};
+use crate::engine::EngineKind;
 use crate::event_source::Source;
 use crate::worker_spec::WorkerSpec;
 
@@ -19,8 +19,10 @@ pub struct Description {
     pub context_tokens: Option<u64>,
     /// Endpoints of its KV events.
     pub events: Option<Source>,
-    /// The program that it runs; `None` if that is unknown.
-    pub engine: Option<EngineKind>,
+    /// Number of requests that it runs at the same time. If it is `None`, the router estimates it.
+    pub slots: Option<u32>,
+    /// The program that it runs.
+    pub engine: &'static EngineKind,
 }
 
 /// A name that a worker accepts in the field `model`.
@@ -99,7 +101,8 @@ impl Description {
                 .events
                 .clone()
                 .or(reported_events.filter(|_| config.discovers_events)),
-            engine: reported.and_then(|reported| reported.engine),
+            slots: spec.slots.or(reported.and_then(|reported| reported.slots)),
+            engine: reported.map(|it| it.engine).unwrap_or_default(),
         }
     }
 }

@@ -6,7 +6,7 @@
 //! a pool is in [`Fleet::eject`](super::Fleet::eject).
 //!
 //! A request can cause its own failure. So the failures of one client eject the worker only for that client (I14).
-//! The second attempt tells more: if it succeeds, the failure counts for all clients. If it breaks, too, further failures
+//! The second attempt tells more: if it succeeds, the failure counts twice. If it breaks, too, further failures
 //! of the same request do not count.
 
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
@@ -78,13 +78,11 @@ impl Ejection {
         self.suspect_request.load(Ordering::Relaxed) == request
     }
 
-    /// Records that another worker has served a request that has failed here. Returns whether this one should be
-    /// ejected for all clients.
-    pub(crate) fn confirm(&self) -> bool {
+    /// Records that another worker has served a request that has failed here. Returns the same as [`Self::failed`].
+    pub(crate) fn confirm(&self, client: u64, now_us: u64) -> Option<u64> {
         self.suspect_request.store(0, Ordering::Relaxed);
-        self.failing.store(ALL_CLIENTS, Ordering::Relaxed);
-        // After an ejection for all clients, `failed` decides about the next one. Late results must not prolong it.
-        self.failures.load(Ordering::Relaxed) >= FAILURES && self.until_us(ALL_CLIENTS) == 0
+        // After a success, the worker has recovered.
+        (self.failures.load(Ordering::Relaxed) > 0).then(|| self.failed(client, now_us))?
     }
 
     /// Ejects the worker. Returns the duration in microseconds.

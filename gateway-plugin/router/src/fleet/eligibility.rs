@@ -3,12 +3,10 @@
 use covey_crdt::change::WorkerView;
 use covey_prompt::Subset;
 
+use super::drain::Drain;
 use super::worker::{Worker, WorkerNo};
 use crate::bits::Bits;
 use crate::worker_spec::Role;
-
-/// Label in the record of a worker that gets no new requests from any gateway.
-pub const DRAINED: &str = "drained";
 
 /// What a request needs of its worker. The default is any healthy worker.
 #[derive(Clone, Copy, Default)]
@@ -21,6 +19,8 @@ pub(crate) struct Needs<'a> {
     pub(crate) context_tokens: u64,
     /// The only worker that can answer, such as the one that has a stored response.
     pub(crate) only: Option<WorkerNo>,
+    /// A drained worker that is eligible nevertheless: it has the conversation, and its grace period lasts.
+    pub(crate) in_grace: Option<WorkerNo>,
     /// The workers that the driver can reach.
     pub(crate) subset: Option<&'a Subset>,
     /// Workers that have failed this request.
@@ -103,9 +103,9 @@ pub(crate) fn eligibility(
         Ineligible::Removed,
     )?;
     // A drain waits for the conversations that only this worker can continue.
-    let is_drained = worker.is_drained() || record.is_some_and(is_labelled_drained);
+    let is_drained = worker.is_drained() || record.and_then(Drain::of).is_some();
     reject_if(
-        is_drained && needs.only != Some(worker.no()),
+        is_drained && ![needs.only, needs.in_grace].contains(&Some(worker.no())),
         Ineligible::Drained,
     )?;
     // Also if no other worker is left: a sleeping engine accepts a request and never answers it.
@@ -132,8 +132,4 @@ pub(crate) fn eligibility(
         is_other || needs.tried.contains(&worker.no()),
         Ineligible::Excluded,
     )
-}
-
-fn is_labelled_drained(record: &WorkerView) -> bool {
-    record.labels.iter().any(|label| **label == *DRAINED)
 }

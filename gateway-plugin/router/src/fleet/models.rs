@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use covey_crdt::id::ModelName;
 use covey_crdt::table::Table;
-use covey_prompt::{EngineKind, PromptFormat};
+use covey_prompt::PromptFormat;
 
 use super::description::{Description, ModelCard};
 use super::pool::Pool;
@@ -62,7 +62,7 @@ impl Model {
             format: PromptFormat {
                 token_keyspace: pool.token_keyspace().cloned(),
                 tokenizer: pool.tokenizer().cloned(),
-                engine: pool.engine(),
+                engine: pool.engine().dialect,
                 adapter: card.is_adapter.then(|| card.name.clone()),
                 ..PromptFormat::text(
                     text_name.clone(),
@@ -72,12 +72,6 @@ impl Model {
             },
             card,
         }
-    }
-
-    /// Returns the kind of its engines.
-    #[must_use]
-    pub const fn engine(&self) -> EngineKind {
-        self.format.engine
     }
 
     /// Returns its name, and the model on which it is based.

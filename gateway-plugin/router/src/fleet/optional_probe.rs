@@ -1,5 +1,7 @@
 //! [`OptionalProbe`]: the routes of an engine that improve routing, but are no condition for it, and their failures.
 
+use crate::engine::EngineKind;
+
 /// Minimum time between two log lines about one probe of a worker. A busy engine can fail every other read.
 const LOG_INTERVAL_US: u64 = 60_000_000;
 
@@ -11,28 +13,32 @@ pub enum OptionalProbe {
     Models,
     /// `/metrics`.
     Metrics,
-    /// `/kv_event_sources` or `/server_info`.
+    /// The routes of the engine's kind, such as `/kv_event_sources` or `/server_info`.
     ServerInfo,
 }
 
 impl OptionalProbe {
     /// Returns a sentence about a failure, with its effect and remedy.
     #[must_use]
-    pub fn describe(self, error: &str) -> String {
+    pub fn describe(self, error: &str, engine: &'static EngineKind) -> String {
         let (route, advice) = match self {
             Self::Models => (
-                "/v1/models",
+                "/v1/models".to_owned(),
                 "without known models, it gets the requests for the setting `models`, or else those that no other \
-                 worker serves; after status 401 or 403, give the gateway the workers' API key",
+                 worker serves; after status 401 or 403, give the gateway the workers' API key"
+                    .to_owned(),
             ),
             Self::Metrics => (
-                "/metrics",
-                "routing continues, but does not see its restarts, its sleep or the load of other clients; enable \
-                 the metrics of the engine",
+                "/metrics".to_owned(),
+                format!(
+                    "routing continues, but does not see its restarts, its sleep or the load of other clients; {}",
+                    engine.advice.metrics
+                ),
             ),
             Self::ServerInfo => (
-                "/kv_event_sources or /server_info",
-                "routing continues, but does not discover its KV events; set `events` of the worker",
+                Vec::from_iter(engine.info_routes().map(|route| route.path)).join(" or "),
+                "routing continues, but does not discover its KV events or slots; set `events` or `slots` of the worker"
+                    .to_owned(),
             ),
         };
         format!("{route} of the worker cannot be read ({error}): {advice}")

@@ -10,7 +10,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use covey_crdt::id::ModelName;
 use covey_crdt::keyspace::{Keyspace, Unit};
 use covey_crdt::limits::BYTES_PER_TOKEN;
-use covey_prompt::{EngineKind, RequestKind, Tokenizer};
+use covey_prompt::{RequestKind, Tokenizer};
 use parking_lot::Mutex;
 
 use super::check_results::{CheckResult, CheckResults};
@@ -22,6 +22,7 @@ use super::queue::Queue;
 use super::retry_budget::RetryBudget;
 use super::worker::{Worker, WorkerNo};
 use crate::config::{Config, any_model};
+use crate::engine::{EngineKind, OTHER};
 use crate::index::ReuseSettings;
 
 /// Time for which a request occupies a slot of an engine, before one has ended.
@@ -34,7 +35,7 @@ const SERVICE_WEIGHT: f64 = 0.05;
 pub struct Pool {
     name: ModelName,
     workers: Vec<WorkerNo>,
-    engine: EngineKind,
+    engine: &'static EngineKind,
     tokenizer: Option<Arc<Tokenizer>>,
     token_keyspace: Option<Arc<Keyspace>>,
     reuse_settings: ReuseSettings,
@@ -65,14 +66,16 @@ impl Pool {
         });
         let keyspace =
             |size| Keyspace::new(name.clone(), Unit::Tokens, size, config.mesh.hash_key.id());
-        let engines = workers
-            .iter()
-            .filter_map(|worker| worker.description().engine);
+        let position = |worker: &&Worker| {
+            let engine = worker.description().engine;
+            EngineKind::KNOWN.iter().position(|kind| *kind == engine)
+        };
+        let engine = most_common(workers.iter().filter_map(position));
         let tokenizers = &config.tokens.tokenizers;
         Self {
             name: name.clone(),
             workers: workers.iter().map(|worker| worker.no()).collect(),
-            engine: most_common(engines).unwrap_or_default(),
+            engine: engine.map_or(&OTHER, |at| EngineKind::KNOWN[at]),
             tokenizer: tokenizers
                 .get(name)
                 .or_else(|| tokenizers.get(&any_model()))
@@ -97,7 +100,7 @@ impl Pool {
 
     /// Returns the engine of most of its workers. A request is converted to tokens once, as this engine does it.
     #[must_use]
-    pub const fn engine(&self) -> EngineKind {
+    pub const fn engine(&self) -> &'static EngineKind {
         self.engine
     }
 

@@ -2,7 +2,12 @@
 //! than its clients send.
 //!
 //! The rule is that of [Finagle](https://twitter.github.io/finagle/guide/Clients.html#retries). tower's implementation
-//! is not used, because it reads the system's clock.
+//! is not used, because it reads the system's clock. There are two additions:
+//! - As in Envoy, requests in flight earn retries. If they are long, a dying worker has more of them than arrive in a period.
+//! - The retries of the busiest other client do not count. So one client cannot use up the budget of all (I14), and the
+//!   total is at most twice the budget.
+
+use std::collections::BTreeMap;
 
 use parking_lot::Mutex;
 
@@ -22,7 +27,8 @@ struct Periods {
     number: u64,
     /// Counts of the current period and the one before.
     requests: [u64; 2],
-    retries: [u64; 2],
+    /// By client.
+    retries: BTreeMap<u64, [u64; 2]>,
 }
 
 impl RetryBudget {
@@ -35,13 +41,20 @@ impl RetryBudget {
         }
     }
 
-    /// Counts a retry, if the budget allows it.
-    pub(crate) fn withdraw(&self, now_us: u64) -> bool {
+    /// Counts a retry of a client, if the budget allows it. `in_flight` is the number of the pool's running requests.
+    pub(crate) fn withdraw(&self, client: u64, in_flight: u64, now_us: u64) -> bool {
         let mut periods = self.0.lock();
         periods.advance(now_us);
-        let allowed = RETRIES_MIN + periods.requests.iter().sum::<u64>() / REQUESTS_PER_RETRY;
-        let is_allowed = periods.retries.iter().sum::<u64>() < allowed;
-        periods.retries[0] += u64::from(is_allowed);
+        let requests = in_flight.max(periods.requests.iter().sum());
+        let (mut all, mut busiest) = (0, 0);
+        for (other, [now, before]) in &periods.retries {
+            all += now + before;
+            busiest = busiest.max(if *other == client { 0 } else { now + before });
+        }
+        let is_allowed = all - busiest < RETRIES_MIN + requests / REQUESTS_PER_RETRY;
+        if is_allowed {
+            periods.retries.entry(client).or_default()[0] += 1;
+        }
         is_allowed
     }
 }
@@ -50,7 +63,11 @@ impl Periods {
     fn advance(&mut self, now_us: u64) {
         let number = now_us / PERIOD_US;
         for _ in 0..number.saturating_sub(self.number).min(2) {
-            (self.requests, self.retries) = ([0, self.requests[0]], [0, self.retries[0]]);
+            self.requests = [0, self.requests[0]];
+            self.retries.retain(|_, counts| {
+                *counts = [0, counts[0]];
+                counts[1] > 0
+            });
         }
         self.number = self.number.max(number);
     }
@@ -60,11 +77,27 @@ impl Periods {
 mod tests {
     use super::*;
 
+    fn retries(budget: &RetryBudget, client: u64, in_flight: u64, now_us: u64) -> usize {
+        let allowed = (0..10_000).filter(|_| budget.withdraw(client, in_flight, now_us));
+        allowed.count()
+    }
+
     #[test]
-    fn retries_are_a_fifth_of_the_recent_requests() {
+    fn retries_are_a_fifth_of_the_recent_or_running_requests() {
         let budget = RetryBudget::default();
-        let retries = |now_us| (0..10_000).filter(|_| budget.withdraw(now_us)).count();
         (0..1_000).for_each(|_| budget.deposit(0));
-        assert_eq!([0, PERIOD_US, 2 * PERIOD_US].map(retries), [300, 0, 100]);
+        let times = [0, PERIOD_US, 2 * PERIOD_US];
+        assert_eq!(
+            times.map(|now_us| retries(&budget, 1, 0, now_us)),
+            [300, 0, 100]
+        );
+        assert_eq!(retries(&budget, 1, 2_000, 4 * PERIOD_US), 500);
+    }
+
+    #[test]
+    fn one_client_cannot_use_up_the_retries_of_the_others() {
+        let budget = RetryBudget::default();
+        let by_client = [1, 2, 1, 3].map(|client| retries(&budget, client, 0, 0));
+        assert_eq!(by_client, [100, 100, 0, 0]);
     }
 }

@@ -5,7 +5,8 @@
 //! number is assumed to be twice that of the running ones. Requests can also wait for the next step of the engine or
 //! for long prompts, but then the number of running ones changes. An engine without reports counts as unlimited.
 //!
-//! A wrong number is corrected by the next report without waiting requests.
+//! A wrong number is corrected by the next report without waiting requests. If the engine or the settings state the
+//! number, nothing is estimated.
 
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 
@@ -21,6 +22,8 @@ pub(crate) struct Slots {
     count: AtomicU32,
     /// Whether a queue has ever waited in the engine.
     is_proven: AtomicBool,
+    /// Whether `count` is no estimate.
+    is_stated: AtomicBool,
     /// Running requests in the last report.
     running: AtomicU32,
     /// Reports in a row with waiting and equally many running requests.
@@ -28,8 +31,19 @@ pub(crate) struct Slots {
 }
 
 impl Slots {
+    /// Sets the number that the engine or the settings state. If there is none any longer, the estimate starts again.
+    pub(crate) fn set_stated(&self, slots: Option<u32>) {
+        if self.is_stated.swap(slots.is_some(), Ordering::Relaxed) || slots.is_some() {
+            self.count.store(slots.unwrap_or(0), Ordering::Relaxed);
+            self.is_proven.store(slots.is_some(), Ordering::Relaxed);
+        }
+    }
+
     /// Records a report of the engine.
     pub(crate) fn reported(&self, running: u32, waiting: u32) {
+        if self.is_stated.load(Ordering::Relaxed) {
+            return;
+        }
         let count = self.count.load(Ordering::Relaxed);
         let has_queue = waiting >= 2 && waiting.saturating_mul(4) >= running;
         let before = self.running.swap(running, Ordering::Relaxed);
@@ -68,7 +82,7 @@ impl Slots {
     /// Returns whether only a new report can show if `requests` have to wait.
     pub(crate) fn is_unsure(&self, requests: u32) -> bool {
         let count = self.count.load(Ordering::Relaxed);
-        count > 0 && requests >= count
+        count > 0 && requests >= count && !self.is_stated.load(Ordering::Relaxed)
     }
 
     /// Returns whether one of `gateways` should delay its requests. `requests` are those of all gateways, `own` its

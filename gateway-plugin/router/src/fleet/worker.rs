@@ -284,6 +284,7 @@ impl Worker {
         if new != **self.description.load() {
             self.context_tokens
                 .store(new.context_tokens.unwrap_or(u64::MAX), Ordering::Relaxed);
+            self.load.slots.set_stated(new.slots);
             self.description.store(Arc::new(new));
         }
         self.description()

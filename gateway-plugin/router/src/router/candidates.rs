@@ -80,6 +80,7 @@ impl<'a> Candidates<'a> {
                 wanted.max(attempt.context_tokens_min)
             },
             only: attempt.only,
+            in_grace: None,
             subset: request.subset.as_ref(),
             tried: attempt.tried,
             is_administrative: request.work == Work::Administration,

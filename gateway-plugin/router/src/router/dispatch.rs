@@ -160,7 +160,7 @@ impl Dispatch {
     pub fn retry_ended(&mut self, failure: Failure) -> bool {
         let may_repeat = self.may_repeat(failure) && self.retries.has_attempts_left();
         if let Some(tip) = self.request.prompt.key.chain().last()
-            && self.has_broken_twice()
+            && self.retries.has_broken_twice()
         {
             let broken = self.retries.suspects().iter().chain(&self.current);
             broken.for_each(|worker| worker.ejection.blame_request(tip.0));
@@ -189,27 +189,34 @@ impl Dispatch {
                 if failure == Failure::Unauthorized {
                     self.retries.suspect(&worker);
                 }
-                let (request, now_us) = (&self.request, self.router.clock.now_us());
-                return (self.retries).after_refusal(failure, request, &worker, model, now_us);
+                let (router, request) = (&self.router, &self.request);
+                let withdraw = || withdraw_retry(router, model.pool(), request);
+                return (self.retries).after_refusal(failure, request, &worker, model, withdraw);
             }
         }
         true
     }
 
-    /// Returns whether two workers have failed after they may have started the request. It is the likely cause, so its
-    /// client should not send it again.
+    /// Returns whether the client should not send the failed request again. Either it has broken two workers, and each
+    /// retry could break two more. Or a worker may have run tools for it.
     #[must_use]
-    pub const fn has_broken_twice(&self) -> bool {
+    pub fn forbids_client_retry(&self) -> bool {
         self.retries.has_broken_twice()
+            || (self.retries.has_broken() && !self.request.is_repeatable)
     }
 
     /// Counts a failure. Returns `false` if the attempt may have started, and must not be repeated.
     fn may_repeat(&mut self, failure: Failure) -> bool {
-        let now_us = self.router.clock.now_us();
-        !failure.may_have_started()
-            || (self.retries.after_start(&self.request)
+        let withdraw =
+            || (self.pool.iter()).any(|pool| withdraw_retry(&self.router, pool, &self.request));
+        if failure.may_have_started() {
+            self.retries.after_start(&self.request)
                 && self.router.config.load().retry_started
-                && (self.pool.as_ref()).is_some_and(|pool| pool.state.retries.withdraw(now_us)))
+                && withdraw()
+        } else {
+            // A full prefill worker refuses like this.
+            !matches!(failure, Failure::Transfer { .. }) || withdraw()
+        }
     }
 
     /// Returns the time that is left until the first token must have arrived; `None` without such a limit.
@@ -560,9 +567,18 @@ impl Dispatch {
         if has_prefill {
             self.prefill.exclude_current();
         }
-        // The same pair is not tried again.
-        if has_decode || !has_prefill {
+        // The same pair is not tried again. A decode worker of vLLM can try alone.
+        let needs_prefill = PrefillPlan::is_required(&self.request, &self.router.config.load());
+        if has_decode || (needs_prefill && !has_prefill) {
             self.retries.exclude(decode);
         }
     }
+}
+
+/// Counts a retry, if the budget of the pool allows it.
+fn withdraw_retry(router: &Router, pool: &Pool, request: &Request) -> bool {
+    let (roster, now_us) = (router.fleet.peek(), router.clock.now_us());
+    let workers = roster.of(pool.workers());
+    let in_flight = workers.map(|it| u64::from(it.own_load().requests)).sum();
+    (pool.state.retries).withdraw(request.client.id, in_flight, now_us)
 }

@@ -108,7 +108,8 @@ impl Lease {
             incarnation,
             pool: Arc::clone(pool),
             decision: Arc::new(decision),
-            output: request.api.map_or_else(Output::ignored, Output::of),
+            output: (request.api.map_or_else(Output::ignored, Output::of))
+                .with_refusals(worker.description().engine.refusals),
             sequences,
             queued_tokens,
             started_us,
@@ -345,9 +346,9 @@ impl Lease {
         let (tokens, now_us) = (self.queued_tokens, self.router.clock.now_us());
         self.first_token_us = Some(now_us);
         for worker in std::mem::take(&mut self.suspects) {
-            if worker.ejection.confirm() {
+            if let Some(scope) = worker.ejection.confirm(self.ejection_scope(), now_us) {
                 let why = "fails requests that other workers serve";
-                (self.router.probes()).eject(&worker, &self.pool, ALL_CLIENTS, why);
+                (self.router.probes()).eject(&worker, &self.pool, scope, why);
             }
         }
         if self.sequences > 0 {
@@ -406,6 +407,16 @@ impl Lease {
         }
     }
 
+    /// Returns the clients for which the failures of this request can eject a worker.
+    fn ejection_scope(&self) -> u64 {
+        let client = self.request.client;
+        if client.is_alone {
+            ALL_CLIENTS
+        } else {
+            client.id
+        }
+    }
+
     /// Counts the request for or against its worker. This waits for the end, because a stream can fail after its head.
     fn record_result(&self, end: End, now_us: u64) {
         let status = self.status.filter(|_| self.is_rejected());
@@ -422,14 +433,9 @@ impl Lease {
         if is_suspect && tip.is_some_and(|tip| self.worker.ejection.is_blamed(tip.0)) {
             return;
         }
-        let client = if self.request.client.is_alone {
-            ALL_CLIENTS
-        } else {
-            self.request.client.id
-        };
         if failure.is_none() {
             self.worker.ejection.succeeded(now_us);
-        } else if let Some(scope) = self.worker.ejection.failed(client, now_us) {
+        } else if let Some(scope) = self.worker.ejection.failed(self.ejection_scope(), now_us) {
             let why = "failed several requests in a row";
             self.router
                 .probes()

@@ -16,7 +16,7 @@ use covey_mesh::input::{Load, Local};
 use super::own_placements::OwnPlacements;
 use super::sink::Sink;
 use super::view::{VIEW_AGE_MAX, View};
-use crate::fleet::{Fleet, Worker, sum};
+use crate::fleet::{Drain, Fleet, Worker, sum};
 use crate::index::{Index, Reading, Step};
 
 /// The router's side of the mesh.
@@ -115,12 +115,29 @@ impl MeshLink {
     /// Returns the worker's incarnation in the replica, or [`Incarnation::unknown`] without a record.
     #[must_use]
     pub fn incarnation(&self, worker: &WorkerId) -> Incarnation {
+        let incarnation = self.with_record(worker, |record| record.incarnation.clone());
+        incarnation.unwrap_or_else(Incarnation::unknown)
+    }
+
+    /// Returns the worker's drain in the replica.
+    #[must_use]
+    pub fn drain(&self, worker: &WorkerId) -> Option<Drain> {
+        self.with_record(worker, Drain::of)?
+    }
+
+    /// Starts, replaces or ends the worker's drain on all gateways. Returns the same as [`Self::submit`].
+    pub fn set_drain(&self, worker: &WorkerId, drain: Option<Drain>) -> bool {
+        let labels = self.with_record(worker, |record| record.labels.clone());
+        let mut labels = labels.unwrap_or_default();
+        labels.retain(|label| Drain::of_label(label).is_none());
+        labels.extend(drain.map(Drain::label));
+        let worker = worker.clone();
+        self.submit(Local::Labelled { worker, labels })
+    }
+
+    fn with_record<T>(&self, worker: &WorkerId, read: impl FnOnce(&WorkerView) -> T) -> Option<T> {
         let reading = self.reading();
-        let record = self
-            .fleet
-            .find(worker)
-            .and_then(|worker| reading.worker(worker.no()));
-        record.map_or_else(Incarnation::unknown, |record| record.incarnation.clone())
+        reading.worker(self.fleet.find(worker)?.no()).map(read)
     }
 
     /// Returns the state of the worker's feed in the replica; `None` without events of the current incarnation.

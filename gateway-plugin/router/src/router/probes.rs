@@ -113,7 +113,7 @@ impl Probes<'_> {
     /// Records for operators why an optional probe has failed, or that it has succeeded. It does not affect routing.
     pub fn record_result(self, worker: &Worker, probe: OptionalProbe, error: Option<&str>) {
         if worker.record_probe_result(probe, error, self.0.clock.now_us()) {
-            warn!(worker = %worker.id(), "{}", probe.describe(error.unwrap_or_default()));
+            warn!(worker = %worker.id(), "{}", probe.describe(error.unwrap_or_default(), worker.description().engine));
         }
     }
 

@@ -96,6 +96,10 @@ impl Retries {
         self.rejections + self.broken > 0
     }
 
+    pub(super) const fn has_broken(&self) -> bool {
+        self.broken > 0
+    }
+
     pub(super) const fn has_broken_twice(&self) -> bool {
         self.broken >= 2
     }
@@ -141,7 +145,7 @@ impl Retries {
         request: &Request,
         worker: &Worker,
         model: &Model,
-        now_us: u64,
+        withdraw: impl FnOnce() -> bool,
     ) -> bool {
         let is_bound = request.stored_response.is_some();
         let has_longer_context =
@@ -164,9 +168,7 @@ impl Retries {
             | Failure::Broken
             | Failure::Transfer { .. } => false,
         };
-        let is_retried = may_succeed_elsewhere
-            && self.rejections < REJECTIONS_MAX
-            && model.pool().state.retries.withdraw(now_us);
+        let is_retried = may_succeed_elsewhere && self.rejections < REJECTIONS_MAX && withdraw();
         if is_retried {
             self.rejections += 1;
             self.exclude(worker);

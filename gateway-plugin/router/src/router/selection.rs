@@ -21,8 +21,8 @@ use super::pending::Table;
 use super::rejection::Rejection;
 use super::score::{Fallback, Query, Ranking, Scored, Workers, rank};
 use super::sources::{Lookups, Sources};
-use crate::fleet::{CheckState, Ineligible, Roster, WorkerNo};
-use crate::index::Step;
+use crate::fleet::{CheckState, Drain, Ineligible, Roster, WorkerNo};
+use crate::index::{Reading, Step};
 use crate::policy::{Policy, RoutingMode};
 
 /// Time after which a worker that has never answered counts as dead, and no longer as starting.
@@ -60,17 +60,25 @@ pub(super) fn select(
         request,
         attempt,
         Moment { now_us, random },
-    )
-    .relaxed(
+    );
+    let mut pending = router.pending.lock();
+    // The selection can fail, and then announces nothing.
+    if pending.expire(now_us) {
+        router.link.load_changed();
+    }
+    let mut looked_up = look_up(router, request, &workers, &pending);
+    if let Ok(lookups) = &looked_up {
+        workers.needs.in_grace = in_grace(router, request, lookups, &reading);
+    }
+    let mut workers = workers.relaxed(
         exact_tokens.max(attempt.context_tokens_min),
         attempt.context_tokens_min == 0,
     )?;
     // If all gateways are connected, additional requests result from different times of the reports.
     workers.counts_external = router.link.view().is_partitioned();
-
-    let mut pending = router.pending.lock();
-    pending.expire(now_us);
-    let looked_up = look_up(router, request, &workers, &pending);
+    if let Ok(lookups) = &mut looked_up {
+        lookups.find_holders(|no| workers.is_eligible(no), random);
+    }
     workers.keyspace = looked_up.is_ok().then(|| request.prompt.key.keyspace());
     let (chosen, mut decision) = decide(router, request, &looked_up, &workers, &pending, turn)?;
     (decision.attempt, decision.waited) = (attempt.number, attempt.waited);
@@ -221,9 +229,34 @@ fn look_up<'a>(
             .is_some_and(|worker| worker.has_just_restarted(now_us))
     };
     let settings = workers.model.pool().reuse_settings();
-    let mut lookups = Lookups::new(prompt, workers.reading, settings, pending, has_restarted);
-    lookups.find_holders(|no| workers.is_eligible(no), workers.needs.random);
-    Ok(lookups)
+    Ok(Lookups::new(
+        prompt,
+        workers.reading,
+        settings,
+        pending,
+        has_restarted,
+    ))
+}
+
+/// Returns the drained worker at which the request's conversation can continue.
+fn in_grace(
+    router: &Router,
+    request: &Request,
+    lookups: &Lookups<'_>,
+    reading: &Reading,
+) -> Option<WorkerNo> {
+    // A new conversation must start elsewhere, also if only this worker has its system prompt.
+    let holders = lookups
+        .deepest_placed()
+        .filter(|_| !request.prompt.is_first_turn)?;
+    let is_in_grace = |no| {
+        let drain = reading.worker(no).and_then(Drain::of);
+        drain.is_some_and(|drain| drain.is_in_grace(&router.clock))
+    };
+    holders
+        .iter()
+        .next()
+        .filter(|_| holders.iter().all(is_in_grace))
 }
 
 fn query<'a>(

@@ -60,6 +60,11 @@ impl<'a> Lookups<'a> {
         }
     }
 
+    /// Returns the workers with the longest placed prefix.
+    pub(super) fn deepest_placed(&self) -> Option<&Step> {
+        self.placed.steps().first()
+    }
+
     /// Returns whether workers that are removed or have no record also have blocks.
     pub(super) fn is_partly_hidden(&self) -> bool {
         let stored = self.stored.as_ref().map(ReuseLookup::holders);

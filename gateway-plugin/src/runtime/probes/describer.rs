@@ -1,4 +1,4 @@
-//! [`Describer`]: the loops that read the models and event endpoints of an engine. Together, these
+//! [`Describer`]: the loops that read the models and the server info of an engine. Together, these
 //! are the [`Description`] of each rank.
 //!
 //! If the engine states that it has no such list, the description has none. After a transient
@@ -6,14 +6,13 @@
 
 use std::time::Duration;
 
+use covey_router::engine::{EngineKind, InfoRoute, ModelList, Purpose, ServerInfo};
 use covey_router::fleet::{Check, Description, OptionalProbe};
 use parking_lot::Mutex;
 use tokio::time::timeout;
 use tracing::info;
 
 use super::engine::{Engine, FetchError};
-use super::model_list::ModelList;
-use super::server_info::ServerInfo;
 
 /// Failed reads in a row after which a healthy engine is used without its models or metrics.
 pub(super) const FAILURES_MAX: u32 = 3;
@@ -41,6 +40,15 @@ struct Known {
     server_info: Option<ServerInfo>,
     /// Whether the last metrics contain the cache size.
     has_capacity: bool,
+}
+
+impl Known {
+    fn engine(&self) -> &'static EngineKind {
+        // A proxy in front of the engine can replace the owner of its models.
+        let by_models = self.models.as_ref().and_then(|models| models.engine);
+        let by_info = || self.server_info.as_ref()?.engine;
+        by_models.or_else(by_info).unwrap_or_default()
+    }
 }
 
 impl<'a> Describer<'a> {
@@ -78,7 +86,8 @@ impl<'a> Describer<'a> {
         let (engine, router) = (self.engine, self.engine.router());
         let started_us = router.clock().now_us();
         let body = engine.fetch("/v1/models", MODELS_TIMEOUT).await;
-        let models = body.and_then(|body| ModelList::parse(&body).ok_or(FetchError::Malformed));
+        let models =
+            body.and_then(|(_, body)| ModelList::parse(&body).ok_or(FetchError::Malformed));
         let error = models.as_ref().err().copied();
         let is_current = !error.is_some_and(FetchError::is_transient);
         let mut known = self.known.lock();
@@ -116,7 +125,7 @@ impl<'a> Describer<'a> {
         known.models.get_or_insert_default();
     }
 
-    /// Reads the event endpoints after a start of the engine and periodically, until the task is
+    /// Reads the server info after a start of the engine and periodically, until the task is
     /// aborted.
     pub(super) async fn watch_server_info(&self) {
         let engine = self.engine;
@@ -124,7 +133,7 @@ impl<'a> Describer<'a> {
         loop {
             let retry = engine.router().config().probe_interval;
             let can_respond = engine.is_up() || engine.is_healthy();
-            let pause = if !can_respond || !self.needs_server_info() {
+            let pause = if !can_respond || self.needed_routes().is_empty() {
                 engine.record_result(OptionalProbe::ServerInfo, None);
                 retry
             } else if let Ok(server_info) = self.read_server_info().await {
@@ -149,14 +158,20 @@ impl<'a> Describer<'a> {
                 .any(|worker| worker.spec().events.is_none())
     }
 
-    fn needs_server_info(&self) -> bool {
-        let is_configured = self
-            .engine
-            .router()
-            .config()
-            .worker_capacity_tokens
-            .is_some();
-        self.needs_events() || !(is_configured || self.known.lock().has_capacity)
+    fn needed_routes(&self) -> Vec<&'static InfoRoute> {
+        let (known, config) = (self.known.lock(), self.engine.router().config());
+        let needs_capacity = config.worker_capacity_tokens.is_none() && !known.has_capacity;
+        let is_needed = |route: &&InfoRoute| match route.purpose {
+            Purpose::Events => self.needs_events(),
+            Purpose::EventsAndCapacity => self.needs_events() || needs_capacity,
+            Purpose::Description => true,
+        };
+        // Only the owner of the models is certain. Another engine can have started at the address of the last info.
+        let kind = known.models.as_ref().and_then(|models| models.engine);
+        kind.unwrap_or_default()
+            .info_routes()
+            .filter(is_needed)
+            .collect()
     }
 
     /// Returns the server info, which is empty if the engine has none for this gateway. Fails if a retry can succeed.
@@ -170,26 +185,20 @@ impl<'a> Describer<'a> {
         }
     }
 
-    /// Tries the routes of vLLM, of SGLang, and of SGLang's earlier versions.
+    /// Tries the routes until one has a description.
     async fn fetch_server_info(&self) -> Result<ServerInfo, FetchError> {
-        type Parse = fn(&[u8], &str) -> Option<ServerInfo>;
-        const ROUTES: [(&str, Parse); 3] = [
-            ("/kv_event_sources", ServerInfo::of_vllm),
-            ("/server_info", ServerInfo::of_sglang),
-            ("/get_server_info", ServerInfo::of_sglang),
-        ];
         let mut result = Ok(ServerInfo::default());
-        for (path, parse) in &ROUTES[usize::from(!self.needs_events())..] {
-            match self.engine.fetch(path, SERVER_INFO_TIMEOUT).await {
-                Ok(body) => {
-                    if let Some(server_info) = parse(&body, &self.engine.url) {
-                        return Ok(server_info);
-                    }
+        for route in self.needed_routes() {
+            match self.engine.fetch(route.path, SERVER_INFO_TIMEOUT).await {
+                Ok((_, body)) => match serde_json::from_slice(&body) {
                     // Other JSON is no failure: vLLM has its own `/server_info`.
-                    if serde_json::from_slice::<serde_json::Value>(&body).is_err() {
-                        result = result.and(Err(FetchError::Malformed));
+                    Ok(document) => {
+                        if let Some(server_info) = (route.read)(&document, &self.engine.url) {
+                            return Ok(server_info);
+                        }
                     }
-                }
+                    Err(_) => result = result.and(Err(FetchError::Malformed)),
+                },
                 // Each further route would add to the load of a busy engine.
                 Err(FetchError::NoResponse) => return Err(FetchError::NoResponse),
                 Err(error) if error.is_transient() => result = Err(error),
@@ -235,16 +244,13 @@ impl<'a> Describer<'a> {
 
     fn record(&self, known: &Known) {
         let Some(models) = &known.models else { return };
-        // A proxy in front of the engine can replace the owner of its models.
-        let engine = models
-            .engine
-            .or_else(|| known.server_info.as_ref()?.engine());
+        let (engine, info) = (known.engine(), known.server_info.as_ref());
         for worker in self.engine.ranks() {
-            let events = |info: &ServerInfo| info.events(worker.spec().rank());
             let description = Description {
-                models: models.cards.clone(),
-                context_tokens: models.context_tokens,
-                events: known.server_info.as_ref().and_then(events),
+                models: models.cards_at(engine),
+                context_tokens: models.context_tokens.or_else(|| info?.context_tokens),
+                events: info.and_then(|info| info.events(worker.spec().rank())),
+                slots: info.and_then(|info| info.slots),
                 engine,
             };
             self.engine

@@ -9,8 +9,8 @@ use std::time::Duration;
 
 use covey_router::Router;
 use covey_router::fleet::{Check, OptionalProbe, Signal, Worker};
-use http::StatusCode;
 use http::header::AUTHORIZATION;
+use http::{HeaderMap, StatusCode};
 use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
 use tokio::time::timeout;
@@ -171,17 +171,22 @@ impl Engine {
         }
     }
 
-    /// Returns the request for a route, with the workers' key.
+    /// Returns the request for a route, with the key of the worker.
     pub(super) fn get(&self, path: &str) -> reqwest::RequestBuilder {
         let request = self.context.client.get(format!("{}{path}", self.url));
-        match &self.router().config().worker_authorization {
+        let own = self.ranks().find_map(|it| it.spec().authorization.clone());
+        match own.or_else(|| self.router().config().worker_authorization.clone()) {
             Some(key) => request.header(AUTHORIZATION, key),
             None => request,
         }
     }
 
-    /// Reads a route.
-    pub(super) async fn fetch(&self, path: &str, limit: Duration) -> Result<Vec<u8>, FetchError> {
+    /// Reads a route. Returns the headers and the body.
+    pub(super) async fn fetch(
+        &self,
+        path: &str,
+        limit: Duration,
+    ) -> Result<(HeaderMap, Vec<u8>), FetchError> {
         let request = self.get(path);
         let reading = async {
             let mut response = request.send().await.map_err(|_| FetchError::NoResponse)?;
@@ -195,7 +200,7 @@ impl Engine {
                 }
                 body.extend_from_slice(&chunk);
             }
-            Ok(body)
+            Ok((std::mem::take(response.headers_mut()), body))
         };
         timeout(limit, reading)
             .await

@@ -2,20 +2,21 @@
 
 use std::hint::black_box;
 
-use super::metrics::Metrics;
-use super::model_list::ModelList;
-use super::server_info::ServerInfo;
+use covey_router::engine::{Metrics, ModelList, OTHER};
 
 const URL: &str = "http://127.0.0.1:8000";
 
 /// Reads a body as each of the pages, and uses the results as the probes do.
 pub fn read_page(body: &[u8]) {
-    black_box(ModelList::parse(body));
+    let kinds = covey_router::engine::EngineKind::KNOWN;
+    black_box(ModelList::parse(body).map(|list| kinds.map(|kind| list.cards_at(kind))));
     let metrics = Metrics::parse(&String::from_utf8_lossy(body));
-    let infos = [
-        ServerInfo::of_vllm(body, URL),
-        ServerInfo::of_sglang(body, URL),
-    ];
+    let document = serde_json::from_slice(body).unwrap_or_default();
+    let infos = Vec::from_iter(
+        OTHER
+            .info_routes()
+            .map(|route| (route.read)(&document, URL)),
+    );
     for rank in [None, Some(0), Some(1)] {
         black_box((metrics.report(rank), metrics.has_discarded_cache(rank)));
         black_box(metrics.offload(rank));

@@ -4,23 +4,21 @@
 //! Each engine has one task with four loops. They are separate because a busy engine answers some
 //! routes slowly, and these must not delay the others.
 //!
-//! | route | when | loop | parser |
-//! |---|---|---|---|
-//! | `/health` | every `health_interval` | `health` | |
-//! | `/v1/models` | every `probe_interval`, and on request | `describer` | `model_list` |
-//! | `/metrics` | every `probe_interval`, and on request | `reporter` | `metrics` |
-//! | `/kv_event_sources`, `/server_info` | after a start, and once a minute | `describer` | `server_info` |
+//! | route | when | loop |
+//! |---|---|---|
+//! | `/health` | every `health_interval` | `health` |
+//! | `/v1/models` | every `probe_interval`, and on request | `describer` |
+//! | `/metrics` | every `probe_interval`, and on request | `reporter` |
+//! | those of the engine's kind, such as `/server_info` | after a start, and once a minute | `describer` |
+//!
+//! The kinds and the parsers are in [`covey_router::engine`].
 
-mod capacity;
 mod describer;
 mod engine;
 #[cfg(feature = "fuzzing")]
 pub(super) mod fuzzing;
 mod health;
-mod metrics;
-mod model_list;
 mod reporter;
-mod server_info;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -31,9 +29,7 @@ use tokio::task::{AbortHandle, JoinSet};
 use self::describer::Describer;
 pub(super) use self::engine::Context;
 use self::engine::Engine;
-pub(super) use self::model_list::ModelList;
 use self::reporter::Reporter;
-pub(super) use self::server_info::ServerInfo;
 use covey_router::fleet::Worker;
 
 /// Starts the probes of new URLs and stops those of removed ones, until the task is aborted.

@@ -8,17 +8,15 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use covey_crdt::id::{BootId, Incarnation, WorkerId};
+use covey_router::engine::{Capacity, Metrics, Offload, UNTRACKED};
 use covey_router::fleet::{OptionalProbe, Report, Worker};
 use covey_router::{REGISTERS_SETTLE, URGENT_PAUSE_MAX};
 use parking_lot::Mutex;
 use tokio::time::sleep;
 use tracing::warn;
 
-use super::capacity::{Capacity, Offload};
 use super::describer::{Describer, FAILURES_MAX};
 use super::engine::{Engine, FetchError};
-use super::metrics::Metrics;
-use crate::member::UNTRACKED;
 
 /// Timeout for reading the metrics. Busy engines are slow.
 const METRICS_TIMEOUT: Duration = Duration::from_secs(5);
@@ -112,8 +110,9 @@ impl<'a> Reporter<'a> {
         let with_incarnation =
             |worker| (worker, link.incarnation(Arc::<Worker>::as_ref(worker).id()));
         let ranks: Vec<_> = engine.ranks().map(with_incarnation).collect();
-        let body = engine.fetch("/metrics", METRICS_TIMEOUT).await;
-        let result = body.and_then(|body| Metrics::of_body(&body).ok_or(FetchError::Malformed));
+        let page = engine.fetch("/metrics", METRICS_TIMEOUT).await;
+        let parse = |(headers, body): (_, Vec<u8>)| Metrics::of_response(&headers, &body);
+        let result = page.and_then(|page| parse(page).ok_or(FetchError::Malformed));
         engine.record_result(OptionalProbe::Metrics, result.as_ref().err().copied());
         let metrics = match result {
             Ok(metrics) => metrics,

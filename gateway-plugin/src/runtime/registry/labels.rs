@@ -8,7 +8,7 @@ use covey_crdt::limits::NAME_BYTES_MAX;
 use covey_router::{Endpoint, Role, Source, WorkerSpec};
 
 /// Keys of the labels that describe an added worker.
-const KEYS: [&str; 11] = [
+const KEYS: [&str; 12] = [
     "added",
     "url",
     "events",
@@ -18,6 +18,7 @@ const KEYS: [&str; 11] = [
     "adapter",
     "context",
     "offload",
+    "slots",
     "role",
     "bootstrap",
 ];
@@ -51,6 +52,7 @@ pub(super) fn encode(spec: &WorkerSpec) -> Vec<Arc<str>> {
         spec.offload_tokens
             .map(|tokens| format!("offload={tokens}")),
     );
+    labels.extend(spec.slots.map(|slots| format!("slots={slots}")));
     labels.extend((spec.role != default.role).then(|| format!("role={}", spec.role.name())));
     if spec.bootstrap_port != default.bootstrap_port {
         labels.push(format!("bootstrap={}", spec.bootstrap_port));
@@ -80,6 +82,7 @@ pub(super) fn decode(record: &WorkerView) -> Option<WorkerSpec> {
     spec.adapters = names("adapter");
     spec.context_tokens = value("context").and_then(|tokens| tokens.parse().ok());
     spec.offload_tokens = value("offload").and_then(|tokens| tokens.parse().ok());
+    spec.slots = value("slots").and_then(|slots| slots.parse().ok().filter(|slots| *slots > 0));
     spec.role = roles
         .into_iter()
         .find(|role| Some(role.name()) == value("role"))
@@ -136,6 +139,7 @@ mod tests {
         full.adapters = vec![name("sql")];
         full.context_tokens = Some(2_048);
         full.offload_tokens = Some(1_000_000);
+        full.slots = Some(4);
         full.role = Role::Prefill;
         full.bootstrap_port = 9;
         let mut spec = plain.clone();

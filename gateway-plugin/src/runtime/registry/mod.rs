@@ -17,7 +17,6 @@ use std::time::Duration;
 use covey_crdt::change::WorkerView;
 use covey_crdt::id::WorkerId;
 use covey_mesh::input::Local;
-use covey_router::fleet::DRAINED;
 use covey_router::{Config, InvalidConfig, Router, WorkerSpec};
 use http::Uri;
 use parking_lot::Mutex;
@@ -102,21 +101,6 @@ impl Registry {
             },
         );
         Ok(self.configure(&state.given, &state.added)?)
-    }
-
-    pub(super) fn drain(&self, worker: &WorkerId, is_drained: bool) -> bool {
-        let link = self.router.link();
-        let record = link
-            .records()
-            .into_iter()
-            .find(|record| record.worker == *worker);
-        let mut labels = record.map(|record| record.labels).unwrap_or_default();
-        labels.retain(|label| **label != *DRAINED);
-        labels.extend(is_drained.then(|| DRAINED.into()));
-        link.submit(Local::Labelled {
-            worker: worker.clone(),
-            labels,
-        })
     }
 
     pub(super) fn remove(&self, worker: &WorkerId) -> bool {

@@ -30,7 +30,7 @@ fn lone_gateway() -> (Arc<Shared>, Node) {
 }
 
 #[test]
-fn a_save_that_hangs_is_reported_after_a_minute_and_until_one_succeeds() {
+fn a_save_that_hangs_is_reported_before_the_next_one_and_until_one_succeeds() {
     let dir = tempfile::tempdir().expect("a directory");
     let lock = File::create(dir.path().join("lock")).expect("a file");
     lock.lock().expect("a file system with locks");
@@ -38,7 +38,7 @@ fn a_save_that_hangs_is_reported_after_a_minute_and_until_one_succeeds() {
         let (shared, node) = lone_gateway();
         let config = StateConfig {
             dir: dir.path().to_owned(),
-            interval: Duration::from_secs(1),
+            interval: Duration::from_secs(45),
         };
         let mut saver = Saver::new(config, Arc::clone(&shared));
         for second in 1..=70 {

@@ -36,6 +36,8 @@ use std::io::{self, Write as _};
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
 
 use axum::body::Bytes;
 use axum::extract::rejection::BytesRejection;
@@ -52,6 +54,7 @@ use serde_json::{Value, json};
 use tokio::net::TcpListener;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::{oneshot, watch};
+use tokio::time::sleep;
 
 use crate::{EngineConfig, Job, KvBlock};
 pub use cache_args::CacheArgs;
@@ -134,6 +137,9 @@ pub struct WorkerArgs {
     /// Answer chats and the messages and responses APIs at once, with a fixed text and without the engine
     #[arg(long)]
     pub fixed_responses: bool,
+    /// After a signal, refuse new requests as vLLM does, and finish the others for up to this many seconds
+    #[arg(long, default_value_t = 0, value_name = "SECONDS")]
+    pub shutdown_timeout: u32,
     /// Exit when standard input is closed, so that the worker stops with its parent process
     #[arg(long)]
     pub exit_with_stdin: bool,
@@ -160,6 +166,7 @@ struct Server {
     /// Body of `/kv_event_sources`.
     event_sources: Value,
     is_awake: watch::Sender<bool>,
+    is_draining: AtomicBool,
     id: String,
     ranks: Ranks,
     tokenizer: Tokenize,
@@ -207,6 +214,7 @@ impl Worker {
             models: Models::new(&args.model, context_tokens),
             event_sources: sources.collect(),
             is_awake: watch::Sender::new(true),
+            is_draining: AtomicBool::new(false),
             id: args.id.clone(),
             ranks: Ranks::new(hosts),
             tokenizer,
@@ -260,6 +268,14 @@ impl Worker {
     /// # Errors
     /// If the listener fails, or an address of KV events cannot be bound again after a restart.
     pub async fn serve(self) -> io::Result<()> {
+        self.serve_until(std::future::pending()).await
+    }
+
+    /// Does the same, but closes the port when `closing` completes, and returns when the last response is sent.
+    async fn serve_until(
+        self,
+        closing: impl Future<Output = ()> + Send + 'static,
+    ) -> io::Result<()> {
         let server = Arc::clone(&self.server);
         let engines = join_all(server.ranks.all().iter().map(|host| host.run()));
         let publishers = try_join_all(
@@ -276,7 +292,7 @@ impl Worker {
             routes = fixed::routes(routes);
         }
         tokio::select! {
-            served = axum::serve(listener, routes) => served,
+            served = axum::serve(listener, routes).with_graceful_shutdown(closing) => served,
             _ = engines => Ok(()),
             Err(error) = publishers => Err(io::Error::other(error)),
         }
@@ -299,9 +315,21 @@ pub async fn run(args: &WorkerArgs) -> Result<(), String> {
         text.extend(address.map(|address| format!("{label}{address}\n")));
     }
     io::stdout().write_all(text.as_bytes()).map_err(failed)?;
+    let server = Arc::clone(&worker.server);
+    let drained = async move {
+        asked_to_stop().await;
+        server.is_draining.store(true, Ordering::Relaxed);
+        while !server.ranks.are_idle() {
+            sleep(Duration::from_millis(10)).await;
+        }
+    };
+    let timed_out = async {
+        asked_to_stop().await;
+        sleep(Duration::from_secs(args.shutdown_timeout.into())).await;
+    };
     tokio::select! {
-        served = worker.serve() => served.map_err(failed),
-        () = asked_to_stop() => Ok(()),
+        served = worker.serve_until(drained) => served.map_err(failed),
+        () = timed_out => Ok(()),
         () = stdin_closed(), if args.exit_with_stdin => Ok(()),
     }
 }
@@ -378,6 +406,14 @@ async fn complete(
     body: Body,
 ) -> Result<Response, ApiError> {
     let mut request = Completion::parse(route, &body?, &server.tokenizer)?;
+    if server.is_draining.load(Ordering::Relaxed) {
+        let message = "cannot schedule new futures after shutdown";
+        return Err(ApiError::new(
+            StatusCode::INTERNAL_SERVER_ERROR,
+            None,
+            message,
+        ));
+    }
     if let Some(adapter) = server.models.admit(&request)? {
         // The blocks of an adapter differ from those of its model. Unlike vLLM's, their events name
         // the adapter as a salt.

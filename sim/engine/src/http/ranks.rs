@@ -31,6 +31,11 @@ impl Ranks {
         &self.0[0]
     }
 
+    pub(super) fn are_idle(&self) -> bool {
+        let mut all = self.0.iter().map(|host| host.stats());
+        all.all(|stats| stats.running + stats.waiting == 0)
+    }
+
     /// Returns the rank in the header; `None` without a header.
     ///
     /// # Errors

@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use covey_prompt::{Api, EngineKind, Tokenizer, TokenizerOptions};
+use covey_prompt::{Api, EngineDialect, Tokenizer, TokenizerOptions};
 
 use super::answer::Answer;
 use super::route::Route;
@@ -94,6 +94,6 @@ impl Tokenize {
 
 fn model_ids(tokenizer: &Tokenizer, body: &[u8], api: Api) -> Result<Vec<u32>, String> {
     tokenizer
-        .token_ids(EngineKind::Vllm, api, body)
+        .token_ids(EngineDialect::Vllm, api, body)
         .map_err(|error| format!("the prompt has no token ids: {}", error.name()))
 }

@@ -107,9 +107,11 @@ impl State {
             ("/v1/models", Dialect::Vllm | Dialect::Sglang) if self.lists_models => self.models(),
             ("/kv_event_sources", Dialect::Vllm) => ok(&self.event_sources()),
             ("/server_info", Dialect::Sglang) => ok(&self.server_info()),
-            ("/v1/models" | "/kv_event_sources" | "/server_info" | "/get_server_info", _) => {
-                error("404 Not Found", "Not Found")
-            }
+            (
+                "/v1/models" | "/kv_event_sources" | "/server_info" | "/get_server_info" | "/props"
+                | "/api/version",
+                _,
+            ) => error("404 Not Found", "Not Found"),
             _ => return None,
         }])
     }

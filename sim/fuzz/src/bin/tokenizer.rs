@@ -7,7 +7,7 @@ use std::fs;
 use std::sync::LazyLock;
 
 use covey_fuzz::{MEMORY_BYTES_MAX, requests, seed, token_cases, with_case, within};
-use covey_prompt::{Api, EngineKind};
+use covey_prompt::{Api, EngineDialect};
 use covey_prompt::{Tokenizer, TokenizerOptions};
 use libfuzzer_sys::fuzz_target;
 use serde_json::Value;
@@ -33,7 +33,7 @@ fn check(input: &[u8]) {
     let [case, body @ ..] = input else { return };
     let case = usize::from(*case);
     let (api, case) = (Api::ALL[case % Api::ALL.len()], case / Api::ALL.len());
-    let (engine, case) = ([EngineKind::Vllm, EngineKind::Sglang][case % 2], case / 2);
+    let (engine, case) = ([EngineDialect::Vllm, EngineDialect::Sglang][case % 2], case / 2);
     let [cached, whole] = &MODELS[case % MODELS.len()];
     // The tokenizer library needs some hundred bytes for each byte of text, and builds its automata on demand.
     within(16 * MEMORY_BYTES_MAX, || {

@@ -106,7 +106,8 @@ impl Engine {
         }
     }
 
-    fn process(&mut self) -> Result<&mut Child, String> {
+    /// Returns its process, or an error if it is a task.
+    pub fn process(&mut self) -> Result<&mut Child, String> {
         self.child
             .as_mut()
             .ok_or_else(|| "the engine is not a process".to_owned())

@@ -5,6 +5,7 @@
 mod agents;
 mod engines;
 mod envoy;
+mod llama_cpp;
 mod upgrade;
 
 #[path = "../it/kit/mod.rs"]

@@ -173,6 +173,8 @@ async fn only_a_refusal_repeats_a_request_with_effects() {
         let (response, broken) = fleet.send(path, &body, FAILURES[3], 1).await;
         assert_eq!((refused, broken), (2, wanted), "{nth}");
         assert_eq!(response.status(), if wanted == 1 { 502 } else { 200 });
+        let has_effects = wanted == 1 && path != CHAT;
+        assert_eq!(header(&response, "x-should-retry") == "false", has_effects);
     }
 }
 
@@ -206,6 +208,80 @@ async fn a_draining_engine_fails_no_request_and_is_ejected() {
         );
         nth += 1;
         assert!(nth < 200, "it is not ejected");
+    }
+}
+
+/// The responses of vLLM 0.32 after SIGTERM: to text, and to token IDs without and with streaming.
+const SHUTDOWNS: [fn(&str) -> Vec<Step>; 3] = [
+    |_| {
+        let body =
+            r#"{"error":{"message":"cannot schedule new futures after shutdown","code":500}}"#;
+        vec![reply("500 Internal Server Error", "application/json", body)]
+    },
+    |_| vec![reply("200 OK", "application/json", ABORTED)],
+    |_| vec![sse_head(), raw(&format!("data: {ABORTED}\n\n{DONE}"))],
+];
+const ABORTED: &str =
+    r#"{"choices":[{"index":0,"text":"","finish_reason":"abort"}],"usage":{"prompt_tokens":2}}"#;
+
+#[tokio::test]
+async fn the_shutdown_of_vllm_is_a_refusal_and_an_abort_of_sglang_is_none() {
+    let fleet = Fleet::start(&["limits.retry_started = false"]).await;
+    for (nth, shutdown) in SHUTDOWNS.into_iter().enumerate() {
+        let (response, reached) = fleet
+            .send("/v1/completions", &stream_of(nth), shutdown, 1)
+            .await;
+        assert_eq!(
+            (response.text().await.unwrap(), reached),
+            (served(CHAT), 2),
+            "{nth}"
+        );
+    }
+    let engines = FakeWorker::fleet(&[MODEL; 2]).await;
+    for engine in &engines {
+        engine.state().dialect = Dialect::Sglang;
+        engine.state().response = Some(SHUTDOWNS[2](CHAT));
+    }
+    let gateway = gateway_for(&engines, &[]).await;
+    assert_eq!(status_of(gateway.post(CHAT).json(&stream_of(0))).await, 200);
+    assert_eq!(accepted(&engines).iter().sum::<usize>(), 1);
+}
+
+#[tokio::test]
+async fn a_decode_worker_of_vllm_that_fails_costs_no_request() {
+    for failure in [SHUTDOWNS[0], FAILURES[2]] {
+        let blocks = r#"{"choices": [], "kv_transfer_params": {"remote_port": 1}}"#;
+        let workers = [
+            FakeWorker::start(move |_| vec![reply("200 OK", "application/json", blocks)]).await,
+            FakeWorker::start(move |_| failure(CHAT)).await,
+            FakeWorker::start(serves).await,
+        ];
+        let roles = "w0.role = 'prefill'\nw1.role = 'decode'\nw2.role = 'decode'";
+        let gateway = gateway_at(&urls(&workers), &[roles]).await;
+        for nth in 0..30 {
+            assert_eq!(
+                worker_of(&gateway, &streamed(chat(MODEL, nth, 1_000))).await,
+                "w2"
+            );
+        }
+        assert!(!workers[1].requests().is_empty());
+    }
+}
+
+#[tokio::test]
+async fn a_command_for_one_model_needs_its_name_and_keeps_the_error_of_the_engines() {
+    const LOAD: &str = "/v1/load_lora_adapter";
+    let engines = FakeWorker::fleet(&["a", "a", "b"]).await;
+    let gateway = gateway_for(&engines, &[&format!("allow_paths = ['{LOAD}']")]).await;
+    let load = async |query| status_of(gateway.post(&format!("{LOAD}{query}")).body("{}")).await;
+    assert_eq!((load("").await, accepted(&engines)), (400, vec![0, 0, 0]));
+    assert_eq!(
+        (load("?model=a").await, accepted(&engines)),
+        (200, vec![1, 1, 0])
+    );
+    for (engine, status) in engines.iter().zip([502, 404]) {
+        engine.state().response = Some(vec![reply("404 Not Found", "application/json", "{}")]);
+        assert_eq!(load("?model=a").await, status);
     }
 }
 

@@ -3,7 +3,7 @@
 //! Each prompt is sent once, so only events can predict its cached tokens.
 
 use covey::{Api, WorkerId};
-use covey_prompt::{EngineKind, Tokenizer, TokenizerOptions};
+use covey_prompt::{EngineDialect, Tokenizer, TokenizerOptions};
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
@@ -55,7 +55,7 @@ impl Setup {
         let body = json!({"prompt": text, "add_special_tokens": false}).to_string();
         let ids = self
             .tokenizer
-            .token_ids(EngineKind::Vllm, Api::Completions, body.as_bytes());
+            .token_ids(EngineDialect::Vllm, Api::Completions, body.as_bytes());
         let ids = ids.expect("token IDs");
         // An engine computes the last token again.
         let blocks = (ids.len() - 1) / BLOCK_TOKENS;

@@ -12,6 +12,7 @@ mod dashboard;
 mod decisions;
 mod discovery;
 mod embedded;
+mod engine_kinds;
 mod event_sources;
 mod event_tokens;
 mod failures;
@@ -27,6 +28,7 @@ mod incidents;
 mod indexer;
 mod kit;
 mod kubernetes;
+mod leaving;
 mod mesh;
 #[path = "../../../../gateway-plugin/examples/mesh_only.rs"]
 #[expect(dead_code, reason = "the test calls `run` instead of `main`")]

@@ -70,13 +70,18 @@ async fn a_late_error_is_an_event_of_its_api_and_counts_with_its_status() {
     let error = reply("400 Bad Request", "application/json", &error.to_string());
     let worker = FakeWorker::start(move |_| vec![Step::Await, error.clone()]).await;
     let gateway = gateway(&[&worker], &[EARLY_HEAD]).await;
-    let late = async |path| {
-        let mut response = response_of(gateway.post(path).json(&stream_of(0))).await;
+    let late_for = async |path: &str, agent: &str| {
+        let request = gateway.post(path).header("user-agent", agent);
+        let mut response = response_of(request.json(&stream_of(0))).await;
         let keep_alive = keep_alive(&mut response).await;
         worker.release(1);
         let rest = response.text().await.expect("a whole stream");
         data(&rest.replace(&keep_alive, ""))
     };
+    let late = async |path| late_for(path, "an SDK").await;
+    let message = late_for(CHAT, "opencode/1.19.5").await["error"]["message"].take();
+    let inner: Value = serde_json::from_str(message.as_str().unwrap()).expect("JSON");
+    assert_eq!(inner["error"]["code"], "context_length_exceeded");
     let chat = late(CHAT).await;
     assert_eq!(
         (&chat["error"]["message"], &chat["error"]["code"]),
@@ -93,7 +98,7 @@ async fn a_late_error_is_an_event_of_its_api_and_counts_with_its_status() {
     }
     worker.answer(|_| vec![Step::Await]);
     assert_eq!(late(CHAT).await["error"]["code"], "broken");
-    for (status, count) in [("400", 3.0), ("502", 1.0), ("200", 0.0)] {
+    for (status, count) in [("400", 4.0), ("502", 1.0), ("200", 0.0)] {
         until_metric(
             &gateway,
             "covey_model_requests_total",

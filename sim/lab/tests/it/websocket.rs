@@ -282,3 +282,22 @@ async fn a_reload_closes_exactly_the_sessions_that_it_would_refuse() {
     until("the worker sees their ends", || worker.hangups() == 4).await;
     assert_echoes(&mut kept, 10).await;
 }
+
+/// Starlette answers 403 to a handshake for a path without a WebSocket.
+#[tokio::test]
+async fn a_refused_handshake_is_no_rejection_of_the_gateways_key() {
+    let (worker, key) = (
+        FakeWorker::start(|_| vec![reply("403 Forbidden", "text/plain", "")]).await,
+        secret(),
+    );
+    let gateway = gateway(
+        &[&worker],
+        &[&format!("engines.api_key_file = {:?}", key.path)],
+    )
+    .await;
+    let (_, response) = open(&gateway, "/v1/realtime", "").await;
+    assert_eq!(
+        (status(&response), gateway.faults(Fault::WorkerUnauthorized)),
+        ("403", 0)
+    );
+}

@@ -41,7 +41,7 @@ impl World {
         service.servers[worker].engine = Some(Engine::new(config));
     }
 
-    /// Kills the engine of a worker. Its requests fail.
+    /// Kills the engine of a worker. The connections of its requests break.
     pub(in crate::world) fn stop_server(&mut self, worker: usize) {
         if let Some(service) = &mut self.service {
             service.servers[worker] = Server::default();

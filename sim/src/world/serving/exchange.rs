@@ -114,6 +114,13 @@ impl Exchange {
         self.dispatch.retry(lease, failure)
     }
 
+    /// Records that the connection has broken, if that is before the commit point. Returns whether the request goes to
+    /// another worker.
+    pub(super) fn retry_broken(&mut self) -> bool {
+        let has_no_output = self.lease.as_ref().is_some_and(|it| !it.has_first_token());
+        has_no_output && self.retry(Failure::Broken)
+    }
+
     /// Returns the blocks of the prompt and the response.
     pub(super) fn chain(&self) -> Arc<[BlockHash]> {
         self.key.extended_by(&self.output)

@@ -203,6 +203,17 @@ impl World {
                 request.exchange.iter_mut().for_each(Exchange::first_token);
                 node.into_iter().for_each(|node| self.flush_router(node));
             }
+            Reply::Broken
+                if request
+                    .exchange
+                    .as_mut()
+                    .is_some_and(Exchange::retry_broken) =>
+            {
+                service.audit.end(nth);
+                self.increment_counter("request-repeated");
+                node.into_iter().for_each(|node| self.flush_router(node));
+                self.route(nth);
+            }
             Reply::Completed | Reply::Broken => self.end_request(nth, reply),
         }
     }
@@ -262,6 +273,12 @@ impl World {
     /// Breaks the connections to an engine that has stopped.
     pub(super) fn break_requests_at(&mut self, worker: usize) {
         for nth in self.requests_where(|request| request.worker == Some(worker)) {
+            let request = self.service().in_flight.get_mut(&nth);
+            // A paused gateway gets the reply later. It must not get a second one, which would break the next attempt.
+            request
+                .into_iter()
+                .filter(|it| it.exchange.is_some())
+                .for_each(|it| it.worker = None);
             self.reply(nth, Reply::Broken);
         }
     }

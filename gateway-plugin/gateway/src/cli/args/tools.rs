@@ -9,7 +9,7 @@ use clap::{Args, Subcommand};
 use covey_router::Endpoint;
 
 use crate::command_line::{ADMIN_DEFAULT, ADMIN_VARIABLE};
-use crate::config::quantity::parse_duration;
+use crate::config::quantity::{parse_duration, parse_duration_or_zero};
 
 /// The flag `--admin` of all commands that ask gateways.
 #[derive(Debug, Args)]
@@ -218,6 +218,12 @@ pub enum WorkersCommand {
         /// ID of the worker.
         #[arg(value_name = "ID")]
         worker: String,
+        /// Time for which the conversations in its cache can continue there (seconds, or with a unit: ms, s, m, h).
+        #[arg(long, default_value = "0s", value_parser = parse_duration_or_zero, value_name = "TIME")]
+        grace: Duration,
+        /// Return when the grace period has passed and the worker has no requests. It can then be stopped.
+        #[arg(long)]
+        wait: bool,
     },
     /// Remove a worker and its coverage immediately. If a gateway has it in its configuration, remove it there.
     Remove {

@@ -117,7 +117,8 @@ fn worker(args: &RecordArgs) -> Result<(WorkerSpec, Option<HeaderValue>), Config
             topic: settings.engines.events_topic,
         });
     }
-    Ok((worker, config.worker_authorization))
+    let authorization = worker.authorization.clone().or(config.worker_authorization);
+    Ok((worker, authorization))
 }
 
 fn explained(error: RecordError) -> ToolError {

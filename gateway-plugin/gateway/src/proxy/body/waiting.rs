@@ -22,7 +22,6 @@ use tokio::time::{Instant, Interval, MissedTickBehavior, Sleep, interval, sleep,
 
 use super::{ClientBody, Response};
 use crate::http::fault::Fault;
-use crate::http::headers;
 use crate::http::supervisor::{self, Supervised};
 use crate::proxy::context::RequestContext;
 use crate::proxy::events::Events;
@@ -143,11 +142,14 @@ impl Supervised for State {
 async fn as_events(response: Response, events: &Events, record: &RequestRecord) -> ClientBody {
     let (head, body) = response.into_parts();
     let is_plain = (head.headers.get(CONTENT_ENCODING)).is_none_or(|it| it == "identity");
+    // Some servers send events as `text/plain`, or without a type.
+    let is_json = (head.headers.get(CONTENT_TYPE))
+        .is_some_and(|it| it.as_bytes().starts_with(b"application/json"));
     let (status, error) = if !head.status.is_success() {
         let reading = timeout(ERROR_TIMEOUT, Limited::new(body, ERROR_BYTES_MAX).collect());
         let error = reading.await.ok().and_then(Result::ok);
         (head.status, error.map(|it| it.to_bytes()))
-    } else if headers::is_event_stream(&head.headers) && is_plain {
+    } else if is_plain && !is_json {
         record.responded(head.status.as_u16());
         return body;
     } else {

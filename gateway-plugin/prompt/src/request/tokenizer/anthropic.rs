@@ -11,7 +11,7 @@ use super::dialect::Dialect;
 use super::fields::{message, object, set_present, take, take_list, take_text, text_part, texts};
 use super::messages::BILLING_HEADER;
 use super::{python, tools};
-use crate::EngineKind::{self, Sglang, Vllm};
+use crate::EngineDialect::{self, Sglang, Vllm};
 use crate::request::Unscorable;
 
 /// Starts of the types of built-in tools, which SGLang drops. vLLM rejects them.
@@ -52,7 +52,7 @@ pub(super) fn to_chat(dialect: Dialect, mut request: Value) -> Result<Value, Uns
 }
 
 /// Returns the texts of the field `system`.
-fn system_texts(engine: EngineKind, system: Value) -> Result<Vec<String>, Unscorable> {
+fn system_texts(engine: EngineDialect, system: Value) -> Result<Vec<String>, Unscorable> {
     let is_string = system.is_string();
     let mut texts = texts(system)?;
     texts.retain(|text| match engine {
@@ -65,7 +65,7 @@ fn system_texts(engine: EngineKind, system: Value) -> Result<Vec<String>, Unscor
 }
 
 /// Returns the texts of a system message in the field `messages`.
-fn later_system_texts(engine: EngineKind, content: Value) -> Result<Vec<String>, Unscorable> {
+fn later_system_texts(engine: EngineDialect, content: Value) -> Result<Vec<String>, Unscorable> {
     let kept = |text: String| match engine {
         Vllm => (!text.starts_with(BILLING_HEADER)).then_some(text),
         Sglang => Some(text.trim_matches(python::is_space).to_owned()),
@@ -74,7 +74,7 @@ fn later_system_texts(engine: EngineKind, content: Value) -> Result<Vec<String>,
     Ok(texts.filter(|text| !text.is_empty()).collect())
 }
 
-fn system_message(engine: EngineKind, texts: &[String]) -> Option<Value> {
+fn system_message(engine: EngineDialect, texts: &[String]) -> Option<Value> {
     let separator = match engine {
         Vllm => "",
         Sglang => "\n",
@@ -157,7 +157,7 @@ fn content(mut texts: Vec<String>) -> Value {
     }
 }
 
-fn tool_result(engine: EngineKind, mut block: Value) -> Result<Value, Unscorable> {
+fn tool_result(engine: EngineDialect, mut block: Value) -> Result<Value, Unscorable> {
     let mut texts = texts(take(&mut block, "content"))?;
     let mut result = match engine {
         Vllm => message("tool", texts.join("\n")),
@@ -172,7 +172,7 @@ fn tool_result(engine: EngineKind, mut block: Value) -> Result<Value, Unscorable
 }
 
 /// Returns the tool of the chat request; `None` for a built-in tool.
-fn function(engine: EngineKind, mut tool: Value) -> Option<Value> {
+fn function(engine: EngineDialect, mut tool: Value) -> Option<Value> {
     let kind = tool["type"].as_str().unwrap_or_default();
     if engine == Sglang && BUILT_IN_TOOLS.iter().any(|start| kind.starts_with(start)) {
         return None;

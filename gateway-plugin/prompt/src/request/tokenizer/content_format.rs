@@ -7,7 +7,7 @@ use minijinja::machinery::ast::{Call, CallArg, Expr, Macro, Stmt};
 use minijinja::machinery::parse;
 use minijinja::syntax::SyntaxConfig;
 
-use crate::EngineKind;
+use crate::EngineDialect;
 
 /// Format of a message's content.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -43,10 +43,10 @@ impl ContentFormats {
         })
     }
 
-    pub(super) const fn of(self, engine: EngineKind) -> ContentFormat {
+    pub(super) const fn of(self, engine: EngineDialect) -> ContentFormat {
         match engine {
-            EngineKind::Vllm => self.vllm,
-            EngineKind::Sglang => self.sglang,
+            EngineDialect::Vllm => self.vllm,
+            EngineDialect::Sglang => self.sglang,
         }
     }
 }
@@ -250,7 +250,7 @@ mod tests {
     use super::*;
 
     fn detect(source: &str) -> Result<ContentFormat, Error> {
-        ContentFormats::detect(source).map(|formats| formats.of(EngineKind::Vllm))
+        ContentFormats::detect(source).map(|formats| formats.of(EngineDialect::Vllm))
     }
 
     #[test]

@@ -3,7 +3,7 @@
 use serde_json::{Value, json};
 
 use super::renderer::Renderer;
-use crate::EngineKind;
+use crate::EngineDialect;
 
 /// The efforts of the messages API.
 const EFFORTS: [&str; 5] = ["low", "medium", "high", "xhigh", "max"];
@@ -13,7 +13,7 @@ const LATER_SYSTEM: &str = "__later_system_message__";
 /// The rules of an engine for a chat template.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Dialect {
-    pub(super) engine: EngineKind,
+    pub(super) engine: EngineDialect,
     /// Whether system messages are merged into one at the start, because the template accepts no later ones.
     pub(super) merges_system: bool,
     /// Whether the model writes its reasoning between `<think>` and `</think>`.
@@ -24,7 +24,7 @@ pub(super) struct Dialect {
 
 impl Dialect {
     /// Renders the conversations with which the engine examines the template.
-    pub(super) fn probe(engine: EngineKind, renderer: &Renderer) -> Self {
+    pub(super) fn probe(engine: EngineDialect, renderer: &Renderer) -> Self {
         let templates = renderer.templates();
         let conversation = json!([
             {"role": "system", "content": "t"}, {"role": "user", "content": "t"},
@@ -36,10 +36,10 @@ impl Dialect {
             match engine {
                 // `_detect_merge_inline_system` in
                 // https://github.com/vllm-project/vllm/blob/v0.32.0/vllm/entrypoints/anthropic/serving.py
-                EngineKind::Vllm => text.is_none(),
+                EngineDialect::Vllm => text.is_none(),
                 // `detect_inline_system_support` in
                 // https://github.com/sgl-project/sglang/blob/v0.5.23/python/sglang/srt/parser/template_detection.py
-                EngineKind::Sglang => text.is_none_or(|text| !text.contains(LATER_SYSTEM)),
+                EngineDialect::Sglang => text.is_none_or(|text| !text.contains(LATER_SYSTEM)),
             }
         };
         let template = templates.select(engine, false);
@@ -58,7 +58,7 @@ fn effort_without_thinking(renderer: &Renderer) -> &'static str {
     let render = |effort: &str| {
         let request: Value =
             json!({"messages": [{"role": "user", "content": "Hi"}], "reasoning_effort": effort});
-        let rendered = renderer.render(EngineKind::Vllm, request);
+        let rendered = renderer.render(EngineDialect::Vllm, request);
         rendered.ok().map(|rendered| rendered.text)
     };
     let none = render("none");

@@ -42,7 +42,7 @@ fn load(tokenizer: &str, config: &Value) -> Tokenizer {
 
 fn prompt(
     tokenizer: &Tokenizer,
-    engine: EngineKind,
+    engine: EngineDialect,
     request: &RenderedCase,
 ) -> Result<Prompt, Unscorable> {
     let api = match request.api.as_str() {
@@ -59,7 +59,7 @@ fn prompt(
 }
 
 /// Returns the numbers of equal prompts and of requests without token IDs. Fails if a prompt differs.
-fn compare(engine: EngineKind, file: &str) -> (usize, usize) {
+fn compare(engine: EngineDialect, file: &str) -> (usize, usize) {
     let directory = Path::new(env!("CARGO_MANIFEST_DIR")).join("../tests/tokens");
     let file = std::fs::File::open(directory.join(file)).expect("a fixture");
     let fixture = std::io::read_to_string(GzDecoder::new(file)).expect("compressed text");
@@ -90,12 +90,12 @@ fn compare(engine: EngineKind, file: &str) -> (usize, usize) {
 
 #[test]
 fn prompts_equal_those_of_vllm() {
-    assert_eq!(compare(EngineKind::Vllm, "vllm.json.gz"), (797, 0));
+    assert_eq!(compare(EngineDialect::Vllm, "vllm.json.gz"), (797, 0));
 }
 
 #[test]
 fn prompts_equal_those_of_sglang() {
-    assert_eq!(compare(EngineKind::Sglang, "sglang.json.gz"), (811, 7));
+    assert_eq!(compare(EngineDialect::Sglang, "sglang.json.gz"), (811, 7));
 }
 
 #[test]
@@ -157,7 +157,7 @@ fn prompts_that_events_cannot_show_have_no_ids() {
                 .token_ids(engine, api, body.to_string().as_bytes())
                 .err()
         };
-        let found = [EngineKind::Vllm, EngineKind::Sglang].map(reason);
+        let found = [EngineDialect::Vllm, EngineDialect::Sglang].map(reason);
         assert_eq!(found, expected, "{body}");
     }
 }

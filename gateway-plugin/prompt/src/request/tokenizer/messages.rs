@@ -11,7 +11,7 @@ use super::content_format::ContentFormat;
 use super::fields::{message, object, set_present, take, take_list, take_text, text_part, texts};
 use super::template::Template;
 use super::tools;
-use crate::EngineKind;
+use crate::EngineDialect;
 use crate::request::Unscorable;
 
 /// Start of a line that Claude Code adds to its system prompt, with a new hash for each request. vLLM drops it.
@@ -19,7 +19,7 @@ pub(super) const BILLING_HEADER: &str = "x-anthropic-billing-header";
 
 /// Converts the field `messages` of a request.
 pub(super) fn for_template(
-    engine: EngineKind,
+    engine: EngineDialect,
     template: &Template,
     messages: Vec<Value>,
 ) -> Result<Vec<Value>, Unscorable> {
@@ -30,13 +30,13 @@ pub(super) fn for_template(
     let convert = |mut given: Value| {
         let role = take_text(&mut given, "role").ok_or(Unscorable::Shape)?;
         match engine {
-            EngineKind::Vllm => for_vllm(&role, given, format),
-            EngineKind::Sglang => for_sglang(&role.to_lowercase(), given, format),
+            EngineDialect::Vllm => for_vllm(&role, given, format),
+            EngineDialect::Sglang => for_sglang(&role.to_lowercase(), given, format),
         }
     };
     let messages = messages.into_iter().map(convert);
     let messages = messages.collect::<Result<_, _>>()?;
-    if engine == EngineKind::Vllm && !template.has_developer {
+    if engine == EngineDialect::Vllm && !template.has_developer {
         without_developer(messages)
     } else {
         Ok(messages)
@@ -161,7 +161,7 @@ fn for_sglang(role: &str, mut given: Value, format: ContentFormat) -> Result<Val
         out["tool_calls"] = calls.into_iter().map(sglang_call).collect();
     }
     if let Value::Array(tools) = take(&mut given, "tools") {
-        let convert = |tool| tools::convert(EngineKind::Sglang, tool);
+        let convert = |tool| tools::convert(EngineDialect::Sglang, tool);
         out["tools"] = tools.into_iter().map(convert).collect::<Result<_, _>>()?;
     }
     set_present(&mut out, "prefix", take(&mut given, "prefix"));

@@ -2,7 +2,7 @@
 //!
 //! A body is parsed once. `responses` and `anthropic` convert it to a chat request, `renderer` renders that with
 //! `messages` and `tools`, and the text is encoded. Long conversations are encoded in parts (`segments`), with the same
-//! result. Each step follows the code of the [`EngineKind`]. The fixtures of the tests come from that code.
+//! result. Each step follows the code of the [`EngineDialect`]. The fixtures of the tests come from that code.
 //!
 //! If the IDs are unknown, the result is an [`Unscorable`]. Differences that depend on the engine's flags, such as
 //! default template options, cannot be seen here. The self-check of KV events finds them.
@@ -42,7 +42,7 @@ use self::segments::{Cuts, Segments};
 use self::template::Templates;
 use super::json::has_small_tree;
 use super::{Api, Unscorable};
-use crate::EngineKind;
+use crate::EngineDialect;
 
 /// Maximum size of a body and of its rendered prompt, in bytes. This is about two million tokens.
 const TEXT_BYTES_MAX: usize = 8 << 20;
@@ -125,8 +125,8 @@ impl Tokenizer {
         let seed = RandomState::new().hash_one(path);
         Ok(Self {
             inner,
-            vllm: Dialect::probe(EngineKind::Vllm, &renderer),
-            sglang: Dialect::probe(EngineKind::Sglang, &renderer),
+            vllm: Dialect::probe(EngineDialect::Vllm, &renderer),
+            sglang: Dialect::probe(EngineDialect::Sglang, &renderer),
             renderer,
             segments: cuts.map(|cuts| Segments::new(cuts, options.cache_bytes, seed)),
             warnings,
@@ -158,7 +158,7 @@ impl Tokenizer {
     /// [`Unscorable`] if they are unknown, or if KV events cannot show the blocks of the request.
     pub fn token_ids(
         &self,
-        engine: EngineKind,
+        engine: EngineDialect,
         api: Api,
         body: &[u8],
     ) -> Result<Vec<u32>, Unscorable> {
@@ -168,19 +168,19 @@ impl Tokenizer {
         let request: Value = serde_json::from_slice(body).map_err(|_| Unscorable::Shape)?;
         let dialect = match engine {
             // A negative number stands for the context length.
-            EngineKind::Vllm if request["truncate_prompt_tokens"].as_i64() > Some(0) => {
+            EngineDialect::Vllm if request["truncate_prompt_tokens"].as_i64() > Some(0) => {
                 return Err(Unscorable::Truncated);
             }
-            EngineKind::Sglang if has_hidden_scope(api, &request) => {
+            EngineDialect::Sglang if has_hidden_scope(api, &request) => {
                 return Err(Unscorable::CacheScope);
             }
-            EngineKind::Vllm => self.vllm,
-            EngineKind::Sglang => self.sglang,
+            EngineDialect::Vllm => self.vllm,
+            EngineDialect::Sglang => self.sglang,
         };
         let mut chat = match api {
             Api::Completions => {
                 // SGLang ignores this field.
-                let adds_special_tokens = engine == EngineKind::Sglang
+                let adds_special_tokens = engine == EngineDialect::Sglang
                     || flag(&request["add_special_tokens"]) != Some(false);
                 return self.completion(&request["prompt"], adds_special_tokens);
             }
@@ -191,7 +191,7 @@ impl Tokenizer {
             Api::Messages => anthropic::to_chat(dialect, request)?,
         };
         // vLLM does not validate the messages that it builds for the responses API.
-        if engine == EngineKind::Vllm && api != Api::Responses {
+        if engine == EngineDialect::Vllm && api != Api::Responses {
             messages::order_fields(&mut chat);
         }
         self.chat(engine, chat)
@@ -219,8 +219,8 @@ impl Tokenizer {
         }
     }
 
-    fn chat(&self, engine: EngineKind, request: Value) -> Result<Vec<u32>, Unscorable> {
-        if engine == EngineKind::Sglang && !request["input_ids"].is_null() {
+    fn chat(&self, engine: EngineDialect, request: Value) -> Result<Vec<u32>, Unscorable> {
+        if engine == EngineDialect::Sglang && !request["input_ids"].is_null() {
             // The IDs replace the messages.
             return fields::token_ids(&request["input_ids"]);
         }

@@ -11,7 +11,7 @@ use serde_json::{Map, Value};
 use super::fields::{flag, message, take, take_list, take_text};
 use super::template::{Template, Templates};
 use super::{messages, tools};
-use crate::EngineKind;
+use crate::EngineDialect;
 use crate::request::Unscorable;
 
 /// Maximum size of a chat template in a request, in bytes.
@@ -64,7 +64,7 @@ impl Renderer {
     /// Renders the body of a chat request.
     pub(super) fn render(
         &self,
-        engine: EngineKind,
+        engine: EngineDialect,
         mut request: Value,
     ) -> Result<Rendered, Unscorable> {
         let mut variables = self.named_tokens.clone();
@@ -80,11 +80,11 @@ impl Renderer {
         let template = self.templates.select(engine, tools.is_some());
         variables.insert("tools".to_owned(), tools.into());
         match engine {
-            EngineKind::Vllm => match take_text(&mut request, "chat_template") {
+            EngineDialect::Vllm => match take_text(&mut request, "chat_template") {
                 Some(given) => self.as_vllm_with(&given, request, variables),
                 None => as_vllm(&self.templates, template, request, variables),
             },
-            EngineKind::Sglang => as_sglang(&self.templates, template, request, variables),
+            EngineDialect::Sglang => as_sglang(&self.templates, template, request, variables),
         }
     }
 
@@ -132,7 +132,7 @@ fn as_vllm(
         }
     }
     let given = take_list(&mut request, "messages");
-    let conversation = messages::for_template(EngineKind::Vllm, template, given)?;
+    let conversation = messages::for_template(EngineDialect::Vllm, template, given)?;
     variables.insert("messages".to_owned(), conversation.into());
     variables.insert("add_generation_prompt".to_owned(), opens_output.into());
     let text = if is_continued {
@@ -158,7 +158,7 @@ fn as_sglang(
     let template = template.ok_or(Unscorable::Template)?;
     add_sglang_reasoning(&request, &mut variables);
     let given = take_list(&mut request, "messages");
-    let mut conversation = messages::for_template(EngineKind::Sglang, template, given)?;
+    let mut conversation = messages::for_template(EngineDialect::Sglang, template, given)?;
     let mut continued = None;
     // SGLang always opens a new output. A last assistant message starts it, or else becomes the user's.
     let is_output = |last: &mut Value| last["role"] == "assistant" && last["content"].is_string();

@@ -12,7 +12,7 @@ use super::fields::{
     message, non_empty, object, set_present, take, take_list, take_text, text_part, texts,
 };
 use super::tools;
-use crate::EngineKind::{self, Sglang, Vllm};
+use crate::EngineDialect::{self, Sglang, Vllm};
 use crate::request::Unscorable;
 
 /// Line with which SGLang starts a developer message.
@@ -76,7 +76,7 @@ fn is_incomplete(item: &Value) -> bool {
 }
 
 /// Returns the message for an input item; `None` if the engine drops the item.
-fn item_to_message(engine: EngineKind, mut item: Value) -> Result<Option<Value>, Unscorable> {
+fn item_to_message(engine: EngineDialect, mut item: Value) -> Result<Option<Value>, Unscorable> {
     let assistant = |field, value| object([("role", "assistant".into()), (field, value)]);
     let call = |item: &mut Value, name, arguments| {
         let call = tools::call(take(item, "call_id"), name, arguments);
@@ -114,7 +114,7 @@ fn item_to_message(engine: EngineKind, mut item: Value) -> Result<Option<Value>,
     }))
 }
 
-fn plain_message(engine: EngineKind, mut item: Value) -> Result<Value, Unscorable> {
+fn plain_message(engine: EngineDialect, mut item: Value) -> Result<Value, Unscorable> {
     let role = take_text(&mut item, "role").ok_or(Unscorable::Shape)?;
     let mut content = take(&mut item, "content");
     let mut out = match (engine, role.as_str()) {
@@ -141,7 +141,7 @@ fn plain_message(engine: EngineKind, mut item: Value) -> Result<Value, Unscorabl
 }
 
 /// Returns the text of a reasoning item; `None` if the engine drops the item.
-fn reasoning(engine: EngineKind, mut item: Value) -> Result<Option<String>, Unscorable> {
+fn reasoning(engine: EngineDialect, mut item: Value) -> Result<Option<String>, Unscorable> {
     let content = texts(take(&mut item, "content"))?;
     let summary = texts(take(&mut item, "summary"))?;
     if engine == Vllm {
@@ -161,7 +161,7 @@ fn reasoning(engine: EngineKind, mut item: Value) -> Result<Option<String>, Unsc
 }
 
 /// Appends a message. One turn of the assistant can consist of several items, which become one message.
-fn append(engine: EngineKind, messages: &mut Vec<Value>, mut new: Value) {
+fn append(engine: EngineDialect, messages: &mut Vec<Value>, mut new: Value) {
     let has = |message: &Value, field: &str| message.get(field).is_some();
     let continues = |last: &Value| match engine {
         Vllm => ["content", "reasoning_content"]
@@ -221,7 +221,7 @@ fn merge_system(messages: &mut Vec<Value>) -> Result<(), Unscorable> {
 }
 
 /// Returns the tools of the chat request. Built-in tools, such as `web_search`, are not rendered.
-fn tools(engine: EngineKind, given: Vec<Value>) -> Value {
+fn tools(engine: EngineDialect, given: Vec<Value>) -> Value {
     if given.is_empty() {
         return Value::Null;
     }
@@ -253,7 +253,7 @@ fn flat_name(namespace: &str, function: &Value) -> Value {
     format!("{namespace}__{name}").into()
 }
 
-fn function(engine: EngineKind, mut tool: Value) -> Value {
+fn function(engine: EngineDialect, mut tool: Value) -> Value {
     let fields = ["name", "description", "parameters", "strict"];
     let mut function = object(fields.map(|field| (field, take(&mut tool, field))));
     match engine {
@@ -264,7 +264,7 @@ fn function(engine: EngineKind, mut tool: Value) -> Value {
 }
 
 /// Converts a tool whose input is free text to a function with one string parameter.
-fn custom_as_function(engine: EngineKind, mut tool: Value) -> Value {
+fn custom_as_function(engine: EngineDialect, mut tool: Value) -> Value {
     let mut description = take(&mut tool, "description");
     let format = &tool["format"];
     // `custom_tool_description` in

@@ -12,7 +12,7 @@ use serde_json::Map;
 
 use super::content_format::ContentFormats;
 use super::{clock, python};
-use crate::EngineKind;
+use crate::EngineDialect;
 use crate::request::Unscorable;
 
 /// Maximum number of steps. A conversation of ten thousand messages takes some hundred thousand.
@@ -71,15 +71,15 @@ impl Templates {
     }
 
     /// Returns the template that an engine uses if the request names none.
-    pub(super) fn select(&self, engine: EngineKind, has_tools: bool) -> Option<&Template> {
+    pub(super) fn select(&self, engine: EngineDialect, has_tools: bool) -> Option<&Template> {
         match engine {
-            EngineKind::Vllm => {
+            EngineDialect::Vllm => {
                 let for_tools = self.get("tool_use").filter(|_| has_tools);
                 for_tools.or_else(|| self.get("default"))
             }
             // `_select_named_template` in
             // https://github.com/sgl-project/sglang/blob/v0.5.23/python/sglang/srt/parser/template_manager.py
-            EngineKind::Sglang => self.list.first(),
+            EngineDialect::Sglang => self.list.first(),
         }
     }
 

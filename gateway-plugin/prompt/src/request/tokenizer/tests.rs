@@ -44,7 +44,7 @@ fn whole() -> TokenizerOptions {
 }
 
 fn ids(tokenizer: &Tokenizer, api: Api, request: &Value) -> Result<Vec<u32>, Unscorable> {
-    tokenizer.token_ids(EngineKind::Vllm, api, request.to_string().as_bytes())
+    tokenizer.token_ids(EngineDialect::Vllm, api, request.to_string().as_bytes())
 }
 
 /// Hazard: `a.a.a.…` takes 333 bytes of memory for each byte if it is encoded as a whole.

@@ -9,7 +9,7 @@
 use serde_json::{Map, Value};
 
 use super::fields::{object, set_present, take};
-use crate::EngineKind;
+use crate::EngineDialect;
 use crate::request::Unscorable;
 
 /// The types of JSON Schema.
@@ -19,13 +19,13 @@ const SCHEMA_TYPES: [&str; 7] = [
 
 /// Returns the tools that the template gets; `None` if its variable is `none`.
 pub(super) fn for_template(
-    engine: EngineKind,
+    engine: EngineDialect,
     request: &mut Value,
 ) -> Result<Option<Vec<Value>>, Unscorable> {
     let Value::Array(mut tools) = take(request, "tools") else {
         return Ok(None);
     };
-    if engine == EngineKind::Sglang {
+    if engine == EngineDialect::Sglang {
         // SGLang shows only the tools that the model may call. vLLM shows all.
         let choice = &request["tool_choice"];
         if choice.is_object() {
@@ -40,21 +40,21 @@ pub(super) fn for_template(
 }
 
 /// Converts one tool. Unknown fields are dropped.
-pub(super) fn convert(engine: EngineKind, mut tool: Value) -> Result<Value, Unscorable> {
+pub(super) fn convert(engine: EngineDialect, mut tool: Value) -> Result<Value, Unscorable> {
     let Value::Object(mut given) = take(&mut tool, "function") else {
         return Err(Unscorable::Shape);
     };
     let is_deferred = take(&mut tool, "defer_loading");
     let mut function = Map::new();
     let order = match engine {
-        EngineKind::Vllm => [
+        EngineDialect::Vllm => [
             "name",
             "description",
             "parameters",
             "strict",
             "defer_loading",
         ],
-        EngineKind::Sglang => [
+        EngineDialect::Sglang => [
             "description",
             "name",
             "parameters",
@@ -62,7 +62,7 @@ pub(super) fn convert(engine: EngineKind, mut tool: Value) -> Result<Value, Unsc
             "defer_loading",
         ],
     };
-    if engine == EngineKind::Sglang {
+    if engine == EngineDialect::Sglang {
         // SGLang keeps the order of the client, and appends the missing fields.
         let known = given.keys().filter(|field| order.contains(&field.as_str()));
         function.extend(known.map(|field| (field.clone(), Value::Null)));
@@ -74,13 +74,13 @@ pub(super) fn convert(engine: EngineKind, mut tool: Value) -> Result<Value, Unsc
         function["defer_loading"] = is_deferred.clone();
     }
     function.retain(|field, value| !value.is_null() || order[..3].contains(&field.as_str()));
-    if engine == EngineKind::Sglang && has_unknown_type(&function["parameters"]) {
+    if engine == EngineDialect::Sglang && has_unknown_type(&function["parameters"]) {
         return Err(Unscorable::Shape);
     }
     let mut tool = of_function(function.into());
     match engine {
-        EngineKind::Vllm => set_present(&mut tool, "defer_loading", is_deferred),
-        EngineKind::Sglang => tool["defer_loading"] = is_deferred,
+        EngineDialect::Vllm => set_present(&mut tool, "defer_loading", is_deferred),
+        EngineDialect::Sglang => tool["defer_loading"] = is_deferred,
     }
     Ok(tool)
 }

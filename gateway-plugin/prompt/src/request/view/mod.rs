@@ -30,6 +30,7 @@ pub(super) struct Written {
     pub(super) form: AnswerForm,
     /// Bytes that stand for media.
     pub(super) media_bytes: u64,
+    pub(super) is_first_turn: bool,
 }
 
 /// Passes the view of a request to `out`, in pieces. `prompts` is the result of [`Prompts::of`].
@@ -52,6 +53,7 @@ pub(super) fn write(
                 AnswerForm::Opaque
             },
             media_bytes: writer.media.view_bytes,
+            is_first_turn: writer.answers == 1,
         }
     })
 }

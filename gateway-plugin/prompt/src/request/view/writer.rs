@@ -25,6 +25,8 @@ pub(super) struct ViewWriter<'o> {
     filled: usize,
     /// Whether the last message has no end yet.
     is_open: bool,
+    /// Number of the model's messages, including the one that it has to generate. It stops at 2.
+    pub(super) answers: u8,
     pub(super) media: MediaBudget,
 }
 
@@ -39,6 +41,7 @@ impl ViewWriter<'_> {
             buffer: [0; BUFFER_BYTES],
             filled: 0,
             is_open: false,
+            answers: 0,
             media: MediaBudget::default(),
         };
         let result = write(&mut writer);
@@ -95,6 +98,7 @@ impl ViewWriter<'_> {
     /// Ends the previous message and starts the next one.
     pub(super) fn start_message(&mut self, role: Json<'_>) {
         self.end_message();
+        self.answers += u8::from(self.answers < 2 && role.is_any(&["assistant"]));
         self.field(MESSAGE, role);
         self.byte(BODY);
         self.is_open = true;

@@ -517,7 +517,7 @@ fn break_first(router: &Arc<Router>, tokens: usize, is_served: bool) {
         second.first_token();
         second.finish(End::Completed);
     } else {
-        assert!(!dispatch.retry(second, Failure::Status(500)) && dispatch.has_broken_twice());
+        assert!(!dispatch.retry(second, Failure::Status(500)) && dispatch.forbids_client_retry());
     }
 }
 
@@ -545,11 +545,11 @@ fn the_second_attempt_tells_whether_the_worker_or_the_request_is_at_fault() {
         "abcdef",
         "one request counts once"
     );
-    let router = in_turn();
-    (0..3).for_each(|_| break_first(&router, 200, true));
-    assert_eq!(reached(&router, "m", 10), "bcdef", "also for other keys");
-    let router = in_turn();
-    (1..=3).for_each(|nth| break_first(&router, 200 * nth, false));
-    let ejection = &worker(&router, "a").ejection;
-    assert_eq!([7, 8].map(|key| ejection.admits(key, 1, 0)), [false, true]);
+    // Three failures eject a worker, and only for their key. Those that another worker confirms count twice.
+    for (failures, is_served, admits) in [(2, false, true), (3, false, false), (2, true, false)] {
+        let router = in_turn();
+        (1..=failures).for_each(|nth| break_first(&router, 200 * nth, is_served));
+        let ejection = &worker(&router, "a").ejection;
+        assert_eq!([7, 8].map(|key| ejection.admits(key, 1, 0)), [admits, true]);
+    }
 }

@@ -144,7 +144,11 @@ impl Fleet {
         let body = json!({"messages": messages}).to_string();
         let ids = self
             .tokenizer
-            .token_ids(covey_prompt::EngineKind::Vllm, Api::Chat, body.as_bytes())
+            .token_ids(
+                covey_prompt::EngineDialect::Vllm,
+                Api::Chat,
+                body.as_bytes(),
+            )
             .expect("text");
         let hash = |blocks: usize| xxh3_64(format!("{:?}", &ids[..blocks * BLOCK]).as_bytes());
         let hashes: Vec<u64> = (1..=ids.len() / BLOCK).map(hash).collect();

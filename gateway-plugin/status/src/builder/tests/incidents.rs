@@ -404,7 +404,7 @@ fn each_reported_kind_has_all_its_sentences() {
     for kind in IncidentKind::VARIANTS {
         let mut rig = Rig::running();
         rig.report_problem(&[1], kind.name(), "m", &["w0"]);
-        for incident in &rig.run(17).incidents {
+        for incident in &rig.run(kind.delay_ms() / 1_000 + 2).incidents {
             let texts = [
                 &incident.what,
                 &incident.location,

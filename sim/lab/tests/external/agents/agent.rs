@@ -13,12 +13,16 @@ use crate::kit::*;
 
 const PICTURE: &[u8] = include_bytes!("../../../../../gateway-plugin/dashboard/docs/narrow.png");
 /// An agent retries failed requests for minutes.
-const RUN_TIMEOUT: Duration = Duration::from_secs(180);
+const RUN_TIMEOUT: Duration = Duration::from_secs(300);
 
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Agent {
     Codex,
     ClaudeCode,
+    Opencode,
+    QwenCode,
+    /// A script with an official SDK: `chat`, `responses` or `messages`.
+    Sdk(&'static str),
 }
 
 impl Agent {
@@ -26,6 +30,9 @@ impl Agent {
         match self {
             Self::Codex => "Codex",
             Self::ClaudeCode => "Claude Code",
+            Self::Opencode => "opencode",
+            Self::QwenCode => "Qwen Code",
+            Self::Sdk(api) => api,
         }
     }
 }
@@ -57,6 +64,13 @@ impl Project {
              base_url = '{base_url}/v1'\nwire_api = 'responses'\nenv_key = 'DUMMY_KEY'\n"
         );
         fs::write(codex.join("config.toml"), config).expect("written");
+        let provider = serde_json::json!({
+            "npm": "@ai-sdk/openai-compatible", "models": {MODEL: {}},
+            "options": {"baseURL": format!("{base_url}/v1"), "apiKey": "dummy"},
+        });
+        let config =
+            serde_json::json!({"provider": {"covey": provider}, "model": format!("covey/{MODEL}")});
+        fs::write(dir.path().join("opencode.json"), config.to_string()).expect("written");
         Self {
             agent,
             number,
@@ -67,6 +81,16 @@ impl Project {
 
     /// Runs the agent until it has answered a question. Later questions resume the conversation.
     pub(crate) async fn ask(&self, question: usize) {
+        let output = self.run(question).await;
+        assert!(
+            output.contains(ANSWER),
+            "{} failed:\n{output}",
+            self.agent.name()
+        );
+    }
+
+    /// Runs the agent with a question. Returns all its output.
+    pub(crate) async fn run(&self, question: usize) -> String {
         let mut command = self.command(question > 0);
         let output = command
             .arg(format!("Project {}: {}", self.number, QUESTIONS[question]))
@@ -79,7 +103,7 @@ impl Project {
         let output = output.unwrap_or_else(|_| panic!("{name} does not end"));
         let output = output.unwrap_or_else(|error| panic!("{name} does not start: {error}"));
         let [out, err] = [&output.stdout, &output.stderr].map(|text| String::from_utf8_lossy(text));
-        assert!(out.contains(ANSWER), "{name} failed:\n{out}\n{err}");
+        format!("{out}\n{err}")
     }
 
     fn command(&self, resumes: bool) -> Command {
@@ -105,6 +129,18 @@ impl Project {
                 .env("CLAUDE_CODE_DISABLE_NONESSENTIAL_TRAFFIC", "1")
                 .args(resumes.then_some("--continue"))
                 .arg("--print"),
+            Agent::Opencode => command
+                .env("OPENCODE_CONFIG", self.dir.path().join("opencode.json"))
+                .env("OPENCODE_DISABLE_MODELS_FETCH", "1")
+                .arg("run"),
+            Agent::QwenCode => command
+                .env("OPENAI_BASE_URL", format!("{}/v1", self.base_url))
+                .env("OPENAI_API_KEY", "dummy")
+                .env("OPENAI_MODEL", MODEL)
+                .args(["--auth-type", "openai", "--prompt"]),
+            Agent::Sdk(api) => {
+                command.args(["-c", include_str!("sdk.py"), &self.base_url, MODEL, api])
+            }
         };
         command
     }
@@ -112,6 +148,13 @@ impl Project {
     fn program(&self, modules: &Path) -> PathBuf {
         match self.agent {
             Agent::Codex => modules.join(".bin/codex"),
+            Agent::QwenCode => modules.join(".bin/qwen"),
+            Agent::Sdk(_) => modules.with_file_name("bin/python"),
+            Agent::Opencode => fs::read_dir(modules)
+                .expect("it is installed")
+                .map(|package| package.expect("an entry").path().join("bin/opencode"))
+                .find(|program| program.is_file())
+                .expect("opencode has a binary for this platform"),
             // Installation scripts are not run, so the binary is still in the platform's package.
             Agent::ClaudeCode => fs::read_dir(modules.join("@anthropic-ai"))
                 .expect("it is installed")

@@ -8,6 +8,7 @@
 mod agent;
 mod relay;
 mod script;
+mod waiting;
 
 use std::fmt::Write as _;
 use std::io::{Write as _, stdout};
@@ -22,10 +23,7 @@ const ISOLATED: &str = "COVEY_AGENTS_ISOLATED";
 
 #[test]
 fn follow_ups_of_real_agents_reach_their_worker() {
-    if std::env::var_os(ISOLATED).is_none() {
-        return run_isolated();
-    }
-    let runtime = tokio::runtime::Runtime::new().expect("a runtime");
+    let Some(runtime) = isolated() else { return };
     let mut table = String::from(
         "\nagent        sessions  follow-ups  at their worker  earlier turn found  after an image  predicted share\n",
     );
@@ -42,8 +40,11 @@ fn follow_ups_of_real_agents_reach_their_worker() {
     assert!(failures.is_empty(), "\n{}", failures.join("\n"));
 }
 
-/// Runs this test again in a network namespace that has only a loopback interface.
-fn run_isolated() {
+/// Returns a runtime in a network namespace that has only a loopback interface. Elsewhere, it runs the test again in one.
+fn isolated() -> Option<tokio::runtime::Runtime> {
+    if std::env::var_os(ISOLATED).is_some() {
+        return Some(tokio::runtime::Runtime::new().expect("a runtime"));
+    }
     // Other users than root need a user namespace to create one.
     let flags = ["--net", "--map-root-user"];
     let can_create = |flags: &&[&str]| {
@@ -56,12 +57,14 @@ fn run_isolated() {
         .args([
             "sh",
             "-c",
-            "ip link set lo up && exec \"$0\" --nocapture agents::",
+            "ip link set lo up && exec \"$0\" --nocapture --exact \"$1\"",
         ])
         .arg(std::env::current_exe().expect("a path"))
+        .arg(std::thread::current().name().expect("the name of the test"))
         .env(ISOLATED, "1")
         .status();
     assert!(status.expect("it starts").success(), "see above");
+    None
 }
 
 /// Runs one conversation for each worker. Returns their turns.

@@ -30,10 +30,16 @@ pub(crate) fn respond(request: &Recorded) -> Vec<Step> {
         false => part.len().min(4_000),
     };
     let tokens = text.split('"').map(bytes).sum::<usize>() / 4;
+    stream(request, call, tokens)
+}
+
+/// Returns a stream with a tool call, or else with the answer.
+pub(crate) fn stream(request: &Recorded, call: Option<usize>, tokens: usize) -> Vec<Step> {
     let target = request.head.split([' ', '?']).nth(1);
     let events = match target {
         Some("/v1/responses") => responses(call, tokens),
         Some("/v1/messages") => messages(call, tokens),
+        Some(CHAT) => return chat(),
         _ => return vec![reply("404 Not Found", "application/json", "{}")],
     };
     let event = |event: &Value| {
@@ -42,6 +48,19 @@ pub(crate) fn respond(request: &Recorded) -> Vec<Step> {
     };
     let stream: String = events.iter().map(event).collect();
     vec![reply("200 OK", "text/event-stream", &stream)]
+}
+
+fn chat() -> Vec<Step> {
+    let chunk = |delta: Value, finish_reason: Option<&str>| {
+        let choice = json!({"index": 0, "delta": delta, "finish_reason": finish_reason});
+        let chunk = json!({"id": "c", "object": "chat.completion.chunk", "created": 1, "model": MODEL, "choices": [choice]});
+        format!("data: {chunk}\n\n")
+    };
+    let first = chunk(json!({"role": "assistant", "content": ANSWER}), None);
+    vec![
+        sse_head(),
+        raw(&(first + &chunk(json!({}), Some("stop")) + DONE)),
+    ]
 }
 
 fn call_id(nth: usize) -> String {

@@ -90,6 +90,12 @@ impl Engine {
         self.child.restart().unwrap();
     }
 
+    /// Sends SIGTERM, and waits until the engine has ended.
+    pub(crate) async fn terminate(&mut self) {
+        self.child.signal(Signal::TERM);
+        self.child.exit_code().await.unwrap();
+    }
+
     /// Clears the prefix cache, and makes the engine publish this.
     pub(crate) async fn reset(&self) {
         let path = match self.kind {

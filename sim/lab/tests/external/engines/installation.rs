@@ -121,6 +121,7 @@ impl Installation {
             // Saves one process, and its imports.
             .args(["--distributed-executor-backend", "uni"])
             .arg("--trust-request-chat-template")
+            .arg("--shutdown-timeout=60")
             // Provides `/render` and `/inference/v1/generate`.
             .arg("--enable-scale-out")
             .args(["--enable-auto-tool-choice", "--tool-call-parser", "hermes"])

@@ -17,6 +17,7 @@ mod pools;
 mod prefill;
 mod relay;
 mod report;
+mod rolling;
 mod rounds;
 mod shape;
 mod three_engines;
@@ -42,6 +43,8 @@ enum Part {
     Prefill,
     /// [`three_engines`]: clients, token ids, two models and faults.
     Fleet,
+    /// [`rolling`] restart under load.
+    Rolling,
     /// [`hybrid`]: a model with sliding windows.
     Window,
     /// [`hybrid`]: a model with recurrent states.
@@ -82,6 +85,9 @@ async fn gateways_and_real_engines_agree() {
     if parts.contains(&Part::Fleet) {
         three_engines::check(&mut report, &installation).await;
     }
+    if parts.contains(&Part::Rolling) {
+        rolling::check(&mut report, &installation).await;
+    }
     for (part, cache) in [
         (Part::Window, Cache::Window),
         (Part::Recurrent, Cache::Recurrent),
@@ -98,7 +104,7 @@ async fn gateways_and_real_engines_agree() {
 fn selected_parts(kind: Kind, args: &str) -> Vec<Part> {
     let mut all = vec![Part::Shapes, Part::Eviction, Part::Images];
     if kind == Kind::Vllm {
-        all.extend([Part::Prefill, Part::Fleet]);
+        all.extend([Part::Prefill, Part::Fleet, Part::Rolling]);
         all.extend([Part::Window, Part::Recurrent, Part::Host]);
     }
     let names: Vec<String> = all.iter().map(Part::to_string).collect();

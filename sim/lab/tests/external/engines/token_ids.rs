@@ -117,7 +117,7 @@ fn converted() -> Vec<(Api, Value)> {
 /// Returns the token ids by which the gateway looks up the request.
 fn ids(tokenizer: &Tokenizer, api: Api, request: &Value) -> Result<Vec<u32>, Unscorable> {
     tokenizer.token_ids(
-        covey_prompt::EngineKind::Vllm,
+        covey_prompt::EngineDialect::Vllm,
         api,
         request.to_string().as_bytes(),
     )

@@ -8,6 +8,7 @@ mod api;
 mod client;
 mod files;
 mod gateway;
+mod load;
 pub(crate) mod mixed_fleet;
 mod process;
 mod served;
@@ -17,4 +18,6 @@ pub(crate) use covey_engine::scripted::*;
 pub(crate) use covey_lab::launch::{Child, Mesh, free_address, write_private};
 pub(crate) use rustix::process::Signal;
 
-pub(crate) use self::{api::*, client::*, files::*, gateway::*, process::*, served::*, wait::*};
+pub(crate) use self::{
+    api::*, client::*, files::*, gateway::*, load::*, process::*, served::*, wait::*,
+};

@@ -7,6 +7,7 @@ use std::time::Duration;
 use covey::Request;
 use covey_crdt::id::WorkerId;
 use covey_crdt::keyspace::{Keyspace, Unit};
+use covey_lab::launch::Engine;
 use covey_prompt::{RequestKey, Subset};
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
@@ -171,15 +172,15 @@ impl Clients {
         .await;
     }
 
-    /// Checks that no prompt is sent to these engines. They answer 500, because the gateway would repeat a refused
-    /// connection elsewhere.
+    /// Checks that no prompt is sent to these engines. They answer 422, because the gateway would repeat a refused
+    /// connection or a server error elsewhere.
     async fn avoid(&mut self, engines: &[FakeWorker]) {
         // The requests in flight end first.
         self.advance(2).await;
         for engine in engines {
             engine.answer(|_| {
                 vec![reply(
-                    "500 Internal Server Error",
+                    "422 Unprocessable",
                     "text/plain",
                     "the pod has stopped",
                 )]
@@ -222,4 +223,58 @@ async fn warm_up(gateway: &TestGateway) -> Vec<(RequestKey, WorkerId)> {
     })
     .await;
     warm
+}
+
+/// Kubernetes sends SIGTERM while it marks the pod as terminating, so gateways can learn of it late. Here, each second pod
+/// has ended by then.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_rolling_update_of_eight_workers_fails_no_request() {
+    let (cluster, port, mesh) = (
+        Cluster::start().await,
+        free_address().unwrap().port(),
+        Mesh::new().unwrap(),
+    );
+    let start = async |nth| {
+        let listen = format!("--listen={}:{port}", ip(nth));
+        let flags = [&listen, "--shutdown-timeout=90", "--decode-step-ms=20"];
+        let engine = Engine::spawn(covey_sim(&[]), &flags).await.unwrap();
+        cluster.pod(nth, true);
+        engine
+    };
+    cluster.pool(&[port]);
+    let mut engines = futures_util::future::join_all((1..=8).map(&start)).await;
+    let member = async |name| {
+        let settings = [
+            POOL,
+            NO_MODELS,
+            "limits.health_interval = '1s'",
+            "limits.probe_interval = '2s'",
+        ];
+        let gateway = gateway_at(
+            &[],
+            &[&settings.join("\n"), &cluster.setting(), &mesh.member(name)],
+        )
+        .await;
+        gateway.ready().await;
+        gateway
+    };
+    let gateways = [member("one").await, member("two").await];
+    let load = Load::start(&[&gateways[0], &gateways[1]], "demo", 32, 16);
+    for (nth, engine) in (1..).zip(&mut engines) {
+        let new = start(8 + nth).await;
+        load.advance(32).await;
+        let process = engine.process().unwrap();
+        process.signal(Signal::TERM);
+        if nth % 2 == 0 {
+            cluster.pod(nth, false);
+        }
+        assert_eq!(process.exit_code().await, Ok(Some(0)));
+        cluster.delete_pod(nth);
+        *engine = new;
+    }
+    load.advance(32).await;
+    let tally = load.stop().await;
+    let retries = gateways[0].metric("covey_gateway_retries_total").await;
+    eprintln!("{tally:?}, retries of one gateway: {retries}");
+    assert!(tally.failures.is_empty() && tally.cut_off == 0, "{tally:?}");
 }

@@ -1,126 +1,71 @@
-//! [`ServerInfo`]: the event endpoints of an engine, from vLLM's `/kv_event_sources` or SGLang's
-//! `/server_info`.
+//! [`ServerInfo`]: what an engine reports at the routes of its [kind](EngineKind), such as the endpoints of its events.
 //!
 //! Only ports are taken from the response. The host is always that of the worker's URL, so a worker
-//! cannot make the gateway connect to another host. SGLang's response contains its API keys: never
-//! log it.
+//! cannot make the gateway connect to another host.
 
 use std::collections::BTreeMap;
 
-use covey_prompt::EngineKind;
-use covey_router::{Endpoint, Source};
 use serde_json::Value;
 use url::Url;
 
+use super::EngineKind;
 use super::capacity::Offload;
+use crate::event_source::{Endpoint, Source};
 
 /// Maximum number of data-parallel ranks.
-const RANKS_MAX: u16 = 1_024;
+pub(super) const RANKS_MAX: u16 = 1_024;
 /// Maximum size of a topic.
 const TOPIC_BYTES_MAX: usize = 256;
 
-/// What an engine reports about its events and its cache.
+/// What an engine reports about its events, its cache and its limits.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(in crate::runtime) struct ServerInfo {
+pub struct ServerInfo {
+    /// Its kind, if the response shows it.
+    pub engine: Option<&'static EngineKind>,
     /// By data-parallel rank. `None`: the rank has no endpoint that can be used.
-    sources: BTreeMap<u16, Option<Source>>,
+    pub(super) sources: BTreeMap<u16, Option<Source>>,
     /// Cache size of one rank, and the number of ranks.
-    capacity: Option<(u64, u16)>,
-    pub(super) block_tokens: Option<u32>,
-    pub(super) offload: Offload,
+    pub(super) capacity: Option<(u64, u16)>,
+    /// Tokens in a block of its events.
+    pub block_tokens: Option<u32>,
+    /// Its cache outside of the device.
+    pub offload: Offload,
+    /// Number of requests that it runs at the same time.
+    pub slots: Option<u32>,
+    /// Maximum length of a prompt with its output.
+    pub context_tokens: Option<u64>,
+}
+
+/// A route at which engines of one kind describe themselves.
+#[derive(Debug)]
+pub struct InfoRoute {
+    /// The path of a GET request.
+    pub path: &'static str,
+    /// Some routes are costly, so they are read only for a purpose.
+    pub purpose: Purpose,
+    /// Reads the response of the engine at a URL. Returns `None` if it has another format.
+    pub read: fn(&Value, &str) -> Option<ServerInfo>,
+}
+
+/// What the response of an [`InfoRoute`] is needed for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Purpose {
+    /// The endpoints of KV events.
+    Events,
+    /// These, and the cache size if the metrics lack it.
+    EventsAndCapacity,
+    /// The kind, the slots or the context length.
+    Description,
 }
 
 impl ServerInfo {
-    /// Reads [vLLM's
-    /// response](https://github.com/vllm-project/vllm/blob/v0.32.0/vllm/entrypoints/serve/instrumentator/basic.py).
-    /// Returns `None` if it has another format.
-    pub(in crate::runtime) fn of_vllm(body: &[u8], url: &str) -> Option<Self> {
-        let document: Value = serde_json::from_slice(body).ok()?;
-        // Other transports, such as `ipc://`, cannot be reached from here.
-        let port = |endpoint: &Value| {
-            endpoint
-                .as_str()?
-                .strip_prefix("tcp://")?
-                .rsplit_once(':')?
-                .1
-                .parse()
-                .ok()
-        };
-        let of_rank = |(rank, config): (&String, &Value)| {
-            let is_on = config["enable_kv_cache_events"] != false && config["publisher"] != "null";
-            // The ports already include the offset of the rank.
-            let ports = port(&config["endpoint"])
-                .filter(|_| is_on)
-                .map(|events| (events, port(&config["replay_endpoint"])));
-            Some((
-                rank.parse().ok()?,
-                ports.and_then(|ports| source(url, ports, &config["topic"])),
-            ))
-        };
-        let ranks = document.as_object()?.iter().take(RANKS_MAX.into());
-        Some(Self {
-            sources: ranks.map(of_rank).collect::<Option<_>>()?,
-            ..Self::default()
-        })
-    }
-
-    /// Reads SGLang's response, with the field `kv_events` of
-    /// [`describe_kv_events_publisher`](https://github.com/sgl-project/sglang/blob/v0.5.23/python/sglang/srt/runtime_context.py).
-    /// Returns `None` if it has another format.
-    pub(in crate::runtime) fn of_sglang(body: &[u8], url: &str) -> Option<Self> {
-        let document: Value = serde_json::from_slice(body).ok()?;
-        let events = &document["kv_events"];
-        let positive = |value: &Value| value.as_u64().filter(|number| *number > 0);
-        let ranks =
-            |value: &Value| positive(value).map_or(1, |ranks| ranks.min(RANKS_MAX.into()) as u16);
-        let of_rank = |rank: u16| {
-            let port = |field: &str| {
-                u16::try_from(positive(&events[field])?)
-                    .ok()?
-                    .checked_add(rank)
-            };
-            source(
-                url,
-                (
-                    port("endpoint_port_base")?,
-                    port("replay_endpoint_port_base"),
-                ),
-                &events["topic"],
-            )
-        };
-        let publishers = if events.is_object() {
-            ranks(&events["dp_size"])
-        } else {
-            0
-        };
-        let block_tokens = positive(&events["block_size"]).or(positive(&document["page_size"]));
-        let info = Self {
-            sources: (0..publishers).map(|rank| (rank, of_rank(rank))).collect(),
-            capacity: positive(&document["max_total_num_tokens"])
-                .map(|tokens| (tokens, ranks(&document["dp_size"]))),
-            block_tokens: block_tokens.and_then(|tokens| u32::try_from(tokens).ok()),
-            // Only the metrics have its size in tokens.
-            offload: if document["enable_hierarchical_cache"] == true {
-                Offload::UnknownSize
-            } else {
-                Offload::Absent
-            },
-        };
-        (info != Self::default()).then_some(info)
-    }
-
-    /// Returns the engine if the response shows it. Only SGLang reports its cache size here.
-    pub(super) fn engine(&self) -> Option<EngineKind> {
-        self.capacity.map(|_| EngineKind::Sglang)
-    }
-
     /// Returns the number of ranks that publish events.
-    pub(super) fn ranks(&self) -> usize {
+    pub fn ranks(&self) -> usize {
         self.sources.len()
     }
 
     /// Returns the endpoints of a rank. `None` for `rank` means that requests cannot name one.
-    pub(in crate::runtime) fn events(&self, rank: Option<u16>) -> Option<Source> {
+    pub fn events(&self, rank: Option<u16>) -> Option<Source> {
         match rank {
             Some(rank) => self.sources.get(&rank)?.clone(),
             // Behind an external load balancer, a server lists only its own rank, with any number.
@@ -131,7 +76,7 @@ impl ServerInfo {
     }
 
     /// Returns the cache size of one rank, or that of all ranks together for `None`.
-    pub(super) fn capacity_tokens(&self, rank: Option<u16>) -> Option<u64> {
+    pub fn capacity_tokens(&self, rank: Option<u16>) -> Option<u64> {
         let (tokens, ranks) = self.capacity?;
         Some(if rank.is_some() {
             tokens
@@ -141,8 +86,16 @@ impl ServerInfo {
     }
 }
 
+pub(super) fn positive(value: &Value) -> Option<u64> {
+    value.as_u64().filter(|number| *number > 0)
+}
+
 /// Returns the source with these ports for events and replays, at the host of `url`.
-fn source(url: &str, (events, replay): (u16, Option<u16>), topic: &Value) -> Option<Source> {
+pub(super) fn source(
+    url: &str,
+    (events, replay): (u16, Option<u16>),
+    topic: &Value,
+) -> Option<Source> {
     let url = Url::parse(url).ok()?;
     let endpoint = |port: u16| Endpoint::parse(&format!("tcp://{}:{port}", url.host_str()?)).ok();
     let topic = topic.as_str().unwrap_or_default();
@@ -161,6 +114,7 @@ mod tests {
     use serde_json::json;
 
     use super::*;
+    use crate::engine::{SGLANG, VLLM};
 
     const URL: &str = "http://[fd00::7]:8000/llama";
 
@@ -174,7 +128,7 @@ mod tests {
     }
 
     fn vllm(document: &Value) -> Option<ServerInfo> {
-        ServerInfo::of_vllm(document.to_string().as_bytes(), URL)
+        (VLLM.info_routes[0].read)(document, URL)
     }
 
     #[test]
@@ -220,7 +174,7 @@ mod tests {
 
     #[test]
     fn the_ports_of_sglang_grow_with_the_rank() {
-        let read = |document: Value| ServerInfo::of_sglang(document.to_string().as_bytes(), URL);
+        let read = |document: Value| (SGLANG.info_routes[0].read)(&document, URL);
         let info = read(json!({
             "page_size": 32, "dp_size": 2, "max_total_num_tokens": 5_000,
             "kv_events": {"endpoint_host": "*", "endpoint_port_base": 5_557, "topic": "", "block_size": 64,

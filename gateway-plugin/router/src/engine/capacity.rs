@@ -2,7 +2,7 @@
 //!
 //! The result is rather too large. A capacity that is too small cuts placements that the engine still has, which costs
 //! cache hits, and it cannot grow within an incarnation (I4). One that is too large only makes estimates too high, and
-//! each gateway [corrects](covey_router::fleet::Correction) these.
+//! each gateway [corrects](crate::fleet::Correction) these.
 
 /// Size of an offloading tier that the engine does not report, in caches of its device. A host with eight GPUs has up
 /// to 2 or 3 TB of memory, and their weights leave 300 to 800 GB for the cache.
@@ -20,12 +20,13 @@ pub(super) const fn usable_tokens(all_tokens: u64, reported_tokens: u64) -> u64 
 
 /// The cache of a worker outside of its device: in host memory or on disk.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Offload {
+pub enum Offload {
     /// Nothing shows that it has one.
     #[default]
     Absent,
     /// It has one. vLLM reports its size in bytes at most, and not the size of a token.
     UnknownSize,
+    /// It has one of this size.
     Tokens(u64),
 }
 
@@ -41,18 +42,16 @@ impl Offload {
 
 /// The sizes of a worker's caches.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) struct Capacity {
-    pub(super) device_tokens: Option<u64>,
-    pub(super) offload: Offload,
+pub struct Capacity {
+    /// Tokens in the memory of its GPUs.
+    pub device_tokens: Option<u64>,
+    /// Its further tier.
+    pub offload: Offload,
 }
 
 impl Capacity {
     /// Applies the settings. `capacity_tokens` replaces everything that the worker reports.
-    pub(super) fn with_settings(
-        self,
-        capacity_tokens: Option<u64>,
-        offload_tokens: Option<u64>,
-    ) -> Self {
+    pub fn with_settings(self, capacity_tokens: Option<u64>, offload_tokens: Option<u64>) -> Self {
         let base = capacity_tokens.map_or(self, |tokens| Self {
             device_tokens: Some(tokens),
             offload: Offload::Absent,
@@ -64,7 +63,7 @@ impl Capacity {
     }
 
     /// Returns the number of different tokens in all caches; `None` if the size of the device's cache is unknown.
-    pub(super) fn tokens(self) -> Option<u64> {
+    pub fn tokens(self) -> Option<u64> {
         let device_tokens = self.device_tokens?;
         Some(match self.offload {
             Offload::Absent => device_tokens,

@@ -1,8 +1,8 @@
-//! [`EngineKind`]: the inference engines that render the same request to different tokens.
+//! [`EngineDialect`]: the ways in which engines render the same request to different tokens.
 
-/// The program that a worker runs. Workers report it.
+/// The engine whose code a tokenizer follows.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, strum::Display)]
-pub enum EngineKind {
+pub enum EngineDialect {
     /// vLLM. It also stands for unknown engines, because most of them follow its API.
     #[default]
     #[strum(to_string = "vLLM")]

@@ -10,31 +10,28 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use covey_crdt::id::ModelName;
-use covey_prompt::EngineKind;
-use covey_router::ANY_MODEL;
-use covey_router::fleet::ModelCard;
 use serde_json::Value;
+
+use super::server_info::positive;
+use super::{EngineKind, OTHER};
+use crate::config::ANY_MODEL;
+use crate::fleet::ModelCard;
 
 /// Maximum number of base models with their second names, and of adapters. Further ones are ignored.
 const BASES_MAX: usize = 256;
 const ADAPTERS_MAX: usize = 4_096;
 /// Maximum size of an entry that is kept.
 const ENTRY_BYTES_MAX: usize = 2 << 10;
-/// Fields for the context length: that of vLLM and SGLang, then those of other servers.
-const CONTEXT_FIELDS: [&str; 4] = [
-    "max_model_len",
-    "context_length",
-    "max_context_length",
-    "context_window",
-];
 
 /// The models of an engine.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(in crate::runtime) struct ModelList {
+pub struct ModelList {
     /// Base models and their second names, then adapters.
-    pub(in crate::runtime) cards: Vec<ModelCard>,
-    pub(in crate::runtime) context_tokens: Option<u64>,
-    pub(super) engine: Option<EngineKind>,
+    pub cards: Vec<ModelCard>,
+    /// The longest context of its models; `None` if that of one is unknown.
+    pub context_tokens: Option<u64>,
+    /// The kind that the owner of a model shows.
+    pub engine: Option<&'static EngineKind>,
 }
 
 struct ListedModel<'a> {
@@ -48,7 +45,7 @@ struct ListedModel<'a> {
 
 impl ModelList {
     /// Reads a response. Returns `None` if it lists no usable model.
-    pub(in crate::runtime) fn parse(body: &[u8]) -> Option<Self> {
+    pub fn parse(body: &[u8]) -> Option<Self> {
         let document: Value = serde_json::from_slice(body).ok()?;
         let list = [&document["data"], &document["models"], &document]
             .into_iter()
@@ -98,6 +95,22 @@ impl ModelList {
             engine: bases.iter().find_map(ListedModel::engine),
         })
     }
+
+    /// Returns the cards, and the further names that an engine of this kind accepts for them.
+    #[must_use]
+    pub fn cards_at(&self, engine: &EngineKind) -> Vec<ModelCard> {
+        let mut seen: BTreeSet<_> = self.cards.iter().map(|card| card.name.clone()).collect();
+        let bases = self.cards.iter().filter(|card| !card.is_adapter);
+        let further = bases.flat_map(|card| {
+            let names = card.entry.as_deref().map(engine.second_names);
+            (names.into_iter().flatten().filter_map(listed_name)).map(|name| ModelCard {
+                base: card.base.clone(),
+                ..ModelCard::base(&name)
+            })
+        });
+        let further = further.filter(|card| seen.insert(card.name.clone()));
+        (self.cards.iter().cloned().chain(further.take(BASES_MAX))).collect()
+    }
 }
 
 impl<'a> ListedModel<'a> {
@@ -108,30 +121,32 @@ impl<'a> ListedModel<'a> {
         is_kept.then(|| Arc::new(self.value.clone()))
     }
 
-    fn engine(&self) -> Option<EngineKind> {
-        match self.value["owned_by"].as_str()? {
-            "vllm" => Some(EngineKind::Vllm),
-            "sglang" => Some(EngineKind::Sglang),
-            _ => None,
-        }
+    fn engine(&self) -> Option<&'static EngineKind> {
+        let mut known = EngineKind::KNOWN.into_iter();
+        known.find(|kind| self.value["owned_by"] == kind.owner)
     }
 
     fn parse(value: &'a Value) -> Option<Self> {
         let id = [&value["id"], &value["name"], value]
             .into_iter()
             .find_map(Value::as_str)?;
-        // A worker must not claim the name that stands for all models.
-        let name = ModelCard::name_of(id).filter(|name| name.as_str() != ANY_MODEL)?;
+        let name = listed_name(id)?;
         let parent = value["parent"].as_str().and_then(ModelCard::name_of);
-        let length = |field: &&str| value[*field].as_u64().filter(|tokens| *tokens > 0);
+        let kinds = EngineKind::KNOWN.into_iter().chain([&OTHER]);
+        let mut fields = kinds.flat_map(|kind| kind.context_fields);
         Some(Self {
             root: value["root"].as_str().filter(|root| !root.is_empty()),
             parent: parent.filter(|parent| *parent != name),
-            context_tokens: CONTEXT_FIELDS.iter().find_map(length),
+            context_tokens: fields.find_map(|field| positive(value.pointer(field)?)),
             name,
             value,
         })
     }
+}
+
+fn listed_name(id: &str) -> Option<ModelName> {
+    // A worker must not claim the name that stands for all models.
+    ModelCard::name_of(id).filter(|name| name.as_str() != ANY_MODEL)
 }
 
 #[cfg(test)]
@@ -193,11 +208,12 @@ mod tests {
     fn the_owner_of_a_model_names_the_engine() {
         let engine = |owner: &str| {
             let body = json!({"data": [{"id": "a", "owned_by": owner}]}).to_string();
-            ModelList::parse(body.as_bytes()).expect("a list").engine
+            let list = ModelList::parse(body.as_bytes()).expect("a list");
+            list.engine.map(|kind| kind.name)
         };
         assert_eq!(
             ["vllm", "sglang", "acme"].map(engine),
-            [Some(EngineKind::Vllm), Some(EngineKind::Sglang), None]
+            [Some("vLLM"), Some("SGLang"), None]
         );
     }
 

@@ -1,0 +1,41 @@
+//! Ollama 0.24. It has no metrics, and refuses requests with status 503 when its queue is full.
+
+use serde_json::Value;
+
+use super::server_info::{InfoRoute, Purpose, ServerInfo};
+use super::{Advice, EngineKind};
+
+/// [Ollama](https://github.com/ollama/ollama/blob/v0.24.0/docs/api/openai-compatibility.mdx).
+pub static OLLAMA: EngineKind = EngineKind {
+    name: "Ollama",
+    reads_cache_salt: false,
+    // The default namespace of its models. If all have another one, `/api/version` shows the kind.
+    owner: "library",
+    second_names: without_default_tag,
+    info_routes: &[InfoRoute {
+        path: "/api/version",
+        purpose: Purpose::Description,
+        read: version,
+    }],
+    advice: Advice {
+        metrics: "Ollama has none",
+        cached_tokens: "Ollama does not report them, so predictions cannot be checked",
+        caveat: Some(
+            "Ollama keeps one conversation for each parallel request, and by default has one: raise \
+             OLLAMA_NUM_PARALLEL, and give the worker that number as `slots`",
+        ),
+    },
+    ..EngineKind::DEFAULT
+};
+
+fn without_default_tag(entry: &Value) -> Vec<&str> {
+    let id = entry["id"].as_str();
+    Vec::from_iter(id.and_then(|id| id.strip_suffix(":latest")))
+}
+
+fn version(document: &Value, _: &str) -> Option<ServerInfo> {
+    document["version"].is_string().then(|| ServerInfo {
+        engine: Some(&OLLAMA),
+        ..ServerInfo::default()
+    })
+}
