@@ -216,7 +216,8 @@ async fn a_killed_worker_fails_only_the_streams_that_had_output() {
     let mut engines = join_all((0..8).map(start)).await;
     let urls: Vec<_> = engines.iter().map(Engine::url).collect();
     let settings = Process::settings("gateway", &urls).with(&[NO_MODELS]);
-    let gateways = Process::members(&Mesh::new().unwrap(), 2, &settings).await;
+    let mesh = Mesh::new().unwrap();
+    let gateways = Process::members(&mesh, 2, &settings).await;
     let load = Load::start(&[&gateways[0], &gateways[1]], "demo", 48, 16);
     load.advance(48).await;
     let busiest = async || {

@@ -31,16 +31,13 @@ fn is_question(agent: Agent, request: &Recorded) -> bool {
     matches!(agent, Agent::Sdk(_)) || script::is_turn(&body)
 }
 
-/// Starts a worker that takes these steps before it answers a question.
-async fn worker(agent: Agent, steps: Vec<Step>, answers: bool) -> FakeWorker {
+/// Starts a worker that takes these steps for its first questions, and answers all other requests at once.
+async fn worker(agent: Agent, first: usize, steps: fn(&Recorded) -> Vec<Step>) -> FakeWorker {
+    let seen = AtomicUsize::new(0);
     FakeWorker::start(move |request| {
-        match (
-            is_question(agent, request),
-            script::stream(request, None, 100),
-        ) {
-            (true, answer) if answers => [steps.clone(), answer].concat(),
-            (true, _) => steps.clone(),
-            (false, answer) => answer,
+        match is_question(agent, request) && seen.fetch_add(1, Ordering::Relaxed) < first {
+            true => steps(request),
+            false => script::stream(request, None, 100),
         }
     })
     .await
@@ -81,18 +78,23 @@ const CALM: &str = "limits.health_interval = '2s'\nlimits.probe_interval = '5s'"
 #[test]
 fn streams_wait_for_150_seconds_behind_nginx() {
     let Some(runtime) = isolated() else { return };
+    const WAIT: Duration = Duration::from_secs(150);
+    let start = Instant::now();
     let wait = async |agent: Agent| {
-        let worker = worker(agent, vec![Step::Pause(Duration::from_secs(150))], true).await;
+        let late = |it: &_| [vec![Step::Pause(WAIT)], script::stream(it, None, 100)].concat();
+        let worker = worker(agent, 1, late).await;
         let gateway = gateway(&[&worker], &[CALM]).await;
-        let ((_nginx, url), start) = (nginx(&gateway).await, Instant::now());
+        let (_nginx, url) = nginx(&gateway).await;
         let output = Project::new(agent, 0, &url).run(0).await;
-        let (name, sent) = (agent.name(), questions(agent, &worker));
+        // A client that gives up and retries would get its answer, too.
+        let aborted = metric(&gateway, "covey_model_requests_total", &[("status", "499")]).await;
+        let (aborted, took) = (aborted.unwrap_or(0.0), start.elapsed());
         eprintln!(
-            "{name:<12} {sent} request, {:.0?}: {:.200}",
-            start.elapsed(),
+            "{:<12} {aborted} aborted, {took:.0?}: {:.200}",
+            agent.name(),
             last_line(&output)
         );
-        output.contains(script::ANSWER) && sent == 1
+        output.contains(script::ANSWER) && aborted == 0.0 && took >= WAIT
     };
     let results = runtime.block_on(join_all(SDKS.into_iter().chain(AGENTS).map(wait)));
     assert_eq!(results, [true; 7]);
@@ -106,25 +108,22 @@ fn last_line(output: &str) -> &str {
         .unwrap_or_default()
 }
 
+fn too_long(_: &Recorded) -> Vec<Step> {
+    let message = "This model's maximum context length is 8192 tokens. However, you requested 100 output tokens and your \
+        prompt contains 9000 input tokens, for a total of 9100 tokens. Please reduce the length of the input prompt.";
+    let error = json!({"error": {"message": message, "type": "BadRequestError", "param": "input_tokens", "code": 400}});
+    let error = reply("400 Bad Request", "application/json", &error.to_string());
+    vec![Step::Pause(Duration::from_millis(500)), error]
+}
+
 /// A client recognizes the error if it compacts its conversation and gets an answer, or else if it names the cause. It
 /// must not send the same stream again.
 #[test]
 fn a_late_error_about_the_context_length_is_recognized() {
     let Some(runtime) = isolated() else { return };
-    let message = "This model's maximum context length is 8192 tokens. However, you requested 100 output tokens and your \
-        prompt contains 9000 input tokens, for a total of 9100 tokens. Please reduce the length of the input prompt.";
-    let error = json!({"error": {"message": message, "type": "BadRequestError", "param": "input_tokens", "code": 400}});
-    let error = reply("400 Bad Request", "application/json", &error.to_string());
     let fail = async |agent: Agent, when: &str, setting: &str| {
-        let steps = vec![Step::Pause(Duration::from_millis(500)), error.clone()];
-        let (worker, failed) = (worker(agent, Vec::new(), true).await, AtomicUsize::new(0));
         // Claude Code sends a failed stream again without streaming.
-        worker.answer(move |request| {
-            match is_question(agent, request) && failed.fetch_add(1, Ordering::Relaxed) < 2 {
-                true => steps.clone(),
-                false => script::stream(request, None, 100),
-            }
-        });
+        let worker = worker(agent, 2, too_long).await;
         let gateway = gateway(&[&worker], &[CALM, setting]).await;
         let output = Project::new(agent, 0, &gateway.url("")).run(0).await;
         let is_stream = |it: &&Recorded| {
@@ -162,7 +161,7 @@ fn a_request_that_crashes_engines_reaches_two_although_sdks_retry() {
     let Some(runtime) = isolated() else { return };
     runtime.block_on(async {
         for agent in SDKS {
-            let workers = join_all((0..8).map(|_| worker(agent, Vec::new(), false))).await;
+            let workers = join_all((0..8).map(|_| worker(agent, usize::MAX, |_| Vec::new()))).await;
             let gateway = gateway_at(&urls(&workers), &[CALM]).await;
             let output = Project::new(agent, 0, &gateway.url("")).run(0).await;
             let reached: usize = workers.iter().map(|it| questions(agent, it)).sum();

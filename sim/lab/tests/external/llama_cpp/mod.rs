@@ -66,7 +66,8 @@ async fn follow_ups_stay_at_real_llama_servers() {
         .map(|(_, url)| format!("--worker={url}"))
         .collect();
     let settings = Process::settings("gateway", &[]).with(&[NO_MODELS, &flags.join("\n")]);
-    let gateways = Process::members(&Mesh::new().unwrap(), 3, &settings).await;
+    let mesh = Mesh::new().unwrap();
+    let gateways = Process::members(&mesh, 3, &settings).await;
     let all =
         futures_util::future::join_all((0..CONVERSATIONS).map(|nth| converse(&gateways, nth)))
             .await;
