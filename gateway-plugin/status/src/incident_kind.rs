@@ -112,7 +112,7 @@ incident_kinds! {
     WorkerUnauthorized = warning(REPORTED_MS).reported(|reports| Text::new(
         format!("The gateway's API key is rejected by {}", reports.workers()),
         "Requests go to the other workers. They fail only if none accepts the key.",
-        "Put the key of the engine's `--api-key` into the file `engines.api_key_file`.",
+        "Put the key of the engine's `--api-key` into the worker's `api_key_file`, or else into `engines.api_key_file`.",
     ));
 
     /// Gateways use one ID for different workers. Names and count: the IDs.

@@ -175,7 +175,11 @@ pub(super) async fn serve_drain(
 pub(super) async fn serve_requests(
     State(gateway): State<Arc<Gateway>>,
     Query(Body { worker }): Query<Body>,
-) -> Json<u32> {
+) -> Result<Json<u32>, Reply> {
+    if !gateway.covey().is_ready() {
+        let text = "the gateway is starting, and does not know all requests yet\n";
+        return Err((StatusCode::SERVICE_UNAVAILABLE, text.to_owned()));
+    }
     let router = gateway.router();
     let requests = |worker: Arc<Worker>| {
         // Only the engine knows the requests of unreachable gateways, and the WebSockets of the others.
@@ -190,7 +194,9 @@ pub(super) async fn serve_requests(
             .max(if is_listed { reported } else { 0 })
     };
     let ids = find(&gateway, &worker);
-    Json((ids.iter().filter_map(|id| router.worker(id)).map(requests)).fold(0, u32::saturating_add))
+    Ok(Json(
+        (ids.iter().filter_map(|id| router.worker(id)).map(requests)).fold(0, u32::saturating_add),
+    ))
 }
 
 /// 422: the address cannot be used. 503: the mesh thread is busy.

@@ -140,6 +140,9 @@ pub struct WorkerSettings {
     pub slots: Option<u32>,
     /// File with its API key. Default: `engines.api_key_file`.
     pub api_key_file: Option<PathBuf>,
+    /// Its header from that file. The workers of a service share it, so that discovery reads no file.
+    #[serde(skip)]
+    pub authorization: std::sync::Arc<std::sync::OnceLock<axum::http::HeaderValue>>,
     /// Number of data-parallel ranks behind the address.
     pub data_parallel: Option<u16>,
     /// The part of a request that the worker processes.

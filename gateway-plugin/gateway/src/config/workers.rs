@@ -105,8 +105,11 @@ pub(super) fn overrides(
 }
 
 fn authorization(given: &WorkerSettings) -> Result<Option<HeaderValue>, ConfigError> {
-    let read = |path| secrets::authorization("workers.api_key_file", path);
-    given.api_key_file.as_deref().map(read).transpose()
+    if let (Some(path), None) = (&given.api_key_file, given.authorization.get()) {
+        let header = secrets::authorization("workers.api_key_file", path)?;
+        given.authorization.get_or_init(|| header);
+    }
+    Ok(given.authorization.get().cloned())
 }
 
 /// Returns the endpoints of a worker's events; `None` if the settings contain none.

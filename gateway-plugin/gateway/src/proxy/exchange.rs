@@ -149,7 +149,7 @@ async fn start(
         response = upstream.send(request) => response.map_err(|failure| Failed::new(failure.fault, failure.detail)),
         () = lost(prefilled.as_deref_mut()) => Err(Failed::transfer(Fault::Transfer)),
     };
-    let (head, mut body) = response?.into_parts();
+    let (mut head, mut body) = response?.into_parts();
     if head.status == StatusCode::SWITCHING_PROTOCOLS {
         return upgraded(head, outgoing, observer).await;
     }
@@ -178,6 +178,8 @@ async fn start(
         };
         first = first_after_transfer(status, next, prefilled).await?;
     }
+    // If no other worker is left, the client should retry later.
+    head.status = status;
     observer.head(status, &head.headers);
     let rest = tokio::select! {
         biased;

@@ -185,7 +185,7 @@ impl Observer {
         self.status = Some(status.as_u16());
         self.failed(
             Fault::WorkerUnauthorized,
-            &"it rejects the gateway's key (engines.api_key_file)",
+            &"it rejects the gateway's key (its api_key_file, or engines.api_key_file)",
         );
     }
 

@@ -159,7 +159,10 @@ fn complete(
 fn engine(router: &Router, request: &Request) -> Option<&'static covey_router::engine::EngineKind> {
     let roster = router.roster();
     let model = roster.models().find(request.model.as_deref())?;
-    (!model.workers().is_empty()).then(|| model.pool().engine())
+    // In a mixed pool, any worker can get the request.
+    let mut kinds = roster.of(model.workers()).map(|it| it.description().engine);
+    let unsalted = kinds.find(|kind| !kind.reads_cache_salt);
+    (!model.workers().is_empty()).then(|| unsalted.unwrap_or(model.pool().engine()))
 }
 
 /// Adds the properties of the path and the headers. They have precedence over those of the body.

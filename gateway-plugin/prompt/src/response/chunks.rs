@@ -99,7 +99,9 @@ impl Chunk {
         let part = Part {
             // An event with only the role counts: vLLM and SGLang send it with the first token, and
             // their parsers of tool calls can hold back the text.
-            has_begun: !choices.is_empty() || self.usage.is_some(),
+            has_begun: !choices.is_empty()
+                || (self.usage.as_ref()).is_some_and(|it| it.completion_tokens != Some(0)),
+            has_finish_reason: choices.iter().any(|it| it.finish_reason.is_some()),
             has_output: choices.iter().any(Choice::has_output),
             has_error,
             is_aborted: (choices.iter())

@@ -62,7 +62,8 @@ pub(super) fn response(event: &Value, answer: &mut Answer) -> Part {
         usage.and_then(|usage| number(usage.get("input_tokens_details")?, "cached_tokens"));
     let prompt_tokens = usage.and_then(|usage| number(usage, "input_tokens"));
     Part {
-        is_aborted: false,
+        is_aborted: matches!(text(whole, "status"), "incomplete" | "cancelled"),
+        has_finish_reason: false,
         has_begun: true,
         has_output: false,
         has_error: has_error || text(whole, "status") == "failed",
@@ -117,6 +118,7 @@ pub(super) fn message(event: &Value, answer: &mut Answer) -> Part {
             answer.finish()
         }
         "message" => {
+            part.is_aborted = text(event, "stop_reason").is_empty();
             let blocks = event.get("content").and_then(Value::as_array);
             blocks
                 .into_iter()

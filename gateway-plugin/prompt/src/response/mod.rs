@@ -33,6 +33,15 @@ pub struct Usage {
     pub cached_tokens: Option<u64>,
 }
 
+/// The forms in which an engine refuses a request, besides a status for overload. They count as status 503.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Refusals {
+    /// Parts of the messages of errors with status 500.
+    pub messages: &'static [&'static str],
+    /// Whether a success is one if it is unfinished and has no output.
+    pub can_be_empty: bool,
+}
+
 /// Contents of an event or a body, besides its text.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 struct Part {
@@ -41,8 +50,10 @@ struct Part {
     /// Whether it contains generated text.
     has_output: bool,
     has_error: bool,
-    /// Whether the engine has ended the request without an error.
+    /// Whether it ends a request that the engine has not finished, without an error.
     is_aborted: bool,
+    /// Whether it is a chunk with a `finish_reason`.
+    has_finish_reason: bool,
     prompt_tokens: Option<u64>,
     cached_tokens: Option<u64>,
     output_tokens: Option<u64>,
@@ -53,8 +64,8 @@ struct Part {
 pub struct Output {
     /// `None`: a chat API.
     api: Option<Api>,
-    /// See [`Self::with_refusals`].
-    refusals: &'static [&'static str],
+    refusals: Refusals,
+    has_finish_reason: bool,
     /// State of a response of SGLang's native API.
     generation: Generation,
     format: Format,
@@ -94,18 +105,18 @@ impl Output {
         }
     }
 
-    /// Makes a server error or an abort before any output count as status 503, if it contains one of these texts.
+    /// Makes it recognize the refusals of an engine.
     #[must_use]
-    pub const fn with_refusals(mut self, refusals: &'static [&'static str]) -> Self {
+    pub const fn with_refusals(mut self, refusals: Refusals) -> Self {
         self.refusals = refusals;
         self
     }
 
-    /// Returns whether an event or the body of an error contains one of these texts.
+    /// Returns whether an event or the body of an error has the message of a refusal.
     #[must_use]
     pub fn is_refusal(&self, data: &[u8]) -> bool {
         let contains = |text: &&str| memchr::memmem::find(data, text.as_bytes()).is_some();
-        self.refusals.iter().any(contains)
+        self.refusals.messages.iter().any(contains)
     }
 
     /// Creates a reader that ignores the body, for compressed bodies and other APIs.
@@ -171,18 +182,25 @@ impl Output {
     fn event(&mut self, data: &[u8]) {
         match data.trim_ascii() {
             b"" => {}
-            b"[DONE]" => self.is_done = true,
+            b"[DONE]" => {
+                self.is_done = true;
+                // vLLM leaves out the chunk of an abort if there was no token.
+                let has_chunks = matches!(self.api, Some(Api::Chat | Api::Completions));
+                if has_chunks && !self.has_finish_reason && !self.is_partial {
+                    self.refuse_if_empty();
+                }
+            }
             data => {
                 let part = self.part(data);
                 self.has_begun |= part.has_begun;
                 self.output_events += u64::from(part.has_output);
-                if self.error_status.is_none() && (part.has_error || part.is_aborted) {
-                    let status = part.has_error.then(|| error::status(data));
-                    let may_be_refusal =
-                        self.output_events == 0 && status.is_none_or(|it| it == 500);
-                    self.error_status = (may_be_refusal && self.is_refusal(data))
-                        .then_some(503)
-                        .or(status);
+                self.has_finish_reason |= part.has_finish_reason;
+                if part.has_error && self.error_status.is_none() {
+                    let status = error::status(data);
+                    let is_refusal = status == 500 && self.is_refusal(data);
+                    self.error_status = Some(if is_refusal { 503 } else { status });
+                } else if part.is_aborted && part.output_tokens == Some(0) {
+                    self.refuse_if_empty();
                 }
                 self.output_tokens = part.output_tokens.or(self.output_tokens);
                 if let Some(prompt_tokens) = part.prompt_tokens {
@@ -194,6 +212,12 @@ impl Output {
                     });
                 }
             }
+        }
+    }
+
+    fn refuse_if_empty(&mut self) {
+        if self.refusals.can_be_empty && self.output_events == 0 {
+            self.error_status.get_or_insert(503);
         }
     }
 

@@ -15,7 +15,7 @@ mod vllm;
 
 use std::fmt;
 
-use covey_prompt::EngineDialect;
+use covey_prompt::{EngineDialect, Refusals};
 use serde_json::Value;
 
 pub use self::capacity::{Capacity, Offload};
@@ -52,9 +52,8 @@ pub struct EngineKind {
     offload_declaration: Option<&'static str>,
     /// Header of `/metrics` that identifies its process.
     boot_id_header: Option<&'static str>,
-    /// Parts of a server error, or of an abort before any output, that show that it has refused the request. Such a
-    /// response counts as status 503.
-    pub refusals: &'static [&'static str],
+    /// How it refuses requests, besides a status for overload.
+    pub refusals: Refusals,
     /// What `covey doctor` tells operators.
     pub advice: Advice,
 }
@@ -72,7 +71,10 @@ pub struct Advice {
 
 /// Any other server with OpenAI's API. Most follow vLLM.
 pub static OTHER: EngineKind = EngineKind {
-    refusals: VLLM.refusals,
+    refusals: Refusals {
+        can_be_empty: false,
+        ..VLLM.refusals
+    },
     ..EngineKind::DEFAULT
 };
 
@@ -91,7 +93,10 @@ impl EngineKind {
         metrics: None,
         offload_declaration: None,
         boot_id_header: None,
-        refusals: &[],
+        refusals: Refusals {
+            messages: &[],
+            can_be_empty: false,
+        },
         advice: Advice {
             metrics: "enable the metrics of the engine",
             cached_tokens: "nothing was cached, or its usage lacks prompt_tokens_details.cached_tokens",

@@ -1,5 +1,6 @@
 //! vLLM 0.32.
 
+use covey_prompt::Refusals;
 use serde_json::Value;
 
 use super::capacity::Offload;
@@ -23,10 +24,10 @@ pub static VLLM: EngineKind = EngineKind {
     // After SIGTERM with `--shutdown-timeout`, its `/health` stays 200. A request with text then gets status 500, because
     // the threads of the tokenizer have ended. One with token IDs gets status 200 and no output, from
     // `_reject_add_in_shutdown` in https://github.com/vllm-project/vllm/blob/v0.32.0/vllm/v1/engine/core.py
-    refusals: &[
-        "cannot schedule new futures after shutdown",
-        r#""finish_reason":"abort""#,
-    ],
+    refusals: Refusals {
+        messages: &["cannot schedule new futures after shutdown"],
+        can_be_empty: true,
+    },
     advice: Advice {
         metrics: "start vLLM without --disable-log-stats",
         cached_tokens: "nothing was cached, or vLLM runs without --enable-prompt-tokens-details",

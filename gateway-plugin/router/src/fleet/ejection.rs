@@ -81,8 +81,9 @@ impl Ejection {
     /// Records that another worker has served a request that has failed here. Returns the same as [`Self::failed`].
     pub(crate) fn confirm(&self, client: u64, now_us: u64) -> Option<u64> {
         self.suspect_request.store(0, Ordering::Relaxed);
-        // After a success, the worker has recovered.
-        (self.failures.load(Ordering::Relaxed) > 0).then(|| self.failed(client, now_us))?
+        // After a success, the worker has recovered. After an ejection, late results must not start the next one.
+        let counts = self.failures.load(Ordering::Relaxed) > 0 && self.until_us(client) == 0;
+        counts.then(|| self.failed(client, now_us))?
     }
 
     /// Ejects the worker. Returns the duration in microseconds.
@@ -190,6 +191,7 @@ mod tests {
             [7, 8, ALL_CLIENTS].map(|client| ejection.admits(client, 4, 0)),
             [false, true, true]
         );
+        assert_eq!(ejection.confirm(7, 2 * FIRST_US), None, "a late result");
         assert_eq!(ejection.failed(8, 4), Some(ALL_CLIENTS));
         ejection.eject(ALL_CLIENTS, 4);
         ejection.readmit(7);

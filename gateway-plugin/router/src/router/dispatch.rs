@@ -10,6 +10,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
+use covey_crdt::change::Coverage;
 use covey_prompt::{Client, Request, Work};
 
 use super::candidates::{Attempt, Candidates, Moment};
@@ -17,7 +18,7 @@ use super::lease::{End, Lease};
 use super::prefill::PrefillPlan;
 use super::rejection::Rejection;
 use super::retry::{Failure, Retries};
-use super::selection::select;
+use super::selection::{in_grace, select};
 use super::waitlist::{Demand, Timer};
 use super::{Router, admission};
 use crate::clock::micros;
@@ -188,6 +189,12 @@ impl Dispatch {
             Failure::Status(_) | Failure::Unauthorized | Failure::Broken => {
                 if failure == Failure::Unauthorized {
                     self.retries.suspect(&worker);
+                }
+                // An engine that shuts down, or rejects the key, does so at all its ranks.
+                if matches!(failure, Failure::Status(503) | Failure::Unauthorized)
+                    && self.has_other_engine(&worker, &roster, model)
+                {
+                    self.retries.exclude_engine(&worker, &roster);
                 }
                 let (router, request) = (&self.router, &self.request);
                 let withdraw = || withdraw_retry(router, model.pool(), request);
@@ -433,6 +440,7 @@ impl Dispatch {
         pool.state.retries.deposit(now_us);
         if self.request.work != Work::Generation
             || !admission::must_wait(pool, &roster, &router.link, now_us)
+            || self.continues_in_grace()
         {
             return Ok(None);
         }
@@ -488,6 +496,7 @@ impl Dispatch {
         }
         let name = match model {
             Some(model) if self.has_healthy(roster, model, &Attempt::default()) => return false,
+            Some(_) if self.continues_in_grace() => return false,
             Some(model) => Some(model.card().name.clone()),
             // If all workers have described themselves, the name is wrong, and waiting does not help.
             None if roster.workers().next().is_some()
@@ -517,6 +526,29 @@ impl Dispatch {
             self.first_attempt_us = None;
         }
         self.demand.is_some()
+    }
+
+    /// Returns whether the worker is one of several ranks, and another engine could take the request.
+    fn has_other_engine(&self, worker: &Worker, roster: &Roster, model: &Model) -> bool {
+        let (spec, next) = (worker.spec(), self.retries.next());
+        let ranks = roster.at(&spec.url).map(|rank| rank.no());
+        let tried = &Vec::from_iter(ranks.chain(next.tried.iter().copied()));
+        spec.ranks > 1 && self.has_healthy(roster, model, &Attempt { tried, ..next })
+    }
+
+    /// Returns whether the request's conversation can continue at a drained worker. It need not wait for the others.
+    fn continues_in_grace(&self) -> bool {
+        let (key, reading) = (&self.request.prompt.key, self.router.link.reading());
+        let placed = reading.lookup_in(Coverage::Placed, key.keyspace(), key.chain());
+        let holder = in_grace(
+            &self.router,
+            &self.request,
+            placed.steps().first(),
+            &reading,
+        );
+        let roster = self.router.fleet.peek();
+        let holder = holder.and_then(|no| roster.worker(no));
+        self.retries.attempts() == 0 && holder.is_some_and(|it| !it.health().is_down())
     }
 
     fn has_healthy(&self, roster: &Roster, model: &Model, attempt: &Attempt<'_>) -> bool {

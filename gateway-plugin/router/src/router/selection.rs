@@ -68,7 +68,7 @@ pub(super) fn select(
     }
     let mut looked_up = look_up(router, request, &workers, &pending);
     if let Ok(lookups) = &looked_up {
-        workers.needs.in_grace = in_grace(router, request, lookups, &reading);
+        workers.needs.in_grace = in_grace(router, request, lookups.deepest_placed(), &reading);
     }
     let mut workers = workers.relaxed(
         exact_tokens.max(attempt.context_tokens_min),
@@ -238,17 +238,15 @@ fn look_up<'a>(
     ))
 }
 
-/// Returns the drained worker at which the request's conversation can continue.
-fn in_grace(
+/// Returns the drained worker at which the request's conversation can continue. `deepest` have most of its prompt.
+pub(super) fn in_grace(
     router: &Router,
     request: &Request,
-    lookups: &Lookups<'_>,
+    deepest: Option<&Step>,
     reading: &Reading,
 ) -> Option<WorkerNo> {
     // A new conversation must start elsewhere, also if only this worker has its system prompt.
-    let holders = lookups
-        .deepest_placed()
-        .filter(|_| !request.prompt.is_first_turn)?;
+    let holders = deepest.filter(|_| !request.prompt.is_first_turn)?;
     let is_in_grace = |no| {
         let drain = reading.worker(no).and_then(Drain::of);
         drain.is_some_and(|drain| drain.is_in_grace(&router.clock))

@@ -219,14 +219,28 @@ const SHUTDOWNS: [fn(&str) -> Vec<Step>; 3] = [
         vec![reply("500 Internal Server Error", "application/json", body)]
     },
     |_| vec![reply("200 OK", "application/json", ABORTED)],
-    |_| vec![sse_head(), raw(&format!("data: {ABORTED}\n\n{DONE}"))],
+    |_| vec![sse_head(), raw(DONE)],
 ];
-const ABORTED: &str =
-    r#"{"choices":[{"index":0,"text":"","finish_reason":"abort"}],"usage":{"prompt_tokens":2}}"#;
+const ABORTED: &str = r#"{"choices":[{"index":0,"text":"","finish_reason":"abort"}],"usage":{"prompt_tokens":2,"completion_tokens":0}}"#;
 
 #[tokio::test]
 async fn the_shutdown_of_vllm_is_a_refusal_and_an_abort_of_sglang_is_none() {
-    let fleet = Fleet::start(&["limits.retry_started = false"]).await;
+    let workers = FakeWorker::fleet(&[MODEL; 4]).await;
+    // Only other engines can serve the request, not further ranks of the first one.
+    let ranks = (0..4)
+        .map(|nth| format!("w{nth}.data_parallel = 8\n"))
+        .collect::<String>();
+    let gateway = gateway_for(&workers, &["limits.retry_started = false", &ranks]).await;
+    let fleet = Fleet { workers, gateway };
+    let partial = |_: &str| {
+        let body = r#"{"choices":[{"message":{"content":"a"},"finish_reason":"abort"}],"usage":{"completion_tokens":1}}"#;
+        vec![reply("200 OK", "application/json", body)]
+    };
+    assert_eq!(
+        fleet.send(CHAT, &stream_of(9), partial, 1).await.1,
+        1,
+        "it has output"
+    );
     for (nth, shutdown) in SHUTDOWNS.into_iter().enumerate() {
         let (response, reached) = fleet
             .send("/v1/completions", &stream_of(nth), shutdown, 1)

@@ -159,11 +159,12 @@ async fn an_isolated_key_cannot_use_an_engine_that_ignores_salts() {
         "keys = [{{ name = 'a', file = {:?}, isolate = true }}]",
         key.path
     );
-    let gateway = gateway(&[&worker], &[NO_MODELS, &keys]).await;
+    let vllm = FakeWorker::serving("smol.gguf").await;
+    let gateway = gateway(&[&vllm, &worker], &[NO_MODELS, &keys]).await;
     let request = gateway
         .post(CHAT)
         .bearer_auth("s".repeat(48))
-        .json(&chat("small", 0, 200));
+        .json(&chat("smol.gguf", 0, 200));
     assert_eq!(
         error_of(response_of(request).await).await.1["code"],
         "not_isolated"

@@ -134,6 +134,18 @@ async fn only_follow_ups_reach_a_drained_worker_and_only_in_its_grace_period() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_conversation_at_the_last_worker_waits_for_no_cold_start() {
+    let worker = FakeWorker::serving(MODEL).await;
+    let gateway = gateway(&[&worker], &["limits.cold_start_timeout = '1h'"]).await;
+    worker_of(&gateway, &turn(MODEL, "", 0, 0)).await;
+    drain(&gateway, &["w0", "--grace=1h"]).await;
+    let next = turn(MODEL, "", 0, 1);
+    tokio::time::timeout(TIMEOUT, worker_of(&gateway, &next))
+        .await
+        .expect("it does not wait");
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_drain_waits_for_its_grace_period_and_for_the_requests_of_all_gateways() {
     let (worker, mesh) = (
         FakeWorker::start(|_| vec![Step::Await, chat_json("hi")]).await,

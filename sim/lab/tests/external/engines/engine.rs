@@ -90,10 +90,15 @@ impl Engine {
         self.child.restart().unwrap();
     }
 
-    /// Sends SIGTERM, and waits until the engine has ended.
+    /// Sends SIGTERM, and waits until the engine has ended. As in Kubernetes, one that hangs is killed.
     pub(crate) async fn terminate(&mut self) {
         self.child.signal(Signal::TERM);
-        self.child.exit_code().await.unwrap();
+        if self.child.exit_code().await.is_err() {
+            let log = self.child.log();
+            let steps = log.lines().filter(|line| line.contains("[shutdown]"));
+            eprintln!("the engine does not end: {:#?}", Vec::from_iter(steps));
+            self.child.kill();
+        }
     }
 
     /// Clears the prefix cache, and makes the engine publish this.
