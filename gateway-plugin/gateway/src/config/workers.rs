@@ -105,11 +105,14 @@ pub(super) fn overrides(
 }
 
 fn authorization(given: &WorkerSettings) -> Result<Option<HeaderValue>, ConfigError> {
-    if let (Some(path), None) = (&given.api_key_file, given.authorization.get()) {
-        let header = secrets::authorization("workers.api_key_file", path)?;
-        given.authorization.get_or_init(|| header);
+    let Some(file) = &given.api_key_file else {
+        return Ok(None);
+    };
+    if file.header.get().is_none() {
+        let header = secrets::authorization("workers.api_key_file", &file.path)?;
+        file.header.get_or_init(|| header);
     }
-    Ok(given.authorization.get().cloned())
+    Ok(file.header.get().cloned())
 }
 
 /// Returns the endpoints of a worker's events; `None` if the settings contain none.

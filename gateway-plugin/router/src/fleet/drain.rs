@@ -16,7 +16,7 @@ pub const DRAINED: &str = "drained";
 pub struct Drain {
     /// Time until which conversations can continue at the worker, in milliseconds since 1970. Each gateway compares it
     /// with its own clock, so no op has to end the grace period.
-    grace_until_ms: Option<u64>,
+    pub(crate) grace_until_ms: Option<u64>,
 }
 
 impl Drain {

@@ -158,6 +158,11 @@ impl Worker {
         self.description.load_full()
     }
 
+    /// Returns the kind of its engine, without counting a reference to its description.
+    pub(crate) fn engine(&self) -> &'static crate::engine::EngineKind {
+        self.description.load().engine
+    }
+
     /// Returns its context length in tokens; the largest number if it is unknown.
     pub(crate) fn context_tokens(&self) -> u64 {
         self.context_tokens.load(Ordering::Relaxed)

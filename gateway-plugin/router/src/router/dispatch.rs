@@ -538,6 +538,9 @@ impl Dispatch {
 
     /// Returns whether the request's conversation can continue at a drained worker. It need not wait for the others.
     fn continues_in_grace(&self) -> bool {
+        if !self.router.link.view().may_have_grace(&self.router.clock) {
+            return false;
+        }
         let (key, reading) = (&self.request.prompt.key, self.router.link.reading());
         let placed = reading.lookup_in(Coverage::Placed, key.keyspace(), key.chain());
         let holder = in_grace(

@@ -109,7 +109,7 @@ impl Lease {
             pool: Arc::clone(pool),
             decision: Arc::new(decision),
             output: (request.api.map_or_else(Output::ignored, Output::of))
-                .with_refusals(worker.description().engine.refusals),
+                .with_refusals(worker.engine().refusals),
             sequences,
             queued_tokens,
             started_us,

@@ -23,7 +23,7 @@ use super::subscriptions::Subscriptions;
 use super::view::View;
 use super::{Router, curves};
 use crate::clock::Clock;
-use crate::fleet::Fleet;
+use crate::fleet::{Drain, Fleet};
 use crate::index::{Index, IndexWriter};
 
 /// The host of one mesh node. It holds parts of the router and not the router, whose sink holds the mesh.
@@ -86,6 +86,9 @@ impl MeshHost {
             && let Some(worker) = self.fleet.find(worker)
         {
             worker.feed_lag.advanced(self.clock.now_us());
+        }
+        if let Change::Worker(record) = &change {
+            self.view.record_drain(Drain::of(record));
         }
         if let Change::Worker(record) = &change
             && let Some(worker) = self.fleet.find(&record.worker)

@@ -67,7 +67,9 @@ pub(super) fn select(
         router.link.load_changed();
     }
     let mut looked_up = look_up(router, request, &workers, &pending);
-    if let Ok(lookups) = &looked_up {
+    if let Ok(lookups) = &looked_up
+        && router.link.view().may_have_grace(&router.clock)
+    {
         workers.needs.in_grace = in_grace(router, request, lookups.deepest_placed(), &reading);
     }
     let mut workers = workers.relaxed(

@@ -7,6 +7,9 @@ use std::time::Duration;
 use covey_mesh::mesh_event::ClockState;
 use covey_mesh::status::Status;
 
+use crate::clock::Clock;
+use crate::fleet::Drain;
+
 /// Maximum age of an index that is used.
 pub const VIEW_AGE_MAX: Duration = Duration::from_secs(1);
 
@@ -17,6 +20,8 @@ pub struct View {
     is_clock_off: AtomicBool,
     /// Share of unreachable gateways, as the bits of an `f64`.
     unreachable_share: AtomicU64,
+    /// The latest end of any grace period that was seen, in milliseconds since 1970.
+    grace_until_ms: AtomicU64,
     /// Number of other gateways.
     others: AtomicU32,
 }
@@ -37,6 +42,18 @@ impl View {
     pub(super) fn set_clock(&self, state: ClockState) {
         self.is_clock_off
             .store(state != ClockState::Good, Ordering::Release);
+    }
+
+    /// Records the drain in a new record of a worker.
+    pub(super) fn record_drain(&self, drain: Option<Drain>) {
+        let until_ms = drain.and_then(|drain| drain.grace_until_ms).unwrap_or(0);
+        self.grace_until_ms.fetch_max(until_ms, Ordering::Relaxed);
+    }
+
+    /// Returns `false` if certainly no worker is in a grace period. That saves decisions a look at the holders.
+    pub(super) fn may_have_grace(&self, clock: &Clock) -> bool {
+        let until_ms = self.grace_until_ms.load(Ordering::Relaxed);
+        until_ms > 0 && clock.unix_ms() < until_ms
     }
 
     /// Sets the number of gateways, this one included.
