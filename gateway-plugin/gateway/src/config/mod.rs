@@ -8,6 +8,7 @@
 mod discovery;
 mod endpoint;
 mod error;
+mod key_path;
 mod mesh;
 mod models;
 mod paths;

@@ -10,6 +10,7 @@ use covey_router::index::ReuseSettings;
 use serde::{Deserialize, Deserializer};
 
 use super::error::ConfigError;
+use super::key_path::KeyPath;
 use super::mesh::MeshSettings;
 use super::paths;
 use super::quantity::{bytes, duration, duration_or_zero, optional_duration};
@@ -139,7 +140,7 @@ pub struct WorkerSettings {
     /// Number of requests that each of its ranks runs at the same time. Default: the reported or estimated one.
     pub slots: Option<u32>,
     /// File with its API key. Default: `engines.api_key_file`.
-    pub api_key_file: Option<KeyFile>,
+    pub api_key_file: Option<KeyPath>,
     /// Number of data-parallel ranks behind the address.
     pub data_parallel: Option<u16>,
     /// The part of a request that the worker processes.
@@ -150,22 +151,6 @@ pub struct WorkerSettings {
     pub events: Option<String>,
     /// Endpoint for events that were missed.
     pub replay: Option<String>,
-}
-
-/// The path of a worker's API key.
-#[derive(Clone, Deserialize)]
-#[serde(transparent)]
-pub struct KeyFile {
-    pub(super) path: PathBuf,
-    /// The header, once the file was read. The workers of a service share it, so that discovery reads no file.
-    #[serde(skip)]
-    pub(super) header: std::sync::Arc<std::sync::OnceLock<axum::http::HeaderValue>>,
-}
-
-impl std::fmt::Debug for KeyFile {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        self.path.fmt(f)
-    }
 }
 
 /// How the addresses of workers are found.
