@@ -204,7 +204,8 @@ async fn warm_up(gateway: &TestGateway) -> Vec<(RequestKey, WorkerId)> {
     let mut warm = Vec::new();
     for worker in gateway.workers() {
         until("the worker is recorded", || {
-            router.link().incarnation(worker.id()).counter > 0
+            // If its first metrics are late, the real boot ID replaces a provisional one, and its coverage with it.
+            router.link().incarnation(worker.id()).boot_id.as_str() == "1764400000.5"
                 && router.roster().pool_of(&worker).is_some()
         })
         .await;
