@@ -4,7 +4,7 @@ use std::fmt::Write as _;
 
 use super::results::{Period, Results};
 use super::run::{Comparison, MethodResults};
-use crate::scenario::file::{START_MS, Scenario, Unit};
+use crate::scenario::file::{START_MS, Scenario, describe_verdicts};
 use crate::workload::Source;
 
 /// Width at which sentences are wrapped.
@@ -19,7 +19,10 @@ const COLD_MARGIN: f64 = 0.02;
 pub fn report(scenario: &Scenario, comparison: &Comparison) -> String {
     let mut conclusion = gain(&comparison.methods);
     conclusion.extend(faults(&comparison.methods[0]));
-    conclusion.extend(expectations(scenario, comparison));
+    conclusion.extend(describe_verdicts(
+        &scenario.expectations,
+        &comparison.expectations,
+    ));
     let mut remarks: Vec<String> = comparison.methods.iter().filter_map(cost).collect();
     remarks.extend(comparison.methods.iter().filter_map(unfinished));
     remarks.extend(legend(scenario));
@@ -131,41 +134,6 @@ fn faults(method: &MethodResults) -> Vec<String> {
             Some(most) => format!("After each fault, the gateways converged within {}.", time(most)),
             None => "The run ended before the gateways converged; a longer `duration` shows when they do.".to_owned(),
         });
-    }
-    sentences
-}
-
-fn expectations(scenario: &Scenario, comparison: &Comparison) -> Vec<String> {
-    let all = scenario.expectations.iter().zip(&comparison.expectations);
-    let (mut met, mut sentences) = (Vec::new(), Vec::new());
-    for (expectation, verdict) in all {
-        let show = |result: f64| match expectation.unit {
-            // More digits than in the table, so that a narrow miss is visible.
-            Unit::Share => format!("{:.2}%", result * 100.0),
-            Unit::Seconds => format!("{result:.3} s"),
-            Unit::PerSecond => format!("{result:.1}/s"),
-            Unit::Number => ((result * 1e3).round() / 1e3).to_string(),
-        };
-        match (verdict.is_met, verdict.result) {
-            (true, _) => met.push(verdict.expected.as_str()),
-            (false, Some(result)) => sentences.push(format!(
-                "MISSED: {}, but it is {}.",
-                verdict.expected,
-                show(result)
-            )),
-            (false, None) => sentences.push(format!(
-                "MISSED: {}, but the run has no such result.",
-                verdict.expected
-            )),
-        }
-    }
-    if !met.is_empty() {
-        let which = if sentences.is_empty() {
-            "All"
-        } else {
-            "The other"
-        };
-        sentences.push(format!("{which} expectations are met: {}.", met.join(", ")));
     }
     sentences
 }

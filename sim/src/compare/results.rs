@@ -69,6 +69,7 @@ impl Results {
             (Metric::Goodput, Unit::Share) => whole.goodput_share,
             (Metric::Goodput, _) => whole.goodput_per_s,
             (Metric::Balance, _) => whole.balance_requests,
+            (Metric::Protocol(_), _) => None,
         }
     }
 }

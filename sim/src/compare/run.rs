@@ -74,11 +74,7 @@ pub fn compare(
     }
     let expectations = scenario.expectations.iter().map(|expectation| {
         let result = methods[0].mean.value(expectation.metric, expectation.unit);
-        Verdict {
-            expected: expectation.text.clone(),
-            result,
-            is_met: result.is_some_and(|result| expectation.is_met_by(result)),
-        }
+        expectation.judge(result)
     });
     Ok(Comparison {
         expectations: expectations.collect(),

@@ -19,7 +19,17 @@ impl World {
 
     /// Executes all events. A panic of the core ends the run and is a violation.
     pub fn run_to_end(&mut self) {
-        if let Err(panic) = catch_unwind(AssertUnwindSafe(|| while self.step() {})) {
+        self.run_observed(|_| {});
+    }
+
+    /// Runs like [`Self::run_to_end`], and calls `observe` between two events.
+    pub(crate) fn run_observed(&mut self, mut observe: impl FnMut(&Self)) {
+        let run = || {
+            while self.step() {
+                observe(self);
+            }
+        };
+        if let Err(panic) = catch_unwind(AssertUnwindSafe(run)) {
             self.violation("panic", panic_text(panic.as_ref()).to_owned());
         }
     }

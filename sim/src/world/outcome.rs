@@ -6,9 +6,11 @@ use crate::check::invariants::Violation;
 use crate::check::trace::Tracer;
 
 /// Extent of the checks that expand replicas block by block.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, serde::Deserialize)]
+#[serde(rename_all = "kebab-case")]
 pub enum Checks {
     /// Checks nothing and records no ops. For runs that only measure.
+    #[serde(skip)]
     Off,
     /// Compares digests only. For replicas that are too large to expand.
     Digests,

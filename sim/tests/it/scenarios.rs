@@ -3,22 +3,24 @@
 
 use std::path::Path;
 
-use covey_sim::scenario::presets::{Results, SMALL, run};
+use covey_sim::check::run::{CheckedRun, Results};
+use covey_sim::scenario::presets::{Preset, SMALL};
 use rayon::prelude::*;
 
 #[test]
 fn small_scenarios_are_within_their_limits_and_have_the_committed_results() {
-    let all: Vec<Results> = SMALL
-        .par_iter()
-        .map(|scenario| run(scenario, |_| {}))
-        .collect();
-    for (scenario, results) in SMALL.iter().zip(&all) {
-        assert_eq!(
-            results.missed(&scenario.limits),
-            Vec::<String>::new(),
-            "{results:#?}"
+    let run = |preset: &Preset| {
+        let checked = CheckedRun::from(preset.scenario());
+        let (_, results) = checked.run(preset.name, None, None, |_| {});
+        let verdicts = checked.judge(&results);
+        let are_met = !verdicts.is_empty() && verdicts.iter().all(|it| it.is_met);
+        assert!(
+            are_met && results.violations.is_empty(),
+            "{verdicts:#?}\n{results:#?}"
         );
-    }
+        results
+    };
+    let all: Vec<Results> = SMALL.par_iter().map(run).collect();
     let file = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/golden/scenarios.json");
     let now = serde_json::to_string_pretty(&all).unwrap() + "\n";
     if std::env::var_os("COVEY_WRITE_GOLDEN").is_some() {

@@ -10,10 +10,11 @@ use super::scenario_args::{CHECKS, ScenarioArgs};
 use super::timeline::timeline;
 use super::units::moment_us;
 use super::{failure, print, print_json, write};
-use covey_sim::check::trace::plan_hash;
-use covey_sim::compare::time;
+use covey_sim::check::run::CheckedRun;
+use covey_sim::check::trace::{Collector, plan_hash};
+use covey_sim::compare::{Verdict, time};
 use covey_sim::scenario::Plan;
-use covey_sim::scenario::file::to_toml;
+use covey_sim::scenario::file::{describe_verdicts, to_toml};
 use covey_sim::world::Outcome;
 
 /// Arguments of `covey-sim run` for checked plans.
@@ -25,7 +26,7 @@ pub(super) struct CheckArgs {
     /// Write the last 400,000 events of the simulation, one per line
     #[arg(long, value_name = "FILE", help_heading = CHECKS)]
     event_log: Option<PathBuf>,
-    /// Stop at this virtual time, for example 41.2s [default: after convergence]
+    /// Stop at this virtual time, for example 41.2s, and ignore the expectations [default: after convergence]
     #[arg(long, value_name = "TIME", value_parser = moment_us, help_heading = CHECKS)]
     until: Option<u64>,
 }
@@ -36,18 +37,32 @@ impl CheckArgs {
     }
 }
 
-/// Runs a plan and prints its result. Returns whether all invariants hold.
+/// Runs a plan and prints its result. Returns whether all invariants hold and all expectations are met.
 pub(super) fn run(
-    plan: &Plan,
+    checked: &CheckedRun,
     selection: &ScenarioArgs,
     args: &CheckArgs,
     is_json: bool,
 ) -> Result<bool, String> {
+    let plan = &checked.plan;
     if let Some(file) = &args.save {
         let comment = format!("The scenario of `covey-sim run {}`.", selection.as_text());
         write(file, &to_toml(plan, &comment))?;
     }
-    let (world, steps) = failure::run_traced(plan, args.until);
+    let collector = Collector::default();
+    let (world, results) = checked.run(
+        &selection.title(),
+        Some(collector.clone()),
+        args.until,
+        |_| {},
+    );
+    let steps = collector.take();
+    // Expectations are about the whole run.
+    let verdicts = if args.until.is_some() {
+        Vec::new()
+    } else {
+        checked.judge(&results)
+    };
     if let Some(file) = &args.event_log {
         let lines: String = steps.0.iter().map(|step| format!("{step}\n")).collect();
         write(file, &lines)?;
@@ -56,13 +71,16 @@ pub(super) fn run(
     let failure = (!is_sound).then(|| failure::text(&world, &steps, &selection.as_text()));
     let outcome = world.finish();
     if is_json {
-        print_json(&to_json(plan, &outcome));
+        print_json(&to_json(plan, &outcome, &verdicts));
     } else {
         print(&timeline(plan, outcome.ended_us / 1_000));
         print(&summary(plan, &outcome));
+        for sentence in describe_verdicts(&checked.expectations, &verdicts) {
+            print(&format!("{sentence}\n"));
+        }
         print(failure.as_deref().unwrap_or_default());
     }
-    Ok(is_sound)
+    Ok(is_sound && verdicts.iter().all(|it| it.is_met))
 }
 
 fn summary(plan: &Plan, outcome: &Outcome) -> String {
@@ -93,11 +111,12 @@ fn summary(plan: &Plan, outcome: &Outcome) -> String {
     text
 }
 
-fn to_json(plan: &Plan, outcome: &Outcome) -> Value {
+fn to_json(plan: &Plan, outcome: &Outcome, verdicts: &[Verdict]) -> Value {
     let violations = outcome.violations.iter();
     let violations = violations.map(|it| json!({ "invariant": it.invariant, "what": it.what }));
     json!({
         "violations": violations.collect::<Vec<_>>(),
+        "expectations": verdicts,
         "converged_ms": outcome.converged_ms,
         "ended_us": outcome.ended_us,
         "plan_hash": plan_hash(plan),

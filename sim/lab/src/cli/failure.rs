@@ -18,11 +18,10 @@ const EVENTS: usize = 30;
 const VIOLATIONS: usize = 5;
 
 /// Runs a plan. Returns its end and its last events.
-pub(super) fn run_traced(plan: &Plan, until_us: Option<u64>) -> (World, Collected) {
+pub(super) fn run_traced(plan: &Plan) -> (World, Collected) {
     let collector = Collector::default();
     let watch = Watch {
         tracer: Some(Box::new(collector.clone())),
-        until_us,
         ..Watch::default()
     };
     let mut world = World::new(plan.clone(), watch);

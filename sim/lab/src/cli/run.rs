@@ -15,8 +15,8 @@ use super::play::{ListenArgs, Recording, serve};
 use super::progress::Progress;
 use super::scenario_args::{ScenarioArgs, Selected};
 use super::{exit_code, hint, print, print_json, with_mutant};
+use covey_sim::check::run::CheckedRun;
 use covey_sim::compare::{Comparison, compare, report};
-use covey_sim::scenario::Plan;
 use covey_sim::scenario::file::{EXAMPLE, Overrides, START_MS, Scenario};
 
 /// Arguments of `covey-sim run`.
@@ -72,7 +72,7 @@ pub async fn run(args: &RunArgs) -> Result<ExitCode, String> {
     let mut recording = Recording::new(args.scenario.title());
     let is_good = with_mutant(args.scenario.mutant.as_deref(), || match &selected {
         Selected::Compared(scenario) => run_compared(args, scenario, &mut recording),
-        Selected::Checked(plan) => run_checked(args, plan, &mut recording),
+        Selected::Checked(run) => run_checked(args, run, &mut recording),
     })?;
     if let Some(listener) = listener {
         serve(listener, recording).await?;
@@ -80,12 +80,18 @@ pub async fn run(args: &RunArgs) -> Result<ExitCode, String> {
     Ok(exit_code(is_good))
 }
 
-/// Returns whether the invariants hold.
-fn run_checked(args: &RunArgs, plan: &Plan, recording: &mut Recording) -> Result<bool, String> {
-    let (every_ms, viewer) = args.history.check(plan)?;
-    let is_sound = checked::run(plan, &args.scenario, &args.checks, args.json)?;
+/// Returns whether the invariants hold and all expectations are met.
+fn run_checked(
+    args: &RunArgs,
+    run: &CheckedRun,
+    recording: &mut Recording,
+) -> Result<bool, String> {
+    let (every_ms, viewer) = args.history.check(&run.plan)?;
+    let is_sound = checked::run(run, &args.scenario, &args.checks, args.json)?;
     if args.watch {
-        record_history(plan, every_ms, viewer, |snapshot| recording.add(snapshot));
+        record_history(&run.plan, every_ms, viewer, |snapshot| {
+            recording.add(snapshot)
+        });
     }
     Ok(is_sound)
 }

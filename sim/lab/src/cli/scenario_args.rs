@@ -4,6 +4,7 @@ use std::path::{Path, PathBuf};
 
 use clap::Args;
 
+use covey_sim::check::run::CheckedRun;
 use covey_sim::scenario::file::{EXAMPLE, Overrides, Scenario};
 use covey_sim::scenario::{Plan, presets};
 
@@ -32,7 +33,7 @@ pub(super) enum Selected {
     /// A comparison of methods.
     Compared(Box<Scenario>),
     /// One run that checks the invariants.
-    Checked(Box<Plan>),
+    Checked(Box<CheckedRun>),
 }
 
 impl ScenarioArgs {
@@ -40,11 +41,9 @@ impl ScenarioArgs {
     pub(super) fn select(&self, overrides: Overrides<'_>) -> Result<Selected, String> {
         let read = match (&self.file, &self.scenario, self.seed) {
             (Some(file), ..) => Scenario::read(file, overrides),
-            (None, Some(name), _) => {
-                return Ok(Selected::Checked(Box::new((presets::find(name)?.plan)())));
-            }
+            (None, Some(name), _) => Ok(presets::find(name)?.scenario()),
             (None, None, Some(seed)) => {
-                return Ok(Selected::Checked(Box::new(Plan::from_seed(seed))));
+                return Ok(Selected::Checked(Box::new(Plan::from_seed(seed).into())));
             }
             // The faults and expectations of the example would not fit another workload.
             (None, None, None) if overrides.trace.is_some() => {
@@ -54,7 +53,7 @@ impl ScenarioArgs {
         };
         let scenario = read.map_err(|error| error.to_string())?;
         Ok(if scenario.is_checked {
-            Selected::Checked(Box::new(scenario.plan))
+            Selected::Checked(Box::new(scenario.into()))
         } else {
             Selected::Compared(Box::new(scenario))
         })

@@ -10,7 +10,10 @@ use rustix::time::{ClockId, clock_gettime};
 
 use super::progress::Progress;
 use super::{exit_code, print, print_json};
-use covey_sim::scenario::presets::{Results, SCENARIOS, SMALL, Scenario, find, run};
+use covey_sim::check::run::{CheckedRun, Results};
+use covey_sim::scenario::Plan;
+use covey_sim::scenario::file::describe_verdicts;
+use covey_sim::scenario::presets::{Preset, SCENARIOS, SMALL, find};
 
 /// Arguments of `covey-sim scenarios`.
 #[derive(Args, Debug)]
@@ -32,25 +35,31 @@ struct Resources {
     memory_mib: Option<f64>,
 }
 
-/// Runs the scenarios and prints their results. The exit code is 1 if a result is outside of its limits.
+/// Runs the scenarios and prints their results. The exit code is 1 if an invariant or an expectation fails.
 ///
 /// # Errors
 /// If a scenario does not exist.
 pub fn scenarios(args: &ScenariosArgs) -> Result<ExitCode, String> {
-    let scenarios = selected(args)?;
     let (mut is_sound, mut all) = (true, Vec::new());
-    for scenario in scenarios {
+    for preset in selected(args)? {
+        let checked = CheckedRun::from(preset.scenario());
         let before_s = cpu_s();
-        let progress = Progress::new(1, (scenario.plan)().faults_ms);
-        let results = run(scenario, |second| progress.advance(0, second * 1_000));
+        let progress = Progress::new(1, checked.plan.faults_ms);
+        let (_, results) = checked.run(preset.name, None, None, |second| {
+            progress.advance(0, second * 1_000)
+        });
         drop(progress);
         let resources = Resources {
             cpu_s: cpu_s() - before_s,
             memory_mib: peak_memory_mib(),
         };
-        is_sound &= results.missed(&scenario.limits).is_empty();
+        let verdicts = checked.judge(&results);
+        is_sound &= results.violations.is_empty() && verdicts.iter().all(|it| it.is_met);
         if !args.json {
-            print(&text(scenario, &results, &resources));
+            print(&text(preset, &checked.plan, &results, &resources));
+            for sentence in describe_verdicts(&checked.expectations, &verdicts) {
+                print(&format!("  {sentence}\n"));
+            }
         }
         all.push(results);
     }
@@ -60,16 +69,15 @@ pub fn scenarios(args: &ScenariosArgs) -> Result<ExitCode, String> {
     Ok(exit_code(is_sound))
 }
 
-fn selected(args: &ScenariosArgs) -> Result<Vec<&'static Scenario>, String> {
+fn selected(args: &ScenariosArgs) -> Result<Vec<&'static Preset>, String> {
     if args.only.is_empty() {
         return Ok(if args.small { SMALL } else { SCENARIOS }.iter().collect());
     }
     args.only.iter().map(|name| find(name)).collect()
 }
 
-fn text(scenario: &Scenario, results: &Results, resources: &Resources) -> String {
-    let plan = (scenario.plan)();
-    let mut text = format!("{}: {}\n", scenario.name, scenario.description);
+fn text(preset: &Preset, plan: &Plan, results: &Results, resources: &Resources) -> String {
+    let mut text = format!("{}: {}\n", preset.name, preset.description());
     let mut row = |name: &str, value: String| _ = writeln!(text, "  {name:<34} {value}");
     let per_gateway = plan.nodes as f64 * results.seconds.max(1.0);
     row("virtual duration", format!("{:.0} s", results.seconds));
@@ -135,8 +143,8 @@ fn text(scenario: &Scenario, results: &Results, resources: &Resources) -> String
             format!("{mib:.0} MiB, {:.1} per gateway", mib / plan.nodes as f64),
         );
     }
-    for missed in results.missed(&scenario.limits) {
-        let _ = writeln!(text, "  MISSED {missed}");
+    for violation in &results.violations {
+        let _ = writeln!(text, "  VIOLATION {violation}");
     }
     text
 }

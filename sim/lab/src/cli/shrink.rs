@@ -36,9 +36,10 @@ pub fn shrink(args: &ShrinkArgs) -> Result<ExitCode, String> {
 }
 
 fn shrink_with_mutant(args: &ShrinkArgs) -> Result<ExitCode, String> {
-    let Selected::Checked(plan) = args.scenario.select(Overrides::default())? else {
+    let Selected::Checked(checked) = args.scenario.select(Overrides::default())? else {
         return Err("shrink needs --seed, --scenario, or a file with `check = true`".to_owned());
     };
+    let plan = checked.plan;
     let bar = ProgressBar::new(args.runs);
     bar.set_style(
         ProgressStyle::with_template("{bar:30} {pos}/{len} runs, {msg}").expect("a valid template"),
@@ -85,7 +86,7 @@ fn shrink_with_mutant(args: &ShrinkArgs) -> Result<ExitCode, String> {
         }
         None => same,
     };
-    let (world, steps) = failure::run_traced(&shrunk.plan, None);
+    let (world, steps) = failure::run_traced(&shrunk.plan);
     print(&failure::text(&world, &steps, &selection));
     Ok(ExitCode::SUCCESS)
 }

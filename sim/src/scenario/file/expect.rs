@@ -7,6 +7,8 @@ use serde_json::Value;
 
 use super::error::Invalid;
 use super::quantity::{duration, number, rate_per_s, text_of};
+use crate::compare::Verdict;
+use crate::world::Checks;
 
 /// Each operator with the orders of result and bound that satisfy it. Longer operators come first, because `<` is a
 /// prefix of `<=`.
@@ -31,11 +33,44 @@ pub(super) struct ExpectKeys {
     converge: Option<Value>,
     goodput: Option<Value>,
     balance: Option<Value>,
+    ready: Option<Value>,
+    propagation_p99: Option<Value>,
+    losses: Option<Value>,
+    invariants: Option<Checks>,
 }
 
 impl ExpectKeys {
+    /// Returns the extent of the checks. Rejects the keys that this kind of run cannot judge.
+    pub(super) fn checks(&self, is_checked: bool) -> Result<Checks, Invalid> {
+        let problem = if is_checked {
+            "a run with `check = true` does not measure requests; remove one of the two keys"
+        } else {
+            "it needs `check = true`"
+        };
+        let misplaced = self.conditions().find(|(_, metric, _)| {
+            *metric != Metric::Converge && matches!(metric, Metric::Protocol(_)) != is_checked
+        });
+        if let Some((key, ..)) = misplaced {
+            return Err(Invalid::new(&format!("expect.{key}"), problem));
+        }
+        if self.invariants.is_some() && !is_checked {
+            return Err(Invalid::new("expect.invariants", problem));
+        }
+        Ok(self.invariants.unwrap_or_default())
+    }
+
     /// Parses the conditions. Rates are multiplied by `scale`, the share of the load that runs.
     pub(super) fn parse(&self, scale: f64) -> Result<Vec<Expectation>, Invalid> {
+        let parse = |(key, metric, value)| {
+            Expectation::parse(key, metric, &text_of(value), scale)
+                .map_err(|problem| Invalid::new(&format!("expect.{key}"), problem))
+        };
+        self.conditions().map(parse).collect()
+    }
+
+    /// Returns the conditions that the file has, with their keys.
+    fn conditions(&self) -> impl Iterator<Item = (&'static str, Metric, &Value)> {
+        use ProtocolMetric::{Losses, PropagationP99, Ready};
         let keys = [
             ("cached", Metric::Cached, &self.cached),
             (
@@ -50,12 +85,16 @@ impl ExpectKeys {
             ("converge", Metric::Converge, &self.converge),
             ("goodput", Metric::Goodput, &self.goodput),
             ("balance", Metric::Balance, &self.balance),
+            ("ready", Metric::Protocol(Ready), &self.ready),
+            (
+                "propagation_p99",
+                Metric::Protocol(PropagationP99),
+                &self.propagation_p99,
+            ),
+            ("losses", Metric::Protocol(Losses), &self.losses),
         ];
-        let parse = |(key, metric, value): (&'static str, Metric, &Option<Value>)| {
-            let parsed = Expectation::parse(key, metric, &text_of(value.as_ref()?), scale);
-            Some(parsed.map_err(|problem| Invalid::new(&format!("expect.{key}"), problem)))
-        };
-        keys.into_iter().filter_map(parse).collect()
+        keys.into_iter()
+            .filter_map(|(key, metric, value)| Some((key, metric, value.as_ref()?)))
     }
 }
 
@@ -80,6 +119,19 @@ pub enum Metric {
     Goodput,
     /// Requests of the busiest worker, divided by the mean.
     Balance,
+    /// A result that only a run with `check = true` has.
+    Protocol(ProtocolMetric),
+}
+
+/// A result of the mesh protocol.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ProtocolMetric {
+    /// Longest time between the start of a gateway and its readiness.
+    Ready,
+    /// 99th percentile of the time until a peer applies an op, without the link delay.
+    PropagationP99,
+    /// Sum of the rejected ops, and of the missing ops and diverged holders at the end.
+    Losses,
 }
 
 impl Metric {
@@ -87,7 +139,11 @@ impl Metric {
     const fn units(self) -> (&'static [Unit], &'static str) {
         match self {
             Self::Cached | Self::CachedFollowups => (&[Unit::Share], "\">= 75%\""),
-            Self::TtftMedian | Self::TtftMean | Self::TtftP99 | Self::Converge => {
+            Self::TtftMedian
+            | Self::TtftMean
+            | Self::TtftP99
+            | Self::Converge
+            | Self::Protocol(ProtocolMetric::Ready | ProtocolMetric::PropagationP99) => {
                 (&[Unit::Seconds], "\"<= 2s\"")
             }
             Self::Errors => (&[Unit::Number, Unit::Share], "\"== 0\" or \"<= 0.1%\""),
@@ -96,6 +152,7 @@ impl Metric {
                 "\">= 99%\" or \">= 500/s\"",
             ),
             Self::Balance => (&[Unit::Number], "\"<= 1.2\""),
+            Self::Protocol(ProtocolMetric::Losses) => (&[Unit::Number], "\"== 0\""),
         }
     }
 }
@@ -164,10 +221,57 @@ impl Expectation {
         Ok(expectation)
     }
 
+    /// Returns the verdict for a result in the expectation's unit. A missing result meets no expectation.
+    #[must_use]
+    pub fn judge(&self, result: Option<f64>) -> Verdict {
+        Verdict {
+            expected: self.text.clone(),
+            result,
+            is_met: result.is_some_and(|result| self.is_met_by(result)),
+        }
+    }
+
     /// Returns whether a result in the expectation's unit satisfies it.
     #[must_use]
     pub fn is_met_by(&self, result: f64) -> bool {
         let order = result.partial_cmp(&self.bound);
         order.is_some_and(|order| self.orders.contains(&order))
     }
+}
+
+/// Returns a sentence for each missed expectation, and one for all that are met.
+#[must_use]
+pub fn describe_verdicts(expectations: &[Expectation], verdicts: &[Verdict]) -> Vec<String> {
+    let all = expectations.iter().zip(verdicts);
+    let (mut met, mut sentences) = (Vec::new(), Vec::new());
+    for (expectation, verdict) in all {
+        let show = |result: f64| match expectation.unit {
+            // More digits than in the table, so that a narrow miss is visible.
+            Unit::Share => format!("{:.2}%", result * 100.0),
+            Unit::Seconds => format!("{result:.3} s"),
+            Unit::PerSecond => format!("{result:.1}/s"),
+            Unit::Number => ((result * 1e3).round() / 1e3).to_string(),
+        };
+        match (verdict.is_met, verdict.result) {
+            (true, _) => met.push(verdict.expected.as_str()),
+            (false, Some(result)) => sentences.push(format!(
+                "MISSED: {}, but it is {}.",
+                verdict.expected,
+                show(result)
+            )),
+            (false, None) => sentences.push(format!(
+                "MISSED: {}, but the run has no such result.",
+                verdict.expected
+            )),
+        }
+    }
+    if !met.is_empty() {
+        let which = if sentences.is_empty() {
+            "All"
+        } else {
+            "The other"
+        };
+        sentences.push(format!("{which} expectations are met: {}.", met.join(", ")));
+    }
+    sentences
 }

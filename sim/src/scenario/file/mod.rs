@@ -22,12 +22,13 @@ use serde_json::Value;
 
 use super::Plan;
 use crate::compare::Method;
+use crate::world::Checks;
 use error::Invalid;
 use keys::Keys;
 
 pub use advanced::to_toml;
 pub use error::FileError;
-pub use expect::{Expectation, Metric, Unit};
+pub use expect::{Expectation, Metric, ProtocolMetric, Unit, describe_verdicts};
 pub use faults::{CALM_MS, FaultWindow};
 pub use keys::GoodputLimits;
 
@@ -52,6 +53,8 @@ pub struct Scenario {
     pub plan: Plan,
     /// Whether the plan runs once with checks of the invariants, instead of a comparison.
     pub is_checked: bool,
+    /// Extent of these checks.
+    pub checks: Checks,
     /// The methods to compare, at least one.
     pub methods: Vec<Method>,
     /// Number of runs of each method.

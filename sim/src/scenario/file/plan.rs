@@ -99,6 +99,7 @@ pub(super) fn scenario(
     let scenario = Scenario {
         plan: advanced::apply(plan, &keys.advanced)?,
         is_checked: keys.check,
+        checks: keys.expect.checks(keys.check)?,
         methods: keys.compare.clone(),
         seeds,
         measured_ms: from_ms..to_ms,
@@ -302,12 +303,6 @@ fn check_times(
 
 fn check_expectations(scenario: &Scenario) -> Result<(), Invalid> {
     let (first, expectations) = (scenario.methods[0], &scenario.expectations);
-    if scenario.is_checked && !expectations.is_empty() {
-        return Err(Invalid::new(
-            "expect",
-            "with `check = true`, only the invariants are checked",
-        ));
-    }
     let expects_convergence = expectations.iter().any(|it| it.metric == Metric::Converge);
     if expects_convergence && !first.has_mesh() {
         let problem = format!("expectations apply to the first method, and `{first}` has no mesh");

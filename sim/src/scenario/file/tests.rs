@@ -279,6 +279,9 @@ duration = "30s" ; [[fault]] ; kill = "w1" => line 2: fault[0]: it lasts from 25
 [expect] ; cached = ">= 0.75" => line 2: expect.cached: ">= 0.75" needs a number with its unit
 [expect] ; ttft = "2s" => line 2: expect.ttft: "2s" needs one of >=
 compare = ["sticky"] ; expect.converge = "< 1s" => line 2: expect.converge: expectations apply to the first method
+expect.ready = "< 1s" => line 1: expect.ready: it needs `check = true`
+check = true ; expect.cached = "> 1%" => line 2: expect.cached: a run with `check = true` does not measure requests
+check = true ; expect.invariants = "off" => line 2: expect.invariants: unknown value `off`
 [advanced] ; network.jiter_ms = 1 => line 2: advanced.network.jiter_ms: unknown key; did you mean `jitter_ms`?
 [advanced] ; events = [ ; { at_ms = 5, fault.crash.node = 9 }] => line 3: advanced.events[0].fault.crash.node: it is 9
 "#;
@@ -301,7 +304,7 @@ fn an_error_names_the_line_the_key_and_the_nearest_match() {
 fn each_plan_is_the_same_after_it_was_written_and_read() {
     let presets = presets::SCENARIOS.iter().chain(presets::SMALL);
     let plans = (0..200).chain([u64::MAX]).map(Plan::from_seed);
-    for plan in plans.chain(presets.map(|preset| (preset.plan)())) {
+    for plan in plans.chain(presets.map(|preset| preset.scenario().plan)) {
         let text = to_toml(&plan, "two\nlines");
         let scenario = parse(&text).unwrap_or_else(|error| panic!("{error}\n{text}"));
         assert!(scenario.is_checked);

@@ -39,7 +39,10 @@ fn under_load<T>(
     measure: impl Fn(&World) -> T,
 ) -> T {
     let run = || {
-        let mut plan = (presets::find("partition").expect("a scenario").plan)();
+        let mut plan = presets::find("partition")
+            .expect("a scenario")
+            .scenario()
+            .plan;
         change(&mut plan);
         let watch = Watch {
             until_us: Some(until_s * 1_000_000),

@@ -39,6 +39,20 @@ fn run(text: &str, options: &[&str]) -> (Option<i32>, String) {
 }
 
 #[test]
+fn a_checked_file_fails_if_it_misses_an_expectation() {
+    let text = include_str!("../../../../scenarios/protocol/small-cold-gateway.toml");
+    let (code, report) = run(&text.replace("<= 3s", "<= 1ms"), &[]);
+    assert_eq!(code, Some(1), "{report}");
+    for part in [
+        "All invariants held",
+        "MISSED: ready <= 1ms, but it is",
+        "are met: converge <= 2s, losses == 0",
+    ] {
+        assert!(report.contains(part), "{part}\n{report}");
+    }
+}
+
+#[test]
 fn the_report_starts_with_a_conclusion_fits_a_screen_and_repeats_exactly() {
     let text = format!("{FLEET}expect = {{ cached = '>= 10%', errors = '== 0' }}");
     let (code, report) = run(&text, &[]);

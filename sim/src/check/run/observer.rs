@@ -9,7 +9,7 @@ use covey_mesh::mesh_event::{DropReason, MeshEvent};
 use parking_lot::{Mutex, MutexGuard};
 
 use super::results::Repair;
-use crate::check::trace::{Step, Tracer};
+use crate::check::trace::{Collector, Step, Tracer};
 
 /// Delays are counted per millisecond up to this value.
 const DELAYS_MS: usize = 10_000;
@@ -53,20 +53,32 @@ impl Measured {
 }
 
 /// Collects the values. Clones share them.
-#[derive(Clone, Debug, Default)]
-pub(super) struct Observer(Arc<Mutex<Measured>>);
+#[derive(Clone, Debug)]
+pub(super) struct Observer {
+    measured: Arc<Mutex<Measured>>,
+    steps: Option<Collector>,
+}
 
 impl Observer {
+    pub(super) fn new(steps: Option<Collector>) -> Self {
+        let measured = Arc::default();
+        Self { measured, steps }
+    }
+
     pub(super) fn lock(&self) -> MutexGuard<'_, Measured> {
-        self.0.lock()
+        self.measured.lock()
     }
 }
 
 impl Tracer for Observer {
-    fn step(&mut self, _: Step) {}
+    fn step(&mut self, step: Step) {
+        if let Some(steps) = &mut self.steps {
+            steps.step(step);
+        }
+    }
 
     fn wants_steps(&self) -> bool {
-        false
+        self.steps.is_some()
     }
 
     #[expect(

@@ -1,9 +1,8 @@
-//! Scenarios: long scenarios with the real core in virtual time, with results and limits.
+//! [`CheckedRun`]: one run that checks the invariants, measures the protocol, and judges the results.
 //!
 //! The results are deterministic, so a change of the protocol's cost is visible as a difference.
 
 mod observer;
-mod plans;
 mod results;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -14,47 +13,82 @@ use covey_crdt::timestamp::Watermark;
 use covey_mesh::node::Node;
 use covey_mesh::status::Phase;
 
-use crate::world::{Watch, World};
+use super::trace::Collector;
+use crate::compare::Verdict;
+use crate::scenario::Plan;
+use crate::scenario::file::{Expectation, START_MS, Scenario};
+use crate::world::{Checks, Watch, World};
 
 use observer::Observer;
-use plans::WARM_MS;
-pub use plans::{SCENARIOS, SMALL, Scenario};
-pub use results::{Limits, Repair, Results};
+pub use results::{Repair, Results};
 
 /// Period of the comparison of replicas after the last fault, in microseconds.
 const COMPARE_US: u64 = 10_000;
 
-/// Returns the scenario with this name.
-///
-/// # Errors
-/// If no scenario has this name. The text lists all names.
-pub fn find(name: &str) -> Result<&'static Scenario, String> {
-    let mut all = SCENARIOS.iter().chain(SMALL);
-    all.clone()
-        .find(|scenario| scenario.name == name)
-        .ok_or_else(|| {
-            let names: Vec<_> = all.by_ref().map(|scenario| scenario.name).collect();
-            format!(
-                "the scenario {name:?} does not exist: use one of {}",
-                names.join(", ")
-            )
-        })
+/// A plan with its checks and its expected results.
+#[derive(Clone, Debug)]
+pub struct CheckedRun {
+    /// The fleet, its load and its faults.
+    pub plan: Plan,
+    /// Extent of the checks of the invariants.
+    pub checks: Checks,
+    /// Conditions on the [`Results`].
+    pub expectations: Vec<Expectation>,
 }
 
-/// Runs a scenario. `progress` receives the virtual time in seconds, once per second.
-#[must_use]
-pub fn run(scenario: &Scenario, progress: impl FnMut(u64)) -> Results {
-    let plan = (scenario.plan)();
-    let observer = Observer::default();
-    let watch = Watch {
-        tracer: Some(Box::new(observer.clone())),
-        checks: scenario.checks,
-        ..Watch::default()
-    };
-    let mut world = World::new(plan.clone(), watch);
-    let healed_us = run_until_equal(&mut world, &observer, progress);
-    // The run continues until the checks after convergence.
-    world.run_to_end();
+impl CheckedRun {
+    /// Runs the plan to its end or until `until_us`. `steps` receives the events. `progress` receives the virtual time
+    /// in seconds, once per second.
+    #[must_use]
+    pub fn run(
+        &self,
+        name: &str,
+        steps: Option<Collector>,
+        until_us: Option<u64>,
+        progress: impl FnMut(u64),
+    ) -> (World, Results) {
+        let observer = Observer::new(steps);
+        let watch = Watch {
+            tracer: Some(Box::new(observer.clone())),
+            checks: self.checks,
+            until_us,
+        };
+        let mut world = World::new(self.plan.clone(), watch);
+        let healed_us = run_to_end(&mut world, &observer, progress);
+        let results = results(name, &world, &observer, healed_us);
+        (world, results)
+    }
+
+    /// Returns a verdict for each expectation.
+    #[must_use]
+    pub fn judge(&self, results: &Results) -> Vec<Verdict> {
+        let all = self.expectations.iter();
+        all.map(|it| it.judge(results.value(it.metric))).collect()
+    }
+}
+
+impl From<Plan> for CheckedRun {
+    fn from(plan: Plan) -> Self {
+        Self {
+            plan,
+            checks: Checks::Full,
+            expectations: Vec::new(),
+        }
+    }
+}
+
+impl From<Scenario> for CheckedRun {
+    fn from(scenario: Scenario) -> Self {
+        Self {
+            plan: scenario.plan,
+            checks: scenario.checks,
+            expectations: scenario.expectations,
+        }
+    }
+}
+
+fn results(name: &str, world: &World, observer: &Observer, healed_us: Option<u64>) -> Results {
+    let plan = world.plan();
     let measured = observer.lock().clone();
     let outcome = world.outcome();
     let violations = outcome
@@ -62,17 +96,17 @@ pub fn run(scenario: &Scenario, progress: impl FnMut(u64)) -> Results {
         .iter()
         .map(|violation| format!("{}: {}", violation.invariant, violation.what));
     Results {
-        name: scenario.name.to_owned(),
+        name: name.to_owned(),
         ops: world.oracle().written(),
         applied: measured.applied,
         seconds: plan.faults_ms as f64 / 1e3,
-        diverged_holders: if are_equal(&world) {
+        diverged_holders: if are_equal(world) {
             0
         } else {
             diverged_holders(world.running().map(|(_, node, _)| node))
         },
-        missing_ops: missing_ops(&world),
-        heal_ms: healed_us.map(|us| us.div_ceil(1_000) - plan.faults_ms),
+        missing_ops: missing_ops(world),
+        heal_ms: healed_us.map(|us| us.div_ceil(1_000).saturating_sub(plan.faults_ms)),
         heal_frames: measured.heal.0,
         heal_bytes: measured.heal.1,
         frames: outcome.frames,
@@ -92,33 +126,31 @@ pub fn run(scenario: &Scenario, progress: impl FnMut(u64)) -> Results {
     }
 }
 
-/// Runs until all gateways are clean and equal after the last fault. Returns the time.
-fn run_until_equal(
+/// Returns the time at which all gateways were first clean and equal after the last fault.
+fn run_to_end(
     world: &mut World,
     observer: &Observer,
     mut progress: impl FnMut(u64),
 ) -> Option<u64> {
     let (mut next_us, mut is_warm, mut second) = (0, false, 0);
-    while world.step() {
+    let mut healed_us = None;
+    world.run_observed(|world| {
         if world.now_us() / 1_000_000 > second {
             second = world.now_us() / 1_000_000;
             progress(second);
         }
-        if !is_warm && world.now_us() >= WARM_MS * 1_000 {
+        if !is_warm && world.now_us() >= START_MS * 1_000 {
             is_warm = true;
             observer.lock().start_delays();
         }
-        if !world.is_recovering() || world.now_us() < next_us {
-            continue;
+        if healed_us.is_some() || !world.is_recovering() || world.now_us() < next_us {
+            return;
         }
-        observer.lock().is_healing = true;
         next_us = world.now_us() + COMPARE_US;
-        if are_equal(world) {
-            break;
-        }
-    }
-    observer.lock().is_healing = false;
-    (world.is_recovering() && are_equal(world)).then(|| world.now_us())
+        healed_us = are_equal(world).then(|| world.now_us());
+        observer.lock().is_healing = healed_us.is_none();
+    });
+    healed_us.or_else(|| (world.is_recovering() && are_equal(world)).then(|| world.now_us()))
 }
 
 /// Returns whether all running gateways are clean and have equal vectors and digests.
@@ -131,7 +163,7 @@ fn are_equal(world: &World) -> bool {
 }
 
 /// Returns the number of holders and feeds that differ between nodes.
-pub(crate) fn diverged_holders<'a>(nodes: impl Iterator<Item = &'a Node>) -> u64 {
+fn diverged_holders<'a>(nodes: impl Iterator<Item = &'a Node>) -> u64 {
     let all: Vec<BTreeMap<String, (Watermark, Digest)>> = nodes.map(holders).collect();
     let keys: BTreeSet<&String> = all.iter().flat_map(BTreeMap::keys).collect();
     keys.into_iter()

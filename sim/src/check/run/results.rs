@@ -1,27 +1,10 @@
-//! The results of a scenario and their limits.
+//! [`Results`]: the cost and the speed of the protocol in a checked run.
+
+use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-/// Limits of the results of a scenario.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Limits {
-    /// Virtual milliseconds between the last fault and equal replicas.
-    pub heal_ms: u64,
-    /// Virtual milliseconds between the start of a gateway and its readiness.
-    pub ready_ms: u64,
-    /// 99th percentile of the time between an op and its application at a peer, without the link delay, in
-    /// milliseconds. `None` if faults delay ops.
-    pub delay_p99_ms: Option<u64>,
-}
-
-impl Limits {
-    /// Limits of scenarios with faults.
-    pub const DEFAULT: Self = Self {
-        heal_ms: 2_000,
-        ready_ms: 3_000,
-        delay_p99_ms: None,
-    };
-}
+use crate::scenario::file::{Metric, ProtocolMetric};
 
 /// Traffic of repair sessions.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -85,34 +68,22 @@ impl Results {
         (self.repair.segments > 0).then(|| self.repair.bytes as f64 / self.repair.segments as f64)
     }
 
-    /// Returns the results outside of their limits.
-    #[must_use]
-    pub fn missed(&self, limits: &Limits) -> Vec<String> {
-        let mut missed = self.violations.clone();
-        let mut check = |name: &str, value: u64, most: u64| {
-            if value > most {
-                missed.push(format!("{name}: {value}, at most {most} allowed"));
-            }
+    /// Returns a result in seconds or as a number; `None` if it was not measured.
+    pub(super) fn value(&self, metric: Metric) -> Option<f64> {
+        // The same conversion as for a bound, so that equal times compare as equal.
+        let seconds = |ms| Duration::from_millis(ms).as_secs_f64();
+        let Metric::Protocol(metric) = metric else {
+            return self
+                .heal_ms
+                .filter(|_| metric == Metric::Converge)
+                .map(seconds);
         };
-        check("diverged holders", self.diverged_holders, 0);
-        check("missing ops", self.missing_ops, 0);
-        check("rejected ops", self.rejected, 0);
-        check(
-            "virtual ms until the replicas are equal",
-            self.heal_ms.unwrap_or(u64::MAX),
-            limits.heal_ms,
-        );
-        check(
-            "virtual ms until a gateway is ready",
-            self.ready_ms,
-            limits.ready_ms,
-        );
-        let delay_max = limits.delay_p99_ms.unwrap_or(u64::MAX);
-        check(
-            "p99 of the delay above the link delay in ms",
-            self.delay_p99_ms,
-            delay_max,
-        );
-        missed
+        Some(match metric {
+            ProtocolMetric::Ready => seconds(self.ready_ms),
+            ProtocolMetric::PropagationP99 => seconds(self.delay_p99_ms),
+            ProtocolMetric::Losses => {
+                (self.diverged_holders + self.missing_ops + self.rejected) as f64
+            }
+        })
     }
 }
