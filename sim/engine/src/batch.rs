@@ -113,8 +113,14 @@ impl Engine {
             waiting,
             blocks,
             blocks_used: blocks - free,
+            work_us: self.timer.work_us,
             ..self.stats
         }
+    }
+
+    /// Makes all further steps longer by `percent`; 0 restores the configured speed.
+    pub const fn slow_down(&mut self, percent: u64) {
+        self.timer.slowdown_percent = percent;
     }
 
     /// Returns the work that remains, in constant time.

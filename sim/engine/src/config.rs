@@ -20,8 +20,8 @@ pub struct EngineConfig {
     pub host_tokens: u64,
     /// Whether events of the host tier contain the tokens of blocks, as with vLLM's `self_describing_kv_events`.
     pub has_self_describing_events: bool,
-    /// Time to load a token from host memory, in percent of the time to compute one at the start of a prompt.
-    pub host_cost_percent: u32,
+    /// Tokens that the engine loads from host memory per second; `None` for four times `prefill_tokens_per_s`.
+    pub host_tokens_per_s: Option<u64>,
     /// Prompt tokens that the engine computes per second at the start of a prompt, at least 1.
     pub prefill_tokens_per_s: u32,
     /// Length of the context at which a prompt token takes twice as long, in tokens; 0 for a constant rate.
@@ -55,7 +55,7 @@ impl Default for EngineConfig {
             groups: vec![Group::Full],
             host_tokens: 0,
             has_self_describing_events: false,
-            host_cost_percent: 0,
+            host_tokens_per_s: None,
             prefill_tokens_per_s: 8_000,
             attention_tokens: 0,
             chunk_tokens: 0,

@@ -93,6 +93,15 @@ impl Job {
         }
     }
 
+    /// Returns the job of a prefill worker, which generates one token.
+    #[must_use]
+    pub fn prompt_only(self) -> Self {
+        Self {
+            output_tokens: 1,
+            ..self
+        }
+    }
+
     /// Returns the job with an additional salt, so that it shares no blocks with the original.
     #[must_use]
     pub fn salted(self, added: &str) -> Self {
@@ -187,7 +196,9 @@ impl Job {
 }
 
 impl BlockIds {
-    fn id(&self, index: usize) -> u64 {
+    /// Returns the ID of a block, also of one after the listed ones.
+    #[must_use]
+    pub fn id(&self, index: usize) -> u64 {
         // Generators also hash small numbers. The seed makes these IDs differ from theirs.
         const SEED: u64 = u64::from_le_bytes(*b"unlisted");
         self.listed.get(index).copied().unwrap_or_else(|| {

@@ -25,6 +25,8 @@ pub struct Stats {
     pub host_hit_tokens: u64,
     /// Computed prompt tokens, including those of preempted requests.
     pub prefilled_tokens: u64,
+    /// Microseconds spent on prompts and on reading contexts. The rest of a step does not grow with the load.
+    pub work_us: u64,
     /// Number of preemptions.
     pub preempted: u64,
     /// Number of completed requests.

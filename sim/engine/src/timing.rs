@@ -22,6 +22,10 @@ pub(crate) struct StepTimer {
     credit: u64,
     /// The credit that this step has received. Its time has passed in earlier steps.
     prepaid: u64,
+    /// Percent by which each step is longer than the model says.
+    pub(crate) slowdown_percent: u64,
+    /// See [`Stats::work_us`](crate::Stats::work_us).
+    pub(crate) work_us: u64,
 }
 
 impl StepTimer {
@@ -51,7 +55,9 @@ impl StepTimer {
 
     /// Adds a load from host memory.
     pub(crate) fn load(&mut self, config: &EngineConfig, tokens: u32) {
-        self.work += u64::from(tokens) * u64::from(config.host_cost_percent) * (MICRO / 100);
+        let prefill_rate = u64::from(config.prefill_tokens_per_s);
+        let rate = config.host_tokens_per_s.unwrap_or(4 * prefill_rate);
+        self.work += u64::from(tokens) * (MICRO * prefill_rate / rate.max(1));
     }
 
     /// Adds a decoding request.
@@ -70,6 +76,9 @@ impl StepTimer {
         self.work = if is_compute_bound { work % rate } else { 0 };
         let context_tokens = std::mem::take(&mut self.context_tokens);
         let read_us = (context_tokens * 1_000_000).checked_div(config.decode_read_tokens_per_s);
-        prefill_us.max(config.decode_step_us) + read_us.unwrap_or(0)
+        let read_us = read_us.unwrap_or(0);
+        let slowed = |us: u64| us + us * self.slowdown_percent / 100;
+        self.work_us += slowed(prefill_us + read_us);
+        slowed(prefill_us.max(config.decode_step_us) + read_us)
     }
 }

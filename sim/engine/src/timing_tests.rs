@@ -18,7 +18,6 @@ fn queue() -> EngineConfig {
         decode_step_us: 0,
         decode_read_tokens_per_s: 0,
         block_tokens: BLOCK,
-        host_cost_percent: 25,
         rejects_long_requests: false,
         reports_each_token: false,
         ..EngineConfig::default()

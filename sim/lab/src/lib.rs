@@ -4,3 +4,4 @@
 pub mod cli;
 pub mod launch;
 pub mod live;
+mod report;

@@ -23,6 +23,7 @@ fn main() -> ExitCode {
     let ended = runtime.block_on(async {
         match command {
             Command::Run(args) => cli::run(&args).await,
+            Command::Plan(args) => cli::plan(&args),
             Command::Play(args) => cli::play(&args).await,
             Command::Demo(args) => demo::run(&args).await,
             Command::Worker(args) => http::run(&args).await.map(|()| ExitCode::SUCCESS),

@@ -2,24 +2,31 @@
 //!
 //! A request belongs to the period in which it arrives. A failed request belongs to the period in which it fails,
 //! because a fault also ends requests that arrived before it. The [`CALM_MS`] after a fault are not calm time, and
-//! their failures count for the fault.
+//! their failures count for the fault. Of several faults at one time, a failure counts for the one that caused it.
 
-use std::collections::BTreeMap;
 use std::ops::Range;
+use std::slice;
 
 use covey_mesh::node::Node;
 
 use super::convergence::Convergence;
-use super::results::{FaultResults, GatewayCost, Period, Results, Sample};
+use super::history::{History, Unsettled, is_open};
+use super::results::{
+    FaultResults, GatewayCost, GroupResults, Period, Results, Sample, WorkloadResults,
+};
 use crate::scenario::Plan;
-use crate::scenario::file::{CALM_MS, FaultWindow, Scenario};
-use crate::world::{Checks, Served, Watch, World};
+use crate::scenario::file::{CALM_MS, FaultWindow, Scenario, seconds};
+use crate::workload::{Arrivals, Traffic};
+use crate::world::{Served, World};
 
 /// Virtual time between two observations of the gateways, in microseconds. It is the resolution of the time to
 /// converge.
 const TICK_US: u64 = 10_000;
-/// Virtual time between two searches for failed requests, in microseconds.
-const FAILURE_TICK_US: u64 = 100_000;
+/// Most parts into which the measured time is divided for charts, and the requests that a part should have.
+const PARTS_MAX: usize = 120;
+const PART_REQUESTS: usize = 200;
+/// Shortest time after the last fault that shows whether the fleet has recovered, in microseconds.
+const TAIL_US_MIN: u64 = 20_000_000;
 /// Resident memory of a busy gateway without coverage, in bytes.
 ///
 /// This and [`BYTES_PER_LOG_BYTE`] are fitted to two real gateways. With 70,000 to 200,000 blocks and 0.7 to 2.5 MB of
@@ -30,66 +37,290 @@ const BYTES_PER_BLOCK: u64 = 12;
 /// Memory of retained ops for each of their encoded bytes.
 const BYTES_PER_LOG_BYTE: u64 = 6;
 
-/// Values that cannot be read from the world at its end.
-struct Observer {
+/// A run with the values that cannot be read from the world at its end.
+pub(super) struct Run<'a> {
+    scenario: &'a Scenario,
+    world: World,
+    history: History,
+    /// Length of the automatic warm-up. The following times include it.
+    shift_ms: u64,
     measured_us: Range<u64>,
-    /// Number of requests at the last search for failures, and the indexes of those that had not ended.
-    seen: usize,
-    open: Vec<usize>,
-    next_search_us: u64,
-    /// Time of each failure, by the index of its request.
-    failures_us: BTreeMap<usize, u64>,
-    convergences: Vec<Convergence>,
-    /// Bytes of all frames at the end of the warm-up, and at the last arrival.
-    bytes: Range<u64>,
-    memory_bytes: u64,
+    faults: Vec<FaultWindow>,
+    /// The state of each workload at the end of the warm-up.
+    pub(super) unsettled: Vec<Option<Unsettled>>,
 }
 
-impl Observer {
-    fn new(scenario: &Scenario) -> Self {
-        let convergence = |fault: &FaultWindow| Convergence::new(fault.during_ms.end * 1_000);
-        Self {
-            measured_us: to_us(&scenario.measured_ms),
-            seen: 0,
-            open: Vec::new(),
-            next_search_us: 0,
-            failures_us: BTreeMap::new(),
-            convergences: scenario.faults.iter().map(convergence).collect(),
-            bytes: 0..0,
-            memory_bytes: 0,
-        }
-    }
-
-    fn observe(&mut self, world: &World) {
-        let now_us = world.now_us();
-        if now_us <= self.measured_us.start {
-            self.bytes.start = world.outcome().bytes;
-        }
-        if now_us <= self.measured_us.end {
-            self.bytes.end = world.outcome().bytes;
-        }
-        self.convergences
-            .iter_mut()
-            .for_each(|it| it.observe(world));
-        if now_us >= self.next_search_us {
-            self.next_search_us = now_us + FAILURE_TICK_US;
-            self.find_failures(world);
-            let memory = world.running().map(|(_, node, _)| memory_bytes(node));
-            self.memory_bytes = memory.fold(self.memory_bytes, u64::max);
-        }
-    }
-
-    fn find_failures(&mut self, world: &World) {
-        let served = world.served();
-        self.open.extend(self.seen..served.len());
-        self.seen = served.len();
-        self.open.retain(|nth| {
-            let request = &served[*nth];
-            if request.has_failed {
-                self.failures_us.insert(*nth, world.now_us());
+impl<'a> Run<'a> {
+    /// Runs the warm-up of a plan. `on_tick` sees the world every 10 virtual milliseconds.
+    pub(super) fn warm_up(
+        scenario: &'a Scenario,
+        plan: Plan,
+        on_tick: &mut dyn FnMut(&World),
+    ) -> Self {
+        let (mut history, mut world) = (
+            History::new(&plan),
+            World::measuring(plan, scenario.settles),
+        );
+        let mut shift_ms = 0;
+        while tick(&mut world) {
+            on_tick(&world);
+            if history.observe(&world) && scenario.settles && history.is_warm(world.served()) {
+                shift_ms = world.end_warmup();
+                break;
             }
-            !request.has_failed && request.completed_us.is_none()
+            if !scenario.settles && world.now_us() >= scenario.measured_ms.start * 1_000 {
+                break;
+            }
+        }
+        let shifted = |ms: &Range<u64>| ms.start + shift_ms..ms.end + shift_ms;
+        let fault = |it: &FaultWindow| FaultWindow {
+            during_ms: shifted(&it.during_ms),
+            ..it.clone()
+        };
+        Self {
+            scenario,
+            shift_ms,
+            measured_us: to_us(&shifted(&scenario.measured_ms)),
+            faults: scenario.faults.iter().map(fault).collect(),
+            unsettled: history.unsettled(world.served()),
+            history,
+            world,
+        }
+    }
+
+    /// Runs the measured time. The error is a bug in Covey or in the simulator.
+    pub(super) fn finish(mut self, on_tick: &mut dyn FnMut(&World)) -> Result<Results, String> {
+        let mut convergences: Vec<_> = self
+            .faults
+            .iter()
+            .map(|it| Convergence::new(it.during_ms.end * 1_000))
+            .collect();
+        let serving = self
+            .world
+            .plan()
+            .serving
+            .clone()
+            .expect("a comparison has requests");
+        let (mut bytes, mut memory) = (
+            self.world.outcome().bytes..self.world.outcome().bytes,
+            BASE_BYTES,
+        );
+        while tick(&mut self.world) {
+            let world = &self.world;
+            on_tick(world);
+            convergences.iter_mut().for_each(|it| it.observe(world));
+            if serving.runs_to_end {
+                self.measured_us.end = self.measured_us.end.max(world.now_us() + TICK_US);
+            }
+            if world.now_us() <= self.measured_us.end {
+                bytes.end = world.outcome().bytes;
+            }
+            if self.history.observe(world) {
+                memory = world
+                    .running()
+                    .map(|(_, node, _)| memory_bytes(node))
+                    .fold(memory, u64::max);
+            }
+        }
+        if let Some(violation) = self.world.outcome().violations.first() {
+            return Err(format!(
+                "{} is violated: {}",
+                violation.invariant, violation.what
+            ));
+        }
+        let mut results = self.results();
+        if serving.method.has_mesh() {
+            for (fault, convergence) in results.faults.iter_mut().zip(&convergences) {
+                fault.converge_s = convergence.took_s();
+            }
+            results.gateway = Some(GatewayCost {
+                sent_bytes_per_s: (bytes.end - bytes.start) as f64
+                    / self.world.plan().nodes as f64
+                    / results.measured_s,
+                memory_estimate_bytes: memory as f64,
+            });
+        }
+        Ok(results)
+    }
+
+    fn results(&self) -> Results {
+        let plan = self.world.plan();
+        let groups = plan
+            .groups()
+            .into_iter()
+            .enumerate()
+            .map(|(nth, group)| GroupResults {
+                name: group.name,
+                workers: group.workers,
+                utilization: self
+                    .history
+                    .utilization(slice::from_ref(&self.measured_us), Some(nth)),
+            });
+        let faults = self
+            .faults
+            .iter()
+            .enumerate()
+            .map(|(nth, fault)| FaultResults {
+                name: fault.name.clone(),
+                converge_s: None,
+                during: self.fault(nth, None),
+            });
+        let whole = self.period(&calm_us(&self.measured_us, &[]), None);
+        Results {
+            whole,
+            calm: self.period(&self.calm_us(), None),
+            faults: faults.collect(),
+            workloads: plan
+                .traffic()
+                .iter()
+                .enumerate()
+                .map(|(nth, it)| self.workload(nth, it))
+                .collect(),
+            groups: groups.collect(),
+            warmup_s: seconds(self.measured_us.start / 1_000),
+            measured_s: (self.measured_us.end - self.measured_us.start) as f64 / 1e6,
+            over_time: self.over_time(whole.requests as usize),
+            gateway: None,
+        }
+    }
+
+    fn workload(&self, nth: usize, traffic: &Traffic) -> WorkloadResults {
+        let (calm_us, whole) = (
+            self.calm_us(),
+            self.period(&calm_us(&self.measured_us, &[]), Some(nth)),
+        );
+        let mut periods: Vec<_> = (0..self.faults.len())
+            .map(|fault| self.fault(fault, Some(nth)))
+            .collect();
+        periods.push(self.period(&calm_us, Some(nth)));
+        let tail_us = calm_us
+            .last()
+            .filter(|it| it.end == u64::MAX && it.start + TAIL_US_MIN <= self.measured_us.end);
+        periods.extend(tail_us.map(|it| self.period(slice::from_ref(it), Some(nth))));
+        let second = |us: u64| (us / 1_000_000) as usize;
+        let from = match self.unsettled[nth] {
+            Some(Unsettled::Overload) => Some(second(self.measured_us.start) / 2),
+            _ => tail_us.map(|it| second(it.start)),
+        };
+        // The queue of a trace shrinks after its last arrival.
+        let to = second((self.scenario.measured_ms.end + self.shift_ms) * 1_000);
+        // If the load rises, the requests in flight do so, too. That is a queue only if they suffer.
+        let varies = matches!(traffic.arrivals, Arrivals::Recorded { .. })
+            || self
+                .world
+                .plan()
+                .traffic()
+                .iter()
+                .any(|it| !it.load.is_empty());
+        let is_served = whole.goodput_share
+            >= Some(if varies {
+                self.scenario.limits.share.0
+            } else {
+                0.995
+            });
+        let from = from.filter(|_| {
+            is_open(traffic) && (!is_served || self.unsettled[nth] == Some(Unsettled::Overload))
         });
+        WorkloadResults {
+            name: traffic.name.clone(),
+            model: traffic.client.model.clone(),
+            unsettled: self.unsettled[nth],
+            queue_growth_per_s: from.and_then(|from| {
+                self.history
+                    .growth_per_s(nth, from..to, self.world.served())
+            }),
+            goodput_share_min: periods
+                .iter()
+                .filter_map(|it| it.goodput_share)
+                .min_by(f64::total_cmp),
+            whole,
+        }
+    }
+
+    /// Returns equal parts of the measured time, each with its middle in the seconds of the file.
+    fn over_time(&self, requests: usize) -> Vec<(f64, Period)> {
+        let Range { start, end } = self.measured_us;
+        let parts = (requests / PART_REQUESTS).clamp(10, PARTS_MAX) as u64;
+        let at_us = |part: u64| start + (end - start) * part / parts;
+        let part = |part| {
+            let time_us = at_us(part)..at_us(part + 1);
+            (
+                seconds(time_us.start.midpoint(time_us.end) / 1_000 - self.shift_ms),
+                self.period(&[time_us], None),
+            )
+        };
+        (0..parts).map(part).collect()
+    }
+
+    fn calm_us(&self) -> Vec<Range<u64>> {
+        calm_us(&self.measured_us, &aftermaths_us(&self.faults))
+    }
+
+    fn fault(&self, nth: usize, workload: Option<usize>) -> Period {
+        let aftermaths_us = aftermaths_us(&self.faults);
+        let has_failure = |request: &Served, at_us| {
+            let is_cause = |nth: usize| {
+                aftermaths_us[nth].contains(&at_us)
+                    && request
+                        .broken_by
+                        .is_some_and(|it| self.faults[nth].stops.contains(&it))
+            };
+            is_cause(nth)
+                || (aftermaths_us[nth].contains(&at_us) && !(0..self.faults.len()).any(is_cause))
+        };
+        self.period_with(
+            &[to_us(&self.faults[nth].during_ms)],
+            workload,
+            &has_failure,
+        )
+    }
+
+    fn period(&self, times_us: &[Range<u64>], workload: Option<usize>) -> Period {
+        self.period_with(times_us, workload, &|_, at_us| contains(times_us, at_us))
+    }
+
+    /// Returns the results of one workload or of all. `has_failure` tells whether a failure at some time counts.
+    fn period_with(
+        &self,
+        times_us: &[Range<u64>],
+        workload: Option<usize>,
+        has_failure: &dyn Fn(&Served, u64) -> bool,
+    ) -> Period {
+        let times_us: Vec<_> = times_us
+            .iter()
+            .map(|it| it.start..it.end.min(self.measured_us.end))
+            .collect();
+        let all = || {
+            self.world
+                .served()
+                .iter()
+                .filter(|it| workload.is_none_or(|nth| it.workload == nth))
+        };
+        let belongs = |request: &&Served| match request.failed_at_us {
+            // Otherwise, the failures would be those of a longer time than the other requests.
+            Some(at_us) => {
+                (request.arrived_us >= self.measured_us.start || request.broken_by.is_some())
+                    && has_failure(request, at_us)
+            }
+            None => contains(&times_us, request.arrived_us),
+        };
+        let sample = Sample {
+            requests: all().filter(belongs).collect(),
+            completed: all()
+                .filter(|it| {
+                    it.completed_us
+                        .is_some_and(|us| contains(&times_us, it.arrived_us + us))
+                })
+                .collect(),
+            utilization: self
+                .history
+                .utilization(&times_us, None)
+                .filter(|_| workload.is_none()),
+            waiting: self.history.waiting(&times_us, workload),
+            seconds: times_us.iter().map(|it| it.end - it.start).sum::<u64>() as f64 / 1e6,
+            end_us: self.world.now_us(),
+        };
+        Period::new(&sample, &self.scenario.limits, self.world.plan().workers)
     }
 }
 
@@ -102,71 +333,18 @@ pub fn measure(
     plan: Plan,
     mut on_tick: impl FnMut(&World),
 ) -> Result<Results, String> {
-    let watch = Watch {
-        checks: Checks::Off,
-        ..Watch::default()
-    };
-    let (mut world, mut observer) = (World::new(plan, watch), Observer::new(scenario));
-    let mut due_us = 0;
-    while world.step() {
-        if world.now_us() >= due_us {
-            due_us = (world.now_us() / TICK_US + 1) * TICK_US;
-            observer.observe(&world);
-            on_tick(&world);
-        }
-    }
-    if let Some(violation) = world.outcome().violations.first() {
-        return Err(format!(
-            "{} is violated: {}",
-            violation.invariant, violation.what
-        ));
-    }
-    observer.find_failures(&world);
-    Ok(results(scenario, &world, &observer))
+    Run::warm_up(scenario, plan, &mut on_tick).finish(&mut on_tick)
 }
 
-fn results(scenario: &Scenario, world: &World, observer: &Observer) -> Results {
-    let (plan, measured_us) = (world.plan(), &observer.measured_us);
-    let period = |arrivals_us: &[Range<u64>], failures_us: &[Range<u64>]| {
-        let belongs = |(nth, request): &(usize, &Served)| match observer.failures_us.get(nth) {
-            Some(at_us) => request.arrived_us >= measured_us.start && contains(failures_us, *at_us),
-            None => contains(arrivals_us, request.arrived_us),
-        };
-        let requests = world.served().iter().enumerate().filter(belongs);
-        let ends = arrivals_us
-            .iter()
-            .map(|range| range.end.min(measured_us.end) - range.start);
-        let sample = Sample {
-            requests: requests.map(|(_, request)| request).collect(),
-            seconds: ends.sum::<u64>() as f64 / 1e6,
-            end_us: world.now_us(),
-        };
-        Period::new(&sample, &scenario.limits, plan.workers)
-    };
-    let aftermaths_us = aftermaths_us(&scenario.faults);
-    let has_mesh = plan.serving.as_ref().is_some_and(|it| it.method.has_mesh());
-    let faults = scenario
-        .faults
-        .iter()
-        .zip(&aftermaths_us)
-        .zip(&observer.convergences);
-    let faults = faults.map(|((fault, errors_us), convergence)| FaultResults {
-        name: fault.name.clone(),
-        converge_s: convergence.took_s().filter(|_| has_mesh),
-        during: period(&[to_us(&fault.during_ms)], std::slice::from_ref(errors_us)),
-    });
-    let whole_us = calm_us(measured_us, &[]);
-    let calm_us = calm_us(measured_us, &aftermaths_us);
-    let gateway_s = plan.nodes as f64 * (measured_us.end - measured_us.start) as f64 / 1e6;
-    Results {
-        whole: period(&whole_us, &whole_us),
-        calm: period(&calm_us, &calm_us),
-        faults: faults.collect(),
-        gateway: has_mesh.then(|| GatewayCost {
-            sent_bytes_per_s: (observer.bytes.end - observer.bytes.start) as f64 / gateway_s,
-            memory_estimate_bytes: observer.memory_bytes as f64,
-        }),
+/// Runs a world until its next tick. Returns `false` if it has ended.
+fn tick(world: &mut World) -> bool {
+    let due_us = (world.now_us() / TICK_US + 1) * TICK_US;
+    while world.now_us() < due_us {
+        if !world.step() {
+            return false;
+        }
     }
+    true
 }
 
 /// Returns the time of each fault together with the time in which the fleet recovers from it.

@@ -19,6 +19,10 @@ pub enum Method {
     MeshEvents,
     /// Covey without the mesh: each gateway knows only its own requests
     NoMesh,
+    /// Least connections for a new session, which then stays at its worker. All balancers share the table, as in HAProxy
+    StickTable,
+    /// Covey's fallback without a mesh: a hash of the prefix, and the load that the workers report
+    Hash,
     /// Covey's policy `sticky`: one worker for each session
     Sticky,
     /// Covey's policy `least-load`, with the mesh
@@ -52,11 +56,12 @@ impl Method {
     #[must_use]
     pub const fn policy(self) -> Option<Policy> {
         match self {
-            Self::Mesh | Self::MeshEvents | Self::NoMesh => Some(Policy::CacheAware),
+            Self::Mesh | Self::MeshEvents | Self::NoMesh | Self::Hash => Some(Policy::CacheAware),
             Self::Sticky => Some(Policy::Sticky),
             Self::LeastLoad => Some(Policy::LeastLoad),
             Self::RoundRobin => Some(Policy::RoundRobin),
-            Self::Lmetric
+            Self::StickTable
+            | Self::Lmetric
             | Self::Smetric
             | Self::LlmD
             | Self::LlmDSyncer

@@ -1,20 +1,25 @@
-//! Comparisons: one scenario with several routing methods, their results and the report.
+//! Comparisons: one scenario with several routing methods, their results, and the fleet that each needs.
 
 mod active_blocks;
 mod convergence;
+mod history;
 mod measure;
 mod method;
 mod prefix_lru;
-mod report;
 mod results;
 mod rival;
 mod rules;
 mod run;
+mod search;
+mod sizing;
+mod statistics;
 
+pub use history::Unsettled;
 pub use measure::measure;
 pub use method::Method;
 pub use prefix_lru::PrefixLru;
-pub use report::{report, time};
-pub use results::{FaultResults, GatewayCost, Period, Results};
-pub(crate) use rival::Rival;
-pub use run::{Comparison, MethodResults, SeedResults, Verdict, compare};
+pub use results::{FaultResults, GatewayCost, GroupResults, Period, Results, WorkloadResults};
+pub(crate) use rival::{Candidate, Rival};
+pub use run::{Comparison, MethodResults, SeedResults, compare};
+pub use sizing::{Fit, Goal, Sizing, Trial, is_part_of_slo, size};
+pub use statistics::deviation;

@@ -2,6 +2,8 @@
 
 use serde::Serialize;
 
+use super::history::Unsettled;
+use super::statistics::{mean, percentile, ratio};
 use crate::scenario::file::{GoodputLimits, Metric, Unit};
 use crate::world::Served;
 
@@ -14,6 +16,17 @@ pub struct Results {
     pub calm: Period,
     /// The faults in the order of the file.
     pub faults: Vec<FaultResults>,
+    /// The workloads in the order of the file.
+    pub workloads: Vec<WorkloadResults>,
+    /// The groups that have workers.
+    pub groups: Vec<GroupResults>,
+    /// Length of the warm-up in seconds.
+    pub warmup_s: f64,
+    /// Length of the measured time in seconds.
+    pub measured_s: f64,
+    /// Equal parts of the measured time. A mean has those of the first seed.
+    #[serde(skip)]
+    pub over_time: Vec<(f64, Period)>,
     /// Costs of the mesh; `None` for methods without it.
     pub gateway: Option<GatewayCost>,
 }
@@ -29,12 +42,32 @@ impl Results {
             converge_s: mean_of_all(runs, |run| run.faults[nth].converge_s),
             during: period(&|run| run.faults[nth].during),
         };
+        let mean = |of: &dyn Fn(&Self) -> Option<f64>| mean(runs.iter().filter_map(|run| of(run)));
+        let workload = |(nth, first): (usize, &WorkloadResults)| WorkloadResults {
+            unsettled: runs
+                .iter()
+                .filter_map(|run| run.workloads[nth].unsettled)
+                .max(),
+            queue_growth_per_s: mean(&|run| run.workloads[nth].queue_growth_per_s),
+            goodput_share_min: mean(&|run| run.workloads[nth].goodput_share_min),
+            whole: period(&|run| run.workloads[nth].whole),
+            ..first.clone()
+        };
+        let group = |(nth, first): (usize, &GroupResults)| GroupResults {
+            utilization: mean(&|run| run.groups[nth].utilization),
+            ..first.clone()
+        };
         let sent = mean_of_all(runs, |run| Some(run.gateway?.sent_bytes_per_s));
         let memory = mean_of_all(runs, |run| Some(run.gateway?.memory_estimate_bytes));
         Self {
             whole: period(&|run| run.whole),
             calm: period(&|run| run.calm),
             faults: runs[0].faults.iter().enumerate().map(fault).collect(),
+            workloads: runs[0].workloads.iter().enumerate().map(workload).collect(),
+            groups: runs[0].groups.iter().enumerate().map(group).collect(),
+            warmup_s: mean(&|run| Some(run.warmup_s)).unwrap_or_default(),
+            measured_s: mean(&|run| Some(run.measured_s)).unwrap_or_default(),
+            over_time: runs[0].over_time.clone(),
             gateway: sent
                 .zip(memory)
                 .map(|(sent_bytes_per_s, memory_estimate_bytes)| GatewayCost {
@@ -54,24 +87,41 @@ impl Results {
 
     /// Returns a result of the whole run in a unit; `None` if nothing was measured.
     pub(super) fn value(&self, metric: Metric, unit: Unit) -> Option<f64> {
-        let whole = &self.whole;
-        let lost = whole.errors + whole.unfinished;
-        match (metric, unit) {
-            (Metric::Cached, _) => whole.cached,
-            (Metric::CachedFollowups, _) => whole.cached_followups,
-            (Metric::TtftMedian, _) => whole.ttft_median_s,
-            (Metric::TtftMean, _) => whole.ttft_mean_s,
-            (Metric::TtftP99, _) => whole.ttft_p99_s,
-            (Metric::Errors, Unit::Share) => ratio(lost, whole.requests),
-            // A run without requests must not meet `errors = "== 0"`.
-            (Metric::Errors, _) => (whole.requests > 0.0).then_some(lost),
-            (Metric::Converge, _) => self.converge_s_max(),
-            (Metric::Goodput, Unit::Share) => whole.goodput_share,
-            (Metric::Goodput, _) => whole.goodput_per_s,
-            (Metric::Balance, _) => whole.balance_requests,
-            (Metric::Protocol(_), _) => None,
+        if metric == Metric::Converge {
+            self.converge_s_max()
+        } else {
+            self.whole.value(metric, unit)
         }
     }
+}
+
+/// Results of one workload.
+#[derive(Clone, Debug, PartialEq, Serialize)]
+pub struct WorkloadResults {
+    /// Its name.
+    pub name: String,
+    /// Its model.
+    pub model: String,
+    /// What had not settled at the end of the warm-up. A mean has the worst of its runs.
+    pub unsettled: Option<Unsettled>,
+    /// Requests per second by which its queue still grew at the end. A mean has only the runs in which it did.
+    pub queue_growth_per_s: Option<f64>,
+    /// Lowest goodput of the calm time, of each fault, and of the time after the last one.
+    pub goodput_share_min: Option<f64>,
+    /// Its requests after the warm-up.
+    #[serde(flatten)]
+    pub whole: Period,
+}
+
+/// Results of one group of workers.
+#[derive(Clone, Debug, PartialEq, Serialize)]
+pub struct GroupResults {
+    /// Its name.
+    pub name: String,
+    /// Number of its workers.
+    pub workers: usize,
+    /// See [`Period::utilization`].
+    pub utilization: Option<f64>,
 }
 
 /// Results of one fault.
@@ -97,8 +147,13 @@ pub struct GatewayCost {
 }
 
 /// The requests of a period.
+#[derive(Default)]
 pub(super) struct Sample<'a> {
     pub(super) requests: Vec<&'a Served>,
+    /// The requests whose responses ended in it.
+    pub(super) completed: Vec<&'a Served>,
+    pub(super) utilization: Option<f64>,
+    pub(super) waiting: Option<f64>,
     /// Length of the period.
     pub(super) seconds: f64,
     /// End of the run in virtual microseconds.
@@ -128,6 +183,16 @@ pub struct Period {
     pub time_per_output_token_median_s: Option<f64>,
     /// 99th percentile of the same.
     pub time_per_output_token_p99_s: Option<f64>,
+    /// Further attempts of clients after a timeout or an error.
+    pub retries: f64,
+    /// Responses per second that ended in this time, whenever their requests arrived.
+    pub throughput_per_s: Option<f64>,
+    /// Their output tokens per second.
+    pub output_tokens_per_s: Option<f64>,
+    /// Share of its time that a running worker spent on prompts and on reading contexts.
+    pub utilization: Option<f64>,
+    /// Mean number of requests that had no first token yet.
+    pub waiting: Option<f64>,
     /// Requests per second that completed within the limits.
     pub goodput_per_s: Option<f64>,
     /// The same as a share of all requests.
@@ -142,10 +207,10 @@ impl Period {
     pub(super) fn new(sample: &Sample<'_>, limits: &GoodputLimits, workers: usize) -> Self {
         let all = || sample.requests.iter().copied();
         // A failed request can have received its first token before this period.
-        let unfailed = || all().filter(|request| !request.has_failed);
+        let unfailed = || all().filter(|request| !request.has_failed());
         let answered = || unfailed().filter(|request| request.first_token_us.is_some());
         let is_unfinished =
-            |request: &Served| !request.has_failed && request.completed_us.is_none();
+            |request: &Served| !request.has_failed() && request.completed_us.is_none();
         let ttfts_s = sorted_s(unfailed().filter_map(|request| {
             let waited_us = is_unfinished(request).then(|| sample.end_us - request.arrived_us);
             request.first_token_us.or(waited_us)
@@ -157,7 +222,7 @@ impl Period {
             |request: &Served| request.prompt_tokens.saturating_sub(request.cached_tokens);
         Self {
             requests,
-            errors: all().filter(|request| request.has_failed).count() as f64,
+            errors: all().filter(|request| request.has_failed()).count() as f64,
             unfinished: all().filter(|request| is_unfinished(request)).count() as f64,
             cached: cached_share(answered()),
             cached_followups: cached_share(answered().filter(|request| request.is_followup)),
@@ -166,6 +231,18 @@ impl Period {
             ttft_p99_s: percentile(&ttfts_s, 99),
             time_per_output_token_median_s: percentile(&per_token_s, 50),
             time_per_output_token_p99_s: percentile(&per_token_s, 99),
+            retries: all().map(|request| u64::from(request.retries)).sum::<u64>() as f64,
+            throughput_per_s: ratio(sample.completed.len() as f64, sample.seconds),
+            output_tokens_per_s: ratio(
+                sample
+                    .completed
+                    .iter()
+                    .map(|it| u64::from(it.output_tokens))
+                    .sum::<u64>() as f64,
+                sample.seconds,
+            ),
+            utilization: sample.utilization,
+            waiting: sample.waiting,
             goodput_per_s: ratio(good, sample.seconds),
             goodput_share: ratio(good, requests),
             balance_requests: balance(all(), workers, |_| 1),
@@ -173,11 +250,28 @@ impl Period {
         }
     }
 
+    pub(super) fn value(&self, metric: Metric, unit: Unit) -> Option<f64> {
+        let lost = self.errors + self.unfinished;
+        match (metric, unit) {
+            (Metric::Cached, _) => self.cached,
+            (Metric::CachedFollowups, _) => self.cached_followups,
+            (Metric::TtftMedian, _) => self.ttft_median_s,
+            (Metric::TtftMean, _) => self.ttft_mean_s,
+            (Metric::TtftP99, _) => self.ttft_p99_s,
+            (Metric::Errors, Unit::Share) => ratio(lost, self.requests),
+            // A run without requests must not meet `errors = "== 0"`.
+            (Metric::Errors, _) => (self.requests > 0.0).then_some(lost),
+            (Metric::Throughput, _) => self.throughput_per_s,
+            (Metric::TimePerOutputToken, _) => self.time_per_output_token_median_s,
+            (Metric::Goodput, Unit::Share) => self.goodput_share,
+            (Metric::Goodput, _) => self.goodput_per_s,
+            (Metric::Balance, _) => self.balance_requests,
+            (Metric::Converge | Metric::Protocol(_), _) => None,
+        }
+    }
+
     fn mean(runs: &[Self]) -> Self {
-        let mean = |of: fn(&Self) -> Option<f64>| {
-            let values: Vec<f64> = runs.iter().filter_map(of).collect();
-            ratio(values.iter().sum(), values.len() as f64)
-        };
+        let mean = |of: fn(&Self) -> Option<f64>| mean(runs.iter().filter_map(of));
         let count = |of: fn(&Self) -> f64| runs.iter().map(of).sum::<f64>() / runs.len() as f64;
         Self {
             requests: count(|run| run.requests),
@@ -190,6 +284,11 @@ impl Period {
             ttft_p99_s: mean(|run| run.ttft_p99_s),
             time_per_output_token_median_s: mean(|run| run.time_per_output_token_median_s),
             time_per_output_token_p99_s: mean(|run| run.time_per_output_token_p99_s),
+            retries: count(|run| run.retries),
+            throughput_per_s: mean(|run| run.throughput_per_s),
+            output_tokens_per_s: mean(|run| run.output_tokens_per_s),
+            utilization: mean(|run| run.utilization),
+            waiting: mean(|run| run.waiting),
             goodput_per_s: mean(|run| run.goodput_per_s),
             goodput_share: mean(|run| run.goodput_share),
             balance_requests: mean(|run| run.balance_requests),
@@ -251,16 +350,6 @@ fn sorted_s(times_us: impl Iterator<Item = u64>) -> Vec<f64> {
     times_us.into_iter().map(|us| us as f64 / 1e6).collect()
 }
 
-/// Returns a percentile by the nearest rank.
-fn percentile(sorted: &[f64], percent: usize) -> Option<f64> {
-    let rank = (sorted.len() * percent).div_ceil(100);
-    sorted.get(rank.checked_sub(1)?).copied()
-}
-
-fn ratio(part: f64, whole: f64) -> Option<f64> {
-    (whole > 0.0).then(|| part / whole)
-}
-
 /// Returns the mean of a value, or `None` if one run does not have it.
 fn mean_of_all(runs: &[&Results], of: impl Fn(&Results) -> Option<f64>) -> Option<f64> {
     let sum: Option<f64> = runs.iter().map(|run| of(run)).sum();
@@ -287,7 +376,7 @@ mod tests {
     #[test]
     fn slow_failed_and_unfinished_requests_are_no_goodput() {
         let failed = Served {
-            has_failed: true,
+            failed_at_us: Some(1),
             ..request(Some(1), None, 0)
         };
         let requests = [
@@ -301,6 +390,7 @@ mod tests {
             requests: requests.iter().collect(),
             seconds: 2.0,
             end_us: 9_000_000,
+            ..Sample::default()
         };
         let period = Period::new(&sample, &GoodputLimits::default(), 5);
         assert_eq!(

@@ -10,9 +10,9 @@ use super::active_blocks::ActiveBlocks;
 use super::rules::{Query, Rule, WorkerState};
 use super::{Method, PrefixLru};
 use crate::kernel::Random;
-use crate::scenario::{EnginePlan, Plan, Serving};
+use crate::scenario::{Plan, Serving, WorkerGroup, WorkerRole};
 use crate::workload::ClientRequest;
-use covey_engine::{Engine, Job};
+use covey_engine::{Engine, Hit, Job};
 
 /// Number of requests that DualMap assumes at least, so that the first prefixes do not count as hot.
 const REQUESTS_MIN: u64 = 200;
@@ -21,13 +21,24 @@ const REQUESTS_MIN: u64 = 200;
 #[derive(Debug)]
 pub(crate) struct Rival {
     rule: Rule,
-    engine: EnginePlan,
+    /// The last worker of each session. It is never iterated.
+    sessions: HashMap<u64, usize>,
     block_tokens: u32,
+    has_prefill_workers: bool,
     syncer: Option<Syncer>,
     /// By worker. It is empty unless the rule is Dynamo's.
     active: Vec<ActiveBlocks>,
     uses: Uses,
     ties: Random,
+}
+
+/// A worker that can take a request.
+pub(crate) struct Candidate<'a> {
+    pub(crate) worker: usize,
+    pub(crate) group: &'a WorkerGroup,
+    pub(crate) engine: &'a Engine,
+    /// Whether it is drained, and takes only its own sessions.
+    pub(crate) is_in_grace: bool,
 }
 
 /// The number of requests, in all and with each block.
@@ -50,10 +61,12 @@ struct Syncer {
 impl Rival {
     /// Returns the rival of a scenario; `None` if its method is one of Covey's.
     pub(crate) fn of(plan: &Plan, serving: &Serving, block_tokens: u32) -> Option<Self> {
-        let blocks =
-            (plan.capacity_tokens / u64::from(block_tokens)).max(serving.engine.cache.host_blocks);
+        let indexes = |group: &WorkerGroup| {
+            let blocks = group.largest_tier_tokens(block_tokens) / u64::from(block_tokens);
+            vec![PrefixLru::new(blocks as usize); group.workers]
+        };
         let syncer = (serving.method == Method::LlmDSyncer).then(|| Syncer {
-            indexes: vec![vec![PrefixLru::new(blocks as usize); plan.workers]; plan.nodes],
+            indexes: vec![plan.groups().iter().flat_map(indexes).collect(); plan.nodes],
             unsent: Vec::new(),
         });
         let rule = Rule::of(serving.method)?;
@@ -64,8 +77,12 @@ impl Rival {
         };
         Some(Self {
             rule,
-            engine: serving.engine.clone(),
+            sessions: HashMap::new(),
             block_tokens,
+            has_prefill_workers: plan
+                .groups()
+                .iter()
+                .any(|it| it.role == WorkerRole::Prefill),
             syncer,
             active: vec![ActiveBlocks::default(); counted],
             uses: Uses::default(),
@@ -73,58 +90,105 @@ impl Rival {
         })
     }
 
-    /// Selects one of the running engines for a request at a gateway.
-    pub(crate) fn select<'a>(
+    /// Selects a worker for a request at a gateway.
+    pub(crate) fn select(
         &mut self,
         gateway: usize,
         request: &ClientRequest,
         job: &Job,
-        engines: impl Iterator<Item = (usize, &'a Engine)>,
+        mut candidates: Vec<Candidate<'_>>,
     ) -> Option<usize> {
-        let blocks = prompt_blocks(request, self.block_tokens);
-        let state = |(worker, engine): (usize, &Engine)| {
-            let (device_tokens, host_tokens) = match &self.syncer {
-                Some(syncer) => (
-                    syncer.indexes[gateway][worker].depth(blocks) as u32 * self.block_tokens,
-                    0,
-                ),
-                None => {
-                    let hit = engine.hit(job);
-                    (hit.device_tokens, hit.host_tokens)
-                }
-            };
-            let active = self.active.get(worker).map_or(0, |it| it.len_with(blocks));
-            WorkerState {
-                worker,
-                device_tokens: device_tokens.into(),
-                host_tokens: host_tokens.into(),
-                active_tokens: active as u64 * u64::from(self.block_tokens),
-                backlog: engine.backlog(),
-            }
-        };
-        let mut workers: Vec<_> = engines.map(state).collect();
+        let pinned = request
+            .session
+            .and_then(|session| self.sessions.get(&session).copied());
+        candidates.retain(|it| !it.is_in_grace || Some(it.worker) == pinned);
         // The rules select the first of equal workers.
-        let start = self.ties.index(workers.len());
-        workers.rotate_left(start);
+        self.ties.shuffle(&mut candidates);
+        if self.has_prefill_workers
+            && candidates
+                .iter()
+                .all(|it| it.group.role == WorkerRole::Decode)
+        {
+            // The caches that matter are those of the prefill workers.
+            return candidates
+                .iter()
+                .min_by_key(|it| it.engine.backlog().requests)
+                .map(|it| it.worker);
+        }
+        let blocks = prompt_blocks(request, self.block_tokens);
+        let workers: Vec<_> = candidates
+            .iter()
+            .map(|it| self.state(it, gateway, job, blocks))
+            .collect();
         let prefix_key = match self.rule {
             Rule::DualMap => {
                 let cold = self.uses.first_cold(blocks, workers.len());
                 cold.unwrap_or_else(|| self.ties.word())
             }
-            Rule::LMetric | Rule::SMetric | Rule::LlmD | Rule::Dynamo | Rule::Smg => 0,
+            Rule::StickTable
+            | Rule::LMetric
+            | Rule::SMetric
+            | Rule::LlmD
+            | Rule::Dynamo
+            | Rule::Smg => 0,
         };
         let query = Query {
             prompt_tokens: request.prompt_tokens.into(),
-            is_followup: request.session.map(|_| request.is_followup),
+            is_followup: (request.session.is_some() || request.pause_us.is_some())
+                .then_some(request.is_followup),
             prefix_key,
-            engine: &self.engine,
+            pinned,
         };
         let worker = self.rule.select(&query, &workers)?;
+        self.sessions
+            .extend(request.session.map(|session| (session, worker)));
         if let Some(syncer) = &mut self.syncer {
             syncer.indexes[gateway][worker].touch(blocks);
             syncer.unsent.push((gateway, worker, blocks.into()));
         }
         Some(worker)
+    }
+
+    fn state(
+        &self,
+        candidate: &Candidate<'_>,
+        gateway: usize,
+        job: &Job,
+        blocks: &[u64],
+    ) -> WorkerState {
+        let Candidate {
+            worker,
+            group,
+            engine,
+            ..
+        } = *candidate;
+        let hit = match &self.syncer {
+            Some(syncer) => Hit {
+                device_tokens: syncer.indexes[gateway][worker].depth(blocks) as u32
+                    * self.block_tokens,
+                ..Hit::default()
+            },
+            None if self.rule == Rule::StickTable => Hit::default(),
+            None => engine.hit(job),
+        };
+        let attention = match group.engine.attention_tokens {
+            0 => 0.0,
+            doubling => f64::from(job.prompt_tokens()) / 2.0 / f64::from(doubling),
+        };
+        let (active, stats) = (
+            self.active.get(worker).map_or(0, |it| it.len_with(blocks)),
+            engine.stats(),
+        );
+        WorkerState {
+            worker,
+            device_tokens: hit.device_tokens.into(),
+            host_tokens: hit.host_tokens.into(),
+            active_tokens: active as u64 * u64::from(self.block_tokens),
+            backlog: engine.backlog(),
+            waiting: stats.waiting,
+            kv_use: f64::from(stats.blocks_used) / f64::from(stats.blocks),
+            token_s: (1.0 + attention) / f64::from(group.engine.prefill_tokens_per_s),
+        }
     }
 
     /// Records that a worker has accepted a request.

@@ -9,7 +9,7 @@ use serde::Serialize;
 use super::Method;
 use super::measure::measure;
 use super::results::Results;
-use crate::scenario::file::Scenario;
+use crate::scenario::file::{Scenario, Verdict};
 use crate::world::World;
 
 /// All results of a scenario.
@@ -32,6 +32,13 @@ pub struct MethodResults {
     pub runs: Vec<SeedResults>,
 }
 
+impl MethodResults {
+    pub(super) fn new(method: Method, runs: Vec<SeedResults>) -> Self {
+        let mean = Results::mean(&runs.iter().map(|run| &run.results).collect::<Vec<_>>());
+        Self { method, mean, runs }
+    }
+}
+
 /// One run.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 pub struct SeedResults {
@@ -40,17 +47,6 @@ pub struct SeedResults {
     /// Its results.
     #[serde(flatten)]
     pub results: Results,
-}
-
-/// An expectation and its result.
-#[derive(Clone, Debug, PartialEq, Serialize)]
-pub struct Verdict {
-    /// The condition, such as `cached >= 75%`.
-    pub expected: String,
-    /// The result as a share, in seconds or as a number; `None` if nothing was measured.
-    pub result: Option<f64>,
-    /// Whether there is a result and it satisfies the condition.
-    pub is_met: bool,
 }
 
 /// Runs a scenario. `on_tick` sees each run every 10 virtual milliseconds, with its number. Run 0 has the first method
@@ -69,8 +65,7 @@ pub fn compare(
             .by_ref()
             .take(scenario.seeds as usize)
             .collect::<Result<_, _>>()?;
-        let mean = Results::mean(&runs.iter().map(|run| &run.results).collect::<Vec<_>>());
-        methods.push(MethodResults { method, mean, runs });
+        methods.push(MethodResults::new(method, runs));
     }
     let expectations = scenario.expectations.iter().map(|expectation| {
         let result = methods[0].mean.value(expectation.metric, expectation.unit);

@@ -54,6 +54,27 @@ impl Random {
         -mean * (1.0 - self.unit()).ln()
     }
 
+    /// Returns a number from the standard normal distribution, by the Box-Muller transform.
+    pub fn normal(&mut self) -> f64 {
+        self.exponential(2.0).sqrt() * (std::f64::consts::TAU * self.unit()).cos()
+    }
+
+    /// Returns a number below `count`. Its probability is about proportional to `1 / (number + 1)^exponent`.
+    pub fn zipf(&mut self, count: u64, exponent: f64) -> u64 {
+        if exponent == 0.0 {
+            return self.below(count);
+        }
+        // This inverts the continuous power law, in which a rank has the interval around it.
+        let (from, to, power) = (0.5_f64, count as f64 + 0.5, 1.0 - exponent);
+        let rank = if power.abs() < 1e-6 {
+            self.log_uniform(from, to)
+        } else {
+            (from.powf(power) + self.unit() * (to.powf(power) - from.powf(power)))
+                .powf(power.recip())
+        };
+        (rank.round() as u64).clamp(1, count) - 1
+    }
+
     /// Returns a log-uniform number between `from` and `to`, which must be positive.
     pub fn log_uniform(&mut self, from: f64, to: f64) -> f64 {
         (from.ln() + self.unit() * (to.ln() - from.ln())).exp()

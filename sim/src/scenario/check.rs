@@ -4,11 +4,12 @@
 
 use std::fmt;
 
+use covey_crdt::id::ModelName;
 use serde_json::Value;
 
-use super::{CachePlan, Defect, Plan, Serving};
+use super::{CachePlan, Defect, EnginePlan, Plan, Serving};
 use crate::check::invariants::PENDING_NUMBERS;
-use crate::workload::Source;
+use crate::workload::Arrivals;
 use covey_engine::Group;
 
 /// Longest fault phase in virtual milliseconds: 31 days.
@@ -103,40 +104,33 @@ impl Plan {
 
     fn check_serving(&self, serving: &Serving) -> Checked {
         within("serving.from_ms", serving.from_ms, 0, self.faults_ms)?;
-        if let Source::Short { per_s } = &serving.workload {
-            let most = per_s.iter().copied().max().unwrap_or(0);
-            within("serving.workload.short.per_s", most, 0, 100_000)?;
+        for traffic in serving.workload.traffic() {
+            if let Arrivals::Rate { per_s } = traffic.arrivals {
+                within("serving.workload.per_s", per_s.ceil() as u64, 1, 100_000)?;
+            }
+            let bytes = traffic.client.bytes_per_token.unwrap_or(1.0);
+            within("serving.workload.bytes_per_token", bytes as u64, 1, 16)?;
+            check_model("serving.workload.model", &traffic.client.model)?;
         }
-        if let Source::Sessions { per_s, .. } = serving.workload
-            && per_s <= 0.0
-        {
-            return invalid(format!(
-                "serving.workload.sessions.per_s is {per_s}: set more than 0"
-            ));
-        }
-        let engine = &serving.engine;
-        let positive = [
-            (
-                "engine.prefill_tokens_per_s",
-                engine.prefill_tokens_per_s as usize,
-            ),
-            ("engine.running_max", engine.running_max),
-            ("engine.waiting_max", engine.waiting_max),
-            (
-                "gateway_waiting_max",
-                serving.gateway_waiting_max.unwrap_or(1),
-            ),
-        ];
-        for (name, value) in positive {
-            within(&format!("serving.{name}"), value as u64, 1, u32::MAX.into())?;
-        }
+        let waiting_max = serving.gateway_waiting_max.unwrap_or(1) as u64;
         within(
-            "serving.engine.decode_step_us",
-            engine.decode_step_us,
-            0,
-            60_000_000,
+            "serving.gateway_waiting_max",
+            waiting_max,
+            1,
+            u32::MAX.into(),
         )?;
-        check_cache("serving.engine.cache", &engine.cache)
+        for (nth, group) in serving.groups.iter().enumerate() {
+            let place = format!("serving.groups[{nth}]");
+            within(
+                &format!("{place}.cache_tokens"),
+                group.cache_tokens,
+                1,
+                1 << 40,
+            )?;
+            check_model(&format!("{place}.model"), &group.model)?;
+            check_engine(&format!("{place}.engine"), &group.engine)?;
+        }
+        check_engine("serving.engine", &serving.engine)
     }
 
     fn check_lists(&self) -> Checked {
@@ -300,6 +294,31 @@ impl Plan {
             self.nodes - 1
         ))
     }
+}
+
+fn check_model(place: &str, model: &str) -> Checked {
+    ModelName::new(model)
+        .map(drop)
+        .or_else(|why| invalid(format!("{place} is no name of a model: {why}")))
+}
+
+fn check_engine(place: &str, engine: &EnginePlan) -> Checked {
+    let positive = [
+        ("prefill_tokens_per_s", engine.prefill_tokens_per_s.into()),
+        ("transfer_tokens_per_s", engine.transfer_tokens_per_s),
+        ("running_max", engine.running_max as u64),
+        ("waiting_max", engine.waiting_max as u64),
+    ];
+    for (name, value) in positive {
+        within(&format!("{place}.{name}"), value, 1, u32::MAX.into())?;
+    }
+    within(
+        &format!("{place}.decode_step_us"),
+        engine.decode_step_us,
+        0,
+        60_000_000,
+    )?;
+    check_cache(&format!("{place}.cache"), &engine.cache)
 }
 
 fn check_cache(place: &str, cache: &CachePlan) -> Checked {

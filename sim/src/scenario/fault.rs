@@ -205,6 +205,35 @@ pub enum Fault {
         /// Time until they start again in milliseconds.
         for_ms: u64,
     },
+    /// A worker starts that has not existed before.
+    Add {
+        /// The worker.
+        worker: usize,
+    },
+    /// An operator drains a worker, until [`Self::Undrain`] or a restart of its engine.
+    Drain {
+        /// The worker.
+        worker: usize,
+        /// Time for which its conversations can continue, in milliseconds.
+        grace_ms: u64,
+    },
+    /// An operator ends a drain.
+    Undrain {
+        /// The worker.
+        worker: usize,
+    },
+    /// The steps of an engine take longer, also after a restart. Slowdowns add up.
+    SlowDown {
+        /// The worker.
+        worker: usize,
+        /// Additional time; negative at the end of the fault.
+        percent: i64,
+    },
+    /// More sessions start in all workloads. Surges add up.
+    Surge {
+        /// Additional load; negative at the end of the fault.
+        percent: i64,
+    },
     /// The subscription of a gateway to the events of a worker breaks.
     Unsubscribe {
         /// The gateway.

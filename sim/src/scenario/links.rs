@@ -20,6 +20,9 @@ pub struct SendQueuePlan {
 pub struct NetworkPlan {
     /// Delay of every frame in milliseconds.
     pub delay_ms: u64,
+    /// The part of the delay that is below a millisecond, in microseconds.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub delay_rest_us: Option<u16>,
     /// Largest additional delay in milliseconds. Frames of one class stay in order, and classes overtake each other.
     pub jitter_ms: u64,
     /// Probability per frame that its link breaks. All frames in transit on the link are lost.

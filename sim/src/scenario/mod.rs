@@ -16,12 +16,13 @@ mod serving;
 use covey_mesh::limits::Sizes;
 use serde::{Deserialize, Serialize};
 
+use crate::workload::Traffic;
 use covey_engine::Group;
 
 pub use check::InvalidPlan;
 pub use fault::{Cut, Event, Fault};
 pub use links::{LinkPlan, NetworkPlan, SendQueuePlan};
-pub use serving::{EnginePlan, Serving};
+pub use serving::{EnginePlan, Serving, WorkerGroup, WorkerRole};
 
 /// A gateway that repeatedly stops for a short time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -289,6 +290,36 @@ impl Plan {
     #[must_use]
     pub fn has_mesh(&self) -> bool {
         self.nodes > 1 && self.serving.as_ref().is_none_or(|it| it.method.has_mesh())
+    }
+
+    /// Returns the groups of all workers, in the order of their numbers. A plan without clients has none.
+    #[must_use]
+    pub fn groups(&self) -> Vec<WorkerGroup> {
+        let Some(serving) = &self.serving else {
+            return Vec::new();
+        };
+        let mut groups = serving.groups.clone();
+        groups.push(WorkerGroup::new(
+            self.workers,
+            self.capacity_tokens,
+            serving.engine.clone(),
+        ));
+        let mut left = self.workers;
+        for group in &mut groups {
+            group.workers = group.workers.min(left);
+            left -= group.workers;
+        }
+        groups.retain(|group| group.workers > 0);
+        groups
+    }
+
+    /// Returns the workloads.
+    #[must_use]
+    pub fn traffic(&self) -> Vec<Traffic> {
+        self.serving
+            .as_ref()
+            .map(|it| it.workload.traffic())
+            .unwrap_or_default()
     }
 
     /// Returns the defect that a gateway keeps after the faults, if any.

@@ -1,12 +1,11 @@
 //! [`Serving`]: the clients and the engines of a scenario, and the method that routes between them.
 
 use covey_engine::EngineConfig;
-use covey_router::index::ReuseSettings;
 use serde::{Deserialize, Serialize};
 
 use super::CachePlan;
 use crate::compare::Method;
-use crate::workload::Source;
+use crate::workload::{MODEL, Source};
 
 /// Clients send requests to the gateways, whose routers select engines.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -16,9 +15,15 @@ pub struct Serving {
     pub workload: Source,
     /// Virtual time of the first request in milliseconds. The last one arrives before the fault phase ends.
     pub from_ms: u64,
-    /// The engine of each worker. The size of its cache is the plan's `capacity_tokens`.
+    /// The engine of each worker that is in no group. The size of its cache is the plan's `capacity_tokens`.
     #[serde(default)]
     pub engine: EnginePlan,
+    /// The first workers.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub groups: Vec<WorkerGroup>,
+    /// Whether requests still arrive after the fault phase, until the last session of the workloads has ended.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub runs_to_end: bool,
     /// How the gateways route.
     #[serde(default)]
     pub method: Method,
@@ -27,7 +32,59 @@ pub struct Serving {
     pub gateway_waiting_max: Option<usize>,
 }
 
-/// Speed and kind of an engine. The defaults resemble a model with 8 billion parameters on one H100.
+/// Equal workers with consecutive numbers.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct WorkerGroup {
+    /// Its name in faults and reports.
+    pub name: String,
+    /// Number of its workers.
+    pub workers: usize,
+    /// The groups with one model are a pool.
+    pub model: String,
+    /// The part of a request that its workers compute.
+    pub role: WorkerRole,
+    /// Size of the KV cache on the device.
+    pub cache_tokens: u64,
+    /// The engine of each worker.
+    pub engine: EnginePlan,
+}
+
+impl WorkerGroup {
+    /// Creates workers that serve whole requests for the default model.
+    #[must_use]
+    pub fn new(workers: usize, cache_tokens: u64, engine: EnginePlan) -> Self {
+        Self {
+            name: String::new(),
+            workers,
+            model: MODEL.to_owned(),
+            role: WorkerRole::Both,
+            cache_tokens,
+            engine,
+        }
+    }
+
+    /// Returns the size of a worker's larger tier of memory in tokens.
+    pub(crate) fn largest_tier_tokens(&self, block_tokens: u32) -> u64 {
+        self.cache_tokens
+            .max(self.engine.cache.host_blocks * u64::from(block_tokens))
+    }
+}
+
+/// The part of a request that a worker computes. The hand-over is that of vLLM.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum WorkerRole {
+    /// The prompt and the response.
+    #[default]
+    Both,
+    /// Prompts for decode workers.
+    Prefill,
+    /// The response, and prompts that are short or have no prefill worker.
+    Decode,
+}
+
+/// Speed and kind of an engine. The defaults are round numbers of no particular GPU.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct EnginePlan {
@@ -45,6 +102,10 @@ pub struct EnginePlan {
     pub running_max: usize,
     /// Most requests that wait. The engine rejects further ones with status 503.
     pub waiting_max: usize,
+    /// Speed of loading from host memory; `None` for four times that of the prefill.
+    pub host_tokens_per_s: Option<u64>,
+    /// Speed at which a decode worker receives the KV blocks of a prompt, at least 1.
+    pub transfer_tokens_per_s: u64,
     /// Attention groups and host memory.
     pub cache: CachePlan,
 }
@@ -59,7 +120,7 @@ impl EnginePlan {
             groups: self.cache.groups.clone(),
             host_tokens: self.cache.host_blocks * u64::from(block_tokens),
             has_self_describing_events: self.cache.has_self_describing_events,
-            host_cost_percent: (ReuseSettings::default().host_cost * 100.0).round() as u32,
+            host_tokens_per_s: self.host_tokens_per_s,
             prefill_tokens_per_s: self.prefill_tokens_per_s,
             attention_tokens: self.attention_tokens,
             chunk_tokens: self.chunk_tokens,
@@ -86,6 +147,9 @@ impl Default for EnginePlan {
             decode_read_tokens_per_s: 20_000_000,
             running_max: 256,
             waiting_max: 100_000,
+            host_tokens_per_s: None,
+            // 128 KiB for each token, at 80 % of 400 Gbit/s.
+            transfer_tokens_per_s: 300_000,
             cache: CachePlan::default(),
         }
     }

@@ -1,24 +1,24 @@
-//! Generated workloads: sessions start at random times, their prompts grow, and each turn follows the previous response
-//! after a pause.
+//! Generated sessions: their prompts grow, and each turn follows the previous response after a pause.
 //!
 //! This is the only place that draws lengths and pauses. [`super::Workload`] renders the same sessions as text.
 
 use std::cmp::Reverse;
-use std::collections::BinaryHeap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use super::{ClientRequest, Requests};
+use super::{ClientRequest, Distribution};
 use crate::kernel::Random;
 
 /// Tokens in a block. A gateway's default block of text has the same size.
 pub const BLOCK_TOKENS: u32 = 64;
 /// Time between the starts of the first sessions of a closed loop.
 pub const RAMP: Duration = Duration::from_millis(100);
-/// Assumed time from a request to the end of its response, in seconds.
-const RESPONSE_S: f64 = 1.5;
+/// Longest pause in microseconds: one day.
+pub const PAUSE_US_MAX: u64 = 86_400_000_000;
+/// Longest conversation. The simulator holds the text of a request in memory.
+pub const TOKENS_MAX: u64 = 1 << 24;
 
 /// A kind of generated sessions.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -41,27 +41,25 @@ pub enum Kind {
     ShortChat,
 }
 
-/// Lengths and pauses of sessions. Ranges include both ends. Sizes are in tokens, and include the chat template.
-#[derive(Clone, Copy, Debug, PartialEq)]
+/// Lengths and pauses of sessions. Sizes are in tokens, and include the chat template.
+#[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Shape {
     /// Number of shared prefixes. Each session has one of them.
     pub prefixes: u64,
+    /// Exponent of Zipf's law for their popularity; 0 if all are equally popular.
+    pub zipf: f64,
     /// Length of a shared prefix.
-    pub shared: u64,
+    pub shared: Distribution,
     /// Length of the first message.
-    pub first: (u64, u64),
+    pub first: Distribution,
     /// Length of each later message.
-    pub next: (u64, u64),
+    pub next: Distribution,
     /// Length of a response.
-    pub output: (u64, u64),
+    pub output: Distribution,
     /// Number of turns.
-    pub turns: (u64, u64),
-    /// Mean of a geometric number of turns above the minimum, before the maximum applies; `None` for a uniform number.
-    pub more_turns: Option<f64>,
-    /// Mean pause between a response and the next turn in seconds.
-    pub think_s: f64,
-    /// Longest pause divided by the mean.
-    pub think_factor_max: f64,
+    pub turns: Distribution,
+    /// Time between a response and the next turn.
+    pub pause_us: Distribution,
 }
 
 /// The lengths and pauses of one session.
@@ -69,13 +67,14 @@ pub struct Shape {
 pub(super) struct Outline {
     /// Number of its shared prefix.
     pub(super) prefix: u64,
+    pub(super) shared_tokens: u64,
     pub(super) turns: Vec<TurnOutline>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(super) struct TurnOutline {
-    /// Pause before the request in seconds.
-    pub(super) pause_s: f64,
+    /// Pause before the request.
+    pub(super) pause_us: u64,
     pub(super) message_tokens: u64,
     pub(super) output_tokens: u64,
 }
@@ -87,67 +86,62 @@ impl Kind {
         match self {
             Self::Agents => Shape {
                 prefixes: 24,
-                shared: 2_048,
-                first: (600, 1_800),
-                next: (110, 480),
-                output: (40, 120),
-                turns: (2, 5),
-                think_s: 1.5,
+                shared: Distribution::constant(2_048),
+                first: Distribution::uniform(600, 1_800),
+                next: Distribution::uniform(110, 480),
+                output: Distribution::uniform(40, 120),
+                turns: Distribution::uniform(2, 5),
+                pause_us: pauses(1.5),
                 ..Shape::SINGLE
             },
             Self::Chat => Shape {
                 prefixes: 8,
-                shared: 256,
-                first: (200, 900),
-                next: (50, 250),
-                output: (100, 200),
-                turns: (2, 6),
-                think_s: 4.0,
+                shared: Distribution::constant(256),
+                first: Distribution::uniform(200, 900),
+                next: Distribution::uniform(50, 250),
+                output: Distribution::uniform(100, 200),
+                turns: Distribution::uniform(2, 6),
+                pause_us: pauses(4.0),
                 ..Shape::SINGLE
             },
             Self::Documents => Shape {
                 prefixes: 600,
-                shared: 6_144,
-                first: (100, 400),
-                next: (40, 160),
-                output: (60, 140),
-                turns: (1, 4),
-                think_s: 5.0,
+                shared: Distribution::constant(6_144),
+                first: Distribution::uniform(100, 400),
+                next: Distribution::uniform(40, 160),
+                output: Distribution::uniform(60, 140),
+                turns: Distribution::uniform(1, 4),
+                pause_us: pauses(5.0),
                 ..Shape::SINGLE
             },
             Self::HotPrefix => Shape {
                 prefixes: 1,
-                shared: 4_096,
-                first: (200, 700),
-                next: (40, 260),
-                output: (60, 140),
-                turns: (1, 5),
-                think_s: 3.0,
+                shared: Distribution::constant(4_096),
+                first: Distribution::uniform(200, 700),
+                next: Distribution::uniform(40, 260),
+                output: Distribution::uniform(60, 140),
+                turns: Distribution::uniform(1, 5),
+                pause_us: pauses(3.0),
                 ..Shape::SINGLE
             },
             Self::Uniform => Shape::SINGLE,
             Self::CodingAgents => Shape {
                 prefixes: 1,
-                shared: 492,
-                first: (6_743, 8_343),
-                next: (437, 717),
-                output: (100, 150),
-                turns: (4, 14),
-                more_turns: Some(4.6),
-                think_s: 0.3,
-                // One long pause would prolong a run with real processes.
-                think_factor_max: 5.0,
+                shared: Distribution::constant(492),
+                first: Distribution::uniform(6_743, 8_343),
+                next: Distribution::uniform(437, 717),
+                output: Distribution::uniform(100, 150),
+                turns: Distribution::uniform(4, 14).with_mean(8.6),
+                ..Shape::SINGLE.with_think_s(0.3)
             },
             Self::ShortChat => Shape {
                 prefixes: 8,
-                shared: 264,
-                first: (243, 943),
-                next: (107, 357),
-                output: (60, 120),
-                turns: (2, 6),
-                more_turns: Some(2.0),
-                think_s: 1.5,
-                think_factor_max: 5.0,
+                shared: Distribution::constant(264),
+                first: Distribution::uniform(243, 943),
+                next: Distribution::uniform(107, 357),
+                output: Distribution::uniform(60, 120),
+                turns: Distribution::uniform(2, 6).with_mean(4.0),
+                ..Shape::SINGLE.with_think_s(1.5)
             },
         }
     }
@@ -157,172 +151,109 @@ impl Shape {
     /// Single requests that share nothing.
     pub const SINGLE: Self = Self {
         prefixes: 1,
-        shared: 0,
-        first: (500, 1_500),
-        next: (0, 0),
-        output: (40, 120),
-        turns: (1, 1),
-        more_turns: None,
-        think_s: 0.0,
-        think_factor_max: f64::MAX,
+        shared: Distribution::constant(0),
+        first: Distribution::uniform(500, 1_500),
+        next: Distribution::constant(0),
+        output: Distribution::uniform(40, 120),
+        turns: Distribution::constant(1),
+        zipf: 0.0,
+        pause_us: Distribution::constant(0),
     };
 
-    /// Returns the shape with another mean pause.
+    /// Returns the shape with another mean pause. No pause exceeds five times that, because one long pause would
+    /// prolong a run with real processes.
     #[must_use]
-    pub const fn with_think_s(self, think_s: f64) -> Self {
-        Self { think_s, ..self }
+    pub const fn with_think_s(self, mean_s: f64) -> Self {
+        let pause_us = Distribution::uniform(0, (5e6 * mean_s) as u64).with_mean(1e6 * mean_s);
+        Self { pause_us, ..self }
     }
 
     /// Draws the requests of one session. Sessions with different numbers share at most a prefix.
     #[must_use]
     pub fn session(&self, number: u64, random: &mut Random) -> Vec<ClientRequest> {
-        let mut list = Vec::new();
-        let outline = self.outline(0.0, random);
-        outline.append(&mut list, self, number, None);
-        list
+        self.outline(0, random).requests(number)
     }
 
     /// Draws sessions that start with a pause. More sessions do not change the first ones.
     pub(super) fn outlines(&self, sessions: usize, seed: u64) -> Vec<Outline> {
         let mut random = Random::new(seed, "sessions");
-        let draw = |_| self.outline(self.pause_s(&mut random), &mut random);
+        let draw = |_| self.outline(self.pause_us.draw(&mut random), &mut random);
         (0..sessions).map(draw).collect()
     }
 
-    /// Draws the sessions of a closed loop. The longest ones start first. Otherwise, the last one would run alone for a
-    /// long time.
+    /// Draws the same sessions, the longest ones first.
     pub(super) fn longest_first(&self, sessions: usize, seed: u64) -> Vec<Outline> {
         let mut outlines = self.outlines(sessions, seed);
         outlines.sort_by_key(|outline| Reverse(outline.turns.len()));
         outlines
     }
 
-    /// Draws a session whose first request follows a pause of `start_s`.
-    fn outline(&self, start_s: f64, random: &mut Random) -> Outline {
-        let (least, most) = self.turns;
-        let turns = match self.more_turns {
-            // An exponential number becomes geometric if it is rounded down.
-            Some(mean) => most.min(least + random.exponential(1.0 / mean.recip().ln_1p()) as u64),
-            None => random.between(least, most),
+    /// Draws a session whose first request follows a pause of `start_us`.
+    fn outline(&self, start_us: u64, random: &mut Random) -> Outline {
+        let turns = self.turns.draw(random);
+        let turn = |nth| TurnOutline {
+            message_tokens: if nth == 0 { self.first } else { self.next }.draw(random),
+            output_tokens: self.output.draw(random),
+            pause_us: if nth == 0 {
+                start_us
+            } else {
+                self.pause_us.draw(random)
+            },
         };
-        let turn = |nth| {
-            let (least, most) = if nth == 0 { self.first } else { self.next };
-            TurnOutline {
-                message_tokens: random.between(least, most),
-                output_tokens: random.between(self.output.0, self.output.1),
-                pause_s: if nth == 0 {
-                    start_s
-                } else {
-                    self.pause_s(random)
-                },
-            }
-        };
+        let turns = (0..turns).map(turn).collect();
+        let prefix = random.zipf(self.prefixes, self.zipf);
         Outline {
-            turns: (0..turns).map(turn).collect(),
-            prefix: random.below(self.prefixes),
+            turns,
+            prefix,
+            // All sessions with a prefix must agree on its length.
+            shared_tokens: self.shared.draw(&mut Random::new(prefix, "prefix")),
         }
-    }
-
-    fn pause_s(&self, random: &mut Random) -> f64 {
-        let longest_s = self.think_s * self.think_factor_max;
-        random.exponential(self.think_s).min(longest_s)
     }
 }
 
 impl Outline {
-    /// Appends the requests. The first one waits for the response to the request `after`, or for the start of the run.
-    fn append(
-        &self,
-        list: &mut Vec<ClientRequest>,
-        shape: &Shape,
-        session: u64,
-        after: Option<usize>,
-    ) {
-        let grown = |turn: &TurnOutline| turn.message_tokens + turn.output_tokens;
-        let all_tokens = shape.shared + self.turns.iter().map(grown).sum::<u64>();
-        let blocks = block_ids(shape, self.prefix, session, all_tokens);
-        let (mut tokens, mut after) = (shape.shared, after);
+    fn requests(&self, session: u64) -> Vec<ClientRequest> {
+        let blocks = self.block_ids(session);
+        let (mut tokens, mut list) = (self.shared_tokens, Vec::new());
         for (nth, turn) in self.turns.iter().enumerate() {
             list.push(ClientRequest {
-                at_us: (turn.pause_s * 1e6) as u64,
-                after,
+                pause_us: Some(turn.pause_us),
                 session: Some(session),
                 is_followup: nth > 0,
                 blocks: Arc::clone(&blocks),
+                shared_tokens: Some(self.shared_tokens as u32 / BLOCK_TOKENS * BLOCK_TOKENS),
                 prompt_tokens: (tokens + turn.message_tokens) as u32,
                 output_tokens: turn.output_tokens as u32,
                 ..ClientRequest::default()
             });
-            (tokens, after) = (tokens + grown(turn), Some(list.len() - 1));
+            tokens += turn.message_tokens + turn.output_tokens;
+            if tokens > TOKENS_MAX {
+                break;
+            }
         }
+        list
     }
-}
 
-/// Generates the sessions that start within `for_ms` milliseconds, at a rate of `per_s`.
-#[must_use]
-pub fn sessions(kind: Kind, per_s: f64, for_ms: u64, seed: u64) -> Requests {
-    let (shape, mut random) = (kind.shape(), Random::new(seed, "sessions"));
-    let (mut list, mut at_s, mut session) = (Vec::new(), 0.0, 0);
-    loop {
-        at_s += random.exponential(1.0 / per_s);
-        if at_s * 1e3 > for_ms as f64 {
-            return Requests {
-                block_tokens: BLOCK_TOKENS,
-                list,
+    /// Returns the IDs of the whole blocks. Those of the shared prefix depend on its number, the others on the session.
+    fn block_ids(&self, session: u64) -> Arc<[u64]> {
+        let grown = |turn: &TurnOutline| turn.message_tokens + turn.output_tokens;
+        let tokens = self.shared_tokens + self.turns.iter().map(grown).sum::<u64>();
+        let block_tokens = u64::from(BLOCK_TOKENS);
+        let id = |nth: u64| {
+            let owner = if nth < self.shared_tokens / block_tokens {
+                self.prefix << 1
+            } else {
+                session << 1 | 1
             };
-        }
-        session += 1;
-        let outline = shape.outline(at_s, &mut random);
-        outline.append(&mut list, &shape, session, None);
-    }
-}
-
-/// Generates sessions of which `clients` run at a time. The clients start within a tenth of `for_ms` milliseconds.
-///
-/// A request can wait only for a fixed earlier one. So each session is given to the client that is expected to be free
-/// first.
-#[must_use]
-pub fn closed_loop(
-    kind: Kind,
-    sessions: usize,
-    clients: usize,
-    for_ms: u64,
-    seed: u64,
-) -> Requests {
-    let (shape, mut list) = (kind.shape(), Vec::new());
-    let ramp_s = RAMP.as_secs_f64().min(for_ms as f64 / 1e4 / clients as f64);
-    // For each client: the expected end of its last session in milliseconds, and the last request of that.
-    let mut ends = BinaryHeap::new();
-    for (nth, mut outline) in shape.longest_first(sessions, seed).into_iter().enumerate() {
-        let free = (nth >= clients).then(|| ends.pop()).flatten();
-        let (start_ms, after) = free.map_or((0, None), |Reverse((ms, last))| (ms, Some(last)));
-        if after.is_none() {
-            outline.turns[0].pause_s += nth as f64 * ramp_s;
-        }
-        outline.append(&mut list, &shape, nth as u64 + 1, after);
-        let turns_s = outline.turns.iter().map(|turn| turn.pause_s + RESPONSE_S);
-        let end_ms = start_ms + (turns_s.sum::<f64>() * 1e3) as u64;
-        ends.push(Reverse((end_ms, list.len() - 1)));
-    }
-    Requests {
-        block_tokens: BLOCK_TOKENS,
-        list,
-    }
-}
-
-/// Returns the IDs of the whole blocks of a session. Those of the shared prefix depend on its number, the others on the
-/// session.
-fn block_ids(shape: &Shape, prefix: u64, session: u64, tokens: u64) -> Arc<[u64]> {
-    let block_tokens = u64::from(BLOCK_TOKENS);
-    let id = |nth: u64| {
-        let owner = if nth < shape.shared / block_tokens {
-            prefix << 1
-        } else {
-            session << 1 | 1
+            owner << 20 | nth
         };
-        owner << 20 | nth
-    };
-    (0..tokens / block_tokens).map(id).collect()
+        (0..tokens.min(TOKENS_MAX) / block_tokens).map(id).collect()
+    }
+}
+
+/// Returns exponential pauses with a mean in seconds.
+const fn pauses(mean_s: f64) -> Distribution {
+    Distribution::uniform(0, PAUSE_US_MAX).with_mean(1e6 * mean_s)
 }
 
 #[cfg(test)]
@@ -331,36 +262,22 @@ mod tests {
 
     #[test]
     fn turns_continue_their_session_and_sessions_share_only_their_prefix() {
-        let list = sessions(Kind::Chat, 5.0, 20_000, 3).list;
-        assert_eq!(list, sessions(Kind::Chat, 5.0, 20_000, 3).list);
-        for request in &list {
-            let Some(before) = request.after.map(|before| &list[before]) else {
-                continue;
-            };
+        let shape = Shape {
+            shared: Distribution::uniform(100, 900),
+            ..Kind::Chat.shape()
+        };
+        let mut random = Random::new(3, "test");
+        let sessions: Vec<_> = (0..80).map(|nth| shape.session(nth, &mut random)).collect();
+        for [before, request] in sessions.iter().flat_map(|turns| turns.array_windows()) {
             assert!(request.is_followup && request.blocks == before.blocks);
             assert!(request.prompt_tokens > before.prompt_tokens + before.output_tokens);
         }
-        let firsts: Vec<_> = list.iter().filter(|one| !one.is_followup).collect();
-        assert!((60..160).contains(&firsts.len()));
-        let shared = (Kind::Chat.shape().shared / u64::from(BLOCK_TOKENS)) as usize;
-        for (nth, one) in firsts.iter().enumerate() {
-            for other in &firsts[nth + 1..] {
-                let pairs = one.blocks.iter().zip(other.blocks.iter());
-                let common = pairs.filter(|(one, other)| one == other).count();
-                assert!(common == 0 || common == shared, "{common} blocks");
+        for (nth, one) in sessions.iter().enumerate() {
+            for other in &sessions[nth + 1..] {
+                let pairs = one[0].blocks.iter().zip(other[0].blocks.iter());
+                let common = pairs.filter(|(one, other)| one == other).count() as u32;
+                assert!(common == 0 || Some(common * BLOCK_TOKENS) == one[0].shared_tokens);
             }
         }
-    }
-
-    #[test]
-    fn each_client_of_a_closed_loop_has_one_request_at_a_time() {
-        let list = closed_loop(Kind::CodingAgents, 32, 24, 60_000, 1).list;
-        let count =
-            |holds: fn(&ClientRequest) -> bool| list.iter().filter(|one| holds(one)).count();
-        assert_eq!(count(|request| !request.is_followup), 32);
-        assert_eq!(count(|request| request.after.is_none()), 24);
-        let mut awaited: Vec<_> = list.iter().filter_map(|request| request.after).collect();
-        awaited.sort_unstable();
-        assert!(awaited.windows(2).all(|pair| pair[0] < pair[1]));
     }
 }

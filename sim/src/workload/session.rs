@@ -70,17 +70,17 @@ impl Workload {
     /// Generates sessions.
     #[must_use]
     pub fn new(shape: &Shape, sessions: usize, seed: u64) -> Self {
-        Self::render(&shape.outlines(sessions, seed), shape, seed)
+        Self::render(&shape.outlines(sessions, seed), seed)
     }
 
-    /// Generates the sessions of [`super::generate::closed_loop`].
+    /// Generates the same sessions, the longest ones first. Then the last one does not run alone for long.
     #[must_use]
     pub fn longest_first(shape: &Shape, sessions: usize, seed: u64) -> Self {
-        Self::render(&shape.longest_first(sessions, seed), shape, seed)
+        Self::render(&shape.longest_first(sessions, seed), seed)
     }
 
-    fn render(outlines: &[Outline], shape: &Shape, seed: u64) -> Self {
-        let session = |(index, outline)| Session::new(index, outline, shape, seed);
+    fn render(outlines: &[Outline], seed: u64) -> Self {
+        let session = |(index, outline)| Session::new(index, outline, seed);
         Self {
             sessions: outlines.iter().enumerate().map(session).collect(),
         }
@@ -97,13 +97,16 @@ impl Workload {
 }
 
 impl Session {
-    fn new(index: usize, outline: &Outline, shape: &Shape, seed: u64) -> Self {
+    fn new(index: usize, outline: &Outline, seed: u64) -> Self {
         let mut writer = TextGenerator {
             random: Random::new(seed, &format!("text {index}")),
             session: index,
             line: 0,
         };
-        let system = system(outline.prefix, content_bytes(shape.shared, &["system"]));
+        let system = system(
+            outline.prefix,
+            content_bytes(outline.shared_tokens, &["system"]),
+        );
         let turns = outline.turns.iter().enumerate();
         Self {
             index,
@@ -173,7 +176,7 @@ impl TextGenerator {
             self.tool_result(nth, outline.message_tokens)
         };
         Turn {
-            think: Duration::from_secs_f64(outline.pause_s),
+            think: Duration::from_micros(outline.pause_us),
             messages,
             answer: self.answer(nth, outline.output_tokens as usize * TOKEN_BYTES),
         }

@@ -5,7 +5,7 @@
 
 use std::sync::Arc;
 
-use super::{ClientRequest, Requests};
+use super::ClientRequest;
 use crate::kernel::Random;
 
 /// Tokens in a block.
@@ -49,29 +49,12 @@ pub fn turn(random: &mut Random) -> ClientRequest {
     }
 }
 
-/// Generates the requests of `for_ms` milliseconds. The key with the number `n` sends `per_s[n]` requests per second.
-pub(super) fn requests(per_s: &[u64], for_ms: u64, seed: u64) -> Requests {
-    let mut list = Vec::new();
-    for (client, per_s) in (0..).zip(per_s).filter(|(_, per_s)| **per_s > 0) {
-        // Each key has its own random numbers, so that the shrinker can remove it.
-        let mut random = Random::new(seed, &format!("requests of key {client}"));
-        let mut at_us = 0;
-        loop {
-            at_us += random.exponential(1e6 / *per_s as f64) as u64;
-            if at_us >= for_ms * 1_000 {
-                break;
-            }
-            let mut request = turn(&mut random);
-            if random.chance(BRANCH_CHANCE) {
-                request.blocks = request.blocks[..random.below(DEPTH_MAX) as usize].into();
-                request.session = None;
-            }
-            (request.at_us, request.client) = (at_us, client);
-            list.push(request);
-        }
+/// Returns a request of a client, which often leaves its conversation.
+pub(super) fn request(random: &mut Random) -> ClientRequest {
+    let mut request = turn(random);
+    if random.chance(BRANCH_CHANCE) {
+        request.blocks = request.blocks[..random.below(DEPTH_MAX) as usize].into();
+        request.session = None;
     }
-    Requests {
-        block_tokens: BLOCK_TOKENS,
-        list,
-    }
+    request
 }

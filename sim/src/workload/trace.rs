@@ -1,6 +1,4 @@
 //! [`Trace`]: recorded requests, one JSON object per line. The first line determines the format.
-//!
-//! Requests arrive at their recorded times, also if the previous response of their session is late.
 
 mod covey;
 mod mooncake;
@@ -15,12 +13,11 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
+use super::generate::TOKENS_MAX;
 use super::lines::Lines;
 use super::{ClientRequest, Requests};
 use crate::kernel::Random;
 
-/// Longest prompt or response. The simulator holds the tokens of a request in memory.
-const TOKENS_MAX: u64 = 1 << 24;
 /// The formats, for a file that has none of them.
 const FORMATS: &str = "a trace has one JSON object on each line, plain or compressed with zstd: the lines of `covey trace`, or \
     requests in Mooncake's format with `timestamp` (ms), `input_length`, `output_length` and `hash_ids`";
@@ -31,6 +28,8 @@ const FORMATS: &str = "a trace has one JSON object on each line, plain or compre
 pub struct Trace {
     path: PathBuf,
     requests: Arc<Requests>,
+    /// The indexes of the requests of each session. A request without a session is one of its own.
+    sessions: Arc<[Vec<usize>]>,
     warnings: Vec<String>,
     /// Whether the times have a resolution of microseconds.
     is_precise: bool,
@@ -63,8 +62,8 @@ impl Trace {
         if lines.is_truncated {
             warnings.push("its last line is incomplete, and is skipped".to_owned());
         }
-        order(&mut requests.list);
         Ok(Self {
+            sessions: order(&mut requests.list).into(),
             path: path.to_owned(),
             requests: Arc::new(requests),
             warnings,
@@ -94,49 +93,62 @@ impl Trace {
             .map_or(0, |last| last.at_us / 1_000 + 1)
     }
 
-    /// Returns simultaneous copies of the requests, `speed` times as fast. The copies share only the first block.
-    pub(super) fn replay(&self, copies: u64, speed: f64, seed: u64) -> Requests {
-        let recorded = &self.requests.list;
-        let shared = recorded
-            .iter()
-            .find_map(|request| request.blocks.first().copied());
-        let mut list = Vec::with_capacity(recorded.len() * copies as usize);
-        for copy in 0..copies {
-            let mask = copy.wrapping_mul(0x9e37_79b9_7f4a_7c15);
-            let id = |block: &u64| {
-                if shared == Some(*block) {
-                    *block
-                } else {
-                    block ^ mask
-                }
-            };
-            // Requests that share a list of blocks also share its copy.
-            let mut copied = HashMap::new();
-            for request in recorded {
-                let blocks =
-                    (copied.entry(Arc::as_ptr(&request.blocks))).or_insert_with(|| match copy {
-                        0 => Arc::clone(&request.blocks),
-                        _ => request.blocks.iter().map(id).collect(),
-                    });
-                list.push(ClientRequest {
-                    blocks: Arc::clone(blocks),
-                    session: request.session.map(|session| session ^ mask),
-                    ..request.clone()
-                });
-            }
-        }
-        list.sort_by_key(|request| request.at_us);
-        if copies > 1 || !self.is_precise {
-            spread(&mut list, seed);
-        }
-        for request in &mut list {
-            request.at_us = (request.at_us as f64 / speed) as u64;
-        }
-        Requests {
-            block_tokens: self.requests.block_tokens,
-            list,
-        }
+    /// Returns the recorded time by which the requests have had this number of different tokens.
+    pub(crate) fn filled_ms(&self, tokens: u64) -> Option<u64> {
+        let (mut seen, block_tokens) = (HashSet::new(), self.requests.block_tokens);
+        let fills = |request: &&ClientRequest| {
+            let blocks = request
+                .blocks
+                .iter()
+                .take((request.prompt_tokens / block_tokens) as usize);
+            // An ID identifies its whole prefix, so all blocks before a known one are known.
+            blocks
+                .rev()
+                .take_while(|block| seen.insert(**block))
+                .for_each(drop);
+            seen.len() as u64 * u64::from(block_tokens) >= tokens
+        };
+        Some(self.requests.list.iter().find(fills)?.at_us / 1_000)
     }
+
+    pub(super) fn requests(&self) -> &Requests {
+        &self.requests
+    }
+
+    /// Returns the requests of a session.
+    pub(super) fn session(&self, nth: usize) -> Vec<ClientRequest> {
+        let turns = self.sessions[nth].iter();
+        turns
+            .map(|turn| self.requests.list[*turn].clone())
+            .collect()
+    }
+
+    /// Returns the starts of all sessions of simultaneous copies, the last one first.
+    pub(super) fn starts(&self, copies: u64, random: &mut Random) -> Vec<Start> {
+        let (list, mut starts) = (&self.requests.list, Vec::new());
+        for (session, turns) in self.sessions.iter().enumerate() {
+            let at_us = list[turns[0]].at_us;
+            // Equal times are distributed until the next recorded time. Some traces have a resolution of seconds.
+            let next = list.get(list.partition_point(|request| request.at_us <= at_us));
+            let next = next.filter(|_| copies > 1 || !self.is_precise);
+            let room_us = next.map_or(0, |next| next.at_us - at_us);
+            starts.extend((0..copies).map(|copy| Start {
+                at_us: at_us + random.below(room_us),
+                session,
+                copy,
+            }));
+        }
+        starts.sort_by(|one, other| other.cmp(one));
+        starts
+    }
+}
+
+/// The start of a recorded session in a replay.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Start {
+    pub(super) at_us: u64,
+    pub(super) session: usize,
+    pub(super) copy: u64,
 }
 
 impl TryFrom<PathBuf> for Trace {
@@ -153,26 +165,22 @@ impl From<Trace> for PathBuf {
     }
 }
 
-/// Sorts the requests by their times, moves the first one to time 0, and marks follow-ups.
-fn order(list: &mut [ClientRequest]) {
+/// Sorts the requests by their times, moves the first one to time 0, and marks follow-ups. Returns the sessions.
+fn order(list: &mut [ClientRequest]) -> Vec<Vec<usize>> {
     list.sort_by_key(|request| request.at_us);
     let start_us = list.first().map_or(0, |first| first.at_us);
-    let mut sessions = HashSet::new();
-    for request in list {
+    let (mut numbers, mut sessions) = (HashMap::new(), Vec::<Vec<usize>>::new());
+    for (nth, request) in list.iter_mut().enumerate() {
         request.at_us -= start_us;
-        request.is_followup |= request.session.is_some_and(|one| !sessions.insert(one));
+        let next = sessions.len();
+        let number = request
+            .session
+            .map_or(next, |id| *numbers.entry(id).or_insert(next));
+        request.is_followup |= number < next;
+        match sessions.get_mut(number) {
+            Some(turns) => turns.push(nth),
+            None => sessions.push(vec![nth]),
+        }
     }
-}
-
-/// Distributes requests with equal times randomly until the next recorded time. Some traces have a resolution of
-/// seconds.
-fn spread(list: &mut [ClientRequest], seed: u64) {
-    let mut random = Random::new(seed, "trace ticks");
-    let mut times: Vec<_> = list.iter().map(|request| request.at_us).collect();
-    times.dedup();
-    for request in &mut *list {
-        let next = times.partition_point(|time| *time <= request.at_us);
-        request.at_us += random.below(times.get(next).map_or(0, |next_us| next_us - request.at_us));
-    }
-    list.sort_by_key(|request| request.at_us);
+    sessions
 }

@@ -63,6 +63,12 @@ impl World {
         self.is_recovering
     }
 
+    /// Returns whether an automatic warm-up still runs.
+    #[must_use]
+    pub const fn is_warming_up(&self) -> bool {
+        self.is_warming_up
+    }
+
     /// Returns the plan.
     #[must_use]
     pub const fn plan(&self) -> &Plan {

@@ -75,7 +75,12 @@ impl World {
                     self.report_to_others(node, Member::Up(replica_id));
                 }
             }
-            Fault::WorkerRestart { .. }
+            Fault::Surge { percent } => self.surge(percent),
+            Fault::Add { .. }
+            | Fault::Drain { .. }
+            | Fault::Undrain { .. }
+            | Fault::SlowDown { .. }
+            | Fault::WorkerRestart { .. }
             | Fault::WorkersDown { .. }
             | Fault::Unsubscribe { .. }
             | Fault::ListedBy { .. }
@@ -102,6 +107,13 @@ impl World {
                 count,
                 for_ms,
             } => (worker..worker + count).for_each(|worker| self.kill_worker(worker, for_ms)),
+            Fault::Add { worker } => {
+                self.revive_worker(worker);
+                self.continue_fault(FollowUp::Returned { worker });
+            }
+            Fault::Drain { worker, grace_ms } => self.set_drain(worker, Some(grace_ms)),
+            Fault::Undrain { worker } => self.set_drain(worker, None),
+            Fault::SlowDown { worker, percent } => self.slow_down(worker, percent),
             Fault::Unsubscribe { node, worker } => self.unsubscribe(node, worker),
             Fault::ListedBy { worker, nodes } => self.change_lists(worker, nodes),
             Fault::WorkerOldBootId { worker, process } => self.repeat_boot_id(worker, process),
@@ -134,11 +146,7 @@ impl World {
                 worker,
                 is_set,
             } => {
-                let labels = if is_set {
-                    vec!["drained".into()]
-                } else {
-                    Vec::new()
-                };
+                let labels = Vec::from_iter(is_set.then(|| "drained".into()));
                 let worker = self.worker_ids.get(worker);
                 self.handle(node, Input::Local(Local::Labelled { worker, labels }));
             }

@@ -53,7 +53,7 @@ use crate::compare::Method;
 use crate::kernel::Random;
 use crate::kernel::network::Network;
 use crate::kernel::{Clock, EventQueue};
-use crate::scenario::{FeedPlan, Plan};
+use crate::scenario::{Fault, FeedPlan, Plan};
 use event::{Event, FollowUp};
 use feeds::Feeds;
 use pending::Announced;
@@ -66,7 +66,8 @@ use worker_ids::WorkerIds;
 use workers::Engine;
 
 pub use bound::CONVERGE_MS;
-pub use outcome::{Checks, Outcome, Served, Watch};
+pub use outcome::{Checks, Outcome, Process, Served, Watch};
+pub(crate) use outcome::{GroupGauges, WorkloadGauges};
 pub use snapshot::WorldSnapshot;
 
 /// Gateways without a start time start within this time, in milliseconds.
@@ -124,6 +125,8 @@ pub struct World {
     feeds: Option<Feeds>,
     service: Option<Service>,
     bounds: Bounds,
+    /// Whether the times of the plan have not started yet.
+    is_warming_up: bool,
     /// Whether the fault phase has ended.
     is_recovering: bool,
     quiet: Option<Quiet>,
@@ -152,7 +155,39 @@ pub fn run(plan: &Plan) -> Outcome {
 impl World {
     /// Creates the mesh at the start of a plan.
     #[must_use]
-    pub fn new(mut plan: Plan, watch: Watch) -> Self {
+    pub fn new(plan: Plan, watch: Watch) -> Self {
+        Self::create(plan, watch, false)
+    }
+
+    /// Creates a world that only measures. With `is_warming_up`, requests arrive, but the times of the plan start only
+    /// at [`Self::end_warmup`].
+    pub(crate) fn measuring(plan: Plan, is_warming_up: bool) -> Self {
+        let watch = Watch {
+            checks: Checks::Off,
+            ..Watch::default()
+        };
+        Self::create(plan, watch, is_warming_up)
+    }
+
+    /// Moves the times of the plan so that its requests start now. Returns the shift in milliseconds.
+    pub(crate) fn end_warmup(&mut self) -> u64 {
+        let (Some(serving), Some(service)) = (&mut self.plan.serving, &mut self.service) else {
+            return 0;
+        };
+        let now_ms = self.now_us / 1_000;
+        let shift_ms = now_ms - std::mem::replace(&mut serving.from_ms, now_ms);
+        self.plan.faults_ms += shift_ms;
+        self.plan
+            .events
+            .iter_mut()
+            .for_each(|event| event.at_ms += shift_ms);
+        service.end_warmup();
+        self.is_warming_up = false;
+        self.schedule_faults();
+        shift_ms
+    }
+
+    fn create(mut plan: Plan, watch: Watch, is_warming_up: bool) -> Self {
         if plan
             .serving
             .as_ref()
@@ -178,6 +213,7 @@ impl World {
             feeds: plan.feeds.map(|feeds| Feeds::new(seed, feeds)),
             service: plan.serving.as_ref().map(|it| Service::new(&plan, it)),
             bounds: Bounds::new(&plan.sizes),
+            is_warming_up,
             is_recovering: false,
             quiet: None,
             feed_commands: 0,
@@ -201,9 +237,16 @@ impl World {
         world
     }
 
-    fn schedule_plan(&mut self) {
+    fn schedule_faults(&mut self) {
         for nth in 0..self.plan.events.len() {
-            self.at(self.plan.events[nth].at_ms * 1_000, Event::Fault { nth });
+            let at_us = self.now_us.max(self.plan.events[nth].at_ms * 1_000);
+            self.at(at_us, Event::Fault { nth });
+        }
+    }
+
+    fn schedule_plan(&mut self) {
+        if !self.is_warming_up {
+            self.schedule_faults();
         }
         for nth in 0..self.plan.slow.len() {
             self.follow_up(
@@ -212,7 +255,16 @@ impl World {
             );
         }
         for worker in 0..self.plan.workers {
+            self.engines[worker].capacity_tokens = self.planned_capacity_tokens(worker);
             self.start_engine(worker, 0);
+            if self
+                .plan
+                .events
+                .iter()
+                .any(|it| it.fault == Fault::Add { worker })
+            {
+                self.withhold_worker(worker);
+            }
             if self.feeds.is_some() && self.service.is_none() {
                 self.at(
                     60_000 + 7_000 * (worker as u64 % 100),

@@ -12,7 +12,7 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 use crate::kernel::Random;
 use crate::scenario::Plan;
 use crate::workload::generate::BLOCK_TOKENS;
-use crate::workload::{ClientRequest, Shape};
+use crate::workload::{ClientRequest, Distribution, Shape};
 
 /// Number of different shared prefixes (system prompts).
 const PREFIXES: u64 = 8;
@@ -51,11 +51,11 @@ impl OpenSessions {
         let mut all = Self {
             shape: Shape {
                 prefixes: PREFIXES,
-                shared: shared_blocks * block_tokens,
-                first: (half, half),
-                next: (half, half),
-                output: (half, half),
-                turns: (turns.max(1), turns.max(1)),
+                shared: Distribution::constant(shared_blocks * block_tokens),
+                first: Distribution::constant(half),
+                next: Distribution::constant(half),
+                output: Distribution::constant(half),
+                turns: Distribution::constant(turns.max(1)),
                 ..Shape::SINGLE
             },
             outlines: Random::new(plan.seed, "sessions"),

@@ -32,17 +32,57 @@ pub struct Watch {
     pub until_us: Option<u64>,
 }
 
-/// The course of one request.
+/// A gateway or a worker, by its number.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Process {
+    /// A gateway.
+    Gateway(usize),
+    /// The engine of a worker.
+    Worker(usize),
+}
+
+/// The state of a workload at one moment.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct WorkloadGauges {
+    /// Requests that wait or run.
+    pub(crate) in_flight: usize,
+    /// Those that have no first token.
+    pub(crate) waiting: usize,
+    pub(crate) sessions_live: usize,
+    pub(crate) sessions_ended: usize,
+}
+
+/// The state of a group of workers at one moment.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct GroupGauges {
+    /// Number of engines that run.
+    pub(crate) running: usize,
+    /// Sum of [`covey_engine::Stats::work_us`] over all engines so far.
+    pub(crate) work_us: u64,
+    /// Tokens that the running engines have computed.
+    pub(crate) computed_tokens: u64,
+}
+
+/// The course of one request, including the retries of its client.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Served {
     /// Virtual time of its arrival in microseconds.
     pub arrived_us: u64,
-    /// Time from its arrival to its first token in microseconds.
+    /// Time from its arrival to its first token in microseconds. Without streaming, the client does not see that token.
     pub first_token_us: Option<u64>,
     /// Time from its arrival to the end of a complete response in microseconds; `None` if it has failed or still runs.
     pub completed_us: Option<u64>,
-    /// Whether its client has received an error. A request that still runs at the end has neither failed nor completed.
-    pub has_failed: bool,
+    /// Virtual time at which its client received the last error, or gave up. A request that still runs at the end has
+    /// neither failed nor completed.
+    pub failed_at_us: Option<u64>,
+    /// The process whose end has made it fail.
+    pub broken_by: Option<Process>,
+    /// Number of its workload.
+    pub workload: usize,
+    /// Further attempts of its client.
+    pub retries: u32,
+    /// Length of the prefix that other sessions can have, too.
+    pub shared_tokens: u32,
     /// The gateway that received it.
     pub gateway: usize,
     /// The worker of its last attempt.
@@ -55,6 +95,14 @@ pub struct Served {
     pub output_tokens: u32,
     /// Whether its session had a request before.
     pub is_followup: bool,
+}
+
+impl Served {
+    /// Returns whether its client has received an error, or has given up.
+    #[must_use]
+    pub const fn has_failed(&self) -> bool {
+        self.failed_at_us.is_some()
+    }
 }
 
 /// Result of a run.

@@ -47,6 +47,9 @@ impl World {
     /// before that.
     #[must_use]
     pub fn snapshot(&self, viewer: Option<usize>) -> Option<WorldSnapshot> {
+        if self.is_warming_up {
+            return None;
+        }
         let serving = self
             .plan
             .serving

@@ -1,11 +1,12 @@
 //! Workers and their gateways: requests, probes, load registers, deployments.
 
-use covey_crdt::id::{Incarnation, WorkerId};
+use covey_crdt::id::{Incarnation, ModelName, WorkerId};
 use covey_mesh::input::{Input, Local};
 use covey_mesh::limits::UNLISTED_MS;
 
 use super::World;
 use super::event::{Event, FollowUp, ProbeReply};
+use crate::workload::MODEL;
 
 /// Workers that a gateway probes in one round, unless there are very many.
 const PROBES: usize = 12;
@@ -199,7 +200,7 @@ impl World {
             boot_id = boot_id.wrapping_add(1_000);
         }
         // As for real engines, placements are cut to the size of the larger tier.
-        let host_tokens = self.service.as_ref().map_or(0, |it| it.host_tokens());
+        let host_tokens = self.service.as_ref().map_or(0, |it| it.host_tokens(worker));
         let capacity_tokens = engine.capacity_tokens.max(host_tokens);
         let boot_id = self.worker_ids.boot_id(worker, boot_id);
         let Some(node) = &self.slots[slot].node else {
@@ -292,6 +293,31 @@ impl World {
         self.follow_up(for_ms * 1_000, FollowUp::WorkerUp { worker });
     }
 
+    /// Returns the size of a new cache of a worker.
+    pub(super) fn planned_capacity_tokens(&self, worker: usize) -> u64 {
+        self.service
+            .as_ref()
+            .map_or(self.plan.capacity_tokens, |it| {
+                it.group(worker).cache_tokens
+            })
+    }
+
+    /// Returns the model of a worker's events.
+    pub(super) fn model_of(&self, worker: usize) -> ModelName {
+        let name = self
+            .service
+            .as_ref()
+            .map_or(MODEL, |it| &it.group(worker).model);
+        ModelName::new(name).expect("the plan is checked")
+    }
+
+    /// Keeps a worker out of the fleet until it is added.
+    pub(super) fn withhold_worker(&mut self, worker: usize) {
+        let engine = &mut self.engines[worker];
+        (engine.is_down, engine.is_removed) = (true, true);
+        self.stop_server(worker);
+    }
+
     /// Starts an engine again if it was killed.
     pub(super) fn revive_worker(&mut self, worker: usize) {
         if self.engines[worker].is_down {
@@ -324,7 +350,7 @@ impl World {
             let old = self.worker_ids.replace(worker);
             let (boot_id, capacity_tokens) = (
                 self.engines[worker].boot_id() + 1,
-                self.plan.capacity_tokens,
+                self.planned_capacity_tokens(worker),
             );
             self.engines[worker] = Engine::new(boot_id, capacity_tokens);
             self.replace_engine(worker, &old);

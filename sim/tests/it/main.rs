@@ -3,9 +3,13 @@
 #![expect(clippy::unwrap_used, reason = "tests")]
 
 mod converge;
+mod fleets;
 mod regressions;
 mod routing;
 mod scenarios;
+mod sizing;
 mod slow;
+mod steady_state;
 mod swarm;
 mod trace;
+mod traffic;

@@ -20,9 +20,9 @@ workload = { kind = "agents", sessions = "20/s" }
 warmup = "4s"
 "#;
 
-fn scenario(parts: &[&str]) -> Scenario {
+pub(crate) fn scenario(parts: &[&str]) -> Scenario {
     let parsed = Scenario::parse(
-        &parts.join("\n"),
+        &format!("seeds = 1\n{}", parts.join("\n")),
         Path::new("test.toml"),
         Overrides::default(),
     );
@@ -30,7 +30,7 @@ fn scenario(parts: &[&str]) -> Scenario {
 }
 
 /// Returns the results of the methods of a file, which is given in parts.
-fn results<const METHODS: usize>(parts: &[&str]) -> [Results; METHODS] {
+pub(crate) fn results<const METHODS: usize>(parts: &[&str]) -> [Results; METHODS] {
     let methods = compare(&scenario(parts), &|_, _| {}).unwrap().methods;
     let means: Vec<_> = methods.into_iter().map(|method| method.mean).collect();
     means.try_into().unwrap()
@@ -150,7 +150,7 @@ fn partitioned_gateways_fail_no_request_and_do_better_than_gateways_without_a_me
 }
 
 /// Runs the first method of a file. Returns the requests that arrived from a second on.
-fn served_from(parts: &[&str], from_s: u64) -> Vec<Served> {
+pub(crate) fn served_from(parts: &[&str], from_s: u64) -> Vec<Served> {
     let watch = Watch {
         checks: Checks::Off,
         ..Watch::default()
@@ -193,7 +193,7 @@ fn killed_workers_fail_only_the_requests_that_they_have_and_get_new_ones_after_t
         "gateways = 2\nfault = [{ kill = 'w0..3', at = '6s', for = '4s' }]\nduration = '16s'";
     let served = served_from(&[AGENTS, fleet], 0);
     let at_us = |seconds: u64| (START_MS + seconds * 1_000) * 1_000;
-    let failed: Vec<_> = served.iter().filter(|it| it.has_failed).collect();
+    let failed: Vec<_> = served.iter().filter(|it| it.has_failed()).collect();
     assert!(!failed.is_empty());
     assert!(
         failed

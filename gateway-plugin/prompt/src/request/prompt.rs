@@ -240,6 +240,12 @@ impl Prompt {
         }
     }
 
+    /// Sets the hashes of the engine's tokens for a text, as a tokenizer would. Simulated texts have no tokenizer.
+    #[doc(hidden)]
+    pub fn set_engine_key(&mut self, key: RequestKey) {
+        (self.tokenized, self.untokenized) = (Some(key), None);
+    }
+
     /// Returns the number of tokens. In text, four bytes count as one token.
     #[must_use]
     pub fn tokens(&self) -> u64 {

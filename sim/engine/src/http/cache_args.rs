@@ -21,6 +21,9 @@ pub struct CacheArgs {
     /// turns offloading off
     #[arg(long, value_name = "TOKENS", default_value_t = 0, value_parser = clap::value_parser!(u64).range(0..=1 << 32))]
     pub host_tokens: u64,
+    /// Tokens that are loaded from host memory per second [default: 4 × --prefill-tokens-per-s]
+    #[arg(long, value_name = "TOKENS", requires = "host_tokens", value_parser = clap::value_parser!(u64).range(1_000..))]
+    pub host_tokens_per_s: Option<u64>,
     /// Report offloaded blocks of full attention with their tokens, like vLLM's self_describing_kv_events. Default:
     /// only their hashes
     #[arg(long, requires = "host_tokens")]
@@ -32,6 +35,7 @@ impl Default for CacheArgs {
         Self {
             groups: vec![Group::Full],
             host_tokens: 0,
+            host_tokens_per_s: None,
             self_describing_events: false,
         }
     }
@@ -49,6 +53,7 @@ impl CacheArgs {
         Ok(EngineConfig {
             groups: self.groups.clone(),
             host_tokens: self.host_tokens,
+            host_tokens_per_s: self.host_tokens_per_s,
             has_self_describing_events: self.self_describing_events,
             ..EngineConfig::default()
         })

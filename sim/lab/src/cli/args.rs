@@ -2,7 +2,7 @@
 
 use clap::{Parser, Subcommand};
 
-use super::{PlayArgs, RunArgs, ScenariosArgs, ShrinkArgs, SwarmArgs};
+use super::{PlanArgs, PlayArgs, RunArgs, ScenariosArgs, ShrinkArgs, SwarmArgs};
 use crate::live::cpu::CpuArgs;
 use crate::live::demo::DemoArgs;
 use crate::live::envoy::EnvoyArgs;
@@ -30,6 +30,8 @@ pub struct Cli {
 pub enum Command {
     /// Simulate a fleet with its traffic and faults, and compare routing methods
     Run(Box<RunArgs>),
+    /// Find the fewest workers, or the highest load, that meet an SLO
+    Plan(PlanArgs),
     /// Play a recording of real gateways on the dashboard
     Play(PlayArgs),
     /// Compare gateways with and without the mesh, with real processes on this machine

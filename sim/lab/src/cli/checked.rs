@@ -10,10 +10,11 @@ use super::scenario_args::{CHECKS, ScenarioArgs};
 use super::timeline::timeline;
 use super::units::moment_us;
 use super::{failure, print, print_json, write};
+use crate::report::time;
 use covey_sim::check::run::CheckedRun;
 use covey_sim::check::trace::{Collector, plan_hash};
-use covey_sim::compare::{Verdict, time};
 use covey_sim::scenario::Plan;
+use covey_sim::scenario::file::Verdict;
 use covey_sim::scenario::file::{describe_verdicts, to_toml};
 use covey_sim::world::Outcome;
 

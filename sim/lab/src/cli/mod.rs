@@ -1,4 +1,4 @@
-//! Commands of the simulator: run a scenario, play a recording, run many seeds, shrink a failure, run the built-in
+//! Commands of the simulator: run a scenario, size a fleet, play a recording, run many seeds, shrink a failure, run the built-in
 //! scenarios.
 //!
 //! Results go to standard output, and `--json` replaces their text. Progress and hints go to standard error.
@@ -7,8 +7,10 @@ mod args;
 mod checked;
 mod failure;
 pub mod history;
+mod plan;
 mod play;
 mod progress;
+mod question;
 mod run;
 mod scenario_args;
 mod scenarios;
@@ -25,6 +27,7 @@ use covey_sim::check::mutant::{COMPILED_IN, MUTANTS, Mutant};
 use serde::Serialize;
 
 pub use args::{Cli, Command, Live};
+pub use plan::{PlanArgs, plan};
 pub use play::{PlayArgs, play};
 pub use run::{RunArgs, run};
 pub use scenarios::{ScenariosArgs, scenarios};

@@ -36,7 +36,7 @@ impl Progress {
     pub(super) fn advance(&self, run: usize, now_ms: u64) {
         let now_ms = now_ms.min(self.run_ms);
         self.bar
-            .inc(now_ms - self.done_ms[run].swap(now_ms, Ordering::Relaxed));
+            .inc(now_ms.saturating_sub(self.done_ms[run].fetch_max(now_ms, Ordering::Relaxed)));
         let Some(lines) = &self.lines else { return };
         let elapsed_s = self.bar.elapsed().as_secs();
         let due = elapsed_s / LINE_EVERY_S;

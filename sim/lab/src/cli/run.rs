@@ -2,7 +2,6 @@
 //!
 //! Standard output depends only on the scenario. Progress and hints go to standard error.
 
-use std::path::PathBuf;
 use std::process::ExitCode;
 
 use clap::Args;
@@ -13,11 +12,14 @@ use super::checked::{self, CheckArgs};
 use super::history::{HistoryArgs, Recorder, record_history};
 use super::play::{ListenArgs, Recording, serve};
 use super::progress::Progress;
+use super::question::QuestionArgs;
 use super::scenario_args::{ScenarioArgs, Selected};
-use super::{exit_code, hint, print, print_json, with_mutant};
+use super::{exit_code, hint, print, with_mutant};
+use crate::report::{Point, of_comparison, of_sweep};
 use covey_sim::check::run::CheckedRun;
-use covey_sim::compare::{Comparison, compare, report};
-use covey_sim::scenario::file::{EXAMPLE, Overrides, START_MS, Scenario};
+use covey_sim::compare::{Comparison, compare};
+use covey_sim::scenario::file::{EXAMPLE, Overrides, Scenario, seconds};
+use covey_sim::world::World;
 
 /// Arguments of `covey-sim run`.
 #[derive(Args, Debug)]
@@ -28,17 +30,13 @@ pub struct RunArgs {
     /// Print the file of the example, as a starting point
     #[arg(long, exclusive = true)]
     example: bool,
-    /// Replace the workload by recorded requests, from `covey trace` or in Mooncake's format
-    #[arg(long, value_name = "FILE", conflicts_with_all = ["seed", "scenario"])]
-    trace: Option<PathBuf>,
+    #[command(flatten)]
+    question: QuestionArgs,
     /// Scale the workers and their load down, and run only the first seed
-    #[arg(long, conflicts_with_all = ["seed", "scenario"])]
-    quick: bool,
-    /// Print all results as JSON
-    #[arg(long, conflicts_with = "watch")]
-    json: bool,
-    /// Afterwards, play the run of the first method on the dashboard
     #[arg(long)]
+    quick: bool,
+    /// Afterwards, play the run of the first method on the dashboard
+    #[arg(long, conflicts_with = "json")]
     watch: bool,
     #[command(flatten, next_help_heading = "With --watch")]
     listen: ListenArgs,
@@ -59,10 +57,23 @@ pub async fn run(args: &RunArgs) -> Result<ExitCode, String> {
         print(EXAMPLE);
         return Ok(ExitCode::SUCCESS);
     }
-    let selected = args.scenario.select(Overrides {
-        trace: args.trace.as_deref(),
-        is_quick: args.quick,
-    })?;
+    let select = |overrides: Overrides<'_>| {
+        args.scenario.select(Overrides {
+            is_quick: args.quick,
+            ..overrides
+        })
+    };
+    let all = args.question.read_each(None, select)?;
+    let is_checked = all.iter().any(|(_, it)| matches!(it, Selected::Checked(_)));
+    if all.len() > 1 && (is_checked || args.watch) {
+        return Err(
+            "--watch and checks of the invariants show one run; give each --set one value"
+                .to_owned(),
+        );
+    }
+    if is_checked && args.question.report.is_some() {
+        return Err("--report needs a file without `check = true`".to_owned());
+    }
     // An address in use is reported before a long run.
     let listener = if args.watch {
         Some(args.listen.bind().await?)
@@ -70,10 +81,30 @@ pub async fn run(args: &RunArgs) -> Result<ExitCode, String> {
         None
     };
     let mut recording = Recording::new(args.scenario.title());
-    let is_good = with_mutant(args.scenario.mutant.as_deref(), || match &selected {
-        Selected::Compared(scenario) => run_compared(args, scenario, &mut recording),
-        Selected::Checked(run) => run_checked(args, run, &mut recording),
-    })?;
+    let (mut points, mut file, mut is_good) = (Vec::new(), String::new(), true);
+    for (settings, selected) in all {
+        match selected {
+            Selected::Checked(run) => {
+                is_good = with_mutant(args.scenario.mutant.as_deref(), || {
+                    run_checked(args, &run, &mut recording)
+                })?
+            }
+            Selected::Compared(scenario, text) => {
+                settings
+                    .iter()
+                    .for_each(|setting| hint(&format!("simulating {setting}")));
+                let results = run_compared(args, &scenario, &mut recording)?;
+                is_good &= results.expectations.iter().all(|verdict| verdict.is_met);
+                points.push(Point {
+                    settings,
+                    scenario: *scenario,
+                    results,
+                });
+                file = text;
+            }
+        }
+    }
+    answer(args, &points, &file)?;
     if let Some(listener) = listener {
         serve(listener, recording).await?;
     }
@@ -87,7 +118,7 @@ fn run_checked(
     recording: &mut Recording,
 ) -> Result<bool, String> {
     let (every_ms, viewer) = args.history.check(&run.plan)?;
-    let is_sound = checked::run(run, &args.scenario, &args.checks, args.json)?;
+    let is_sound = checked::run(run, &args.scenario, &args.checks, args.question.json)?;
     if args.watch {
         record_history(&run.plan, every_ms, viewer, |snapshot| {
             recording.add(snapshot)
@@ -96,12 +127,11 @@ fn run_checked(
     Ok(is_sound)
 }
 
-/// Returns whether all expectations are met.
 fn run_compared(
     args: &RunArgs,
     scenario: &Scenario,
     recording: &mut Recording,
-) -> Result<bool, String> {
+) -> Result<Comparison, String> {
     if args.checks.is_any_set() || args.scenario.mutant.is_some() {
         return Err(
             "--save, --event-log, --until and --mutant need --seed, --scenario, or a file with `check = true`".to_owned(),
@@ -111,29 +141,49 @@ fn run_compared(
     let runs = scenario.methods.len() * scenario.seeds as usize;
     let progress = Progress::new(runs, scenario.plan.faults_ms);
     let recorder = Mutex::new((Recorder::new(&scenario.plan, every_ms, viewer), recording));
-    let comparison = compare(scenario, &|run, world| {
-        progress.advance(run, world.now_us() / 1_000);
+    compare(scenario, &|run, world| {
+        progress.advance(run, done_ms(scenario, world));
         if args.watch && run == 0 {
             let (recorder, recording) = &mut *recorder.lock();
             recorder.observe(world, |snapshot| recording.add(snapshot));
         }
-    })?;
-    drop(progress);
-    if args.json {
-        print_json(&to_json(scenario, &comparison));
-    } else {
-        print(&report(scenario, &comparison));
+    })
+}
+
+/// Returns how far a run is, as a part of its planned time. An automatic warm-up counts as its first half.
+fn done_ms(scenario: &Scenario, world: &World) -> u64 {
+    let (now_ms, run_ms) = (world.now_us() / 1_000, scenario.plan.faults_ms);
+    match (scenario.settles, world.is_warming_up()) {
+        (false, _) => now_ms,
+        (true, true) => run_ms * now_ms / (now_ms + run_ms) / 2,
+        (true, false) => run_ms - world.plan().faults_ms.saturating_sub(now_ms) / 2,
     }
-    if args.scenario.is_example() && !args.json {
+}
+
+fn answer(args: &RunArgs, points: &[Point<Comparison>], file: &str) -> Result<(), String> {
+    let report = match points {
+        [] => return Ok(()),
+        [only] => of_comparison(&only.scenario, &only.results),
+        _ => of_sweep(points),
+    };
+    let command = format!(
+        "covey-sim run {}{}",
+        args.scenario.as_text(),
+        if args.quick { " --quick" } else { "" }
+    );
+    args.question
+        .answer(&report, points, to_json, &command, file)?;
+    if args.scenario.is_example() && !args.question.json {
         hint(
             "\nThis was an example fleet. To describe yours: covey-sim run --example > fleet.toml",
         );
     }
-    Ok(comparison.expectations.iter().all(|verdict| verdict.is_met))
+    Ok(())
 }
 
-fn to_json(scenario: &Scenario, comparison: &Comparison) -> serde_json::Value {
-    let seconds = |plan_ms: u64| (plan_ms - START_MS) as f64 / 1e3;
+fn to_json(point: &Point<Comparison>) -> serde_json::Value {
+    let (scenario, comparison) = (&point.scenario, &point.results);
+    let first = &comparison.methods[0].runs[0].results;
     let faults = scenario.faults.iter().map(|fault| {
         json!({
             "name": fault.name,
@@ -144,8 +194,8 @@ fn to_json(scenario: &Scenario, comparison: &Comparison) -> serde_json::Value {
     json!({
         "gateways": scenario.plan.nodes,
         "workers": scenario.plan.workers,
-        "duration_s": seconds(scenario.measured_ms.end),
-        "warmup_s": seconds(scenario.measured_ms.start),
+        "duration_s": first.warmup_s + first.measured_s,
+        "warmup_s": first.warmup_s,
         "faults": faults.collect::<Vec<_>>(),
         "methods": comparison.methods,
         "expectations": comparison.expectations,

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use clap::Args;
 
 use covey_sim::check::run::CheckedRun;
-use covey_sim::scenario::file::{EXAMPLE, Overrides, Scenario};
+use covey_sim::scenario::file::{Description, EXAMPLE, Overrides, Scenario};
 use covey_sim::scenario::{Plan, presets};
 
 /// Arguments that select a scenario.
@@ -14,8 +14,8 @@ pub(super) struct ScenarioArgs {
     /// Scenario file in TOML
     #[arg(value_name = "FILE")]
     file: Option<PathBuf>,
-    /// Instead of a file, use the random faults that `swarm` draws from this seed
-    #[arg(long, value_name = "N", conflicts_with = "file", help_heading = CHECKS)]
+    /// First seed of the file. Without a file, use the random faults that `swarm` draws from this seed
+    #[arg(long, value_name = "N")]
     seed: Option<u64>,
     /// Instead of a file, use a built-in scenario of `covey-sim scenarios`
     #[arg(long, value_name = "NAME", conflicts_with_all = ["seed", "file"], help_heading = CHECKS)]
@@ -30,8 +30,8 @@ pub(super) const CHECKS: &str = "Checks of the protocol";
 
 /// The kind of run that the arguments select.
 pub(super) enum Selected {
-    /// A comparison of methods.
-    Compared(Box<Scenario>),
+    /// A comparison of methods, and the text of its file.
+    Compared(Box<Scenario>, String),
     /// One run that checks the invariants.
     Checked(Box<CheckedRun>),
 }
@@ -39,23 +39,36 @@ pub(super) enum Selected {
 impl ScenarioArgs {
     /// Returns the scenario. Without arguments, it is the example, or the default fleet for a trace.
     pub(super) fn select(&self, overrides: Overrides<'_>) -> Result<Selected, String> {
-        let read = match (&self.file, &self.scenario, self.seed) {
-            (Some(file), ..) => Scenario::read(file, overrides),
-            (None, Some(name), _) => Ok(presets::find(name)?.scenario()),
-            (None, None, Some(seed)) => {
-                return Ok(Selected::Checked(Box::new(Plan::from_seed(seed).into())));
-            }
-            // The faults and expectations of the example would not fit another workload.
-            (None, None, None) if overrides.trace.is_some() => {
-                Scenario::parse("", Path::new("the default scenario"), overrides)
-            }
-            (None, None, None) => Scenario::parse(EXAMPLE, Path::new("the example"), overrides),
-        };
-        let scenario = read.map_err(|error| error.to_string())?;
+        let is_changed =
+            overrides.is_quick || overrides.trace.is_some() || !overrides.settings.is_empty();
+        let read =
+            match (&self.file, &self.scenario, self.seed) {
+                (Some(file), ..) => Description::read(file, overrides),
+                (None, Some(_), _) if is_changed => return Err(
+                    "--set, --trace and --quick need a file; --save writes this scenario as one"
+                        .to_owned(),
+                ),
+                (None, Some(name), _) => {
+                    return Ok(Selected::Checked(Box::new(
+                        presets::find(name)?.scenario().into(),
+                    )));
+                }
+                (None, None, Some(seed)) if !is_changed => {
+                    return Ok(Selected::Checked(Box::new(Plan::from_seed(seed).into())));
+                }
+                // The faults and expectations of the example would not fit another workload.
+                (None, None, _) if overrides.trace.is_some() => {
+                    Description::parse("", Path::new("the default scenario"), overrides)
+                }
+                (None, None, _) => Description::parse(EXAMPLE, Path::new("the example"), overrides),
+            };
+        let description = read.map_err(|error| error.to_string())?;
+        let mut scenario = description.scenario().map_err(|error| error.to_string())?;
+        scenario.plan.seed = self.seed.unwrap_or(scenario.plan.seed);
         Ok(if scenario.is_checked {
             Selected::Checked(Box::new(scenario.into()))
         } else {
-            Selected::Compared(Box::new(scenario))
+            Selected::Compared(Box::new(scenario), description.text().to_owned())
         })
     }
 
@@ -85,6 +98,7 @@ impl ScenarioArgs {
 
     fn selection(&self) -> String {
         match (&self.file, &self.scenario, self.seed) {
+            (Some(file), _, Some(seed)) => format!("{} --seed {seed}", file.display()),
             (Some(file), ..) => file.display().to_string(),
             (None, Some(name), _) => format!("--scenario {name}"),
             (None, None, Some(seed)) => format!("--seed {seed}"),

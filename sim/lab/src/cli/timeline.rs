@@ -2,8 +2,8 @@
 
 use std::fmt::Write as _;
 
+use crate::report::time;
 use covey_sim::check::trace::node_name as gw;
-use covey_sim::compare::time;
 use covey_sim::scenario::{Cut, Defect, Fault, Plan};
 
 /// Most faults in a timeline.
@@ -257,6 +257,13 @@ fn worker_fault(fault: Fault) -> Option<String> {
             let verb = if is_set { "sets" } else { "removes" };
             format!("an operator at {} {verb} a label of w{worker}", gw(node))
         }
+        Fault::Add { worker } => format!("w{worker} is added"),
+        Fault::Drain { worker, .. } => format!("w{worker} is drained"),
+        Fault::Undrain { worker } => format!("the drain of w{worker} ends"),
+        Fault::SlowDown { worker, percent } => {
+            format!("the steps of w{worker} change by {percent:+} %")
+        }
+        Fault::Surge { percent } => format!("the load changes by {percent:+} %"),
         Fault::Raise { node, worker } => format!(
             "an operator at {} discards all coverage of w{worker}",
             gw(node)

@@ -24,13 +24,13 @@ use super::report::{Run, finish, table};
 use super::setup::Setup;
 use super::{MODEL, Options, interruptible, up_to};
 use covey_engine::http::fixed;
-use covey_sim::workload::{AgentRequests, Shape, Workload};
+use covey_sim::workload::{AgentRequests, Distribution, Shape, Workload};
 
 /// Requests of 5 kB, half of which all have in common.
 const SHAPE: Shape = Shape {
-    shared: 498,
-    first: (643, 643),
-    output: (20, 20),
+    shared: Distribution::constant(498),
+    first: Distribution::constant(643),
+    output: Distribution::constant(20),
     ..Shape::SINGLE
 };
 

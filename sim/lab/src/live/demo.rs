@@ -252,7 +252,7 @@ mod tests {
             plan(include_str!("../../../scenarios/examples/demo.toml")),
             plan(&own)
         );
-        let think_s = Kind::CodingAgents.shape().think_s;
-        assert_eq!(args.think_ms as f64 / 1e3, think_s);
+        let shape = Kind::CodingAgents.shape();
+        assert_eq!(shape.with_think_s(args.think_ms as f64 / 1e3), shape);
     }
 }

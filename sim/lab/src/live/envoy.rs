@@ -14,16 +14,16 @@ use super::load::{Load, Pace};
 use super::report::{finish, table};
 use super::setup::{Envoys, Setup};
 use super::{Options, interruptible, up_to};
-use covey_sim::workload::{Kind, Shape, Workload};
+use covey_sim::workload::{Distribution, Kind, Shape, Workload};
 
 /// Time between the starts of the first conversations.
 const RAMP: Duration = Duration::from_millis(100);
 /// Short requests.
 const SHORT: Shape = Shape {
     prefixes: 8,
-    shared: 108,
-    first: (103, 243),
-    output: (5, 10),
+    shared: Distribution::constant(108),
+    first: Distribution::uniform(103, 243),
+    output: Distribution::uniform(5, 10),
     ..Shape::SINGLE
 };
 /// Smallest share of the cached tokens of gateways that pickers must find.

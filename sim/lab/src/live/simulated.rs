@@ -31,7 +31,9 @@ pub(super) fn scenario(options: &Options, clients: usize, sessions: usize) -> St
         "gateways = {gateways}
         workers = {workers}
         seed = {seed}
-        workload = {{ kind = 'coding-agents', clients = {clients}, total_sessions = {sessions} }}
+        workload = {{ kind = 'coding-agents', clients = {clients}, total_sessions = {sessions}, bytes_per_token = 4, streaming = true }}
+        warmup = '0s'
+        seeds = 1
         compare = ['mesh']
         [engine]
         cache_tokens = {cache_tokens}

@@ -14,8 +14,8 @@ use covey_mesh::node::Node;
 use covey_mesh::status::Phase;
 
 use super::trace::Collector;
-use crate::compare::Verdict;
 use crate::scenario::Plan;
+use crate::scenario::file::Verdict;
 use crate::scenario::file::{Expectation, START_MS, Scenario};
 use crate::world::{Checks, Watch, World};
 

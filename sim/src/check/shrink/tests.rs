@@ -154,5 +154,11 @@ fn clients_and_outages_are_reduced_and_engines_get_their_defaults() {
         ..EnginePlan::default()
     };
     assert_eq!(serving.engine, simplest);
-    assert_eq!(serving.workload, Source::Short { per_s: Vec::new() });
+    assert_eq!(
+        serving.workload,
+        Source::Short {
+            per_s: Vec::new(),
+            clients: Vec::new()
+        }
+    );
 }

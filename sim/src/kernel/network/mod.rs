@@ -300,7 +300,9 @@ impl Network {
     }
 
     fn delay_us(&mut self) -> u64 {
-        self.plan.delay_ms * 1_000 + self.delays.below(self.plan.jitter_ms * 1_000 + 100)
+        self.plan.delay_ms * 1_000
+            + self.plan.delay_rest_us.map_or(0, u64::from)
+            + self.delays.below(self.plan.jitter_ms * 1_000 + 100)
     }
 
     /// Returns the frame that is delivered next on a route.

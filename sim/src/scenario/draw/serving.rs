@@ -3,8 +3,8 @@
 use super::workers::draw_cache;
 use crate::compare::Method;
 use crate::kernel::Random;
-use crate::scenario::{CachePlan, EnginePlan, Fault, Plan, Serving};
-use crate::workload::Source;
+use crate::scenario::{CachePlan, EnginePlan, Fault, Plan, Serving, WorkerGroup, WorkerRole};
+use crate::workload::{ClientPlan, MODEL, Source};
 
 impl Plan {
     /// Gives every third seed clients and engines instead of generated ops. This changes the size of the plan, so it
@@ -30,13 +30,60 @@ impl Plan {
             engine.running_max = random.between(2, 4) as usize;
             engine.decode_step_us = random.between(20_000, 50_000);
         }
+        let groups = self.draw_groups(&engine);
+        let clients = self.draw_clients(per_s.len(), &groups);
         self.serving = Some(Serving {
-            workload: Source::Short { per_s },
+            workload: Source::Short { per_s, clients },
+            groups,
+            runs_to_end: false,
             from_ms: random.below(1_000),
             engine,
             method: Method::Mesh,
             gateway_waiting_max: Some(random.magnitude(1, 24) as usize),
         });
+    }
+
+    /// Draws a second pool, and prefill workers for the first one.
+    fn draw_groups(&self, engine: &EnginePlan) -> Vec<WorkerGroup> {
+        let (mut random, mut groups, mut left) = (self.random("groups"), Vec::new(), self.workers);
+        let group = |workers, role| WorkerGroup {
+            role,
+            ..WorkerGroup::new(workers, self.capacity_tokens, engine.clone())
+        };
+        if left > 1 && random.chance(0.4) {
+            let workers = 1 + random.index(left - 1);
+            groups.push(WorkerGroup {
+                model: "small".to_owned(),
+                engine: draw_engine(&mut random),
+                ..group(workers, WorkerRole::Both)
+            });
+            left -= workers;
+        }
+        if left > 1 && random.chance(0.4) {
+            let workers = 1 + random.index(left - 1);
+            groups.push(group(workers, WorkerRole::Prefill));
+            groups.push(group(left - workers, WorkerRole::Decode));
+        }
+        groups
+    }
+
+    fn draw_clients(&self, keys: usize, groups: &[WorkerGroup]) -> Vec<ClientPlan> {
+        let mut random = self.random("clients");
+        let bytes_per_token = random.between(20, 60) as f64 / 10.0;
+        let client = |_| ClientPlan {
+            model: groups
+                .first()
+                .filter(|_| random.chance(0.5))
+                .map_or(MODEL, |it| &it.model)
+                .to_owned(),
+            bytes_per_token: random.chance(0.75).then_some(bytes_per_token),
+            streaming: [0.0, 0.5, 1.0, 1.0][random.index(4)],
+            has_session_ids: random.chance(0.5),
+            timeout_ms: random.chance(0.2).then(|| random.magnitude(20, 2_000)),
+            retries: random.chance(0.2).into(),
+            ..ClientPlan::default()
+        };
+        (0..keys).map(client).collect()
     }
 
     /// Draws outages of engines, and adapts the plan to the faults that were drawn for all plans.
@@ -83,5 +130,8 @@ fn draw_engine(random: &mut Random) -> EnginePlan {
         } else {
             CachePlan::default()
         },
+        // A transfer takes as long as a step, so that faults meet it.
+        transfer_tokens_per_s: 2_000,
+        ..EnginePlan::default()
     }
 }

@@ -9,7 +9,7 @@ use super::keys::Keys;
 /// Similarity from which a known word is suggested for an unknown one, 0 to 1.
 const SIMILAR: f64 = 0.7;
 /// The keys whose value is one table.
-const TABLES: [&str; 5] = ["workload", "engine", "network", "goodput", "expect"];
+const TABLES: [&str; 4] = ["engine", "network", "goodput", "expect"];
 
 /// Rejects the values that serde would misread. It takes a list as the fields of a table in their order, and `nan` or
 /// `inf` as absent.
@@ -18,10 +18,20 @@ pub(super) fn check_values(file: &Value) -> Result<(), Invalid> {
         let problem = format!("expected one table, not a list; write its header as [{key}]");
         return Err(Invalid::new(key, problem));
     }
-    if file.pointer("/workload/speed").is_some_and(Value::is_null) {
-        return Err(Invalid::new("workload.speed", "write a finite number"));
+    check_finite(file)
+}
+
+fn check_finite(value: &Value) -> Result<(), Invalid> {
+    match value {
+        Value::Null => Err(Invalid::new("", "write a finite number")),
+        Value::Object(table) => table
+            .iter()
+            .try_for_each(|(key, value)| check_finite(value).map_err(|it| it.under(key))),
+        Value::Array(list) => list.iter().enumerate().try_for_each(|(nth, value)| {
+            check_finite(value).map_err(|it| it.under(&format!("[{nth}]")))
+        }),
+        Value::Bool(_) | Value::Number(_) | Value::String(_) => Ok(()),
     }
-    Ok(())
 }
 
 /// Converts a parsed file or table to its type.
@@ -52,6 +62,9 @@ fn explain(message: &str) -> String {
         if word == "duration" && known.contains(&"for") {
             return "unknown key; did you mean `for`?".to_owned();
         }
+        if word == "slo" {
+            return "unknown key; the SLO is the table [goodput]".to_owned();
+        }
         // In TOML, a key belongs to the last table header above it.
         if keys_of::<Keys>().iter().any(|key| key == word) {
             let known = known.join(", ");
@@ -74,6 +87,10 @@ fn explain(message: &str) -> String {
         Some((found, "u32" | "u64" | "usize")) => {
             format!("{found}, expected a whole number without quotes, such as 8 or 400_000")
         }
+        Some((found, "i32")) => format!("{found}, expected a whole number without quotes"),
+        Some((found, "a map")) => {
+            format!("{found}, expected a table, such as {{ preset = \"NAME\" }} for an engine")
+        }
         Some((found, "f64")) => format!("{found}, expected a number without quotes"),
         Some(("invalid type: map", "a sequence")) => {
             "expected a list; write the header of its tables in double brackets, as in [[fault]]"
@@ -85,7 +102,7 @@ fn explain(message: &str) -> String {
 }
 
 /// Names the nearest known word, or all of them if none is near.
-fn suggest(unknown: &str, known: &[&str]) -> String {
+pub(super) fn suggest(unknown: &str, known: &[&str]) -> String {
     let similarity = |word: &str| strsim::jaro_winkler(unknown, word);
     let nearest = known
         .iter()

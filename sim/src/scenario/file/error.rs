@@ -15,7 +15,7 @@ pub(super) const TRACE_OPTION: &str = "--trace";
 
 /// Reason for rejecting a scenario file. Fault: its author. Nothing has run.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct FileError(String);
+pub struct FileError(pub(super) String);
 
 impl FileError {
     pub(super) fn io(path: &Path, error: &std::io::Error) -> Self {
@@ -64,6 +64,17 @@ impl Invalid {
             key: key.to_owned(),
             problem: problem.to_string(),
         }
+    }
+
+    /// Puts the path of the enclosing table before the key.
+    pub(super) fn under(mut self, table: &str) -> Self {
+        self.key = match self.key.as_str() {
+            TRACE_OPTION => return self,
+            "" | "." => table.to_owned(),
+            key if key.starts_with('[') => format!("{table}{key}"),
+            key => format!("{table}.{key}"),
+        };
+        self
     }
 
     pub(super) fn in_file(self, path: &Path, text: &str) -> FileError {

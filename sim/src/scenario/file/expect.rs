@@ -2,12 +2,11 @@
 
 use std::cmp::Ordering;
 
-use serde::Deserialize;
+use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use super::error::Invalid;
 use super::quantity::{duration, number, rate_per_s, text_of};
-use crate::compare::Verdict;
 use crate::world::Checks;
 
 /// Each operator with the orders of result and bound that satisfy it. Longer operators come first, because `<` is a
@@ -32,6 +31,8 @@ pub(super) struct ExpectKeys {
     errors: Option<Value>,
     converge: Option<Value>,
     goodput: Option<Value>,
+    throughput: Option<Value>,
+    time_per_output_token: Option<Value>,
     balance: Option<Value>,
     ready: Option<Value>,
     propagation_p99: Option<Value>,
@@ -84,6 +85,12 @@ impl ExpectKeys {
             ("errors", Metric::Errors, &self.errors),
             ("converge", Metric::Converge, &self.converge),
             ("goodput", Metric::Goodput, &self.goodput),
+            ("throughput", Metric::Throughput, &self.throughput),
+            (
+                "time_per_output_token",
+                Metric::TimePerOutputToken,
+                &self.time_per_output_token,
+            ),
             ("balance", Metric::Balance, &self.balance),
             ("ready", Metric::Protocol(Ready), &self.ready),
             (
@@ -117,6 +124,10 @@ pub enum Metric {
     Converge,
     /// Requests within the limits, as a share or a rate.
     Goodput,
+    /// Requests that completed, as a rate.
+    Throughput,
+    /// Median time per output token.
+    TimePerOutputToken,
     /// Requests of the busiest worker, divided by the mean.
     Balance,
     /// A result that only a run with `check = true` has.
@@ -142,6 +153,7 @@ impl Metric {
             Self::TtftMedian
             | Self::TtftMean
             | Self::TtftP99
+            | Self::TimePerOutputToken
             | Self::Converge
             | Self::Protocol(ProtocolMetric::Ready | ProtocolMetric::PropagationP99) => {
                 (&[Unit::Seconds], "\"<= 2s\"")
@@ -151,6 +163,7 @@ impl Metric {
                 &[Unit::Share, Unit::PerSecond],
                 "\">= 99%\" or \">= 500/s\"",
             ),
+            Self::Throughput => (&[Unit::PerSecond], "\">= 500/s\""),
             Self::Balance => (&[Unit::Number], "\"<= 1.2\""),
             Self::Protocol(ProtocolMetric::Losses) => (&[Unit::Number], "\"== 0\""),
         }
@@ -237,6 +250,17 @@ impl Expectation {
         let order = result.partial_cmp(&self.bound);
         order.is_some_and(|order| self.orders.contains(&order))
     }
+}
+
+/// An expectation and its result.
+#[derive(Clone, Debug, PartialEq, Serialize)]
+pub struct Verdict {
+    /// The condition, such as `cached >= 75%`.
+    pub expected: String,
+    /// The result as a share, in seconds or as a number; `None` if nothing was measured.
+    pub result: Option<f64>,
+    /// Whether there is a result and it satisfies the condition.
+    pub is_met: bool,
 }
 
 /// Returns a sentence for each missed expectation, and one for all that are met.

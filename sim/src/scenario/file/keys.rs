@@ -6,9 +6,9 @@ use serde::Deserialize;
 use serde_json::{Map, Value};
 
 use super::expect::ExpectKeys;
-use super::quantity::{Offset, Rate, Time};
+use super::quantity::{Offset, Rate, Share, Time};
 use crate::compare::Method;
-use crate::scenario::EnginePlan;
+use crate::scenario::{EnginePlan, WorkerRole};
 use crate::workload::generate::Kind;
 use covey_engine::Group;
 
@@ -17,15 +17,18 @@ use covey_engine::Group;
 #[serde(deny_unknown_fields, default, expecting = "a table")]
 pub(super) struct Keys {
     pub(super) gateways: usize,
-    pub(super) workers: usize,
-    pub(super) workload: Option<WorkloadKeys>,
+    pub(super) workers: Option<usize>,
+    pub(super) group: Vec<GroupKeys>,
+    /// One table of [`WorkloadKeys`], or a list of them.
+    pub(super) workload: Option<Value>,
     pub(super) compare: Vec<Method>,
     pub(super) duration: Option<Time>,
     pub(super) warmup: Option<Time>,
     pub(super) save_interval: Option<Time>,
     pub(super) seed: u64,
-    pub(super) seeds: u64,
-    pub(super) engine: EngineKeys,
+    pub(super) seeds: Option<u64>,
+    /// [`EngineKeys`] that replace those of a preset.
+    pub(super) engine: Map<String, Value>,
     pub(super) network: NetworkKeys,
     pub(super) goodput: GoodputLimits,
     pub(super) fault: Vec<FaultKeys>,
@@ -38,15 +41,16 @@ impl Default for Keys {
     fn default() -> Self {
         Self {
             gateways: 4,
-            workers: 12,
+            workers: None,
+            group: Vec::new(),
             workload: None,
-            compare: vec![Method::Mesh, Method::NoMesh],
+            compare: vec![Method::Mesh, Method::StickTable, Method::Hash],
             duration: None,
             warmup: None,
             save_interval: None,
             seed: 1,
-            seeds: 1,
-            engine: EngineKeys::default(),
+            seeds: None,
+            engine: Map::new(),
             network: NetworkKeys::default(),
             goodput: GoodputLimits::default(),
             fault: Vec::new(),
@@ -71,12 +75,58 @@ pub(super) struct WorkloadKeys {
     pub(super) trace: Option<PathBuf>,
     pub(super) copies: Option<u64>,
     pub(super) speed: Option<f64>,
+    pub(super) repeat: Option<bool>,
+    pub(super) load: Option<Vec<LoadKeys>>,
+    pub(super) prefixes: Option<u64>,
+    pub(super) zipf: Option<f64>,
+    pub(super) shared_tokens: Option<Value>,
+    pub(super) prompt_tokens: Option<Value>,
+    pub(super) followup_tokens: Option<Value>,
+    pub(super) output_tokens: Option<Value>,
+    pub(super) turns: Option<Value>,
+    pub(super) pause: Option<Value>,
+    pub(super) max_pause: Option<Time>,
+    pub(super) max_context_tokens: Option<u64>,
+    pub(super) name: Option<String>,
+    pub(super) model: Option<String>,
+    pub(super) key: Option<String>,
+    pub(super) priority: Option<i32>,
+    pub(super) session_ids: Option<bool>,
+    pub(super) streaming: Option<Share>,
+    pub(super) bytes_per_token: Option<f64>,
+    pub(super) token_ids: Option<bool>,
+    pub(super) timeout: Option<Time>,
+    pub(super) retries: Option<u32>,
+}
+
+/// A point of the load over time.
+#[derive(Clone, Debug, Deserialize)]
+#[serde(
+    deny_unknown_fields,
+    expecting = "a table such as { at = \"5m\", factor = 2 }"
+)]
+pub(super) struct LoadKeys {
+    pub(super) at: Time,
+    pub(super) factor: f64,
+}
+
+/// Equal workers.
+#[derive(Debug, Default, Deserialize)]
+#[serde(deny_unknown_fields, default, expecting = "a table: [[group]]")]
+pub(super) struct GroupKeys {
+    pub(super) name: Option<String>,
+    pub(super) workers: Option<usize>,
+    pub(super) model: Option<String>,
+    pub(super) role: WorkerRole,
+    /// [`EngineKeys`] that replace those of the top level.
+    pub(super) engine: Map<String, Value>,
 }
 
 /// The engine of each worker. [`EnginePlan`] explains the fields.
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields, default, expecting = "a table: [engine]")]
 pub(super) struct EngineKeys {
+    pub(super) preset: Option<String>,
     pub(super) cache_tokens: u64,
     pub(super) prefill_tokens_per_s: u32,
     pub(super) attention_tokens: u32,
@@ -87,6 +137,8 @@ pub(super) struct EngineKeys {
     pub(super) queue: usize,
     pub(super) groups: Vec<Group>,
     pub(super) host_tokens: u64,
+    pub(super) host_tokens_per_s: Option<u64>,
+    pub(super) transfer_tokens_per_s: u64,
     pub(super) self_describing_events: bool,
 }
 
@@ -94,6 +146,7 @@ impl Default for EngineKeys {
     fn default() -> Self {
         let plan = EnginePlan::default();
         Self {
+            preset: None,
             cache_tokens: 400_000,
             prefill_tokens_per_s: plan.prefill_tokens_per_s,
             attention_tokens: plan.attention_tokens,
@@ -106,6 +159,8 @@ impl Default for EngineKeys {
             queue: plan.waiting_max,
             groups: plan.cache.groups,
             host_tokens: 0,
+            host_tokens_per_s: None,
+            transfer_tokens_per_s: plan.transfer_tokens_per_s,
             self_describing_events: false,
         }
     }
@@ -127,7 +182,7 @@ impl Default for NetworkKeys {
 }
 
 /// Limits within which a request counts as goodput.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Deserialize)]
 #[serde(deny_unknown_fields, default, expecting = "a table: [goodput]")]
 pub struct GoodputLimits {
     /// Longest time to first token for an empty prompt.
@@ -136,6 +191,8 @@ pub struct GoodputLimits {
     pub ttft_per_1000_tokens: Time,
     /// Longest mean time between the tokens of a response.
     pub time_per_output_token: Time,
+    /// Share of the requests that must be within the limits to meet the SLO.
+    pub share: Share,
 }
 
 impl Default for GoodputLimits {
@@ -144,11 +201,12 @@ impl Default for GoodputLimits {
             ttft: Time::from_ms(1_000),
             ttft_per_1000_tokens: Time { us: 62_500 },
             time_per_output_token: Time::from_ms(50),
+            share: Share(0.9),
         }
     }
 }
 
-/// One fault. Exactly one of the first five keys names its gateways or workers.
+/// One fault. Exactly one of the keys up to `surge` states its kind.
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields, expecting = "a table: [[fault]]")]
 pub(super) struct FaultKeys {
@@ -157,7 +215,16 @@ pub(super) struct FaultKeys {
     pub(super) kill: Option<Value>,
     pub(super) pause: Option<Value>,
     pub(super) clock: Option<Value>,
+    pub(super) add: Option<Value>,
+    pub(super) drain: Option<Value>,
+    pub(super) slow: Option<Value>,
+    pub(super) update: Option<Value>,
+    pub(super) surge: Option<Value>,
     pub(super) by: Option<Offset>,
+    pub(super) factor: Option<f64>,
+    pub(super) grace: Option<Time>,
+    pub(super) startup: Option<Time>,
+    pub(super) batch: Option<usize>,
     pub(super) at: Option<Time>,
     #[serde(rename = "for")]
     pub(super) length: Option<Time>,

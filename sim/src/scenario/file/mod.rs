@@ -1,36 +1,41 @@
 //! [`Scenario`]: a scenario file in TOML, and the plans that it describes.
 //!
-//! Times in a file count from the first request. Times in a [`Scenario`] are those of its [`Plan`], in which the
+//! Times in a file count from the end of an automatic warm-up, or else from the first request.
+//! Times in a [`Scenario`] are those of its [`Plan`], in which the
 //! gateways start [`START_MS`] earlier. `gateway-plugin/docs/simulator.md` documents each key, and a test compares that
 //! page with this module.
 
 mod advanced;
 mod decode;
+mod description;
 mod error;
 mod expect;
 mod faults;
+mod groups;
 mod keys;
 mod outages;
-mod plan;
 pub mod quantity;
+mod schedule;
+mod setting;
 mod targets;
+mod workloads;
 
 use std::ops::Range;
 use std::path::Path;
 
-use serde_json::Value;
-
 use super::Plan;
 use crate::compare::Method;
 use crate::world::Checks;
-use error::Invalid;
-use keys::Keys;
 
 pub use advanced::to_toml;
+pub use description::Description;
 pub use error::FileError;
-pub use expect::{Expectation, Metric, ProtocolMetric, Unit, describe_verdicts};
+pub use expect::{Expectation, Metric, ProtocolMetric, Unit, Verdict, describe_verdicts};
 pub use faults::{CALM_MS, FaultWindow};
+pub use groups::WORKERS_MAX;
 pub use keys::GoodputLimits;
+pub use schedule::seconds;
+pub use setting::Setting;
 
 /// The scenario that runs without a file.
 pub const EXAMPLE: &str = include_str!("../../../scenarios/examples/small.toml");
@@ -44,6 +49,8 @@ pub struct Overrides<'a> {
     pub trace: Option<&'a Path>,
     /// Whether to reduce the workers and their load in proportion.
     pub is_quick: bool,
+    /// Values that replace those of the file.
+    pub settings: &'a [Setting],
 }
 
 /// A fleet with its workload and faults, the methods to compare, and the expected results.
@@ -59,6 +66,8 @@ pub struct Scenario {
     pub methods: Vec<Method>,
     /// Number of runs of each method.
     pub seeds: u64,
+    /// Whether each run first warms up until it has settled. All times are then later by its warm-up.
+    pub settles: bool,
     /// Requests that arrive in this time count, in milliseconds. It starts after the warm-up.
     pub measured_ms: Range<u64>,
     /// The faults in the order of the file.
@@ -67,32 +76,17 @@ pub struct Scenario {
     pub limits: GoodputLimits,
     /// Expected results of the first method.
     pub expectations: Vec<Expectation>,
-    /// Number of workers in the file. The plan of a quick run has fewer.
-    pub workers_in_file: usize,
+    /// Sentences about its presets and traces that a report should have.
+    pub notes: Vec<String>,
 }
 
 impl Scenario {
-    /// Reads a file. Paths in it are relative to its folder.
-    ///
-    /// # Errors
-    /// If the file or its trace cannot be read, or a key is invalid.
-    pub fn read(path: &Path, overrides: Overrides<'_>) -> Result<Self, FileError> {
-        let text = std::fs::read_to_string(path).map_err(|error| FileError::io(path, &error))?;
-        Self::parse(&text, path, overrides)
-    }
-
     /// Parses the text of the file at `path`.
     ///
     /// # Errors
     /// If its trace cannot be read, or a key is invalid.
     pub fn parse(text: &str, path: &Path, overrides: Overrides<'_>) -> Result<Self, FileError> {
-        let value: Value =
-            toml::from_str(text).map_err(|error| FileError::syntax(path, text, &error))?;
-        let folder = path.parent().unwrap_or(Path::new(""));
-        decode::check_values(&value)
-            .and_then(|()| decode::deserialize::<Keys>(value))
-            .and_then(|keys| plan::scenario(&keys, folder, overrides))
-            .map_err(|invalid: Invalid| invalid.in_file(path, text))
+        Description::parse(text, path, overrides)?.scenario()
     }
 
     /// Returns the plan of one method in run number `nth`. All methods receive the same requests in a run.

@@ -68,6 +68,26 @@ impl TryFrom<Value> for Rate {
     }
 }
 
+/// A share from 0 to 1. A file has it in percent: `"90%"`.
+#[derive(Clone, Copy, Debug, PartialEq, Deserialize)]
+#[serde(try_from = "Value")]
+pub struct Share(pub f64);
+
+impl TryFrom<Value> for Share {
+    type Error = String;
+
+    fn try_from(value: Value) -> Result<Self, String> {
+        let percent = match value.as_bool() {
+            Some(is_all) => Some(if is_all { 100.0 } else { 0.0 }),
+            None => text_of(&value).strip_suffix('%').and_then(number),
+        };
+        let share = percent
+            .filter(|percent| *percent <= 100.0)
+            .map(|percent| Self(percent / 100.0));
+        share.ok_or_else(|| format!(r#"{value} is not a share; write "0%" to "100%""#))
+    }
+}
+
 /// Parses a duration with its unit.
 ///
 /// # Errors

@@ -1,11 +1,15 @@
-//! [`Targets`]: the gateways or workers of a fault: `"gw-2"`, `"gw-0..3"`, `"w40..79"`, `"gw-*"`, or a list of these.
+//! [`Targets`]: the gateways or workers of a fault: `"gw-2"`, `"gw-0..3"`, `"w40..79"`, `"gw-*"`, a group, or a list
+//! of these.
 
 use std::collections::BTreeSet;
 use std::fmt;
 
 use serde_json::Value;
 
+use super::decode::suggest;
 use super::quantity::text_of;
+use crate::scenario::WorkerGroup;
+use crate::world::Process;
 
 /// The kind of process that a fault affects.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -25,12 +29,24 @@ impl Role {
 
 /// Numbers of gateways and workers.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct FleetSize {
+pub(super) struct FleetSize<'a> {
     pub(super) gateways: usize,
-    pub(super) workers: usize,
+    /// The groups as the file states them.
+    pub(super) groups: &'a [WorkerGroup],
+    /// The workers of each group in the run.
+    pub(super) workers: &'a [usize],
+    /// Whether a fault of numbered workers keeps its share of a resized group. Otherwise, it keeps their number.
+    pub(super) keeps_shares: bool,
 }
 
-/// At least one gateway, or at least one worker.
+impl FleetSize<'_> {
+    /// Returns the number of the first worker of a group in the run.
+    fn first_of(self, group: usize) -> usize {
+        self.workers[..group].iter().sum()
+    }
+}
+
+/// Gateways or workers. Only a surge has none.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Targets {
     pub(super) role: Role,
@@ -39,13 +55,13 @@ pub(super) struct Targets {
 
 impl Targets {
     /// Parses a text or a list of texts. A text can contain several names, separated by commas.
-    pub(super) fn parse(value: &Value, size: FleetSize) -> Result<Self, String> {
+    pub(super) fn parse(value: &Value, size: FleetSize<'_>) -> Result<Self, String> {
         let texts: Vec<String> = match value.as_array() {
             Some(list) => list.iter().map(text_of).collect(),
             None => vec![text_of(value)],
         };
         let names = texts.iter().flat_map(|text| text.split(','));
-        let mut parts = names.map(|name| Self::parse_one(name.trim(), size));
+        let mut parts = names.map(|name| Self::parse_named(name.trim(), size));
         let mut all = parts.next().ok_or("the list is empty")??;
         for part in parts {
             let part = part?;
@@ -60,11 +76,45 @@ impl Targets {
         Ok(all)
     }
 
-    fn parse_one(name: &str, size: FleetSize) -> Result<Self, String> {
+    fn parse_named(name: &str, size: FleetSize<'_>) -> Result<Self, String> {
+        let group = size
+            .groups
+            .iter()
+            .position(|it| !name.is_empty() && it.name == name);
+        let numbers = match group {
+            Some(nth) => size.first_of(nth)..size.first_of(nth + 1),
+            None if name == "w*" => 0..size.first_of(size.groups.len()),
+            None => return Ok(Self::parse_one(name, size)?.resized(size)),
+        };
+        if numbers.is_empty() {
+            return Err(format!(
+                "the group `{name}` has no workers; name another one"
+            ));
+        }
+        Ok(Self {
+            role: Role::Worker,
+            numbers: numbers.collect(),
+        })
+    }
+
+    /// Returns the gateways or workers.
+    pub(super) fn processes(&self) -> Vec<Process> {
+        let process = match self.role {
+            Role::Gateway => Process::Gateway,
+            Role::Worker => Process::Worker,
+        };
+        self.numbers.iter().copied().map(process).collect()
+    }
+
+    fn parse_one(name: &str, size: FleetSize<'_>) -> Result<Self, String> {
         let (role, count, plural) = match name.chars().next() {
             Some('g') => (Role::Gateway, size.gateways, "gateways"),
-            Some('w') => (Role::Worker, size.workers, "workers"),
-            _ => return Err(unknown(name)),
+            Some('w') => (
+                Role::Worker,
+                size.groups.iter().map(|it| it.workers).sum(),
+                "workers",
+            ),
+            _ => return Err(unknown(name, size)),
         };
         let (prefix, last) = (role.prefix(), count - 1);
         let is_name = |c: char| c.is_ascii_alphabetic() || c == '-' || c == ' ';
@@ -78,7 +128,7 @@ impl Targets {
             (_, None) => (range.parse().ok(), range.parse().ok()),
         };
         let (Some(from), Some(to)) = (from, to) else {
-            return Err(unknown(name));
+            return Err(unknown(name, size));
         };
         if name.strip_prefix(prefix) != Some(range) {
             return Err(format!(
@@ -95,17 +145,41 @@ impl Targets {
         Ok(nearest)
     }
 
-    /// Returns the same share of a fleet that has `to` workers instead of `from`: at least one, and all only if these
-    /// are all.
-    pub(super) fn scaled(mut self, from: usize, to: usize) -> Self {
-        if self.role == Role::Worker {
-            let named = self.numbers.len();
-            let most = if named == from { to } else { to - 1 };
-            let count = ((named * to + from / 2) / from).min(most).max(1);
-            let numbers: BTreeSet<_> = self.numbers.iter().map(|nth| nth * to / from).collect();
-            self.numbers = numbers.into_iter().take(count).collect();
+    /// Converts the numbers of workers in the file to those in the run.
+    fn resized(self, size: FleetSize<'_>) -> Self {
+        if self.role == Role::Gateway {
+            return self;
         }
-        self
+        let (mut first, mut numbers) = (0, BTreeSet::new());
+        for (group, (from, &to)) in size
+            .groups
+            .iter()
+            .map(|it| it.workers)
+            .zip(size.workers)
+            .enumerate()
+        {
+            let named = self
+                .numbers
+                .range(first..first + from)
+                .map(|nth| nth - first);
+            let mut count = named.clone().count();
+            let moved: BTreeSet<_> = if size.keeps_shares && count > 0 {
+                // At least one, and all only if these are all.
+                let most = if count == from { to } else { to - 1 };
+                count = ((count * to + from / 2) / from).min(most).max(1);
+                named.map(|nth| nth * to / from).collect()
+            } else {
+                named.map(|nth| nth % to).collect()
+            };
+            numbers.extend(
+                moved
+                    .into_iter()
+                    .take(count)
+                    .map(|nth| size.first_of(group) + nth),
+            );
+            first += from;
+        }
+        Self { numbers, ..self }
     }
 
     /// Returns the first number and the length of each run of consecutive numbers.
@@ -128,7 +202,14 @@ impl fmt::Display for Targets {
     }
 }
 
-fn unknown(name: &str) -> String {
+fn unknown(name: &str, size: FleetSize<'_>) -> String {
+    let groups: Vec<_> = size.groups.iter().map(|it| it.name.as_str()).collect();
+    if groups != [""] {
+        return format!(
+            "`{name}` is no gateway, worker or group; {}",
+            suggest(name, &groups)
+        );
+    }
     format!(
         "unknown name `{name}`; write gateways as \"gw-2\", \"gw-0..3\" or \"gw-*\", and workers as \"w7\", \"w0..9\" or \"w*\""
     )

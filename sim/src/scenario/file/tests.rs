@@ -4,16 +4,17 @@ use std::collections::BTreeSet;
 
 use super::decode::keys_of;
 use super::expect::ExpectKeys;
-use super::keys::{EngineKeys, FaultKeys, NetworkKeys, WorkloadKeys};
+use super::keys::{EngineKeys, FaultKeys, GroupKeys, Keys, NetworkKeys, WorkloadKeys};
 use super::*;
 use crate::scenario::{Cut, Fault, presets};
-use crate::workload::Source;
+use crate::workload::{Arrivals, Distribution, Law, Sessions};
 
 const FLEET: &str = include_str!("../../../scenarios/examples/fleet.toml");
 const PAGE: &str = include_str!("../../../../gateway-plugin/docs/simulator.md");
 const QUICK: Overrides<'_> = Overrides {
     trace: None,
     is_quick: true,
+    settings: &[],
 };
 
 fn parse(text: &str) -> Result<Scenario, FileError> {
@@ -53,7 +54,7 @@ fn faults_without_times_follow_each_other() {
             ("kill w40..79", 110, 125)
         ]
     );
-    assert_eq!(scenario.measured_ms, START_MS + 15_000..START_MS + 130_000);
+    assert_eq!(scenario.measured_ms, START_MS..START_MS + 185_000);
     let faults = faults(FLEET);
     let cut = Cut::Split { side: 0b1111 };
     assert_eq!(
@@ -186,6 +187,7 @@ fn a_trace_that_does_not_fit_its_scenario_is_rejected_with_advice() {
         let overrides = Overrides {
             trace: Some(&trace),
             is_quick: false,
+            settings: &[],
         };
         let error = Scenario::parse(text, Path::new(""), overrides).expect_err("an invalid file");
         assert!(error.to_string().contains(advice), "{error}");
@@ -197,8 +199,10 @@ fn a_quick_run_keeps_the_load_of_each_worker_and_the_share_that_fails() {
     let scenario = Scenario::parse(FLEET, Path::new(""), QUICK).expect("a valid test");
     assert_eq!((scenario.plan.nodes, scenario.plan.workers), (8, 24));
     assert_eq!(windows(&scenario)[2], ("kill w4..7", 110, 125));
-    let workload = scenario.plan.serving.expect("a valid test").workload;
-    assert!(matches!(workload, Source::Sessions { per_s: 60.0, .. }));
+    assert_eq!(
+        scenario.plan.traffic()[0].arrivals,
+        Arrivals::Rate { per_s: 60.0 }
+    );
     let rate = Scenario::parse(
         "workers = 240\nexpect.goodput = '>= 500/s'",
         Path::new(""),
@@ -217,7 +221,7 @@ fn a_trace_is_found_next_to_its_scenario_and_runs_to_its_end() {
     let text = "workload = { trace = 't.jsonl', speed = 2 }\nengine.host_tokens = 5120";
     let scenario = Scenario::parse(text, &folder.path().join("f.toml"), Overrides::default())
         .expect("a valid test");
-    assert_eq!(scenario.measured_ms, START_MS..START_MS + 4_000);
+    assert_eq!(scenario.measured_ms, START_MS + 1_000..START_MS + 4_000);
     assert_eq!(
         scenario
             .plan
@@ -231,13 +235,160 @@ fn a_trace_is_found_next_to_its_scenario_and_runs_to_its_end() {
     let overrides = Overrides {
         trace: Some(&trace),
         is_quick: false,
+        settings: &[],
     };
     let replaced = Scenario::parse("workload.kind = 'chat'", Path::new("f.toml"), overrides)
         .expect("a valid test");
-    assert!(matches!(
-        replaced.plan.serving.expect("a valid test").workload,
-        Source::Trace { .. }
-    ));
+    assert!(replaced.plan.traffic()[0].trace().is_some());
+}
+
+#[test]
+fn each_key_of_a_workload_replaces_one_distribution_of_its_kind() {
+    let text = "[workload]\nkind = 'chat'\nturns = { mean = 2.5, max = 9 }\npause = '1s..2m'\nprompt_tokens = { median = 300, p99 = 4_000 }";
+    let Sessions::Generated(shape) = parse(text)
+        .expect("a valid test")
+        .plan
+        .traffic()
+        .remove(0)
+        .sessions
+    else {
+        panic!("no trace")
+    };
+    assert_eq!(shape.turns, Distribution::uniform(1, 9).with_mean(2.5));
+    assert_eq!(
+        shape.pause_us,
+        Distribution::uniform(1_000_000, 120_000_000)
+    );
+    assert_eq!(
+        shape.first.law,
+        Law::LogNormal {
+            median: 300.0,
+            p99: 4_000.0
+        }
+    );
+    assert_eq!(shape.shared, Distribution::constant(256));
+}
+
+#[test]
+fn a_group_inherits_the_keys_of_the_engine_but_not_a_preset_that_it_replaces() {
+    let text = "engine = { preset = 'gpt-oss-120b-h200', slots = 7 }\ngroup = [{ engine.cache_tokens = 5_000 }, { engine.preset = 'llama-3.1-8b-h100' }]";
+    let scenario = parse(text).expect("a valid test");
+    let groups = scenario.plan.groups().into_iter().map(|it| {
+        (
+            it.workers,
+            it.cache_tokens,
+            it.engine.running_max,
+            it.engine.cache.groups.len(),
+        )
+    });
+    assert_eq!(
+        groups.collect::<Vec<_>>(),
+        [(6, 5_000, 7, 2), (6, 434_000, 7, 1)]
+    );
+    let presets = include_str!("../../../scenarios/engines.toml").lines();
+    for name in presets.filter_map(|line| line.strip_prefix('[')?.strip_suffix(']')) {
+        assert_eq!(
+            parse(&format!("engine.preset = {name}")).map(|it| it.notes.len()),
+            Ok(1)
+        );
+    }
+}
+
+#[test]
+fn a_setting_equals_the_key_in_the_file_and_a_list_is_a_sweep() {
+    let groups = "[[group]]\n[[group]]\nname = 'b'\n";
+    let with = |text| {
+        let settings = &Setting::parse_all(text).expect("a valid test");
+        Scenario::parse(
+            groups,
+            Path::new(""),
+            Overrides {
+                settings,
+                ..Overrides::default()
+            },
+        )
+    };
+    assert_eq!(
+        with("workload.sessions=3/s"),
+        parse(&format!("workload.sessions = '3/s'\n{groups}"))
+    );
+    assert_eq!(
+        with("compare=hash,mesh"),
+        parse(&format!("compare = ['hash', 'mesh']\n{groups}"))
+    );
+    for text in [
+        "group.b.engine.slots=9",
+        "group[1].engine={ slots = 9, host_tokens = 0 }",
+    ] {
+        assert_eq!(with(text), parse(&format!("{groups}engine.slots = 9")));
+    }
+    let error = with("group.b.worker=2")
+        .expect_err("an invalid key")
+        .to_string();
+    assert_eq!(
+        error,
+        "--set group.b.worker=2: unknown key; did you mean `workers`?"
+    );
+    for text in [
+        "a=1,2",
+        "a=[1, 2]",
+        "a=1/s,2/s",
+        "a=['x,y', 'z']",
+        "groups=['full'],['full', 'recurrent']",
+    ] {
+        assert_eq!(
+            Setting::parse_all(text).map(|all| all.len()),
+            Ok(2),
+            "{text}"
+        );
+    }
+}
+
+#[test]
+fn a_delay_below_a_millisecond_is_not_rounded() {
+    let network = parse("network.delay = '0.5ms'")
+        .expect("a valid test")
+        .plan
+        .network;
+    assert_eq!((network.delay_ms, network.delay_rest_us), (0, Some(500)));
+}
+
+#[test]
+fn all_published_scenarios_are_valid() {
+    let trace = crate::workload::lines::tests::written(
+        b"{\"timestamp\":0,\"input_length\":600,\"hash_ids\":[1]}\n",
+    );
+    for folder in [
+        "examples",
+        "questions",
+        "overload",
+        "benchmarks",
+        "benchmarks/capacity",
+    ] {
+        let files = Path::new(env!("CARGO_MANIFEST_DIR"))
+            .join("scenarios")
+            .join(folder)
+            .read_dir();
+        let files = files
+            .expect("a folder")
+            .map(|entry| entry.expect("a file").path());
+        for file in files.filter(|file| file.extension().is_some_and(|it| it == "toml")) {
+            let text = std::fs::read_to_string(&file).expect("a text");
+            let trace = text.contains("--trace").then(|| trace.path());
+            assert_eq!(
+                Scenario::parse(
+                    &text,
+                    &file,
+                    Overrides {
+                        trace,
+                        ..Overrides::default()
+                    }
+                )
+                .err(),
+                None
+            );
+        }
+    }
 }
 
 /// Each case is a file, `=>`, and the start of its error after the name of the file.
@@ -252,7 +403,7 @@ workload = { sessions = 600 } => line 1: workload.sessions: 600 needs a unit: wr
 workload = { trace = "absent.jsonl" } => line 1: workload.trace:
 workload = { copies = 2 } => line 1: workload: `copies` and `speed` need a `trace`
 duration = 60s => line 1: `duration = 60s` is not valid TOML
-duration = "10s" => line 1: duration: 10 s leave no time after the warm-up of 15 s
+duration = "10s" ; warmup = "15s" => line 1: duration: 10 s leave no time after the warm-up of 15 s
 duration = "100days" => line 1: duration: the run would last 100 days
 duration = 12:00:00 => line 1: duration: "12:00:00" is not a time
 check = true ; compare = ["sticky"] => line 2: compare: `check = true` runs the first method
@@ -274,7 +425,7 @@ engine.cache_tokens = 4_000_000_000 => line 1: engine.cache_tokens: 4000000000 i
 [[fault]] ; pause = "w2" => line 2: fault[0].pause: this fault is for gateways
 [[fault]] ; partition = "gw-*" => line 2: fault[0].partition: a partition separates
 [[fault]] ; kill = "w1" ; pause = "gw-1" => line 3: fault[0].pause: this fault already has `kill`
-[[fault]] ; kill = "w1" ; at = "5s" => line 3: fault[0].at: 5 s is within the warm-up
+warmup = "15s" ; [[fault]] ; kill = "w1" ; at = "5s" => line 4: fault[0].at: 5 s is within the warm-up
 duration = "30s" ; [[fault]] ; kill = "w1" => line 2: fault[0]: it lasts from 25 s to 40 s
 [expect] ; cached = ">= 0.75" => line 2: expect.cached: ">= 0.75" needs a number with its unit
 [expect] ; ttft = "2s" => line 2: expect.ttft: "2s" needs one of >=
@@ -282,6 +433,23 @@ compare = ["sticky"] ; expect.converge = "< 1s" => line 2: expect.converge: expe
 expect.ready = "< 1s" => line 1: expect.ready: it needs `check = true`
 check = true ; expect.cached = "> 1%" => line 2: expect.cached: a run with `check = true` does not measure requests
 check = true ; expect.invariants = "off" => line 2: expect.invariants: unknown value `off`
+[[workload]] ; [[workload]] ; turn = 3 => line 3: workload[1].turn: unknown key; did you mean `turns`?
+[workload] ; turns = [2, 5] => line 2: workload.turns: "[2,5]" is not a number; write one value, a range
+[workload] ; turns = "5..2" => line 2: workload.turns: the values contradict each other
+[workload] ; turns = { median = 3 } => line 2: workload.turns: write one value, a range
+[workload] ; pause = { mean = 3 } => line 2: workload.pause: 3 needs a unit
+[workload] ; output_tokens = 0 => line 2: workload.output_tokens: 0 is out of range
+[workload] ; streaming = 0.5 => line 2: workload.streaming: 0.5 is not a share
+[workload] ; load = [ ; { at = "9s", factor = 1 }, ; { at = "1s", factor = 1 }] => line 4: workload.load[1].at: write the points in
+workload.model = "qwem" ; [[group]] ; model = "qwen" => line 1: workload.model: no worker serves `qwem`; did you mean `qwen`?
+workers = 5 ; [[group]] ; workers = 4 => line 1: workers: the fleet has 5 workers, but its groups state 4
+[[group]] ; role = "prefill" => line 2: group[0].role: prefill workers need decode workers
+[[group]] ; engine.slots = 0 => line 2: group[0].engine.slots: 0 is out of range
+engine.preset = "llama-8b-h100" => line 1: engine.preset: unknown preset `llama-8b-h100`; did you mean `llama-3.1-8b-h100`?
+group = [{ name = "zone-a" }] ; [[fault]] ; kill = "zone_a" => line 3: fault[0].kill: `zone_a` is no gateway, worker or group; did you mean `zone-a`?
+[[fault]] ; drain = "gw-1" => line 2: fault[0].drain: this fault is for workers
+[[fault]] ; kill = "w1" ; grace = "5s" => line 3: fault[0].grace: only `drain` or `update` has this key
+[[fault]] ; surge = "2x" => line 2: fault[0].surge: write the factor
 [advanced] ; network.jiter_ms = 1 => line 2: advanced.network.jiter_ms: unknown key; did you mean `jitter_ms`?
 [advanced] ; events = [ ; { at_ms = 5, fault.crash.node = 9 }] => line 3: advanced.events[0].fault.crash.node: it is 9
 "#;
@@ -331,6 +499,7 @@ fn the_documentation_has_each_key_with_its_default() {
     let tables = [
         ("workload", keys_of::<WorkloadKeys>()),
         ("engine", keys_of::<EngineKeys>()),
+        ("group", keys_of::<GroupKeys>()),
         ("network", keys_of::<NetworkKeys>()),
         ("goodput", keys_of::<GoodputLimits>()),
         ("fault", keys_of::<FaultKeys>()),

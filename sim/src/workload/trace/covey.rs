@@ -72,7 +72,7 @@ fn missing(summary: Option<Summary>) -> Vec<String> {
     warnings.into_iter().flatten().collect()
 }
 
-/// Keeps the successful requests for the model that has the most. The simulated fleet is one pool.
+/// Keeps the successful requests for the model that has the most. A workload has one model.
 fn select(recorded: &mut Vec<Recorded>, warnings: &mut Vec<String>) {
     let all = recorded.len();
     // Clients repeat them, and the length of their responses is unknown.
@@ -127,7 +127,7 @@ fn requests(recorded: &[Recorded], tree: &Tree, warnings: &mut Vec<String>) -> V
             output_tokens: output_tokens as u32,
             // Most clients name no session.
             is_followup: tree.is_followup(line),
-            after: None,
+            ..ClientRequest::default()
         }
     });
     let mut list: Vec<_> = list.collect();

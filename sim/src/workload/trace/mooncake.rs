@@ -1,5 +1,5 @@
-//! Traces in the format of [Mooncake](https://github.com/kvcache-ai/Mooncake/tree/main/FAST25-release/traces), with an
-//! optional field `session`. The format does not state its block size.
+//! Traces in the format of [Mooncake](https://github.com/kvcache-ai/Mooncake/tree/main/FAST25-release/traces), with the
+//! optional fields `session` and `think_ms`. The format does not state its block size.
 
 use covey_crdt::limits::BLOCK_UNITS_MAX;
 use serde::Deserialize;
@@ -27,6 +27,9 @@ struct Line {
     hash_ids: Vec<u64>,
     #[serde(default)]
     session: Option<Value>,
+    /// Pause between the previous response of the session and this request.
+    #[serde(default)]
+    think_ms: Option<f64>,
 }
 
 pub(super) fn read(file: &mut Lines<'_>, warnings: &mut Vec<String>) -> Result<Requests, String> {
@@ -59,6 +62,7 @@ pub(super) fn read(file: &mut Lines<'_>, warnings: &mut Vec<String>) -> Result<R
         ClientRequest {
             at_us: ((line.timestamp - origin_ms) * 1_000.0) as u64,
             session: (line.session).map(|name| xxh3_64(name.to_string().as_bytes())),
+            pause_us: line.think_ms.map(|ms| (ms * 1_000.0) as u64),
             blocks: line.hash_ids.into(),
             prompt_tokens: line.input_length.max(1),
             output_tokens: line.output_length.max(1),

@@ -215,7 +215,18 @@ fn recorded_texts_share_their_common_prefix() {
 
 #[test]
 fn copies_share_only_the_first_block() {
-    let list = read(MOONCAKE).expect("a trace").replay(2, 1.0, 1).list;
+    use crate::workload::{Arrivals, SessionStream, Sessions, Traffic};
+    let arrivals = Arrivals::Recorded {
+        copies: 2,
+        speed: 1.0,
+        repeats: false,
+    };
+    let traffic = Traffic::new(
+        Sessions::Recorded(read(MOONCAKE).expect("a trace")),
+        arrivals,
+    );
+    let started = SessionStream::new(traffic, 0, 1, 512).advance(1 << 40, 1.0);
+    let list: Vec<_> = started.into_iter().flat_map(|it| it.turns).collect();
     let longest: Vec<_> = list.iter().filter(|one| one.blocks.len() == 2).collect();
     assert_eq!((list.len(), longest.len()), (6, 2));
     assert_eq!(longest[0].blocks[0], longest[1].blocks[0]);
@@ -225,18 +236,16 @@ fn copies_share_only_the_first_block() {
 
 #[test]
 fn equal_times_are_spread_until_the_next_recorded_time() {
-    let spread_by = |seed| {
-        let request = |nth: u64| ClientRequest {
-            at_us: nth / 10 * 3_000_000,
-            client: nth,
-            ..ClientRequest::default()
-        };
-        let mut list: Vec<_> = (0..101).map(request).collect();
-        spread(&mut list, seed);
-        list
+    let line = |nth: u64| {
+        format!(
+            "{{\"timestamp\":{},\"input_length\":600,\"hash_ids\":[1]}}\n",
+            nth / 10 * 3_000
+        )
     };
+    let trace = read(&(0..101).map(line).collect::<String>()).expect("a trace");
+    let spread_by = |seed| trace.starts(1, &mut Random::new(seed, "test"));
     let once = spread_by(1);
     assert!(once == spread_by(1) && once != spread_by(2));
-    assert!((once.iter()).all(|request| request.at_us / 3_000_000 == request.client / 10));
-    assert!(once.windows(2).all(|pair| pair[0].at_us < pair[1].at_us));
+    assert!((once.iter()).all(|start| start.at_us / 3_000_000 == start.session as u64 / 10));
+    assert!(once.windows(2).all(|pair| pair[0].at_us > pair[1].at_us));
 }

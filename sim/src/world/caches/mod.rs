@@ -27,7 +27,7 @@ pub type LaneBlock = (LaneId, BlockHash);
 /// Returns the keyspace of the events.
 #[must_use]
 pub fn keyspace() -> Arc<Keyspace> {
-    let model = ModelName::new("large").expect("a valid name");
+    let model = ModelName::new(crate::workload::MODEL).expect("a valid name");
     Arc::new(
         Keyspace::new(model, Unit::Tokens, BLOCK_TOKENS, HashKeyId(0)).expect("a valid block size"),
     )

@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use covey_crdt::change::{Change, FeedView};
 use covey_crdt::hash::HashKey;
-use covey_crdt::id::{ModelName, ReplicaId, WorkerId};
+use covey_crdt::id::{ReplicaId, WorkerId};
 use covey_events::subscriber::{Input as In, Subscriber, SubscriberConfig};
 use covey_mesh::feed::Role;
 use covey_mesh::input::{Input, Local};
@@ -157,6 +157,7 @@ impl World {
             return;
         };
         let mono = self.mono(node);
+        let model = self.model_of(number);
         let Some(feeds) = &mut self.feeds else { return };
         if !role.ingests() {
             feeds.subscribers.entry(number).or_default().remove(&node);
@@ -168,7 +169,7 @@ impl World {
         }
         let mut inner = Subscriber::new(SubscriberConfig {
             worker: worker.clone(),
-            model: ModelName::new("large").expect("a valid name"),
+            model,
             key: HashKey::ZERO,
             replica_id,
             rank: None,

@@ -91,8 +91,11 @@ impl World {
         let Some(feeds) = &mut self.feeds else { return };
         feeds.batches_us.remove(&id);
         let processes = feeds.processes.entry(id).or_default();
-        if let Some(serving) = &self.plan.serving {
-            let (groups, kept) = (&serving.engine.cache.groups, feeds.plan.kept as usize);
+        if let Some(service) = &self.service {
+            let (groups, kept) = (
+                &service.group(worker).engine.cache.groups,
+                feeds.plan.kept as usize,
+            );
             return processes.push(Cache::recording(boot_id, groups, kept));
         }
         let seed = (worker as u64 + 1) << 32 | boot_id << 16 | processes.len() as u64;

@@ -12,9 +12,10 @@ use covey_router::fleet::Worker;
 use covey_router::{Rejection, Router};
 
 use super::super::{Checks, World};
-use super::exchange::Exchange;
+use super::exchange::{Exchange, token_key};
 use crate::check::invariants::{Places, Published, Query, Unrouted, check_unrouted};
-use crate::scenario::Fault;
+use crate::scenario::{Fault, WorkerRole};
+use crate::workload::MODEL;
 
 /// Number of recent requests whose chains the checks look up.
 const QUERIES: usize = 4;
@@ -24,11 +25,11 @@ const LOST_US: u64 = 30_000_000;
 /// The records of a run.
 #[derive(Default)]
 pub(super) struct Audit {
-    /// The requests that wait or that a worker has, by their index in the workload.
+    /// The requests that wait or that a worker has, by their numbers.
     requests: BTreeMap<usize, Course>,
     /// Mesh hash of each block that an engine has received. It is never iterated.
     pub(super) names: HashMap<BlockKey, BlockHash>,
-    recent: VecDeque<Arc<[BlockHash]>>,
+    recent: VecDeque<Query>,
     /// Last time after the faults at which an engine had a request.
     busy_us: u64,
 }
@@ -49,6 +50,7 @@ enum Course {
         worker: WorkerId,
         incarnation: Incarnation,
         chain: Arc<[BlockHash]>,
+        prompt_blocks: usize,
     },
 }
 
@@ -68,6 +70,11 @@ impl World {
         Some((node, &self.slots[node].gateway.as_ref()?.router))
     }
 
+    fn requested_model(&self, nth: usize) -> &str {
+        let service = self.service.as_ref().expect("a service");
+        &service.clients.plan(&service.in_flight[&nth].sent).model
+    }
+
     /// Returns what the router of a gateway has published; `None` if it is not checked.
     pub(super) fn published(&self, node: Option<usize>) -> Option<Published> {
         let (_, router) = self.audited(node)?;
@@ -82,12 +89,9 @@ impl World {
         let Some((node, router)) = self.audited(node) else {
             return;
         };
-        let queued: usize = router
-            .roster()
-            .models()
-            .pools()
-            .map(|it| it.waiting())
-            .sum();
+        let roster = router.roster();
+        let model = roster.models().find(Some(self.requested_model(nth)));
+        let queued = model.map_or(0, |it| it.pool().waiting());
         let [queue, workers] = self.places(nth, node, router);
         let (kind, places) = if queued > queue.taken {
             (Wait::Queue, queue)
@@ -141,31 +145,63 @@ impl World {
         if self.watch.checks == Checks::Off {
             return;
         }
+        self.count_kind(nth);
+        let role = self.service().group(worker).role;
         let worker = self.worker_ids.get(worker);
         let router = self.audited(node).map(|(_, router)| router);
         let incarnation = router.map(|router| router.link().incarnation(&worker));
         let has_events = self.feeds.is_some();
         let service = self.service();
         let (request, audit) = (&service.in_flight[&nth], &mut service.audit);
-        let Some(chain) = request.exchange.as_ref().map(Exchange::chain) else {
+        let Some(exchange) = &request.exchange else {
             return;
         };
         if has_events {
-            let blocks = request.job.chain(service.clients.block_tokens());
+            let (model, block_tokens) = (
+                &service.clients.plan(&request.sent).model,
+                service.clients.block_tokens,
+            );
+            let key = token_key(model, block_tokens, &request.job.token_ids());
+            let blocks = request.job.chain(block_tokens);
             let keys = blocks.iter().map(|block| block.key);
-            audit.names.extend(keys.zip(chain.iter().copied()));
+            audit.names.extend(keys.zip(key.chain().iter().copied()));
         }
-        audit.recent.push_front(Arc::clone(&chain));
+        let key = exchange.key();
+        audit
+            .recent
+            .push_front((Arc::clone(key.keyspace()), exchange.chain().to_vec()));
         audit.recent.truncate(QUERIES);
+        // A prefill worker does not compute the response, and a decode worker is never a holder.
+        let chain = match role {
+            WorkerRole::Both => exchange.chain(),
+            WorkerRole::Prefill => Arc::clone(key.chain()),
+            WorkerRole::Decode => return audit.end(nth),
+        };
         // A gateway that has left publishes nothing.
         if let Some(incarnation) = incarnation {
             let course = Course::Sent {
                 worker,
                 incarnation,
                 chain,
+                prompt_blocks: key.chain().len(),
             };
             audit.requests.insert(nth, course);
         }
+    }
+
+    fn count_kind(&mut self, nth: usize) {
+        let service = self.service();
+        let sent = &service.in_flight[&nth].sent;
+        let plan = service.clients.plan(sent);
+        let counters = [
+            plan.bytes_per_token.map(|_| "request-text"),
+            (!sent.is_stream).then_some("request-non-streaming"),
+            (plan.model != MODEL).then_some("request-second-pool"),
+        ];
+        counters
+            .into_iter()
+            .flatten()
+            .for_each(|counter| self.increment_counter(counter));
     }
 
     /// Records that an engine has computed the prompt of a request, or also its response. Only these blocks may be
@@ -176,10 +212,10 @@ impl World {
             worker,
             incarnation,
             chain,
+            prompt_blocks,
         }) = service.audit.requests.get(&nth)
         {
-            let prompt_tokens = service.clients.request(nth).prompt_tokens;
-            let prompt = &chain[..(prompt_tokens / service.clients.block_tokens()) as usize];
+            let prompt = &chain[..*prompt_blocks];
             let computed = if has_response { &chain[..] } else { prompt };
             self.oracle.accept(worker, incarnation, computed);
         }
@@ -188,13 +224,15 @@ impl World {
     /// Returns the places of both kinds at a gateway, without the request that asks for one.
     fn places(&self, nth: usize, node: usize, router: &Router) -> [Places; 2] {
         let (service, config) = (self.service.as_ref().expect("a service"), router.config());
+        // With several pools, each has half of the places.
+        let parts = router.roster().models().pools().len().clamp(1, 2);
         let mut places = [Places {
-            limit: config.waiting_max,
+            limit: config.waiting_max.div_ceil(parts),
             is_shared: service.clients.has_several_keys,
             taken: 0,
             own: 0,
         }; 2];
-        let key = |nth: usize| service.clients.request(nth).client;
+        let key = |nth: usize| service.in_flight[&nth].sent.request.client;
         for (&other, course) in &service.audit.requests {
             let Course::Waiting { node: at, kind } = *course else {
                 continue;
@@ -203,7 +241,9 @@ impl World {
             let is_woken = request.exchange.as_ref().is_some_and(Exchange::is_woken);
             // After a graceful restart, the request waits at the previous router.
             let is_here = at == node && request.node == Some(node);
-            if other != nth && is_here && !(kind == Wait::Queue && is_woken) {
+            let is_in_same_queue =
+                !is_woken && self.requested_model(other) == self.requested_model(nth);
+            if other != nth && is_here && (kind == Wait::Workers || is_in_same_queue) {
                 places[kind as usize].taken += 1;
                 places[kind as usize].own += usize::from(key(other) == key(nth));
             }
@@ -226,6 +266,10 @@ impl World {
         let usable = router
             .roster()
             .workers()
+            .filter(|it| {
+                it.spec().role.generates()
+                    && it.spec().models[0].as_str() == self.requested_model(nth)
+            })
             .filter(|it| self.is_usable(it))
             .count();
         let found = check_unrouted(self.slots[node].name.as_str(), answer, usable);
@@ -240,7 +284,7 @@ impl World {
         };
         let mut events = self.plan.events.iter();
         let was_drained = events.any(|event| {
-            matches!(event.fault, Fault::Label { worker, is_set: true, .. } if worker == number)
+            matches!(event.fault, Fault::Label { worker, is_set: true, .. } | Fault::Drain { worker, .. } if worker == number)
                 && event.at_ms * 1_000 <= self.now_us
         });
         !was_drained && !self.engines[number].is_disturbed
@@ -251,8 +295,7 @@ impl World {
         let Some(service) = &self.service else {
             return Vec::new();
         };
-        let query = |chain: &Arc<[BlockHash]>| (Arc::clone(&service.keyspace), chain.to_vec());
-        service.audit.recent.iter().map(query).collect()
+        service.audit.recent.iter().cloned().collect()
     }
 
     /// Returns whether requests are still in flight after the faults, and checks that they make progress.

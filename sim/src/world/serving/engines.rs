@@ -1,21 +1,30 @@
 //! The engines of the workers: their processes, steps, replies and KV events.
 
 use std::collections::VecDeque;
+use std::time::Duration;
 
 use covey_engine::http::payload;
 use covey_engine::{Engine, Event, Job, Reject, RequestId};
 use covey_events::decode;
 use covey_mesh::input::MonoTime;
 use covey_router::Failure;
+use covey_router::fleet::Drain;
 
 use super::super::caches::{self, LaneBlock};
-use super::super::{Checks, World};
+use super::super::{Checks, GroupGauges, World};
 use super::Signal;
 use super::requests::Reply;
 
 /// The machine of a worker.
 #[derive(Debug, Default)]
 pub(super) struct Server {
+    /// Number of its group.
+    pub(super) group: usize,
+    /// End of the grace period if it is drained, in microseconds.
+    pub(super) drained_us: Option<u64>,
+    slowdown_percent: i64,
+    /// Work of its earlier processes.
+    past_work_us: u64,
     /// `None` while no process runs.
     pub(super) engine: Option<Engine>,
     /// Time of the scheduled end of its step.
@@ -24,7 +33,59 @@ pub(super) struct Server {
     states: VecDeque<Vec<LaneBlock>>,
 }
 
+impl Server {
+    pub(super) fn new(group: usize) -> Self {
+        Self {
+            group,
+            ..Self::default()
+        }
+    }
+
+    pub(super) fn add_to(&self, gauges: &mut GroupGauges) {
+        gauges.work_us += self.past_work_us;
+        if let Some(stats) = self.engine.as_ref().map(Engine::stats) {
+            gauges.running += 1;
+            gauges.work_us += stats.work_us;
+            gauges.computed_tokens += stats.prefilled_tokens + stats.generated_tokens;
+        }
+    }
+
+    fn stop(&mut self) {
+        self.past_work_us += self.engine.take().map_or(0, |it| it.stats().work_us);
+        (self.step_us, self.drained_us) = (None, None);
+        self.states.clear();
+    }
+}
+
 impl World {
+    pub(in crate::world) fn slow_down(&mut self, worker: usize, percent: i64) {
+        let Some(service) = &mut self.service else {
+            return;
+        };
+        let server = &mut service.servers[worker];
+        server.slowdown_percent += percent;
+        if let Some(engine) = &mut server.engine {
+            engine.slow_down(server.slowdown_percent.max(0) as u64);
+        }
+    }
+
+    /// Drains a worker with a grace period, or ends its drain.
+    pub(in crate::world) fn set_drain(&mut self, worker: usize, grace_ms: Option<u64>) {
+        let Some(service) = &mut self.service else {
+            return;
+        };
+        service.servers[worker].drained_us = grace_ms.map(|ms| self.now_us + ms * 1_000);
+        // Without a mesh, the operator has to tell each gateway.
+        for node in 0..self.slots.len() {
+            let Some(router) = self.router(node) else {
+                continue;
+            };
+            let drain = grace_ms.map(|ms| Drain::new(Duration::from_millis(ms), router.clock()));
+            router.link().set_drain(&self.worker_ids.get(worker), drain);
+            self.flush_router(node);
+        }
+    }
+
     /// Starts the engine of a worker with an empty cache, in place of the one that runs.
     pub(in crate::world) fn start_server(&mut self, worker: usize) {
         self.stop_server(worker);
@@ -33,18 +94,21 @@ impl World {
         };
         let process = &self.engines[worker];
         let hash_seed = (worker as u64 + 1) << 32 | process.boot_ids.len() as u64;
-        let block_tokens = service.clients.block_tokens();
-        let mut config = service
-            .engine
-            .config(process.capacity_tokens, block_tokens, hash_seed);
+        let block_tokens = service.clients.block_tokens;
+        let mut config =
+            service
+                .group(worker)
+                .engine
+                .config(process.capacity_tokens, block_tokens, hash_seed);
         config.has_events = self.feeds.is_some();
         service.servers[worker].engine = Some(Engine::new(config));
+        self.slow_down(worker, 0);
     }
 
     /// Kills the engine of a worker. The connections of its requests break.
     pub(in crate::world) fn stop_server(&mut self, worker: usize) {
         if let Some(service) = &mut self.service {
-            service.servers[worker] = Server::default();
+            service.servers[worker].stop();
             self.break_requests_at(worker);
         }
     }
@@ -107,7 +171,7 @@ impl World {
     pub(super) fn step_engine(&mut self, worker: usize) {
         let now_us = self.advance(worker).us;
         let service = self.service();
-        let (block_tokens, server) = (service.clients.block_tokens(), &mut service.servers[worker]);
+        let (block_tokens, server) = (service.clients.block_tokens, &mut service.servers[worker]);
         let is_due = server
             .step_us
             .take_if(|step_us| *step_us == now_us)

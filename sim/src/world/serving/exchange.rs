@@ -1,20 +1,19 @@
 //! [`Exchange`]: one request at a real router. It makes the same calls as the proxy.
 
-use std::fmt::Write as _;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{Context, Poll, Wake, Waker};
 
 use covey_crdt::hash::{BlockHash, HashKey};
-use covey_crdt::id::WorkerId;
-use covey_crdt::keyspace::Keyspace;
+use covey_crdt::id::{ModelName, WorkerId};
+use covey_crdt::keyspace::{Keyspace, Unit};
 use covey_crdt::scope::Scope;
-use covey_engine::Job;
-use covey_prompt::{Api, Client, RequestKey};
+use covey_prompt::{Api, Client, Request, RequestKey};
 use covey_router::{Decision, Dispatch, End, Failure, Lease, Rejection, Router};
 use parking_lot::Mutex;
 
-use super::clients::Clients;
+use super::super::Served;
+use super::clients::{Clients, Sent};
 
 /// Indexes of the waiting requests that their routers have woken.
 pub(super) type Woken = Arc<Mutex<Vec<usize>>>;
@@ -23,11 +22,17 @@ pub(super) type Woken = Arc<Mutex<Vec<usize>>>;
 pub(super) struct Exchange {
     dispatch: Dispatch,
     lease: Option<Lease>,
+    /// The lease of the worker that computes the prompt for a decode worker.
+    prefill: Option<Lease>,
     waiter: Arc<Waiter>,
     is_first_attempt: bool,
-    key: RequestKey,
-    /// Token IDs of the response.
-    output: Vec<u32>,
+    response: Response,
+}
+
+/// What a worker generates.
+enum Response {
+    Text(Vec<u8>),
+    TokenIds(Vec<u32>),
 }
 
 struct Waiter {
@@ -46,22 +51,42 @@ impl Wake for Waiter {
 }
 
 impl Exchange {
-    /// Passes a completion whose prompt consists of token IDs to a router.
+    /// Passes a completion to a router. With `has_tokenizer`, the router also learns the tokens of a text.
     pub(super) fn new(
         router: &Arc<Router>,
-        keyspace: &Arc<Keyspace>,
         nth: usize,
+        sent: &Sent,
         clients: &Clients,
-        job: &Job,
+        has_tokenizer: bool,
         woken: &Woken,
     ) -> Self {
-        let (request, tokens) = (clients.request(nth), job.token_ids());
-        let (prompt, output) = tokens.split_at(job.prompt_tokens() as usize);
-        let key = RequestKey::of_tokens(keyspace, &HashKey::ZERO, Scope::default(), prompt);
-        let mut routed = covey_prompt::Request::hashed(key.clone());
-        routed.api = Some(Api::Completions);
-        routed.is_stream = true;
+        let (request, plan, block_tokens) =
+            (&sent.request, clients.plan(sent), clients.block_tokens);
+        let job = request.job(sent.served as u64, block_tokens);
+        let key = || token_key(&plan.model, block_tokens, &job.prompt());
+        let (mut routed, response) = match plan.bytes_per_token {
+            Some(bytes_per_token) => {
+                let (prompt, response) =
+                    request.text(sent.served as u64, block_tokens, bytes_per_token);
+                let head = format!(r#"{{"model":{},"prompt":""#, serde_json::json!(plan.model));
+                let body = [head.as_bytes(), &prompt, br#""}"#].concat();
+                let mut routed = router.read(Some(Api::Completions), &body);
+                // A gateway sees this in the messages of a chat.
+                routed.prompt.is_first_turn = !request.is_followup;
+                if has_tokenizer {
+                    routed.prompt.set_engine_key(key());
+                }
+                (routed, Response::Text(response))
+            }
+            None => {
+                let mut routed = Request::hashed(key());
+                (routed.api, routed.model) = (Some(Api::Completions), Some(plan.model.clone()));
+                (routed, Response::TokenIds(job.answer().into_owned()))
+            }
+        };
+        routed.is_stream = sent.is_stream;
         routed.session = request.session;
+        routed.priority = plan.priority;
         routed.client = Client::new(request.client);
         routed.client.is_alone = !clients.has_several_keys;
         let waiter = Waiter {
@@ -74,8 +99,8 @@ impl Exchange {
             lease: None,
             waiter: Arc::new(waiter),
             is_first_attempt: true,
-            key,
-            output: output.to_vec(),
+            prefill: None,
+            response,
         }
     }
 
@@ -114,16 +139,57 @@ impl Exchange {
         self.dispatch.retry(lease, failure)
     }
 
-    /// Records that the connection has broken, if that is before the commit point. Returns whether the request goes to
-    /// another worker.
-    pub(super) fn retry_broken(&mut self) -> bool {
-        let has_no_output = self.lease.as_ref().is_some_and(|it| !it.has_first_token());
-        has_no_output && self.retry(Failure::Broken)
+    /// Returns the worker that computes the prompt, unless the selected one does that itself.
+    pub(super) fn select_prefill(&mut self) -> Option<WorkerId> {
+        // A decode worker of vLLM can do without one, so there is no rejection.
+        self.prefill = self.dispatch.prefill(self.lease.as_mut()?).ok()?;
+        self.prefill
+            .as_ref()
+            .map(|lease| lease.worker().id().clone())
+    }
+
+    /// Records that the prefill worker has failed. Returns whether the request can continue.
+    pub(super) fn fail_prefill(&mut self, failure: Failure) -> bool {
+        let mut lease = self
+            .prefill
+            .take()
+            .expect("the attempt has a prefill worker");
+        if let Failure::Status(status) = failure {
+            lease.responded(status);
+        }
+        if failure == Failure::Unreachable {
+            lease.unreachable();
+        } else {
+            lease.finish(End::Failed);
+        }
+        self.dispatch.prefill_failed(failure)
+    }
+
+    /// Passes the response of the prefill worker to the router.
+    pub(super) fn complete_prefill(&mut self, served: &Served) {
+        if let Some(lease) = self.prefill.take() {
+            complete(
+                lease,
+                r#""text":"x""#,
+                &Served {
+                    output_tokens: 1,
+                    ..*served
+                },
+            );
+        }
+    }
+
+    /// Returns the hashes by which the router places the prompt.
+    pub(super) fn key(&self) -> &RequestKey {
+        &self.dispatch.request().prompt.key
     }
 
     /// Returns the blocks of the prompt and the response.
     pub(super) fn chain(&self) -> Arc<[BlockHash]> {
-        self.key.extended_by(&self.output)
+        match &self.response {
+            Response::Text(text) => self.key().extended(text),
+            Response::TokenIds(ids) => self.key().extended_by(ids),
+        }
     }
 
     pub(super) fn first_token(&mut self) {
@@ -133,24 +199,15 @@ impl Exchange {
         }
     }
 
-    /// Passes the end of the response to the router: the generated tokens and the usage.
-    pub(super) fn complete(mut self, cached_tokens: u32) {
-        let Some(mut lease) = self.lease.take() else {
-            return;
+    /// Passes the end of the response to the router: the output and the usage.
+    pub(super) fn complete(mut self, served: &Served) {
+        let output = match &self.response {
+            Response::Text(text) => format!(r#""text":"{}""#, String::from_utf8_lossy(text)),
+            Response::TokenIds(ids) => format!(r#""token_ids":{ids:?}"#),
         };
-        let mut body = String::from(r#"{"choices":[{"index":0,"token_ids":["#);
-        for id in &self.output {
-            let _ = write!(body, "{id},");
+        if let Some(lease) = self.lease.take() {
+            complete(lease, &output, served);
         }
-        body.pop();
-        let _ = write!(
-            body,
-            r#"]}}],"usage":{{"prompt_tokens":{},"completion_tokens":{},"prompt_tokens_details":{{"cached_tokens":{cached_tokens}}}}}}}"#,
-            self.key.prompt_tokens(),
-            self.output.len(),
-        );
-        lease.read(body.as_bytes(), true);
-        lease.finish(End::Completed);
     }
 
     /// Records that the connection to the worker has broken.
@@ -159,4 +216,22 @@ impl Exchange {
             lease.finish(End::Failed);
         }
     }
+}
+
+/// Returns the hashes by which KV events name these tokens.
+pub(super) fn token_key(model: &str, block_tokens: u32, tokens: &[u32]) -> RequestKey {
+    let model = ModelName::new(model).expect("the plan is checked");
+    let keyspace = Keyspace::new(model, Unit::Tokens, block_tokens, HashKey::ZERO.id());
+    let keyspace = Arc::new(keyspace.expect("a workload has a valid block size"));
+    RequestKey::of_tokens(&keyspace, &HashKey::ZERO, Scope::default(), tokens)
+}
+
+fn complete(mut lease: Lease, output: &str, served: &Served) {
+    let body = format!(
+        r#"{{"choices":[{{"index":0,{output}}}],"usage":{{"prompt_tokens":{},"completion_tokens":{},"prompt_tokens_details":{{"cached_tokens":{}}}}}}}"#,
+        served.prompt_tokens, served.output_tokens, served.cached_tokens,
+    );
+    lease.responded(200);
+    lease.read(body.as_bytes(), true);
+    lease.finish(End::Completed);
 }

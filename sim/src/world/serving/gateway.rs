@@ -90,16 +90,9 @@ impl Gateway {
     }
 
     /// Makes the changes of the node and of discovery visible to the router.
-    pub(super) fn refresh(&mut self, is_joining: bool) {
+    pub(super) fn refresh(&mut self, is_joining: bool, spec: impl Fn(&WorkerId) -> WorkerSpec) {
         if std::mem::take(&mut self.is_list_changed) {
             let mut config = Config::clone(&self.router.config());
-            let spec = |id: &WorkerId| {
-                let mut spec = WorkerSpec::new(id.clone());
-                // Workers with equal URLs would be the ranks of one engine.
-                spec.url = format!("http://{id}");
-                spec.models = config.models.clone();
-                spec
-            };
             config.workers = self.listed.iter().map(spec).collect();
             self.router.configure(config).expect("the IDs differ");
         }

@@ -28,17 +28,16 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use audit::Audit;
 use clients::Clients;
-use covey_crdt::hash::HashKey;
-use covey_crdt::keyspace::{Keyspace, Unit};
-use covey_router::Router;
+use covey_router::{Config, Router};
 use engines::Server;
 use exchange::Woken;
 
 use super::event::Event;
-use super::{Served, World, caches};
+use super::{GroupGauges, Served, WorkloadGauges, World};
 use crate::compare::{Method, Rival};
 use crate::kernel::Random;
-use crate::scenario::{EnginePlan, Plan, Serving};
+use crate::scenario::{Plan, Serving, WorkerGroup};
+use crate::workload::Source;
 pub(super) use gateway::Gateway;
 use requests::{InFlight, Reply};
 use signal::Signal;
@@ -46,13 +45,14 @@ use signal::Signal;
 /// The clients, the engines and the requests between them. The routers are in the slots of their gateways.
 pub(super) struct Service {
     method: Method,
-    engine: EnginePlan,
-    /// Virtual time at which the workload starts.
-    from_us: u64,
-    keyspace: Arc<Keyspace>,
+    /// The settings of each gateway, without its workers.
+    config: Config,
+    groups: Vec<WorkerGroup>,
     clients: Clients,
     servers: Vec<Server>,
-    /// Requests by their index in the workload.
+    /// Number of attempts that clients have sent.
+    sent: usize,
+    /// Attempts by their numbers.
     in_flight: BTreeMap<usize, InFlight>,
     woken: Woken,
     /// Replies that wait for a suspended gateway.
@@ -70,18 +70,27 @@ pub(super) struct Service {
 
 impl Service {
     pub(super) fn new(plan: &Plan, serving: &Serving) -> Self {
-        let for_ms = plan.faults_ms.saturating_sub(serving.from_ms);
-        let clients = Clients::new(serving.workload.requests(plan.seed, for_ms));
-        let block_tokens = clients.block_tokens();
-        let model = caches::keyspace().model.clone();
-        let keyspace = Keyspace::new(model, Unit::Tokens, block_tokens, HashKey::ZERO.id());
+        let (clients, groups) = (Clients::new(plan.traffic(), plan.seed), plan.groups());
+        let block_tokens = clients.block_tokens;
+        let mut config = Config::new(Vec::new());
+        config.policy = serving.method.policy().unwrap_or_default();
+        config.waiting_max = serving.gateway_waiting_max.unwrap_or(config.waiting_max);
+        if matches!(serving.workload, Source::Short { .. }) {
+            // The prompts of the swarm are shorter than the defaults.
+            config.mesh.block_bytes = 4 * block_tokens;
+            config.prefill_tokens_min = 3 * u64::from(block_tokens);
+        }
+        let servers = groups
+            .iter()
+            .enumerate()
+            .flat_map(|(nth, group)| (0..group.workers).map(move |_| Server::new(nth)));
         Self {
             method: serving.method,
-            engine: serving.engine.clone(),
-            from_us: serving.from_ms * 1_000,
-            keyspace: Arc::new(keyspace.expect("a workload has a valid block size")),
+            config,
             clients,
-            servers: (0..plan.workers).map(|_| Server::default()).collect(),
+            servers: servers.collect(),
+            groups,
+            sent: 0,
             in_flight: BTreeMap::new(),
             woken: Woken::default(),
             postponed: Vec::new(),
@@ -103,18 +112,52 @@ impl Service {
         &self.clients.served
     }
 
-    /// Returns whether no request is in flight.
+    /// Returns whether no client waits for a response.
     pub(super) fn is_idle(&self) -> bool {
-        self.in_flight.is_empty()
+        self.in_flight.is_empty() && !self.clients.is_waiting()
+    }
+
+    pub(super) fn group(&self, worker: usize) -> &WorkerGroup {
+        &self.groups[self.servers[worker].group]
     }
 
     /// Returns the number of tokens that an engine caches in host memory.
-    pub(super) fn host_tokens(&self) -> u64 {
-        self.engine.cache.host_blocks * u64::from(self.clients.block_tokens())
+    pub(super) fn host_tokens(&self, worker: usize) -> u64 {
+        self.group(worker).engine.cache.host_blocks * u64::from(self.clients.block_tokens)
+    }
+
+    pub(super) fn end_warmup(&mut self) {
+        self.clients.end_warmup();
     }
 }
 
 impl World {
+    /// Returns the state of each workload.
+    pub(crate) fn workload_gauges(&self) -> Vec<WorkloadGauges> {
+        self.service
+            .as_ref()
+            .map(|it| it.clients.gauges())
+            .unwrap_or_default()
+    }
+
+    /// Returns the state of each group of workers.
+    pub(crate) fn group_gauges(&self) -> Vec<GroupGauges> {
+        let Some(service) = &self.service else {
+            return Vec::new();
+        };
+        let mut all = vec![GroupGauges::default(); service.groups.len()];
+        for server in &service.servers {
+            server.add_to(&mut all[server.group]);
+        }
+        all
+    }
+
+    pub(super) fn surge(&mut self, percent: i64) {
+        if let Some(service) = &mut self.service {
+            service.clients.surge_percent += percent;
+        }
+    }
+
     /// Returns the service of a plan that has one.
     fn service(&mut self) -> &mut Service {
         self.service
@@ -126,20 +169,17 @@ impl World {
         self.at(at_us, Event::Serving(signal));
     }
 
-    /// Schedules the first request and the periodic work.
+    /// Schedules the periodic work.
     pub(super) fn start_service(&mut self) {
-        self.schedule_opener();
         self.signal_at(0, Signal::Tick);
         self.schedule_checks();
     }
 
     pub(super) fn serve(&mut self, signal: Signal) {
         match signal {
-            Signal::Open { nth } => {
-                self.schedule_opener();
-                self.arrive(nth);
-            }
-            Signal::Follow { nth } => self.arrive(nth),
+            Signal::Send { session } => self.arrive(session),
+            Signal::Timeout { nth } => self.time_out(nth),
+            Signal::Transferred { nth } => self.reply(nth, Reply::Transferred),
             Signal::Step { worker } => self.step_engine(worker),
             Signal::Tick => self.tick_routers(),
             Signal::Sample { node } => self.sample_load(node),

@@ -5,21 +5,40 @@ use std::task::Poll;
 use covey_engine::Job;
 use covey_router::Failure;
 
-use super::super::World;
+use super::super::{Process, World};
 use super::Signal;
+use super::clients::Sent;
 use super::exchange::Exchange;
+use crate::compare::Candidate;
+use crate::scenario::WorkerRole;
 
-/// A request that has arrived and has not ended.
+/// Most workers that a rival tries for a request. HAProxy's default is three retries.
+const RIVAL_ATTEMPTS: usize = 4;
+
+/// An attempt of a client that has arrived and has not ended.
 pub(super) struct InFlight {
-    /// Its index among the served requests.
-    served: usize,
+    pub(super) sent: Sent,
     /// Its gateway; `None` if that has left and only completes its requests.
     pub(super) node: Option<usize>,
     pub(super) job: Job,
     /// The worker whose engine has it.
     worker: Option<usize>,
+    stage: Stage,
+    /// The workers that have failed it.
+    tried: Vec<usize>,
     /// `None` with the method of a rival.
     pub(super) exchange: Option<Exchange>,
+}
+
+/// The part of a request that is being computed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Stage {
+    /// One worker computes the prompt and the response.
+    Whole,
+    /// A prefill worker computes the prompt for this worker, or the KV blocks are on their way.
+    Prefill { decode: usize },
+    /// The decode worker has received the prompt.
+    Decode,
 }
 
 /// What a gateway receives from a worker.
@@ -27,17 +46,60 @@ pub(super) struct InFlight {
 pub(super) enum Reply {
     FirstToken,
     Completed,
-    /// The connection has broken.
-    Broken,
+    /// The decode worker has received the prompt.
+    Transferred,
+    /// The connection to this worker has broken.
+    Broken(usize),
+}
+
+/// The end of an attempt of a client.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Ending {
+    Completed,
+    /// It has found no worker, or its client has given up.
+    Unserved,
+    Broken(Process),
 }
 
 impl World {
-    pub(super) fn schedule_opener(&mut self) {
-        let service = self.service();
-        if let Some((at_us, nth)) = service.clients.next_opener() {
-            let at_us = service.from_us + at_us;
-            self.signal_at(at_us, Signal::Open { nth });
+    /// Returns whether clients still send new requests.
+    pub(super) fn has_arrivals(&self) -> bool {
+        let runs_to_end = self.plan.serving.as_ref().is_some_and(|it| it.runs_to_end);
+        self.is_warming_up
+            || self.now_us <= self.plan.faults_ms * 1_000
+            || (runs_to_end
+                && self
+                    .service
+                    .as_ref()
+                    .is_some_and(|it| !it.clients.is_done()))
+    }
+
+    /// Starts the sessions of the next `for_us` microseconds.
+    pub(super) fn start_sessions(&mut self, for_us: u64) {
+        let origin_us = self
+            .plan
+            .serving
+            .as_ref()
+            .map_or(0, |it| it.from_ms * 1_000);
+        let from_us = self.now_us.max(origin_us);
+        let Some(for_us) = (self.now_us + for_us).checked_sub(from_us) else {
+            return;
+        };
+        let at_ms = if self.is_warming_up {
+            0
+        } else {
+            (from_us - origin_us) / 1_000
+        };
+        for (after_us, session) in self.service().clients.start(at_ms, for_us) {
+            self.signal_at(from_us + after_us, Signal::Send { session });
         }
+    }
+
+    fn in_flight(&mut self, nth: usize) -> &mut InFlight {
+        self.service()
+            .in_flight
+            .get_mut(&nth)
+            .expect("the request has not ended")
     }
 
     /// Returns a random gateway that is ready, or else one that runs.
@@ -63,40 +125,62 @@ impl World {
         fallback
     }
 
-    pub(super) fn arrive(&mut self, nth: usize) {
-        if self.now_us > self.plan.faults_ms * 1_000 {
+    pub(super) fn arrive(&mut self, session: usize) {
+        let now_us = self.now_us;
+        if !self.has_arrivals() && !self.service().clients.is_retrying(session) {
             return;
         }
+        let Some(sent) = self.service().clients.send(session, now_us) else {
+            return self.start_sessions(0);
+        };
         let node = self.balance();
         let service = self.service.as_mut().expect("a plan with requests");
-        let served = service.clients.arrive(nth, node.unwrap_or(0), self.now_us);
-        let request = service.clients.request(nth);
-        let job = request.job(nth as u64, service.clients.block_tokens());
+        service.sent += 1;
+        service.clients.served[sent.served].gateway = node.unwrap_or(0);
+        let (nth, clients) = (service.sent, &service.clients);
         let gateway = node.and_then(|node| self.slots[node].gateway.as_ref());
-        let exchange = gateway.map(|gateway| {
-            let (router, keyspace) = (&gateway.router, &service.keyspace);
-            Exchange::new(
-                router,
-                keyspace,
-                nth,
-                &service.clients,
-                &job,
-                &service.woken,
-            )
-        });
+        let timeout_ms = clients.plan(&sent).timeout_ms;
         let in_flight = InFlight {
-            served,
+            exchange: gateway.map(|it| {
+                Exchange::new(
+                    &it.router,
+                    nth,
+                    &sent,
+                    clients,
+                    self.feeds.is_some(),
+                    &service.woken,
+                )
+            }),
+            job: sent.request.job(sent.served as u64, clients.block_tokens),
+            sent,
             node,
-            job,
             worker: None,
-            exchange,
+            stage: Stage::Whole,
+            tried: Vec::new(),
         };
         service.in_flight.insert(nth, in_flight);
+        if let Some(timeout_ms) = timeout_ms {
+            self.signal_at(now_us + timeout_ms * 1_000, Signal::Timeout { nth });
+        }
         match node {
-            None => self.end_request(nth, Reply::Broken),
-            Some(node) if service.rival.is_some() => self.route_by_rival(nth, node),
+            None => self.end_request(nth, Ending::Unserved),
             Some(_) => self.route(nth),
         }
+    }
+
+    /// Ends a request whose client has received nothing so far.
+    pub(super) fn time_out(&mut self, nth: usize) {
+        if self.service().in_flight.contains_key(&nth) && !self.has_output(nth) {
+            self.increment_counter("request-abandoned");
+            self.end_request(nth, Ending::Unserved);
+        }
+    }
+
+    /// Returns whether a request has passed its commit point.
+    fn has_output(&mut self, nth: usize) -> bool {
+        let service = self.service();
+        let sent = &service.in_flight[&nth].sent;
+        sent.is_stream && service.clients.served[sent.served].first_token_us.is_some()
     }
 
     /// Continues the requests that their routers have admitted.
@@ -113,125 +197,258 @@ impl World {
     /// Sends a request to the workers that its router selects, until one takes it or the request has to wait.
     fn route(&mut self, nth: usize) {
         loop {
-            let node = self.service().in_flight.get(&nth).and_then(|it| it.node);
+            let Some(node) = self.service().in_flight.get(&nth).map(|it| it.node) else {
+                return;
+            };
             let published = self.published(node);
-            let service = self.service.as_mut().expect("a plan with requests");
-            let Some(request) = service.in_flight.get_mut(&nth) else {
-                return;
+            let worker = match self.in_flight(nth).exchange.as_mut() {
+                Some(exchange) if !exchange.is_waiting() => return,
+                Some(exchange) => match exchange.select() {
+                    Poll::Pending => return self.audit_waiting(nth, node),
+                    Poll::Ready(Err(why)) => {
+                        self.audit_unrouted(nth, node, &why);
+                        return self.end_request(nth, Ending::Unserved);
+                    }
+                    // A worker that a deployment has replaced has no number.
+                    Poll::Ready(Ok(id)) => self.worker_ids.number(&id),
+                },
+                None => match self.select_by_rival(nth, false) {
+                    None => return self.end_request(nth, Ending::Unserved),
+                    worker => worker,
+                },
             };
-            let Some(exchange) = request.exchange.as_mut().filter(|it| it.is_waiting()) else {
-                return;
-            };
-            let job = request.job.clone();
-            let id = match exchange.select() {
-                Poll::Pending => return self.audit_waiting(nth, node),
-                Poll::Ready(Err(why)) => {
-                    self.audit_unrouted(nth, node, &why);
-                    return self.end_request(nth, Reply::Broken);
-                }
-                Poll::Ready(Ok(id)) => id,
-            };
-            // A worker that a deployment has replaced has no number.
-            let worker = self.worker_ids.number(&id).ok_or(Failure::Unreachable);
-            let failure = worker
-                .and_then(|worker| self.send_request(nth, worker, job))
-                .err();
-            let in_flight = self.service().in_flight.get_mut(&nth);
-            let exchange = in_flight.and_then(|request| request.exchange.as_mut());
-            let is_retried = failure.zip(exchange).map(|(failure, it)| it.retry(failure));
+            let sent = worker
+                .ok_or(Failure::Unreachable)
+                .and_then(|worker| self.start_attempt(nth, worker));
+            let is_retried = sent.err().map(|failure| self.may_retry(nth, failure));
             if is_retried.is_some() {
                 self.audit_rejected(nth, node, published);
             }
             node.into_iter().for_each(|node| self.flush_router(node));
             match is_retried {
                 None => return,
-                Some(false) => return self.end_request(nth, Reply::Broken),
+                Some(false) => return self.end_request(nth, Ending::Unserved),
                 Some(true) => {}
             }
         }
     }
 
-    fn route_by_rival(&mut self, nth: usize, node: usize) {
-        let service = self.service();
-        let job = service.in_flight[&nth].job.clone();
-        let engines = service.servers.iter().enumerate();
-        let engines =
-            engines.filter_map(|(worker, server)| Some((worker, server.engine.as_ref()?)));
-        let rival = service.rival.as_mut().expect("the method of a rival");
-        let worker = rival.select(node, service.clients.request(nth), &job, engines);
-        if worker.is_none_or(|worker| self.send_request(nth, worker, job).is_err()) {
-            self.end_request(nth, Reply::Broken);
+    /// Reports a failure before the commit point. Returns whether the request goes to another worker.
+    fn may_retry(&mut self, nth: usize, failure: Failure) -> bool {
+        self.service().audit.end(nth);
+        let request = self.in_flight(nth);
+        match &mut request.exchange {
+            Some(exchange) => exchange.retry(failure),
+            None => request.tried.len() < RIVAL_ATTEMPTS,
         }
     }
 
-    fn send_request(&mut self, nth: usize, worker: usize, job: Job) -> Result<(), Failure> {
-        self.submit_job(nth, worker, job)?;
+    /// Lets the rival select a prefill worker, or one that generates.
+    fn select_by_rival(&mut self, nth: usize, is_prefill: bool) -> Option<usize> {
+        let now_us = self.now_us;
+        let service = self.service();
+        let InFlight {
+            sent, job, tried, ..
+        } = &service.in_flight[&nth];
+        if is_prefill && u64::from(job.prompt_tokens()) < service.config.prefill_tokens_min {
+            return None;
+        }
+        let model = &service.clients.plan(sent).model;
+        let candidates = service
+            .servers
+            .iter()
+            .enumerate()
+            .filter_map(|(worker, server)| {
+                let group = &service.groups[server.group];
+                let is_usable = group.model == *model
+                    && (group.role == WorkerRole::Prefill) == is_prefill
+                    && server.drained_us.is_none_or(|until_us| now_us < until_us)
+                    && !tried.contains(&worker);
+                let engine = server.engine.as_ref().filter(|_| is_usable)?;
+                Some(Candidate {
+                    worker,
+                    group,
+                    engine,
+                    is_in_grace: server.drained_us.is_some(),
+                })
+            });
+        let gateway = service.clients.served[sent.served].gateway;
+        service
+            .rival
+            .as_mut()?
+            .select(gateway, &sent.request, job, candidates.collect())
+    }
+
+    /// Sends a request to its selected worker, or first to a prefill worker.
+    fn start_attempt(&mut self, nth: usize, worker: usize) -> Result<(), Failure> {
+        while self.service().group(worker).role == WorkerRole::Decode {
+            let selected = match self.in_flight(nth).exchange.as_mut() {
+                Some(exchange) => exchange
+                    .select_prefill()
+                    .map(|id| self.worker_ids.number(&id)),
+                None => self.select_by_rival(nth, true).map(Some),
+            };
+            let Some(prefill) = selected else { break };
+            let stage = Stage::Prefill { decode: worker };
+            match prefill
+                .ok_or(Failure::Unreachable)
+                .and_then(|prefill| self.send_request(nth, prefill, stage))
+            {
+                Ok(()) => return Ok(()),
+                // A request can always continue after a refusal.
+                Err(failure) => _ = self.fail_prefill(nth, failure),
+            }
+        }
+        self.send_request(nth, worker, Stage::Whole)
+    }
+
+    /// Reports a failure of the prefill worker. Returns whether the request can continue.
+    fn fail_prefill(&mut self, nth: usize, failure: Failure) -> bool {
+        self.increment_counter("prefill-failed");
+        self.service().audit.end(nth);
+        self.in_flight(nth)
+            .exchange
+            .as_mut()
+            .is_none_or(|it| it.fail_prefill(failure))
+    }
+
+    fn send_request(&mut self, nth: usize, worker: usize, stage: Stage) -> Result<(), Failure> {
+        let job = self.in_flight(nth).job.clone();
+        let job = match stage {
+            Stage::Whole => job,
+            Stage::Prefill { .. } => job.prompt_only(),
+            Stage::Decode => job.received(),
+        };
+        self.submit_job(nth, worker, job)
+            .inspect_err(|_| self.in_flight(nth).tried.push(worker))?;
         let service = self.service.as_mut().expect("a plan with requests");
         let request = service.in_flight.get_mut(&nth).expect("it was just sent");
-        request.worker = Some(worker);
-        service.clients.served[request.served].worker = Some(worker);
+        (request.worker, request.stage) = (Some(worker), stage);
+        let served = &mut service.clients.served[request.sent.served];
+        (served.worker, served.first_token_us) = (Some(worker), None);
         if let Some(rival) = &mut service.rival {
-            rival.record_start(worker, service.clients.request(nth));
+            rival.record_start(worker, &request.sent.request);
         }
         let node = request.node;
         self.audit_sent(nth, node, worker);
         Ok(())
     }
 
-    /// Records the tokens that the engine of a request has found in its cache.
+    /// Records that no engine has the request any more. Returns the worker that had it.
+    fn leave_worker(&mut self, nth: usize) -> Option<usize> {
+        let service = self.service();
+        let request = service.in_flight.get_mut(&nth)?;
+        let worker = request.worker.take()?;
+        if let Some(rival) = &mut service.rival {
+            rival.record_end(worker, &request.sent.request);
+        }
+        Some(worker)
+    }
+
+    /// Records the tokens that the engine of a request has found in its cache. Received tokens do not count.
     pub(super) fn record_cached(&mut self, nth: usize, cached_tokens: u32) {
         let service = self.service();
-        if let Some(request) = service.in_flight.get(&nth) {
-            service.clients.served[request.served].cached_tokens = cached_tokens;
+        if let Some(request) = service
+            .in_flight
+            .get(&nth)
+            .filter(|it| it.stage != Stage::Decode)
+        {
+            service.clients.served[request.sent.served].cached_tokens = cached_tokens;
         }
     }
 
     /// Passes a reply to the gateway of a request, and from there to the client.
     pub(super) fn reply(&mut self, nth: usize, reply: Reply) {
+        // A paused gateway gets the reply later. It must not get a second one, which would break the next attempt.
+        if matches!(reply, Reply::Completed | Reply::Broken(_)) {
+            self.leave_worker(nth);
+        }
         let service = self.service.as_mut().expect("a plan with requests");
         let Some(request) = service.in_flight.get_mut(&nth) else {
             return;
         };
         let node = request.node;
-        if node.is_some_and(|node| self.slots[node].is_paused()) {
+        // After a pause, the replies to a request stay in order.
+        if node.is_some_and(|node| self.slots[node].is_paused())
+            || service.postponed.iter().any(|(other, _)| *other == nth)
+        {
             return service.postponed.push((nth, reply));
         }
-        match reply {
-            Reply::FirstToken => {
-                let served = &mut service.clients.served[request.served];
+        let served = &mut service.clients.served[request.sent.served];
+        match (reply, request.stage) {
+            (Reply::FirstToken, Stage::Prefill { .. }) => {}
+            (Reply::FirstToken, _) => {
                 served.first_token_us = Some(self.now_us - served.arrived_us);
-                request.exchange.iter_mut().for_each(Exchange::first_token);
-                node.into_iter().for_each(|node| self.flush_router(node));
+                if request.sent.is_stream {
+                    request.exchange.iter_mut().for_each(Exchange::first_token);
+                }
             }
-            Reply::Broken
-                if request
+            (Reply::Completed, Stage::Prefill { decode }) => {
+                request
                     .exchange
-                    .as_mut()
-                    .is_some_and(Exchange::retry_broken) =>
-            {
-                service.audit.end(nth);
-                self.increment_counter("request-repeated");
-                node.into_iter().for_each(|node| self.flush_router(node));
-                self.route(nth);
+                    .iter_mut()
+                    .for_each(|it| it.complete_prefill(served));
+                self.start_transfer(nth, decode);
             }
-            Reply::Completed | Reply::Broken => self.end_request(nth, reply),
+            (Reply::Completed, _) => self.end_request(nth, Ending::Completed),
+            (Reply::Transferred, Stage::Prefill { decode }) => {
+                self.increment_counter("request-transferred");
+                if let Err(failure) = self.send_request(nth, decode, Stage::Decode) {
+                    self.retry_or_end(nth, decode, failure);
+                }
+            }
+            (Reply::Transferred, _) => unreachable!("a transfer follows a prefill"),
+            (Reply::Broken(prefill), Stage::Prefill { decode }) => {
+                if !self.fail_prefill(nth, Failure::Broken) {
+                    self.end_request(nth, Ending::Broken(Process::Worker(prefill)));
+                } else if let Err(failure) = self.start_attempt(nth, decode) {
+                    self.retry_or_end(nth, decode, failure);
+                }
+            }
+            (Reply::Broken(worker), _) => self.retry_or_end(nth, worker, Failure::Broken),
+        }
+        node.into_iter().for_each(|node| self.flush_router(node));
+    }
+
+    /// Sends a decode worker the KV blocks that it lacks.
+    fn start_transfer(&mut self, nth: usize, decode: usize) {
+        let service = self.service();
+        let (job, engine) = (
+            &service.in_flight[&nth].job,
+            service.servers[decode].engine.as_ref(),
+        );
+        let tokens = job.prompt_tokens() - engine.map_or(0, |it| it.hit(job).device_tokens);
+        let us = u64::from(tokens) * 1_000_000 / service.group(decode).engine.transfer_tokens_per_s;
+        self.signal_at(self.now_us + us, Signal::Transferred { nth });
+    }
+
+    fn retry_or_end(&mut self, nth: usize, worker: usize, failure: Failure) {
+        if !self.has_output(nth) && self.may_retry(nth, failure) {
+            self.increment_counter("request-repeated");
+            self.route(nth);
+        } else {
+            self.end_request(nth, Ending::Broken(Process::Worker(worker)));
         }
     }
 
-    /// Ends a request. Its session continues also after an error.
-    fn end_request(&mut self, nth: usize, reply: Reply) {
+    fn end_request(&mut self, nth: usize, ending: Ending) {
+        if let Some(worker) = self.leave_worker(nth) {
+            self.cancel_job(nth, worker);
+        }
         let now_us = self.now_us;
         let service = self.service.as_mut().expect("a plan with requests");
         let Some(request) = service.in_flight.remove(&nth) else {
             return;
         };
         service.audit.end(nth);
-        if let Some((rival, worker)) = service.rival.as_mut().zip(request.worker) {
-            rival.record_end(worker, service.clients.request(nth));
+        let served = &mut service.clients.served[request.sent.served];
+        match ending {
+            Ending::Completed => served.completed_us = Some(now_us - served.arrived_us),
+            Ending::Unserved => served.failed_at_us = Some(now_us),
+            Ending::Broken(process) => {
+                (served.failed_at_us, served.broken_by) = (Some(now_us), Some(process))
+            }
         }
-        let served = &mut service.clients.served[request.served];
-        served.has_failed = !matches!(reply, Reply::Completed);
-        served.completed_us = (!served.has_failed).then(|| now_us - served.arrived_us);
         let gateway = request
             .node
             .and_then(|node| self.slots[node].gateway.as_mut());
@@ -239,13 +456,17 @@ impl World {
         if let Some(gateway) = gateway {
             gateway.stats.count(&gateway.router, decision, served);
         }
-        match request.exchange {
-            Some(exchange) if served.has_failed => exchange.fail(),
-            Some(exchange) => exchange.complete(served.cached_tokens),
-            None => {}
+        if let Some(exchange) = request.exchange {
+            match (ending, request.stage) {
+                (Ending::Completed, _) => exchange.complete(served),
+                // The selected worker is not at fault.
+                (Ending::Unserved, _) | (_, Stage::Prefill { .. }) => drop(exchange),
+                (Ending::Broken(_), _) => exchange.fail(),
+            }
         }
-        for (pause_us, nth) in service.clients.take_followers(nth) {
-            self.signal_at(now_us + pause_us, Signal::Follow { nth });
+        if let Some(pause_us) = service.clients.receive(&request.sent, now_us) {
+            let session = request.sent.session;
+            self.signal_at(now_us + pause_us, Signal::Send { session });
         }
         request
             .node
@@ -273,13 +494,7 @@ impl World {
     /// Breaks the connections to an engine that has stopped.
     pub(super) fn break_requests_at(&mut self, worker: usize) {
         for nth in self.requests_where(|request| request.worker == Some(worker)) {
-            let request = self.service().in_flight.get_mut(&nth);
-            // A paused gateway gets the reply later. It must not get a second one, which would break the next attempt.
-            request
-                .into_iter()
-                .filter(|it| it.exchange.is_some())
-                .for_each(|it| it.worker = None);
-            self.reply(nth, Reply::Broken);
+            self.reply(nth, Reply::Broken(worker));
         }
     }
 
@@ -287,11 +502,7 @@ impl World {
     pub(in crate::world) fn kill_router(&mut self, node: usize) {
         self.slots[node].gateway = None;
         for nth in self.requests_where(|request| request.node == Some(node)) {
-            let worker = self.service().in_flight[&nth].worker;
-            self.end_request(nth, Reply::Broken);
-            worker
-                .into_iter()
-                .for_each(|worker| self.cancel_job(nth, worker));
+            self.end_request(nth, Ending::Broken(Process::Gateway(node)));
         }
         if let Some(rival) = self.service.as_mut().and_then(|it| it.rival.as_mut()) {
             rival.forget(node);

@@ -5,14 +5,16 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::task::{Context, Waker};
 
-use covey_crdt::id::ReplicaId;
+use covey_crdt::id::{ModelName, ReplicaId, WorkerId};
 use covey_mesh::input::{Input, Local};
 use covey_mesh::status::Phase;
 use covey_router::fleet::{Check, Report, Requests, Signal as Wanted, Worker};
-use covey_router::{Clock, Config, REGISTERS_SETTLE, Router, TICK};
+use covey_router::{Clock, Config, REGISTERS_SETTLE, Role, Router, TICK, WorkerSpec};
 
 use super::super::{Checks, World};
 use super::{Gateway, Signal};
+use crate::compare::Method;
+use crate::scenario::{WorkerGroup, WorkerRole};
 
 /// Ticks between two updates of the state of the peers.
 const PEERS_TICKS: u64 = 12;
@@ -26,18 +28,11 @@ impl World {
     /// Starts the router of a gateway, unless the plan has no requests or the method is that of a rival.
     pub(in crate::world) fn start_router(&mut self, node: usize, replica_id: ReplicaId) {
         let Some(service) = &self.service else { return };
-        let Some(policy) = service.method.policy() else {
+        if service.rival.is_some() {
             return;
-        };
-        let mut config = Config::new(Vec::new());
-        let waiting_max = self
-            .plan
-            .serving
-            .as_ref()
-            .and_then(|it| it.gateway_waiting_max);
-        config.policy = policy;
-        config.waiting_max = waiting_max.unwrap_or(config.waiting_max);
-        config.models = vec![service.keyspace.model.clone()];
+        }
+        let mut config = service.config.clone();
+        config.models = vec![self.model_of(0)];
         let time = Arc::clone(&service.clock);
         let clock = Clock::new(move || time.load(Ordering::Relaxed));
         // The low bits of a replica ID are random.
@@ -55,8 +50,12 @@ impl World {
     /// Makes the changes of a node visible to its router.
     pub(super) fn refresh_router(&mut self, node: usize) {
         let slot = &mut self.slots[node];
-        if let (Some(gateway), Some(node)) = (&mut slot.gateway, &slot.node) {
-            gateway.refresh(node.phase() == Phase::Joining);
+        if let (Some(gateway), Some(node), Some(service)) =
+            (&mut slot.gateway, &slot.node, &self.service)
+        {
+            // A suspended gateway can still list a worker that was replaced.
+            let group = |id: &WorkerId| service.group(self.worker_ids.number(id).unwrap_or(0));
+            gateway.refresh(node.phase() == Phase::Joining, |id| spec(id, group(id)));
         }
     }
 
@@ -108,7 +107,10 @@ impl World {
             if let Some(mesh) = &self.slots[node].node
                 && (now_us / TICK_US).is_multiple_of(PEERS_TICKS)
             {
-                router.probes().record_peers(&mesh.status(self.mono(node)));
+                let mut status = mesh.status(self.mono(node));
+                // A gateway that reaches none of its seeds uses the fallback.
+                status.has_met_no_peer |= self.service().method == Method::Hash;
+                router.probes().record_peers(&status);
             }
             if (now_us / TICK_US).is_multiple_of(STATS_TICKS)
                 && let Some(stats) = self.routing_stats(node)
@@ -121,18 +123,21 @@ impl World {
         for (nth, reply) in std::mem::take(&mut self.service().postponed) {
             self.reply(nth, reply);
         }
-        let arrivals_end_us = self.plan.faults_ms * 1_000;
+        if self.has_arrivals() {
+            self.start_sessions(TICK_US);
+        } else if self.watch.checks == Checks::Off {
+            self.is_done =
+                self.service().is_idle() || now_us > self.plan.faults_ms * 1_000 + DRAIN_US_MAX;
+        }
         let service = self.service();
         // Each request holds its router.
         service
             .departed
             .retain(|router| Arc::strong_count(router) > 1);
         service.departed.iter().for_each(|router| _ = router.tick());
-        let has_waited = service.is_idle() || now_us > arrivals_end_us + DRAIN_US_MAX;
         if let Some(rival) = self.service.as_mut().and_then(|it| it.rival.as_mut()) {
             rival.synchronize(|from, to| self.network.passes_both(from, to));
         }
-        self.is_done |= self.watch.checks == Checks::Off && now_us > arrivals_end_us && has_waited;
     }
 
     /// Schedules the first health check of each worker by each gateway.
@@ -202,7 +207,7 @@ impl World {
         let report = Report {
             boot_id: boot_id.as_str().to_owned(),
             capacity_tokens: Some(capacity_tokens),
-            block_tokens: Some(service.clients.block_tokens()),
+            block_tokens: Some(service.clients.block_tokens),
             requests: Some(requests),
             is_asleep: false,
             progress: Some(stats.prefilled_tokens + stats.generated_tokens),
@@ -237,6 +242,19 @@ impl World {
             router.probes().record_total(&listed, requests, accounted);
         }
     }
+}
+
+fn spec(id: &WorkerId, group: &WorkerGroup) -> WorkerSpec {
+    let mut spec = WorkerSpec::new(id.clone());
+    // Workers with equal URLs would be the ranks of one engine.
+    spec.url = format!("http://{id}");
+    spec.models = vec![ModelName::new(&group.model).expect("the plan is checked")];
+    spec.role = match group.role {
+        WorkerRole::Both => Role::Both,
+        WorkerRole::Prefill => Role::Prefill,
+        WorkerRole::Decode => Role::Decode,
+    };
+    spec
 }
 
 /// Returns whether a gateway reads the metrics of a worker that it has read `since_us` ago.

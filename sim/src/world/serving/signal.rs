@@ -3,10 +3,12 @@
 /// Something that happens to requests, routers or engines.
 #[derive(Clone, Copy, Debug)]
 pub(in crate::world) enum Signal {
-    /// A request arrives that has waited for no response.
-    Open { nth: usize },
-    /// A request arrives that has waited for a response.
-    Follow { nth: usize },
+    /// The client of a session continues.
+    Send { session: usize },
+    /// The timeout of a client has passed.
+    Timeout { nth: usize },
+    /// The KV blocks of a prompt have reached its decode worker.
+    Transferred { nth: usize },
     /// A step of an engine ends.
     Step { worker: usize },
     /// The periodic work of all routers is due.
@@ -28,7 +30,9 @@ impl Signal {
     /// Returns a number for the hash of the run.
     pub(in crate::world) const fn trace(self) -> u64 {
         let (kind, number) = match self {
-            Self::Open { nth } | Self::Follow { nth } => (0, nth),
+            Self::Send { session } => (0, session),
+            Self::Timeout { nth } => (6, nth),
+            Self::Transferred { nth } => (7, nth),
             Self::Step { worker } => (1, worker),
             Self::Tick => (2, 0),
             Self::Sample { node } => (3, node),

@@ -25,11 +25,11 @@ impl Stats {
         let fault = decision.map_or("no_worker", |_| "broken");
         let ended = Ended {
             decision,
-            error: served.has_failed.then_some(fault),
+            error: served.has_failed().then_some(fault),
             first_token: served.first_token_us.map(Duration::from_micros),
             prompt_tokens: Some(u64::from(served.prompt_tokens)),
             // Only a complete response reports its cached tokens.
-            cached_tokens: (!served.has_failed).then_some(u64::from(served.cached_tokens)),
+            cached_tokens: (!served.has_failed()).then_some(u64::from(served.cached_tokens)),
         };
         let Some(decision) = decision else {
             return self.pools.count(router.config().models.first(), &ended);

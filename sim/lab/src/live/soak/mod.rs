@@ -26,7 +26,7 @@ use super::progress::Progress;
 use super::report::{percent, print, print_json};
 use super::setup::Setup;
 use super::{Options, interruptible, up_to};
-use covey_sim::workload::{Kind, Shape, Workload};
+use covey_sim::workload::{Distribution, Kind, Shape, Workload};
 
 /// The gateway that is measured.
 const MEASURED: usize = 0;
@@ -41,13 +41,12 @@ const FORMS: [Form; 3] = [Form::Streamed, Form::TokenIds, Form::Whole];
 const TURNS: usize = 4;
 /// Short conversations: leaks depend on the number of requests, and CPU time on their size.
 const SHAPE: Shape = Shape {
-    shared: 72,
-    first: (143, 343),
-    next: (87, 147),
-    output: (3, 6),
-    turns: (TURNS as u64, TURNS as u64),
-    think_s: 1.0,
-    ..Kind::ShortChat.shape()
+    shared: Distribution::constant(72),
+    first: Distribution::uniform(143, 343),
+    next: Distribution::uniform(87, 147),
+    output: Distribution::uniform(3, 6),
+    turns: Distribution::constant(TURNS as u64),
+    ..Kind::ShortChat.shape().with_think_s(1.0)
 };
 /// Batches of KV events that engines keep for replays.
 const REPLAY_STEPS: u32 = 1_000;

@@ -72,7 +72,7 @@ fn the_report_starts_with_a_conclusion_fits_a_screen_and_repeats_exactly() {
 #[test]
 fn the_json_has_each_seed_and_blames_errors_on_their_fault() {
     let (code, text) = run(
-        &format!("{FLEET}seeds = 2\nexpect.converge = '<= 5s'"),
+        &format!("{FLEET}compare = ['mesh', 'no-mesh']\nseeds = 2\nexpect.converge = '<= 5s'"),
         &["--json"],
     );
     assert_eq!(code, Some(0), "{text}");
@@ -104,10 +104,11 @@ fn the_json_has_each_seed_and_blames_errors_on_their_fault() {
 
 #[test]
 fn a_run_without_answers_does_not_pass_for_a_good_one() {
-    let fleet = "gateways = 1\nworkers = 2\ncompare = ['mesh']\nexpect.errors = '== 0'\n";
+    let fleet =
+        "seeds = 1\ngateways = 1\nworkers = 2\ncompare = ['mesh']\nexpect.errors = '== 0'\n";
     for (keys, exit_code, conclusion) in [
         (
-            "workload.sessions = '0.001/s'",
+            "workload.sessions = '0.001/s'\nwarmup = '15s'",
             1,
             "No request arrived after the warm-up",
         ),
@@ -117,7 +118,7 @@ fn a_run_without_answers_does_not_pass_for_a_good_one() {
             "requests never finished.\n",
         ),
         (
-            "workload.clients = 1\nfault = [{ kill = 'w*', at = '100s' }]",
+            "workload = { clients = 1, total_sessions = 1 }\nfault = [{ kill = 'w*', at = '100s' }]",
             0,
             "No request arrived during `kill w0..1`",
         ),
@@ -128,6 +129,59 @@ fn a_run_without_answers_does_not_pass_for_a_good_one() {
             "{report}"
         );
     }
+}
+
+#[test]
+fn the_seed_of_the_command_line_replaces_that_of_the_file() {
+    let text = format!("{FLEET}seeds = 1\ncompare = ['stick-table']\n");
+    assert_eq!(
+        run(&text, &["--seed", "2"]),
+        run(&format!("{text}seed = 2"), &[])
+    );
+    assert_ne!(run(&text, &["--seed", "2"]), run(&text, &[]));
+}
+
+#[test]
+fn sweeps_and_plans_give_their_answer_first_and_write_equal_pages() {
+    let folder = tempfile::tempdir().unwrap();
+    let text = "# <script>\ngateways = 1\nworkers = 3\nseeds = 2\nduration = '30s'\ncompare = ['mesh', 'stick-table']
+        workload = { kind = 'uniform', sessions = '23/s' }\nfault = [{ surge = 1.1, at = '5s', for = '5s' }]";
+    std::fs::write(folder.path().join("f.toml"), text).unwrap();
+    let answer = |args: &[&str]| {
+        let output = covey_sim(folder.path(), args)
+            .args(["f.toml", "--report", "r.html"])
+            .output()
+            .unwrap();
+        assert!(output.status.success(), "{output:?}");
+        let page = std::fs::read_to_string(folder.path().join("r.html")).unwrap();
+        assert!(
+            page.contains("<polyline")
+                && page.contains("# &lt;script&gt;")
+                && !page.contains("src=")
+        );
+        (String::from_utf8(output.stdout).unwrap(), page)
+    };
+    let sweep = ["run", "--set", "workers=1,2"];
+    let (text, page) = answer(&sweep);
+    assert!(
+        text.starts_with("With mesh, the SLO is met for workers=2.\n"),
+        "{text}"
+    );
+    for part in [
+        "workers=1: With mesh, there is no steady state: the queue grows by",
+        "TPOT p50",
+        "utilization",
+        "±",
+    ] {
+        assert!(text.contains(part) && page.contains(part), "{part}\n{text}");
+    }
+    assert!(answer(&sweep) == (text, page));
+    let (text, page) = answer(&["plan"]);
+    assert!(
+        text.starts_with("You need 2 workers with the mesh, 2 with a stick table.\n"),
+        "{text}"
+    );
+    assert!(page.contains("surge × 1.1\n</text>"));
 }
 
 #[cfg(target_os = "linux")]

@@ -2,12 +2,25 @@
 
 use covey_engine::http::chat_job;
 use covey_lab::live::client::{Chat, Form};
-use covey_sim::workload::{Kind, Workload, generate};
+use covey_sim::workload::{Arrivals, Kind, SessionStream, Sessions, Traffic, Workload};
 
 #[test]
 fn texts_have_the_lengths_of_the_simulated_requests() {
-    let requests = generate::closed_loop(Kind::CodingAgents, 3, 2, 60_000, 5).list;
-    let sessions = Workload::longest_first(&Kind::CodingAgents.shape(), 3, 5).sessions;
+    let arrivals = Arrivals::Clients {
+        clients: 8,
+        total: Some(6),
+    };
+    let traffic = Traffic::new(
+        Sessions::Generated(Kind::CodingAgents.shape().into()),
+        arrivals,
+    );
+    let started = SessionStream::new(traffic, 0, 5, 64).advance(60_000_000, 1.0);
+    assert!(
+        !started.iter().rev().is_sorted_by_key(|it| it.turns.len()),
+        "the longest sessions do not start first"
+    );
+    let requests: Vec<_> = started.into_iter().flat_map(|it| it.turns).collect();
+    let sessions = Workload::new(&Kind::CodingAgents.shape(), 6, 5).sessions;
     let turns = (sessions.iter()).flat_map(|one| (0..one.turns.len()).map(move |nth| (one, nth)));
     assert_eq!(turns.clone().count(), requests.len());
     for ((session, nth), request) in turns.zip(&requests) {

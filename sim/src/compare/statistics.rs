@@ -1,0 +1,24 @@
+//! Ratios, means and percentiles. Each is `None` if it has no input.
+
+pub(super) fn ratio(part: f64, whole: f64) -> Option<f64> {
+    (whole > 0.0).then(|| part / whole)
+}
+
+pub(super) fn mean(values: impl Iterator<Item = f64>) -> Option<f64> {
+    let (sum, count) = values.fold((0.0, 0.0), |(sum, count), value| (sum + value, count + 1.0));
+    ratio(sum, count)
+}
+
+/// Returns the standard deviation of a sample of at least two values.
+#[must_use]
+pub fn deviation(values: &[f64]) -> Option<f64> {
+    let mean = mean(values.iter().copied())?;
+    let squares = values.iter().map(|value| (value - mean).powi(2)).sum();
+    ratio(squares, values.len() as f64 - 1.0).map(f64::sqrt)
+}
+
+/// Returns a percentile by the nearest rank.
+pub(super) fn percentile(sorted: &[f64], percent: usize) -> Option<f64> {
+    let rank = (sorted.len() * percent).div_ceil(100);
+    sorted.get(rank.checked_sub(1)?).copied()
+}

@@ -1,0 +1,118 @@
+//! [`Distribution`]: how a length, a number of turns or a pause varies.
+
+use serde::{Deserialize, Serialize};
+
+use crate::kernel::Random;
+
+/// The 99th percentile of the standard normal distribution.
+const Z_99: f64 = 2.326_348;
+
+/// A distribution of whole numbers. Both bounds are included.
+#[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
+pub struct Distribution {
+    /// Smaller numbers are raised to this one.
+    pub least: u64,
+    /// Larger numbers are lowered to this one.
+    pub most: u64,
+    /// The form before the bounds apply.
+    pub law: Law,
+}
+
+/// The form of a distribution.
+#[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum Law {
+    /// Each number within the bounds is equally likely.
+    Uniform,
+    /// Exponential above the lower bound.
+    Exponential {
+        /// At least the lower bound.
+        mean: f64,
+    },
+    /// Log-normal, which has the long tail of real prompts and pauses.
+    LogNormal {
+        /// Above 0.
+        median: f64,
+        /// The 99th percentile, at least the median.
+        p99: f64,
+    },
+}
+
+impl Distribution {
+    /// Creates the distribution that always gives one number.
+    #[must_use]
+    pub const fn constant(number: u64) -> Self {
+        Self::uniform(number, number)
+    }
+
+    /// Creates a uniform distribution.
+    #[must_use]
+    pub const fn uniform(least: u64, most: u64) -> Self {
+        Self {
+            least,
+            most,
+            law: Law::Uniform,
+        }
+    }
+
+    /// Returns the exponential distribution within the same bounds.
+    #[must_use]
+    pub const fn with_mean(self, mean: f64) -> Self {
+        Self {
+            law: Law::Exponential { mean },
+            ..self
+        }
+    }
+
+    /// Draws a number.
+    pub fn draw(&self, random: &mut Random) -> u64 {
+        let number = match self.law {
+            Law::Uniform => random.between(self.least, self.most),
+            Law::Exponential { mean } => {
+                // An exponential number becomes geometric if it is rounded down.
+                let scale = 1.0 / (mean - self.least as f64).recip().ln_1p();
+                self.least + random.exponential(scale) as u64
+            }
+            Law::LogNormal { median, p99 } => {
+                (median * (p99 / median).powf(random.normal() / Z_99)).round() as u64
+            }
+        };
+        number.min(self.most).max(self.least)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn sorted(mut draw: impl FnMut(&mut Random) -> u64) -> Vec<u64> {
+        let mut random = Random::new(1, "test");
+        let mut numbers: Vec<_> = (0..100_000).map(|_| draw(&mut random)).collect();
+        numbers.sort_unstable();
+        numbers
+    }
+
+    #[test]
+    fn numbers_have_the_stated_mean_and_percentiles() {
+        let wide = Distribution::uniform(2, 9_000);
+        let numbers = sorted(|random| wide.with_mean(3.5).draw(random));
+        assert!(numbers.iter().sum::<u64>().abs_diff(350_000) < 3_000);
+        let law = Law::LogNormal {
+            median: 300.0,
+            p99: 4_000.0,
+        };
+        let numbers = sorted(|random| Distribution { law, ..wide }.draw(random));
+        assert!(numbers[50_000].abs_diff(300) < 6 && numbers[99_000].abs_diff(4_000) < 200);
+        assert_eq!(numbers.last(), Some(&9_000));
+    }
+
+    #[test]
+    fn popularity_falls_with_the_power_of_the_rank() {
+        for exponent in [0.0, 0.8, 1.0, 1.5] {
+            let numbers = sorted(|random| random.zipf(20, exponent));
+            let count = |number| numbers.iter().filter(|it| **it == number).count() as f64;
+            let ratio = count(1) / count(9) / 5_f64.powf(exponent);
+            assert!((0.9..1.1).contains(&ratio), "{exponent}: {ratio}");
+        }
+    }
+}

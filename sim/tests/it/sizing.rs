@@ -1,0 +1,95 @@
+//! The search for the fewest workers and for the highest load.
+
+use std::path::Path;
+
+use covey_sim::compare::{Fit, Goal, Sizing, size};
+use covey_sim::scenario::file::{Description, Overrides};
+
+use super::routing::results;
+
+const FLEET: &str =
+    "gateways = 1\ncompare = ['stick-table']\nduration = '60s'\nengine.cache_tokens = 100_000";
+const LOAD: &str = "workload = { kind = 'uniform', sessions = '38/s' }";
+
+fn sized(parts: &[&str], goal: Goal<'_>) -> Sizing {
+    let description = Description::parse(
+        &parts.join("\n"),
+        Path::new("test.toml"),
+        Overrides::default(),
+    );
+    size(&description.unwrap(), goal, &|_, _| ())
+        .unwrap()
+        .remove(0)
+}
+
+#[test]
+fn the_answer_holds_with_other_seeds_and_does_not_depend_on_the_start() {
+    let answer = sized(&[FLEET, LOAD, "workers = 1"], Goal::Workers(&[]));
+    assert_eq!(
+        sized(&[FLEET, LOAD, "workers = 9"], Goal::Workers(&[])).workers,
+        answer.workers
+    );
+    assert_eq!((answer.is_met, answer.one_fewer), (true, Some(Fit::Misses)));
+    let goodput = |workers| {
+        results::<1>(&[FLEET, LOAD, &format!("seed = 77\nworkers = {workers}")])[0]
+            .whole
+            .goodput_share
+    };
+    assert!(goodput(answer.workers) >= Some(0.9) && goodput(answer.workers - 1) < Some(0.9));
+}
+
+#[test]
+fn faults_and_expectations_need_more_workers() {
+    let workers = |keys| sized(&[FLEET, LOAD, "workers = 4", keys], Goal::Workers(&[])).workers;
+    let calm = workers("");
+    assert_eq!(
+        workers("fault = [{ kill = 'w3', at = '0s', for = '60s' }]"),
+        calm + 1
+    );
+    assert_eq!(
+        workers(
+            "group = [{ name = 'a' }, { name = 'b' }]\nfault = [{ kill = 'b', at = '0s', for = '60s' }]"
+        ),
+        2 * calm
+    );
+    assert!(workers("expect.time_per_output_token = '<= 17ms'") > calm);
+}
+
+#[test]
+fn each_model_gets_its_own_number_of_workers() {
+    let fleet = "group = [{ name = 'a', model = 'a', workers = 1 }, { name = 'b', model = 'b', workers = 5 }]
+        workload = [{ model = 'a', kind = 'uniform', sessions = '38/s' }, { model = 'b', kind = 'uniform', sessions = '5/s' }]";
+    let workers = |names: &[String]| {
+        Vec::from_iter(
+            sized(&[FLEET, fleet], Goal::Workers(names))
+                .results
+                .mean
+                .groups
+                .iter()
+                .map(|it| it.workers),
+        )
+    };
+    assert_eq!([workers(&[]), workers(&["a".to_owned()])], [[3, 1], [3, 5]]);
+}
+
+#[test]
+fn the_capacity_separates_the_loads_that_meet_the_slo() {
+    let per_s = 38.0 * sized(&[FLEET, LOAD, "workers = 2"], Goal::Load).load;
+    let goodput = |factor: f64| {
+        let load = format!(
+            "workers = 2\nseed = 77\nworkload = {{ kind = 'uniform', sessions = '{}/s' }}",
+            factor * per_s
+        );
+        results::<1>(&[FLEET, &load])[0].whole.goodput_share
+    };
+    assert!(
+        goodput(0.9) > Some(0.9) && goodput(1.1) < Some(0.9),
+        "{per_s}"
+    );
+}
+
+#[test]
+fn an_slo_that_no_fleet_meets_has_no_answer() {
+    let slo = "workload.sessions = '1/s'\nwarmup = '5s'\ngoodput.time_per_output_token = '9ms'";
+    assert!(!sized(&[FLEET, slo], Goal::Workers(&[])).is_met);
+}
