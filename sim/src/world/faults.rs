@@ -106,7 +106,7 @@ impl World {
                 worker,
                 count,
                 for_ms,
-            } => (worker..worker + count).for_each(|worker| self.kill_worker(worker, for_ms)),
+            } => self.kill_workers(worker..worker + count, for_ms),
             Fault::Add { worker } => {
                 self.revive_worker(worker);
                 self.continue_fault(FollowUp::Returned { worker });

@@ -7,6 +7,7 @@ use covey_crdt::id::{ReplicaId, WorkerId};
 use covey_mesh::input::{Input, Load, Local, PendingHashes};
 use covey_mesh::limits::{PENDING_HASHES_MAX, PENDING_HASHES_PER_WORKER_MAX};
 
+use super::serving::Gateway;
 use super::slot::Slot;
 use super::{Checks, World};
 use crate::check::invariants::{OwnPending, PENDING_NUMBERS, PendingSet};
@@ -115,7 +116,14 @@ impl World {
             .own_loads
             .iter()
             .find(|(_, it)| **it != Load::default());
-        if slot.gateway.is_some() && (load.is_some() || !slot.own_pending.is_empty()) {
+        // Only the prompt of a client that has given up stays for a while, because it may retry.
+        let is_overdue =
+            |it: &Gateway| !slot.own_pending.is_empty() && self.now_us > it.keeps_pending_until_us;
+        if slot
+            .gateway
+            .as_ref()
+            .is_some_and(|it| load.is_some() || is_overdue(it))
+        {
             let (name, pending) = (&slot.name, &slot.own_pending);
             return format!("{name} announces requests that have ended: {load:?}, {pending:?}");
         }

@@ -1,5 +1,7 @@
 //! Workers and their gateways: requests, probes, load registers, deployments.
 
+use std::ops::Range;
+
 use covey_crdt::id::{Incarnation, ModelName, WorkerId};
 use covey_mesh::input::{Input, Local};
 use covey_mesh::limits::UNLISTED_MS;
@@ -286,11 +288,13 @@ impl World {
         self.restart_engine(worker);
     }
 
-    pub(super) fn kill_worker(&mut self, worker: usize, for_ms: u64) {
-        self.increment_counter("worker-killed");
-        self.engines[worker].is_down = true;
-        self.stop_server(worker);
-        self.follow_up(for_ms * 1_000, FollowUp::WorkerUp { worker });
+    pub(super) fn kill_workers(&mut self, workers: Range<usize>, for_ms: u64) {
+        for worker in workers.clone() {
+            self.increment_counter("worker-killed");
+            self.engines[worker].is_down = true;
+            self.follow_up(for_ms * 1_000, FollowUp::WorkerUp { worker });
+        }
+        self.stop_servers(workers);
     }
 
     /// Returns the size of a new cache of a worker.
@@ -315,7 +319,7 @@ impl World {
     pub(super) fn withhold_worker(&mut self, worker: usize) {
         let engine = &mut self.engines[worker];
         (engine.is_down, engine.is_removed) = (true, true);
-        self.stop_server(worker);
+        self.stop_servers(worker..worker + 1);
     }
 
     /// Starts an engine again if it was killed.

@@ -87,7 +87,7 @@ fn goodput_near_saturation_is_that_of_the_best_rival() {
     let fleet = r#"
         gateways = 2
         workers = 4
-        workload = { kind = "hot-prefix", sessions = "36/s" }
+        workload = { kind = "hot-prefix", sessions = "36/s", streaming = true }
         warmup = "10s"
         duration = "24s"
         compare = ["mesh", "lmetric", "smetric", "llm-d", "dynamo", "smg", "dualmap"]

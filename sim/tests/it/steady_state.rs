@@ -78,7 +78,8 @@ fn faults_count_from_the_end_of_the_warmup_and_methods_get_the_same_sessions() {
         load,
         "fault = [{ kill = 'w*', at = '10s', for = '5s' }]",
     ]);
-    assert!(one.warmup_s != other.warmup_s && one.whole.requests == other.whole.requests);
+    assert_ne!(one.warmup_s, other.warmup_s);
+    assert_eq!(one.whole.requests, other.whole.requests);
     assert_eq!(
         (one.calm.errors, one.faults[0].during.goodput_share),
         (0.0, Some(0.0))

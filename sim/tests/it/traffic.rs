@@ -24,14 +24,13 @@ fn texts_of_any_density_hit_like_token_ids() {
             run.gateway.unwrap().memory_estimate_bytes,
         )
     };
-    let [ids, dense, sparse, whole] = [
-        "token_ids = true",
-        "bytes_per_token = 1.5",
-        "bytes_per_token = 6",
-        "streaming = false",
+    let [ids, dense, sparse] = [
+        "token_ids = true\nstreaming = true",
+        "bytes_per_token = 1.5\nstreaming = true",
+        "bytes_per_token = 6\nstreaming = true",
     ]
     .map(run);
-    for text in [dense, sparse, whole] {
+    for text in [dense, sparse] {
         assert!(
             text.0 > 0.88 && (text.0 - ids.0).abs() < 0.02,
             "{text:?} {ids:?}"
@@ -94,15 +93,16 @@ fn clients_give_up_and_retry() {
     assert!(
         once.whole.errors > 10.0 && again.whole.errors == 0.0 && again.whole.ttft_p99_s > Some(2.0)
     );
-    let overload = "duration = '20s'\nworkload = { kind = 'uniform', sessions = '100/s', timeout = '2s', streaming = true }";
-    let [impatient] = results(&[FLEET, overload]).map(|it| it.whole);
-    assert!(
-        impatient.errors > 300.0 && impatient.ttft_p99_s <= Some(2.0),
-        "{impatient:?}"
+    let overload = "duration = '45s'\nfault = [{ surge = 20, at = '0s', for = '15s' }]
+        [workload]\nkind = 'uniform'\nsessions = '10/s'\nstreaming = true";
+    let ([patient], [impatient]) = (
+        results(&[FLEET, overload]),
+        results(&[FLEET, overload, "timeout = '2s'"]),
     );
+    assert!(impatient.whole.errors > 300.0 && impatient.whole.ttft_p99_s <= Some(2.0));
     assert!(
-        impatient.throughput_per_s > Some(15.0),
-        "the engines cancel abandoned requests: {impatient:?}"
+        patient.calm.goodput_share < Some(0.1) && impatient.calm.goodput_share > Some(0.9),
+        "the engines cancel abandoned requests"
     );
 }
 

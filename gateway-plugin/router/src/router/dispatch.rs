@@ -272,7 +272,12 @@ impl Dispatch {
         let lease = match self.select_for(&attempt) {
             Ok(lease) if is_required || !lease.worker().health().is_down() => lease,
             Err(rejection) if is_required => return Err(rejection),
-            Ok(_) | Err(_) => return Ok(None),
+            Ok(mut unused) => {
+                // A dropped lease would announce the prompt for 30 s at a worker that never gets it.
+                unused.end_pending(0);
+                return Ok(None);
+            }
+            Err(_) => return Ok(None),
         };
         self.prefill.start(lease.worker().no());
         decode.unqueue();

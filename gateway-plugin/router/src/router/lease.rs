@@ -382,7 +382,7 @@ impl Lease {
         }
     }
 
-    fn end_pending(&mut self, after_us: u64) {
+    pub(super) fn end_pending(&mut self, after_us: u64) {
         let Some(id) = self.pending.take() else {
             return;
         };

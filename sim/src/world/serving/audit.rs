@@ -99,6 +99,11 @@ impl World {
             self.check_first_attempt(nth, node, Unrouted::Delayed);
             (Wait::Workers, workers)
         };
+        // A request keeps its place also if another pool appears, and the shares shrink.
+        if matches!(self.service().audit.requests.get(&nth), Some(Course::Waiting { kind: had, .. }) if *had == kind)
+        {
+            return;
+        }
         let found = places.check_granted(self.slots[node].name.as_str());
         self.outcome.violations.extend(found);
         if kind == Wait::Queue {

@@ -1,6 +1,7 @@
 //! The engines of the workers: their processes, steps, replies and KV events.
 
 use std::collections::VecDeque;
+use std::ops::Range;
 use std::time::Duration;
 
 use covey_engine::http::payload;
@@ -88,7 +89,7 @@ impl World {
 
     /// Starts the engine of a worker with an empty cache, in place of the one that runs.
     pub(in crate::world) fn start_server(&mut self, worker: usize) {
-        self.stop_server(worker);
+        self.stop_servers(worker..worker + 1);
         let Some(service) = &mut self.service else {
             return;
         };
@@ -105,11 +106,13 @@ impl World {
         self.slow_down(worker, 0);
     }
 
-    /// Kills the engine of a worker. The connections of its requests break.
-    pub(in crate::world) fn stop_server(&mut self, worker: usize) {
+    /// Kills engines. The connections of their requests break, and no retry reaches one of them.
+    pub(in crate::world) fn stop_servers(&mut self, workers: Range<usize>) {
         if let Some(service) = &mut self.service {
-            service.servers[worker].stop();
-            self.break_requests_at(worker);
+            service.servers[workers.clone()]
+                .iter_mut()
+                .for_each(Server::stop);
+            workers.for_each(|worker| self.break_requests_at(worker));
         }
     }
 

@@ -21,6 +21,8 @@ pub(in crate::world) struct Gateway {
     pub(super) router: Arc<Router>,
     /// Receives the outputs of the node.
     pub(in crate::world) host: MeshHost,
+    /// Time until which it may announce the prompts of clients that have given up.
+    pub(in crate::world) keeps_pending_until_us: u64,
     pub(super) stats: Stats,
     inbox: Arc<Inbox>,
     /// The workers that discovery reports, and whether the router has other ones.
@@ -69,6 +71,7 @@ impl Gateway {
         Self {
             host: router.mesh_host(replica_id, None),
             router,
+            keeps_pending_until_us: 0,
             stats: Stats::default(),
             inbox,
             listed: BTreeSet::new(),

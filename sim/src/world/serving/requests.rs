@@ -15,6 +15,9 @@ use crate::scenario::WorkerRole;
 /// Most workers that a rival tries for a request. HAProxy's default is three retries.
 const RIVAL_ATTEMPTS: usize = 4;
 
+/// Time for which a prompt stays pending after its client has left, in microseconds.
+const PENDING_AFTER_ABORT_US: u64 = 30_000_000;
+
 /// An attempt of a client that has arrived and has not ended.
 pub(super) struct InFlight {
     pub(super) sent: Sent,
@@ -172,6 +175,10 @@ impl World {
     pub(super) fn time_out(&mut self, nth: usize) {
         if self.service().in_flight.contains_key(&nth) && !self.has_output(nth) {
             self.increment_counter("request-abandoned");
+            let node = self.in_flight(nth).node;
+            if let Some(gateway) = node.and_then(|node| self.slots[node].gateway.as_mut()) {
+                gateway.keeps_pending_until_us = self.now_us + PENDING_AFTER_ABORT_US;
+            }
             self.end_request(nth, Ending::Unserved);
         }
     }

@@ -15,6 +15,9 @@ use crate::kit::*;
 const GATEWAYS: usize = 8;
 const WORKERS: usize = 6;
 
+/// On a busy machine, two unoptimized meshes of this size lose links faster than they can connect.
+static ONE_FLEET: tokio::sync::Mutex<()> = tokio::sync::Mutex::const_new(());
+
 /// Plays a conversation without pauses. Each turn uses another gateway. Returns the number of follow-ups, and the
 /// number of those that reached the worker of the previous turn.
 async fn agent(number: usize, turns: usize, gateways: &[Process]) -> (usize, usize) {
@@ -40,6 +43,7 @@ async fn agent(number: usize, turns: usize, gateways: &[Process]) -> (usize, usi
 
 #[tokio::test(flavor = "multi_thread")]
 async fn agents_that_do_not_stream_find_their_cache_through_every_gateway() {
+    let _alone = ONE_FLEET.lock().await;
     let workers = Served::fleet(WORKERS, |_| {
         "--decode-step-ms=5\n--prefill-tokens-per-s=16000".into()
     })
@@ -61,6 +65,7 @@ async fn agents_that_do_not_stream_find_their_cache_through_every_gateway() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn requests_wait_for_full_engines_without_idle_slots() {
+    let _alone = ONE_FLEET.lock().await;
     let client = Client::new().unwrap();
     // Six workers with eight slots, 0.8 s for each request: 60 requests per second.
     let fleet = Lockstep::start(WORKERS, 8, 40).await;

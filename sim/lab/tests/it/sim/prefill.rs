@@ -35,7 +35,10 @@ async fn run(transfer: &str) {
     let gateway = Process::at(&urls, &[&settings, NO_MODELS, FAST_PROBES]).await;
     for turns in [1, 3, 5] {
         for number in 0..6 {
+            let blocks = gateway.metric("covey_mesh_blocks").await;
             let answered = post(&gateway, "/v1/chat/completions", &prompt(number, turns)).await;
+            // With SGLang, the client can have its response while the request still is load of the prefill worker.
+            gateway.until_above("covey_mesh_blocks", blocks).await;
             assert!(
                 ["w2", "w3"].contains(&answered.engine.as_str()),
                 "{} answered",
