@@ -160,6 +160,10 @@ impl Repair {
         {
             return;
         }
+        #[cfg_attr(
+            not(feature = "mutants"),
+            expect(unused_mut, reason = "only a mutant changes the reply")
+        )]
         let (Ok(mut reply), Some(vector), Some(targets)) = (
             decode_reply(&message.reply),
             decode_replica_ids(&message.vector),

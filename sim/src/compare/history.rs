@@ -5,15 +5,15 @@
 
 use std::ops::Range;
 
-use serde::Serialize;
-
+use super::results::{Unsettled, is_good};
 use super::statistics::ratio;
+use crate::scenario::file::GoodputLimits;
 use crate::scenario::{Plan, WorkerGroup, WorkerRole};
 use crate::workload::{Arrivals, Traffic};
 use crate::world::{GroupGauges, Served, WorkloadGauges, World};
 
-/// Bounds of an automatic warm-up in seconds.
-const WARMUP_S: Range<usize> = 30..4 * 3_600;
+/// Bounds of an automatic warm-up in seconds. Its second half is tested, and must have the full load.
+const WARMUP_S: Range<usize> = 60..4 * 3_600;
 /// Most requests of an automatic warm-up for each worker. It bounds the real time.
 const WARMUP_REQUESTS_MAX: usize = 20_000;
 /// A cache is full when its engine has computed this multiple of its size. Workers do not fill at the same speed.
@@ -28,20 +28,6 @@ const GENERATIONS: usize = 2;
 const OVERLOAD_S: f64 = 5.0;
 /// The same while caches still fill. They could end the overload, but no client would have waited.
 const COLD_OVERLOAD_S: f64 = 120.0;
-
-/// Why a workload is not in a steady state.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
-#[serde(rename_all = "kebab-case")]
-pub enum Unsettled {
-    /// Its caches still gain or lose hits.
-    Caches,
-    /// Its sessions are younger than they will be.
-    Sessions,
-    /// Its requests in flight grow.
-    Queue,
-    /// They grow, and a longer warm-up would not change that.
-    Overload,
-}
 
 /// The gauges of each workload and group. The index of a reading is its virtual time in seconds.
 pub(super) struct History {
@@ -80,17 +66,45 @@ impl History {
         self.readings.len() - 1
     }
 
-    /// Returns whether an automatic warm-up ends now.
-    pub(super) fn is_warm(&self, served: &[Served]) -> bool {
+    /// Returns whether it is time to test an automatic warm-up.
+    pub(super) fn is_test_due(&self) -> bool {
         let seconds = self.now().saturating_sub(self.start);
         // A test reads the recent requests, so it gets rarer while they get more.
-        if seconds < WARMUP_S.start
-            || !seconds.is_multiple_of(5 << (seconds / 100).checked_ilog2().unwrap_or(0))
-        {
-            return false;
-        }
+        seconds >= WARMUP_S.start
+            && seconds.is_multiple_of(5 << (seconds / 100).checked_ilog2().unwrap_or(0))
+    }
+
+    /// Returns for each workload whether it misses the SLO by far, and does not improve.
+    pub(super) fn hopeless(&self, served: &[Served], limits: &GoodputLimits) -> Vec<bool> {
+        let of_workload = |(workload, traffic): (usize, &Traffic)| {
+            let recent = arrived(served, &self.recent(), workload);
+            let ended = || {
+                recent
+                    .iter()
+                    .filter(|it| it.completed_us.is_some() || it.has_failed())
+            };
+            let good = ended().filter(|it| is_good(it, limits)).count() as f64;
+            // A trace can have a bad minute.
+            traffic.trace().is_none()
+                && good + (ended().count() as f64).sqrt() * 3.0
+                    < limits.share.0 / 2.0 * ended().count() as f64
+                && self.are_caches_full(traffic, &recent)
+                && self
+                    .trend_per_s(workload, self.recent(), served)
+                    .is_none_or(|per_s| per_s > 0.0)
+        };
+        self.traffic.iter().enumerate().map(of_workload).collect()
+    }
+
+    /// Returns the second half of the time since the first request.
+    fn recent(&self) -> Range<usize> {
+        self.start.min(self.now()).midpoint(self.now())..self.now()
+    }
+
+    /// Returns whether an automatic warm-up ends now.
+    pub(super) fn is_warm(&self, served: &[Served]) -> bool {
         let workers: usize = self.groups.iter().map(|group| group.workers).sum();
-        seconds >= WARMUP_S.end
+        self.now() >= self.start + WARMUP_S.end
             || served.len() >= WARMUP_REQUESTS_MAX * workers
             || self
                 .unsettled(served)
@@ -100,7 +114,7 @@ impl History {
 
     /// Returns for each workload what has not settled so far.
     pub(super) fn unsettled(&self, served: &[Served]) -> Vec<Option<Unsettled>> {
-        let seconds = self.start.min(self.now()).midpoint(self.now())..self.now();
+        let seconds = self.recent();
         let of_workload = |(workload, traffic): (usize, &Traffic)| {
             let (recent, gauges) = (
                 arrived(served, &seconds, workload),
@@ -110,12 +124,10 @@ impl History {
                 return None;
             }
             let are_caches_full = self.are_caches_full(traffic, &recent);
-            if self
-                .growth_per_s(workload, seconds.clone(), served)
-                .is_some()
-            {
+            if let Some(per_s) = self.trend_per_s(workload, seconds.clone(), served) {
                 let waited_s = (gauges.waiting * seconds.len()) as f64 / recent.len() as f64;
-                let is_overload = is_open(traffic)
+                let is_overload = per_s > 0.0
+                    && is_open(traffic)
                     && waited_s
                         > if are_caches_full {
                             OVERLOAD_S
@@ -166,8 +178,8 @@ impl History {
         computed >= FILLS * largest || (has_waited && gain.is_none_or(|gain| gain <= GAIN_MAX))
     }
 
-    /// Returns by how many requests per second those in flight grow in a time, if that is more than chance.
-    pub(super) fn growth_per_s(
+    /// Returns by how many requests per second those in flight change in a time, if that is more than chance.
+    pub(super) fn trend_per_s(
         &self,
         workload: usize,
         seconds: Range<usize>,
@@ -187,10 +199,10 @@ impl History {
         let per_s = (last - first) / (2 * third) as f64;
         // A steady number of independent requests varies by its square root. A queue near its limit varies more, but
         // not by a noticeable part of the arrivals.
-        let is_significant = last - first > 4.0 * (first + 1.0).sqrt()
-            && per_s * seconds.len() as f64
+        let is_significant = (last - first).abs() > 4.0 * (first.min(last) + 1.0).sqrt()
+            && per_s.abs() * seconds.len() as f64
                 > 0.01 * arrived(served, &seconds, workload).len() as f64;
-        (is_significant && second < last).then_some(per_s)
+        (is_significant && (last - second) * per_s > 0.0).then_some(per_s)
     }
 
     /// Returns the share of its time that a running worker spent on work, in one group or in all.

@@ -10,9 +10,9 @@ use std::slice;
 use covey_mesh::node::Node;
 
 use super::convergence::Convergence;
-use super::history::{History, Unsettled, is_open};
+use super::history::{History, is_open};
 use super::results::{
-    FaultResults, GatewayCost, GroupResults, Period, Results, Sample, WorkloadResults,
+    FaultResults, GatewayCost, GroupResults, Period, Results, Sample, Unsettled, WorkloadResults,
 };
 use crate::scenario::Plan;
 use crate::scenario::file::{CALM_MS, FaultWindow, Scenario, seconds};
@@ -27,6 +27,9 @@ const PARTS_MAX: usize = 120;
 const PART_REQUESTS: usize = 200;
 /// Shortest time after the last fault that shows whether the fleet has recovered, in microseconds.
 const TAIL_US_MIN: u64 = 20_000_000;
+/// In a steady state, requests arrive for up to this time after the measured ones, in milliseconds. Otherwise, the last
+/// responses would have the engines to themselves.
+const COOLDOWN_MS: u64 = 60_000;
 /// Resident memory of a busy gateway without coverage, in bytes.
 ///
 /// This and [`BYTES_PER_LOG_BYTE`] are fitted to two real gateways. With 70,000 to 200,000 blocks and 0.7 to 2.5 MB of
@@ -47,16 +50,18 @@ pub(super) struct Run<'a> {
     measured_us: Range<u64>,
     faults: Vec<FaultWindow>,
     /// The state of each workload at the end of the warm-up.
-    pub(super) unsettled: Vec<Option<Unsettled>>,
+    unsettled: Vec<Option<Unsettled>>,
 }
 
 impl<'a> Run<'a> {
-    /// Runs the warm-up of a plan. `on_tick` sees the world every 10 virtual milliseconds.
+    /// Runs the warm-up of a plan. `on_tick` sees the world every 10 virtual milliseconds. Returns `None` if
+    /// `gives_up` says so. It learns for each workload whether that is far from meeting the SLO.
     pub(super) fn warm_up(
         scenario: &'a Scenario,
         plan: Plan,
         on_tick: &mut dyn FnMut(&World),
-    ) -> Self {
+        gives_up: &dyn Fn(&[bool]) -> bool,
+    ) -> Option<Self> {
         let (mut history, mut world) = (
             History::new(&plan),
             World::measuring(plan, scenario.settles),
@@ -64,9 +69,14 @@ impl<'a> Run<'a> {
         let mut shift_ms = 0;
         while tick(&mut world) {
             on_tick(&world);
-            if history.observe(&world) && scenario.settles && history.is_warm(world.served()) {
-                shift_ms = world.end_warmup();
-                break;
+            if history.observe(&world) && scenario.settles && history.is_test_due() {
+                if gives_up(&history.hopeless(world.served(), &scenario.limits)) {
+                    return None;
+                }
+                if history.is_warm(world.served()) {
+                    shift_ms = world.end_warmup(COOLDOWN_MS);
+                    break;
+                }
             }
             if !scenario.settles && world.now_us() >= scenario.measured_ms.start * 1_000 {
                 break;
@@ -77,7 +87,7 @@ impl<'a> Run<'a> {
             during_ms: shifted(&it.during_ms),
             ..it.clone()
         };
-        Self {
+        Some(Self {
             scenario,
             shift_ms,
             measured_us: to_us(&shifted(&scenario.measured_ms)),
@@ -85,7 +95,7 @@ impl<'a> Run<'a> {
             unsettled: history.unsettled(world.served()),
             history,
             world,
-        }
+        })
     }
 
     /// Runs the measured time. The error is a bug in Covey or in the simulator.
@@ -120,6 +130,9 @@ impl<'a> Run<'a> {
                     .running()
                     .map(|(_, node, _)| memory_bytes(node))
                     .fold(memory, u64::max);
+                if self.scenario.settles && self.has_all_results() {
+                    break;
+                }
             }
         }
         if let Some(violation) = self.world.outcome().violations.first() {
@@ -141,6 +154,22 @@ impl<'a> Run<'a> {
             });
         }
         Ok(results)
+    }
+
+    /// Returns whether all measured requests have ended.
+    fn has_all_results(&self) -> bool {
+        let is_open = |it: &Served| {
+            it.arrived_us < self.measured_us.end && it.completed_us.is_none() && !it.has_failed()
+        };
+        self.world.now_us() >= self.measured_us.end
+            && !self.world.served().iter().rev().any(is_open)
+    }
+
+    /// Returns the calm time at the end, unless it is too short to tell anything.
+    fn tail_us(&self) -> Option<Range<u64>> {
+        self.calm_us()
+            .pop()
+            .filter(|it| it.end == u64::MAX && it.start + TAIL_US_MIN <= self.measured_us.end)
     }
 
     fn results(&self) -> Results {
@@ -166,9 +195,16 @@ impl<'a> Run<'a> {
                 during: self.fault(nth, None),
             });
         let whole = self.period(&calm_us(&self.measured_us, &[]), None);
+        let starts_us = self.faults.iter().map(|it| it.during_ms.start * 1_000);
+        let before_us = self.measured_us.start..starts_us.min().unwrap_or(u64::MAX);
         Results {
             whole,
             calm: self.period(&self.calm_us(), None),
+            before_faults: self.period(&[before_us], None),
+            after_faults: self
+                .tail_us()
+                .filter(|_| !self.faults.is_empty())
+                .map(|it| self.period(&[it], None)),
             faults: faults.collect(),
             workloads: plan
                 .traffic()
@@ -193,14 +229,11 @@ impl<'a> Run<'a> {
             .map(|fault| self.fault(fault, Some(nth)))
             .collect();
         periods.push(self.period(&calm_us, Some(nth)));
-        let tail_us = calm_us
-            .last()
-            .filter(|it| it.end == u64::MAX && it.start + TAIL_US_MIN <= self.measured_us.end);
-        periods.extend(tail_us.map(|it| self.period(slice::from_ref(it), Some(nth))));
+        periods.extend(self.tail_us().map(|it| self.period(&[it], Some(nth))));
         let second = |us: u64| (us / 1_000_000) as usize;
         let from = match self.unsettled[nth] {
             Some(Unsettled::Overload) => Some(second(self.measured_us.start) / 2),
-            _ => tail_us.map(|it| second(it.start)),
+            _ => self.tail_us().map(|it| second(it.start)),
         };
         // The queue of a trace shrinks after its last arrival.
         let to = second((self.scenario.measured_ms.end + self.shift_ms) * 1_000);
@@ -227,7 +260,8 @@ impl<'a> Run<'a> {
             unsettled: self.unsettled[nth],
             queue_growth_per_s: from.and_then(|from| {
                 self.history
-                    .growth_per_s(nth, from..to, self.world.served())
+                    .trend_per_s(nth, from..to, self.world.served())
+                    .filter(|per_s| *per_s > 0.0)
             }),
             goodput_share_min: periods
                 .iter()
@@ -300,6 +334,7 @@ impl<'a> Run<'a> {
             // Otherwise, the failures would be those of a longer time than the other requests.
             Some(at_us) => {
                 (request.arrived_us >= self.measured_us.start || request.broken_by.is_some())
+                    && request.arrived_us <= self.measured_us.end
                     && has_failure(request, at_us)
             }
             None => contains(&times_us, request.arrived_us),
@@ -333,7 +368,9 @@ pub fn measure(
     plan: Plan,
     mut on_tick: impl FnMut(&World),
 ) -> Result<Results, String> {
-    Run::warm_up(scenario, plan, &mut on_tick).finish(&mut on_tick)
+    Run::warm_up(scenario, plan, &mut on_tick, &|_| false)
+        .expect("it never gives up")
+        .finish(&mut on_tick)
 }
 
 /// Runs a world until its next tick. Returns `false` if it has ended.

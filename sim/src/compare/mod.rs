@@ -14,11 +14,12 @@ mod search;
 mod sizing;
 mod statistics;
 
-pub use history::Unsettled;
 pub use measure::measure;
 pub use method::Method;
 pub use prefix_lru::PrefixLru;
-pub use results::{FaultResults, GatewayCost, GroupResults, Period, Results, WorkloadResults};
+pub use results::{
+    FaultResults, GatewayCost, GroupResults, Period, Results, Unsettled, WorkloadResults,
+};
 pub(crate) use rival::{Candidate, Rival};
 pub use run::{Comparison, MethodResults, SeedResults, compare};
 pub use sizing::{Fit, Goal, Sizing, Trial, is_part_of_slo, size};

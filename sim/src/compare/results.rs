@@ -2,7 +2,6 @@
 
 use serde::Serialize;
 
-use super::history::Unsettled;
 use super::statistics::{mean, percentile, ratio};
 use crate::scenario::file::{GoodputLimits, Metric, Unit};
 use crate::world::Served;
@@ -14,6 +13,10 @@ pub struct Results {
     pub whole: Period,
     /// The time without faults.
     pub calm: Period,
+    /// Its part before the first fault.
+    pub before_faults: Period,
+    /// Its part after the last fault, if there is one that lasts at least 20 s.
+    pub after_faults: Option<Period>,
     /// The faults in the order of the file.
     pub faults: Vec<FaultResults>,
     /// The workloads in the order of the file.
@@ -24,7 +27,7 @@ pub struct Results {
     pub warmup_s: f64,
     /// Length of the measured time in seconds.
     pub measured_s: f64,
-    /// Equal parts of the measured time. A mean has those of the first seed.
+    /// Equal parts of the measured time. A mean has none.
     #[serde(skip)]
     pub over_time: Vec<(f64, Period)>,
     /// Costs of the mesh; `None` for methods without it.
@@ -62,12 +65,16 @@ impl Results {
         Self {
             whole: period(&|run| run.whole),
             calm: period(&|run| run.calm),
+            before_faults: period(&|run| run.before_faults),
+            after_faults: runs[0]
+                .after_faults
+                .map(|_| period(&|run| run.after_faults.unwrap_or_default())),
             faults: runs[0].faults.iter().enumerate().map(fault).collect(),
             workloads: runs[0].workloads.iter().enumerate().map(workload).collect(),
             groups: runs[0].groups.iter().enumerate().map(group).collect(),
             warmup_s: mean(&|run| Some(run.warmup_s)).unwrap_or_default(),
             measured_s: mean(&|run| Some(run.measured_s)).unwrap_or_default(),
-            over_time: runs[0].over_time.clone(),
+            over_time: Vec::new(),
             gateway: sent
                 .zip(memory)
                 .map(|(sent_bytes_per_s, memory_estimate_bytes)| GatewayCost {
@@ -111,6 +118,20 @@ pub struct WorkloadResults {
     /// Its requests after the warm-up.
     #[serde(flatten)]
     pub whole: Period,
+}
+
+/// Why a workload is not in a steady state.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum Unsettled {
+    /// Its caches still gain or lose hits.
+    Caches,
+    /// Its sessions are younger than they will be.
+    Sessions,
+    /// Its requests in flight still grow or shrink.
+    Queue,
+    /// They grow, and a longer warm-up would not change that.
+    Overload,
 }
 
 /// Results of one group of workers.
@@ -298,7 +319,7 @@ impl Period {
 }
 
 /// Returns whether a request has completed within the limits.
-fn is_good(request: &Served, limits: &GoodputLimits) -> bool {
+pub(super) fn is_good(request: &Served, limits: &GoodputLimits) -> bool {
     let for_prompt_us = limits
         .ttft_per_1000_tokens
         .us

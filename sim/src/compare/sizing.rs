@@ -10,7 +10,6 @@ use rayon::prelude::*;
 use serde::Serialize;
 
 use super::Method;
-use super::history::Unsettled;
 use super::measure::Run;
 use super::results::{Results, WorkloadResults};
 use super::run::{MethodResults, SeedResults};
@@ -77,7 +76,7 @@ pub struct Trial {
     pub model: Option<String>,
     /// Number of the workers that change, or the multiple of the load.
     pub value: f64,
-    /// Mean over the seeds of the lowest goodput of a workload and a period; 0 if the warm-up ended in overload.
+    /// Mean over the seeds of the lowest goodput of a workload and a period; 0 if the warm-up was far from the SLO.
     pub goodput_share_min: f64,
 }
 
@@ -92,7 +91,7 @@ struct Dimension {
     stated: i64,
 }
 
-/// The runs of one method by their levels, in the order of their seeds. `None` is a warm-up that ended in overload.
+/// The runs of one method by their levels, in the order of their seeds. `None` is a run that was given up as hopeless.
 type Runs = BTreeMap<Vec<i64>, Vec<Option<Results>>>;
 
 struct Sizer<'a> {
@@ -130,15 +129,31 @@ pub fn size(
         dimensions,
         on_run,
     };
-    // A rule without gateways runs several times faster, and its answer is a good guess for the others.
-    let starts = sizer.dimensions.iter().map(|it| it.search(it.stated, 0.3));
-    let guesses = sizer.search(Method::Lmetric, &mut Runs::new(), starts.collect(), 1)?;
+    // Rules without gateways run several times faster. Their answers are the first guesses for the other methods.
+    let starts: Vec<_> = sizer
+        .dimensions
+        .iter()
+        .map(|it| it.search(it.stated, 0.2))
+        .collect();
+    let guess = |method| sizer.search(method, &mut Runs::new(), starts.clone(), 1);
+    let (by_session, by_prefix) =
+        rayon::join(|| guess(Method::StickTable), || guess(Method::Lmetric));
+    let (by_session, by_prefix) = (by_session?, by_prefix?);
+    let better = |(one, other): (&Search, &Search)| {
+        std::cmp::min_by_key(one, other, |it| it.level()).clone()
+    };
+    let best: Vec<_> = by_session.iter().zip(&by_prefix).map(better).collect();
+    let size = |method: &Method| match (method, method.has_mesh()) {
+        (_, true) => sizer.size(*method, &best),
+        (Method::StickTable, _) => sizer.size(*method, &by_session),
+        _ => sizer.size(*method, &by_prefix),
+    };
     sizer
         .scenario
         .methods
         .par_iter()
         .with_max_len(1)
-        .map(|method| sizer.size(*method, &guesses))
+        .map(size)
         .collect()
 }
 
@@ -315,15 +330,22 @@ impl Sizer<'_> {
         let traffic = scenario.plan.traffic();
         let more = (known.len() as u64..seeds).into_par_iter().map(|nth| {
             (self.on_run)(method, &scenario);
-            let run = Run::warm_up(&scenario, scenario.plan_of(method, nth), &mut |_| ());
-            let is_overloaded = |dimension: &Dimension| {
-                let mut all = traffic.iter().zip(&run.unsettled);
-                all.any(|(it, state)| {
-                    dimension.has(&it.client.model) && *state == Some(Unsettled::Overload)
-                })
+            let gives_up = |hopeless: &[bool]| {
+                let is_lost = |dimension: &Dimension| {
+                    traffic
+                        .iter()
+                        .zip(hopeless)
+                        .any(|(it, is_hopeless)| *is_hopeless && dimension.has(&it.client.model))
+                };
+                self.dimensions.iter().all(is_lost)
             };
-            let is_lost = scenario.settles && self.dimensions.iter().all(is_overloaded);
-            (!is_lost).then(|| run.finish(&mut |_| ())).transpose()
+            let run = Run::warm_up(
+                &scenario,
+                scenario.plan_of(method, nth),
+                &mut |_| (),
+                &gives_up,
+            );
+            run.map(|run| run.finish(&mut |_| ())).transpose()
         });
         known.extend(more.collect::<Result<Vec<_>, _>>()?);
         Ok(&known[..seeds as usize])

@@ -169,14 +169,15 @@ impl World {
         Self::create(plan, watch, is_warming_up)
     }
 
-    /// Moves the times of the plan so that its requests start now. Returns the shift in milliseconds.
-    pub(crate) fn end_warmup(&mut self) -> u64 {
+    /// Moves the times of the plan so that its requests start now, and end `cooldown_ms` later than planned. Returns the
+    /// shift in milliseconds.
+    pub(crate) fn end_warmup(&mut self, cooldown_ms: u64) -> u64 {
         let (Some(serving), Some(service)) = (&mut self.plan.serving, &mut self.service) else {
             return 0;
         };
         let now_ms = self.now_us / 1_000;
         let shift_ms = now_ms - std::mem::replace(&mut serving.from_ms, now_ms);
-        self.plan.faults_ms += shift_ms;
+        self.plan.faults_ms += shift_ms + cooldown_ms;
         self.plan
             .events
             .iter_mut()

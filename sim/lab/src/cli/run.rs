@@ -156,7 +156,9 @@ fn done_ms(scenario: &Scenario, world: &World) -> u64 {
     match (scenario.settles, world.is_warming_up()) {
         (false, _) => now_ms,
         (true, true) => run_ms * now_ms / (now_ms + run_ms) / 2,
-        (true, false) => run_ms - world.plan().faults_ms.saturating_sub(now_ms) / 2,
+        (true, false) => {
+            run_ms / 2 + (now_ms - world.plan().serving.as_ref().map_or(0, |it| it.from_ms)) / 2
+        }
     }
 }
 

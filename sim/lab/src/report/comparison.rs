@@ -30,10 +30,7 @@ pub(crate) fn of_comparison(scenario: &Scenario, comparison: &Comparison) -> Rep
         ],
         tables: tables(scenario, &methods),
         remarks,
-        charts: vec![(
-            "Over time, with the first seed".to_owned(),
-            over_time(scenario, &methods),
-        )],
+        charts: vec![over_time(scenario, &methods)],
     }
 }
 
@@ -92,9 +89,14 @@ fn missed_slo(scenario: &Scenario, method: &MethodResults) -> Option<String> {
         .iter()
         .filter(|_| results.workloads.len() > 1)
         .map(|it| (format!("for {}", it.name), it.whole));
-    let parts = [("in calm time".to_owned(), results.calm)]
+    let parts = [("in calm time".to_owned(), results.before_faults)]
         .into_iter()
         .chain(faults)
+        .chain(
+            results
+                .after_faults
+                .map(|it| ("after the faults".to_owned(), it)),
+        )
         .chain(workloads);
     let missed = |(name, period): (String, Period)| {
         period
@@ -147,9 +149,9 @@ fn faults(method: &MethodResults) -> Vec<String> {
         .filter_map(|fault| Some((fault.during.cached?, &fault.name)));
     if let Some((share, name)) = shares.min_by(|one, other| one.0.total_cmp(&other.0)) {
         let calm = results
-            .calm
+            .before_faults
             .cached
-            .map(|calm| format!(", against {} in calm time", percent(calm)));
+            .map(|calm| format!(", against {} before the faults", percent(calm)));
         sentences.push(format!(
             "The fault with the lowest cached share is `{name}`: {}{}.",
             percent(share),
@@ -171,7 +173,10 @@ fn faults(method: &MethodResults) -> Vec<String> {
 pub(super) fn tables(scenario: &Scenario, methods: &[&MethodResults]) -> Vec<Table> {
     let mut table = Table::of_results((!scenario.faults.is_empty()).then_some("converged"));
     if !scenario.faults.is_empty() {
-        table.add("calm", methods.iter().map(|it| row(it, &it.mean.calm)));
+        table.add(
+            "before the faults",
+            methods.iter().map(|it| row(it, &it.mean.before_faults)),
+        );
     }
     for (nth, fault) in scenario.faults.iter().enumerate() {
         let (from_s, to_s) = (seconds(fault.during_ms.start), seconds(fault.during_ms.end));
@@ -195,6 +200,14 @@ pub(super) fn tables(scenario: &Scenario, methods: &[&MethodResults]) -> Vec<Tab
             methods.iter().map(row),
         );
     }
+    if methods[0].mean.after_faults.is_some() {
+        table.add(
+            "after the faults",
+            methods
+                .iter()
+                .map(|it| row(it, &it.mean.after_faults.unwrap_or_default())),
+        );
+    }
     let workloads = &methods[0].mean.workloads;
     for (nth, workload) in workloads.iter().enumerate().filter(|_| workloads.len() > 1) {
         table.add(
@@ -213,8 +226,17 @@ pub(super) fn tables(scenario: &Scenario, methods: &[&MethodResults]) -> Vec<Tab
         .collect()
 }
 
-/// Returns a chart of each result, with the faults.
-pub(super) fn over_time(scenario: &Scenario, methods: &[&MethodResults]) -> Vec<Chart> {
+/// Returns a chart of each result, with the faults, and their heading. A mean of the seeds would blur a collapse.
+pub(super) fn over_time(scenario: &Scenario, methods: &[&MethodResults]) -> (String, Vec<Chart>) {
+    let runs = &methods[0].runs;
+    let goodput = |nth: &usize| runs[*nth].results.whole.goodput_share.unwrap_or_default();
+    let worst = (0..runs.len())
+        .min_by(|one, other| goodput(one).total_cmp(&goodput(other)))
+        .unwrap_or(0);
+    let heading = format!(
+        "Over time, with the worst seed of {} ({})",
+        methods[0].method, runs[worst].seed
+    );
     let faults = scenario.faults.iter().map(|it| {
         (
             it.name.clone(),
@@ -229,8 +251,8 @@ pub(super) fn over_time(scenario: &Scenario, methods: &[&MethodResults]) -> Vec<
     let chart = |title, of: fn(&Period) -> Option<f64>, show| {
         let line = |method: &&MethodResults| Line {
             name: method.method.to_string(),
-            points: method
-                .mean
+            points: method.runs[worst]
+                .results
                 .over_time
                 .iter()
                 .filter_map(|(at_s, period)| Some((*at_s, of(period)?)))
@@ -246,13 +268,8 @@ pub(super) fn over_time(scenario: &Scenario, methods: &[&MethodResults]) -> Vec<
     let results = COLUMNS
         .iter()
         .filter_map(|it| chart(it.title, it.of, it.show));
-    results
-        .chain(chart(
-            "Requests before their first token",
-            |it| it.waiting,
-            count,
-        ))
-        .collect()
+    let waiting = chart("Requests before their first token", |it| it.waiting, count);
+    (heading, results.chain(waiting).collect())
 }
 
 fn cost(method: &MethodResults) -> Option<String> {

@@ -50,10 +50,7 @@ fn single(sizings: &[Sizing], is_load: bool) -> Report {
         remarks: Vec::from_iter(has_other_faults.then_some(remark)),
         charts: vec![
             ("The search".to_owned(), trials(sizings, is_load)),
-            (
-                "Each answer over time, with the first seed".to_owned(),
-                comparison::over_time(first, &methods),
-            ),
+            comparison::over_time(first, &methods),
         ],
         ..Report::default()
     }

@@ -67,12 +67,13 @@ impl Clients {
         &self.streams[sent.workload].traffic().client
     }
 
-    /// Starts the sessions of the next `for_us` microseconds, at the load of the file's time `at_ms`. Returns the time
-    /// until the first request of each, and its number.
-    pub(super) fn start(&mut self, at_ms: u64, for_us: u64) -> Vec<(u64, usize)> {
+    /// Starts the sessions of the next `for_us` microseconds, at `ramp` times the load of the file's time `at_ms`.
+    /// Returns the time until the first request of each, and its number.
+    pub(super) fn start(&mut self, at_ms: u64, ramp: f64, for_us: u64) -> Vec<(u64, usize)> {
         let (surge, mut due) = ((100 + self.surge_percent).max(0) as f64 / 100.0, Vec::new());
         for (workload, stream) in self.streams.iter_mut().enumerate() {
-            for started in stream.advance(for_us, surge * stream.traffic().factor_at(at_ms)) {
+            for started in stream.advance(for_us, ramp * surge * stream.traffic().factor_at(at_ms))
+            {
                 let session = Session {
                     workload,
                     is_stream: started.is_stream,

@@ -15,6 +15,9 @@ use crate::scenario::WorkerRole;
 /// Most workers that a rival tries for a request. HAProxy's default is three retries.
 const RIVAL_ATTEMPTS: usize = 4;
 
+/// Time in which an automatic warm-up reaches the full load, in microseconds. With empty caches, that load can start a
+/// collapse that a running fleet would never have.
+const WARMUP_RAMP_US: f64 = 30e6;
 /// Time for which a prompt stays pending after its client has left, in microseconds.
 const PENDING_AFTER_ABORT_US: u64 = 30_000_000;
 
@@ -88,12 +91,11 @@ impl World {
         let Some(for_us) = (self.now_us + for_us).checked_sub(from_us) else {
             return;
         };
-        let at_ms = if self.is_warming_up {
-            0
-        } else {
-            (from_us - origin_us) / 1_000
+        let (at_ms, ramp) = match (self.is_warming_up, from_us - origin_us) {
+            (true, since_us) => (0, (since_us as f64 / WARMUP_RAMP_US).min(1.0)),
+            (false, since_us) => (since_us / 1_000, 1.0),
         };
-        for (after_us, session) in self.service().clients.start(at_ms, for_us) {
+        for (after_us, session) in self.service().clients.start(at_ms, ramp, for_us) {
             self.signal_at(from_us + after_us, Signal::Send { session });
         }
     }
