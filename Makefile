@@ -105,8 +105,8 @@ suite: release ## Simulate large fleets
 	@$(SIM) run sim/scenarios/benchmarks/published.toml $(ARGS)
 	@$(SIM) run sim/scenarios/benchmarks/herding.toml $(ARGS)
 
-goodput: release ## Compare goodput with other routing rules (TRACES=FOLDER)
-	@.ci/install matplotlib -- python3 sim/scenarios/benchmarks/goodput/report.py "$(or $(TRACES),.)" "$(or $(PLOT),target/goodput.svg)" $(SIM)
+goodput: release ## Compare the capacity with other routing rules (TRACES=FOLDER)
+	@python3 sim/scenarios/benchmarks/capacity/report.py $(SIM) "$(or $(TRACES),.)" $(ARGS)
 
 bench: cargo ## Measure time and memory of the index
 	@cargo run --release -p covey-benches -- $(ARGS)

@@ -67,7 +67,10 @@ impl History {
     }
 
     /// Returns whether it is time to test an automatic warm-up.
-    pub(super) fn is_test_due(&self) -> bool {
+    pub(super) fn is_test_due(&self, served: &[Served]) -> bool {
+        if self.is_at_limit(served) {
+            return true;
+        }
         let seconds = self.now().saturating_sub(self.start);
         // A test reads the recent requests, so it gets rarer while they get more.
         seconds >= WARMUP_S.start
@@ -96,6 +99,11 @@ impl History {
         self.traffic.iter().enumerate().map(of_workload).collect()
     }
 
+    fn is_at_limit(&self, served: &[Served]) -> bool {
+        let workers: usize = self.groups.iter().map(|group| group.workers).sum();
+        self.now() >= self.start + WARMUP_S.end || served.len() >= WARMUP_REQUESTS_MAX * workers
+    }
+
     /// Returns the second half of the time since the first request.
     fn recent(&self) -> Range<usize> {
         self.start.min(self.now()).midpoint(self.now())..self.now()
@@ -103,9 +111,7 @@ impl History {
 
     /// Returns whether an automatic warm-up ends now.
     pub(super) fn is_warm(&self, served: &[Served]) -> bool {
-        let workers: usize = self.groups.iter().map(|group| group.workers).sum();
-        self.now() >= self.start + WARMUP_S.end
-            || served.len() >= WARMUP_REQUESTS_MAX * workers
+        self.is_at_limit(served)
             || self
                 .unsettled(served)
                 .iter()

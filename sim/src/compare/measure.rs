@@ -69,7 +69,7 @@ impl<'a> Run<'a> {
         let mut shift_ms = 0;
         while tick(&mut world) {
             on_tick(&world);
-            if history.observe(&world) && scenario.settles && history.is_test_due() {
+            if history.observe(&world) && scenario.settles && history.is_test_due(world.served()) {
                 if gives_up(&history.hopeless(world.served(), &scenario.limits)) {
                     return None;
                 }
@@ -228,11 +228,18 @@ impl<'a> Run<'a> {
         let mut periods: Vec<_> = (0..self.faults.len())
             .map(|fault| self.fault(fault, Some(nth)))
             .collect();
-        periods.push(self.period(&calm_us, Some(nth)));
+        let calm = self.period(&calm_us, Some(nth));
+        periods.push(calm);
         periods.extend(self.tail_us().map(|it| self.period(&[it], Some(nth))));
         let second = |us: u64| (us / 1_000_000) as usize;
         let from = match self.unsettled[nth] {
             Some(Unsettled::Overload) => Some(second(self.measured_us.start) / 2),
+            // A fault lets the queue grow, too. Without a calm end, only a fleet that already failed before is overloaded.
+            _ if self.tail_us().is_none()
+                && calm.goodput_share < Some(self.scenario.limits.share.0) =>
+            {
+                Some(second(self.measured_us.start))
+            }
             _ => self.tail_us().map(|it| second(it.start)),
         };
         // The queue of a trace shrinks after its last arrival.

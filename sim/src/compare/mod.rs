@@ -22,5 +22,5 @@ pub use results::{
 };
 pub(crate) use rival::{Candidate, Rival};
 pub use run::{Comparison, MethodResults, SeedResults, compare};
-pub use sizing::{Fit, Goal, Sizing, Trial, is_part_of_slo, size};
+pub use sizing::{Fit, Goal, Sizing, Trial, size};
 pub use statistics::deviation;

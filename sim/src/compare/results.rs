@@ -3,7 +3,7 @@
 use serde::Serialize;
 
 use super::statistics::{mean, percentile, ratio};
-use crate::scenario::file::{GoodputLimits, Metric, Unit};
+use crate::scenario::file::{GoodputLimits, Metric, Scenario, Unit};
 use crate::world::Served;
 
 /// Results of one method.
@@ -118,6 +118,26 @@ pub struct WorkloadResults {
     /// Its requests after the warm-up.
     #[serde(flatten)]
     pub whole: Period,
+}
+
+impl WorkloadResults {
+    /// Returns whether it is steady, and meets the goodput and the expected latencies; `None` without requests.
+    #[must_use]
+    pub fn meets_slo(&self, scenario: &Scenario) -> Option<bool> {
+        let mut expectations = scenario
+            .expectations
+            .iter()
+            .filter(|it| it.is_part_of_slo());
+        Some(
+            self.goodput_share_min? >= scenario.limits.share.0
+                && self.queue_growth_per_s.is_none()
+                && expectations.all(|it| {
+                    self.whole
+                        .value(it.metric, it.unit)
+                        .is_none_or(|value| it.is_met_by(value))
+                }),
+        )
+    }
 }
 
 /// Why a workload is not in a steady state.

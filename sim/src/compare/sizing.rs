@@ -15,7 +15,7 @@ use super::results::{Results, WorkloadResults};
 use super::run::{MethodResults, SeedResults};
 use super::search::Search;
 use super::statistics::{deviation, mean};
-use crate::scenario::file::{Description, Metric, Scenario, Unit, WORKERS_MAX};
+use crate::scenario::file::{Description, Scenario, WORKERS_MAX};
 
 /// Ratio of two neighbouring loads.
 const LOAD_STEP: f64 = 1.01;
@@ -230,15 +230,15 @@ impl Dimension {
         run.workloads.iter().filter(|it| self.has(&it.model))
     }
 
-    /// Returns the lowest goodput of each run.
+    /// Returns the lowest goodput of each run. A run without requests proves nothing, and has none.
     fn goodputs(&self, runs: &[Option<Results>]) -> Vec<f64> {
         let lowest = |run| {
             self.workloads(run)
                 .filter_map(|it| it.goodput_share_min)
-                .fold(1.0, f64::min)
+                .reduce(f64::min)
         };
         runs.iter()
-            .map(|run| run.as_ref().map_or(0.0, lowest))
+            .map(|run| run.as_ref().and_then(lowest).unwrap_or(0.0))
             .collect()
     }
 }
@@ -267,13 +267,24 @@ impl Sizer<'_> {
             let results = known.map_or_else(|| super::measure(&scenario, plan, |_| ()), Ok)?;
             Ok(SeedResults { seed, results })
         });
+        let results = MethodResults::new(method, answer.collect::<Result<_, String>>()?);
+        if results.mean.whole.requests == 0.0 && !self.dimensions[0].is_load() {
+            return Err("no request arrives after the warm-up; raise the load or `duration`, or shorten `warmup`".to_owned());
+        }
+        let mut unchanged = results.mean.workloads.iter().filter(|it| {
+            !self
+                .dimensions
+                .iter()
+                .any(|dimension| dimension.has(&it.model))
+        });
         Ok(Sizing {
-            is_met: exact.iter().all(|search| search.passed().is_some()),
+            is_met: exact.iter().all(|search| search.passed().is_some())
+                && unchanged.all(|it| it.meets_slo(&scenario) != Some(false)),
             workers: scenario.plan.workers,
             load: self.load_at(&levels),
             one_fewer,
             trials: self.trials(&runs),
-            results: MethodResults::new(method, answer.collect::<Result<_, String>>()?),
+            results,
             scenario,
         })
     }
@@ -354,8 +365,11 @@ impl Sizer<'_> {
     fn fit(&self, dimension: &Dimension, runs: &[Option<Results>]) -> Fit {
         let (goodputs, target) = (dimension.goodputs(runs), self.scenario.limits.share.0);
         let is_sound = |run: &Option<Results>| {
-            run.as_ref()
-                .is_some_and(|run| dimension.workloads(run).all(|it| self.is_sound(it)))
+            run.as_ref().is_some_and(|run| {
+                dimension
+                    .workloads(run)
+                    .all(|it| it.meets_slo(&self.scenario) != Some(false))
+            })
         };
         let met = runs
             .iter()
@@ -374,22 +388,6 @@ impl Sizer<'_> {
         } else {
             Fit::Misses
         }
-    }
-
-    /// Returns whether a workload is steady, and meets the expectations that more workers can meet.
-    fn is_sound(&self, workload: &WorkloadResults) -> bool {
-        let mut expectations = self
-            .scenario
-            .expectations
-            .iter()
-            .filter(|it| is_part_of_slo(it.metric, it.unit));
-        workload.queue_growth_per_s.is_none()
-            && expectations.all(|it| {
-                workload
-                    .whole
-                    .value(it.metric, it.unit)
-                    .is_none_or(|value| it.is_met_by(value))
-            })
     }
 
     fn load_at(&self, levels: &[i64]) -> f64 {
@@ -428,12 +426,14 @@ impl Sizer<'_> {
             }
         }
         let load = self.load_at(levels);
-        self.description.resized(&workers, load).map_err(|why| {
-            format!(
-                "with {} workers and {load:.2} times the load: {why}",
-                workers.iter().sum::<usize>()
-            )
-        })
+        self.description
+            .resized(&workers, self.dimensions[0].is_load().then_some(load))
+            .map_err(|why| {
+                format!(
+                    "with {} workers and {load:.2} times the load: {why}",
+                    workers.iter().sum::<usize>()
+                )
+            })
     }
 
     fn trials(&self, runs: &Runs) -> Vec<Trial> {
@@ -460,16 +460,4 @@ impl Sizer<'_> {
         trials.sort_by(|one, other| one.value.total_cmp(&other.value));
         trials
     }
-}
-
-/// Returns whether an expectation is about the latency of requests, so that the size of a fleet must meet it.
-#[must_use]
-pub fn is_part_of_slo(metric: Metric, unit: Unit) -> bool {
-    matches!(
-        (metric, unit),
-        (
-            Metric::TtftMedian | Metric::TtftMean | Metric::TtftP99 | Metric::TimePerOutputToken,
-            _
-        ) | (Metric::Goodput, Unit::Share)
-    )
 }

@@ -257,7 +257,7 @@ impl fmt::Display for Arrivals {
             Self::Clients {
                 clients,
                 total: Some(total),
-            } => write!(f, "{clients} clients with {total} sessions"),
+            } => write!(f, "{clients} clients with up to {total} sessions"),
             Self::Recorded {
                 copies: 1, speed, ..
             } => write!(f, "{} × the speed", rounded(speed)),

@@ -70,6 +70,7 @@ fn each_model_gets_its_own_number_of_workers() {
         )
     };
     assert_eq!([workers(&[]), workers(&["a".to_owned()])], [[3, 1], [3, 5]]);
+    assert!(!sized(&[FLEET, fleet], Goal::Workers(&["b".to_owned()])).is_met);
 }
 
 #[test]
@@ -92,4 +93,22 @@ fn the_capacity_separates_the_loads_that_meet_the_slo() {
 fn an_slo_that_no_fleet_meets_has_no_answer() {
     let slo = "workload.sessions = '1/s'\nwarmup = '5s'\ngoodput.time_per_output_token = '9ms'";
     assert!(!sized(&[FLEET, slo], Goal::Workers(&[])).is_met);
+}
+
+#[test]
+fn sessions_that_end_early_do_not_pass_for_a_load_that_is_served() {
+    let batch = "workers = 1\nwarmup = '30s'\nworkload = { kind = 'uniform', clients = 50, total_sessions = 50 }";
+    let description = Description::parse(
+        &[FLEET, batch].join("\n"),
+        Path::new(""),
+        Overrides::default(),
+    );
+    let answer = size(&description.unwrap(), Goal::Workers(&[]), &|_, _| ());
+    assert!(answer.unwrap_err().starts_with("no request arrives"));
+    let per_s = sized(&[FLEET, batch], Goal::Load)
+        .results
+        .mean
+        .whole
+        .throughput_per_s;
+    assert!((15.0..20.0).contains(&per_s.unwrap()));
 }

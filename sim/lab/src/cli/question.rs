@@ -70,12 +70,9 @@ impl QuestionArgs {
         if self
             .report
             .as_ref()
-            .and_then(|file| file.extension())
-            .is_some_and(|it| it == "toml")
+            .is_some_and(|file| file.extension().is_none_or(|it| it != "html"))
         {
-            return Err(
-                "--report would overwrite a scenario; name a page, such as report.html".to_owned(),
-            );
+            return Err("--report writes a page; give it a name such as report.html".to_owned());
         }
         let each = |swept: Vec<Setting>| {
             let settings = &[&fixed[..], &swept].concat();

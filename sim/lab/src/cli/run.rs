@@ -186,6 +186,15 @@ fn answer(args: &RunArgs, points: &[Point<Comparison>], file: &str) -> Result<()
 fn to_json(point: &Point<Comparison>) -> serde_json::Value {
     let (scenario, comparison) = (&point.scenario, &point.results);
     let first = &comparison.methods[0].runs[0].results;
+    // All these times count from the first request of the first run.
+    let seconds = |plan_ms| {
+        seconds(plan_ms)
+            + if scenario.settles {
+                first.warmup_s
+            } else {
+                0.0
+            }
+    };
     let faults = scenario.faults.iter().map(|fault| {
         json!({
             "name": fault.name,

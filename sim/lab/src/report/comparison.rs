@@ -78,7 +78,7 @@ fn gain(methods: &[MethodResults]) -> Vec<String> {
 }
 
 /// Names the faults and workloads that miss the SLO, which the whole run can hide.
-fn missed_slo(scenario: &Scenario, method: &MethodResults) -> Option<String> {
+pub(super) fn missed_slo(scenario: &Scenario, method: &MethodResults) -> Option<String> {
     let (results, target) = (&method.mean, scenario.limits.share.0);
     let faults = results
         .faults

@@ -1,6 +1,6 @@
 //! The report of `covey-sim plan`: the workers that each method needs, or the load that it sustains.
 
-use covey_sim::compare::{Fit, Goal, Method, Sizing, is_part_of_slo};
+use covey_sim::compare::{Fit, Goal, Method, Sizing};
 use covey_sim::scenario::file::Scenario;
 
 use super::chart::{Axis, Chart, Line};
@@ -38,6 +38,12 @@ fn single(sizings: &[Sizing], is_load: bool) -> Report {
     );
     let mut conclusion = vec![answer(sizings, is_load)];
     conclusion.extend(sizings.iter().map(|it| detail(it, is_load)));
+    conclusion.extend(
+        sizings
+            .iter()
+            .filter(|it| !it.is_met)
+            .filter_map(|it| comparison::missed_slo(&it.scenario, &it.results)),
+    );
     conclusion.extend(scenario::unsteady(first, &methods));
     let has_other_faults = sizings.iter().any(|it| it.scenario.faults != first.faults);
     let remark = format!(
@@ -199,7 +205,7 @@ fn slo(scenario: &Scenario) -> String {
     let expectations = scenario
         .expectations
         .iter()
-        .filter(|it| is_part_of_slo(it.metric, it.unit));
+        .filter(|it| it.is_part_of_slo());
     text.extend(expectations.map(|it| format!("; {}", it.text)));
     text + "."
 }

@@ -99,10 +99,7 @@ pub(super) fn legend<T>(points: &[Point<T>]) -> Vec<String> {
 fn verdict(points: &[Point<Comparison>]) -> String {
     let is_met = |point: &&Point<Comparison>| {
         let mut workloads = point.results.methods[0].mean.workloads.iter();
-        workloads.all(|it| {
-            it.queue_growth_per_s.is_none()
-                && it.goodput_share_min >= Some(point.scenario.limits.share.0)
-        })
+        workloads.all(|it| it.meets_slo(&point.scenario) == Some(true))
     };
     let met: Vec<_> = points.iter().filter(is_met).map(Point::name).collect();
     let values = match met.len() {
@@ -110,10 +107,12 @@ fn verdict(points: &[Point<Comparison>]) -> String {
         all if all == points.len() => "all these values".to_owned(),
         _ => met.join(", "),
     };
-    format!(
-        "With {}, the SLO is met for {values}.",
-        points[0].scenario.methods[0]
-    )
+    match points[0].scenario.methods[0] {
+        method if points.iter().all(|it| it.scenario.methods[0] == method) => {
+            format!("With {method}, the SLO is met for {values}.")
+        }
+        _ => format!("The first method meets the SLO for {values}."),
+    }
 }
 
 /// Draws a result of each method over the first key. The values of further keys get lines of their own.

@@ -89,6 +89,17 @@ impl Description {
         decode::check_values(&value).map_err(locate)?;
         let keys: Keys = decode::deserialize(value).map_err(locate)?;
         check_methods(&keys).map_err(locate)?;
+        if overrides.trace.is_some()
+            && origin
+                .settings
+                .iter()
+                .any(|(key, _)| key == "workload.sessions")
+        {
+            return Err(locate(Invalid::new(
+                "workload.sessions",
+                "--trace keeps its recorded times; set `workload.speed` or `workload.clients`",
+            )));
+        }
         let context = Context {
             groups: &groups::sizes(&keys).map_err(locate)?,
             folder: path.parent().unwrap_or(Path::new("")),
@@ -124,7 +135,7 @@ impl Description {
     pub fn scenario(&self) -> Result<Scenario, FileError> {
         let (all, mut traffic) = (self.workers(), self.traffic.clone());
         let fewer = if self.is_quick {
-            scale_down(&mut traffic, all)
+            quick_workers(&traffic, all)
         } else {
             all
         };
@@ -133,14 +144,45 @@ impl Description {
             .iter()
             .map(|it| (it.workers * fewer).div_ceil(all))
             .collect();
+        for it in &mut traffic {
+            // A small pool shrinks less than the fleet, and so must its load.
+            let pool = self
+                .groups
+                .iter()
+                .zip(&workers)
+                .filter(|(group, _)| group.model == it.client.model);
+            let (from, to) = pool.fold((0, 0), |(from, to), (group, workers)| {
+                (from + group.workers, to + workers)
+            });
+            match &mut it.arrivals {
+                Arrivals::Recorded { copies, .. } => {
+                    *copies = (*copies * to as u64 / from as u64).max(1)
+                }
+                Arrivals::Rate { .. } | Arrivals::Clients { .. } => {
+                    it.arrivals.scale(to as f64 / from as f64)
+                }
+            }
+        }
         self.build(&workers, traffic)
             .map_err(|invalid| self.origin.locate(invalid))
     }
 
-    /// Returns the scenario with other numbers of workers in the groups, and a multiple of the load.
-    pub(crate) fn resized(&self, workers: &[usize], load: f64) -> Result<Scenario, FileError> {
+    /// Returns the scenario with other numbers of workers in the groups, or with a multiple of the load.
+    pub(crate) fn resized(
+        &self,
+        workers: &[usize],
+        load: Option<f64>,
+    ) -> Result<Scenario, FileError> {
         let mut traffic = self.traffic.clone();
-        traffic.iter_mut().for_each(|it| it.arrivals.scale(load));
+        for (it, load) in traffic.iter_mut().filter_map(|it| Some((it, load?))) {
+            it.arrivals.scale(load);
+            // A higher load would use up the sessions sooner, so that any fleet could sustain it.
+            match &mut it.arrivals {
+                Arrivals::Recorded { repeats, .. } => *repeats = true,
+                Arrivals::Clients { total, .. } => *total = None,
+                Arrivals::Rate { .. } => {}
+            }
+        }
         self.build(workers, traffic)
             .map_err(|invalid| self.origin.locate(invalid))
     }
@@ -156,6 +198,7 @@ impl Description {
             groups: &self.groups,
             workers,
             keeps_shares: self.is_quick,
+            numbered: &[],
         };
         let schedule = Schedule::new(keys, &traffic, size, self.is_quick)?;
         let mut notes = groups::preset_notes(keys);
@@ -233,24 +276,14 @@ impl Description {
     }
 }
 
-/// Reduces the load for a quick run. Returns the number of workers at which each of them has the same load as before.
-fn scale_down(traffic: &mut [Traffic], workers: usize) -> usize {
+/// Returns the number of workers of a quick run.
+fn quick_workers(traffic: &[Traffic], workers: usize) -> usize {
     let mut fewer = workers.min(QUICK_WORKERS);
-    for it in &*traffic {
+    for it in traffic {
         // A slower trace would have other pauses, so only whole copies are left out.
         if let Arrivals::Recorded { copies, .. } = it.arrivals {
             let kept = (copies as usize * fewer / workers).max(1);
             fewer = (workers * kept).div_ceil(copies as usize);
-        }
-    }
-    for it in traffic {
-        match &mut it.arrivals {
-            Arrivals::Recorded { copies, .. } => {
-                *copies = (*copies * fewer as u64 / workers as u64).max(1)
-            }
-            Arrivals::Rate { .. } | Arrivals::Clients { .. } => {
-                it.arrivals.scale(fewer as f64 / workers as f64)
-            }
         }
     }
     fewer

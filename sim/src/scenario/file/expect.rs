@@ -234,6 +234,21 @@ impl Expectation {
         Ok(expectation)
     }
 
+    /// Returns whether it is about the latency of requests, so that the size of a fleet must meet it.
+    #[must_use]
+    pub const fn is_part_of_slo(&self) -> bool {
+        matches!(
+            (self.metric, self.unit),
+            (
+                Metric::TtftMedian
+                    | Metric::TtftMean
+                    | Metric::TtftP99
+                    | Metric::TimePerOutputToken,
+                _
+            ) | (Metric::Goodput, Unit::Share)
+        )
+    }
+
     /// Returns the verdict for a result in the expectation's unit. A missing result meets no expectation.
     #[must_use]
     pub fn judge(&self, result: Option<f64>) -> Verdict {

@@ -1,5 +1,6 @@
 //! The faults of a scenario file: their times, and the events of the plan that cause them.
 
+use std::collections::BTreeSet;
 use std::ops::Range;
 
 use serde_json::Value;
@@ -72,19 +73,45 @@ impl Timeline {
         first_ms: u64,
     ) -> Result<Self, Invalid> {
         let (mut timeline, mut outages) = (Self::default(), Outages::default());
+        let values = faults.iter().filter_map(|keys| kind_of(keys).ok());
+        let numbered: BTreeSet<_> = values
+            .flat_map(|(.., value)| Targets::numbered(value, size))
+            .collect();
+        let size = FleetSize {
+            numbered: &Vec::from_iter(numbered),
+            ..size
+        };
+        let mut earlier = Vec::<(Described, Range<u64>)>::new();
         for (nth, keys) in faults.iter().enumerate() {
             let fault =
                 Described::new(keys, size).map_err(|it| it.under(&format!("fault[{nth}]")))?;
             let next_ms = timeline.end_ms().map_or(first_ms, |end| end + CALM_MS);
             let from_ms = keys.at.map_or(next_ms, |at| START_MS + at.ms());
             let during_ms = from_ms..from_ms + keys.length.map_or(fault.default_ms(), Time::ms);
+            let conflicts = |(other, other_ms): &&(Described, _)| {
+                fault.is_undone_by(&during_ms, other, other_ms)
+                    || other.is_undone_by(other_ms, &fault, &during_ms)
+            };
+            // A search also tries fleets that are too small for their faults.
+            if let Some((other, _)) = earlier
+                .iter()
+                .find(conflicts)
+                .filter(|_| !size.is_resized())
+            {
+                let problem = format!(
+                    "it conflicts with `{}`: a worker cannot stop or be drained before its `add`, or during its `drain`; change the workers or `at`",
+                    other.name
+                );
+                return Err(Invalid::new(&format!("fault[{nth}]"), problem));
+            }
             timeline.events.extend(fault.events(&during_ms));
             let stops = fault.add_outages(&mut outages, &during_ms);
             timeline.windows.push(FaultWindow {
-                name: fault.name,
-                during_ms,
+                name: fault.name.clone(),
+                during_ms: during_ms.clone(),
                 stops,
             });
+            earlier.push((fault, during_ms));
         }
         timeline.events.extend(outages.into_events());
         timeline.events.sort_by_key(|event| event.at_ms);
@@ -144,6 +171,20 @@ impl Described {
             startup_ms: keys.startup.map_or(STARTUP_MS, Time::ms).max(1),
             batch: within("batch", keys.batch.unwrap_or(1), 1, 4_096)?,
         })
+    }
+
+    /// Returns whether the end of another fault would put a worker into service that this one keeps out of it.
+    fn is_undone_by(&self, own_ms: &Range<u64>, other: &Self, other_ms: &Range<u64>) -> bool {
+        let absent_ms = match (self.kind, other.kind) {
+            (_, Kind::Slow | Kind::Add) => return false,
+            (Kind::Add, _) => 0..own_ms.start,
+            (Kind::Drain, _) => own_ms.clone(),
+            _ => return false,
+        };
+        other.targets.role == Role::Worker
+            && !self.targets.numbers.is_disjoint(&other.targets.numbers)
+            && other_ms.start < absent_ms.end
+            && absent_ms.start < other_ms.end
     }
 
     fn default_ms(&self) -> u64 {

@@ -24,6 +24,8 @@ const RECOVERY_MS: u64 = 60_000;
 const STEADY_REQUESTS: f64 = 10_000.0;
 /// Bounds of that time in minutes.
 const STEADY_MINUTES: (f64, f64) = (1.0, 60.0);
+/// Shortest default time for which a repeated trace is measured, in milliseconds.
+const REPEATED_MS: u64 = 120_000;
 /// Assumed time from a request to the end of its response, in seconds.
 const RESPONSE_S: f64 = 3.0;
 /// A quick run plays this part of a trace by default, in milliseconds.
@@ -65,18 +67,13 @@ impl Schedule {
         let after_faults_ms = timeline
             .end_ms()
             .map(|end_ms| end_ms + if settles { RECOVERY_MS } else { CALM_MS });
-        let trace_ms = traffic.iter().filter_map(recorded_ms).max();
+        let (trace_ms, least_ms) = (
+            traffic.iter().filter_map(recorded_ms).max(),
+            after_faults_ms.unwrap_or(0),
+        );
         let default_ms = match trace_ms {
-            Some(trace_ms) if is_finite => {
-                let quick_ms = after_faults_ms.unwrap_or(0).max(from_ms + QUICK_TRACE_MS);
-                START_MS
-                    .saturating_add(trace_ms)
-                    .min(if is_quick { quick_ms } else { u64::MAX })
-            }
-            Some(trace_ms) => from_ms
-                .saturating_add(trace_ms)
-                .max(after_faults_ms.unwrap_or(0)),
-            None if settles => (from_ms + steady_ms(traffic)).max(after_faults_ms.unwrap_or(0)),
+            Some(trace_ms) => trace_end_ms(trace_ms, from_ms..least_ms, is_finite, is_quick),
+            None if settles => least_ms.max(from_ms + steady_ms(traffic)),
             None if traffic.iter().all(Traffic::is_finite) && !keys.check => {
                 after_faults_ms.unwrap_or(from_ms + 1)
             }
@@ -86,23 +83,22 @@ impl Schedule {
             .iter()
             .flat_map(|it| &it.load)
             .map(|point| START_MS + point.at_ms);
-        let to_ms = keys
+        let mut to_ms = keys
             .duration
             .map_or(points_ms.fold(default_ms, u64::max), |time| {
                 START_MS + time.ms()
             });
+        // The update of a larger fleet takes longer.
+        if size.is_resized() && timeline.end_ms() > Some(to_ms) {
+            to_ms = least_ms;
+        }
         if keys.warmup.is_none() && is_finite && trace_ms.is_some() {
-            // A trace that ends can warm up only with its own start. That leaves room for the faults and the results.
-            let starts_ms = timeline
-                .windows
-                .iter()
-                .map(|it| it.during_ms.start.saturating_sub(START_MS + BASELINE_MS));
-            let most_ms = (to_ms - START_MS).min(trace_ms.unwrap_or(0)) / 3;
-            from_ms += starts_ms
-                .chain(filled_ms(traffic, size))
-                .fold(most_ms, u64::min)
-                / 1_000
-                * 1_000;
+            from_ms += trace_warmup_ms(
+                traffic,
+                size,
+                &timeline,
+                (to_ms - START_MS).min(trace_ms.unwrap_or(0)),
+            );
         }
         let can_end = |it: &Traffic| {
             it.is_finite() && it.factor_at(u64::MAX) > 0.0 && !(is_quick && it.trace().is_some())
@@ -197,6 +193,52 @@ fn recorded_ms(traffic: &Traffic) -> Option<u64> {
         return None;
     };
     Some((traffic.trace()?.duration_ms() as f64 / speed).ceil() as u64)
+}
+
+/// Returns the default end of a run with a trace. `needed_ms` lasts from the end of the warm-up to that of the faults.
+fn trace_end_ms(trace_ms: u64, needed_ms: Range<u64>, is_finite: bool, is_quick: bool) -> u64 {
+    let end_ms = if is_finite {
+        START_MS.saturating_add(trace_ms)
+    } else {
+        // Whole passes have the same requests, wherever the warm-up ends.
+        let least_ms = needed_ms
+            .end
+            .saturating_sub(needed_ms.start)
+            .max(REPEATED_MS);
+        needed_ms
+            .start
+            .saturating_add(least_ms.next_multiple_of(trace_ms))
+    };
+    if is_quick {
+        end_ms.min(needed_ms.end.max(needed_ms.start + QUICK_TRACE_MS))
+    } else {
+        end_ms
+    }
+}
+
+/// Returns the warm-up of a trace that ends after `trace_ms`. It is its own start, and leaves room for the faults and
+/// the results.
+fn trace_warmup_ms(
+    traffic: &[Traffic],
+    size: FleetSize<'_>,
+    timeline: &Timeline,
+    trace_ms: u64,
+) -> u64 {
+    let starts_ms = timeline
+        .windows
+        .iter()
+        .map(|it| it.during_ms.start.saturating_sub(START_MS + BASELINE_MS));
+    // A higher load uses up the trace sooner.
+    let factor = traffic
+        .iter()
+        .flat_map(|it| &it.load)
+        .map(|it| it.factor)
+        .fold(1.0, f64::max);
+    starts_ms
+        .chain(filled_ms(traffic, size))
+        .fold((trace_ms as f64 / 3.0 / factor) as u64, u64::min)
+        / 1_000
+        * 1_000
 }
 
 /// Returns the time in which the only workload fills the caches twice, if it is a trace that does.

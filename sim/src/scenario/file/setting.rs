@@ -4,7 +4,6 @@ use std::fmt;
 
 use serde_json::{Map, Value};
 
-use super::decode::suggest;
 use super::quantity::text_of;
 
 /// Keys whose value is a list. For any other key, a list is a sweep.
@@ -47,7 +46,7 @@ impl Setting {
         if is_list && !values.first().is_some_and(Value::is_array) {
             values = vec![values.into()];
         }
-        if key.is_empty() || values.is_empty() {
+        if !key.starts_with(char::is_alphabetic) || values.is_empty() {
             return Err(FORM.to_owned());
         }
         Ok(values
@@ -67,31 +66,36 @@ impl Setting {
 
     /// Changes a parsed file. Returns the path of the key as errors have it.
     pub(super) fn apply(&self, file: &mut Value) -> Result<String, String> {
-        let (mut place, mut path) = (file, String::new());
-        for part in self
-            .key
-            .split(['.', '[', ']'])
-            .filter(|part| !part.is_empty())
-        {
+        let key = self.key.replace('[', ".").replace(']', "");
+        let (mut place, mut path, mut rest) = (file, String::new(), key.as_str());
+        while !rest.is_empty() {
             place = match place {
                 Value::Object(table) => {
+                    let part;
+                    (part, rest) = rest.split_once('.').unwrap_or((rest, ""));
                     path += &format!(".{part}");
                     let empty = if LISTS.contains(&part) {
                         Value::Array(Vec::new())
                     } else {
                         Map::new().into()
                     };
-                    table.entry(part).or_insert(empty)
+                    let inner = table.entry(part).or_insert(empty);
+                    // The only workload can be named, too.
+                    rest = name_of(inner)
+                        .and_then(|name| after(rest, name))
+                        .unwrap_or(rest);
+                    inner
                 }
                 Value::Array(list) => {
-                    let nth = position(list, part)?;
+                    let nth;
+                    (nth, rest) = position(list, rest)?;
                     path += &format!("[{nth}]");
                     &mut list[nth]
                 }
                 Value::Null | Value::Bool(_) | Value::Number(_) | Value::String(_) => {
                     return Err(format!(
                         "`{}` is not a table; set its whole value",
-                        &path[1..]
+                        path.trim_start_matches('.')
                     ));
                 }
             };
@@ -112,26 +116,32 @@ fn toml_value(text: &str) -> Option<Value> {
     Some(table["value"].take())
 }
 
-/// Returns the table of a list that has this name or number.
-fn position(list: &[Value], part: &str) -> Result<usize, String> {
+fn name_of(table: &Value) -> Option<&str> {
+    table["name"].as_str().or(table["kind"].as_str())
+}
+
+/// Returns the rest of a path that starts with a name. Names can contain dots.
+fn after<'a>(path: &'a str, name: &str) -> Option<&'a str> {
+    let rest = path.strip_prefix(name)?;
+    rest.strip_prefix('.').or(rest.is_empty().then_some(rest))
+}
+
+/// Returns the table of a list with whose name or number a path starts, and the rest of the path.
+fn position<'a>(list: &[Value], path: &'a str) -> Result<(usize, &'a str), String> {
     if list.is_empty() {
         return Err("the file has no such table; add it there".to_owned());
     }
-    let name = |(nth, table): (usize, &Value)| {
-        table["name"]
-            .as_str()
-            .map_or_else(|| nth.to_string(), str::to_owned)
+    let name = |(nth, table)| name_of(table).map_or_else(|| format!("{nth}"), str::to_owned);
+    let names: Vec<String> = list.iter().enumerate().map(name).collect();
+    let rest = |nth: usize| {
+        after(path, &names[nth])
+            .or_else(|| after(path.trim_start_matches("group-"), &nth.to_string()))
     };
-    let names: Vec<_> = list.iter().enumerate().map(name).collect();
-    let nth = names
-        .iter()
-        .position(|name| name == part)
-        .or_else(|| part.parse().ok());
-    nth.filter(|nth| *nth < list.len()).ok_or_else(|| {
-        let names: Vec<_> = names.iter().map(String::as_str).collect();
+    let found = (0..list.len()).filter_map(|nth| Some((nth, rest(nth)?)));
+    found.min_by_key(|(_, rest)| rest.len()).ok_or_else(|| {
         format!(
-            "`{part}` is not the name or the number of a table in this list; {}",
-            suggest(part, &names)
+            "`{path}` does not start with the name or the number of a table: {}",
+            names.join(", ")
         )
     })
 }

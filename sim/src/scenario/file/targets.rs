@@ -37,9 +37,16 @@ pub(super) struct FleetSize<'a> {
     pub(super) workers: &'a [usize],
     /// Whether a fault of numbered workers keeps its share of a resized group. Otherwise, it keeps their number.
     pub(super) keeps_shares: bool,
+    /// The workers that any fault names by their numbers, in rising order.
+    pub(super) numbered: &'a [usize],
 }
 
 impl FleetSize<'_> {
+    /// Returns whether the run has other numbers of workers than the file.
+    pub(super) fn is_resized(self) -> bool {
+        self.groups.iter().map(|it| &it.workers).ne(self.workers)
+    }
+
     /// Returns the number of the first worker of a group in the run.
     fn first_of(self, group: usize) -> usize {
         self.workers[..group].iter().sum()
@@ -56,12 +63,9 @@ pub(super) struct Targets {
 impl Targets {
     /// Parses a text or a list of texts. A text can contain several names, separated by commas.
     pub(super) fn parse(value: &Value, size: FleetSize<'_>) -> Result<Self, String> {
-        let texts: Vec<String> = match value.as_array() {
-            Some(list) => list.iter().map(text_of).collect(),
-            None => vec![text_of(value)],
-        };
-        let names = texts.iter().flat_map(|text| text.split(','));
-        let mut parts = names.map(|name| Self::parse_named(name.trim(), size));
+        let mut parts = names(value)
+            .into_iter()
+            .map(|name| Self::parse_named(&name, size));
         let mut all = parts.next().ok_or("the list is empty")??;
         for part in parts {
             let part = part?;
@@ -74,6 +78,15 @@ impl Targets {
             all.numbers.extend(part.numbers);
         }
         Ok(all)
+    }
+
+    /// Returns the workers that a value names by their numbers in the file.
+    pub(super) fn numbered(value: &Value, size: FleetSize<'_>) -> Vec<usize> {
+        let names = names(value).into_iter().filter(|name| name != "w*");
+        let all = names.filter_map(|name| Self::parse_one(&name, size).ok());
+        all.filter(|it| it.role == Role::Worker)
+            .flat_map(|it| it.numbers)
+            .collect()
     }
 
     fn parse_named(name: &str, size: FleetSize<'_>) -> Result<Self, String> {
@@ -168,8 +181,18 @@ impl Targets {
                 let most = if count == from { to } else { to - 1 };
                 count = ((count * to + from / 2) / from).min(most).max(1);
                 named.map(|nth| nth * to / from).collect()
+            } else if size
+                .numbered
+                .iter()
+                .any(|nth| (first + to..first + from).contains(nth))
+            {
+                // They move to the start of the group, so that different workers stay different as far as it has room.
+                let rank = |number: usize| size.numbered.partition_point(|nth| *nth < number);
+                named
+                    .map(|nth| (rank(first + nth) - rank(first)) % to)
+                    .collect()
             } else {
-                named.map(|nth| nth % to).collect()
+                named.collect()
             };
             numbers.extend(
                 moved
@@ -200,6 +223,18 @@ impl fmt::Display for Targets {
         let names: Vec<String> = self.runs().into_iter().map(name).collect();
         f.write_str(&names.join(","))
     }
+}
+
+fn names(value: &Value) -> Vec<String> {
+    let values = value
+        .as_array()
+        .map_or(std::slice::from_ref(value), Vec::as_slice);
+    let texts: Vec<_> = values.iter().map(text_of).collect();
+    texts
+        .iter()
+        .flat_map(|text| text.split(','))
+        .map(|name| name.trim().to_owned())
+        .collect()
 }
 
 fn unknown(name: &str, size: FleetSize<'_>) -> String {

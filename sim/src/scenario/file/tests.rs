@@ -318,6 +318,7 @@ fn a_setting_equals_the_key_in_the_file_and_a_list_is_a_sweep() {
     );
     for text in [
         "group.b.engine.slots=9",
+        "group.group-1.engine.slots=9",
         "group[1].engine={ slots = 9, host_tokens = 0 }",
     ] {
         assert_eq!(with(text), parse(&format!("{groups}engine.slots = 9")));
@@ -342,6 +343,34 @@ fn a_setting_equals_the_key_in_the_file_and_a_list_is_a_sweep() {
             "{text}"
         );
     }
+}
+
+#[test]
+fn a_resized_fleet_keeps_the_workers_of_its_faults_apart_and_has_time_for_them() {
+    let text = "workers = 9\nduration = '11m'\nfault = [{ kill = 'w0,w4' }, { slow = 'w8', for = '1s' }, { update = 'w*' }]";
+    let description =
+        Description::parse(text, Path::new(""), Overrides::default()).expect("a valid test");
+    let faults = description
+        .resized(&[4], None)
+        .expect("a valid test")
+        .faults;
+    assert_eq!(
+        Vec::from_iter(faults.iter().map(|it| &it.name)),
+        ["kill w0..1", "slow w2", "update w0..3"]
+    );
+    assert!(description.resized(&[20], None).is_ok());
+}
+
+#[test]
+fn a_quick_run_keeps_the_load_of_a_small_pool() {
+    let text = "group = [{ model = 'a', workers = 238 }, { model = 'b', workers = 2 }]\nworkload = { model = 'b', sessions = '8/s' }";
+    let plan = Scenario::parse(text, Path::new(""), QUICK)
+        .expect("a valid test")
+        .plan;
+    assert_eq!(
+        (plan.groups()[1].workers, plan.traffic()[0].arrivals),
+        (1, Arrivals::Rate { per_s: 4.0 })
+    );
 }
 
 #[test]
@@ -449,6 +478,7 @@ engine.preset = "llama-8b-h100" => line 1: engine.preset: unknown preset `llama-
 group = [{ name = "zone-a" }] ; [[fault]] ; kill = "zone_a" => line 3: fault[0].kill: `zone_a` is no gateway, worker or group; did you mean `zone-a`?
 [[fault]] ; drain = "gw-1" => line 2: fault[0].drain: this fault is for workers
 [[fault]] ; kill = "w1" ; grace = "5s" => line 3: fault[0].grace: only `drain` or `update` has this key
+[[fault]] ; kill = "w1" ; [[fault]] ; add = "w1" => line 3: fault[1]: it conflicts with `kill w1`
 [[fault]] ; surge = "2x" => line 2: fault[0].surge: write the factor
 [advanced] ; network.jiter_ms = 1 => line 2: advanced.network.jiter_ms: unknown key; did you mean `jitter_ms`?
 [advanced] ; events = [ ; { at_ms = 5, fault.crash.node = 9 }] => line 3: advanced.events[0].fault.crash.node: it is 9

@@ -119,7 +119,7 @@ fn arrivals(keys: &WorkloadKeys, has_trace: bool, workers: usize) -> Result<Arri
         (Some(_), _) => {
             keys.sessions.is_some() || keys.clients.is_some() || keys.total_sessions.is_some()
         }
-        (None, kind) => kind.is_none() && keys.clients.is_some(),
+        (None, kind) => kind.is_none() && keys.clients.is_some() && keys.total_sessions.is_none(),
     };
     if has_trace && !is_paced {
         return Ok(Arrivals::Recorded {

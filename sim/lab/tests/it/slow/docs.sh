@@ -58,7 +58,7 @@ make() {
   [[ $recipe != *".ci/check "* ]] || grep -q "^${1//-/_}()" "$REPOSITORY/.ci/check"
   while read -r arguments; do
     eval "covey-sim $arguments"
-  done < <(sed -n 's/.*covey-sim" //p' <<< "$recipe")
+  done < <(sed -n '/report.py/!s/.*covey-sim" //p' <<< "$recipe")
 }
 
 # Checks that the packages exist. Instead of the library's example, it starts a gateway with the same addresses.
