@@ -162,11 +162,7 @@ impl History {
             if group.model == traffic.client.model {
                 computed += gauges.computed_tokens as f64;
                 // A decode worker that receives its prompts has no hits to gain.
-                let has_prefill = self
-                    .groups
-                    .iter()
-                    .any(|it| it.model == group.model && it.role == WorkerRole::Prefill);
-                let holders = if group.role == WorkerRole::Decode && has_prefill {
+                let holders = if group.role == WorkerRole::Decode {
                     0.0
                 } else {
                     gauges.running as f64

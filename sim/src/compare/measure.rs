@@ -192,7 +192,7 @@ impl<'a> Run<'a> {
             .map(|(nth, fault)| FaultResults {
                 name: fault.name.clone(),
                 converge_s: None,
-                during: self.fault(nth, None),
+                during: self.fault(nth),
             });
         let whole = self.period(&calm_us(&self.measured_us, &[]), None);
         let starts_us = self.faults.iter().map(|it| it.during_ms.start * 1_000);
@@ -225,11 +225,20 @@ impl<'a> Run<'a> {
             self.calm_us(),
             self.period(&calm_us(&self.measured_us, &[]), Some(nth)),
         );
-        let mut periods: Vec<_> = (0..self.faults.len())
-            .map(|fault| self.fault(fault, Some(nth)))
+        // For the SLO, a time has all its failures, whichever fault has caused them.
+        let during = |(fault, aftermath_us): (&FaultWindow, Range<u64>)| {
+            self.period_with(&[to_us(&fault.during_ms)], Some(nth), &|_, at_us| {
+                aftermath_us.contains(&at_us)
+            })
+        };
+        let mut periods: Vec<_> = self
+            .faults
+            .iter()
+            .zip(aftermaths_us(&self.faults))
+            .map(during)
             .collect();
         let calm = self.period(&calm_us, Some(nth));
-        periods.push(calm);
+        periods.extend([calm, whole]);
         periods.extend(self.tail_us().map(|it| self.period(&[it], Some(nth))));
         let second = |us: u64| (us / 1_000_000) as usize;
         let from = match self.unsettled[nth] {
@@ -297,7 +306,7 @@ impl<'a> Run<'a> {
         calm_us(&self.measured_us, &aftermaths_us(&self.faults))
     }
 
-    fn fault(&self, nth: usize, workload: Option<usize>) -> Period {
+    fn fault(&self, nth: usize) -> Period {
         let aftermaths_us = aftermaths_us(&self.faults);
         let has_failure = |request: &Served, at_us| {
             let is_cause = |nth: usize| {
@@ -309,11 +318,7 @@ impl<'a> Run<'a> {
             is_cause(nth)
                 || (aftermaths_us[nth].contains(&at_us) && !(0..self.faults.len()).any(is_cause))
         };
-        self.period_with(
-            &[to_us(&self.faults[nth].during_ms)],
-            workload,
-            &has_failure,
-        )
+        self.period_with(&[to_us(&self.faults[nth].during_ms)], None, &has_failure)
     }
 
     fn period(&self, times_us: &[Range<u64>], workload: Option<usize>) -> Period {

@@ -224,6 +224,8 @@ pub struct Period {
     pub time_per_output_token_median_s: Option<f64>,
     /// 99th percentile of the same.
     pub time_per_output_token_p99_s: Option<f64>,
+    /// Requests that completed, but missed the limit of the time per output token.
+    pub slow_outputs: f64,
     /// Further attempts of clients after a timeout or an error.
     pub retries: f64,
     /// Responses per second that ended in this time, whenever their requests arrived.
@@ -272,6 +274,9 @@ impl Period {
             ttft_p99_s: percentile(&ttfts_s, 99),
             time_per_output_token_median_s: percentile(&per_token_s, 50),
             time_per_output_token_p99_s: percentile(&per_token_s, 99),
+            slow_outputs: all()
+                .filter(|it| time_per_output_token_us(it) > Some(limits.time_per_output_token.us))
+                .count() as f64,
             retries: all().map(|request| u64::from(request.retries)).sum::<u64>() as f64,
             throughput_per_s: ratio(sample.completed.len() as f64, sample.seconds),
             output_tokens_per_s: ratio(
@@ -325,6 +330,7 @@ impl Period {
             ttft_p99_s: mean(|run| run.ttft_p99_s),
             time_per_output_token_median_s: mean(|run| run.time_per_output_token_median_s),
             time_per_output_token_p99_s: mean(|run| run.time_per_output_token_p99_s),
+            slow_outputs: count(|run| run.slow_outputs),
             retries: count(|run| run.retries),
             throughput_per_s: mean(|run| run.throughput_per_s),
             output_tokens_per_s: mean(|run| run.output_tokens_per_s),

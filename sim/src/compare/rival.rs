@@ -24,7 +24,6 @@ pub(crate) struct Rival {
     /// The last worker of each session. It is never iterated.
     sessions: HashMap<u64, usize>,
     block_tokens: u32,
-    has_prefill_workers: bool,
     syncer: Option<Syncer>,
     /// By worker. It is empty unless the rule is Dynamo's.
     active: Vec<ActiveBlocks>,
@@ -79,10 +78,6 @@ impl Rival {
             rule,
             sessions: HashMap::new(),
             block_tokens,
-            has_prefill_workers: plan
-                .groups()
-                .iter()
-                .any(|it| it.role == WorkerRole::Prefill),
             syncer,
             active: vec![ActiveBlocks::default(); counted],
             uses: Uses::default(),
@@ -104,10 +99,9 @@ impl Rival {
         candidates.retain(|it| !it.is_in_grace || Some(it.worker) == pinned);
         // The rules select the first of equal workers.
         self.ties.shuffle(&mut candidates);
-        if self.has_prefill_workers
-            && candidates
-                .iter()
-                .all(|it| it.group.role == WorkerRole::Decode)
+        if candidates
+            .iter()
+            .all(|it| it.group.role == WorkerRole::Decode)
         {
             // The caches that matter are those of the prefill workers.
             return candidates

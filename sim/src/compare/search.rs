@@ -24,6 +24,11 @@ impl Search {
         }
     }
 
+    /// Returns a search that tests the present level again, and no lower one.
+    pub(super) fn upwards(&self) -> Self {
+        Self::new(self.level()..=*self.levels.end(), self.level(), 1)
+    }
+
     /// Returns the level to test; `None` at the end.
     pub(super) fn next(&self) -> Option<i64> {
         let (lowest, highest) = (*self.levels.start(), *self.levels.end());

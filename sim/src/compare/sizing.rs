@@ -1,6 +1,6 @@
 //! [`size`]: finds the fewest workers, or the highest load, at which each method meets the SLO of a file.
 //!
-//! The first seed finds the limit roughly, and all seeds then settle it. The pools of different models do not affect
+//! The first seed finds the limit roughly, and all seeds then settle it. The pools of different models hardly affect
 //! each other, so one run tests a size for each of them.
 
 use std::collections::BTreeMap;
@@ -254,7 +254,23 @@ impl Sizer<'_> {
                 .collect()
         };
         let rough = self.search(method, &mut runs, from(guesses, 0.04), 1)?;
-        let exact = self.search(method, &mut runs, from(&rough, 0.0), seeds)?;
+        let mut exact = self.search(method, &mut runs, from(&rough, 0.0), seeds)?;
+        // The pools share their warm-up, so a size that has passed can fail next to the final sizes of the others.
+        loop {
+            let again = self.search(
+                method,
+                &mut runs,
+                exact.iter().map(Search::upwards).collect(),
+                seeds,
+            )?;
+            if std::mem::replace(&mut exact, again)
+                .iter()
+                .map(Search::level)
+                .eq(exact.iter().map(Search::level))
+            {
+                break;
+            }
+        }
         let levels: Vec<_> = exact.iter().map(Search::level).collect();
         let one_fewer = self.one_fewer(method, &mut runs, &levels)?;
         let scenario = self.scenario_at(&levels)?;

@@ -130,4 +130,11 @@ fn errors_count_for_the_one_of_several_faults_that_caused_them() {
     let [partition, worker, gateway] = [0, 1, 2].map(|nth| run.faults[nth].during.errors);
     assert!(partition == 0.0 && worker > 0.0 && gateway > 0.0);
     assert_eq!(worker + gateway, run.whole.errors);
+    let for_slo = run.workloads[0].goodput_share_min;
+    assert!(
+        run.faults
+            .iter()
+            .all(|it| for_slo < it.during.goodput_share),
+        "the SLO counts them together"
+    );
 }

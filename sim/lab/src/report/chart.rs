@@ -82,7 +82,8 @@ fn draw(
     } else {
         1.0
     };
-    let top = 1.08
+    // The names of faults are above the lines.
+    let top = (1.05 + 0.1 * axis.faults.len().min(2) as f64)
         * points()
             .map(|it| it.1)
             .filter(|y| *y > 0.0)
@@ -124,7 +125,7 @@ fn draw(
             FAULT.mix(0.08).filled(),
         )])?;
         // Neighbours get different heights, so that their names do not overlap.
-        let place = (time.start, top * 0.1 * (1 + nth % 4) as f64);
+        let place = (time.start, top * (1.0 - 0.09 * (nth % 2) as f64));
         chart.draw_series([Text::new(name.clone(), place, font.color(&FAULT))])?;
     }
     // The first line is drawn last, so that no other hides it.

@@ -11,8 +11,9 @@ use super::{Report, scenario};
 /// Returns the report of `covey-sim run`.
 pub(crate) fn of_comparison(scenario: &Scenario, comparison: &Comparison) -> Report {
     let methods: Vec<_> = comparison.methods.iter().collect();
-    let mut conclusion = gain(&comparison.methods);
-    conclusion.extend(missed_slo(scenario, methods[0]));
+    let mut conclusion = Vec::from_iter(missed_slo(scenario, methods[0]));
+    conclusion.extend(gain(&comparison.methods));
+    conclusion.extend(main_miss(methods[0]));
     conclusion.extend(scenario::unsteady(scenario, &methods));
     conclusion.extend(faults(methods[0]));
     conclusion.extend(describe_verdicts(
@@ -115,6 +116,27 @@ pub(super) fn missed_slo(scenario: &Scenario, method: &MethodResults) -> Option<
     })
 }
 
+/// States why most of the requests that are no goodput have missed it, if that is more than one in 200.
+pub(super) fn main_miss(method: &MethodResults) -> Option<String> {
+    let whole = method.mean.whole;
+    let missed = whole.requests * (1.0 - whole.goodput_share.filter(|share| *share < 0.995)?);
+    let causes = [
+        (whole.errors, "an error"),
+        (whole.slow_outputs, "the time per output token"),
+        (
+            missed - whole.errors - whole.slow_outputs,
+            "the time to first token",
+        ),
+    ];
+    let (_, cause) = causes
+        .into_iter()
+        .max_by(|one, other| one.0.total_cmp(&other.0))?;
+    Some(format!(
+        "With {}, the most common reason for missing the limits is {cause}.",
+        method.method
+    ))
+}
+
 fn errors(results: &Results) -> String {
     let (errors, requests) = (results.whole.errors, count(results.whole.requests.round()));
     if errors == 0.0 && results.whole.unfinished > 0.0 {
@@ -162,7 +184,7 @@ fn faults(method: &MethodResults) -> Vec<String> {
     sentences.extend(idle.map(|fault| format!("No request arrived during `{}`.", fault.name)));
     if method.method.has_mesh() && !results.faults.is_empty() {
         sentences.push(match results.converge_s_max() {
-            Some(most) => format!("After each fault, the gateways converged within {}.", time(most)),
+            Some(most) => format!("After each fault, the replicas of the gateways converged within {}.", time(most)),
             None => "The run ended before the gateways converged; a longer `duration` shows when they do.".to_owned(),
         });
     }
@@ -234,8 +256,13 @@ pub(super) fn over_time(scenario: &Scenario, methods: &[&MethodResults]) -> (Str
         .min_by(|one, other| goodput(one).total_cmp(&goodput(other)))
         .unwrap_or(0);
     let heading = format!(
-        "Over time, with the worst seed of {} ({})",
-        methods[0].method, runs[worst].seed
+        "Over time, with seed {}{}",
+        runs[worst].seed,
+        if runs.len() > 1 {
+            ", the worst one of the first method"
+        } else {
+            ""
+        }
     );
     let faults = scenario.faults.iter().map(|it| {
         (

@@ -25,7 +25,10 @@ pub(crate) fn of_sizings(points: &[Point<Vec<Sizing>>], goal: Goal<'_>) -> Repor
     report.setting = vec![
         slo(first),
         format!("The search started from {}.", scenario::fleet(first)),
-        format!("The answers: {}", scenario::times(first, &all)),
+        format!(
+            "The results show each method with its own answer: {}",
+            scenario::times(first, &all)
+        ),
     ];
     report.remarks.extend(sweep::legend(points));
     report
@@ -44,6 +47,7 @@ fn single(sizings: &[Sizing], is_load: bool) -> Report {
             .filter(|it| !it.is_met)
             .filter_map(|it| comparison::missed_slo(&it.scenario, &it.results)),
     );
+    conclusion.extend(comparison::main_miss(methods[0]));
     conclusion.extend(scenario::unsteady(first, &methods));
     let has_other_faults = sizings.iter().any(|it| it.scenario.faults != first.faults);
     let remark = format!(
@@ -229,13 +233,25 @@ fn trials(sizings: &[Sizing], is_load: bool) -> Vec<Chart> {
             Some(model) => format!("workers of {model}"),
             None => "workers".to_owned(),
         };
+        let mut lines: Vec<_> = sizings.iter().map(line).collect();
+        let tried = || lines.iter().flat_map(|it| &it.points).map(|it| it.0);
+        let points = [f64::min, f64::max].map(|end| {
+            (
+                tried().fold(f64::NAN, end),
+                sizings[0].scenario.limits.share.0,
+            )
+        });
+        lines.push(Line {
+            name: "SLO".to_owned(),
+            points: points.into(),
+        });
         Chart::new(
             "Lowest goodput",
             &Axis {
                 title,
                 ..Axis::default()
             },
-            &sizings.iter().map(line).collect::<Vec<_>>(),
+            &lines,
             percent,
         )
     };

@@ -134,6 +134,18 @@ pub(super) fn groups(keys: &Keys, block_tokens: u32) -> Result<Vec<WorkerGroup>,
         let problem = "prefill workers need decode workers; add a group of the same model with role = \"decode\"";
         return Err(Invalid::new(&format!("group[{nth}].role"), problem));
     }
+    // In a sweep, no prefill workers stands for a fleet without disaggregation.
+    let has_prefill: Vec<_> = groups
+        .iter()
+        .map(|it| has(&it.model, WorkerRole::Prefill))
+        .collect();
+    for (group, _) in groups
+        .iter_mut()
+        .zip(has_prefill)
+        .filter(|(_, has_prefill)| !has_prefill)
+    {
+        group.role = WorkerRole::Both;
+    }
     Ok(if groups.is_empty() { vec![all] } else { groups })
 }
 
