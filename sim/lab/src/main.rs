@@ -25,6 +25,7 @@ fn main() -> ExitCode {
             Command::Run(args) => cli::run(&args).await,
             Command::Plan(args) => cli::plan(&args),
             Command::Play(args) => cli::play(&args).await,
+            Command::Calibrate(args) => cli::calibrate(&args).await,
             Command::Demo(args) => demo::run(&args).await,
             Command::Worker(args) => http::run(&args).await.map(|()| ExitCode::SUCCESS),
             Command::Live(Live::Race(args)) => race::run(&args).await,

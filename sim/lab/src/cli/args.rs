@@ -2,7 +2,7 @@
 
 use clap::{Parser, Subcommand};
 
-use super::{PlanArgs, PlayArgs, RunArgs, ScenariosArgs, ShrinkArgs, SwarmArgs};
+use super::{CalibrateArgs, PlanArgs, PlayArgs, RunArgs, ScenariosArgs, ShrinkArgs, SwarmArgs};
 use crate::live::cpu::CpuArgs;
 use crate::live::demo::DemoArgs;
 use crate::live::envoy::EnvoyArgs;
@@ -34,6 +34,8 @@ pub enum Command {
     Plan(PlanArgs),
     /// Play a recording of real gateways on the dashboard
     Play(PlayArgs),
+    /// Measure an idle engine, and print its `[engine]` table for scenario files
+    Calibrate(CalibrateArgs),
     /// Compare gateways with and without the mesh, with real processes on this machine
     Demo(Box<DemoArgs>),
     /// Serve a simulated engine over HTTP, like a vLLM worker

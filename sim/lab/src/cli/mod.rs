@@ -4,6 +4,7 @@
 //! Results go to standard output, and `--json` replaces their text. Progress and hints go to standard error.
 
 mod args;
+mod calibrate;
 mod checked;
 mod failure;
 pub mod history;
@@ -27,6 +28,7 @@ use covey_sim::check::mutant::{COMPILED_IN, MUTANTS, Mutant};
 use serde::Serialize;
 
 pub use args::{Cli, Command, Live};
+pub use calibrate::{CalibrateArgs, calibrate};
 pub use plan::{PlanArgs, plan};
 pub use play::{PlayArgs, play};
 pub use run::{RunArgs, run};

@@ -226,7 +226,8 @@ impl Client {
     }
 }
 
-async fn open(request: RequestBuilder) -> Result<Response, Failure> {
+/// Sends a request, and returns its response if the status is a success.
+pub(crate) async fn open(request: RequestBuilder) -> Result<Response, Failure> {
     let response = request
         .send()
         .await
@@ -352,7 +353,7 @@ impl Reading {
 }
 
 /// Returns an error with its causes.
-fn cause(error: &dyn std::error::Error) -> String {
+pub(crate) fn cause(error: &dyn std::error::Error) -> String {
     let causes = std::iter::successors(Some(error), |error| error.source());
     causes
         .map(ToString::to_string)

@@ -3,6 +3,7 @@
 //!
 //! `ARGS` selects [`Part`]s.
 
+mod calibrate;
 mod comparison;
 mod conversations;
 mod engine;
@@ -51,6 +52,8 @@ enum Part {
     Recurrent,
     /// [`hybrid`]: engines that offload blocks to host memory.
     Host,
+    /// [`calibrate`] an engine, and compare the simulator with it.
+    Calibrate,
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -97,6 +100,9 @@ async fn gateways_and_real_engines_agree() {
             hybrid::check(&mut report, &installation, cache).await;
         }
     }
+    if parts.contains(&Part::Calibrate) {
+        calibrate::check(&mut report, &installation).await;
+    }
     assert!(report.finish(), "a target is missed: see the table");
 }
 
@@ -105,7 +111,7 @@ fn selected_parts(kind: Kind, args: &str) -> Vec<Part> {
     let mut all = vec![Part::Shapes, Part::Eviction, Part::Images];
     if kind == Kind::Vllm {
         all.extend([Part::Prefill, Part::Fleet, Part::Rolling]);
-        all.extend([Part::Window, Part::Recurrent, Part::Host]);
+        all.extend([Part::Window, Part::Recurrent, Part::Host, Part::Calibrate]);
     }
     let names: Vec<String> = all.iter().map(Part::to_string).collect();
     let find = |name: &str| match names.iter().position(|known| known == name) {

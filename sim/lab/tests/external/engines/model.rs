@@ -66,6 +66,23 @@ impl Model {
         model
     }
 
+    /// Writes a Llama of 13 million parameters without weights. Computing it takes longer than serving HTTP.
+    pub(crate) fn wide() -> Self {
+        let model = Self::text(MODEL, 4);
+        let mut config = model.read("config.json");
+        for (name, value) in [
+            ("hidden_size", 512),
+            ("intermediate_size", 1_536),
+            ("head_dim", 64),
+            ("num_attention_heads", 8),
+            ("num_key_value_heads", 2),
+        ] {
+            config[name] = json!(value);
+        }
+        model.write("config.json", &config);
+        model
+    }
+
     /// Writes a Gemma 3 without weights. Three of its four layers have a sliding window.
     pub(crate) fn window() -> Self {
         Self::hybrid(
