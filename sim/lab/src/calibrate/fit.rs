@@ -3,7 +3,7 @@
 //! Upholds: no coefficient is negative, whatever the noise.
 
 /// A term counts as noise unless it is at least this share of the longest time.
-const SHARE_MIN: f64 = 0.03;
+const SHARE_MIN: f64 = 0.05;
 
 /// The time of a prompt with this length, or that of a step with this sum of contexts.
 #[derive(Clone, Copy, Debug)]

@@ -213,3 +213,20 @@ fn the_overhead_does_not_replace_the_rate() {
     let prefill = fit::Prefill::fit(&samples, 0.05, 0.06);
     assert!(prefill.token_s.recip() < 250.0, "{prefill:?}");
 }
+
+#[test]
+fn a_slow_reader_does_not_double_the_slots() {
+    let running = |response_s: f64| {
+        timeline::running(&[0.0, 0.01, 1.0, 1.01, 2.0].map(|start_s| {
+            let output = |tokens| Output {
+                at_s: start_s + response_s * f64::from(tokens) / 100.0,
+                tokens,
+            };
+            Timeline {
+                outputs: (1..=100).map(output).collect(),
+                ..Timeline::default()
+            }
+        }))
+    };
+    assert_eq!([running(1.0), running(2.0)], [Some(2), None]);
+}

@@ -81,7 +81,12 @@ pub(super) fn running(batch: &[Timeline]) -> Option<u32> {
     };
     // The last tokens do not count, because the first token of a successor can overtake them.
     let count = started(85);
-    (count == batch.len() || count == started(60)).then_some(count as u32)
+    let mut starts_s: Vec<f64> = batch.iter().map(Timeline::first_s).collect();
+    starts_s.sort_by(f64::total_cmp);
+    let gap_s = |nth: usize| starts_s[nth] - starts_s[nth - 1];
+    // If this process reads too slowly, two waves of requests seem to overlap. The gap between them remains.
+    let is_one_wave = || (1..count).all(|nth| 2.0 * gap_s(nth) < gap_s(count));
+    (count == batch.len() || (count == started(60) && is_one_wave())).then_some(count as u32)
 }
 
 /// Returns the tokens of a `long` prompt that the engine computed between two tokens of a `decoding` request.
