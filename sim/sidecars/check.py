@@ -55,7 +55,7 @@ def points(run):
 
 
 def table(runs):
-    lines = [f"{'two gateways':<42}{'requests':>9}{'failed':>8}{'cached share of follow-ups':>28}"]
+    lines = [f"{'gateways':<42}{'requests':>9}{'failed':>8}{'cached share of follow-ups':>28}"]
     lines += [f"{title:<42}{run['requests']:>9}{run['errors']:>8}{points(run):>26.1f} %" for title, run in runs.items()]
     return "\n".join(lines)
 
@@ -64,10 +64,10 @@ async def compare(args):
     """Prints the table. Returns the problems."""
     runs = {}
 
-    async def measure(title, start):
+    async def measure(title, start, *options):
         print(f"{title}: ", end="")
         directory = args.logs / title.lower().replace(",", "").replace(" ", "-")
-        runs[title] = await comparison.measure(start, directory, [f"--sessions={args.sessions}", f"--seed={args.seed}"])
+        runs[title] = await comparison.measure(start, directory, [f"--sessions={args.sessions}", f"--seed={args.seed}", *options])
         print(f"{points(runs[title]):.1f} %, {runs[title]['errors']} failed")
         return runs[title]
 
@@ -79,8 +79,8 @@ async def compare(args):
         problems += [f"{title}: {problem}" for problem in run["problems"]]
         if points(run) < points(own) - POINTS_MAX:
             problems.append(f"{title}: {points(run):.1f} % is more than {POINTS_MAX:g} point below Covey's {points(own):.1f} %")
-        for routing, start in comparison.ALONE[proxy].items():
-            await measure(f"{proxy.name} alone, {routing}", start)
+        for routing, setup in comparison.ALONE[proxy].items():
+            await measure(f"{proxy.name} alone, {routing}", *setup)
     print(f"\n{table(runs)}\n")
     return problems
 

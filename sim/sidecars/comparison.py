@@ -5,7 +5,7 @@ import json
 import subprocess
 from dataclasses import replace
 
-from fleet import HOSTS, LITELLM, MODEL, NGINX, NGINX_COMMAND, NGINX_MAIN, SMG, Fleet, documented, expect
+from fleet import HOSTS, LITELLM, MODEL, NGINX, NGINX_COMMAND, NGINX_MAIN, SMG, Fleet, documented, expect, get, until
 
 WORKERS = [f"http://10.0.0.{10 + number}:8000" for number in range(6)]
 # The engines of `make race`.
@@ -16,46 +16,59 @@ async def covey(fleet):
     return await fleet.start_gateways()
 
 
-async def smg(fleet, has_mesh=False):
-    for host in HOSTS:
-        command = (f"smg launch --host 10.0.0.{host} --port {SMG.port} --prometheus-host 127.0.0.{host} --policy cache_aware "
-                   f"--disable-tokenizer-autoload --worker-startup-check-interval 1 --worker-urls {' '.join(WORKERS)}")
-        if has_mesh:
-            command += f" --enable-mesh --mesh-server-name smg-{host} --mesh-host 10.0.0.{host} --mesh-peer-urls 10.0.0.{3 - host}:39527"
-        fleet.start(SMG.name, host, command)
-    return await ready(fleet, SMG)
+async def smg(fleet, options):
+    """`options` has the additional options of each host."""
+    for host, more in options.items():
+        fleet.start(SMG.name, host, f"smg launch --host 10.0.0.{host} --port {SMG.port} --prometheus-host 127.0.0.{host} --policy cache_aware "
+                    f"--disable-tokenizer-autoload --worker-startup-check-interval 1 --load-monitor-interval 1 {more} --worker-urls {' '.join(WORKERS)}")
+    urls = await ready(fleet, SMG, options)
+
+    async def has_loads():
+        pages = [json.loads((await get(f"{url}/workers"))[1]) for url in urls]
+        return all(worker.get("engine_load") for page in pages for worker in page["workers"])
+
+    await until("SMG reads the load of all workers", has_loads)
+    return urls
 
 
 async def smg_with_mesh(fleet):
-    return await smg(fleet, has_mesh=True)
+    mesh = "--enable-mesh --mesh-server-name smg-{0} --mesh-host 10.0.0.{0} --mesh-peer-urls 10.0.0.{1}:39527"
+    return await smg(fleet, {host: mesh.format(host, 3 - host) for host in HOSTS})
+
+
+async def smg_with_sessions(fleet):
+    return await smg(fleet, {1: "--sticky-sessions"})
 
 
 async def litellm(fleet):
     models = [{"model_name": MODEL, "litellm_params": {"model": f"hosted_vllm/{MODEL}", "api_base": f"{url}/v1"}} for url in WORKERS]
-    settings = {"model_list": models, "router_settings": {"optional_pre_call_checks": ["prompt_caching"]}}
-    for host in HOSTS:
-        fleet.start(LITELLM.name, host, documented(LITELLM, host)[0], {"litellm.yaml": json.dumps(settings)})
-    return await ready(fleet, LITELLM)
+    settings = {"model_list": models, "router_settings": {"optional_pre_call_checks": ["session_affinity"]}}
+    # Several instances would need Redis to share their sessions.
+    fleet.start(LITELLM.name, 1, documented(LITELLM, 1)[0], {"litellm.yaml": json.dumps(settings)})
+    return await ready(fleet, LITELLM, [1])
 
 
 async def nginx(fleet):
-    servers = "".join(f"server {url.removeprefix('http://')};" for url in WORKERS)
+    servers = "hash $http_x_session_id consistent;" + "".join(f"server {url.removeprefix('http://')};" for url in WORKERS)
     for host in HOSTS:
         settings = documented(NGINX, host)[1]["covey.conf"].replace(f"server 127.0.0.{host}:8080 max_fails=0;", servers)
         fleet.start(NGINX.name, host, NGINX_COMMAND, {"nginx.conf": NGINX_MAIN, "covey.conf": settings})
     return await ready(fleet, replace(NGINX, ready_path="/health"))
 
 
-# The proxies without sidecars, with their routing.
+# The proxies without sidecars. Each kind of routing has a function that starts it, and the options of its clients.
 ALONE = {
-    SMG: {"cache_aware": smg, "cache_aware and its own mesh": smg_with_mesh},
-    LITELLM: {"prompt_caching": litellm},
-    NGINX: {"round robin": nginx},
+    SMG: {
+        "cache_aware and its own mesh": [smg_with_mesh],
+        "one instance, sessions": [smg_with_sessions, "--session-header=x-smg-routing-key"],
+    },
+    LITELLM: {"one instance, sessions": [litellm, "--session-header=x-litellm-session-id"]},
+    NGINX: {"sessions": [nginx, "--session-header=x-session-id"]},
 }
 
 
-async def ready(fleet, proxy):
-    urls = [f"http://10.0.0.{host}:{proxy.port}" for host in HOSTS]
+async def ready(fleet, proxy, hosts=HOSTS):
+    urls = [f"http://10.0.0.{host}:{proxy.port}" for host in hosts]
     for url in urls:
         await fleet.serving(proxy, url, len(WORKERS))
     return urls

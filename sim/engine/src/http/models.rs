@@ -37,9 +37,10 @@ impl Models {
 
     /// Returns the body of `/v1/models`.
     pub(super) fn list(&self) -> Value {
+        // SMG 1.13 identifies the engine by `owned_by`. It reads no metrics of an unknown engine.
         let card = |id: &str, parent: Option<&str>, context_tokens: Option<u64>| {
             json!({
-                "id": id, "object": "model", "created": 0, "owned_by": "covey-sim",
+                "id": id, "object": "model", "created": 0, "owned_by": "vllm",
                 "root": id, "parent": parent, "max_model_len": context_tokens,
             })
         };

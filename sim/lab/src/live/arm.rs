@@ -1,7 +1,6 @@
 //! The kinds of gateways that are compared, and the command lines of other routers and nginx.
 //!
-//! The routers run as their documentation shows for workers with plain URLs: with cache-aware routing and default
-//! settings.
+//! The other routers do not share their state. So they run as one instance, unless their policy has no state.
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -28,10 +27,14 @@ pub(super) enum Arm {
     Sticky,
     /// Covey's gateways without the mesh. Each one sends requests to the engines in turn
     RoundRobin,
-    /// vllm-router with its cache-aware policy
+    /// One vllm-router with its cache-aware policy
     VllmRouter,
-    /// sglang-router with its cache-aware policy
+    /// Several of vllm-router, which hash a session header
+    VllmSessions,
+    /// One sglang-router with its cache-aware policy
     SglangRouter,
+    /// One sglang-router, which pins each session to the engine with the least load
+    SglangSessions,
     /// nginx with connections that are reused
     Nginx,
 }
@@ -47,6 +50,8 @@ impl Arm {
             Self::RoundRobin => "round-robin",
             Self::VllmRouter => "vllm-router",
             Self::SglangRouter => "sglang-router",
+            Self::VllmSessions => "vllm-sessions",
+            Self::SglangSessions => "sglang-sessions",
             Self::Nginx => "nginx",
         }
     }
@@ -59,7 +64,33 @@ impl Arm {
 
     /// Returns whether the gateways are Covey's.
     pub(super) const fn is_covey(self) -> bool {
-        !matches!(self, Self::VllmRouter | Self::SglangRouter | Self::Nginx)
+        !self.is_sglang() && !matches!(self, Self::VllmRouter | Self::VllmSessions | Self::Nginx)
+    }
+
+    /// Returns whether the program is sglang-router.
+    pub(super) const fn is_sglang(self) -> bool {
+        matches!(self, Self::SglangRouter | Self::SglangSessions)
+    }
+
+    /// Returns whether one gateway receives all requests.
+    pub(super) const fn is_single(self) -> bool {
+        self.is_sglang() || matches!(self, Self::One | Self::VllmRouter)
+    }
+
+    /// Returns the header in which clients must name their conversations.
+    pub(super) const fn session_header(self) -> Option<&'static str> {
+        match self {
+            Self::VllmSessions => Some("x-session-id"),
+            Self::SglangSessions => Some("x-smg-routing-key"),
+            Self::Mesh
+            | Self::Off
+            | Self::One
+            | Self::Sticky
+            | Self::RoundRobin
+            | Self::VllmRouter
+            | Self::SglangRouter
+            | Self::Nginx => None,
+        }
     }
 
     /// Returns the program of the gateways.
@@ -76,10 +107,10 @@ impl Arm {
                 .filter(installed)
         };
         match self {
-            Self::VllmRouter => {
+            Self::VllmRouter | Self::VllmSessions => {
                 router("vllm-router").ok_or("vllm-router is not installed; `make race` installs it")
             }
-            Self::SglangRouter => router("sglang-router")
+            Self::SglangRouter | Self::SglangSessions => router("sglang-router")
                 .ok_or("sglang-router is not installed; `make race` installs it"),
             Self::Nginx => std::env::split_paths(&std::env::var_os("PATH").unwrap_or_default())
                 .chain(NGINX_DIRS.map(PathBuf::from))
@@ -118,26 +149,21 @@ impl Arm {
     }
 
     fn router_flags(self, listen: SocketAddr, admin: SocketAddr) -> Vec<String> {
-        let launch = (self == Self::SglangRouter).then(|| "launch".to_owned());
+        let own = match (self.is_sglang(), self.session_header()) {
+            (false, None) => "--log-level=warning --policy=cache_aware",
+            (false, Some(_)) => "--log-level=warning --policy=consistent_hash",
+            (true, None) => "launch --log-level=warn --policy=cache_aware",
+            (true, Some(_)) => "launch --log-level=warn --policy=manual --assignment-mode=min_load",
+        };
         let flags = [
             ("host", listen.ip().to_string()),
             ("port", listen.port().to_string()),
             ("prometheus-host", admin.ip().to_string()),
             ("prometheus-port", admin.port().to_string()),
-            ("policy", "cache_aware".to_owned()),
             ("worker-startup-check-interval", "1".to_owned()),
-            (
-                "log-level",
-                if self == Self::VllmRouter {
-                    "warning"
-                } else {
-                    "warn"
-                }
-                .to_owned(),
-            ),
         ];
         let flags = flags.map(|(flag, value)| format!("--{flag}={value}"));
-        launch.into_iter().chain(flags).collect()
+        own.split(' ').map(str::to_owned).chain(flags).collect()
     }
 }
 

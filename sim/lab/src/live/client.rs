@@ -126,6 +126,8 @@ pub struct Client {
     http: reqwest::Client,
     /// API key of chats.
     key: Option<Arc<str>>,
+    /// Header that names the conversation of chats, and the conversation's number.
+    session: Option<(Arc<str>, usize)>,
 }
 
 impl Client {
@@ -142,6 +144,7 @@ impl Client {
         Ok(Self {
             http: client.map_err(|why| format!("no HTTP client: {why}"))?,
             key: None,
+            session: None,
         })
     }
 
@@ -150,6 +153,14 @@ impl Client {
     pub fn with_key(self, key: Option<&str>) -> Self {
         let key = key.map(Arc::from);
         Self { key, ..self }
+    }
+
+    /// Returns a client that names a conversation in `header`, if there is one.
+    pub(super) fn in_session(&self, header: Option<&str>, number: usize) -> Self {
+        Self {
+            session: header.map(|header| (header.into(), number)),
+            ..self.clone()
+        }
     }
 
     /// Sends a chat to `base` (`http://host:port`) and reads the streamed response.
@@ -176,6 +187,9 @@ impl Client {
             .json(&chat.body(form).map_err(Failure::Wrong)?);
         if let Some(key) = &self.key {
             request = request.bearer_auth(key);
+        }
+        if let Some((header, number)) = &self.session {
+            request = request.header(&**header, format!("conversation-{number}"));
         }
         let sent = Instant::now();
         let mut response = open(request).await?;

@@ -224,6 +224,7 @@ async fn stay(args: &DemoArgs, load: &mut Load) -> Result<(), String> {
             client: &client,
             targets: &fleet.targets,
             is_sticky: false,
+            session_header: None,
             progress: &progress,
         }
         .play()

@@ -39,6 +39,9 @@ pub struct SendArgs {
         value_name = "KEY"
     )]
     api_key: Option<String>,
+    /// Header in which each request names its conversation, such as x-session-id. Default: none
+    #[arg(long, value_name = "NAME")]
+    session_header: Option<String>,
     /// Number of conversations
     #[arg(long, default_value_t = 64, value_parser = up_to(100_000))]
     sessions: usize,
@@ -82,6 +85,7 @@ pub async fn run(args: &SendArgs) -> Result<ExitCode, String> {
             ..Targets::new(urls.collect())
         },
         is_sticky: false,
+        session_header: args.session_header.as_deref(),
         progress: &Progress::new(TITLE, load.workload.requests()),
     };
     let started = Instant::now();

@@ -188,7 +188,7 @@ impl Fleet {
         let (child, url) = (&mut gateway.child, format!("http://{}", gateway.listen));
         child.until_ok(&format!("{url}/readiness")).await?;
         // sglang-router serves before it has found its workers.
-        if self.arm == Arm::SglangRouter {
+        if self.arm.is_sglang() {
             let has_all = |_, text: &str| self.engines.iter().all(|it| text.contains(&it.url()));
             child
                 .until_page(Wait::PRECISE, &format!("{url}/workers"), has_all)

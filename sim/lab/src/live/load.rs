@@ -105,6 +105,8 @@ pub(super) struct Player<'a> {
     pub(super) targets: &'a Targets,
     /// Whether each conversation uses one gateway.
     pub(super) is_sticky: bool,
+    /// Header in which each request names its conversation.
+    pub(super) session_header: Option<&'a str>,
     pub(super) progress: &'a Progress,
 }
 
@@ -157,6 +159,7 @@ impl Player<'_> {
         let number = if self.is_sticky { 0 } else { turn };
         let concern = format!("gateway {} {number}", session.index);
         let mut gateway = Random::new(self.load.seed, &concern).index(self.targets.urls.len());
+        let client = self.client.in_session(self.session_header, session.index);
         let mut retries = 0;
         loop {
             gateway = self.targets.running(gateway);
@@ -165,8 +168,7 @@ impl Player<'_> {
                 Instant::now(),
                 self.targets.restart_steps.load(Ordering::SeqCst),
             );
-            let reply = self
-                .client
+            let reply = client
                 .send(&self.targets.urls[gateway], chat, self.load.form)
                 .await;
             let overlaps_restart =

@@ -31,7 +31,7 @@ pub struct RaceArgs {
         long,
         value_delimiter = ',',
         value_enum,
-        default_value = "mesh,vllm-router,sglang-router,round-robin"
+        default_value = "mesh,vllm-router,vllm-sessions,sglang-router,sglang-sessions"
     )]
     arms: Vec<Arm>,
     /// Kind of the conversations
@@ -98,7 +98,7 @@ pub async fn run(args: &RaceArgs) -> Result<ExitCode, String> {
         gateways, workers, ..
     } = args.options;
     let text = format!(
-        "\n{gateways} gateways, {workers} engines\n{}\n{}",
+        "\n{workers} engines; {gateways} gateways, but only one of a router that does not share its state\n{}\n{}",
         table(&runs),
         summary(&runs)
     );

@@ -49,6 +49,7 @@ impl Setup<'_> {
             client,
             targets: &targets,
             is_sticky,
+            session_header: self.arm.session_header(),
             progress: &progress,
         };
         let playing = async { Ok((player.play().await, started.elapsed().as_secs_f64())) };

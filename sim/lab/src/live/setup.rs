@@ -54,8 +54,8 @@ impl<'a> Setup<'a> {
     }
 
     /// Returns the number of gateways.
-    pub(super) fn gateways(&self) -> usize {
-        if self.arm == Arm::One {
+    pub(super) const fn gateways(&self) -> usize {
+        if self.arm.is_single() {
             1
         } else {
             self.options.gateways

@@ -169,6 +169,7 @@ async fn play(load: &Load, client: &Client, targets: &Targets, totals: &RefCell<
         client,
         targets,
         is_sticky: false,
+        session_header: None,
         progress: &Progress::hidden(),
     };
     let (samples, errors) = player.play().await;

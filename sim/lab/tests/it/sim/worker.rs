@@ -58,6 +58,22 @@ async fn the_second_turn_reuses_the_first_one_and_its_response() {
 }
 
 #[tokio::test]
+async fn other_routers_recognize_the_worker_as_vllm_and_find_its_load() {
+    let served = Served::start(&[]).await;
+    let (_, models) = text_of(served.admin_get("/v1/models")).await;
+    let models: Value = serde_json::from_str(&models).unwrap();
+    assert_eq!(models["data"][0]["owned_by"], "vllm");
+    let (_, metrics) = text_of(served.admin_get("/metrics")).await;
+    for gauge in [
+        "num_requests_running",
+        "num_requests_waiting",
+        "kv_cache_usage_perc",
+    ] {
+        assert!(metrics.contains(&format!("\nvllm:{gauge}{{")), "{gauge}");
+    }
+}
+
+#[tokio::test]
 async fn a_stream_has_the_same_chunks_as_with_vllm() {
     let served = Served::start(&[]).await;
     let body = json!({"model": "demo", "stream": true, "stream_options": {"include_usage": true},
