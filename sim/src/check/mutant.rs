@@ -29,7 +29,7 @@ impl Mutant {
 pub const MUTANTS: &[Mutant] = &[
     Mutant {
         name: "watermark-outlives-incarnation",
-        seed: Some(5),
+        seed: Some(3),
         description: "P1 off: the watermark of a holder survives a higher incarnation, so the state depends on \
             the order of ops",
     },

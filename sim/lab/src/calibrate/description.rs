@@ -3,8 +3,9 @@
 use covey_router::engine::{Metrics, ModelList, Purpose, ServerInfo};
 
 use super::endpoint::Endpoint;
-use super::procedure::CONTEXT_TOKENS_MIN;
 
+/// Shortest context in which all experiments fit. It is also the smallest cache of a scenario.
+pub(crate) const CONTEXT_TOKENS_MIN: u32 = 1_024;
 /// Context length of an engine that reports none.
 const CONTEXT_TOKENS_DEFAULT: u64 = 4_096;
 

@@ -17,5 +17,5 @@ pub use endpoint::Endpoint;
 pub use target::{Request, Target, random_tokens};
 pub use timeline::{Output, Timeline};
 
-pub(crate) use description::Description;
-pub(crate) use procedure::{CONTEXT_TOKENS_MIN, Procedure};
+pub(crate) use description::{CONTEXT_TOKENS_MIN, Description};
+pub(crate) use procedure::Procedure;

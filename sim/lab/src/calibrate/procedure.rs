@@ -11,8 +11,6 @@ use super::fit::{Decode, Prefill, Sample, median};
 use super::target::{Request, Target, random_tokens};
 use super::timeline;
 
-/// Shortest context in which all experiments fit. It is also the smallest cache of a scenario.
-pub(crate) const CONTEXT_TOKENS_MIN: u32 = 1_024;
 /// Length of a prompt whose cost does not matter.
 const SHORT_TOKENS: u32 = 4;
 /// Length of the responses whose steps are measured.

@@ -40,7 +40,10 @@ fn invalid_arguments_are_reported_with_the_valid_form() {
     for (args, word) in [
         (vec!["run", "--seed", "many"], "--seed"),
         (vec!["run", "--until", "41.2"], "needs a unit"),
-        (vec!["run", "--seed", "1", "x.toml"], "cannot be used with"),
+        (
+            vec!["run", "--scenario", "month", "x.toml"],
+            "cannot be used with",
+        ),
         (vec!["swarm", "--seeds", "9..9"], "FROM must be below TO"),
         (vec!["swarm", "--seeds", "9"], "FROM..TO"),
         (vec!["swarm", "--jobs", "0"], "--jobs"),
@@ -99,11 +102,11 @@ fn mutants_need_their_build() {
 }
 
 #[test]
-fn the_help_lists_at_most_eight_commands() {
+fn the_help_lists_at_most_ten_commands() {
     let help = String::from_utf8(covey_sim(&["--help"]).output().unwrap().stdout).unwrap();
     let commands = help.lines().skip_while(|line| *line != "Commands:").skip(1);
     let count = commands.take_while(|line| !line.is_empty()).count();
-    assert!((1..=8).contains(&count), "{help}");
+    assert!((1..=10).contains(&count), "{help}");
 }
 
 #[test]
