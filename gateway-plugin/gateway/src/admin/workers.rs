@@ -17,6 +17,8 @@ use tokio::time::sleep;
 use crate::config::{ClientProtocol, endpoint};
 use crate::gateway::Gateway;
 
+/// Time limit until a worker that has just been probed has a record.
+const RECORDED_MAX: Duration = Duration::from_millis(400);
 /// Time limit until a change is in the replica of this gateway.
 const APPLIED_MAX: Duration = Duration::from_secs(1);
 /// Time limit until it is saved. A save starts within a second, and commands wait for three.
@@ -72,10 +74,11 @@ fn unknown(text: &str) -> Reply {
 }
 
 /// Returns the reply if one of the workers has no record, which contains its state.
-fn unreached(gateway: &Gateway, ids: &[WorkerId]) -> Option<Reply> {
-    let id = ids
-        .iter()
-        .find(|id| gateway.router().link().incarnation(id).counter == 0)?;
+async fn unreached(gateway: &Gateway, ids: &[WorkerId]) -> Option<Reply> {
+    let lacks_record = |id: &WorkerId| gateway.router().link().incarnation(id).counter == 0;
+    // A gateway is ready after its first probes, but the mesh thread creates the records from them a moment later.
+    holds_within(RECORDED_MAX, || !ids.iter().any(lacks_record)).await;
+    let id = ids.iter().find(|id| lacks_record(id))?;
     Some((
         StatusCode::CONFLICT,
         format!("{id} was never reached by a gateway: repeat the command when it is running\n"),
@@ -105,7 +108,7 @@ async fn set_drain(
     drain: Option<Drain>,
     text: impl Fn() -> String,
 ) -> Reply {
-    if let Some(reply) = unreached(gateway, ids) {
+    if let Some(reply) = unreached(gateway, ids).await {
         return reply;
     }
     let (link, saves) = (gateway.router().link(), gateway.mesh().saved_state().saves);
