@@ -9,6 +9,7 @@
 //!   valid scenario.
 //! - Wildcard addresses and `10.0.0.*` become loopback addresses. Numbers from 5000 to 9999 are ports, which are
 //!   replaced by free ones.
+//! - After a command that starts an engine in the background, the script waits until the engine responds.
 //! - Blocks in HTML comments, and lines `<!-- test: COMMAND -->`, are for the test only. They wait where a reader
 //!   would.
 //! - A line `<!-- run by: make check-NAME, FILE -->` leaves the following blocks to that check, whose FILE reads them
@@ -43,6 +44,13 @@ const BASE_WORKERS: &str = "workers = [{ id = 'w0', url = 'http://10.0.0.10:8000
 const SCENARIO: &str = "fleet.toml";
 /// Languages of blocks. Commands in any other one, such as `bash`, would not be run.
 const LANGUAGES: [&str; 8] = ["sh", "toml", "text", "yaml", "json", "ini", "nginx", "rust"];
+/// Commands that start an engine.
+const ENGINES: [&str; 4] = [
+    "covey-sim worker ",
+    "vllm serve ",
+    "sglang.launch_server ",
+    "trtllm-serve ",
+];
 
 /// A fenced block of a page.
 #[derive(Debug, Default)]
@@ -124,6 +132,20 @@ fn parse(page: &str) -> (Vec<Block>, Vec<&str>) {
     (blocks, prose)
 }
 
+/// Adds a wait after each start of an engine. A gateway is ready with one of its workers, so `/readyz` does not show
+/// that all of them have started.
+fn with_waits(commands: &str) -> String {
+    let (mut lines, mut is_engine) = (Vec::new(), false);
+    for line in commands.lines() {
+        lines.push(line);
+        is_engine |= !line.starts_with('#') && ENGINES.iter().any(|it| line.contains(it));
+        if !line.ends_with('\\') && std::mem::take(&mut is_engine) && line.contains(" &") {
+            lines.push("await_engine");
+        }
+    }
+    lines.join("\n")
+}
+
 /// Returns the script that runs the blocks of a page.
 fn script(page: &str) -> String {
     let mut script = START.to_owned();
@@ -135,10 +157,11 @@ fn script(page: &str) -> String {
         let name = comment.filter(|name| name.contains('.') && !name.contains([' ', '/']));
         let result = match (language, name) {
             ("sh", _) => match &block.output {
-                None => writeln!(script, "{text}"),
+                None => writeln!(script, "{}", with_waits(text)),
                 Some(shown) => writeln!(
                     script,
-                    "{{\n{text}\n}} > printed.txt\ncompare '{}' <<'EOF'\n{shown}\nEOF",
+                    "{{\n{}\n}} > printed.txt\ncompare '{}' <<'EOF'\n{shown}\nEOF",
+                    with_waits(text),
                     block.varies
                 ),
             },
@@ -280,6 +303,17 @@ pages!(readme embedding engines envoy gateways models operations restart runbook
 fn a_command_that_fails_is_not_repeated() {
     let output = run("```sh\ncovey status\n```").unwrap_err();
     assert_eq!(output.matches("covey status: ").count(), 1, "{output}");
+}
+
+#[test]
+fn the_next_command_waits_for_an_engine_that_starts_late() {
+    for engine in [
+        "covey-sim worker --listen 127.0.0.1:8001",
+        "vllm serve m \\\n --port 8001",
+    ] {
+        let page = format!("```sh\n(sleep 1; {engine}) &\ncurl http://127.0.0.1:8001/health\n```");
+        assert_eq!(run(&page), Ok(()));
+    }
 }
 
 #[test]

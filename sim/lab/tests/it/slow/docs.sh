@@ -19,6 +19,14 @@ await_placement() {
   await '^covey_mesh_blocks [1-9]' curl "http://$1/metrics"
 }
 
+# Waits until the engine that was started last responds. Its command writes its addresses to engine.txt, in one line.
+await_engine() {
+  local address
+  await . cat engine.txt
+  for address in $(cat engine.txt); do await . curl "http://$address/v1/models"; done
+  rm engine.txt
+}
+
 # Checks that printed.txt has each line of the input. Ignores the widths of columns, and the matches of a REGEX.
 compare() {
   local normal="s/ +/ /g; s/ $//; s#${1:-^$}##g; /^$/d"
@@ -39,7 +47,11 @@ curl() {
 # Simulations and benchmarks take minutes, so only their options are checked. `make check-guides` runs the scenarios.
 covey-sim() {
   case "$*" in
-    --completions* | worker* | play* | "run --example" | "run --seed"* | "run seed-"*) command covey-sim "$@" ;;
+    worker*)
+      sed -E 's/.*--listen ([^ ]+).*/\1/' <<< "$*" > engine.txt
+      command covey-sim "$@"
+      ;;
+    --completions* | play* | "run --example" | "run --seed"* | "run seed-"*) command covey-sim "$@" ;;
     *)
       if [[ -n ${COVEY_FULL:-} && $* = "run fleet.toml"* ]]; then
         command covey-sim "$@"
@@ -112,6 +124,7 @@ engine() {
   for host in $hosts; do
     command covey-sim worker --listen "$host:$port" "${arguments[@]/127.0.0.1/$host}" &
   done
+  echo $(printf "%s:$port " $hosts) > engine.txt
   wait $!
 }
 
