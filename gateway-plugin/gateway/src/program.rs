@@ -23,6 +23,10 @@ use tracing_subscriber::layer::SubscriberExt as _;
 use tracing_subscriber::util::SubscriberInitExt as _;
 use tracing_subscriber::{EnvFilter, Layer, Registry};
 
+/// Number of task polls after which a busy thread checks its sockets. A poll that moves a large body takes up to a
+/// millisecond. With tokio's default of 61, such bodies delay each step of other requests by tens of milliseconds (I14).
+const EVENT_INTERVAL: u32 = 4;
+
 const _: () = assert!(
     cfg!(debug_assertions) || !covey_crdt::mutant::COMPILED_IN,
     "only tests run a gateway with mutants (feature `mutants`)"
@@ -149,7 +153,10 @@ fn serve(name: &str, checked: Option<PathBuf>, load: ConfigSource) -> ExitCode {
         Ok(guards) => guards,
         Err(error) => return fail(&error),
     };
-    let result = tokio::runtime::Runtime::new()
+    let result = tokio::runtime::Builder::new_multi_thread()
+        .event_interval(EVENT_INTERVAL)
+        .enable_all()
+        .build()
         .map_err(app::RunError::System)
         .and_then(|runtime| {
             runtime.block_on(app::run(config, load, |banner| {
