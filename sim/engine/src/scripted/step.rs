@@ -2,11 +2,13 @@
 
 use std::time::Duration;
 
+use bytes::Bytes;
+
 /// One step of a response.
 #[derive(Clone, Debug)]
 pub enum Step {
-    /// Write these bytes.
-    Send(Vec<u8>),
+    /// Write these bytes. Clones share them, because copies of large responses would stall the other requests of a test.
+    Send(Bytes),
     /// Wait until the test releases one step, or the gateway closes the connection.
     Await,
     /// Write these bytes repeatedly until the client closes the connection.
@@ -25,7 +27,7 @@ pub fn reply(status: &str, kind: &str, body: &str) -> Step {
     let head = format!(
         "HTTP/1.1 {status}\r\ncontent-type: {kind}\r\nx-engine: fake\r\nconnection: close\r\n"
     );
-    Step::Send(format!("{head}content-length: {}\r\n\r\n{body}", body.len()).into_bytes())
+    Step::Send(format!("{head}content-length: {}\r\n\r\n{body}", body.len()).into())
 }
 
 /// A non-streaming chat response.
@@ -47,22 +49,17 @@ pub fn chat_json_for(prompt_tokens: u64, content: &str) -> Step {
 
 /// The head of an event stream that ends with the connection.
 pub fn sse_head() -> Step {
-    Step::Send(
-        b"HTTP/1.1 200 OK\r\ncontent-type: text/event-stream\r\nconnection: close\r\n\r\n".to_vec(),
-    )
+    raw("HTTP/1.1 200 OK\r\ncontent-type: text/event-stream\r\nconnection: close\r\n\r\n")
 }
 
 /// The head of a chunked event stream. Clients can detect whether it is complete.
 pub fn sse_head_chunked() -> Step {
-    Step::Send(
-        b"HTTP/1.1 200 OK\r\ncontent-type: text/event-stream\r\ntransfer-encoding: chunked\r\n\r\n"
-            .to_vec(),
-    )
+    raw("HTTP/1.1 200 OK\r\ncontent-type: text/event-stream\r\ntransfer-encoding: chunked\r\n\r\n")
 }
 
 /// One event as one chunk.
 pub fn chunk(event: &str) -> Step {
-    Step::Send(format!("{:x}\r\n{event}\r\n", event.len()).into_bytes())
+    Step::Send(format!("{:x}\r\n{event}\r\n", event.len()).into())
 }
 
 /// A content delta as an event.
@@ -81,16 +78,12 @@ pub fn finish(reason: &str) -> String {
 /// A streamed chat response.
 pub fn chat_stream(pieces: &[&str]) -> Vec<Step> {
     let mut steps = vec![sse_head()];
-    steps.extend(
-        pieces
-            .iter()
-            .map(|piece| Step::Send(delta(piece).into_bytes())),
-    );
-    steps.push(Step::Send((finish("stop") + DONE).into_bytes()));
+    steps.extend(pieces.iter().map(|piece| Step::Send(delta(piece).into())));
+    steps.push(Step::Send((finish("stop") + DONE).into()));
     steps
 }
 
 /// Writes a text.
 pub fn raw(text: &str) -> Step {
-    Step::Send(text.into())
+    Step::Send(text.to_owned().into())
 }

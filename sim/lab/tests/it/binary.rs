@@ -199,7 +199,7 @@ async fn requests_in_flight_are_completed_before_the_gateway_stops() {
     let steps = || {
         vec![
             sse_head(),
-            Step::Send(delta("one").into_bytes()),
+            Step::Send(delta("one").into()),
             Step::Await,
             Step::Send(DONE.into()),
         ]
@@ -238,14 +238,8 @@ async fn requests_in_flight_are_completed_before_the_gateway_stops() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn requests_are_cut_off_after_the_drain_timeout() {
-    let worker = FakeWorker::start(|_| {
-        vec![
-            sse_head(),
-            Step::Send(delta("one").into_bytes()),
-            Step::Await,
-        ]
-    })
-    .await;
+    let worker =
+        FakeWorker::start(|_| vec![sse_head(), Step::Send(delta("one").into()), Step::Await]).await;
     let process = Process::start(&worker, &["limits.drain_timeout = '300ms'"]).await;
     let mut response = process.chat(&chat_body("x", true)).await;
     response.chunk().await.expect("bytes").expect("a piece");

@@ -112,14 +112,8 @@ async fn requests_are_sent_even_if_every_health_check_fails() {
 /// A stopped process (SIGSTOP) still accepts connections and keeps those it has.
 #[tokio::test(flavor = "multi_thread")]
 async fn requests_at_a_stopped_worker_end_after_half_a_minute() {
-    let worker = FakeWorker::start(|_| {
-        vec![
-            sse_head(),
-            Step::Send(delta("one").into_bytes()),
-            Step::Await,
-        ]
-    })
-    .await;
+    let worker =
+        FakeWorker::start(|_| vec![sse_head(), Step::Send(delta("one").into()), Step::Await]).await;
     let process = Process::for_workers(&[&worker], &["limits.health_interval = '1s'"]).await;
     let client = client();
     let sent = Instant::now();
@@ -196,7 +190,7 @@ async fn a_gateway_without_file_descriptors_does_not_mask_workers() {
 /// Standard error is a pipe without a reader. Each request logs a warning.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_log_without_a_reader_does_not_block_requests() {
-    let worker = FakeWorker::start(|_| vec![Step::Send(Vec::new())]).await;
+    let worker = FakeWorker::start(|_| vec![Step::Send("".into())]).await;
     let dir = tempfile::tempdir().unwrap();
     let pipe = dir.path().join("pipe");
     let script = format!("mkfifo {pipe:?} && exec 2<> {pipe:?}");

@@ -63,7 +63,7 @@ async fn text(response: Response<Incoming>) -> String {
 }
 
 fn paused_stream() -> Vec<Step> {
-    let [first, last] = [&delta("one"), DONE].map(|event| Step::Send(event.into()));
+    let [first, last] = [&delta("one"), DONE].map(|event| Step::Send(event.to_owned().into()));
     vec![sse_head(), first, Step::Await, last]
 }
 
@@ -194,7 +194,7 @@ async fn a_broken_worker_resets_the_stream_and_the_connection_stays() {
     body.frame().await.expect("an event").expect("no error");
     worker.release(1);
     assert!(body.collect().await.is_err(), "the end must not look whole");
-    worker.answer(|_| vec![Step::Send(b"HTTP/1.1 101 Switching\r\n\r\n".into())]);
+    worker.answer(|_| vec![Step::Send("HTTP/1.1 101 Switching\r\n\r\n".into())]);
     assert_eq!(send(&sender, chat(false)).await.status(), 502);
     let response = send(&sender, empty(Method::HEAD, "/healthz")).await;
     assert_eq!(response.status(), 200);

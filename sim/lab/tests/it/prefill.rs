@@ -123,7 +123,7 @@ async fn the_decode_worker_computes_the_prompt_if_the_transfer_fails() {
         ) {
             (true, true) => vec![
                 sse_head(),
-                Step::Send(format!("data: {error}\n\n{DONE}").into_bytes()),
+                Step::Send(format!("data: {error}\n\n{DONE}").into()),
             ],
             (true, false) => vec![reply(
                 "500 Internal Server Error",

@@ -131,9 +131,12 @@ async fn a_request_that_its_worker_rejects_is_neither_repeated_nor_placed() {
 #[tokio::test]
 async fn the_prompt_of_a_compressed_response_is_placed_and_the_response_is_not() {
     let head = "HTTP/1.1 200 OK\r\ncontent-type: application/json\r\ncontent-encoding: gzip\r\nconnection: close\r\n\r\n";
-    let worker =
-        FakeWorker::start(move |_| vec![Step::Send([head.as_bytes(), &[0x1f, 0x8b, 9]].concat())])
-            .await;
+    let worker = FakeWorker::start(move |_| {
+        vec![Step::Send(
+            [head.as_bytes(), &[0x1f, 0x8b, 9]].concat().into(),
+        )]
+    })
+    .await;
     let gateway = gateway(&[&worker], &[]).await;
     let response = gateway.chat(&chat_body(&"x".repeat(2_000), false)).await;
     assert_eq!(
@@ -223,9 +226,7 @@ async fn several_choices_tools_images_and_deep_nesting_pass_through() {
         let delta = json!({"content": text, "tool_calls": [{"index": 0, "id": "c", "function": {"name": "f", "arguments": "{}"}}]});
         let choice = json!({"index": index, "delta": delta, "finish_reason": "stop"});
         let usage = json!({"prompt_tokens": 10, "completion_tokens": 1, "prompt_tokens_details": {"cached_tokens": 4}});
-        Step::Send(
-            format!("data: {}\n\n", json!({"choices": [choice], "usage": usage})).into_bytes(),
-        )
+        Step::Send(format!("data: {}\n\n", json!({"choices": [choice], "usage": usage})).into())
     };
     let steps = [
         sse_head(),

@@ -41,7 +41,7 @@ fn slow_stream(request: &Recorded) -> Vec<Step> {
     }
     vec![
         sse_head(),
-        Step::Send(delta("one").into_bytes()),
+        Step::Send(delta("one").into()),
         Step::Await,
         Step::Send(DONE.into()),
     ]

@@ -126,9 +126,7 @@ async fn a_streamed_tool_call_is_part_of_the_next_turns_prefix() {
         DONE.to_owned(),
     ];
     let worker = FakeWorker::start(move |_| {
-        let events = events
-            .iter()
-            .map(|event| Step::Send(event.clone().into_bytes()));
+        let events = events.iter().map(|event| Step::Send(event.clone().into()));
         std::iter::once(sse_head()).chain(events).collect()
     })
     .await;

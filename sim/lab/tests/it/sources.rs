@@ -50,7 +50,7 @@ async fn prompts_that_the_engine_rejects_or_fails_change_no_coverage_on_any_gate
     let error = r#"{"error":{"message":"the prompt is too long"}}"#;
     worker.answer(move |request| {
         let body: Value = serde_json::from_slice(&request.body).expect("JSON");
-        let failed = Step::Send(format!("data: {error}\n\n{DONE}").into_bytes());
+        let failed = Step::Send(format!("data: {error}\n\n{DONE}").into());
         match body["stream"].as_bool() {
             Some(true) => vec![sse_head(), failed],
             Some(false) | None => vec![

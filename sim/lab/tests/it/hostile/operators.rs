@@ -93,7 +93,7 @@ async fn an_added_worker_gets_prompts_only_within_the_allowed_networks() {
 #[tokio::test(flavor = "multi_thread")]
 async fn neither_strangers_nor_clients_can_fill_the_log() {
     let mesh = Mesh::new().unwrap();
-    let worker = FakeWorker::start(|_| vec![Step::Send(Vec::new())]).await;
+    let worker = FakeWorker::start(|_| vec![Step::Send("".into())]).await;
     let process = Process::start(&worker, &[&mesh.member("one")]).await;
     let (other, refused) = (
         Mesh::new().unwrap(),
