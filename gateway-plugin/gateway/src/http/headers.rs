@@ -135,6 +135,12 @@ pub(crate) fn downstream(worker: &HeaderMap) -> HeaderMap {
 
 /// Returns a text as a header value, without characters that are not allowed there.
 pub(crate) fn value(text: &str) -> HeaderValue {
+    // Each request has an ID, which needs no filter.
+    if text.bytes().all(|byte| matches!(byte, b' '..=b'~'))
+        && let Ok(value) = HeaderValue::from_str(text)
+    {
+        return value;
+    }
     let plain: String = text
         .chars()
         .filter(|c| c.is_ascii() && !c.is_ascii_control())

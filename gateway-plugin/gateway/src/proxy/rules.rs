@@ -95,7 +95,10 @@ impl Rules {
     pub(crate) fn edit_headers(&self, headers: &mut HeaderMap) {
         if self.removes_transfers {
             for name in transfer_headers(headers) {
-                headers.remove(name);
+                // `remove` parses and hashes the name, which costs more than this search.
+                if headers.keys().any(|key| key.as_str() == name) {
+                    headers.remove(name);
+                }
             }
         }
         let Some(key) = &self.key else { return };
