@@ -92,11 +92,13 @@ soak: release ## Run gateways under load and restarts (MINUTES=90)
 	@exec $(SIM) live soak --minutes $(or $(MINUTES),90) $(ARGS)
 
 # If the other routers cannot be installed, `race` and `cpu` say so and measure the rest.
-race: release ## Compare Covey with vllm-router and sglang-router
+race: release ## Compare Covey with HAProxy, SMG, vllm-router and sglang-router
 	-@.ci/install routers
-	@exec $(SIM) live race --routers "$(CURDIR)/target/tools/routers/bin" $(ARGS)
+	-@.ci/install smg
+	-@.ci/install haproxy
+	@PATH="$(CURDIR)/target/tools/smg/bin:$$PATH:$(CURDIR)/target/tools/haproxy/bin" $(SIM) live race --routers "$(CURDIR)/target/tools/routers/bin" $(ARGS)
 
-cpu: release ## Compare the CPU time per request with nginx and these routers
+cpu: release ## Compare the CPU time per request with nginx and other routers
 	-@.ci/install nginx
 	-@.ci/install routers
 	@PATH="$$PATH:$(CURDIR)/target/tools/nginx/bin" $(SIM) live cpu --routers "$(CURDIR)/target/tools/routers/bin" $(ARGS)

@@ -1,6 +1,6 @@
 //! The kinds of gateways that are compared, and the command lines of other routers and nginx.
 //!
-//! The other routers do not share their state. So they run as one instance, unless their policy has no state.
+//! Routers that do not share their state run as one instance, unless their policy has no state.
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -11,8 +11,8 @@ use clap::ValueEnum;
 use super::Options;
 use crate::launch::{Child, Gateway, directory, free_address, write_private};
 
-/// Directories of nginx that are often not on the `PATH`.
-const NGINX_DIRS: [&str; 2] = ["/usr/sbin", "/usr/local/sbin"];
+/// Directories of nginx and HAProxy that are often not on the `PATH`.
+const SYSTEM_DIRS: [&str; 2] = ["/usr/sbin", "/usr/local/sbin"];
 
 /// A kind of gateways.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
@@ -35,6 +35,14 @@ pub(super) enum Arm {
     SglangRouter,
     /// One sglang-router, which pins each session to the engine with the least load
     SglangSessions,
+    /// One SMG with its cache-aware policy
+    Smg,
+    /// One SMG, which places each session by that policy and pins it
+    SmgSessions,
+    /// Several of HAProxy: least connections, and a shared stick table of the sessions
+    Haproxy,
+    /// Several of HAProxy, which hash the start of the body
+    HaproxyHash,
     /// nginx with connections that are reused
     Nginx,
 }
@@ -52,6 +60,10 @@ impl Arm {
             Self::SglangRouter => "sglang-router",
             Self::VllmSessions => "vllm-sessions",
             Self::SglangSessions => "sglang-sessions",
+            Self::Smg => "smg",
+            Self::SmgSessions => "smg-sessions",
+            Self::Haproxy => "haproxy",
+            Self::HaproxyHash => "haproxy-hash",
             Self::Nginx => "nginx",
         }
     }
@@ -64,12 +76,27 @@ impl Arm {
 
     /// Returns whether the gateways are Covey's.
     pub(super) const fn is_covey(self) -> bool {
-        !self.is_sglang() && !matches!(self, Self::VllmRouter | Self::VllmSessions | Self::Nginx)
+        matches!(
+            self,
+            Self::Mesh | Self::Off | Self::One | Self::Sticky | Self::RoundRobin
+        )
     }
 
-    /// Returns whether the program is sglang-router.
+    /// Returns whether the program is sglang-router or its successor SMG.
     pub(super) const fn is_sglang(self) -> bool {
-        matches!(self, Self::SglangRouter | Self::SglangSessions)
+        matches!(
+            self,
+            Self::SglangRouter | Self::SglangSessions | Self::Smg | Self::SmgSessions
+        )
+    }
+
+    pub(super) const fn is_haproxy(self) -> bool {
+        matches!(self, Self::Haproxy | Self::HaproxyHash)
+    }
+
+    /// Returns whether [`super::scaling`] can change its workers.
+    pub(super) const fn can_scale(self) -> bool {
+        self.is_covey() || self.is_haproxy() || matches!(self, Self::Smg | Self::SmgSessions)
     }
 
     /// Returns whether one gateway receives all requests.
@@ -80,8 +107,8 @@ impl Arm {
     /// Returns the header in which clients must name their conversations.
     pub(super) const fn session_header(self) -> Option<&'static str> {
         match self {
-            Self::VllmSessions => Some("x-session-id"),
-            Self::SglangSessions => Some("x-smg-routing-key"),
+            Self::VllmSessions | Self::Haproxy => Some("x-session-id"),
+            Self::SglangSessions | Self::SmgSessions => Some("x-smg-routing-key"),
             Self::Mesh
             | Self::Off
             | Self::One
@@ -89,6 +116,8 @@ impl Arm {
             | Self::RoundRobin
             | Self::VllmRouter
             | Self::SglangRouter
+            | Self::Smg
+            | Self::HaproxyHash
             | Self::Nginx => None,
         }
     }
@@ -112,11 +141,13 @@ impl Arm {
             }
             Self::SglangRouter | Self::SglangSessions => router("sglang-router")
                 .ok_or("sglang-router is not installed; `make race` installs it"),
-            Self::Nginx => std::env::split_paths(&std::env::var_os("PATH").unwrap_or_default())
-                .chain(NGINX_DIRS.map(PathBuf::from))
-                .map(|dir| dir.join("nginx"))
-                .find(installed)
-                .ok_or("nginx is not installed; `make cpu` installs it"),
+            Self::Smg | Self::SmgSessions => {
+                on_path("smg").ok_or("SMG is not installed; `make race` installs it")
+            }
+            Self::Haproxy | Self::HaproxyHash => {
+                on_path("haproxy").ok_or("HAProxy is not installed; `make race` installs it")
+            }
+            Self::Nginx => on_path("nginx").ok_or("nginx is not installed; `make cpu` installs it"),
             Self::Mesh | Self::Off | Self::One | Self::Sticky | Self::RoundRobin => {
                 return covey(options);
             }
@@ -149,7 +180,11 @@ impl Arm {
     }
 
     fn router_flags(self, listen: SocketAddr, admin: SocketAddr) -> Vec<String> {
+        // By default, SMG reads the load of its workers only every 10 s, and downloads a tokenizer.
+        let smg = "launch --log-level=warn --policy=cache_aware --load-monitor-interval=1 --disable-tokenizer-autoload";
         let own = match (self.is_sglang(), self.session_header()) {
+            _ if self == Self::Smg => smg,
+            _ if self == Self::SmgSessions => &format!("{smg} --sticky-sessions"),
             (false, None) => "--log-level=warning --policy=cache_aware",
             (false, Some(_)) => "--log-level=warning --policy=consistent_hash",
             (true, None) => "launch --log-level=warn --policy=cache_aware",
@@ -179,6 +214,13 @@ pub(super) fn installed(arms: &[Arm], options: &Options) -> Vec<Arm> {
         Ok(_) | Err(_) => true,
     });
     installed
+}
+
+fn on_path(name: &str) -> Option<PathBuf> {
+    std::env::split_paths(&std::env::var_os("PATH").unwrap_or_default())
+        .chain(SYSTEM_DIRS.map(PathBuf::from))
+        .map(|dir| dir.join(name))
+        .find(|path| path.is_file())
 }
 
 fn covey(options: &Options) -> Result<PathBuf, String> {

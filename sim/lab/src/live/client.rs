@@ -231,6 +231,11 @@ impl Client {
         text(self.http.post(url).timeout(timeout)).await.map(drop)
     }
 
+    /// Sends a DELETE request.
+    pub(super) async fn delete(&self, url: &str) -> Result<(), String> {
+        text(self.http.delete(url)).await.map(drop)
+    }
+
     /// Returns a page as text.
     ///
     /// # Errors

@@ -17,11 +17,12 @@ use serde::Deserialize;
 use super::arm::Arm;
 use super::client::Client;
 use super::fault::Fault;
+use super::haproxy::Haproxy;
 use super::load::Targets;
 use super::setup::Setup;
 use super::switch::Switch;
 use super::{MODEL, command};
-use crate::launch::{Engine, Envoy, Gateway, Mesh, Settings, Wait, write_private};
+use crate::launch::{Engine, Envoy, Gateway, Mesh, Settings, Wait, free_address, write_private};
 use covey_engine::BLOCK_TOKENS;
 use covey_engine::http::{History, Worker};
 
@@ -43,7 +44,7 @@ pub(super) struct Fleet {
     pub(super) switch: Option<Switch>,
     pub(super) client: Client,
     arm: Arm,
-    gateways: Vec<Gateway>,
+    pub(super) gateways: Vec<Gateway>,
     /// The gateways that a fault has stopped.
     stopped: BTreeSet<usize>,
     /// Envoys in front of the gateways, if there are any.
@@ -79,7 +80,7 @@ impl Fleet {
     /// Starts engines and gateways, and waits until the gateways are ready.
     pub(super) async fn start(setup: &Setup<'_>, client: &Client) -> Result<Self, String> {
         let (mut engines, mut histories) = (Vec::new(), Vec::new());
-        for index in 0..setup.options.workers {
+        for index in 0..setup.options.workers + usize::from(setup.has_scaling) {
             let flags = engine_flags(setup, &format!("w{index}"))?;
             let keep =
                 |it: &Worker| histories.extend(setup.replay_steps.map(|_| it.keep_history()));
@@ -110,17 +111,27 @@ impl Fleet {
             mesh: Mesh::new()?,
         };
         let urls: Vec<_> = fleet.engines.iter().map(Engine::url).collect();
-        let common = fleet.settings(setup, &urls)?;
+        let listed = &urls[..urls.len() - usize::from(setup.has_scaling)];
+        let common = fleet.settings(setup, listed)?;
+        let peers = (0..setup.gateways()).filter(|_| setup.arm.is_haproxy());
+        let haproxy = Haproxy {
+            peers: peers.map(|_| free_address()).collect::<Result<_, _>>()?,
+            urls: &urls,
+            enabled: listed.len(),
+            session_header: setup.arm.session_header(),
+        };
         for (index, member) in fleet.members(setup).await?.iter().enumerate() {
             fleet.gateways.push(if setup.arm.is_covey() {
                 let settings = common.clone().with(&[member]);
                 Gateway::start(&format!("g{index}"), program(setup)?, &settings)?
+            } else if setup.arm.is_haproxy() {
+                haproxy.start(index, program(setup)?)?
             } else {
-                setup.arm.start_other(program(setup)?, &urls)?
+                setup.arm.start_other(program(setup)?, listed)?
             });
         }
         for gateway in 0..fleet.gateways.len() {
-            fleet.ready(gateway).await?;
+            fleet.ready(gateway, listed).await?;
         }
         let gateways: Vec<_> = fleet.gateways.iter().map(|it| it.listen).collect();
         let mut targets = gateways.iter().map(|at| format!("http://{at}")).collect();
@@ -143,6 +154,9 @@ impl Fleet {
         let mut lines = vec![format!("models = ['{MODEL}']\nexpose_decisions = true")];
         if setup.arm == Arm::RoundRobin {
             lines.push("policy = 'round-robin'".to_owned());
+        }
+        if setup.has_scaling {
+            lines.push("engines.allowed_networks = ['127.0.0.0/8']".to_owned());
         }
         if setup.fault.is_some_and(Fault::needs_test_hooks) {
             lines.push("--test-hooks".to_owned());
@@ -180,7 +194,7 @@ impl Fleet {
         Ok(members.iter().enumerate().map(settings).collect())
     }
 
-    async fn ready(&mut self, gateway: usize) -> Result<(), String> {
+    async fn ready(&mut self, gateway: usize, workers: &[String]) -> Result<(), String> {
         let gateway = &mut self.gateways[gateway];
         if self.arm.is_covey() {
             return gateway.ready().await;
@@ -189,7 +203,7 @@ impl Fleet {
         child.until_ok(&format!("{url}/readiness")).await?;
         // sglang-router serves before it has found its workers.
         if self.arm.is_sglang() {
-            let has_all = |_, text: &str| self.engines.iter().all(|it| text.contains(&it.url()));
+            let has_all = |_, text: &str| workers.iter().all(|it| text.contains(it));
             child
                 .until_page(Wait::PRECISE, &format!("{url}/workers"), has_all)
                 .await?;
@@ -226,7 +240,7 @@ impl Fleet {
     /// Starts a killed gateway again, and waits until it is ready.
     pub(super) async fn restart(&mut self, gateway: usize) -> Result<(), String> {
         self.gateways[gateway].child.restart()?;
-        self.ready(gateway).await?;
+        self.ready(gateway, &[]).await?;
         self.stopped.remove(&gateway);
         if self.envoys.is_empty() {
             self.targets.stopped[gateway].store(false, Ordering::SeqCst);

@@ -27,6 +27,8 @@ pub(super) enum Pace {
         /// Time between the starts of the first conversations.
         ramp: Duration,
     },
+    /// Closed loop in which no request starts after a duration.
+    Timed { live: usize, duration: Duration },
     /// Open loop. The times do not depend on responses, except that a request waits for the response that it quotes.
     Open {
         /// Start of each conversation.
@@ -34,6 +36,16 @@ pub(super) enum Pace {
         /// Time between two requests of a conversation, in addition to the pause.
         turn_min: Duration,
     },
+}
+
+impl Pace {
+    /// Returns the duration of the run, if it is fixed.
+    pub(super) const fn duration(&self) -> Option<Duration> {
+        match self {
+            Self::Timed { duration, .. } => Some(*duration),
+            Self::Closed { .. } | Self::Open { .. } => None,
+        }
+    }
 }
 
 /// What clients send. It is the same for all gateways that are compared.
@@ -115,7 +127,7 @@ impl Player<'_> {
     pub(super) async fn play(&self) -> (Vec<Sample>, Vec<String>) {
         let (sessions, started) = (&self.load.workload.sessions, Instant::now());
         let live = match &self.load.pace {
-            Pace::Closed { live, .. } => *live,
+            Pace::Closed { live, .. } | Pace::Timed { live, .. } => *live,
             Pace::Open { starts, .. } => starts.len(),
         };
         let playing = stream::iter(sessions).map(|session| self.session(session, started));
@@ -138,10 +150,16 @@ impl Player<'_> {
                 Pace::Closed { live, ramp } if number == 0 && session.index < *live => {
                     started + *ramp * session.index as u32 + turn.think
                 }
-                Pace::Closed { .. } => Instant::now() + turn.think,
+                Pace::Closed { .. } | Pace::Timed { .. } => Instant::now() + turn.think,
                 Pace::Open { starts, .. } if number == 0 => started + starts[session.index],
                 Pace::Open { turn_min, .. } => due + *turn_min + turn.think,
             };
+            let end = self.load.pace.duration().map(|it| started + it);
+            if let Some(end) = end.filter(|end| due >= *end) {
+                // Otherwise, the client would start another conversation instead of its pause.
+                sleep_until(end).await;
+                break;
+            }
             sleep_until(due).await;
             results.push(self.request(session, number).await);
             self.progress.count();

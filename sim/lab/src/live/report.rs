@@ -31,6 +31,8 @@ pub(super) struct Run {
     /// Requests without a correct response.
     pub(super) errors: Option<usize>,
     pub(super) seconds: Option<f64>,
+    /// Throughput of a closed loop with a fixed duration.
+    pub(super) turns_per_minute: Option<f64>,
     /// Share of the prompt tokens that were in the engine's cache.
     pub(super) cached_share: Option<f64>,
     /// The same without the first request of each conversation.
@@ -57,7 +59,7 @@ pub(super) struct Run {
 /// Label and content of a line.
 type Line = (&'static str, fn(&Run) -> Option<String>);
 
-const LINES: [Line; 19] = [
+const LINES: [Line; 20] = [
     ("", |run| Some(run.title.clone())),
     ("requests", |run| {
         run.requests.map(|count| count.to_string())
@@ -67,6 +69,9 @@ const LINES: [Line; 19] = [
     }),
     ("duration", |run| {
         run.seconds.map(|seconds| format!("{seconds:.0} s"))
+    }),
+    ("turns per minute", |run| {
+        run.turns_per_minute.map(|turns| format!("{turns:.0}"))
     }),
     ("prompt tokens found in the engine's cache", |run| {
         run.cached_share.map(percent)

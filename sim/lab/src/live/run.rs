@@ -1,5 +1,7 @@
 //! One run: a fleet under a load, with at most one fault.
 
+use std::time::Duration;
+
 use tokio::time::{Instant, sleep};
 
 use super::arm::Arm;
@@ -10,8 +12,9 @@ use super::load::{Load, Player, Sample};
 use super::progress::Progress;
 use super::recovery::inject;
 use super::report::{Quantiles, Run, cached_share, quantiles};
+use super::scaling::add_and_drain;
 use super::setup::Setup;
-use super::states::Recorder;
+use super::states::{Compared, Recorder};
 use super::tracer::Tracer;
 use super::{POLL, until};
 
@@ -43,17 +46,19 @@ impl Setup<'_> {
         }
         let recorder = self.replay_steps.map(|_| Recorder::start(fleet));
         let (cpu_s, started, targets) = (fleet.cpu_s(), Instant::now(), fleet.targets.clone());
-        let is_sticky = self.arm == Arm::Sticky;
         let player = Player {
             load,
             client,
             targets: &targets,
-            is_sticky,
+            is_sticky: self.arm == Arm::Sticky,
             session_header: self.arm.session_header(),
             progress: &progress,
         };
         let playing = async { Ok((player.play().await, started.elapsed().as_secs_f64())) };
         let breaking = async {
+            if let Some(duration) = load.pace.duration().filter(|_| self.has_scaling) {
+                add_and_drain(fleet, self.arm, duration).await?;
+            }
             let Some(fault) = self.fault else {
                 return Ok(None);
             };
@@ -74,23 +79,26 @@ impl Setup<'_> {
             title: title.to_owned(),
             name: self.arm.name(),
             recovery,
+            turns_per_minute: load
+                .pace
+                .duration()
+                .map(|it| per_minute(&samples, started, it)),
             ..Run::of(&samples, errors.len(), seconds)
         };
         if self.has_cpu_time {
             run.cpu_us = fleet.cpu_us_since(cpu_s, requests);
         }
+        let quoted = errors.iter().take(ERRORS_QUOTED);
         if self.arm.is_covey() {
-            run.problems
-                .extend(errors.iter().take(ERRORS_QUOTED).cloned());
+            run.problems.extend(quoted.cloned());
+        } else {
+            quoted.for_each(|why| progress.print(why));
         }
         if self.arm == Arm::Mesh {
             run.add_mesh(fleet).await?;
         }
         if let Some(recorder) = recorder {
-            run.exact_share = exact_share(&samples);
-            let states = recorder.finish(fleet).await;
-            run.problems.extend(states.wrong.first().cloned());
-            run.states = Some(states);
+            run.add_events(&samples, recorder.finish(fleet).await);
         }
         if let Some(recovery) = &mut run.recovery {
             run.problems
@@ -123,6 +131,13 @@ impl Run {
         }
     }
 
+    /// Adds the results of KV events.
+    fn add_events(&mut self, samples: &[Sample], states: Compared) {
+        self.exact_share = exact_share(samples);
+        self.problems.extend(states.wrong.first().cloned());
+        self.states = Some(states);
+    }
+
     /// Waits until all gateways have the same state, and adds the measurements of the mesh.
     async fn add_mesh(&mut self, fleet: &Fleet) -> Result<(), String> {
         let equal = until("equal state on all gateways", async || {
@@ -138,6 +153,12 @@ impl Run {
         self.propagation_ms = over_all(&propagation);
         Ok(())
     }
+}
+
+/// Returns the rate of the successful requests whose first token arrived in time. A long queue at the end gains nothing.
+fn per_minute(samples: &[Sample], started: Instant, duration: Duration) -> f64 {
+    let is_in_time = |it: &&Sample| it.sent + it.reply.ttft <= started + duration;
+    samples.iter().filter(is_in_time).count() as f64 * 60.0 / duration.as_secs_f64()
 }
 
 /// Returns the share of requests with an exact prediction of the cached tokens.

@@ -21,6 +21,8 @@ pub(super) struct Setup<'a> {
     pub(super) arm: Arm,
     /// Injected after a quarter of the requests.
     pub(super) fault: Option<Fault>,
+    /// Whether a worker is added and another one is drained, in a run with a fixed duration.
+    pub(super) has_scaling: bool,
     /// Number of batches of KV events that engines keep for replays. `None`: engines publish no events.
     pub(super) replay_steps: Option<u32>,
     /// Envoys that clients use. The gateways are pickers then.
@@ -43,6 +45,7 @@ impl<'a> Setup<'a> {
             options,
             arm,
             fault: None,
+            has_scaling: false,
             replay_steps: None,
             envoys: None,
             has_cpu_time: false,
