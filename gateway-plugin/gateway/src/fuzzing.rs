@@ -17,7 +17,7 @@ use crate::proxy::rules::Rules;
 #[must_use]
 pub fn is_forwarded(path: &str) -> bool {
     black_box((routes::model_id(path), routes::response_id(path)));
-    let is_forwarded = matches!(routes::of(path, &[]), Route::Forward(_) | Route::Reset);
+    let is_forwarded = matches!(routes::of(path, &[]), Route::Forward(_) | Route::Command(_));
     assert!(!is_forwarded || Endpoint::of(path).work != Work::Administration);
     is_forwarded
 }
@@ -34,6 +34,7 @@ pub fn apply_rules(body: &[u8]) -> Option<Vec<u8>> {
         requests_per_minute: None,
         priority: 0,
         is_isolated: true,
+        allows_commands: false,
     };
     let rules = Rules {
         endpoint: Endpoint::of(Api::Responses.path()),

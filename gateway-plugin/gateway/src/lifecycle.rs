@@ -1,4 +1,4 @@
-//! [`Lifecycle`]: whether a gateway starts, serves or shuts down.
+//! Whether a gateway starts, serves or shuts down.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
