@@ -10,7 +10,7 @@ use covey_crdt::id::{GatewayName, ReplicaId};
 
 use crate::context::Context;
 use crate::input::MonoTime;
-use crate::limits::{EXCHANGE_MS, GROUP_PEERS, RETRY_MS};
+use crate::limits::{EXCHANGE_MS, GROUP_PEERS, RETRY_MS, STUCK_MS};
 use crate::phase::Phase;
 
 /// A linked peer.
@@ -31,6 +31,8 @@ pub(crate) struct Peer {
     pub(crate) avoid_until: Option<MonoTime>,
     /// Digest of a state of the peer that a repair session has merged completely.
     pub(crate) merged: Option<Digest>,
+    /// The own digest and the peer's while they differ, and the time since which neither has changed.
+    difference: Option<([Digest; 2], MonoTime)>,
     exchange_at: MonoTime,
     /// Whether the peer has accepted this gateway. Before, it ignores all requests.
     pub(crate) has_accepted: bool,
@@ -82,6 +84,15 @@ impl Peer {
 
     pub(crate) fn phase(&self) -> Option<Phase> {
         self.last.map(|last| last.phase)
+    }
+
+    /// Records the digests of the two replicas if they differ. Returns whether neither has changed for [`STUCK_MS`].
+    pub(crate) fn track_difference(&mut self, digests: Option<[Digest; 2]>, now: MonoTime) -> bool {
+        if self.difference.map(|(known, _)| known) != digests {
+            self.difference = digests.map(|digests| (digests, now));
+        }
+        self.difference
+            .is_some_and(|(_, since)| now.since_ms(since) >= STUCK_MS)
     }
 
     /// Returns the time to wait for a reply in milliseconds: `least`, or a number of round trips.

@@ -881,16 +881,26 @@ impl Node {
     }
 
     /// Equal clean vectors must have equal digests (I1). Otherwise an op was lost with its writer, or there is a bug.
+    ///
+    /// A lost op can also keep the vectors different: a new incarnation removes the entry of the worker's feed, and no
+    /// peer can pull that removal. So a difference that does not change starts a session, too (I10).
     fn compare_digests(&mut self, from: ReplicaId) {
-        let Some(last) = self.members.get(from).and_then(|peer| peer.last) else {
+        let Some(peer) = self.members.peers.get_mut(&from) else {
             return;
         };
-        let is_comparable = self.repair.phase() == Phase::Clean
+        let Some(last) = peer.last else { return };
+        let own = self.logs.replica.digest();
+        let differs = self.repair.phase() == Phase::Clean
             && last.phase == Phase::Clean
-            && last.vector == self.logs.vector.hash();
-        if is_comparable && last.digest != Some(self.logs.replica.digest()) {
+            && last.digest != Some(own);
+        let digests = last.digest.filter(|_| differs).map(|theirs| [own, theirs]);
+        let is_stuck = peer.track_difference(digests, self.ctx.now);
+        let is_mismatch = differs && last.vector == self.logs.vector.hash();
+        if is_mismatch {
             self.ctx
                 .record_event(MeshEvent::DigestMismatch { peer: from });
+        }
+        if is_mismatch || (is_stuck && !self.waits_for_clock()) {
             self.repair
                 .on_mismatch(&mut self.ctx, &self.logs, &self.members, from);
         }

@@ -226,7 +226,7 @@ pub enum RepairReason {
     Bootstrap,
     /// No peer retains the missing ops.
     Trimmed,
-    /// Digests differ at equal vectors.
+    /// Digests differ at equal vectors, or stay different without a change.
     Mismatch,
     /// Chain content is missing and the peer cannot send it.
     Unresolved,

@@ -8,7 +8,7 @@
 //! Adopting the first vector is exact: state that was equal when it was compared contained at least the ops of that
 //! vector, state that differed was sent, and both only grow.
 //!
-//! A session starts if ops are no longer retained, if digests differ at equal vectors (once for
+//! A session starts if ops are no longer retained, if digests differ at equal vectors or unchanged for 5 s (once for
 //! each digest), if chain content cannot be fetched, and once a minute with a random
 //! peer (anti-entropy, P13). After a session, the donor's next exchange repeats the positions of
 //! all feeds, because the receiver ignored those of workers that it considered removed.
