@@ -11,6 +11,7 @@ use covey_mesh::host::Host;
 use covey_mesh::output::Output;
 
 use self::baseline::{Baseline, Counts, percent};
+use crate::admissions::Admissions;
 use crate::curve::Pool;
 use crate::decisions::Decisions;
 use crate::gateway::Gateway;
@@ -33,14 +34,18 @@ const LARGE_POOL: &str = "decision_2000";
 const ONE_LANE: &str = "decision_240_1_lane";
 const SIX_LANES: &str = "decision_240_6_lanes";
 const SIX_LANES_SHORT: &str = "decision_240_6_lanes_short";
+/// One admission with 40 workers and 100 waiting requests, and with 2,000 and 10,000.
+const SHORT_QUEUE: &str = "admission_40";
+const LONG_QUEUE: &str = "admission_2000";
 /// Two cases, and the largest ratio of their instructions.
-const RATIOS_MAX: [(&str, &str, f64); 4] = [
+const RATIOS_MAX: [(&str, &str, f64); 5] = [
+    (LONG_QUEUE, SHORT_QUEUE, 2.0),
     (LARGE_POOL, FEW_WORKERS, 1.5),
     (MANY_WORKERS, FEW_WORKERS, 1.1),
     (SIX_LANES, ONE_LANE, 2.0),
     (SIX_LANES, SIX_LANES_SHORT, 1.1),
 ];
-const CASES: [&str; 20] = [
+const CASES: [&str; 22] = [
     "lookup_none",
     "lookup_128",
     "lookup_1250",
@@ -61,6 +66,8 @@ const CASES: [&str; 20] = [
     ONE_LANE,
     SIX_LANES,
     SIX_LANES_SHORT,
+    SHORT_QUEUE,
+    LONG_QUEUE,
 ];
 
 /// Valgrind counts the instructions within this function.
@@ -86,6 +93,11 @@ fn count_curve() {
         pool.host
             .on(Output::Changed(last.next().expect("one for each call")))
     });
+}
+
+fn count_admissions(workers: usize, waiting: usize) {
+    let mut pool = Admissions::new(workers, waiting);
+    count_each(|_| pool.admit_one());
 }
 
 /// Runs the operations of a case. The timers of the node count, too.
@@ -140,6 +152,8 @@ pub(crate) fn run(case: &str) -> Result<(), String> {
             let (mut pair, all) = Pair::with_conversations(CALLS);
             counted(&mut || _ = pair.next_turns(&all));
         }
+        SHORT_QUEUE => count_admissions(40, 100),
+        LONG_QUEUE => count_admissions(2_000, 10_000),
         "curve_1250" => count_curve(),
         "request_20k" => {
             let (requests, tokens) = (

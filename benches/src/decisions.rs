@@ -269,11 +269,11 @@ impl Mesh {
     }
 }
 
-fn worker(no: usize) -> WorkerId {
+pub(crate) fn worker(no: usize) -> WorkerId {
     WorkerId::new(&format!("http://10.0.{}.{}:8000", no / 250, no % 250), 0).expect("a name")
 }
 
-fn keyspace(pool: usize) -> Arc<Keyspace> {
+pub(crate) fn keyspace(pool: usize) -> Arc<Keyspace> {
     let model = ModelName::new(&format!("model-{pool:02}")).expect("a name");
     Arc::new(
         Keyspace::new(model, Unit::Tokens, BLOCK_TOKENS as u32, HashKey::ZERO.id())

@@ -6,6 +6,7 @@
 
 #![expect(clippy::print_stdout, reason = "the results are the output")]
 
+mod admissions;
 mod costs;
 mod curve;
 mod decisions;

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use covey_crdt::id::{ReplicaId, WorkerId};
 
-use crate::input::{Load, PendingHashes};
+use crate::input::{Load, PendingHashes, Register};
 use crate::output::Output;
 
 /// The gateway's components on the mesh thread: writer of the read index, load registers, metrics.
@@ -27,6 +27,11 @@ pub trait Host {
 
     /// Returns this gateway's pending prompts at all workers that have any. It is called after [`Self::sample_load`].
     fn sample_pending(&self) -> Vec<(WorkerId, PendingHashes)> {
+        Vec::new()
+    }
+
+    /// Returns the named registers of this gateway. It is called after [`Self::sample_load`].
+    fn sample_registers(&self) -> Vec<Register> {
         Vec::new()
     }
 

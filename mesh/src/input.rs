@@ -137,6 +137,8 @@ pub enum Local {
     /// [`PENDING_HASHES_PER_WORKER_MAX`](crate::limits::PENDING_HASHES_PER_WORKER_MAX) and
     /// [`PENDING_HASHES_MAX`](crate::limits::PENDING_HASHES_MAX) are dropped.
     Pending(Vec<(WorkerId, PendingHashes)>),
+    /// New value of a named register of this gateway.
+    Register(Register),
     /// Whether this gateway can read the KV events of a worker. `false` also frees the space for another worker.
     CanReadEvents {
         /// The worker.
@@ -180,6 +182,57 @@ pub struct Load {
     pub requests: u32,
     /// Prompt tokens that were sent, are not predicted to be cached, and have no response byte yet.
     pub queued_tokens: u64,
+    /// The part of them whose responses start only after decoding, so that nothing shows when they are computed.
+    pub non_streaming_tokens: u64,
+    /// Prompt tokens of the requests in flight. Each step of decoding reads them.
+    pub context_tokens: u64,
+    /// The same without prefixes that many conversations share: the part of the cache that these requests occupy.
+    pub pinned_tokens: u64,
+}
+
+impl Load {
+    /// Returns the queued tokens that leave the queue when they are computed.
+    #[must_use]
+    #[inline]
+    pub const fn streaming_tokens(self) -> u64 {
+        self.queued_tokens.saturating_sub(self.non_streaming_tokens)
+    }
+
+    /// Returns the sum of two loads. It saturates.
+    #[must_use]
+    #[inline]
+    pub const fn plus(self, other: Self) -> Self {
+        Self {
+            requests: self.requests.saturating_add(other.requests),
+            queued_tokens: self.queued_tokens.saturating_add(other.queued_tokens),
+            non_streaming_tokens: self
+                .non_streaming_tokens
+                .saturating_add(other.non_streaming_tokens),
+            context_tokens: self.context_tokens.saturating_add(other.context_tokens),
+            pinned_tokens: self.pinned_tokens.saturating_add(other.pinned_tokens),
+        }
+    }
+}
+
+/// A named value that one gateway writes and all others read. The mesh drops those beyond
+/// [`REGISTERS_MAX`](crate::limits::REGISTERS_MAX) and [`REGISTER_BYTES_MAX`](crate::limits::REGISTER_BYTES_MAX).
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Register {
+    /// Each gateway has its own register of a name.
+    pub name: smol_str::SmolStr,
+    /// An empty value removes the register.
+    pub value: Arc<[u8]>,
+}
+
+impl Register {
+    /// Returns the change that removes it.
+    #[must_use]
+    pub fn removed(self) -> Self {
+        Self {
+            value: Arc::default(),
+            ..self
+        }
+    }
 }
 
 /// The pending prompts of one gateway at one worker: some of the chained block hashes of each prompt.

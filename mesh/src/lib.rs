@@ -37,6 +37,7 @@ mod observe;
 pub mod output;
 mod pending;
 mod phase;
+mod registers;
 mod repair;
 pub mod settings;
 pub mod version_vector;

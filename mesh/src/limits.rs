@@ -150,7 +150,13 @@ pub const UNLISTED_MS: u64 = 60_000;
 /// The same for a worker of the saved replica that has not answered a probe since the start, in milliseconds.
 pub(crate) const RESTORED_UNLISTED_MS: u64 = 3_600_000;
 /// Load registers in one frame.
-pub(crate) const LOADS_PER_FRAME: usize = 256;
+pub(crate) const LOADS_PER_FRAME: usize = 192;
+/// Named registers of one gateway.
+pub const REGISTERS_MAX: usize = 1_024;
+/// Bytes of the name and the value of a named register.
+pub const REGISTER_BYTES_MAX: usize = 2_048;
+/// Named registers in one frame.
+pub(crate) const REGISTERS_PER_FRAME: usize = 4;
 /// Hashes of the pending prompts of one gateway at one worker.
 pub const PENDING_HASHES_PER_WORKER_MAX: usize = 256;
 /// Hashes of the pending prompts of one gateway at all workers.
@@ -324,13 +330,14 @@ const _: () = assert!(
 const _: () = assert!(2 * REPLY_BYTES + 16 * WINDOW_WORKERS < FRAME_BYTES_MAX);
 const _: () = assert!(18 * BUCKETS_MAX + 28 < REPLY_BYTES);
 const _: () = assert!(PERMIT_IDLE_MS > 2 * RETRY_MS && PERMIT_IDLE_MS < SESSION_MS);
-const _: () = assert!(LOADS_PER_FRAME * (NAME_BYTES_MAX + 32) < FRAME_BYTES_MAX / 2);
+const _: () = assert!(LOADS_PER_FRAME * (NAME_BYTES_MAX + 56) < FRAME_BYTES_MAX / 2);
 // A push fits a frame if each of its parts is closed by an item of the largest size. An eighth is added for the lengths
 // of ops.
 const _: () = {
     let ops = FRAME_BYTES_GOAL + FRAME_BYTES_GOAL / 8 + OP_BYTES_MAX;
     let content = FRAME_BYTES_GOAL + 30 + 8 * (RUN_BLOCKS_MAX as usize);
-    let loads = LOADS_PER_FRAME * (NAME_BYTES_MAX + 32);
+    let loads =
+        LOADS_PER_FRAME * (NAME_BYTES_MAX + 56) + REGISTERS_PER_FRAME * (REGISTER_BYTES_MAX + 8);
     let row = PENDING_ROW_BYTES + NAME_BYTES_MAX + 8 * PENDING_HASHES_PER_WORKER_MAX;
     assert!(ops + content + loads + PENDING_BYTES_PER_FRAME + row + 2_048 < FRAME_BYTES_MAX);
 };

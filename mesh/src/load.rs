@@ -4,7 +4,7 @@
 //! Registers also show which gateway lists which worker, so that workers that no live gateway lists can be removed
 //! (R5). Only gateways that list a worker and can read its events own its feed.
 //!
-//! Pending prompts ([`crate::pending`]) are sent, withdrawn and restored with the registers.
+//! Pending prompts ([`crate::pending`]) and [`crate::registers`] are sent, withdrawn and restored with the load.
 
 use std::collections::BTreeMap;
 use std::ops::Bound::{Excluded, Unbounded};
@@ -16,16 +16,17 @@ use covey_crdt::mutant;
 use covey_crdt::table::Table;
 
 use crate::context::Context;
-use crate::input::{Load, PendingHashes};
+use crate::input::{Load, PendingHashes, Register};
 use crate::limits::LOADS_PER_FRAME;
 use crate::listings::{Listing, Listings};
 use crate::output::Output;
 use crate::pending::PendingSets;
-use crate::wire::{LoadRow, PendingRow};
+use crate::registers::Registers;
+use crate::wire::{LoadRow, PendingRow, RegisterRow};
 
 /// Value of a register.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-struct Register {
+struct LoadRegister {
     load: Load,
     listing: Listing,
 }
@@ -33,12 +34,13 @@ struct Register {
 /// Registers of this gateway.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct OwnLoads {
-    registers: Table<WorkerId, (Register, u64)>,
+    registers: Table<WorkerId, (LoadRegister, u64)>,
     /// Worker by the version of its last change.
     changed: BTreeMap<u64, WorkerId>,
     version: u64,
     /// The cursors of peers share earlier values, so it is replaced and never changed.
     pending: Arc<PendingSets>,
+    pub(crate) named: Registers,
 }
 
 impl OwnLoads {
@@ -71,7 +73,7 @@ impl OwnLoads {
         self.update(worker, |register| register.listing.can_read_events = can)
     }
 
-    fn update(&mut self, worker: WorkerId, change: impl FnOnce(&mut Register)) -> bool {
+    fn update(&mut self, worker: WorkerId, change: impl FnOnce(&mut LoadRegister)) -> bool {
         let known = self.registers.get(&worker).copied();
         let mut register = known.map(|(register, _)| register).unwrap_or_default();
         let before = register;
@@ -97,7 +99,7 @@ impl OwnLoads {
         let is_unused = |worker: &&WorkerId| {
             self.registers
                 .get(*worker)
-                .is_some_and(|(it, _)| *it == Register::default())
+                .is_some_and(|(it, _)| *it == LoadRegister::default())
         };
         let Some(worker) = self.changed.values().find(is_unused).cloned() else {
             return false;
@@ -143,12 +145,15 @@ impl OwnLoads {
     }
 }
 
-fn row(worker: &WorkerId, register: Register) -> LoadRow {
+fn row(worker: &WorkerId, register: LoadRegister) -> LoadRow {
     LoadRow {
         worker: worker.name().into(),
         rank: worker.rank(),
         requests: register.load.requests,
         queued_tokens: register.load.queued_tokens,
+        context_tokens: register.load.context_tokens,
+        pinned_tokens: register.load.pinned_tokens,
+        non_streaming_tokens: register.load.non_streaming_tokens,
         is_listed: register.listing.is_listed,
         can_read_events: register.listing.can_read_events,
         #[cfg(feature = "next-wire")]
@@ -164,6 +169,7 @@ pub(crate) struct Loads {
     peers: BTreeMap<ReplicaId, Table<WorkerId, Load>>,
     listings: Listings,
     pending: BTreeMap<ReplicaId, PendingSets>,
+    named: BTreeMap<ReplicaId, Registers>,
 }
 
 impl Loads {
@@ -187,6 +193,9 @@ impl Loads {
             let load = Load {
                 requests: row.requests,
                 queued_tokens: row.queued_tokens,
+                context_tokens: row.context_tokens,
+                pinned_tokens: row.pinned_tokens,
+                non_streaming_tokens: row.non_streaming_tokens,
             };
             if set_load(loads, &worker, load) && is_live {
                 ctx.output(Output::Load {
@@ -228,6 +237,54 @@ impl Loads {
         true
     }
 
+    /// Stores named registers of a peer. The host receives those of live peers only.
+    pub(crate) fn on_registers(
+        &mut self,
+        ctx: &mut Context,
+        replica_id: ReplicaId,
+        rows: &[RegisterRow],
+        is_live: bool,
+    ) {
+        for row in rows {
+            let register = Register {
+                name: row.name.clone(),
+                value: row.value.as_slice().into(),
+            };
+            if self
+                .named
+                .entry(replica_id)
+                .or_default()
+                .set(register.clone())
+                && is_live
+            {
+                ctx.output(Output::Register {
+                    replica_id,
+                    register,
+                });
+            }
+        }
+    }
+
+    /// Passes all named registers of a peer to the host, or removes them there if the peer is not live.
+    fn output_registers(&self, ctx: &mut Context, replica_id: ReplicaId, is_live: bool) {
+        for register in self
+            .named
+            .get(&replica_id)
+            .into_iter()
+            .flat_map(Registers::iter)
+        {
+            let register = if is_live {
+                register
+            } else {
+                register.removed()
+            };
+            ctx.output(Output::Register {
+                replica_id,
+                register,
+            });
+        }
+    }
+
     /// Passes all pending prompts of a peer to the host, or empty sets in their place if the peer is not live.
     fn output_pending(&self, ctx: &mut Context, peer: ReplicaId, is_live: bool) {
         for (worker, hashes) in self
@@ -250,6 +307,7 @@ impl Loads {
 
     /// Withdraws the registers of a peer that is no longer live. They are kept until the link is down.
     pub(crate) fn clear_peer_load(&self, ctx: &mut Context, peer: ReplicaId) {
+        self.output_registers(ctx, peer, false);
         if !mutant::is_active("pending-kept") {
             self.output_pending(ctx, peer, false);
         }
@@ -264,6 +322,7 @@ impl Loads {
 
     /// Restores the registers of a peer that is live again.
     pub(crate) fn restore_peer_load(&self, ctx: &mut Context, peer: ReplicaId) {
+        self.output_registers(ctx, peer, true);
         self.output_pending(ctx, peer, true);
         for (worker, load) in self.non_zero(peer) {
             ctx.output(Output::Load {
@@ -279,6 +338,7 @@ impl Loads {
         self.peers.remove(&peer);
         self.listings.forget_peer(peer);
         self.pending.remove(&peer);
+        self.named.remove(&peer);
     }
 
     /// Returns the load of a peer at the workers at which it has any.
@@ -309,8 +369,7 @@ impl Loads {
         let mut total: BTreeMap<WorkerId, Load> = BTreeMap::new();
         for (worker, load) in own.chain(live.iter().flat_map(|peer| self.non_zero(*peer))) {
             let sum = total.entry(worker.clone()).or_default();
-            sum.requests = sum.requests.saturating_add(load.requests);
-            sum.queued_tokens = sum.queued_tokens.saturating_add(load.queued_tokens);
+            *sum = sum.plus(load);
         }
         total
     }
@@ -339,6 +398,7 @@ mod tests {
         let load = |requests| Load {
             requests,
             queued_tokens: 0,
+            ..Load::default()
         };
         for requests in 1..=5 {
             assert!(

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use covey_crdt::id::WorkerId;
 
-use crate::input::{Load, Local, PendingHashes};
+use crate::input::{Load, Local, PendingHashes, Register};
 
 /// The last sample of the load registers and the pending prompts.
 #[derive(Debug, Default)]
@@ -12,6 +12,7 @@ pub struct LoadSample {
     /// Registers that are not zero.
     registers: BTreeMap<WorkerId, Load>,
     pending: Vec<(WorkerId, PendingHashes)>,
+    named: Vec<Register>,
 }
 
 impl LoadSample {
@@ -43,6 +44,23 @@ impl LoadSample {
         changed
     }
 
+    /// Does the same for the named registers.
+    pub fn update_registers(&mut self, named: Vec<Register>) -> Vec<Local> {
+        let before = std::mem::replace(&mut self.named, named);
+        let changed = self
+            .named
+            .iter()
+            .filter(|now| !before.contains(now))
+            .cloned();
+        let is_gone = |old: &&Register| self.named.iter().all(|now| now.name != old.name);
+        let removed = before
+            .iter()
+            .filter(is_gone)
+            .cloned()
+            .map(Register::removed);
+        removed.chain(changed).map(Local::Register).collect()
+    }
+
     /// Returns the whole sample as inputs: the registers that are not zero, and the pending prompts.
     #[must_use]
     pub fn inputs(&self) -> Vec<Local> {
@@ -52,6 +70,7 @@ impl LoadSample {
         });
         loads
             .chain([Local::Pending(self.pending.clone())])
+            .chain(self.named.iter().cloned().map(Local::Register))
             .collect()
     }
 }
@@ -66,6 +85,7 @@ mod tests {
         let load = Load {
             requests: 1,
             queued_tokens: 20,
+            ..Load::default()
         };
         let mut sample = LoadSample::default();
         let mut changes = |loads: &[Load]| -> Vec<Load> {

@@ -218,6 +218,11 @@ impl Node {
                     logs.schedule_push(ctx.now);
                 }
             }
+            Local::Register(register) => {
+                if own.named.set(register) {
+                    logs.schedule_push(ctx.now);
+                }
+            }
             Local::Listed { worker, is_listed } => _ = own.set_listed(worker, is_listed),
             Local::CanReadEvents { worker, can } => {
                 own.set_can_read_events(worker.clone(), can);
@@ -569,6 +574,7 @@ impl Node {
             Message::Ops(ops) => {
                 let is_live = self.members.is_live(from);
                 self.loads.on_rows(ctx, from, &ops.loads, is_live);
+                self.loads.on_registers(ctx, from, &ops.registers, is_live);
                 if !self.loads.on_pending(ctx, from, &ops.pending, is_live) {
                     ctx.malformed(from, 0);
                 } else if let Err(error) = logs.on_ops(ctx, from, *ops) {

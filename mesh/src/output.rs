@@ -6,7 +6,7 @@ use covey_crdt::id::{ReplicaId, WorkerId};
 
 use crate::class::Class;
 use crate::events::feed::Role;
-use crate::input::{Load, PendingHashes};
+use crate::input::{Load, PendingHashes, Register};
 use crate::observe::mesh_event::MeshEvent;
 
 /// Reason for a new replica ID. The host closes all links and calls
@@ -110,6 +110,13 @@ pub enum Output {
         worker: WorkerId,
         /// The whole set, sorted and without duplicates. It is empty if the peer is not live.
         hashes: PendingHashes,
+    },
+    /// New value of a peer's named register.
+    Register {
+        /// The peer.
+        replica_id: ReplicaId,
+        /// Its value is empty if the peer is not live.
+        register: Register,
     },
     /// A command for the component that reads engine events.
     Feed(FeedCommand),

@@ -167,6 +167,9 @@ pub(crate) struct Ops {
     /// Changes of the sender's pending prompts. They are applied in order.
     pub pending: Vec<PendingRow>,
     pub content: Content,
+    /// Named registers of the sender that have changed.
+    #[serde(default)]
+    pub registers: Vec<RegisterRow>,
 }
 
 /// Chain content. Its serial number is returned in exchanges, so that the sender can see which content has arrived.
@@ -194,10 +197,23 @@ pub(crate) struct LoadRow {
     pub is_listed: bool,
     /// Whether the sender has the event endpoint of the worker.
     pub can_read_events: bool,
+    #[serde(default)]
+    pub context_tokens: u64,
+    #[serde(default)]
+    pub pinned_tokens: u64,
+    #[serde(default)]
+    pub non_streaming_tokens: u64,
     /// The field that the test build of the next wire version adds.
     #[cfg(feature = "next-wire")]
     #[serde(default)]
     pub added: Vec<(String, u64)>,
+}
+
+/// A named register of the sender.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub(crate) struct RegisterRow {
+    pub name: SmolStr,
+    pub value: ByteBuf,
 }
 
 /// A change of the sender's pending prompts at a worker. Each hash has 8 bytes, little-endian.

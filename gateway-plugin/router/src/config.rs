@@ -16,6 +16,7 @@ use serde::Deserialize;
 
 use crate::index::ReuseSettings;
 use crate::policy::{Policy, RoutingMode};
+use crate::tuning::Tuning;
 use crate::worker_spec::WorkerSpec;
 
 /// Name that stands for all models in settings. It is also the pool of workers whose models are unknown.
@@ -56,6 +57,12 @@ pub struct Config {
     pub storage_cost: f64,
     /// Routing mode by model or [`ANY_MODEL`]. It is on for other models.
     pub routing_mode: BTreeMap<ModelName, RoutingMode>,
+    /// Whether new conversations wait while live ones fill the caches, by model or [`ANY_MODEL`]. It is on for other
+    /// models.
+    pub admission: BTreeMap<ModelName, bool>,
+    /// Only the simulator changes it.
+    #[doc(hidden)]
+    pub tuning: Tuning,
     /// How prefill workers pass prompts to decode workers.
     pub transfer: Transfer,
     /// Length of a prompt in tokens from which a prefill worker computes it for a decode worker. 0: decode workers
@@ -63,7 +70,7 @@ pub struct Config {
     pub prefill_tokens_min: u64,
     /// Number of requests that can wait. With several pools, each can use half of it.
     pub waiting_max: usize,
-    /// Time for which a request waits while all engines of its pool are full.
+    /// Time for which a request waits for a slot, or for room in a cache.
     pub queue_timeout: Duration,
     /// Time for which a request waits if its pool has no healthy worker.
     pub cold_start_timeout: Duration,
@@ -102,6 +109,8 @@ impl Config {
             host_cost: ReuseSettings::default().host_cost,
             storage_cost: ReuseSettings::default().storage_cost,
             routing_mode: BTreeMap::new(),
+            admission: BTreeMap::new(),
+            tuning: Tuning::DEFAULT,
             transfer: Transfer::default(),
             prefill_tokens_min: 512,
             waiting_max: 10_000,

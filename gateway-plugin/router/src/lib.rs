@@ -16,6 +16,7 @@ mod random;
 mod router;
 mod session;
 mod shares;
+mod tuning;
 mod worker_spec;
 
 pub use self::clock::{Clock, micros};
@@ -26,4 +27,5 @@ pub use self::random::mix;
 pub use self::router::*;
 pub use self::session::session;
 pub use self::shares::{Limit, Shares};
+pub use self::tuning::Tuning;
 pub use self::worker_spec::{InvalidWorker, Role, WorkerSpec, is_localhost};

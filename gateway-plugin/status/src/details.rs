@@ -185,8 +185,14 @@ pub struct PoolDetails {
     pub workers: usize,
     /// Number of workers that can get requests.
     pub eligible_workers: usize,
-    /// Number of requests that wait because all its engines are full.
+    /// Number of requests that wait at this gateway.
     pub waiting_requests: usize,
+    /// Those of them that need room in a cache. The others need only a slot.
+    #[serde(default)]
+    pub waiting_for_room: usize,
+    /// Tokens of its live conversations in percent of its caches; `None` if admission does not measure them.
+    #[serde(default)]
+    pub working_set_percent: Option<u64>,
     /// Whether prompts of text can be converted to token ids.
     pub tokenizer: bool,
     /// Block size of lookups in tokens; `None` if unknown.
@@ -215,6 +221,10 @@ impl PoolDetails {
                 workers: pool.workers().len(),
                 eligible_workers: eligible.count(),
                 waiting_requests: pool.waiting(),
+                waiting_for_room: pool.waiting_for_room(),
+                working_set_percent: router
+                    .working_set_share(pool)
+                    .map(|share| (share * 100.0).round() as u64),
                 tokenizer: pool.tokenizer().is_some(),
                 block_tokens: pool.token_keyspace().map(|keyspace| keyspace.block_units),
                 flag: router.config().tokens.block_tokens,

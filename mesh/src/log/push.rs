@@ -37,17 +37,19 @@ struct Published {
     content: Option<BlockRef>,
 }
 
-/// Position of a peer: the next op, the version of the load registers that it has, and the pending prompts that it has.
+/// Position of a peer: the next op, and the versions of the registers and the pending prompts that it has.
 #[derive(Clone, Debug)]
 struct Cursor {
     next: u64,
     loads: u64,
+    named: u64,
     pending: Arc<PendingSets>,
 }
 
 impl Cursor {
     fn is_same(&self, other: &Self) -> bool {
-        (self.next, self.loads) == (other.next, other.loads) && self.pending.is_same(&other.pending)
+        (self.next, self.loads, self.named) == (other.next, other.loads, other.named)
+            && self.pending.is_same(&other.pending)
     }
 }
 
@@ -124,6 +126,7 @@ impl PushQueue {
         let end = Cursor {
             next: self.end(),
             loads: loads.version(),
+            named: loads.named.version(),
             pending: Arc::clone(loads.pending()),
         };
         let mut groups: Vec<(Cursor, Vec<ReplicaId>)> = Vec::new();
@@ -191,6 +194,7 @@ impl Logs {
             cursor.insert(Cursor {
                 next,
                 loads: 0,
+                named: 0,
                 pending: Arc::default(),
             });
             self.schedule_push(now);
@@ -246,6 +250,8 @@ impl Logs {
                 .frame(ctx.replica_id, cursor.next, ctx.sizes.frame_bytes);
         let (rows, version) = loads.rows_since(cursor.loads);
         frame.loads = rows;
+        let (rows, named) = loads.named.rows_since(cursor.named);
+        frame.registers = rows;
         let bytes_max = PENDING_BYTES_PER_FRAME.min(ctx.sizes.frame_bytes);
         let (rows, pending) = cursor.pending.rows_to(loads.pending(), bytes_max);
         frame.pending = rows;
@@ -257,6 +263,7 @@ impl Logs {
                 Cursor {
                     next,
                     loads: version,
+                    named,
                     pending: Arc::clone(&pending),
                 },
             );

@@ -446,7 +446,10 @@ impl Driver<'_> {
                 self.observe(event);
                 self.host.on(output);
             }
-            Output::Load { .. } | Output::Pending { .. } | Output::Feed(_) => self.host.on(output),
+            Output::Load { .. }
+            | Output::Pending { .. }
+            | Output::Register { .. }
+            | Output::Feed(_) => self.host.on(output),
             Output::NewReplicaId { why, after_ms } => {
                 self.setup.shared.counters.new_replica_ids.add(1);
                 info!(replica_id = %self.node.replica_id(), why = why.name(), "the gateway takes a new replica ID");

@@ -127,7 +127,8 @@ impl LoadSampler {
         }
         host.sample_load(&mut self.buffer);
         let pending = host.sample_pending();
-        let changed = self.last.update(self.buffer.drain(..), pending);
+        let mut changed = self.last.update(self.buffer.drain(..), pending);
+        changed.extend(self.last.update_registers(host.sample_registers()));
         self.schedule.end(now, !changed.is_empty(), signal);
         changed
     }

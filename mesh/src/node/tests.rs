@@ -67,6 +67,8 @@ pub(super) struct Net {
     pub(super) changes: Vec<Vec<Change>>,
     /// Pending prompts by the node whose host received them, their writer and their worker.
     pending: BTreeMap<(usize, ReplicaId, WorkerId), PendingHashes>,
+    /// The changes of named registers that any host has received.
+    registers: Vec<crate::input::Register>,
     closed: Vec<(usize, ReplicaId)>,
     /// Most bytes that one turn of a node encoded, per traffic class. A frame for several peers counts once.
     pub(super) turn_bytes: BTreeMap<Class, usize>,
@@ -111,6 +113,7 @@ impl Net {
             commands: Vec::new(),
             changes: Vec::new(),
             pending: BTreeMap::new(),
+            registers: Vec::new(),
             closed: Vec::new(),
             turn_bytes: BTreeMap::new(),
         };
@@ -213,6 +216,7 @@ impl Net {
                 Output::Feed(command) => self.commands[nth].push(command),
                 Output::Changed(change) => self.changes[nth].push(change),
                 Output::Load { .. } => {}
+                Output::Register { register, .. } => self.registers.push(register),
                 Output::Pending {
                     replica_id,
                     worker,

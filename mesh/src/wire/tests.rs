@@ -64,6 +64,9 @@ fn messages() -> Vec<(&'static str, Message)> {
         rank: 0,
         requests: 3,
         queued_tokens: 4_000,
+        context_tokens: 9_000,
+        pinned_tokens: 5_000,
+        non_streaming_tokens: 1_000,
         is_listed: true,
         can_read_events: false,
         #[cfg(feature = "next-wire")]
@@ -88,6 +91,10 @@ fn messages() -> Vec<(&'static str, Message)> {
         ops: vec![buf(&[2]), buf(&[3, 4])],
         feeds: vec![buf(&[5])],
         loads: vec![load],
+        registers: vec![RegisterRow {
+            name: "r".into(),
+            value: buf(&[8; 3]),
+        }],
         pending: vec![pending(Some(buf(&[6; 8]))), pending(None)],
         content: content.clone(),
     };

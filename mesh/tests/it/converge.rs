@@ -137,6 +137,7 @@ fn load_registers_reach_the_peers_and_expire_with_their_gateway() {
     let load = Load {
         requests: 3,
         queued_tokens: 900,
+        ..Load::default()
     };
     b.seen.load.lock().push((worker(), load));
     let replica_id = b.mesh.replica_id();

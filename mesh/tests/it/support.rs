@@ -62,6 +62,7 @@ impl Host for TestHost {
                 worker,
                 load,
             } => seen.loads.lock().push((replica_id, worker, load)),
+            Output::Register { .. } => {}
             Output::Pending {
                 replica_id,
                 worker,

@@ -17,6 +17,8 @@ pub enum Method {
     Mesh,
     /// Covey with the mesh and the KV events of the engines
     MeshEvents,
+    /// Covey with the mesh, but new conversations do not wait for room in the caches
+    NoAdmission,
     /// Covey without the mesh: each gateway knows only its own requests
     NoMesh,
     /// Least connections for a new session, which then stays at its worker. All balancers share the table, as in HAProxy
@@ -49,14 +51,19 @@ impl Method {
     /// Returns whether the gateways are connected by Covey's mesh.
     #[must_use]
     pub const fn has_mesh(self) -> bool {
-        matches!(self, Self::Mesh | Self::MeshEvents | Self::LeastLoad)
+        matches!(
+            self,
+            Self::Mesh | Self::MeshEvents | Self::NoAdmission | Self::LeastLoad
+        )
     }
 
     /// Returns the policy of Covey's routers; `None` for a rival.
     #[must_use]
     pub const fn policy(self) -> Option<Policy> {
         match self {
-            Self::Mesh | Self::MeshEvents | Self::NoMesh | Self::Hash => Some(Policy::CacheAware),
+            Self::Mesh | Self::MeshEvents | Self::NoAdmission | Self::NoMesh | Self::Hash => {
+                Some(Policy::CacheAware)
+            }
             Self::Sticky => Some(Policy::Sticky),
             Self::LeastLoad => Some(Policy::LeastLoad),
             Self::RoundRobin => Some(Policy::RoundRobin),

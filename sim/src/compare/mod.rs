@@ -13,6 +13,7 @@ mod run;
 mod search;
 mod sizing;
 mod statistics;
+mod workload_swarm;
 
 pub use measure::measure;
 pub use method::Method;
@@ -24,3 +25,4 @@ pub(crate) use rival::{Candidate, Rival};
 pub use run::{Comparison, MethodResults, SeedResults, compare};
 pub use sizing::{Fit, Goal, Sizing, Trial, size};
 pub use statistics::deviation;
+pub use workload_swarm::{Contest, contest};

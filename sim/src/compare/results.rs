@@ -220,6 +220,8 @@ pub struct Period {
     pub ttft_median_s: Option<f64>,
     /// 99th percentile of the time to first token.
     pub ttft_p99_s: Option<f64>,
+    /// Longest time to first token.
+    pub ttft_max_s: Option<f64>,
     /// Median over responses of the mean time between their tokens.
     pub time_per_output_token_median_s: Option<f64>,
     /// 99th percentile of the same.
@@ -272,6 +274,7 @@ impl Period {
             ttft_mean_s: ratio(ttfts_s.iter().sum(), ttfts_s.len() as f64),
             ttft_median_s: percentile(&ttfts_s, 50),
             ttft_p99_s: percentile(&ttfts_s, 99),
+            ttft_max_s: ttfts_s.last().copied(),
             time_per_output_token_median_s: percentile(&per_token_s, 50),
             time_per_output_token_p99_s: percentile(&per_token_s, 99),
             slow_outputs: all()
@@ -328,6 +331,7 @@ impl Period {
             ttft_mean_s: mean(|run| run.ttft_mean_s),
             ttft_median_s: mean(|run| run.ttft_median_s),
             ttft_p99_s: mean(|run| run.ttft_p99_s),
+            ttft_max_s: mean(|run| run.ttft_max_s),
             time_per_output_token_median_s: mean(|run| run.time_per_output_token_median_s),
             time_per_output_token_p99_s: mean(|run| run.time_per_output_token_p99_s),
             slow_outputs: count(|run| run.slow_outputs),

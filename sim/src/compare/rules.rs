@@ -92,6 +92,7 @@ impl Rule {
             Method::Dualmap => Some(Self::DualMap),
             Method::Mesh
             | Method::MeshEvents
+            | Method::NoAdmission
             | Method::NoMesh
             | Method::Hash
             | Method::Sticky

@@ -1,6 +1,7 @@
 //! [`Serving`]: the clients and the engines of a scenario, and the method that routes between them.
 
 use covey_engine::EngineConfig;
+use covey_router::Tuning;
 use serde::{Deserialize, Serialize};
 
 use super::CachePlan;
@@ -30,6 +31,12 @@ pub struct Serving {
     /// Most requests that wait in a gateway; `None` for the product's default.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub gateway_waiting_max: Option<usize>,
+    /// The size that gateways assume for each cache, in tokens; `None` for the true one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub assumed_cache_tokens: Option<u64>,
+    /// Other weights for the routers; `None` for those of the product.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub tuning: Option<Tuning>,
 }
 
 /// Equal workers with consecutive numbers.

@@ -164,6 +164,7 @@ impl RandomOps {
         let load = Load {
             requests: self.loads.below(4) as u32,
             queued_tokens: self.loads.below(3) * 1_000,
+            ..Load::default()
         };
         (worker, load)
     }

@@ -246,8 +246,7 @@ impl World {
             .filter(|(_, load)| **load != Load::default())
         {
             let sum = loads.entry(worker.clone()).or_default();
-            sum.requests += load.requests;
-            sum.queued_tokens += load.queued_tokens;
+            *sum = sum.plus(*load);
         }
         // A copied replica ID has several replicas.
         let unique = view

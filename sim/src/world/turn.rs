@@ -116,6 +116,8 @@ impl World {
                     worker,
                     hashes,
                 } => self.receive_pending(nth, (replica_id, worker), hashes),
+                // Only routers write and read them.
+                Output::Register { .. } => {}
                 Output::MeshEvent(event) => {
                     if let MeshEvent::Malformed { peer, .. } = event {
                         malformed = Some(peer);

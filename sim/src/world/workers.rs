@@ -203,7 +203,12 @@ impl World {
         }
         // As for real engines, placements are cut to the size of the larger tier.
         let host_tokens = self.service.as_ref().map_or(0, |it| it.host_tokens(worker));
-        let capacity_tokens = engine.capacity_tokens.max(host_tokens);
+        let assumed = self
+            .plan
+            .serving
+            .as_ref()
+            .and_then(|it| it.assumed_cache_tokens);
+        let capacity_tokens = assumed.unwrap_or(engine.capacity_tokens.max(host_tokens));
         let boot_id = self.worker_ids.boot_id(worker, boot_id);
         let Some(node) = &self.slots[slot].node else {
             return;

@@ -4,6 +4,7 @@
 
 mod converge;
 mod fleets;
+mod overload;
 mod regressions;
 mod routing;
 mod scenarios;

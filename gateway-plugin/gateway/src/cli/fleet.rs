@@ -66,8 +66,17 @@ pub(super) fn pool_line(pool: &PoolDetails) -> String {
         "pool {}: {} of {} workers eligible",
         pool.model, pool.eligible_workers, pool.workers
     );
-    if pool.waiting_requests > 0 {
-        let _ = write!(line, ", {} requests wait", pool.waiting_requests);
+    if let Some(percent) = pool.working_set_percent {
+        let _ = write!(line, ", live conversations fill {percent} % of the caches");
+    }
+    let for_slots = pool.waiting_requests.saturating_sub(pool.waiting_for_room);
+    for (requests, what) in [
+        (for_slots, "a slot"),
+        (pool.waiting_for_room, "room in a cache"),
+    ] {
+        if requests > 0 {
+            let _ = write!(line, ", {requests} requests wait for {what}");
+        }
     }
     if !pool.other_names.is_empty() {
         let _ = write!(line, "; also serves {}", pool.other_names.join(", "));

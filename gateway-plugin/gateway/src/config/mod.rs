@@ -412,6 +412,7 @@ fn library(settings: &Settings, list: &WorkerList) -> Result<covey::Config, Conf
     config.host_cost = engines.host_cost;
     config.storage_cost = engines.storage_cost;
     config.policy = settings.policy;
+    config.admission = models::admission(&settings.admission)?;
     config.routing_mode = models::routing_modes(&settings.routing_mode)?;
     config.transfer = engines.transfer;
     // A decode worker of SGLang cannot compute a prompt.

@@ -95,3 +95,12 @@ pub(super) fn routing_modes(
     };
     given.iter().map(parse).collect()
 }
+
+pub(super) fn admission(
+    given: &BTreeMap<String, bool>,
+) -> Result<BTreeMap<ModelName, bool>, ConfigError> {
+    given
+        .iter()
+        .map(|(model, is_on)| Ok((key("admission", model)?, *is_on)))
+        .collect()
+}

@@ -14,7 +14,7 @@ use super::error::ConfigError;
 /// Settings that are paths, or tables of paths, although their names do not show it.
 const OTHER_PATHS: [&str; 2] = ["kubeconfig", "tokenizers"];
 /// Tables whose keys are names of models. A model can have any name.
-const BY_MODEL: [&str; 3] = ["aliases", "routing_mode", "attention_chunks"];
+const BY_MODEL: [&str; 4] = ["admission", "aliases", "routing_mode", "attention_chunks"];
 
 /// Reads a document whose relative paths start at `directory`.
 ///

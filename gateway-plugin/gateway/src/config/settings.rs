@@ -43,6 +43,8 @@ pub struct Settings {
     pub policy: Policy,
     /// Routing mode by model: `on`, `off` or `shadow`. `*` stands for all models.
     pub routing_mode: BTreeMap<String, String>,
+    /// Whether new conversations wait while live ones fill the caches, by model. `*` stands for all models.
+    pub admission: BTreeMap<String, bool>,
     /// Header that names the session of a request.
     pub session_header: Option<String>,
     /// Additional paths that clients can use.
@@ -97,6 +99,7 @@ impl Default for Settings {
             engines: EngineSettings::default(),
             policy: Policy::default(),
             routing_mode: BTreeMap::new(),
+            admission: BTreeMap::new(),
             session_header: None,
             allow_paths: Vec::new(),
             expose_decisions: false,

@@ -77,6 +77,7 @@ impl ExternalLoad {
         Load {
             requests,
             queued_tokens: queued.saturating_sub(done),
+            ..Load::default()
         }
     }
 
@@ -221,6 +222,7 @@ mod tests {
             Load {
                 requests: 4,
                 queued_tokens: 8_000,
+                ..Load::default()
             },
             0,
             0,
@@ -233,6 +235,7 @@ mod tests {
                 Load {
                     requests: 1,
                     queued_tokens: 500,
+                    ..Load::default()
                 },
                 8,
                 6,

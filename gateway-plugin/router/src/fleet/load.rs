@@ -3,7 +3,7 @@
 //! The load of other gateways is in [`crate::index`].
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU32, AtomicU64, Ordering};
 
 use covey_mesh::input::{Load, PendingHashes};
 use parking_lot::Mutex;
@@ -17,6 +17,15 @@ use super::slots::Slots;
 pub(crate) struct WorkerLoad {
     requests: AtomicU32,
     queued_tokens: AtomicU64,
+    context_tokens: AtomicU64,
+    pinned_tokens: AtomicU64,
+    non_streaming_tokens: AtomicU64,
+    /// Room in its cache at the previous tick at which requests waited.
+    pub(crate) last_room_tokens: AtomicI64,
+    /// Whether the last live conversation has missed its cache.
+    pub(crate) has_missed: AtomicBool,
+    /// Reports in a row that lacked most of the requests that other gateways announce.
+    contradictions: AtomicU32,
     pending: Mutex<PendingHashes>,
     /// Number of open WebSocket sessions. They are not among the requests.
     pub(crate) websockets: AtomicU32,
@@ -31,6 +40,9 @@ impl WorkerLoad {
         Load {
             requests: self.requests.load(Ordering::Relaxed),
             queued_tokens: self.queued_tokens.load(Ordering::Relaxed),
+            context_tokens: self.context_tokens.load(Ordering::Relaxed),
+            pinned_tokens: self.pinned_tokens.load(Ordering::Relaxed),
+            non_streaming_tokens: self.non_streaming_tokens.load(Ordering::Relaxed),
         }
     }
 
@@ -39,6 +51,28 @@ impl WorkerLoad {
     pub(crate) fn external(&self, accounted: u64, pool: &Pace, now_us: u64) -> Load {
         self.external
             .remaining(accounted, now_us, |us| self.progress.tokens_in(us, pool))
+    }
+
+    /// Compares the requests that the engine reports with those in the registers of other gateways.
+    pub(crate) fn check_others(&self, reported: u32, others: u32) {
+        let next = self
+            .contradictions
+            .load(Ordering::Relaxed)
+            .saturating_add(1);
+        self.contradictions.store(
+            if reported < others.div_ceil(2) {
+                next
+            } else {
+                0
+            },
+            Ordering::Relaxed,
+        );
+    }
+
+    /// Returns whether these registers seem wrong, for example because the connections of a gateway hang. One report
+    /// can be older than the requests.
+    pub(crate) fn doubts_others(&self) -> bool {
+        self.contradictions.load(Ordering::Relaxed) >= 2
     }
 
     /// Replaces the pending prompts that this gateway announces for the worker. The mesh samples them with the load.
@@ -52,28 +86,29 @@ impl WorkerLoad {
         (!hashes.is_empty()).then(|| Arc::clone(&hashes))
     }
 
-    /// Adds a request with its uncached tokens. Engines run each of its sequences as a request.
-    pub(crate) fn add_request(&self, sequences: u32, uncached_tokens: u64) {
-        self.requests.fetch_add(sequences, Ordering::Relaxed);
+    /// Adds the load of a request.
+    pub(crate) fn add(&self, load: Load) {
+        self.requests.fetch_add(load.requests, Ordering::Relaxed);
         self.queued_tokens
-            .fetch_add(uncached_tokens, Ordering::Relaxed);
+            .fetch_add(load.queued_tokens, Ordering::Relaxed);
+        self.context_tokens
+            .fetch_add(load.context_tokens, Ordering::Relaxed);
+        self.pinned_tokens
+            .fetch_add(load.pinned_tokens, Ordering::Relaxed);
+        self.non_streaming_tokens
+            .fetch_add(load.non_streaming_tokens, Ordering::Relaxed);
     }
 
-    /// Removes queued tokens, because the prompt was computed or the request ended.
-    pub(crate) fn remove_tokens(&self, uncached_tokens: u64) {
+    /// Removes the load of a request, or a part of it.
+    pub(crate) fn remove(&self, load: Load) {
+        self.requests.fetch_sub(load.requests, Ordering::Relaxed);
         self.queued_tokens
-            .fetch_sub(uncached_tokens, Ordering::Relaxed);
-    }
-
-    pub(crate) fn remove_request(&self, sequences: u32) {
-        self.requests.fetch_sub(sequences, Ordering::Relaxed);
-    }
-}
-
-/// Returns the sum of two loads.
-pub(crate) const fn sum(one: Load, other: Load) -> Load {
-    Load {
-        requests: one.requests.saturating_add(other.requests),
-        queued_tokens: one.queued_tokens.saturating_add(other.queued_tokens),
+            .fetch_sub(load.queued_tokens, Ordering::Relaxed);
+        self.context_tokens
+            .fetch_sub(load.context_tokens, Ordering::Relaxed);
+        self.pinned_tokens
+            .fetch_sub(load.pinned_tokens, Ordering::Relaxed);
+        self.non_streaming_tokens
+            .fetch_sub(load.non_streaming_tokens, Ordering::Relaxed);
     }
 }

@@ -11,6 +11,7 @@
 //! | Why are predictions wrong for it, and how far are they lowered? | `detector`, `correction` |
 //! | Do its KV events count? | `check_results`, `feed_lag` |
 //! | How many tokens does a text have? | `density` |
+//! | How long is a conversation live, and how much do the caches really hold? | `working_set` |
 //! | Would a pooled or a larger cache have more hits? | `curve` |
 //!
 //! Requests load an immutable [`Roster`] without a lock. Changes copy it under a lock. A worker's number is reused only
@@ -40,6 +41,7 @@ mod roster;
 mod signal;
 mod slots;
 mod worker;
+mod working_set;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -65,15 +67,15 @@ pub use self::eligibility::Ineligible;
 pub(crate) use self::eligibility::{Needs, eligibility};
 pub(crate) use self::health::Transition;
 pub use self::health::{Check, Health};
-pub(crate) use self::load::sum;
 pub use self::models::{Model, Models};
 pub use self::optional_probe::{OptionalProbe, ProbeFailures};
 pub use self::pool::Pool;
-pub(crate) use self::queue::Place;
+pub(crate) use self::queue::{Applicant, Now, Offer, Place, Room, Turns};
 pub use self::report::{Report, Requests};
 pub use self::roster::Roster;
 pub use self::signal::Signal;
 pub use self::worker::{Worker, WorkerNo};
+pub(crate) use self::working_set::{LiveReuse, Protection};
 use crate::config::Config;
 
 /// The workers that this gateway lists, and those that it knows from the mesh.

@@ -14,7 +14,7 @@ use super::pool::Pool;
 use super::worker::{Worker, WorkerNo};
 use crate::bits::Bits;
 use crate::config::{ANY_MODEL, Config, any_model};
-use crate::policy::RoutingMode;
+use crate::policy::{Policy, RoutingMode};
 
 /// Number of models up to which those without workers are kept for a cold start.
 const KEPT_MODELS_MAX: usize = 1_024;
@@ -31,15 +31,21 @@ pub struct Model {
     pub(crate) ring: Vec<(u64, WorkerNo)>,
     context_tokens: Option<u64>,
     routing_mode: RoutingMode,
+    /// Whether its requests can wait for room in a cache.
+    pub(crate) has_admission: bool,
     pub(crate) format: PromptFormat,
 }
 
 impl Model {
     fn new(card: ModelCard, workers: &[&Worker], pool: &Arc<Pool>, config: &Config) -> Self {
-        let modes = &config.routing_mode;
-        let mode = [&card.name, &card.base, &any_model()]
+        let names = [&card.name, &card.base, &any_model()];
+        let routing_mode = names
             .into_iter()
-            .find_map(|name| modes.get(name).copied());
+            .find_map(|name| config.routing_mode.get(name).copied())
+            .unwrap_or_default();
+        let admission = names
+            .into_iter()
+            .find_map(|name| config.admission.get(name).copied());
         // Engines keep the blocks of an adapter separate. A second name uses the blocks of its model.
         let text_name = if card.is_adapter {
             &card.name
@@ -58,7 +64,11 @@ impl Model {
                 .map(|worker| worker.context_tokens())
                 .max()
                 .filter(|max| *max < u64::MAX),
-            routing_mode: mode.unwrap_or_default(),
+            routing_mode,
+            has_admission: admission.unwrap_or(true)
+                && !config.queue_timeout.is_zero()
+                && routing_mode == RoutingMode::On
+                && config.policy == Policy::CacheAware,
             format: PromptFormat {
                 token_keyspace: pool.token_keyspace().cloned(),
                 tokenizer: pool.tokenizer().cloned(),

@@ -21,14 +21,21 @@ use super::progress::Pace;
 use super::queue::Queue;
 use super::retry_budget::RetryBudget;
 use super::worker::{Worker, WorkerNo};
+use super::working_set::WorkingSet;
 use crate::config::{Config, any_model};
 use crate::engine::{EngineKind, OTHER};
 use crate::index::ReuseSettings;
+use crate::tuning::Tuning;
 
 /// Time for which a request occupies a slot of an engine, before one has ended.
 const SERVICE_FIRST_US: u64 = 2_000_000;
 /// Weight of the newest request in the EWMA of that time.
 const SERVICE_WEIGHT: f64 = 0.05;
+
+/// Tokens of context that a GPU reads in about one step of decoding.
+const STEP_CONTEXT_TOKENS: f64 = 400_000.0;
+/// [`PoolState::context_cost`] before a request has ended: that of some hundred output tokens.
+const CONTEXT_COST_FIRST: f64 = 0.1;
 
 /// The workers that serve one base model.
 #[derive(Debug)]
@@ -39,6 +46,9 @@ pub struct Pool {
     tokenizer: Option<Arc<Tokenizer>>,
     token_keyspace: Option<Arc<Keyspace>>,
     reuse_settings: ReuseSettings,
+    pub(crate) tuning: Tuning,
+    /// Name of the registers of its queue.
+    pub(crate) register: String,
     pub(crate) state: Arc<PoolState>,
 }
 
@@ -82,6 +92,8 @@ impl Pool {
                 .cloned(),
             token_keyspace: block_tokens.and_then(keyspace).map(Arc::new),
             reuse_settings: config.reuse_settings(name),
+            tuning: config.tuning,
+            register: format!("queue/{name}"),
             state,
         }
     }
@@ -141,10 +153,16 @@ impl Pool {
         self.state.curve.lock().curve(now_us)
     }
 
-    /// Returns the number of requests that wait because all its engines are full.
+    /// Returns the number of requests that wait at this gateway for a slot, or for room in a cache.
     #[must_use]
     pub fn waiting(&self) -> usize {
         self.state.queue.len()
+    }
+
+    /// Returns how many of them need room in a cache.
+    #[must_use]
+    pub fn waiting_for_room(&self) -> usize {
+        self.state.queue.waiting_for_room()
     }
 }
 
@@ -152,6 +170,7 @@ impl Pool {
 #[derive(Debug, Default)]
 pub(crate) struct PoolState {
     pub(crate) queue: Arc<Queue>,
+    pub(crate) working_set: WorkingSet,
     pub(crate) retries: RetryBudget,
     pub(crate) pace: Arc<Pace>,
     pub(crate) averages: Averages,
@@ -181,6 +200,16 @@ impl PoolState {
     pub(crate) fn decoding_share(&self) -> f64 {
         let mean = |us: &AtomicU64| us.load(Ordering::Relaxed) as f64;
         (1.0 - mean(&self.first_token_us) / mean(&self.stream_us).max(1.0)).max(0.0)
+    }
+
+    /// Returns the time for reading one token of context in all steps of a mean response, in computed prompt tokens.
+    pub(crate) fn context_cost(&self) -> f64 {
+        match self.service_us.load(Ordering::Relaxed) {
+            0 => CONTEXT_COST_FIRST,
+            us => {
+                us as f64 * self.decoding_share() * self.pace.tokens_per_us() / STEP_CONTEXT_TOKENS
+            }
+        }
     }
 
     /// Records the times from the selection of a stream's worker to its first token and to its end.

@@ -9,6 +9,8 @@
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use covey_mesh::input::Load;
+
 /// Speed of a worker before any is measured, in tokens per second. It is lower than that of all common engines.
 const PRIOR_TOKENS_PER_S: f64 = 4_000.0;
 /// Number of computed tokens after which the sums are halved.
@@ -20,8 +22,8 @@ const TOKENS_MIN: u64 = 1_024;
 const EVIDENCE_TOKENS: f64 = 20_000.0;
 /// Ratio of speeds that count as equal, so that random differences do not concentrate requests on one worker.
 const EQUAL: f64 = 1.25;
-/// Maximum effect of the speed on a choice, so that each worker gets some requests from which its speed is measured.
-const SLOWNESS_MAX: f64 = 4.0;
+/// Time for which first tokens of streams make other measurements unnecessary, in microseconds.
+const STREAMS_US: u64 = 60_000_000;
 
 /// Sum of computed tokens and times. If two threads update it at the same time, one update may be lost.
 #[derive(Debug, Default)]
@@ -30,6 +32,8 @@ pub(crate) struct Pace {
     work: AtomicU64,
     /// Seconds, as the bits of an `f64`.
     time: AtomicU64,
+    /// Time until which only first tokens count.
+    has_streams_until_us: AtomicU64,
 }
 
 impl Pace {
@@ -45,7 +49,11 @@ impl Pace {
 
     /// Returns the number of tokens that are computed in this time.
     pub(crate) fn tokens_in(&self, us: u64) -> u64 {
-        (self.tokens_per_s().unwrap_or(PRIOR_TOKENS_PER_S) * us as f64 / 1e6) as u64
+        (self.tokens_per_us() * us as f64) as u64
+    }
+
+    pub(crate) fn tokens_per_us(&self) -> f64 {
+        self.tokens_per_s().unwrap_or(PRIOR_TOKENS_PER_S) / 1e6
     }
 
     fn has_evidence(&self) -> bool {
@@ -63,21 +71,64 @@ impl Pace {
 pub(crate) struct Progress {
     /// Time at which the queue last became shorter, or was no longer empty. [`Self::grew`] advances it.
     moved_us: AtomicU64,
+    /// Time at which the prompts of non-streaming requests should be computed.
+    non_streaming_until_us: AtomicU64,
     own: Pace,
 }
 
 impl Progress {
+    /// Records that a gateway has added queued tokens to the load `before`.
+    pub(crate) fn added(&self, before: Load, added: Load, pool: &Pace, now_us: u64) {
+        if before.queued_tokens == 0
+            || (before.streaming_tokens() == 0 && added.streaming_tokens() > 0)
+        {
+            self.began(now_us);
+        } else {
+            self.grew(
+                before.streaming_tokens(),
+                added.streaming_tokens(),
+                pool,
+                now_us,
+            );
+        }
+        if added.non_streaming_tokens > 0 {
+            let tokens = self
+                .non_streaming_left(before, pool, now_us)
+                .saturating_add(added.non_streaming_tokens);
+            // The worker's own speed can rest on one rough measurement. If it were too high, the worker would get
+            // all requests.
+            let us = tokens as f64 / pool.tokens_per_us();
+            self.non_streaming_until_us
+                .store(now_us.saturating_add(us as u64), Ordering::Relaxed);
+        }
+    }
+
+    /// Returns the queued tokens of a load that are not computed yet.
+    pub(crate) fn left(&self, load: Load, pool: &Pace, now_us: u64) -> u64 {
+        let streaming = load.streaming_tokens();
+        streaming.saturating_sub(self.computed_of(streaming, pool, now_us))
+            + self.non_streaming_left(load, pool, now_us)
+    }
+
+    fn non_streaming_left(&self, load: Load, pool: &Pace, now_us: u64) -> u64 {
+        let us = self
+            .non_streaming_until_us
+            .load(Ordering::Relaxed)
+            .saturating_sub(now_us);
+        pool.tokens_in(us).min(load.non_streaming_tokens)
+    }
+
     /// Records that the worker starts to compute after it was idle.
-    pub(crate) fn began(&self, now_us: u64) {
+    fn began(&self, now_us: u64) {
         self.moved_us.store(now_us, Ordering::Relaxed);
     }
 
     /// Records that tokens were added to a queue of `before_tokens`.
     ///
-    /// The prompt of a non-streaming request stays in the queue long after it was computed. That time must not count
+    /// A prompt can stay in the queue much longer than expected. That time must not count
     /// for the new tokens. So if the queue is overdue, its start advances until the part that is not computed has grown
     /// by exactly these tokens.
-    pub(crate) fn grew(&self, before_tokens: u64, added_tokens: u64, pool: &Pace, now_us: u64) {
+    fn grew(&self, before_tokens: u64, added_tokens: u64, pool: &Pace, now_us: u64) {
         let since_us = now_us.saturating_sub(self.moved_us());
         let possible = self.tokens_in(since_us, pool);
         if possible <= before_tokens || added_tokens == 0 {
@@ -96,8 +147,24 @@ impl Progress {
         self.moved_us.load(Ordering::Relaxed)
     }
 
-    /// Records that queued tokens were computed.
+    /// Records the first token of a stream, whose queued tokens were computed.
     pub(crate) fn done(&self, tokens: u64, pool: &Pace, now_us: u64) {
+        if tokens >= TOKENS_MIN {
+            pool.has_streams_until_us
+                .store(now_us + STREAMS_US, Ordering::Relaxed);
+        }
+        self.measure(tokens, pool, now_us);
+    }
+
+    /// Records that tokens have left the queue with the end of their request. It has also decoded in this time, or it
+    /// was aborted. So this shows the speed only roughly, and counts only in a pool without streams.
+    pub(crate) fn ended(&self, tokens: u64, pool: &Pace, now_us: u64) {
+        if now_us >= pool.has_streams_until_us.load(Ordering::Relaxed) {
+            self.measure(tokens, pool, now_us);
+        }
+    }
+
+    fn measure(&self, tokens: u64, pool: &Pace, now_us: u64) {
         let before_us = self.moved_us.swap(now_us, Ordering::Relaxed);
         if tokens >= TOKENS_MIN {
             let seconds = now_us.saturating_sub(before_us) as f64 / 1e6;
@@ -107,7 +174,7 @@ impl Progress {
     }
 
     /// Returns the part of `queued_tokens` that is computed by now.
-    pub(crate) fn computed_of(&self, queued_tokens: u64, pool: &Pace, now_us: u64) -> u64 {
+    fn computed_of(&self, queued_tokens: u64, pool: &Pace, now_us: u64) -> u64 {
         let since_us = now_us.saturating_sub(self.moved_us.load(Ordering::Relaxed));
         let (queued, possible) = (queued_tokens as f64, self.tokens_in(since_us, pool) as f64);
         // A prompt that takes longer than expected is not complete: it has missed the cache, or its context is long. So
@@ -117,9 +184,15 @@ impl Progress {
 
     /// Returns the number of tokens that the worker computes in this time.
     pub(crate) fn tokens_in(&self, us: u64, pool: &Pace) -> u64 {
-        let is_measured = self.own.tokens_per_s().is_some();
-        let pace = if is_measured { &self.own } else { pool };
-        pace.tokens_in(us)
+        self.pace(pool).tokens_in(us)
+    }
+
+    fn pace<'a>(&'a self, pool: &'a Pace) -> &'a Pace {
+        if self.own.tokens_per_s().is_some() {
+            &self.own
+        } else {
+            pool
+        }
     }
 
     /// Returns the time for a token relative to the average of its pool; 1 if it is similar or unknown.
@@ -132,7 +205,7 @@ impl Progress {
         if (EQUAL.recip()..=EQUAL).contains(&slowness) {
             return 1.0;
         }
-        slowness.clamp(SLOWNESS_MAX.recip(), SLOWNESS_MAX)
+        slowness
     }
 }
 
@@ -224,6 +297,6 @@ mod tests {
         );
         work(&workers[3], 100, 1_100);
         (0..10).for_each(|_| work(&workers[0], 10, 40_000));
-        assert_eq!(workers[3].slowness(&pool), SLOWNESS_MAX);
+        assert!(workers[3].slowness(&pool) > 4.0);
     }
 }

@@ -1,176 +1,247 @@
-//! [`Queue`]: the requests that wait for a pool whose engines are all full, in the order in which they are admitted.
+//! [`Queue`]: the requests that wait for a pool, at this gateway and at the others.
 //!
-//! Lower priorities go first. Clients that may claim the same priority take turns, whatever they do claim, so none can
-//! starve another (I14). When a request has to wait is decided in `router::admission`.
+//! Each gateway publishes the [`head`] of its requests, puts those of its peers into the same [`lines`], and admits
+//! its part of an [`offer`]. When a request has to wait is decided in `router::admission`.
+//!
+//! Upholds I11: a peer that leaves its turn unused is skipped. Upholds I16: the order is that of one gateway.
+
+mod head;
+mod intervals;
+mod lines;
+mod offer;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::task::{Context, Poll, Waker};
 
+use covey_crdt::id::ReplicaId;
+use covey_crdt::table::Table;
 use covey_prompt::Client;
 use parking_lot::Mutex;
 
+use self::head::{HEAD_LEN, Head, remember};
+use self::intervals::Intervals;
+use self::lines::{Lines, Ticket};
+use self::offer::Assignment;
+pub(crate) use self::offer::{Offer, Room, Turns};
+use super::worker::WorkerNo;
+use super::working_set::WorkingSet;
+use crate::clock::Clock;
+use crate::random::mix;
 use crate::shares::{Limit, Shares};
 
-/// Bounds of the number of admissions over which their interval is averaged.
-const INTERVALS_MIN: u64 = 4;
-const INTERVALS_MAX: u64 = 256;
-/// Time without a queue after which that average is out of date, in microseconds.
-const INTERVALS_AGE_US_MAX: u64 = 60_000_000;
+/// Time after which a peer that leaves its turn unused is skipped, and the duration of that, in microseconds.
+const UNUSED_US_MAX: u64 = 1_500_000;
+const SKIPPED_US: u64 = 10_000_000;
+/// Time for which a retry can inherit the place of a request, in microseconds, and the number of such places.
+const INHERITED_US_MAX: u64 = 30_000_000;
+const ABANDONED_MAX: usize = 4_096;
+
+/// The time on both clocks of a gateway.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Now {
+    pub(crate) us: u64,
+    pub(crate) unix_ms: u64,
+}
+
+impl Now {
+    pub(crate) fn of(clock: &Clock) -> Self {
+        Self {
+            us: clock.now_us(),
+            unix_ms: clock.unix_ms(),
+        }
+    }
+}
+
+/// A request that has to wait.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Applicant {
+    pub(crate) client: Client,
+    pub(crate) priority: i32,
+    /// Room that it needs in a cache; 0 if it only needs a slot.
+    pub(crate) tokens: u64,
+    /// Time that it counts as having waited already.
+    pub(crate) head_start_us: u64,
+    pub(crate) deadline_us: u64,
+    /// A hash of its key and its prompt, by which a retry is recognized.
+    pub(crate) fingerprint: u64,
+    /// The seed of its gateway, which makes its ID unique in the mesh.
+    pub(crate) seed: u64,
+}
 
 /// The queue of one pool.
 #[derive(Debug, Default)]
 pub(crate) struct Queue {
-    order: Mutex<Order>,
-    /// Lets requests pass an empty queue without the lock.
+    state: Mutex<State>,
+    /// Copies of the state, so that requests pass an empty queue without the lock.
     len: AtomicUsize,
-    /// Number of [`Place`]s, including those of requests that were admitted and have no worker yet.
-    places: AtomicUsize,
+    is_slot_awaited: AtomicBool,
+    is_awaited: AtomicBool,
+    /// The encoded head. It has a lock of its own, because the mesh thread reads it (I11).
+    register: Mutex<Option<Arc<[u8]>>>,
 }
 
 #[derive(Debug, Default)]
-struct Order {
-    /// By arrival, so the first one has the earliest deadline.
-    waiting: BTreeMap<u64, Waiter>,
-    /// By client. Lines are never empty.
-    lines: BTreeMap<u64, Line>,
+struct State {
+    /// The requests of this gateway, and the same with the first ones of its peers.
+    own: Lines,
+    all: Lines,
+    waiters: Table<u64, Waiter>,
+    deadlines: BTreeSet<(u64, u64)>,
+    /// Requests that were admitted and do not count as load yet, and their sums for each worker.
+    admitted: Table<u64, (WorkerNo, u32)>,
+    promised: Table<WorkerNo, Promised>,
+    /// The places that retries can inherit, by fingerprint.
+    abandoned: Table<u64, Abandoned>,
+    peers: BTreeMap<ReplicaId, Peer>,
+    head: Head,
+    published: Head,
+    /// Last time at which the first request that needs room has got it, or at which there was none.
+    moved_us: u64,
+    /// Microseconds since 1970, but it grows with each use.
+    clock: i64,
+    /// Its value at the start of the monotonic clock, so that it keeps running if the date steps back.
+    epoch: i64,
     shares: Shares,
-    /// Counts arrivals and admissions.
-    clock: u64,
     intervals: Intervals,
-}
-
-/// The times between admissions while requests waited. They include all that slows this queue down, also the requests
-/// of other gateways.
-#[derive(Debug, Default)]
-struct Intervals {
-    mean_us: f64,
-    count: u64,
-    last_admission_us: u64,
-    /// Whether requests have waited ever since.
-    is_open: bool,
-}
-
-impl Intervals {
-    fn is_outdated(&self, now_us: u64) -> bool {
-        !self.is_open && now_us > self.last_admission_us + INTERVALS_AGE_US_MAX
-    }
-
-    fn record_admission(&mut self, now_us: u64) {
-        if self.is_outdated(now_us) {
-            self.count = 0;
-        } else if self.is_open {
-            self.count = (self.count + 1).min(INTERVALS_MAX);
-            let interval_us = now_us.saturating_sub(self.last_admission_us) as f64;
-            self.mean_us += (interval_us - self.mean_us) / self.count as f64;
-        }
-        (self.last_admission_us, self.is_open) = (now_us, true);
-    }
 }
 
 #[derive(Debug)]
 struct Waiter {
-    client: u64,
-    priority: i32,
+    ticket: Ticket,
     deadline_us: u64,
+    fingerprint: u64,
     waker: Waker,
 }
 
-/// The requests of one client.
+#[derive(Debug, Default)]
+struct Promised {
+    slots: u32,
+    tokens: i64,
+}
+
 #[derive(Debug)]
-struct Line {
-    priority_min: i32,
-    /// Time on the queue's clock since which the client waits for its turn.
-    since: u64,
-    /// Priorities and arrivals.
-    requests: BTreeSet<(i32, u64)>,
+struct Abandoned {
+    since: i64,
+    /// `None` until the next tick.
+    until_us: Option<u64>,
+}
+
+#[derive(Debug, Default)]
+struct Peer {
+    register: Arc<[u8]>,
+    head: Head,
+    /// Its tickets that are in the lines.
+    listed: Vec<Ticket>,
+    /// The ID of its first request that could go to a worker, and since when.
+    unused: Option<(u64, u64)>,
+    skipped_until_us: u64,
 }
 
 /// A request in a queue. It leaves the queue when this is dropped.
 #[derive(Debug)]
 pub(crate) struct Place {
     queue: Arc<Queue>,
-    arrival: u64,
+    id: u64,
     pub(crate) deadline_us: u64,
 }
 
 impl Queue {
+    /// Returns the number of requests that wait at this gateway.
     pub(crate) fn len(&self) -> usize {
         self.len.load(Ordering::Relaxed)
     }
 
-    /// Returns whether a request was admitted and does not count as load yet.
-    pub(crate) fn is_admitting(&self) -> bool {
-        self.places.load(Ordering::Relaxed) > self.len()
+    pub(crate) fn waiting_for_room(&self) -> usize {
+        self.state.lock().own.needing_room()
+    }
+
+    /// Returns whether any request waits at any gateway.
+    pub(crate) fn is_awaited(&self) -> bool {
+        self.is_awaited.load(Ordering::Relaxed)
+    }
+
+    /// Returns whether one of them needs only a slot.
+    pub(crate) fn is_slot_awaited(&self) -> bool {
+        self.is_slot_awaited.load(Ordering::Relaxed)
+    }
+
+    /// Returns whether one of them needs room.
+    pub(crate) fn is_room_awaited(&self) -> bool {
+        self.is_awaited() && self.state.lock().all.needing_room() > 0
     }
 
     /// Adds a request, unless its client has used its share of the places.
     pub(crate) fn join(
         self: &Arc<Self>,
-        client: Client,
-        priority: i32,
-        deadline_us: u64,
+        applicant: Applicant,
         places: Limit,
+        now: Now,
     ) -> Option<Place> {
-        let arrival = self.change(|order| {
-            let has_place = order.shares.take(client.id, 1, places);
-            has_place.then(|| order.insert(client, priority, deadline_us))
+        let id = self.change(|state| {
+            state
+                .shares
+                .take(applicant.client.id, 1, places)
+                .then(|| state.insert(applicant, now))
         })?;
-        self.places.fetch_add(1, Ordering::Relaxed);
         Some(Place {
             queue: Arc::clone(self),
-            arrival,
-            deadline_us,
+            id,
+            deadline_us: applicant.deadline_us,
         })
     }
 
-    /// Admits the first request.
-    pub(crate) fn admit_first(&self, now_us: u64) {
-        let admit = |order: &mut Order| {
-            let waker = order.remove_first()?;
-            order.intervals.record_admission(now_us);
-            Some(waker)
-        };
-        if let Some(waker) = self.change(admit) {
-            waker.wake();
-        }
+    /// Returns whether a request with this fingerprint would inherit a place.
+    pub(crate) fn has_place_of(&self, fingerprint: u64) -> bool {
+        self.state.lock().abandoned.contains_key(&fingerprint)
     }
 
-    /// Returns the mean time between two admissions; `None` if there were too few. `in_flight` are this gateway's
-    /// requests at the workers. They can end in waves, so the mean must cover all of them.
-    pub(crate) fn admission_interval_us(&self, in_flight: u64, now_us: u64) -> Option<u64> {
-        let intervals = &self.order.lock().intervals;
-        let is_known = intervals.count >= in_flight.clamp(INTERVALS_MIN, INTERVALS_MAX);
-        (is_known && !intervals.is_outdated(now_us)).then_some(intervals.mean_us as u64)
+    /// Admits the requests of this gateway that get a part of the offer.
+    pub(crate) fn admit(&self, offer: Offer, now: Now) {
+        self.change(|state| state.admit(offer, now))
+            .into_iter()
+            .for_each(Waker::wake);
     }
 
-    /// Returns the number of waiting requests that would certainly be admitted before a new one. A client is not charged
-    /// with the whole line of another one, because they take turns (I14).
-    pub(crate) fn ahead(&self, client: Client, priority: i32) -> usize {
-        let (order, priority) = (self.order.lock(), priority.max(client.priority_min));
-        let own = order.lines.get(&client.id);
-        let own = own.map_or(0, |line| line.up_to(priority));
-        let ahead = |line: &Line| {
-            if line.priority_min == client.priority_min {
-                line.requests.len().min(own)
-            } else {
-                priority.checked_sub(1).map_or(0, |more| line.up_to(more))
-            }
-        };
-        order.lines.values().map(ahead).sum()
+    /// Returns how long a new request would wait; `None` if that is not known yet. `in_flight` returns the number of
+    /// this gateway's requests at the workers.
+    pub(crate) fn expected_wait_us(
+        &self,
+        client: Client,
+        priority: i32,
+        in_flight: impl FnOnce() -> u64,
+        now_us: u64,
+    ) -> Option<u64> {
+        let state = self.state.lock();
+        let interval_us = state.intervals.mean_us(in_flight, now_us)?;
+        let ahead = state.own.ahead(
+            client.id,
+            client.priority_min,
+            priority.max(client.priority_min),
+        );
+        Some(interval_us.saturating_mul(ahead as u64))
     }
 
     /// Removes and wakes the requests whose deadline is not after `now_us`.
     pub(crate) fn expire(&self, now_us: u64) {
-        let due = self.change(|order| {
+        let due = self.change(|state| {
+            state.abandoned.retain(|_, place| {
+                now_us
+                    < *place
+                        .until_us
+                        .get_or_insert(now_us.saturating_add(INHERITED_US_MAX))
+            });
             let next = || {
-                let (arrival, entry) = order.waiting.first_key_value()?;
-                order.remove(Some(*arrival).filter(|_| entry.deadline_us <= now_us)?)
+                let (_, id) = *state
+                    .deadlines
+                    .first()
+                    .filter(|(at_us, _)| *at_us <= now_us)?;
+                state.remove(id)
             };
             std::iter::from_fn(next).collect::<Vec<_>>()
         });
-        due.into_iter().for_each(Waker::wake);
+        due.into_iter().for_each(|waiter| waiter.waker.wake());
     }
 
     /// Admits all requests, because the pool no longer exists.
@@ -178,78 +249,303 @@ impl Queue {
         self.expire(u64::MAX);
     }
 
-    fn change<T>(&self, change: impl FnOnce(&mut Order) -> T) -> T {
-        let mut order = self.order.lock();
-        let result = change(&mut order);
-        order.intervals.is_open &= !order.waiting.is_empty();
-        self.len.store(order.waiting.len(), Ordering::Relaxed);
+    /// Replaces the registers of the other gateways.
+    pub(crate) fn read_peers(
+        &self,
+        registers: &BTreeMap<ReplicaId, Arc<[u8]>>,
+        working_set: &WorkingSet,
+        now: Now,
+    ) {
+        self.change(|state| {
+            let mut peers = std::mem::take(&mut state.peers);
+            for (replica_id, register) in registers {
+                let peer = peers.entry(*replica_id).or_default();
+                let is_new = !Arc::ptr_eq(&peer.register, register);
+                if is_new {
+                    state.read_head(peer, register, now);
+                    working_set.adopt(&peer.head.estimates);
+                }
+                if is_new || peer.skipped_until_us > 0 {
+                    state.list(peer, now);
+                }
+            }
+            if peers.len() > registers.len() {
+                for (_, gone) in
+                    peers.extract_if(.., |replica_id, _| !registers.contains_key(replica_id))
+                {
+                    gone.listed
+                        .iter()
+                        .for_each(|ticket| state.all.remove(ticket));
+                }
+            }
+            state.peers = peers;
+        });
+    }
+
+    /// Updates the register of this gateway. Returns whether it has changed.
+    pub(crate) fn publish(&self, working_set: &WorkingSet, now: Now) -> bool {
+        let state = &mut *self.state.lock();
+        if state.all.len() == 0 && state.abandoned.is_empty() {
+            let had_one = self.register.lock().take().is_some();
+            if had_one {
+                (state.head, state.published) = Default::default();
+            }
+            return had_one;
+        }
+        state.head.tickets = state.own.in_order().take(HEAD_LEN).copied().collect();
+        let estimates = working_set.estimates();
+        // Repeating those of a peer would multiply the frames by the number of gateways.
+        if state
+            .peers
+            .values()
+            .all(|peer| peer.head.estimates != estimates)
+        {
+            state.head.estimates = estimates;
+        }
+        if state.head == state.published {
+            return false;
+        }
+        state.head.written = state.stamp(now);
+        state.published.clone_from(&state.head);
+        *self.register.lock() = Some(state.head.encode().into());
+        true
+    }
+
+    /// Returns the register of this gateway, if it has one.
+    pub(crate) fn register(&self) -> Option<Arc<[u8]>> {
+        self.register.lock().clone()
+    }
+
+    fn change<T>(&self, change: impl FnOnce(&mut State) -> T) -> T {
+        let mut state = self.state.lock();
+        let result = change(&mut state);
+        state.intervals.is_open &= state.own.len() > 0;
+        self.len.store(state.own.len(), Ordering::Relaxed);
+        self.is_awaited
+            .store(state.all.len() > 0, Ordering::Relaxed);
+        self.is_slot_awaited.store(
+            state.all.len() > state.all.needing_room(),
+            Ordering::Relaxed,
+        );
         result
     }
 }
 
-impl Line {
-    /// Returns the number of its requests that have this priority, or a more urgent one.
-    fn up_to(&self, priority: i32) -> usize {
-        match self.requests.last() {
-            // Most lines have one priority, and can be long.
-            Some((last, _)) if *last <= priority => self.requests.len(),
-            Some(_) | None => self.requests.range(..=(priority, u64::MAX)).count(),
+impl State {
+    fn stamp(&mut self, now: Now) -> i64 {
+        self.epoch = self.epoch.max(now.unix_ms as i64 * 1_000 - now.us as i64);
+        self.clock = (self.clock + 1).max(self.epoch + now.us as i64);
+        self.clock
+    }
+
+    fn insert(&mut self, applicant: Applicant, now: Now) -> u64 {
+        let (
+            Applicant {
+                client,
+                deadline_us,
+                fingerprint,
+                ..
+            },
+            arrival,
+        ) = (applicant, self.stamp(now));
+        let inherited = self.abandoned.remove(&fingerprint).map(|place| place.since);
+        if inherited.is_some() {
+            remember(&mut self.head.abandoned, fingerprint, None);
+        }
+        let ticket = Ticket {
+            priority: applicant.priority.max(client.priority_min),
+            since: inherited
+                .unwrap_or(arrival)
+                .min(arrival.saturating_sub_unsigned(applicant.head_start_us)),
+            id: mix(mix(applicant.seed) ^ arrival as u64),
+            client: client.id,
+            priority_min: client.priority_min,
+            tokens: u32::try_from(applicant.tokens).unwrap_or(u32::MAX),
+        };
+        if self.all.needing_room() == 0 {
+            self.moved_us = now.us;
+        }
+        self.own.insert(ticket);
+        self.all.insert(ticket);
+        self.deadlines.insert((deadline_us, ticket.id));
+        self.waiters.insert(
+            ticket.id,
+            Waiter {
+                ticket,
+                deadline_us,
+                fingerprint,
+                waker: Waker::noop().clone(),
+            },
+        );
+        ticket.id
+    }
+
+    fn remove(&mut self, id: u64) -> Option<Waiter> {
+        let waiter = self.waiters.remove(&id)?;
+        self.own.remove(&waiter.ticket);
+        self.all.remove(&waiter.ticket);
+        self.deadlines.remove(&(waiter.deadline_us, id));
+        self.shares.release(waiter.ticket.client, 1);
+        Some(waiter)
+    }
+
+    fn admit(&mut self, mut offer: Offer, now: Now) -> Vec<Waker> {
+        for room in &mut offer.rooms {
+            if let Some(promised) = self.promised.get(&room.worker) {
+                room.slots = room.slots.saturating_sub(promised.slots);
+                room.tokens = room.tokens.saturating_sub(promised.tokens);
+            }
+        }
+        let (turns, at, still_us) = (
+            offer.turns,
+            self.stamp(now),
+            now.us.saturating_sub(self.moved_us),
+        );
+        let has_turn = |ticket: &Ticket| {
+            // Only its own gateway decides that, because the estimates of the speed differ.
+            turns
+                .filter(|_| self.waiters.contains_key(&ticket.id))
+                .is_some_and(|turns| {
+                    ticket.since <= at.saturating_sub_unsigned(turns.after_us)
+                        && still_us as f64
+                            >= (turns.us_per_token * f64::from(ticket.tokens))
+                                .min(turns.after_us as f64)
+                })
+        };
+        let assigned = offer.assign(&self.all, has_turn);
+        if turns.is_some() {
+            let ids = assigned.iter().map(|it| it.ticket.id).collect();
+            self.peers
+                .values_mut()
+                .for_each(|peer| peer.record_assigned(&ids, now.us));
+        }
+        assigned
+            .iter()
+            .filter_map(|it| self.grant(it, now))
+            .collect()
+    }
+
+    /// Admits a request, if it is one of this gateway.
+    fn grant(&mut self, assignment: &Assignment, now: Now) -> Option<Waker> {
+        let Waiter { ticket, waker, .. } = self.remove(assignment.ticket.id)?;
+        let at = self.stamp(now);
+        self.own.serve(ticket.client, at);
+        self.all.serve(ticket.client, at);
+        remember(&mut self.head.served, ticket.client, at);
+        if ticket.tokens > 0 && assignment.is_in_order {
+            self.head.moves += 1;
+            self.moved_us = now.us;
+        }
+        self.intervals.record_admission(now.us);
+        self.admitted
+            .insert(ticket.id, (assignment.worker, ticket.tokens));
+        let promised = self.promised.entry(assignment.worker).or_default();
+        promised.slots += 1;
+        promised.tokens += i64::from(ticket.tokens);
+        Some(waker)
+    }
+
+    fn leave(&mut self, id: u64) {
+        if let Some(Waiter {
+            fingerprint,
+            ticket,
+            ..
+        }) = self.remove(id)
+        {
+            self.keep_place(fingerprint, ticket.since);
+            remember(&mut self.head.abandoned, fingerprint, Some(ticket.since));
+        } else if let Some((worker, tokens)) = self.admitted.remove(&id) {
+            let promised = self
+                .promised
+                .get_mut(&worker)
+                .expect("added at its admission");
+            promised.slots -= 1;
+            promised.tokens -= i64::from(tokens);
+        }
+    }
+
+    fn keep_place(&mut self, fingerprint: u64, since: i64) {
+        if self.abandoned.len() < ABANDONED_MAX {
+            self.abandoned.insert(
+                fingerprint,
+                Abandoned {
+                    since,
+                    until_us: None,
+                },
+            );
+        }
+    }
+
+    fn read_head(&mut self, peer: &mut Peer, register: &Arc<[u8]>, now: Now) {
+        let head = Head::decode(register, self.stamp(now));
+        if head.moves > peer.head.moves {
+            self.moved_us = now.us;
+        }
+        for &(fingerprint, since) in &head.abandoned {
+            let is_known = peer
+                .head
+                .abandoned
+                .iter()
+                .any(|it| (it.0, it.1.is_some()) == (fingerprint, since.is_some()));
+            match since {
+                _ if is_known => {}
+                Some(since) => self.keep_place(fingerprint, since),
+                None => _ = self.abandoned.remove(&fingerprint),
+            }
+        }
+        (peer.register, peer.head) = (Arc::clone(register), head);
+    }
+
+    /// Puts the tickets of a peer into the lines, unless it is skipped.
+    fn list(&mut self, peer: &mut Peer, now: Now) {
+        let tickets = if now.us < peer.skipped_until_us {
+            &[][..]
+        } else {
+            &peer.head.tickets
+        };
+        if tickets != peer.listed {
+            // In this order, a line does not become empty, which would forget its turn.
+            tickets.iter().for_each(|ticket| self.all.insert(*ticket));
+            peer.listed.iter().for_each(|old| self.all.remove(old));
+            peer.listed = tickets.to_vec();
+        }
+        for &(client, at) in &peer.head.served {
+            self.own.serve(client, at);
+            self.all.serve(client, at);
         }
     }
 }
 
-impl Order {
-    fn insert(&mut self, client: Client, priority: i32, deadline_us: u64) -> u64 {
-        self.clock += 1;
-        let (arrival, priority) = (self.clock, priority.max(client.priority_min));
-        let line = self.lines.entry(client.id).or_insert_with(|| Line {
-            priority_min: client.priority_min,
-            since: arrival,
-            requests: BTreeSet::new(),
-        });
-        line.requests.insert((priority, arrival));
-        let entry = Waiter {
-            client: client.id,
-            priority,
-            deadline_us,
-            waker: Waker::noop().clone(),
+impl Peer {
+    /// Records which requests could go to a worker now.
+    fn record_assigned(&mut self, ids: &BTreeSet<u64>, now_us: u64) {
+        let first = || {
+            self.listed
+                .iter()
+                .find(|it| ids.contains(&it.id))
+                .map(|it| (it.id, now_us))
         };
-        self.waiting.insert(arrival, entry);
-        arrival
-    }
-
-    /// The most urgent request selects a class of clients. Of these, the one that has waited longest is next.
-    fn remove_first(&mut self) -> Option<Waker> {
-        let urgency = |line: &&Line| (line.requests.first().map(|first| first.0), line.since);
-        let class = self.lines.values().min_by_key(urgency)?.priority_min;
-        let peers = self.lines.values_mut();
-        let line = peers
-            .filter(|line| line.priority_min == class)
-            .min_by_key(|line| line.since)?;
-        self.clock += 1;
-        line.since = self.clock;
-        let (_, arrival) = *line.requests.first()?;
-        self.remove(arrival)
-    }
-
-    fn remove(&mut self, arrival: u64) -> Option<Waker> {
-        let entry = self.waiting.remove(&arrival)?;
-        let line = self.lines.get_mut(&entry.client).expect("it has a request");
-        line.requests.remove(&(entry.priority, arrival));
-        if line.requests.is_empty() {
-            self.lines.remove(&entry.client);
+        self.unused = self
+            .unused
+            .filter(|(id, _)| ids.contains(id))
+            .or_else(first);
+        // It is paused or dead, or it cannot reach the worker.
+        if self
+            .unused
+            .is_some_and(|(_, since_us)| now_us >= since_us + UNUSED_US_MAX)
+        {
+            self.skipped_until_us = now_us + SKIPPED_US;
         }
-        self.shares.release(entry.client, 1);
-        Some(entry.waker)
     }
 }
 
 impl Place {
-    /// Completes when the request is admitted, or its deadline has passed.
-    pub(crate) fn poll(&self, cx: &mut Context<'_>) -> Poll<()> {
-        match self.queue.order.lock().waiting.get_mut(&self.arrival) {
-            Some(entry) => entry.waker.clone_from(cx.waker()),
-            None => return Poll::Ready(()),
+    /// Completes when the request is admitted, with the worker that has room for it, or when its deadline has passed.
+    pub(crate) fn poll(&self, cx: &mut Context<'_>) -> Poll<Option<WorkerNo>> {
+        let state = &mut *self.queue.state.lock();
+        match state.waiters.get_mut(&self.id) {
+            Some(waiter) => waiter.waker.clone_from(cx.waker()),
+            None => return Poll::Ready(state.admitted.get(&self.id).map(|(worker, _)| *worker)),
         }
         Poll::Pending
     }
@@ -257,105 +553,9 @@ impl Place {
 
 impl Drop for Place {
     fn drop(&mut self) {
-        self.queue.change(|order| order.remove(self.arrival));
-        self.queue.places.fetch_sub(1, Ordering::Relaxed);
+        self.queue.change(|state| state.leave(self.id));
     }
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-
-    const A: Client = client(1, -9);
-    const B: Client = client(2, -9);
-    const LOW: Client = client(3, 0);
-
-    const fn client(id: u64, priority_min: i32) -> Client {
-        let mut client = Client::new(id);
-        client.priority_min = priority_min;
-        client
-    }
-
-    const fn places(amount: u64) -> Limit {
-        Limit {
-            amount,
-            is_shared: true,
-        }
-    }
-
-    fn has_left(place: &Place) -> bool {
-        let mut cx = Context::from_waker(Waker::noop());
-        place.poll(&mut cx).is_ready()
-    }
-
-    /// Returns the indexes of the requests in the order of their admission.
-    fn admitted(requests: &[(Client, i32)]) -> Vec<usize> {
-        let queue = Arc::new(Queue::default());
-        let join =
-            |&(client, priority): &_| queue.join(client, priority, 1, places(99)).expect("room");
-        let mut waiting: Vec<_> = requests.iter().map(join).enumerate().collect();
-        let next = || {
-            queue.admit_first(0);
-            let at = waiting.iter().position(|(_, place)| has_left(place))?;
-            Some(waiting.remove(at).0)
-        };
-        std::iter::from_fn(next).collect()
-    }
-
-    #[test]
-    fn urgent_requests_go_first_and_clients_take_turns() {
-        assert_eq!(admitted(&[(A, 0), (A, 5), (A, -1), (A, 0)]), [2, 0, 3, 1]);
-        let equal = [(A, 0), (A, 0), (A, 0), (B, 0), (B, 0)];
-        assert_eq!(admitted(&equal), [0, 3, 1, 4, 2]);
-    }
-
-    #[test]
-    fn a_claim_overtakes_only_clients_that_could_not_make_it() {
-        assert_eq!(admitted(&[(A, -9), (A, -9), (B, 0), (B, 0)]), [0, 2, 1, 3]);
-        assert_eq!(admitted(&[(LOW, -9), (A, -1), (A, -1)]), [1, 2, 0]);
-        assert_eq!(admitted(&[(A, 1), (LOW, 0), (LOW, 0)]), [1, 2, 0]);
-    }
-
-    #[test]
-    fn a_client_gets_its_share_of_the_places_until_its_deadlines() {
-        let queue = Arc::new(Queue::default());
-        let join = |client, deadline_us| queue.join(client, 0, deadline_us, places(4));
-        let [first, second] = [10, 20].map(|deadline_us| join(A, deadline_us).expect("room"));
-        assert!(join(A, 30).is_none() && join(B, 30).is_some());
-        queue.expire(10);
-        assert!(has_left(&first) && !has_left(&second) && join(A, 30).is_some());
-        drop(second);
-        assert_eq!((queue.len(), queue.order.lock().lines.len()), (0, 0));
-    }
-
-    #[test]
-    fn the_expected_wait_follows_the_admissions_and_the_turns() {
-        let queue = Arc::new(Queue::default());
-        let join = |_| queue.join(A, -1, u64::MAX, places(99)).expect("room");
-        let waiting: Vec<_> = (0..25).map(join).collect();
-        for nth in 1..=5 {
-            assert_eq!(queue.admission_interval_us(2, nth * 100), None);
-            queue.admit_first(nth * 100);
-        }
-        assert_eq!(queue.admission_interval_us(2, 500), Some(100));
-        assert_eq!(queue.admission_interval_us(8, 500), None);
-        let ahead = [(A, -1), (A, -2), (B, 0), (LOW, 0)].map(|it| queue.ahead(it.0, it.1));
-        assert_eq!(ahead, [20, 0, 0, 20]);
-        drop(waiting);
-        assert_eq!(
-            queue.admission_interval_us(2, 501 + INTERVALS_AGE_US_MAX),
-            None
-        );
-    }
-
-    #[test]
-    fn an_admitted_request_is_noticed_until_it_gives_up_its_place() {
-        let queue = Arc::new(Queue::default());
-        let [first, _second] = [A, B].map(|client| queue.join(client, 0, 1, places(99)));
-        assert!(!queue.is_admitting());
-        queue.admit_first(0);
-        assert!(queue.is_admitting());
-        drop(first);
-        assert!(!queue.is_admitting());
-    }
-}
+mod tests;

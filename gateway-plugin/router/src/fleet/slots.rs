@@ -5,15 +5,21 @@
 //! number is assumed to be twice that of the running ones. Requests can also wait for the next step of the engine or
 //! for long prompts, but then the number of running ones changes. An engine without reports counts as unlimited.
 //!
-//! A wrong number is corrected by the next report without waiting requests. If the engine or the settings state the
+//! A wrong number is corrected by the next report with more running requests. If the engine or the settings state the
 //! number, nothing is estimated.
 
-use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 
 /// Requests that an engine is expected to run at once before it has shown more.
 const FIRST: u32 = 8;
 /// Reports in a row with waiting and equally many running requests that show the number of slots.
 const REPORTS: u32 = 3;
+
+/// Requests that an engine gets before its slots are known, and the factor by which that grows with each report.
+const WINDOW_FIRST: u32 = 12;
+const WINDOW_GROWTH: u32 = 3;
+/// Time after the last report at which the window no longer applies, in microseconds.
+const WINDOW_US: u64 = 5_000_000;
 
 /// State of one worker.
 #[derive(Debug, Default)]
@@ -28,6 +34,9 @@ pub(crate) struct Slots {
     running: AtomicU32,
     /// Reports in a row with waiting and equally many running requests.
     equal: AtomicU32,
+    /// The limit until `count` is proven, and the time until which it applies.
+    window: AtomicU32,
+    window_until_us: AtomicU64,
 }
 
 impl Slots {
@@ -45,7 +54,7 @@ impl Slots {
             return;
         }
         let count = self.count.load(Ordering::Relaxed);
-        let has_queue = waiting >= 2 && waiting.saturating_mul(4) >= running;
+        let has_queue = has_queue(running, waiting);
         let before = self.running.swap(running, Ordering::Relaxed);
         let is_equal = running >= 2 && running.abs_diff(before) <= before / 4;
         let equal = match self.equal.load(Ordering::Relaxed) {
@@ -54,7 +63,9 @@ impl Slots {
             _ => 1,
         };
         self.equal.store(equal, Ordering::Relaxed);
-        let shows_more = running > count || (running == count && waiting == 0);
+        // An engine that uses exactly its proven slots is no sign of more.
+        let shows_more = running > count
+            || (running == count && waiting == 0 && !self.is_proven.load(Ordering::Relaxed));
         if equal >= REPORTS {
             // A report between the end of some requests and the start of the next ones is too low.
             let least = if self.is_proven.load(Ordering::Relaxed) {
@@ -71,6 +82,24 @@ impl Slots {
         }
     }
 
+    /// Lets an engine get more requests, unless it queues the `sent` ones, as in TCP's slow start. Without a window, a
+    /// first burst would wait in the engine, where urgent requests cannot overtake it.
+    pub(crate) fn widen(&self, running: u32, waiting: u32, sent: u32, now_us: u64) {
+        let window = self.window.load(Ordering::Relaxed).max(WINDOW_FIRST);
+        // The gauges of some engines are late.
+        let taken = if sent >= window && !has_queue(running, waiting) {
+            sent
+        } else {
+            running
+        };
+        self.window.store(
+            window.max(taken.saturating_mul(WINDOW_GROWTH)),
+            Ordering::Relaxed,
+        );
+        self.window_until_us
+            .store(now_us + WINDOW_US, Ordering::Relaxed);
+    }
+
     /// Returns the part of the slots by which `requests` exceed them: 1 if as many wait as run. 0 if none has to wait.
     pub(crate) fn excess(&self, requests: u32) -> f64 {
         match self.count.load(Ordering::Relaxed) {
@@ -79,25 +108,37 @@ impl Slots {
         }
     }
 
+    /// Returns whether the last report showed a queue.
+    pub(crate) fn has_queue(&self) -> bool {
+        self.equal.load(Ordering::Relaxed) > 0
+    }
+
     /// Returns whether only a new report can show if `requests` have to wait.
     pub(crate) fn is_unsure(&self, requests: u32) -> bool {
         let count = self.count.load(Ordering::Relaxed);
         count > 0 && requests >= count && !self.is_stated.load(Ordering::Relaxed)
     }
 
-    /// Returns whether one of `gateways` should delay its requests. `requests` are those of all gateways, `own` its
-    /// own.
-    ///
-    /// Half as many requests as there are slots should wait in the engine, so that no slot becomes idle. Each gateway
-    /// can always use its share of the slots. Otherwise, the gateways with requests at the worker would replace them
-    /// forever.
-    pub(crate) fn is_full(&self, requests: u32, own: u32, gateways: u32) -> bool {
+    /// Returns how many more requests the engine should get, if all gateways have sent it `requests`.
+    pub(crate) fn free(&self, requests: u32, now_us: u64) -> u32 {
+        if !self.is_proven.load(Ordering::Relaxed) {
+            let has_window = now_us < self.window_until_us.load(Ordering::Relaxed);
+            return if has_window {
+                self.window.load(Ordering::Relaxed).saturating_sub(requests)
+            } else {
+                u32::MAX
+            };
+        }
+        // Half as many requests as there are slots should wait in the engine, so that no slot becomes idle.
         let count = self.count.load(Ordering::Relaxed);
-        let limit = count.saturating_add((count / 2).max(2));
-        self.is_proven.load(Ordering::Relaxed)
-            && requests >= limit
-            && own >= limit.div_ceil(gateways.max(1))
+        count
+            .saturating_add((count / 2).max(2))
+            .saturating_sub(requests)
     }
+}
+
+const fn has_queue(running: u32, waiting: u32) -> bool {
+    waiting >= 2 && waiting.saturating_mul(4) >= running
 }
 
 #[cfg(test)]
@@ -108,7 +149,7 @@ mod tests {
     fn the_number_grows_until_requests_wait_and_is_then_exact() {
         let slots = Slots::default();
         assert!(
-            slots.excess(1_000) == 0.0 && !slots.is_full(1_000, 1_000, 1),
+            slots.excess(1_000) == 0.0 && slots.free(1_000, 0) > 0,
             "nothing was reported"
         );
         slots.reported(0, 0);
@@ -118,31 +159,39 @@ mod tests {
                 && slots.is_unsure(8)
                 && !slots.is_unsure(7)
         );
-        assert!(
-            !slots.is_full(1_000, 1_000, 1),
-            "no request was seen to wait"
-        );
+        assert!(slots.free(1_000, 0) > 0, "no request was seen to wait");
         slots.reported(100, 0);
         assert!(slots.excess(200) == 0.0 && slots.excess(300) == 0.5);
         let queue = |slots: &Slots, running, waiting| {
             (0..REPORTS).for_each(|_| slots.reported(running, waiting))
         };
         slots.reported(128, 64);
-        assert!(!slots.is_full(1_000, 1_000, 1), "one report shows nothing");
+        assert!(slots.free(1_000, 0) > 0, "one report shows nothing");
         queue(&slots, 128, 64);
-        assert!(
-            slots.excess(128) == 0.0 && !slots.is_full(191, 191, 1) && slots.is_full(192, 192, 1)
-        );
+        assert!(slots.excess(128) == 0.0 && slots.free(191, 0) > 0 && slots.free(192, 0) == 0);
         slots.reported(40, 0);
         assert!(
-            slots.is_full(192, 192, 1),
+            slots.free(192, 0) == 0,
             "an engine with little to do shows nothing"
         );
         slots.reported(128, 0);
-        assert!(
-            !slots.is_full(192, 192, 1),
-            "it had as many as it can run, and none waited"
+        assert_eq!(slots.free(192, 0), 0, "nor does one that is just full");
+        slots.reported(129, 0);
+        assert!(slots.free(192, 0) > 0, "it ran more, and none waited");
+    }
+
+    #[test]
+    fn the_window_grows_unless_the_engine_queues_and_ends_without_reports() {
+        let slots = Slots::default();
+        let free_after = |(running, waiting, sent)| {
+            slots.widen(running, waiting, sent, 0);
+            slots.free(0, 1)
+        };
+        assert_eq!(
+            [(0, 0, 0), (4, 8, 12), (12, 0, 12), (0, 0, 36)].map(free_after),
+            [12, 12, 36, 108]
         );
+        assert_eq!(slots.free(500, WINDOW_US), u32::MAX);
     }
 
     /// Agents that sent their next request at once lost their cache, because their worker seemed to be full.
@@ -169,14 +218,6 @@ mod tests {
                 "{running} running, {waiting} waiting"
             );
         }
-        assert!(!slots.is_full(1_000, 1_000, 1));
-    }
-
-    #[test]
-    fn each_gateway_can_always_use_its_share() {
-        let slots = Slots::default();
-        (0..REPORTS).for_each(|_| slots.reported(4, 4));
-        assert!(slots.is_full(6, 6, 1) && !slots.is_full(5, 5, 1) && slots.is_full(6, 3, 2));
-        assert!(!slots.is_full(6, 2, 2) && !slots.is_full(500, 0, 8) && slots.is_full(6, 1, 8));
+        assert!(slots.free(1_000, 0) > 0);
     }
 }

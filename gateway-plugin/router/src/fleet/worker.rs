@@ -51,6 +51,8 @@ pub struct Worker {
     description: ArcSwap<Description>,
     /// That of `description`, which each decision reads; the largest number if it is unknown.
     context_tokens: AtomicU64,
+    /// Size of its cache without host memory; the largest number if it is unknown.
+    pub(crate) device_tokens: AtomicU64,
     /// Speed of its pool.
     pace: ArcSwap<Pace>,
     health: Health,
@@ -98,6 +100,7 @@ impl Worker {
             no,
             description: ArcSwap::default(),
             context_tokens: AtomicU64::new(u64::MAX),
+            device_tokens: AtomicU64::new(u64::MAX),
             pace: ArcSwap::default(),
             health: Health::default(),
             ejection: Ejection::default(),

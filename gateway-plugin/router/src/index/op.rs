@@ -10,7 +10,7 @@ use covey_crdt::change::{AgeProfile, Change, Coverage, FeedView, HolderSlot, Run
 use covey_crdt::id::ReplicaId;
 use covey_crdt::keyspace::Keyspace;
 use covey_crdt::lane::{LaneId, Layout};
-use covey_mesh::input::{Load, PendingHashes};
+use covey_mesh::input::{Load, PendingHashes, Register};
 
 use crate::fleet::{Fleet, Worker};
 
@@ -76,6 +76,10 @@ pub(super) enum Op {
         replica_id: ReplicaId,
         worker: Arc<Worker>,
         hashes: PendingHashes,
+    },
+    Register {
+        replica_id: ReplicaId,
+        register: Register,
     },
 }
 

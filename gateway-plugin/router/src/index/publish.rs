@@ -5,6 +5,7 @@
 //! reader sees one version (I8). If a reader keeps its copy for long, the writer creates a third one, so the queue is
 //! bounded (I9).
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -13,7 +14,7 @@ use covey_crdt::change::{AgeProfile, Change, Coverage, FeedView, WorkerView};
 use covey_crdt::hash::BlockHash;
 use covey_crdt::id::{ReplicaId, WorkerId};
 use covey_crdt::keyspace::Keyspace;
-use covey_mesh::input::{Load, PendingHashes};
+use covey_mesh::input::{Load, PendingHashes, Register};
 use parking_lot::Mutex;
 
 use super::op::Op;
@@ -154,6 +155,19 @@ impl Reading {
         self.0.ages(worker, keyspace)
     }
 
+    /// Returns the ages of a worker's blocks in each keyspace.
+    pub(crate) fn profiles(
+        &self,
+        worker: WorkerNo,
+    ) -> impl Iterator<Item = (&Keyspace, &AgeProfile)> {
+        self.0.profiles(worker)
+    }
+
+    /// Returns the values that the other live gateways have in their registers of this name.
+    pub(crate) fn registers(&self, name: &str) -> Option<&BTreeMap<ReplicaId, Arc<[u8]>>> {
+        self.0.registers.get(name)
+    }
+
     /// Returns the workers at which other live gateways have a pending prompt with this hash, each once.
     pub fn pending_at(&self, hash: BlockHash) -> impl Iterator<Item = WorkerNo> {
         self.0.pending.at(hash)
@@ -216,6 +230,14 @@ impl IndexWriter {
             replica_id,
             worker: self.index.workers.intern(worker),
             hashes,
+        });
+    }
+
+    /// Sets a named register of another gateway.
+    pub fn register(&mut self, replica_id: ReplicaId, register: Register) {
+        self.waiting.push(Op::Register {
+            replica_id,
+            register,
         });
     }
 

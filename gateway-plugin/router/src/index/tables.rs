@@ -13,7 +13,7 @@ use covey_crdt::hash::BlockHash;
 use covey_crdt::id::{ReplicaId, WorkerId};
 use covey_crdt::keyspace::Keyspace;
 use covey_crdt::lane::LaneId;
-use covey_mesh::input::Load;
+use covey_mesh::input::{Load, Register};
 use smallvec::SmallVec;
 
 use self::entries::{Ages, Holder, Known, Members, Space};
@@ -38,6 +38,8 @@ pub(super) struct Tables {
     workers: Vec<Option<Known>>,
     lanes: Lanes,
     pub(super) pending: Pending,
+    /// The named registers of the other live gateways. Entries are never empty.
+    pub(super) registers: BTreeMap<String, BTreeMap<ReplicaId, Arc<[u8]>>>,
 }
 
 impl Tables {
@@ -189,6 +191,19 @@ impl Tables {
         })
     }
 
+    pub(super) fn profiles(
+        &self,
+        worker: WorkerNo,
+    ) -> impl Iterator<Item = (&Keyspace, &AgeProfile)> {
+        let all = self.known(worker).into_iter().flat_map(|known| &known.ages);
+        all.filter_map(|ages| {
+            Some((
+                &*self.members[ages.members].as_ref()?.keyspace,
+                &*ages.profile,
+            ))
+        })
+    }
+
     /// Returns the numbers of runs and holders.
     pub(super) fn size(&self) -> (usize, usize) {
         (self.runs.len(), self.holders.iter().flatten().count())
@@ -259,6 +274,22 @@ impl Tables {
                 worker,
                 hashes,
             } => self.pending.set(replica_id, worker, hashes),
+            Op::Register {
+                replica_id,
+                register,
+            } => self.set_register(replica_id, register),
+        }
+    }
+
+    fn set_register(&mut self, replica_id: ReplicaId, Register { name, value }: Register) {
+        let values = self.registers.entry(name.to_string()).or_default();
+        if !value.is_empty() {
+            values.insert(replica_id, value);
+            return;
+        }
+        values.remove(&replica_id);
+        if values.is_empty() {
+            self.registers.remove(name.as_str());
         }
     }
 
@@ -369,10 +400,8 @@ impl Tables {
         known.others = known
             .registers
             .values()
-            .fold(Load::default(), |sum, register| Load {
-                requests: sum.requests.saturating_add(register.requests),
-                queued_tokens: sum.queued_tokens.saturating_add(register.queued_tokens),
-            });
+            .copied()
+            .fold(Load::default(), Load::plus);
         self.forget_unused(worker.no());
     }
 

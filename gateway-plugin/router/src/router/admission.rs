@@ -1,47 +1,300 @@
-//! Admission: requests wait in the gateway while requests already wait in every engine of their pool.
+//! Admission: when a request waits in its pool's queue, and what the workers offer to the requests there.
 //!
-//! A request that waits here goes to the first worker that is free, and urgent requests overtake others. In the queue
-//! of an engine, it would be bound to that engine. Each pool has its own queue, so an overloaded model does not delay
-//! the others.
+//! A request waits for a *slot* while requests already wait in every engine. In the queue of an engine, it would be
+//! bound to that engine, and urgent requests could not overtake it.
+//!
+//! It waits for *room* if it would evict live conversations (I15). Otherwise, LRU would evict each conversation just
+//! before its next turn, and the misses would keep the queues long after the overload has ended. A *warm* request
+//! continues a conversation that its worker has, and needs no room.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use covey_prompt::{Client, Request};
 
+use super::caches::{Cache, Caches};
 use super::mesh_link::MeshLink;
+use crate::clock::micros;
 use crate::config::Config;
-use crate::fleet::{Needs, Pool, Roster, Worker, eligibility, sum};
+use crate::fleet::{Needs, Now, Offer, Pool, Room, Roster, Turns, Worker, WorkerNo, eligibility};
+use crate::index::Reading;
 use crate::shares::Limit;
 use crate::worker_spec::Role;
 
-/// Returns whether a new request has to join the queue of the pool.
-pub(super) fn must_wait(pool: &Pool, roster: &Roster, link: &MeshLink, now_us: u64) -> bool {
-    // New requests do not overtake those that wait.
-    pool.waiting() > 0 || is_full(pool, roster, link, now_us)
+/// A request is warm if its worker has this share of its own tokens. The result of a tool can be long.
+const WARM_SHARE: f64 = 0.25;
+/// Workers from which the mean size of a pool's caches is estimated.
+const SIZE_SAMPLES: usize = 16;
+
+/// What a selection has to check.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) enum Gate {
+    /// Nothing: the request does not wait, or is being repeated.
+    #[default]
+    Open,
+    /// The request has just arrived.
+    Arrival { has_slot: bool },
+    /// The queue has admitted it, because this worker has room.
+    Admitted(WorkerNo),
 }
 
-/// Admits the next request if a worker can take it. It is called when a request ends, and when an admitted one counts
-/// as load, so that the decision about the next one includes it.
-pub(super) fn admit(pool: &Pool, roster: &Roster, link: &MeshLink, now_us: u64) {
-    if !is_full(pool, roster, link, now_us) {
-        pool.state.queue.admit_first(now_us);
+impl Gate {
+    pub(super) const fn admitted(self) -> Option<WorkerNo> {
+        match self {
+            Self::Admitted(worker) => Some(worker),
+            Self::Open | Self::Arrival { .. } => None,
+        }
     }
 }
 
-/// Returns how long a request would wait if it joined the queue now; `None` if that is not known yet.
-pub(super) fn expected_wait(
-    pool: &Pool,
-    roster: &Roster,
-    request: &Request,
-    now_us: u64,
-) -> Option<Duration> {
-    let workers = roster.of(pool.workers());
-    let in_flight = workers.map(|it| u64::from(it.own_load().requests)).sum();
-    let queue = &pool.state.queue;
-    let interval_us = queue.admission_interval_us(in_flight, now_us)?;
-    let ahead = queue.ahead(request.client, request.priority) as u64;
-    Some(Duration::from_micros(interval_us.saturating_mul(ahead)))
+/// Where the other requests of the queue are.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Waiters {
+    None,
+    Ahead,
+    Behind,
+}
+
+/// The size of a request at one worker, in tokens.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Footprint {
+    /// Its prompt without the prefix that many conversations share.
+    pub(super) own: u64,
+    /// The part of its prompt that the worker lacks.
+    pub(super) uncached: u64,
+    /// Whether it is known to start a conversation, whatever is cached.
+    pub(super) is_first_turn: bool,
+}
+
+impl Footprint {
+    pub(super) fn is_warm(self) -> bool {
+        !self.is_first_turn && (self.uncached as f64) < (1.0 - WARM_SHARE) * self.own as f64
+    }
+
+    /// Returns whether a cache can take the request.
+    pub(super) fn fits(self, cache: Cache, pool: &Pool, waiters: Waiters) -> bool {
+        if self.is_warm() {
+            // Conversations grow. If the running ones fill the cache, this one would be evicted in the engine's queue.
+            // Outside an overload, a short wait there is better than losing its place in the cache.
+            let own = if waiters == Waiters::None {
+                0
+            } else {
+                self.own
+            };
+            cache.pinned == 0.0
+                || cache.pinned + own as f64 <= pool.tuning.pinned_share * cache.size
+        } else {
+            // A queue refills each cache to its limit. Without one, a peak can use the room that is kept for growth.
+            let peak_room = if waiters == Waiters::None {
+                cache.peak_room
+            } else {
+                0.0
+            };
+            waiters != Waiters::Ahead && self.uncached as f64 <= cache.room + peak_room
+        }
+    }
+}
+
+/// The queue of a pool with the workers that it waits for.
+#[derive(Clone, Copy)]
+pub(super) struct Admission<'a> {
+    pub(super) pool: &'a Pool,
+    pub(super) roster: &'a Roster,
+    pub(super) link: &'a MeshLink,
+}
+
+impl Admission<'_> {
+    /// Returns whether a new request need not wait for a slot.
+    pub(super) fn has_slot(self, now_us: u64) -> bool {
+        // New requests do not overtake those that wait.
+        if self.pool.state.queue.is_slot_awaited() {
+            return false;
+        }
+        let reading = self.link.reading();
+        let mut eligible = self.eligible(&reading, now_us).peekable();
+        eligible.peek().is_none()
+            || eligible.any(|worker| self.free_slots(worker, &reading, now_us) > 0)
+    }
+
+    /// Exchanges the head of the queue with the other gateways, and admits the requests that the workers can take.
+    pub(super) fn tick(self, config: &Config, now: Now) {
+        let (state, reading, none) = (&self.pool.state, self.link.reading(), BTreeMap::new());
+        let registers = reading
+            .registers(&self.pool.register)
+            .filter(|_| !self.link.is_stale());
+        state.queue.expire(now.us);
+        state
+            .queue
+            .read_peers(registers.unwrap_or(&none), &state.working_set, now);
+        state
+            .working_set
+            .conclude(&self.pool.tuning, state.queue.is_room_awaited(), || {
+                Some(self.mean_cache_tokens(&reading)? / state.pace.tokens_per_us())
+            });
+        if self.pool.waiting() > 0 {
+            state.queue.admit(self.offer(&reading, config, now.us), now);
+        }
+        if state.queue.publish(&state.working_set, now) {
+            self.link.load_changed();
+        }
+    }
+
+    /// Offers the free slots of one worker without waiting for the next tick.
+    pub(super) fn offer_slots(self, worker: &Worker, now: Now) {
+        let reading = self.link.reading();
+        let room = self.room(worker, &reading, 0, now.us);
+        if room.slots > 0
+            && self.roster.is_listed(worker.no())
+            && is_eligible(worker, &reading, now.us)
+        {
+            self.pool.state.queue.admit(
+                Offer {
+                    rooms: vec![room],
+                    turns: None,
+                },
+                now,
+            );
+        }
+    }
+
+    /// Returns how long a request would wait if it joined the queue now; `None` if that is not known yet.
+    pub(super) fn expected_wait(self, request: &Request, now_us: u64) -> Option<Duration> {
+        let in_flight = || {
+            self.roster
+                .of(self.pool.workers())
+                .map(|it| u64::from(it.own_load().requests))
+                .sum()
+        };
+        let us = self.pool.state.queue.expected_wait_us(
+            request.client,
+            request.priority,
+            in_flight,
+            now_us,
+        );
+        us.map(Duration::from_micros)
+    }
+
+    /// Returns the working set as a share of the caches; `None` if they are not protected.
+    pub(super) fn working_set_share(self, now_us: u64) -> Option<f64> {
+        let reading = self.link.reading();
+        let caches = Caches::of(self.pool, &reading, self.link.view(), now_us)?;
+        let all = self
+            .eligible(&reading, now_us)
+            .filter_map(|worker| caches.at(worker));
+        let (live, size) = all.fold((0.0, 0.0), |(live, size), it| {
+            (live + it.working_set, size + it.size)
+        });
+        (size > 0.0).then(|| live / size)
+    }
+
+    fn offer(self, reading: &Reading, config: &Config, now_us: u64) -> Offer {
+        let is_on = || {
+            self.roster
+                .models()
+                .iter()
+                .any(|model| model.has_admission && model.pool().name() == self.pool.name())
+        };
+        let caches = Caches::of(self.pool, reading, self.link.view(), now_us)
+            .filter(|_| !self.link.is_stale() && is_on());
+        let room_at = |worker: &Arc<Worker>| {
+            let tokens = caches
+                .and_then(|it| it.at(worker))
+                .map_or(i64::MAX, |cache| cache.room as i64);
+            // A request stops counting as load a moment before its placement appears. That must not look like room.
+            let before = worker.load.last_room_tokens.swap(tokens, Ordering::Relaxed);
+            let room = self.room(worker, reading, tokens.min(before), now_us);
+            if room.slots == 0 {
+                // The estimate of its slots may be too low.
+                worker.report_wanted.raise();
+            }
+            room
+        };
+        let mut rooms: Vec<_> = self.eligible(reading, now_us).map(room_at).collect();
+        if rooms.is_empty() {
+            // The requests then wait for a cold start, try unhealthy workers, or are rejected.
+            rooms.push(Room {
+                tokens: i64::MAX,
+                id_hash: 0,
+                worker: WorkerNo(0),
+                slots: u32::MAX,
+            });
+        }
+        let tokens_per_us = self.pool.state.pace.tokens_per_us() * rooms.len() as f64;
+        let turns = Turns {
+            after_us: patience_us(config),
+            us_per_token: (self.pool.tuning.turn_share * tokens_per_us).recip(),
+        };
+        Offer {
+            rooms,
+            turns: Some(turns),
+        }
+    }
+
+    fn room(self, worker: &Worker, reading: &Reading, tokens: i64, now_us: u64) -> Room {
+        Room {
+            tokens,
+            id_hash: worker.id_hash(),
+            worker: worker.no(),
+            slots: self.free_slots(worker, reading, now_us),
+        }
+    }
+
+    fn free_slots(self, worker: &Worker, reading: &Reading, now_us: u64) -> u32 {
+        let (slots, own, view) = (
+            &worker.load.slots,
+            worker.own_load().requests,
+            self.link.view(),
+        );
+        let free = slots.free(
+            own.saturating_add(reading.others(worker.no()).requests),
+            now_us,
+        );
+        if free > 0
+            || !(view.is_partitioned() || worker.load.doubts_others() || self.link.is_stale())
+        {
+            return free;
+        }
+        // The requests of other gateways may have ended long ago, so this one can always use its share (I11).
+        slots
+            .free(0, now_us)
+            .div_ceil(view.gateways())
+            .saturating_sub(own)
+    }
+
+    fn eligible<'a>(
+        &'a self,
+        reading: &'a Reading,
+        now_us: u64,
+    ) -> impl Iterator<Item = &'a Arc<Worker>> {
+        self.roster
+            .of(self.pool.workers())
+            .filter(move |worker| is_eligible(worker, reading, now_us))
+    }
+
+    /// Returns `None` unless all caches can be measured. Otherwise, the others would get every request without room.
+    fn mean_cache_tokens(self, reading: &Reading) -> Option<f64> {
+        let (workers, mut sum, mut count) = (self.pool.workers(), 0.0, 0.0);
+        for &no in workers.iter().step_by(workers.len() / SIZE_SAMPLES + 1) {
+            let worker = self
+                .roster
+                .worker(no)
+                .filter(|it| it.role() != Role::Decode)?;
+            if let Some(record) = reading
+                .worker(no)
+                .filter(|it| worker.role() == Role::Both && !it.incarnation.is_removed())
+            {
+                (sum, count) = (sum + record.capacity_tokens? as f64, count + 1.0);
+            }
+        }
+        (count > 0.0).then(|| sum / count)
+    }
+}
+
+/// Returns the time for which warm requests can keep a cold one waiting, in microseconds.
+pub(super) fn patience_us(config: &Config) -> u64 {
+    micros(config.queue_timeout / 4)
 }
 
 /// Returns the number of requests that can wait for one pool.
@@ -54,33 +307,12 @@ pub(super) fn places(roster: &Roster, config: &Config, client: Client) -> Limit 
     }
 }
 
-/// Returns whether the pool has eligible workers, and requests wait in the engines of all of them.
-fn is_full(pool: &Pool, roster: &Roster, link: &MeshLink, now_us: u64) -> bool {
-    let (reading, view) = (link.reading(), link.view());
+fn is_eligible(worker: &Worker, reading: &Reading, now_us: u64) -> bool {
     let needs = Needs {
         role: Some(Role::Both),
         now_us,
         random: now_us,
         ..Needs::default()
     };
-    let is_eligible =
-        |worker: &&Arc<Worker>| eligibility(worker, reading.worker(worker.no()), &needs).is_ok();
-    let is_worker_full = |worker: &Arc<Worker>| {
-        let own = worker.own_load();
-        let mut all = sum(own, reading.others(worker.no()));
-        if view.is_partitioned() {
-            all = sum(
-                all,
-                worker
-                    .load
-                    .external(all.queued_tokens, &pool.state.pace, now_us),
-            );
-        }
-        worker
-            .load
-            .slots
-            .is_full(all.requests, own.requests, view.gateways())
-    };
-    let mut eligible = roster.of(pool.workers()).filter(is_eligible).peekable();
-    eligible.peek().is_some() && eligible.all(is_worker_full)
+    eligibility(worker, reading.worker(worker.no()), &needs).is_ok()
 }

@@ -8,7 +8,8 @@ use covey_crdt::keyspace::Keyspace;
 use covey_mesh::input::Load;
 use covey_prompt::{Request, Work};
 
-use super::decision::Candidate;
+use super::admission::Gate;
+use super::decision::{Candidate, Wait};
 use super::eviction::eviction_cost;
 use super::rejection::Rejection;
 use super::score::{Scored, Workers};
@@ -17,6 +18,7 @@ use crate::fleet::{
     CheckState, Ineligible, Model, Needs, Pool, Roster, Worker, WorkerNo, eligibility,
 };
 use crate::index::Reading;
+use crate::tuning::Tuning;
 use crate::worker_spec::Role;
 
 /// Time after which the measured speed of an idle worker is ignored.
@@ -32,6 +34,8 @@ pub(super) struct Attempt<'a> {
     /// Shortest context that has not rejected the request.
     pub(super) context_tokens_min: u64,
     pub(super) waited: Duration,
+    pub(super) waited_for: Option<Wait>,
+    pub(super) gate: Gate,
 }
 
 /// The inputs of a decision that differ between two equal requests.
@@ -48,8 +52,6 @@ pub(super) struct Candidates<'a> {
     pub(super) reading: &'a Reading,
     pub(super) model: &'a Model,
     pub(super) needs: Needs<'a>,
-    /// Whether requests count that only the workers report.
-    pub(super) counts_external: bool,
     /// Whether the load of other gateways counts.
     pub(super) counts_others: bool,
     /// Keyspace in which the request will be placed; `None` if coverage is ignored, so that evictions have no cost.
@@ -96,7 +98,6 @@ impl<'a> Candidates<'a> {
             reading,
             model,
             needs,
-            counts_external: false,
             counts_others: true,
             keyspace: None,
         }
@@ -211,9 +212,6 @@ impl Workers for Candidates<'_> {
     }
 
     fn external_load(&self, worker: WorkerNo, accounted: u64) -> Load {
-        if !self.counts_external {
-            return Load::default();
-        }
         self.worker(worker).load.external(
             accounted,
             &self.model.pool().state.pace,
@@ -221,9 +219,9 @@ impl Workers for Candidates<'_> {
         )
     }
 
-    fn computed_of(&self, worker: WorkerNo, queued_tokens: u64) -> u64 {
-        self.worker(worker).load.progress.computed_of(
-            queued_tokens,
+    fn uncomputed(&self, worker: WorkerNo, load: Load) -> u64 {
+        self.worker(worker).load.progress.left(
+            load,
             &self.model.pool().state.pace,
             self.needs.now_us,
         )
@@ -252,12 +250,24 @@ impl Workers for Candidates<'_> {
         if is_outdated {
             1.0
         } else {
-            progress.slowness(&self.model.pool().state.pace)
+            let max = self.tuning().slowness_max;
+            progress
+                .slowness(&self.model.pool().state.pace)
+                .min(max)
+                .max(max.recip())
         }
     }
 
     fn decoding_share(&self) -> f64 {
         self.model.pool().state.decoding_share()
+    }
+
+    fn context_cost(&self) -> f64 {
+        self.model.pool().state.context_cost()
+    }
+
+    fn tuning(&self) -> &Tuning {
+        &self.model.pool().tuning
     }
 
     fn ring(&self) -> &[(u64, WorkerNo)] {

@@ -44,12 +44,28 @@ pub struct Decision {
     pub attempt: u32,
     /// Time for which the request has waited in the gateway.
     pub waited: Duration,
+    /// What it has waited for last.
+    pub waited_for: Option<Wait>,
+    /// The part of the prompt that many conversations share, in tokens.
+    pub shared_tokens: u64,
     /// Version of the index.
     pub version: Version,
     /// Age of the index.
     pub view_age: Duration,
     /// Time for hashing, lookup and selection, in microseconds.
     pub lookup_us: u64,
+}
+
+/// What a request waits for in a gateway. The names appear in `covey explain` and as metric labels.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, strum::IntoStaticStr)]
+#[strum(serialize_all = "snake_case")]
+pub enum Wait {
+    /// A worker that can serve it, as in a cold start.
+    Worker,
+    /// A slot of an engine.
+    Slot,
+    /// Room in a cache.
+    Room,
 }
 
 /// A compared worker.
@@ -76,8 +92,8 @@ pub struct Terms {
     pub uncached: u64,
     /// Cached tokens that the request evicts, each weighted by how recently it was used.
     pub evicted: u64,
-    /// Delay of the worker's running requests: half of the two first terms for each one that decodes, and 128 tokens
-    /// for each request.
+    /// Delay of the worker's running requests: a part of the prefill for each one that decodes, the time
+    /// for reading their contexts, and 128 tokens for each request.
     pub delay: u64,
     /// Tokens that an average worker could compute while the request waits for a slot.
     pub busy: u64,
@@ -152,6 +168,8 @@ pub enum Reason {
     Session,
     /// A gateway is unreachable, and it would select this worker for the prompt, too.
     Fallback,
+    /// The workers with better scores had no room in their caches.
+    Room,
 }
 
 impl Reason {

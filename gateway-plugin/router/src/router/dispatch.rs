@@ -13,16 +13,19 @@ use std::time::Duration;
 use covey_crdt::change::Coverage;
 use covey_prompt::{Client, Request, Work};
 
+use super::admission::Gate;
 use super::candidates::{Attempt, Candidates, Moment};
+use super::decision::Wait;
 use super::lease::{End, Lease};
 use super::prefill::PrefillPlan;
 use super::rejection::Rejection;
 use super::retry::{Failure, Retries};
-use super::selection::{in_grace, select};
+use super::selection::{Unselected, in_grace, select, select_or_hold};
 use super::waitlist::{Demand, Timer};
 use super::{Router, admission};
 use crate::clock::micros;
-use crate::fleet::{Model, ModelCard, Place, Pool, Roster, Worker, WorkerNo};
+use crate::fleet::{Applicant, Model, ModelCard, Now, Place, Pool, Roster, Worker, WorkerNo};
+use crate::random::mix;
 use crate::worker_spec::Role;
 
 /// Time for which a request waits for the placement of its stored response. Another gateway may have received the
@@ -43,6 +46,7 @@ pub struct Dispatch {
     waiting: Option<Waiting>,
     /// Time from the arrival to the end of the last wait.
     waited: Duration,
+    waited_for: Option<Wait>,
     demand: Option<Demand>,
     /// The pool that has admitted the request.
     pool: Option<Arc<Pool>>,
@@ -68,6 +72,7 @@ impl Dispatch {
             request: Arc::new(request),
             waiting: None,
             waited: Duration::ZERO,
+            waited_for: None,
             demand: None,
             pool: None,
             holder: None,
@@ -106,9 +111,10 @@ impl Dispatch {
     /// [`Rejection`], as for [`Self::lease`].
     pub fn poll_lease(&mut self, cx: &mut Context<'_>) -> Poll<Result<Lease, Rejection>> {
         loop {
+            let mut admitted = None;
             match &self.waiting {
                 Some(Waiting::Timer(timer)) => ready!(timer.poll(cx)),
-                Some(Waiting::Queue(place)) => ready!(place.poll(cx)),
+                Some(Waiting::Queue(place)) => admitted = ready!(place.poll(cx)),
                 None => {}
             }
             // Its place in the queue is kept until the request counts as load.
@@ -121,13 +127,24 @@ impl Dispatch {
                     return Poll::Ready(Err(Rejection::QueueTimeout));
                 }
             }
-            self.waiting = self.next_wait(&mut ended)?;
-            if self.waiting.is_none() {
-                let lease = self.select();
-                drop(ended);
-                // Also after a rejection, so that the requests behind this one do not wait for the next tick.
-                self.pool.iter().for_each(|pool| self.router.admit(pool));
-                return Poll::Ready(lease);
+            if let Some(timer) = self.next_timer(&mut ended)? {
+                (self.waiting, self.waited_for) = (Some(Waiting::Timer(timer)), Some(Wait::Worker));
+                continue;
+            }
+            let gate = match admitted {
+                Some(worker) => Gate::Admitted(worker),
+                None => self.enter_pool(),
+            };
+            let selected = self.select(gate);
+            drop(ended);
+            // The request may have gone to another worker, or to none.
+            if let Some((pool, worker)) = self.pool.as_ref().zip(admitted) {
+                self.router.offer_slots(pool, worker);
+            }
+            match selected {
+                Ok(lease) => return Poll::Ready(Ok(lease)),
+                Err(Unselected::Rejected(rejection)) => return Poll::Ready(Err(rejection)),
+                Err(Unselected::Held { tokens, is_warm }) => self.join_queue(tokens, is_warm)?,
             }
         }
     }
@@ -136,7 +153,9 @@ impl Dispatch {
     #[must_use]
     pub fn expected_wait(&self) -> Option<Duration> {
         let (pool, now_us) = (self.pool.as_ref()?, self.router.clock.now_us());
-        admission::expected_wait(pool, &self.router.fleet.peek(), &self.request, now_us)
+        self.router
+            .admission(pool, &self.router.fleet.peek())
+            .expected_wait(&self.request, now_us)
     }
 
     /// Ends an attempt that has failed before the client has received any of its output. Returns whether the request
@@ -353,6 +372,7 @@ impl Dispatch {
         Attempt {
             number: self.retries.attempts(),
             waited: self.waited,
+            waited_for: self.waited_for,
             ..self.retries.next()
         }
     }
@@ -366,26 +386,27 @@ impl Dispatch {
         )
     }
 
-    fn select(&mut self) -> Result<Lease, Rejection> {
+    fn select(&mut self, gate: Gate) -> Result<Lease, Unselected> {
         self.demand = None;
         let attempt = Attempt {
             waited: self.waited,
+            waited_for: self.waited_for,
+            only: self.available_holder(),
+            gate,
             ..self.retries.next()
         };
-        let only = self.available_holder();
-        let selected = self.select_for(&Attempt { only, ..attempt });
-        let mut lease = selected.map_err(|rejection| match rejection {
+        let mut lease = match select_or_hold(
+            &self.router,
+            &self.request,
+            self.model_name().as_deref(),
+            &attempt,
+        ) {
             // The holder is starting. Clients do not retry after 404.
-            Rejection::UnknownModel { .. } if only.is_some() => {
-                Rejection::NoWorker(Default::default())
+            Err(Unselected::Rejected(Rejection::UnknownModel { .. })) if attempt.only.is_some() => {
+                return Err(Rejection::NoWorker(Default::default()).into());
             }
-            rejection @ (Rejection::UnknownModel { .. }
-            | Rejection::TooLong { .. }
-            | Rejection::QueueFull
-            | Rejection::QueueTimeout
-            | Rejection::UnknownResponse
-            | Rejection::NoWorker(_)) => rejection,
-        })?;
+            selected => selected?,
+        };
         lease.follows(self.retries.suspects());
         self.retries.count_attempt();
         self.current = Some(Arc::clone(lease.worker()));
@@ -404,8 +425,8 @@ impl Dispatch {
         (may_serve && roster.is_listed(holder.no())).then_some(holder.no())
     }
 
-    /// Returns what the request has to wait for before a worker is selected. `ended` is its previous wait.
-    fn next_wait(&mut self, ended: &mut Option<Waiting>) -> Result<Option<Waiting>, Rejection> {
+    /// Returns a timer if no worker can be selected yet. `ended` is its previous wait.
+    fn next_timer(&mut self, ended: &mut Option<Waiting>) -> Result<Option<Timer>, Rejection> {
         let (router, now_us) = (Arc::clone(&self.router), self.router.clock.now_us());
         // Before the roster is loaded, so that it contains what the workers have reported.
         let is_current = router.fleet.is_current();
@@ -432,33 +453,71 @@ impl Dispatch {
                 Some(Waiting::Timer(timer)) => Some(timer.restarted(until_us)),
                 Some(Waiting::Queue(_)) | None => router.waitlist.timer(client, until_us, places),
             };
-            let timer = timer.ok_or(Rejection::QueueFull)?;
-            return Ok(Some(Waiting::Timer(timer)));
+            return timer.map(Some).ok_or(Rejection::QueueFull);
         }
+        Ok(None)
+    }
+
+    /// Returns what the selection has to check. A request passes the queue of its pool only once.
+    fn enter_pool(&mut self) -> Gate {
+        let (roster, now_us) = (self.router.fleet.peek(), self.router.clock.now_us());
+        let model = roster.models().find(self.model_name().as_deref());
         let Some(pool) = model
             .map(|model| model.pool())
             .filter(|_| self.pool.is_none())
         else {
-            return Ok(None);
+            return Gate::Open;
         };
         self.pool = Some(Arc::clone(pool));
         pool.state.retries.deposit(now_us);
-        if self.request.work != Work::Generation
-            || !admission::must_wait(pool, &roster, &router.link, now_us)
-            || self.continues_in_grace()
-        {
-            return Ok(None);
+        if self.request.work != Work::Generation || self.continues_in_grace() {
+            return Gate::Open;
         }
-        self.demand = None;
-        if self.expected_wait() > Some(config.queue_timeout) {
+        Gate::Arrival {
+            has_slot: self.router.admission(pool, &roster).has_slot(now_us),
+        }
+    }
+
+    /// Lets the request wait for a slot, and for room for `tokens`.
+    fn join_queue(&mut self, tokens: u64, is_warm: bool) -> Result<(), Rejection> {
+        let (router, request) = (&self.router, &self.request);
+        let (config, now, key) = (
+            router.config.load(),
+            Now::of(&router.clock),
+            &request.prompt.key,
+        );
+        let queue = &self
+            .pool
+            .as_ref()
+            .expect("only the gate of a pool holds requests")
+            .state
+            .queue;
+        let tip = key.chain().last().map_or(0, |hash| hash.0);
+        let applicant = Applicant {
+            client: request.client,
+            priority: request.priority,
+            tokens,
+            // Behind the new conversations, a warm request would lose its cache.
+            head_start_us: if is_warm {
+                admission::patience_us(&config)
+            } else {
+                micros(self.waited)
+            },
+            deadline_us: now.us.saturating_add(micros(config.queue_timeout)),
+            fingerprint: mix(mix(request.client.id ^ tip) ^ key.length().units()),
+            seed: router.seed,
+        };
+        let is_last = !is_warm && !queue.has_place_of(applicant.fingerprint);
+        if is_last && self.expected_wait() > Some(config.queue_timeout) {
             return Err(Rejection::QueueTimeout);
         }
-        let deadline_us = now_us.saturating_add(micros(config.queue_timeout));
-        let place = pool
-            .state
-            .queue
-            .join(client, self.request.priority, deadline_us, places);
-        Ok(Some(Waiting::Queue(place.ok_or(Rejection::QueueFull)?)))
+        let places = admission::places(&router.fleet.peek(), &config, request.client);
+        let place = queue
+            .join(applicant, places, now)
+            .ok_or(Rejection::QueueFull)?;
+        self.waiting = Some(Waiting::Queue(place));
+        self.waited_for = Some(if tokens > 0 { Wait::Room } else { Wait::Slot });
+        Ok(())
     }
 
     /// Returns whether the known workers of the model were unreachable, while others may serve it

@@ -1,10 +1,21 @@
 //! [`Feedback`]: compares the usage that a worker reported for a request with the router's estimates, and corrects later ones.
 
+use std::sync::atomic::Ordering;
+
 use covey_prompt::{Request, Usage};
 
 use super::decision::Decision;
 use super::predictions::Predictions;
-use crate::fleet::{Comparison, Observation, Pool, Worker};
+use crate::fleet::{Comparison, LiveReuse, Observation, Pool, Worker};
+
+/// What admission expects of the next turn of a live conversation.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct ExpectedHit {
+    /// Cached share from which it is a hit. Unlike a number of tokens, it does not depend on their estimated size.
+    pub(super) prompt_share: f64,
+    /// The working set of the worker as a share of its stated size.
+    pub(super) fill: f64,
+}
 
 /// The usage of a request that has ended, and the decision that it is compared with.
 pub(super) struct Feedback<'a> {
@@ -14,6 +25,10 @@ pub(super) struct Feedback<'a> {
     pub(super) pool: &'a Pool,
     /// Whether the prompt was looked up in events that showed the worker's whole cache.
     pub(super) had_exact_events: bool,
+    pub(super) expected_hit: Option<ExpectedHit>,
+    /// Share of the duration of a stream before its first token.
+    pub(super) prefill_share: f64,
+    pub(super) now_us: u64,
     pub(super) usage: Usage,
 }
 
@@ -54,6 +69,7 @@ impl Feedback<'_> {
         predictions.record(self.worker, observation);
         if let Some(reported_tokens) = reported_tokens {
             self.correct(reported_tokens);
+            self.record_reuse(reported_tokens);
             if self.had_exact_events {
                 self.check_events(reported_tokens, block_tokens);
             }
@@ -70,6 +86,29 @@ impl Feedback<'_> {
         } else {
             cached.claimed_tokens
         }
+    }
+
+    /// Tells admission whether the cache has kept a live conversation.
+    fn record_reuse(&self, reported_tokens: u64) {
+        let Some(ExpectedHit { prompt_share, fill }) = self.expected_hit else {
+            return;
+        };
+        // An engine with large blocks cannot report the last one.
+        let block_tokens = self.worker.reported_block_tokens().unwrap_or_default();
+        let is_hit = reported_tokens as f64 + f64::from(block_tokens)
+            >= prompt_share * self.usage.prompt_tokens as f64;
+        let reuse = LiveReuse {
+            client: self.request.client.id,
+            fill,
+            is_hit,
+            prefill_share: self.prefill_share,
+            follows_miss: self.worker.load.has_missed.swap(!is_hit, Ordering::Relaxed),
+            has_engine_queue: self.worker.load.slots.has_queue(),
+        };
+        self.pool
+            .state
+            .working_set
+            .record_reuse(reuse, &self.pool.tuning, self.now_us);
     }
 
     /// Corrects later estimates by a report. Tokens that events have shown are no estimate.

@@ -14,11 +14,11 @@ use super::Router;
 use super::candidates::has_exact_feed;
 use super::computed_prompt::ComputedPrompt;
 use super::decision::Decision;
-use super::feedback::Feedback;
+use super::feedback::{ExpectedHit, Feedback};
 use super::pending::{AFTER_ABORT_US, AFTER_PLACEMENT_US, PendingId, Table};
 use super::retry::Failure;
 use super::self_checks::SelfCheck;
-use crate::fleet::{ALL_CLIENTS, Pool, Worker, sum};
+use crate::fleet::{ALL_CLIENTS, Pool, Worker};
 use crate::worker_spec::{Role, WorkerSpec};
 
 /// End of a request.
@@ -45,10 +45,9 @@ pub struct Lease {
     pool: Arc<Pool>,
     decision: Arc<Decision>,
     output: Output,
-    /// The sequences that count as load of the worker.
-    sequences: u32,
-    /// The tokens that count as queued at the worker, until the first token.
-    queued_tokens: u64,
+    /// What it adds to the load of the worker now. Engines run each of its sequences as a request.
+    load: Load,
+    pub(super) expected_hit: Option<ExpectedHit>,
     started_us: u64,
     /// The part of the worker's slots by which its requests exceeded them at the selection.
     excess: f64,
@@ -82,18 +81,29 @@ impl Lease {
     ) -> Self {
         let (load, started_us) = (&worker.load, router.clock.now_us());
         let sequences = sequences(request, decision.role);
-        let before = sum(load.own(), others);
+        let before = load.own().plus(others);
         let requests = before.requests.saturating_add(sequences);
         let cached = &decision.prediction;
         let uncached = decision.prompt_tokens - cached.scored_tokens.min(cached.claimed_tokens);
-        let queued_tokens = if sequences > 0 { uncached } else { 0 };
-        let (progress, pace) = (&load.progress, &pool.state.pace);
-        if decision.chosen.queued_tokens == 0 && sequences > 0 {
-            progress.began(started_us);
+        let decodes_first =
+            request.api.is_some() && !request.is_stream && decision.role.generates();
+        let added = Load {
+            requests: sequences,
+            queued_tokens: uncached,
+            non_streaming_tokens: if decodes_first { uncached } else { 0 },
+            context_tokens: decision.prompt_tokens.saturating_mul(sequences.into()),
+            pinned_tokens: decision.prompt_tokens - decision.shared_tokens,
+        };
+        let added = if sequences > 0 {
+            added
         } else {
-            progress.grew(before.queued_tokens, queued_tokens, pace, started_us);
+            Load::default()
+        };
+        if sequences > 0 {
+            load.progress
+                .added(before, added, &pool.state.pace, started_us);
         }
-        load.add_request(sequences, queued_tokens);
+        load.add(added);
         if load.slots.is_unsure(requests) {
             worker.report_wanted.raise();
         }
@@ -110,8 +120,8 @@ impl Lease {
             decision: Arc::new(decision),
             output: (request.api.map_or_else(Output::ignored, Output::of))
                 .with_refusals(worker.engine().refusals),
-            sequences,
-            queued_tokens,
+            load: added,
+            expected_hit: None,
             started_us,
             excess: load.slots.excess(requests),
             status: None,
@@ -250,12 +260,10 @@ impl Lease {
     /// Stops counting the request as load, because its engine has finished it. The response can still be read.
     #[doc(hidden)]
     pub fn release(&mut self) {
-        if self.sequences > 0 {
-            self.worker
-                .load
-                .remove_request(std::mem::take(&mut self.sequences));
-            self.unqueue();
-            self.router.admit(&self.pool);
+        if self.load.requests > 0 {
+            self.worker.load.remove(std::mem::take(&mut self.load));
+            self.router.link.load_changed();
+            self.router.offer_slots(&self.pool, self.worker.no());
         }
     }
 
@@ -313,9 +321,11 @@ impl Lease {
 
     /// Removes the prompt from the worker's queued tokens, because it is computed, or another worker computes it.
     pub(super) fn unqueue(&mut self) {
-        self.worker
-            .load
-            .remove_tokens(std::mem::take(&mut self.queued_tokens));
+        self.worker.load.remove(Load {
+            queued_tokens: std::mem::take(&mut self.load.queued_tokens),
+            non_streaming_tokens: std::mem::take(&mut self.load.non_streaming_tokens),
+            ..Load::default()
+        });
         self.router.link.load_changed();
     }
 
@@ -343,7 +353,7 @@ impl Lease {
         if self.has_first_token() {
             return;
         }
-        let (tokens, now_us) = (self.queued_tokens, self.router.clock.now_us());
+        let (tokens, now_us) = (self.load.queued_tokens, self.router.clock.now_us());
         self.first_token_us = Some(now_us);
         for worker in std::mem::take(&mut self.suspects) {
             if let Some(scope) = worker.ejection.confirm(self.ejection_scope(), now_us) {
@@ -351,11 +361,13 @@ impl Lease {
                 (self.router.probes()).eject(&worker, &self.pool, scope, why);
             }
         }
-        if self.sequences > 0 {
-            self.worker
-                .load
-                .progress
-                .done(tokens, &self.pool.state.pace, now_us);
+        if self.load.requests > 0 {
+            let (progress, pace) = (&self.worker.load.progress, &self.pool.state.pace);
+            if self.load.non_streaming_tokens == 0 {
+                progress.done(tokens, pace, now_us);
+            } else {
+                progress.ended(tokens, pace, now_us);
+            }
             self.worker.feed_lag.computed(tokens, now_us);
             self.unqueue();
         }
@@ -445,12 +457,19 @@ impl Lease {
 
     /// Passes the usage that the worker reported to the estimators and counters.
     fn record_usage(&self, usage: Usage, end: End) {
+        let (now_us, since) = (self.router.clock.now_us(), |us: u64| {
+            us.saturating_sub(self.started_us) as f64
+        });
+        let first_token_us = self.first_token_us.filter(|_| self.request.is_stream);
         let feedback = Feedback {
             request: &self.request,
             decision: &self.decision,
             worker: &self.worker,
             pool: &self.pool,
             had_exact_events: self.had_exact_events,
+            expected_hit: self.expected_hit,
+            prefill_share: first_token_us.map_or(0.0, |us| since(us) / since(now_us).max(1.0)),
+            now_us,
             usage,
         };
         feedback.record_length();
@@ -513,7 +532,7 @@ impl Drop for Lease {
         let may_return = end == End::Aborted;
         self.end_pending(if may_return { AFTER_ABORT_US } else { 0 });
         // After a release, the duration depends on the client.
-        if end == End::Completed && self.sequences > 0 {
+        if end == End::Completed && self.load.requests > 0 {
             let (state, since) = (&self.pool.state, |us: u64| {
                 us.saturating_sub(self.started_us)
             });

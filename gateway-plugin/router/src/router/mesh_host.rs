@@ -13,18 +13,20 @@ use covey_crdt::change::Change;
 use covey_crdt::id::{ReplicaId, WorkerId};
 use covey_crdt::table::Table;
 use covey_mesh::host::Host;
-use covey_mesh::input::{Load, PendingHashes};
+use covey_mesh::input::{Load, PendingHashes, Register};
 use covey_mesh::mesh_event::MeshEvent;
 use covey_mesh::output::{FeedCommand, Output};
 
 use super::mesh_events::MeshEventCounters;
 use super::pending::AFTER_PLACEMENT_US;
+use super::prefixes::Prefixes;
 use super::subscriptions::Subscriptions;
 use super::view::View;
 use super::{Router, curves};
 use crate::clock::Clock;
 use crate::fleet::{Drain, Fleet};
 use crate::index::{Index, IndexWriter};
+use crate::worker_spec::Role;
 
 /// The host of one mesh node. It holds parts of the router and not the router, whose sink holds the mesh.
 pub struct MeshHost {
@@ -32,6 +34,7 @@ pub struct MeshHost {
     index: Arc<Index>,
     fleet: Arc<Fleet>,
     view: Arc<View>,
+    prefixes: Arc<Prefixes>,
     events: Arc<MeshEventCounters>,
     subscriptions: Option<Arc<dyn Subscriptions>>,
     clock: Clock,
@@ -39,8 +42,8 @@ pub struct MeshHost {
     block_tokens: Option<u32>,
     /// Whether the replica became clean after the last version of the index.
     is_clean_unshown: bool,
-    /// Queued tokens of other gateways by worker. Entries are never 0.
-    queued: Table<WorkerId, BTreeMap<ReplicaId, u64>>,
+    /// The loads of other gateways that have queued tokens, by worker.
+    queued: Table<WorkerId, BTreeMap<ReplicaId, Load>>,
 }
 
 impl MeshHost {
@@ -63,6 +66,7 @@ impl MeshHost {
             index: Arc::clone(&router.link.index),
             fleet: Arc::clone(&router.fleet),
             view: Arc::clone(&router.link.view),
+            prefixes: Arc::clone(&router.prefixes),
             events: Arc::clone(&router.mesh_events),
             subscriptions,
             clock: router.clock.clone(),
@@ -75,12 +79,19 @@ impl MeshHost {
     /// Applies a change of the replica.
     fn changed(&mut self, change: Change) {
         if let Change::Touched(touched) = &change {
+            if touched.keyspace.is_kv_cache() {
+                self.prefixes.record(touched, self.clock.now_us());
+            }
             return curves::record(
                 touched,
                 &self.fleet.peek(),
                 &self.index,
                 self.clock.now_us(),
             );
+        }
+        if let Change::Ages { profile, .. } = &change {
+            self.view
+                .record_timestamp(profile.newest_ms, self.clock.now_us());
         }
         if let Change::Feed { worker, .. } = &change
             && let Some(worker) = self.fleet.find(worker)
@@ -121,10 +132,12 @@ impl MeshHost {
         // If the gateway is not live, its requests were not computed.
         let (is_live, load) = (load.is_some(), load.unwrap_or_default());
         let by_gateway = self.queued.entry(id.clone()).or_default();
-        let others_before = by_gateway.values().copied().fold(0, u64::saturating_add);
-        let before = by_gateway
-            .insert(replica_id, load.queued_tokens)
-            .unwrap_or(0);
+        let others_before = by_gateway
+            .values()
+            .copied()
+            .fold(Load::default(), Load::plus);
+        let old = by_gateway.insert(replica_id, load).unwrap_or_default();
+
         if load.queued_tokens == 0 {
             by_gateway.remove(&replica_id);
         }
@@ -135,16 +148,38 @@ impl MeshHost {
             return;
         };
         let (progress, now_us) = (&worker.load.progress, self.clock.now_us());
-        if is_live && load.queued_tokens < before {
-            progress.done(before - load.queued_tokens, &worker.pace(), now_us);
-            worker
-                .feed_lag
-                .computed(before - load.queued_tokens, now_us);
-        } else if load.queued_tokens > before {
-            match others_before.saturating_add(worker.own_load().queued_tokens) {
-                0 => progress.began(now_us),
-                all => progress.grew(all, load.queued_tokens - before, &worker.pace(), now_us),
+        let (pace, computed) = (
+            worker.pace(),
+            old.streaming_tokens()
+                .saturating_sub(load.streaming_tokens()),
+        );
+        let removed = computed
+            + old
+                .non_streaming_tokens
+                .saturating_sub(load.non_streaming_tokens);
+        if is_live && removed > 0 {
+            // At a first token, the request goes on. Otherwise, it was aborted, or it has also decoded.
+            if computed > 0 && (load.requests >= old.requests || worker.role() == Role::Prefill) {
+                progress.done(computed, &pace, now_us);
+            } else {
+                progress.ended(removed, &pace, now_us);
             }
+            worker.feed_lag.computed(removed, now_us);
+        }
+        let non_streaming_tokens = load
+            .non_streaming_tokens
+            .saturating_sub(old.non_streaming_tokens);
+        let queued_tokens = load
+            .streaming_tokens()
+            .saturating_sub(old.streaming_tokens())
+            + non_streaming_tokens;
+        if queued_tokens > 0 {
+            let added = Load {
+                queued_tokens,
+                non_streaming_tokens,
+                ..Load::default()
+            };
+            progress.added(others_before.plus(worker.own_load()), added, &pace, now_us);
         }
     }
 
@@ -186,6 +221,10 @@ impl Host for MeshHost {
                 worker,
                 hashes,
             } => self.writer.pending(replica_id, &worker, hashes),
+            Output::Register {
+                replica_id,
+                register,
+            } => self.writer.register(replica_id, register),
             Output::MeshEvent(event) => self.record_event(&event),
             Output::Feed(command) => self.command(command),
             Output::Send { .. } | Output::Close { .. } | Output::NewReplicaId { .. } => {}
@@ -196,6 +235,7 @@ impl Host for MeshHost {
     /// changes that empty the index follow.
     fn replica_id_changed(&mut self, replica_id: ReplicaId) {
         self.writer.set_replica_id(replica_id);
+        self.view.forget_timestamps();
         if let Some(subscriptions) = &self.subscriptions {
             subscriptions.replica_id_changed(replica_id);
         }
@@ -220,6 +260,18 @@ impl Host for MeshHost {
             Some((worker.id().clone(), hashes))
         });
         sets.collect()
+    }
+
+    /// Returns the heads of the queues.
+    fn sample_registers(&self) -> Vec<Register> {
+        let roster = self.fleet.peek();
+        let heads = roster.models().pools().filter_map(|pool| {
+            Some(Register {
+                value: pool.state.queue.register()?,
+                name: pool.register.as_str().into(),
+            })
+        });
+        heads.collect()
     }
 
     /// Appends the load of this gateway at all workers, also if it is zero.

@@ -16,7 +16,7 @@ use covey_mesh::input::{Load, Local};
 use super::own_placements::OwnPlacements;
 use super::sink::Sink;
 use super::view::{VIEW_AGE_MAX, View};
-use crate::fleet::{Drain, Fleet, Worker, sum};
+use crate::fleet::{Drain, Fleet, Worker};
 use crate::index::{Index, Reading, Step};
 
 /// The router's side of the mesh.
@@ -150,7 +150,7 @@ impl MeshLink {
     /// Returns the load that all connected gateways have at the worker.
     #[must_use]
     pub fn accounted(&self, worker: &Worker) -> Load {
-        sum(worker.own_load(), self.reading().others(worker.no()))
+        worker.own_load().plus(self.reading().others(worker.no()))
     }
 
     /// Returns what a stop of the worker would interrupt: the requests of all connected gateways, and the WebSocket

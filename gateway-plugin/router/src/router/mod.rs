@@ -5,9 +5,10 @@
 //! | question | module |
 //! |---|---|
 //! | What happens to a request, and in which order? | `dispatch` |
-//! | When does it wait? | `admission` for full engines, `waitlist` for a cold start |
+//! | When does it wait? | `admission` for full engines and `caches`, `waitlist` for a cold start |
 //! | Which worker gets it? | `selection`, `candidates`, `score`; the result is a `decision` or a `rejection` |
 //! | Which workers have its prompt? | `sources`, `pending` |
+//! | Does it continue a conversation, or share a prefix? | `prefixes` |
 //! | When do KV events overrule placements? | `self_checks` |
 //! | When is it sent again? | `retry` |
 //! | Who computes its prompt? | `prefill` |
@@ -20,6 +21,7 @@
 //! Upholds I11: no call waits for the mesh or fails because of it.
 
 mod admission;
+mod caches;
 mod candidates;
 mod computed_prompt;
 mod curves;
@@ -35,13 +37,13 @@ mod own_placements;
 mod pending;
 mod predictions;
 mod prefill;
+mod prefixes;
 mod probes;
 mod rejection;
 mod retry;
 mod score;
 mod selection;
 mod self_checks;
-mod shared_prefixes;
 mod sink;
 mod sources;
 mod subscriptions;
@@ -65,8 +67,9 @@ use parking_lot::Mutex;
 use strum::{EnumCount as _, VariantArray as _};
 use xxhash_rust::xxh3::xxh3_128;
 
+use self::admission::Admission;
 use self::candidates::Attempt;
-pub use self::decision::{Candidate, Decision, Outcome, Prediction, Reason, Shadow, Terms};
+pub use self::decision::{Candidate, Decision, Outcome, Prediction, Reason, Shadow, Terms, Wait};
 pub use self::dispatch::Dispatch;
 pub use self::eviction::eviction_cost;
 pub use self::lease::{End, Lease};
@@ -76,12 +79,12 @@ pub use self::mesh_link::MeshLink;
 pub use self::pending::PendingCounts;
 use self::pending::PendingPrompts;
 pub use self::predictions::{ERROR_BUCKETS_TOKENS, Outcomes, Predictions};
+use self::prefixes::Prefixes;
 pub use self::probes::{Probes, REGISTERS_SETTLE, URGENT_PAUSE_MAX};
 pub use self::rejection::Rejection;
 pub use self::retry::Failure;
 pub use self::selection::ENGINE_START_MAX;
 use self::self_checks::SelfChecks;
-use self::shared_prefixes::SharedPrefixes;
 pub use self::sink::Sink;
 pub use self::subscriptions::Subscriptions;
 pub use self::view::{VIEW_AGE_MAX, View};
@@ -90,7 +93,9 @@ use covey_prompt::{Api, Client, Object, PromptFormat, Request, RequestKey, Unsco
 use self::waitlist::Waitlist;
 use crate::clock::Clock;
 use crate::config::{Config, InvalidConfig, any_model};
-use crate::fleet::{Fleet, Ineligible, ModelCard, Needs, Pool, Roster, Worker, eligibility};
+use crate::fleet::{
+    Fleet, Ineligible, ModelCard, Needs, Now, Pool, Roster, Worker, WorkerNo, eligibility,
+};
 use crate::policy::Policy;
 use crate::random::mix;
 
@@ -117,7 +122,7 @@ pub struct Router {
     link: Arc<MeshLink>,
     waitlist: Arc<Waitlist>,
     responses: Arc<Keyspace>,
-    shared_prefixes: SharedPrefixes,
+    prefixes: Arc<Prefixes>,
     pending: PendingPrompts,
     self_checks: SelfChecks,
     /// Earliest time at which a request can cause the next round of probes.
@@ -157,7 +162,7 @@ impl Router {
             fleet,
             waitlist: Arc::default(),
             responses: Arc::new(responses.expect("a valid size")),
-            shared_prefixes: SharedPrefixes::default(),
+            prefixes: Arc::new(Prefixes::new()),
             pending: PendingPrompts::default(),
             self_checks: SelfChecks::default(),
             next_round_us: AtomicU64::new(0),
@@ -288,17 +293,9 @@ impl Router {
             self.link.load_changed();
         }
         self.self_checks.poll(&self.link, now_us);
-        let roster = self.roster();
-        // The router is not notified when requests of other gateways end.
-        for pool in roster.models().pools().filter(|pool| pool.waiting() > 0) {
-            roster
-                .of(pool.workers())
-                .for_each(|worker| worker.report_wanted.raise());
-            pool.state.queue.expire(now_us);
-            // Otherwise, two requests could be admitted to one free slot.
-            if !pool.state.queue.is_admitting() {
-                self.admit(pool);
-            }
+        let (roster, config, now) = (self.roster(), self.config.load(), Now::of(&self.clock));
+        for pool in roster.models().pools() {
+            self.admission(pool, &roster).tick(&config, now);
         }
         has_changed
     }
@@ -407,6 +404,14 @@ impl Router {
         )
     }
 
+    /// Returns the tokens of a pool's live conversations as a share of its caches. `None`: their sizes are unknown, or
+    /// too few conversations return soon.
+    #[must_use]
+    pub fn working_set_share(&self, pool: &Pool) -> Option<f64> {
+        self.admission(pool, &self.fleet.peek())
+            .working_set_share(self.clock.now_us())
+    }
+
     /// Returns the number of requests that wait for a cold start, by model. Models without such requests are missing.
     #[must_use]
     pub fn cold_start_demand(&self) -> BTreeMap<ModelName, usize> {
@@ -443,12 +448,21 @@ impl Router {
             .zip(counts)
     }
 
-    fn admit(&self, pool: &Pool) {
-        if pool.waiting() > 0 {
+    fn admission<'a>(&'a self, pool: &'a Pool, roster: &'a Roster) -> Admission<'a> {
+        Admission {
+            pool,
+            roster,
+            link: &self.link,
+        }
+    }
+
+    fn offer_slots(&self, pool: &Pool, worker: WorkerNo) {
+        if pool.waiting() > 0 && pool.state.queue.is_slot_awaited() {
             let roster = self.fleet.peek();
-            // A lease can be older than the current workers of its pool.
-            let pool = roster.models().pool(pool.name()).map_or(pool, Arc::as_ref);
-            admission::admit(pool, &roster, &self.link, self.clock.now_us());
+            if let Some(worker) = roster.worker(worker) {
+                self.admission(pool, &roster)
+                    .offer_slots(worker, Now::of(&self.clock));
+            }
         }
     }
 

@@ -63,14 +63,34 @@ impl Probes<'_> {
         // Until the mesh handles probes, it has the engine of a saved replica, and that disputes nothing.
         let in_mesh = Some(started_at).filter(|_| !router.link.is_stale());
         router.fleet.record_report(worker, report, in_mesh, now_us);
+        let device_tokens = router
+            .config
+            .load()
+            .worker_capacity_tokens
+            .or(report.capacity_tokens);
+        worker
+            .device_tokens
+            .store(device_tokens.unwrap_or(u64::MAX), Ordering::Relaxed);
         // vLLM reports an idle WebSocket session as a waiting request. It shows neither work nor a lack of slots.
         let websockets = worker.load.websockets.load(Ordering::Relaxed);
         if let Some(requests) = report.requests {
             // Sessions that the engine does not report must not hide the requests of the gateways that wait there.
             let sent = router.link.accounted(worker).requests;
+            worker.load.check_others(
+                requests.all(),
+                sent.saturating_sub(worker.own_load().requests),
+            );
             let certain = sent.saturating_sub(requests.running).min(requests.waiting);
             let waiting = requests.waiting.saturating_sub(websockets).max(certain);
             worker.load.slots.reported(requests.running, waiting);
+            // Requests must be able to wait for a few reports.
+            let config = router.config.load();
+            if config.queue_timeout > config.stall_timeout() {
+                worker
+                    .load
+                    .slots
+                    .widen(requests.running, waiting, sent, now_us);
+            }
         }
         self.apply(worker, health.record_sleep(report.is_asleep));
         let reported = report.requests.map_or(0, |requests| requests.all());
@@ -139,16 +159,10 @@ impl Probes<'_> {
         let (mut own, mut reported, mut external) = (Load::default(), 0_u32, 0_u32);
         for load in roster.of(pool.workers()).map(|worker| &worker.load) {
             let (at_worker, counts) = (load.own(), load.external.counts(now_us));
-            let computed =
-                load.progress
-                    .computed_of(at_worker.queued_tokens, &pool.state.pace, now_us);
-            own = crate::fleet::sum(
-                own,
-                Load {
-                    queued_tokens: at_worker.queued_tokens - computed,
-                    ..at_worker
-                },
-            );
+            own = own.plus(Load {
+                queued_tokens: load.progress.left(at_worker, &pool.state.pace, now_us),
+                ..at_worker
+            });
             (reported, external) = (
                 reported.saturating_add(counts.0),
                 external.saturating_add(counts.1),

@@ -15,12 +15,12 @@ use covey_mesh::input::Load;
 
 use super::decision::{Prediction, Reason, Terms};
 use super::sources::{HOLDERS, Source, Sources, Trust};
-use crate::fleet::{WorkerNo, sum};
+use crate::fleet::WorkerNo;
 use crate::index::Step;
 use crate::policy::Policy;
 use crate::random::mix;
+use crate::tuning::Tuning;
 
-// The following values result from simulations (`docs/policy.md`).
 /// Bounds of the number of compared workers that are sampled.
 const SAMPLES_MIN: usize = 2;
 const SAMPLES_MAX: usize = 32;
@@ -28,32 +28,8 @@ const SAMPLES_MAX: usize = 32;
 /// same worker, and never a slow one.
 const SHORT_SAMPLES_MAX: usize = 4;
 const WORKERS_PER_SAMPLE: usize = 4;
-/// Tokens at stake for each sample. Long prompts gain most from a good worker. They are also too rare to meet at one
-/// worker before the load has reached the other gateways: an engine computes only a few hundred tokens in that time.
-const TOKENS_PER_SAMPLE: u64 = 1_024;
 /// Number of other compared workers that a decision keeps.
 const RUNNERS_UP_MAX: usize = 5;
-/// Smallest share of the prompt that makes a holder useful.
-const USEFUL_SHARE: f64 = 0.1;
-/// Weight of an uncached token compared with a queued one. Computing it also delays later requests, while waiting does
-/// not.
-const UNCACHED_WEIGHT: f64 = 2.0;
-/// Weight of an evicted token that was just used. It becomes an uncached token, and then evicts another one.
-const EVICTED_WEIGHT: f64 = 4.0;
-/// Weight of the delay of one stream, compared with that of the request itself. With 1, conversations leave lightly
-/// loaded holders.
-const STREAM_WEIGHT: f64 = 0.5;
-/// Weight of a running request in tokens: small compared with a prompt, but enough to distribute requests whose prompts
-/// are cached.
-const REQUEST_TOKENS: u64 = 128;
-/// Part of the prompt that its fallback worker is expected to have, divided by the share of requests that arrive at
-/// unreachable gateways.
-const FALLBACK_FACTOR: f64 = 2.0;
-
-/// Recent requests with the same prefix above which the prefix counts as shared, such as a system prompt.
-const SHARING: u32 = 3;
-/// A shared prefix with fewer tokens is ignored: another worker has it after one request.
-const SHORT_TOKENS: u64 = 512;
 /// Workers among which a key selects one in a large pool.
 const RING_WORKERS: usize = 64;
 
@@ -62,8 +38,11 @@ const RING_WORKERS: usize = 64;
 pub(super) struct Query<'a> {
     /// Length and holders of the prompt. There are no holders if coverage is ignored.
     pub(super) sources: Sources<'a>,
-    /// Number of recent requests with the same cached prefix, including this one.
-    pub(super) uses: u32,
+    /// Length of the prefix that many conversations share, and the number of recent ones.
+    pub(super) shared_tokens: u64,
+    pub(super) shared_uses: u32,
+    /// The eligible worker for whose room the queue has admitted the request. Samples would rarely find it.
+    pub(super) offered: Option<WorkerNo>,
     /// Hash of the session.
     pub(super) session: Option<u64>,
     /// Worker that unreachable gateways would select; `None` if no gateway is unreachable.
@@ -95,8 +74,8 @@ pub(super) trait Workers {
     fn others_load(&self, worker: WorkerNo) -> Load;
     /// Returns the load that the worker reports beyond `accounted` queued tokens of all gateways.
     fn external_load(&self, worker: WorkerNo, accounted: u64) -> Load;
-    /// Returns how many of the queued tokens the worker has computed by now.
-    fn computed_of(&self, worker: WorkerNo, queued_tokens: u64) -> u64;
+    /// Returns how many of the queued tokens the worker has not computed yet.
+    fn uncomputed(&self, worker: WorkerNo, load: Load) -> u64;
     /// Returns the number of tokens that an average worker could compute while one of `requests` requests waits for a
     /// slot.
     fn waiting_tokens(&self, worker: WorkerNo, requests: u32) -> u64;
@@ -105,6 +84,9 @@ pub(super) trait Workers {
     fn evicted(&self, worker: WorkerNo, after_tokens: u64, tokens: u64) -> f64;
     /// Returns the share of the requests in flight that have their first token, 0 to 1.
     fn decoding_share(&self) -> f64;
+    /// Returns the time for reading one token of context in all steps of a response, in computed prompt tokens.
+    fn context_cost(&self) -> f64;
+    fn tuning(&self) -> &Tuning;
     /// Returns the worker's time for a token divided by the fleet's; 1 if it is similar or unknown.
     fn slowness(&self, worker: WorkerNo) -> f64;
     /// Returns all workers with the hashes of their IDs, in ascending order of these. They are the same on every
@@ -145,17 +127,14 @@ pub(super) fn rank(
     fleet: &impl Workers,
     random: u64,
 ) -> Option<Ranking> {
-    let mut scorer = Scorer {
-        query,
-        fleet,
-        fallback: None,
-        decoding_share: fleet.decoding_share(),
-        shared_tokens: short_shared_prefix(query),
-    };
+    let mut scorer = Scorer::new(query, fleet);
     scorer.fallback = query
         .fallback
         .filter(|_| policy == Policy::CacheAware)
         .and_then(|fallback| scorer.expected_at(fallback));
+    scorer.deepest_tokens = scorer
+        .deepest_tokens
+        .max(scorer.fallback.map_or(0, |(_, tokens)| tokens));
     let mut rng = Rng(random);
     match (policy, query.session) {
         (Policy::CacheAware, _) | (Policy::Sticky, None) => scorer.deepest_or_lighter(&mut rng),
@@ -167,18 +146,6 @@ pub(super) fn rank(
             scorer.alone(scorer.highest(session, usize::MAX)?, Reason::Session)
         }
     }
-}
-
-/// Returns the tokens that workers have of the prompt, if they are only a short prefix that many requests share;
-/// otherwise 0.
-fn short_shared_prefix(query: &Query<'_>) -> u64 {
-    let deepest = || query.sources.all().iter().map(Source::deepest_tokens).max();
-    let shared = (query.uses > SHARING).then(deepest).flatten();
-    shared.filter(|tokens| *tokens < SHORT_TOKENS).unwrap_or(0)
-}
-
-fn is_useful(query: &Query<'_>, saved_tokens: u64) -> bool {
-    saved_tokens > 0 && saved_tokens as f64 >= USEFUL_SHARE * query.sources.tokens() as f64
 }
 
 /// Returns the worker of a part of the ring whose hash together with `key` is the highest, with this hash.
@@ -193,11 +160,45 @@ struct Scorer<'a, F> {
     /// The prompt's fallback worker, and the number of tokens that it is expected to have.
     fallback: Option<(WorkerNo, u64)>,
     decoding_share: f64,
-    /// Result of [`short_shared_prefix`].
-    shared_tokens: u64,
+    context_cost: f64,
+    tuning: &'a Tuning,
+    /// The part of a copy of the shared prefix for which later requests pay.
+    repaid_share: f64,
+    /// The most tokens that a worker has by its placements, or is expected to have.
+    deepest_tokens: u64,
 }
 
-impl<F: Workers> Scorer<'_, F> {
+impl<'a, F: Workers> Scorer<'a, F> {
+    fn new(query: &'a Query<'a>, fleet: &'a F) -> Self {
+        let tuning = fleet.tuning();
+        let mut repaid_share = 0.0;
+        if query.shared_uses > 0 {
+            // A new holder gets an equal part of the requests. So a rare prefix is not copied to every worker.
+            let holders = query.sources.placed.holders_of(query.shared_tokens);
+            let later =
+                tuning.repaying_factor * f64::from(query.shared_uses) / f64::from(holders + 1);
+            let own_share = later.max(1.0).recip();
+            // Otherwise, a new worker would get no request as long as a holder is idle.
+            let is_free = own_share * (query.shared_tokens as f64) < tuning.request_tokens;
+            repaid_share = if is_free { 1.0 } else { 1.0 - own_share };
+        }
+        Self {
+            query,
+            fleet,
+            fallback: None,
+            decoding_share: fleet.decoding_share(),
+            context_cost: tuning.context_weight * fleet.context_cost(),
+            tuning,
+            repaid_share,
+            deepest_tokens: query.sources.placed.deepest_tokens(),
+        }
+    }
+
+    fn is_useful(&self, saved_tokens: u64) -> bool {
+        saved_tokens > 0
+            && saved_tokens as f64 >= self.tuning.useful_share * self.query.sources.tokens() as f64
+    }
+
     fn deepest_or_lighter(&self, rng: &mut Rng) -> Option<Ranking> {
         let mut compared: Vec<Scored> = Vec::with_capacity(HOLDERS + SHORT_SAMPLES_MAX + 2);
         for source in self.query.sources.all() {
@@ -214,6 +215,7 @@ impl<F: Workers> Scorer<'_, F> {
             .map(|(worker, _)| worker)
             .into_iter()
             .chain(of_session)
+            .chain(self.query.offered)
         {
             if compared.iter().all(|other| other.worker != worker) {
                 compared.push(self.scored(worker));
@@ -229,12 +231,31 @@ impl<F: Workers> Scorer<'_, F> {
         let scores = compared.iter().map(|holder| holder.score);
         let at_stake = scores.fold(self.query.sources.tokens(), u64::min);
         let workers = self.fleet.all().len();
-        let least = (workers / WORKERS_PER_SAMPLE).clamp(SAMPLES_MIN, SHORT_SAMPLES_MAX);
-        let samples = usize::try_from(at_stake / TOKENS_PER_SAMPLE).unwrap_or(SAMPLES_MAX);
+        let has_good_holder = !compared.is_empty() && at_stake < self.tuning.tokens_per_sample;
+        let least = if has_good_holder {
+            SAMPLES_MIN
+        } else {
+            (workers / WORKERS_PER_SAMPLE).clamp(SAMPLES_MIN, SHORT_SAMPLES_MAX)
+        };
+        let samples =
+            usize::try_from(at_stake / self.tuning.tokens_per_sample.max(1)).unwrap_or(SAMPLES_MAX);
         let samples = samples.clamp(least, SAMPLES_MAX).min(workers);
         compared.reserve(samples + 2);
         let first = rng.below(workers);
-        for nth in 0..samples {
+        for nth in 0..samples.max(self.tuning.short_samples_max).min(workers) {
+            // A short prompt looks further rather than wait behind a long one.
+            let is_short_wait = |best: &Scored| {
+                best.terms.queued.saturating_add(best.terms.busy)
+                    < nth as u64 * self.tuning.tokens_per_sample
+            };
+            if nth >= samples
+                && compared
+                    .iter()
+                    .min_by_key(|it| it.score)
+                    .is_some_and(is_short_wait)
+            {
+                return;
+            }
             // Each sample is from another part of the pool, so that they are rarely equal.
             let start = first + (nth * workers + rng.below(workers)) / samples;
             let is_new = |worker: &WorkerNo| compared.iter().all(|other| other.worker != *worker);
@@ -250,7 +271,7 @@ impl<F: Workers> Scorer<'_, F> {
         let mut count = 0;
         for step in source.steps {
             let saved = source.length.reusable_tokens(step.depth);
-            if count >= HOLDERS || !is_useful(self.query, saved) {
+            if count >= HOLDERS || !self.is_useful(saved) {
                 break;
             }
             count += compared
@@ -277,7 +298,7 @@ impl<F: Workers> Scorer<'_, F> {
     ) -> Option<Ranking> {
         let order = |at: &usize| {
             // The holders of a shared prefix must not get every request because of it.
-            let yields = self.shared_tokens > 0 && *at < holders;
+            let yields = self.repaid_share == 1.0 && *at < holders;
             (
                 compared[*at].score,
                 Some(compared[*at].worker) != of_session,
@@ -300,7 +321,13 @@ impl<F: Workers> Scorer<'_, F> {
         let chosen = compared.swap_remove(at);
         if compared.len() > RUNNERS_UP_MAX {
             // Holders stay in the decision, because operators ask why they were not selected.
-            let order = |it: &Scored| (!is_useful(self.query, it.cached.tokens), it.score);
+            let order = |it: &Scored| {
+                (
+                    Some(it.worker) != self.query.offered,
+                    !self.is_useful(it.cached.tokens),
+                    it.score,
+                )
+            };
             compared.select_nth_unstable_by_key(RUNNERS_UP_MAX, order);
             compared.truncate(RUNNERS_UP_MAX);
         }
@@ -363,8 +390,8 @@ impl<F: Workers> Scorer<'_, F> {
     /// Returns the fallback worker and the number of tokens that it is expected to have; `None` if the number is too
     /// low to matter.
     fn expected_at(&self, fallback: Fallback) -> Option<(WorkerNo, u64)> {
-        let share = (fallback.external_share * FALLBACK_FACTOR).clamp(0.0, 1.0);
-        if share < USEFUL_SHARE {
+        let share = (fallback.external_share * self.tuning.fallback_factor).clamp(0.0, 1.0);
+        if share < self.tuning.useful_share {
             return None;
         }
         let all = self.query.sources.length().reusable_tokens(u32::MAX);
@@ -382,32 +409,50 @@ impl<F: Workers> Scorer<'_, F> {
     fn scored(&self, worker: WorkerNo) -> Scored {
         let cached = self.query.sources.at(worker, self.fleet.trust(worker));
         let fallback = self.fallback.filter(|(fallback, _)| *fallback == worker);
-        let expected = fallback
-            .map_or(0, |(_, tokens)| tokens)
-            .max(self.shared_tokens);
-        let prompt_tokens = self.query.sources.tokens();
-        let uncached = prompt_tokens.saturating_sub(cached.scored_tokens.max(expected));
-        let (requests, queued) = self.load(worker);
-        let slowness = self.fleet.slowness(worker);
+        let present = cached
+            .scored_tokens
+            .max(fallback.map_or(0, |(_, tokens)| tokens));
+        let (prompt_tokens, tuning) = (self.query.sources.tokens(), self.tuning);
+        let repaid = self.query.shared_tokens.saturating_sub(present) as f64 * self.repaid_share;
+        let uncached = prompt_tokens.saturating_sub(present + repaid as u64);
+        let Load {
+            requests,
+            queued_tokens: queued,
+            context_tokens,
+            ..
+        } = self.load(worker);
+        // An idle worker that seems fast must not get every request, or the others could not show their speed.
+        let slowness = self
+            .fleet
+            .slowness(worker)
+            .max(if requests == 0 { 1.0 } else { 0.0 });
         // A pending prefix is computed once for all requests that share it, so waiting for it adds no work.
         let shared = cached.scored_tokens.min(cached.claimed_tokens);
         let shared = shared.saturating_sub(cached.settled_tokens);
         let queued_cost = queued.saturating_sub(shared) as f64 * slowness;
-        let uncached_cost = uncached as f64 * (slowness + UNCACHED_WEIGHT - 1.0);
+        let uncached_cost = uncached as f64 * (slowness + tuning.uncached_weight - 1.0);
         // Each step of a prefill is also a step of all streams of its worker. The queue counts because these streams
         // are late already. LMetric multiplies the same tokens by the number of requests.
-        let streams = STREAM_WEIGHT * f64::from(requests) * self.decoding_share;
-        let delay = (streams * (queued_cost + uncached_cost)) as u64;
+        let streams = tuning.stream_weight * f64::from(requests) * self.decoding_share;
+        // Tokens in host memory take time, but they are no second copy, and evict nothing from that tier.
+        let added = uncached.min(prompt_tokens.saturating_sub(cached.known_tokens));
+        let moved = self.deepest_tokens.saturating_sub(prompt_tokens - added);
+        // Each step reads all contexts: this request waits for those of the others, and each of them for its own.
+        let contexts = context_tokens as f64 + f64::from(requests) * prompt_tokens as f64;
+        let delay = streams
+            * (queued_cost + uncached as f64 * slowness + tuning.moved_weight * moved as f64)
+            + self.context_cost * contexts
+            + f64::from(requests) * tuning.request_tokens;
         let waiting = self
             .fleet
             .waiting_tokens(worker, requests.saturating_add(1));
         let terms = Terms {
             queued: queued_cost as u64,
             uncached: uncached_cost as u64,
-            evicted: (EVICTED_WEIGHT * self.fleet.evicted(worker, queued, uncached)) as u64,
-            delay: delay.saturating_add(u64::from(requests) * REQUEST_TOKENS),
+            evicted: (tuning.evicted_weight * self.fleet.evicted(worker, queued, added)) as u64,
+            delay: delay as u64,
             // The worker computes the queue while requests wait for a slot.
-            busy: waiting.saturating_sub(queued),
+            busy: (tuning.busy_weight * waiting.saturating_sub(queued) as f64) as u64,
         };
         Scored {
             worker,
@@ -418,16 +463,17 @@ impl<F: Workers> Scorer<'_, F> {
         }
     }
 
-    /// Returns the requests of all gateways at a worker, and the queued tokens that it has not computed yet.
-    fn load(&self, worker: WorkerNo) -> (u32, u64) {
-        let accounted = sum(self.fleet.own_load(worker), self.fleet.others_load(worker));
-        let external = self.fleet.external_load(worker, accounted.queued_tokens);
-        let computed = self.fleet.computed_of(worker, accounted.queued_tokens);
-        let queued = accounted.queued_tokens.saturating_sub(computed);
-        (
-            accounted.requests.saturating_add(external.requests),
-            queued.saturating_add(external.queued_tokens),
-        )
+    /// Returns the whole load of a worker, without the queued tokens that it has computed by now.
+    fn load(&self, worker: WorkerNo) -> Load {
+        let mut load = self
+            .fleet
+            .own_load(worker)
+            .plus(self.fleet.others_load(worker));
+        let external = self.fleet.external_load(worker, load.queued_tokens);
+        if load.queued_tokens > 0 && self.tuning.estimates_progress {
+            load.queued_tokens = self.fleet.uncomputed(worker, load);
+        }
+        load.plus(external)
     }
 
     /// Returns a random eligible worker of the step that was not compared yet.

@@ -13,14 +13,19 @@ use covey_prompt::Request;
 use tracing::debug_span;
 
 use super::Router;
+use super::admission::{Footprint, Gate, Waiters};
+use super::caches::Caches;
 use super::candidates::{Attempt, Candidates, Moment};
-use super::decision::{Decision, Outcome, Shadow};
+use super::decision::{Decision, Outcome, Reason, Shadow};
+use super::feedback::ExpectedHit;
 use super::lease::Lease;
 use super::own_placements::through_mesh_tokens;
 use super::pending::Table;
+use super::prefixes::History;
 use super::rejection::Rejection;
 use super::score::{Fallback, Query, Ranking, Scored, Workers, rank};
 use super::sources::{Lookups, Sources};
+use crate::clock::micros;
 use crate::fleet::{CheckState, Drain, Ineligible, Roster, WorkerNo};
 use crate::index::{Reading, Step};
 use crate::policy::{Policy, RoutingMode};
@@ -28,13 +33,46 @@ use crate::policy::{Policy, RoutingMode};
 /// Time after which a worker that has never answered counts as dead, and no longer as starting.
 pub const ENGINE_START_MAX: Duration = Duration::from_secs(15 * 60);
 
-/// Selects a worker of the model that the request names, and counts the request as its load.
+/// Reason why a selection gives no lease.
+pub(super) enum Unselected {
+    /// The request has to wait. It needs room for these tokens in a cache, or with 0 only a slot.
+    Held {
+        tokens: u64,
+        is_warm: bool,
+    },
+    Rejected(Rejection),
+}
+
+impl From<Rejection> for Unselected {
+    fn from(rejection: Rejection) -> Self {
+        Self::Rejected(rejection)
+    }
+}
+
+/// Selects a worker of the model that the request names, and counts the request as its load. It passes no gate.
 pub(super) fn select(
     router: &Arc<Router>,
     request: &Arc<Request>,
     model: Option<&str>,
     attempt: &Attempt<'_>,
 ) -> Result<Lease, Rejection> {
+    let attempt = Attempt {
+        gate: Gate::Open,
+        ..*attempt
+    };
+    select_or_hold(router, request, model, &attempt).map_err(|unselected| match unselected {
+        Unselected::Rejected(rejection) => rejection,
+        Unselected::Held { .. } => unreachable!("an open gate holds no request"),
+    })
+}
+
+/// Does the same, unless the gate of the attempt holds the request.
+pub(super) fn select_or_hold(
+    router: &Arc<Router>,
+    request: &Arc<Request>,
+    model: Option<&str>,
+    attempt: &Attempt<'_>,
+) -> Result<Lease, Unselected> {
     let now_us = router.clock.now_us();
     // The index is loaded before the roster, so that the numbers of its workers are not reused.
     let (reading, roster) = (router.link.reading(), router.fleet.peek());
@@ -50,7 +88,8 @@ pub(super) fn select(
         return Err(Rejection::TooLong {
             prompt_tokens: exact_tokens,
             context_tokens,
-        });
+        }
+        .into());
     }
     let (turn, random) = router.next_turn(model.pool());
     let mut workers = Candidates::new(
@@ -76,28 +115,27 @@ pub(super) fn select(
         exact_tokens.max(attempt.context_tokens_min),
         attempt.context_tokens_min == 0,
     )?;
-    // If all gateways are connected, additional requests result from different times of the reports.
-    workers.counts_external = router.link.view().is_partitioned();
     if let Ok(lookups) = &mut looked_up {
         lookups.find_holders(|no| workers.is_eligible(no), random);
     }
     workers.keyspace = looked_up.is_ok().then(|| request.prompt.key.keyspace());
-    let (chosen, mut decision) = decide(router, request, &looked_up, &workers, &pending, turn)?;
-    (decision.attempt, decision.waited) = (attempt.number, attempt.waited);
-    if let Some(unknown) = decision.prediction.stored.unknown {
-        router.predictions.count_unknown(unknown);
-    }
-    let record = reading.worker(chosen);
+    let selection = Selection::new(router, request, attempt, &looked_up, &workers, turn);
+    let (mut ranking, shadow) = selection.rank()?;
+    let expected_hit = selection.pass_gate(&mut ranking)?;
+    let (worker, pool) = (workers.worker(ranking.chosen.worker), model.pool());
+    let decision = selection.decision(&ranking, shadow, &pending);
+    let record = reading.worker(worker.no());
     let incarnation = record.map_or_else(Incarnation::unknown, |record| record.incarnation.clone());
     let mut lease = Lease::new(
         router,
         request,
-        workers.worker(chosen),
+        worker,
         incarnation,
-        model.pool(),
+        pool,
         decision,
-        reading.others(chosen),
+        reading.others(worker.no()),
     );
+    lease.expected_hit = expected_hit;
     lease.announce(
         &mut pending,
         record.and_then(|record| record.capacity_tokens),
@@ -105,73 +143,301 @@ pub(super) fn select(
     Ok(lease)
 }
 
-/// Ranks the workers. Returns the best one, and the decision of a first attempt.
-fn decide(
-    router: &Router,
-    request: &Request,
-    looked_up: &Result<Lookups<'_>, Outcome>,
-    workers: &Candidates<'_>,
-    pending: &Table,
-    turn: u64,
-) -> Result<(WorkerNo, Decision), Rejection> {
-    let query = query(router, request, looked_up.as_ref().ok(), workers, turn);
-    let mode = if router.policy == Policy::CacheAware {
-        workers.model.routing_mode()
-    } else {
-        RoutingMode::On
-    };
-    let (ranking, shadow) = rank_in_mode(router.policy, mode, &query, workers);
-    // Health can change between two checks.
-    let Ranking {
-        chosen,
-        reason,
-        runners_up,
-    } = ranking.ok_or_else(|| workers.rejection())?;
-    let worker = workers.worker(chosen.worker);
-    let (chain, length) = (request.prompt.key.chain(), query.sources.length());
-    let through_mesh_tokens = through_mesh_tokens(
-        &router.link.own,
-        router.link.view(),
-        pending,
-        chain,
-        length,
-        worker,
-        &chosen.cached,
-    );
-    let took_us = router.clock.now_us().saturating_sub(workers.needs.now_us);
-    let decision = Decision {
-        chosen: workers.candidate(&chosen),
-        role: worker.role(),
-        model: workers.model.card().name.clone(),
-        runners_up: runners_up.iter().map(|it| workers.candidate(it)).collect(),
-        policy: router.policy,
-        reason,
-        outcome: if mode == RoutingMode::On {
-            outcome(router, &chosen, looked_up, workers, &query)
-        } else {
-            Outcome::Off
-        },
-        prompt_tokens: query.sources.tokens(),
-        prediction: chosen.cached,
-        through_mesh_tokens,
-        kind: request.prompt.kind,
-        check: workers.check,
-        shadow: shadow.map(|shadow| Shadow {
-            worker: workers.worker(shadow.worker).id().clone(),
-            predicted_tokens: shadow.cached.tokens,
-            selected_tokens: query
-                .sources
-                .at(chosen.worker, workers.trust(chosen.worker))
-                .tokens,
-        }),
-        attempt: 1,
-        waited: Duration::ZERO,
-        version: workers.reading.version(),
-        view_age: router.link.view_age(),
-        // Rounded up, because most decisions take about one microsecond.
-        lookup_us: request.prompt.hashing_us + took_us + 1,
-    };
-    Ok((chosen.worker, decision))
+/// A request with the results of its lookups.
+struct Selection<'a> {
+    router: &'a Router,
+    request: &'a Request,
+    attempt: &'a Attempt<'a>,
+    looked_up: &'a Result<Lookups<'a>, Outcome>,
+    workers: &'a Candidates<'a>,
+    mode: RoutingMode,
+    history: History,
+    query: Query<'a>,
+}
+
+impl<'a> Selection<'a> {
+    fn new(
+        router: &'a Router,
+        request: &'a Request,
+        attempt: &'a Attempt<'a>,
+        looked_up: &'a Result<Lookups<'a>, Outcome>,
+        workers: &'a Candidates<'a>,
+        turn: u64,
+    ) -> Self {
+        let (pool, is_checked) = (
+            workers.model.pool(),
+            workers.check == Some(CheckState::Passed),
+        );
+        let sources = Sources::new(&request.prompt, looked_up.as_ref().ok(), pool, is_checked);
+        let held_blocks = sources.placed.steps.first().map_or(0, |step| step.depth);
+        let history = router.prefixes.of(
+            request.prompt.key.chain(),
+            held_blocks,
+            workers.needs.now_us,
+        );
+        let mut selection = Self {
+            router,
+            request,
+            attempt,
+            looked_up,
+            workers,
+            history,
+            mode: if router.policy == Policy::CacheAware {
+                workers.model.routing_mode()
+            } else {
+                RoutingMode::On
+            },
+            query: Query {
+                sources,
+                shared_tokens: sources.length().reusable_tokens(history.shared_blocks),
+                shared_uses: history.shared_uses,
+                // `user` can be the same for all requests of an application, so it counts only if the operator asks
+                // for it.
+                session: request
+                    .session
+                    .or(request.user.filter(|_| router.policy == Policy::Sticky)),
+                offered: attempt
+                    .gate
+                    .admitted()
+                    .filter(|no| workers.is_eligible(*no)),
+                fallback: None,
+                turn,
+            },
+        };
+        if router.link.view().is_partitioned() {
+            selection.query.fallback = selection.fallback(pool.state.averages.external_share());
+        }
+        selection
+    }
+
+    /// Returns how gateways without a mesh agree on the worker of this conversation.
+    fn fallback(&self, external_share: f64) -> Option<Fallback> {
+        let of_prompt = || {
+            self.request.prompt.key.affinity_key(
+                self.query
+                    .sources
+                    .placed
+                    .shared_blocks()
+                    .max(self.history.shared_blocks as usize),
+            )
+        };
+        let key = self.request.session.or_else(of_prompt)?;
+        Some(Fallback {
+            key,
+            external_share,
+        })
+    }
+
+    /// Returns the ranking that applies, and in the mode `shadow` the worker that the mesh would select.
+    fn rank(&self) -> Result<(Ranking, Option<Scored>), Rejection> {
+        let _span = debug_span!(target: "covey::decision", "policy").entered();
+        let (policy, random) = (self.router.policy, self.workers.needs.random);
+        let by_mesh = || rank(policy, &self.query, self.workers, random);
+        let by_fallback = || {
+            // Requests of other gateways count only if the workers report them.
+            let alone = Candidates {
+                counts_others: false,
+                keyspace: None,
+                ..*self.workers
+            };
+            let query = Query {
+                sources: Sources::empty(self.query.sources.length()),
+                shared_uses: 0,
+                fallback: self.fallback(1.0),
+                ..self.query
+            };
+            rank(policy, &query, &alone, random)
+        };
+        let (ranking, shadow) = match self.mode {
+            RoutingMode::On => (by_mesh(), None),
+            RoutingMode::Off => (by_fallback(), None),
+            RoutingMode::Shadow => (by_fallback(), by_mesh().map(|ranking| ranking.chosen)),
+        };
+        // Health can change between two checks.
+        Ok((ranking.ok_or_else(|| self.workers.rejection())?, shadow))
+    }
+
+    fn footprint(&self, cached_tokens: u64) -> Footprint {
+        let tokens = self.query.sources.tokens();
+        Footprint {
+            is_first_turn: self.request.prompt.is_first_turn,
+            own: tokens - self.query.shared_tokens,
+            uncached: tokens.saturating_sub(cached_tokens),
+        }
+    }
+
+    /// Holds the request, or lets it go to the best worker that can take it.
+    fn pass_gate(&self, ranking: &mut Ranking) -> Result<Option<ExpectedHit>, Unselected> {
+        let (workers, gate, pool) = (self.workers, self.attempt.gate, self.workers.model.pool());
+        // The prompt of a request that continues a stored response lacks its conversation.
+        let is_whole = self.attempt.only.is_none();
+        // An agent must learn at once that its prompt is too long.
+        let is_valid =
+            self.query.sources.tokens() <= workers.model.context_tokens().unwrap_or(u64::MAX);
+        let is_measured = gate != Gate::Open && self.looked_up.is_ok() && is_whole && is_valid;
+        let (view, now_us) = (self.router.link.view(), workers.needs.now_us);
+        let caches = is_measured
+            .then(|| Caches::of(pool, workers.reading, view, now_us))
+            .flatten();
+        let protected = caches.filter(|_| workers.model.has_admission);
+        let fits = protected.is_none_or(|caches| self.prefer_room(ranking, &caches));
+        let footprint = self.footprint(ranking.chosen.cached.claimed_tokens);
+        if let Gate::Arrival { has_slot } = gate
+            && !(has_slot && fits)
+        {
+            let is_warm = protected.is_some() && fits && footprint.is_warm();
+            let needs_room = protected.is_some() && !is_warm;
+            // Any prompt must fit into an empty cache.
+            let size = workers
+                .reading
+                .worker(ranking.chosen.worker)
+                .and_then(|it| it.capacity_tokens);
+            let tokens = if needs_room {
+                footprint.own.min(size.unwrap_or(u64::MAX))
+            } else {
+                0
+            };
+            return Err(Unselected::Held { tokens, is_warm });
+        }
+        if is_measured {
+            let returned = self.known_tokens().saturating_sub(self.query.shared_tokens);
+            let pause_us = self
+                .history
+                .pause_us
+                .saturating_sub(micros(self.attempt.waited));
+            pool.state
+                .working_set
+                .record_request(footprint.own, returned, pause_us);
+        }
+        Ok(caches.and_then(|caches| self.expected_hit(&ranking.chosen, &caches)))
+    }
+
+    /// Returns the tokens that an earlier turn of its conversation had.
+    fn known_tokens(&self) -> u64 {
+        if self.request.prompt.is_first_turn {
+            return 0;
+        }
+        self.query
+            .sources
+            .length()
+            .reusable_tokens(self.history.known_blocks)
+    }
+
+    /// Returns what the worker should report, if the request continues a live conversation there.
+    fn expected_hit(&self, chosen: &Scored, caches: &Caches<'_>) -> Option<ExpectedHit> {
+        // KV events hide an evicted conversation, so its placement decides.
+        let (shared, placed, known) = (
+            self.query.shared_tokens,
+            chosen.cached.placed_tokens,
+            self.known_tokens(),
+        );
+        let is_holder = placed > shared && placed == self.query.sources.placed.deepest_tokens();
+        if !is_holder || known <= shared || self.history.pause_us > caches.protection.horizon_us {
+            return None;
+        }
+        let cache = caches.at(self.workers.worker(chosen.worker))?;
+        // If the end of the placement was cut, only that end shows whether the cache is larger than stated.
+        let tokens = placed.midpoint(if placed < known { known } else { shared });
+        Some(ExpectedHit {
+            prompt_share: tokens as f64 / self.query.sources.tokens() as f64,
+            fill: cache.working_set / cache.size * caches.protection.usable,
+        })
+    }
+
+    /// Selects the best compared worker whose cache can take the request. Returns `false` if there is none.
+    fn prefer_room(&self, ranking: &mut Ranking, caches: &Caches<'_>) -> bool {
+        let (workers, pool) = (self.workers, self.workers.model.pool());
+        let admitted = self.attempt.gate.admitted();
+        let waiters = match admitted {
+            Some(_) => Waiters::Behind,
+            None if pool.state.queue.is_awaited() => Waiters::Ahead,
+            None => Waiters::None,
+        };
+        let fits = |it: &Scored| {
+            let footprint = self.footprint(it.cached.claimed_tokens);
+            Some(it.worker) == admitted
+                || caches
+                    .at(workers.worker(it.worker))
+                    .is_none_or(|cache| footprint.fits(cache, pool, waiters))
+        };
+        if fits(&ranking.chosen) {
+            return true;
+        }
+        let others = &mut ranking.runners_up;
+        let Some(best) = others
+            .iter_mut()
+            .filter(|it| fits(it))
+            .min_by_key(|it| it.score)
+        else {
+            return false;
+        };
+        std::mem::swap(best, &mut ranking.chosen);
+        ranking.reason = Reason::Room;
+        true
+    }
+
+    fn decision(&self, ranking: &Ranking, shadow: Option<Scored>, pending: &Table) -> Decision {
+        let Self {
+            router,
+            request,
+            workers,
+            query,
+            ..
+        } = self;
+        let (chosen, worker) = (&ranking.chosen, workers.worker(ranking.chosen.worker));
+        if let Some(unknown) = chosen.cached.stored.unknown {
+            router.predictions.count_unknown(unknown);
+        }
+        let (chain, length) = (request.prompt.key.chain(), query.sources.length());
+        let through_mesh_tokens = through_mesh_tokens(
+            &router.link.own,
+            router.link.view(),
+            pending,
+            chain,
+            length,
+            worker,
+            &chosen.cached,
+        );
+        let took_us = router.clock.now_us().saturating_sub(workers.needs.now_us);
+        Decision {
+            chosen: workers.candidate(chosen),
+            role: worker.role(),
+            model: workers.model.card().name.clone(),
+            runners_up: ranking
+                .runners_up
+                .iter()
+                .map(|it| workers.candidate(it))
+                .collect(),
+            policy: router.policy,
+            reason: ranking.reason,
+            outcome: if self.mode == RoutingMode::On {
+                outcome(router, chosen, self.looked_up, workers, query)
+            } else {
+                Outcome::Off
+            },
+            prompt_tokens: query.sources.tokens(),
+            shared_tokens: query.shared_tokens,
+            prediction: chosen.cached,
+            through_mesh_tokens,
+            kind: request.prompt.kind,
+            check: workers.check,
+            shadow: shadow.map(|shadow| Shadow {
+                worker: workers.worker(shadow.worker).id().clone(),
+                predicted_tokens: shadow.cached.tokens,
+                selected_tokens: query
+                    .sources
+                    .at(chosen.worker, workers.trust(chosen.worker))
+                    .tokens,
+            }),
+            attempt: self.attempt.number,
+            waited: self.attempt.waited,
+            waited_for: self.attempt.waited_for,
+            version: workers.reading.version(),
+            view_age: router.link.view_age(),
+            // Rounded up, because most decisions take about one microsecond.
+            lookup_us: request.prompt.hashing_us + took_us + 1,
+        }
+    }
 }
 
 /// Returns the rejection of a request whose model has no pool.
@@ -257,79 +523,6 @@ pub(super) fn in_grace(
         .iter()
         .next()
         .filter(|_| holders.iter().all(is_in_grace))
-}
-
-fn query<'a>(
-    router: &Router,
-    request: &Request,
-    lookups: Option<&'a Lookups<'a>>,
-    workers: &Candidates<'_>,
-    turn: u64,
-) -> Query<'a> {
-    let key = &request.prompt.key;
-    let is_checked = workers.check == Some(CheckState::Passed);
-    let sources = Sources::new(&request.prompt, lookups, workers.model.pool(), is_checked);
-    // Samples of one prompt arrive together. They continue its prefix, and do not make it a shared one.
-    let is_pending = sources.pending.deepest_tokens() > sources.placed.deepest_tokens();
-    let deepest = sources.placed.steps.first().filter(|_| !is_pending);
-    let last_cached = deepest.and_then(|step| key.chain().get(step.depth as usize - 1));
-    let external_share = workers.model.pool().state.averages.external_share();
-    let affinity_key = workers
-        .counts_external
-        .then(|| key.affinity_key(sources.placed.shared_blocks()))
-        .flatten();
-    Query {
-        sources,
-        uses: last_cached.map_or(1, |block| {
-            router.shared_prefixes.count(*block, workers.needs.now_us)
-        }),
-        // `user` can be the same for all requests of an application, so it counts only if the operator asks for it.
-        session: request
-            .session
-            .or(request.user.filter(|_| router.policy == Policy::Sticky)),
-        fallback: affinity_key.map(|key| Fallback {
-            key,
-            external_share,
-        }),
-        turn,
-    }
-}
-
-/// Returns the ranking that applies, and in the mode `shadow` the worker that the mesh would select.
-fn rank_in_mode(
-    policy: Policy,
-    mode: RoutingMode,
-    query: &Query<'_>,
-    workers: &Candidates<'_>,
-) -> (Option<Ranking>, Option<Scored>) {
-    let _span = debug_span!(target: "covey::decision", "policy").entered();
-    let random = workers.needs.random;
-    let by_mesh = || rank(policy, query, workers, random);
-    let by_load = || {
-        // Requests of other gateways count only if the workers report them.
-        let alone = Candidates {
-            counts_external: true,
-            counts_others: false,
-            keyspace: None,
-            ..*workers
-        };
-        rank(
-            policy,
-            &Query {
-                sources: Sources::empty(query.sources.length()),
-                uses: 1,
-                fallback: None,
-                ..*query
-            },
-            &alone,
-            random,
-        )
-    };
-    match mode {
-        RoutingMode::On => (by_mesh(), None),
-        RoutingMode::Off => (by_load(), None),
-        RoutingMode::Shadow => (by_load(), by_mesh().map(|ranking| ranking.chosen)),
-    }
 }
 
 /// Returns the result of the lookup for the selected worker.

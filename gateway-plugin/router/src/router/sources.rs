@@ -13,9 +13,6 @@ use crate::index::{Overlap, Reading, Reuse, ReuseLookup, ReuseSettings, Step};
 
 /// Number of compared workers that have the most of the prompt. It results from simulations (`docs/policy.md`).
 pub(super) const HOLDERS: usize = 2;
-/// Part of a contradicted placement that still counts in the score. The contradiction can be the gateway's error, and
-/// among workers without the prompt, its former holder is as good as any other.
-const DOUBTED_SHARE: f64 = 0.25;
 /// Error of an estimate from text, as a part of it and in tokens. Within it, the exact number of events is used.
 const ESTIMATE_ERROR_SHARE: f64 = 0.125;
 const ESTIMATE_ERROR_TOKENS: u64 = 128;
@@ -97,6 +94,15 @@ impl Source<'_> {
         shared.map_or(0, |step| step.depth as usize)
     }
 
+    /// Returns the number of workers that have at least these tokens.
+    pub(super) fn holders_of(&self, tokens: u64) -> u32 {
+        let steps = self
+            .steps
+            .iter()
+            .take_while(|step| self.length.reusable_tokens(step.depth) >= tokens);
+        steps.map(Step::len).sum()
+    }
+
     /// Returns the tokens of the deepest holders.
     pub(super) fn deepest_tokens(&self) -> u64 {
         self.steps
@@ -122,6 +128,7 @@ pub(super) struct Sources<'a> {
     reuse: Option<&'a ReuseLookup<'a>>,
     /// Those of the length, which each compared worker needs.
     tokens: u64,
+    doubted_share: f64,
 }
 
 impl<'a> Sources<'a> {
@@ -134,6 +141,7 @@ impl<'a> Sources<'a> {
             stored: none,
             reuse: None,
             tokens: length.tokens(),
+            doubted_share: 0.0,
         }
     }
 
@@ -153,7 +161,10 @@ impl<'a> Sources<'a> {
             }
             None => length,
         };
-        let mut sources = Self::empty(length);
+        let mut sources = Self {
+            doubted_share: pool.tuning.doubted_share,
+            ..Self::empty(length)
+        };
         if let Some(lookups) = lookups {
             sources.placed.steps = lookups.placed.steps();
             sources.pending.steps = lookups.pending.steps();
@@ -199,6 +210,13 @@ impl<'a> Sources<'a> {
         // If another worker has more by its events, the tokens are right that far, and this one has evicted them.
         let is_evicted = stored < self.stored.deepest_tokens();
         let doubted = claimed.max(if is_evicted { 0 } else { placed });
+        // A window or a recurrent state is kept where prompts branch. So the worker that has the rest of the prefix
+        // misses once more, while any other worker would miss twice.
+        let branched = if reuse.limited_by.is_some() && !is_evicted {
+            reuse.prefix_tokens.min(placed)
+        } else {
+            0
+        };
         // Reports correct only what events do not show.
         let known = if events_overrule {
             claimed
@@ -223,7 +241,10 @@ impl<'a> Sources<'a> {
             claimed_tokens: claimed,
             known_tokens: known,
             tokens: known + trust.correction.expected(estimated),
-            scored_tokens: believed.min(saved).max(share(doubted, DOUBTED_SHARE)),
+            scored_tokens: believed
+                .min(saved)
+                .max(branched)
+                .max(share(doubted, self.doubted_share)),
         }
     }
 }

@@ -20,6 +20,7 @@ use super::*;
 use crate::fleet::Check;
 use crate::worker_spec::WorkerSpec;
 
+mod admission;
 mod block_sizes;
 mod corrections;
 mod curve;

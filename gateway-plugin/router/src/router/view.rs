@@ -1,7 +1,7 @@
 //! [`View`]: whether the index is complete and current. It is set by the feed and read by request threads.
 
 use std::collections::BTreeMap;
-use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU32, AtomicU64, Ordering};
 use std::time::Duration;
 
 use covey_mesh::mesh_event::ClockState;
@@ -22,6 +22,8 @@ pub struct View {
     unreachable_share: AtomicU64,
     /// The latest end of any grace period that was seen, in milliseconds since 1970.
     grace_until_ms: AtomicU64,
+    /// The time of the mesh's timestamps, minus that of the router's clock.
+    timestamp_offset_ms: AtomicI64,
     /// Number of other gateways.
     others: AtomicU32,
 }
@@ -31,6 +33,7 @@ impl View {
     pub(super) fn started(&self) {
         self.clean_once.store(false, Ordering::Release);
         self.set_clock(ClockState::Good);
+        self.forget_timestamps();
     }
 
     /// Records that the replica is clean.
@@ -42,6 +45,23 @@ impl View {
     pub(super) fn set_clock(&self, state: ClockState) {
         self.is_clock_off
             .store(state != ClockState::Good, Ordering::Release);
+    }
+
+    /// Records the timestamp of a placement that has arrived by now.
+    pub(super) fn record_timestamp(&self, unix_ms: u64, now_us: u64) {
+        let offset_ms = unix_ms as i64 - (now_us / 1_000) as i64;
+        self.timestamp_offset_ms
+            .fetch_max(offset_ms, Ordering::Relaxed);
+    }
+
+    /// Forgets them, because the clock may have stepped back.
+    pub(super) fn forget_timestamps(&self) {
+        self.timestamp_offset_ms.store(i64::MIN, Ordering::Relaxed);
+    }
+
+    /// Returns the timestamp that a placement would get now, also if the date of this gateway is wrong.
+    pub(super) fn timestamp_ms(&self, now_us: u64) -> Option<u64> {
+        (now_us / 1_000).checked_add_signed(self.timestamp_offset_ms.load(Ordering::Relaxed))
     }
 
     /// Records the drain in a new record of a worker.

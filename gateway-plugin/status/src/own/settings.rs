@@ -1,5 +1,8 @@
 //! The settings of a router that all gateways should share, as short texts. They are shown as "gw-2 has VALUE".
 
+use std::fmt::Display;
+
+use covey_crdt::id::ModelName;
 use covey_router::fleet::ModelCard;
 use covey_router::{ANY_MODEL, Config, RoutingMode};
 use xxhash_rust::xxh3::xxh3_64;
@@ -8,6 +11,7 @@ use xxhash_rust::xxh3::xxh3_64;
 #[must_use]
 pub fn shared_settings(config: &Config) -> Vec<(&'static str, String)> {
     vec![
+        ("admission", admission(config)),
         ("block_bytes", config.mesh.block_bytes.to_string()),
         ("policy", config.policy.to_string()),
         ("routing_mode", routing_mode(config)),
@@ -22,15 +26,34 @@ pub fn short_hash(text: &str) -> String {
 }
 
 /// Returns a text such as `on, shadow for m`. A default that is spelled out equals one that is not.
-fn routing_mode(config: &Config) -> String {
-    let modes = || config.routing_mode.iter();
-    let default = modes().find(|(model, _)| model.as_str() == ANY_MODEL);
-    let default: RoutingMode = default.map(|(_, mode)| *mode).unwrap_or_default();
+fn by_model<'a, T: Copy + PartialEq + Display>(
+    values: impl Iterator<Item = (&'a ModelName, T)> + Clone,
+    default: T,
+) -> String {
+    let of_all = values
+        .clone()
+        .find(|(model, _)| model.as_str() == ANY_MODEL);
+    let default = of_all.map_or(default, |(_, mode)| mode);
     let mut parts = vec![default.to_string()];
-    for (model, mode) in modes().filter(|(_, mode)| **mode != default) {
+    for (model, mode) in values.filter(|(_, mode)| *mode != default) {
         parts.push(format!("{mode} for {}", ModelCard::base(model).id()));
     }
     parts.join(", ")
+}
+
+fn admission(config: &Config) -> String {
+    let word = |is_on| if is_on { "on" } else { "off" };
+    by_model(
+        config
+            .admission
+            .iter()
+            .map(|(model, is_on)| (model, word(*is_on))),
+        "on",
+    )
+}
+
+fn routing_mode(config: &Config) -> String {
+    by_model(config.routing_mode.iter(), &RoutingMode::On)
 }
 
 fn tokenizers(config: &Config) -> String {

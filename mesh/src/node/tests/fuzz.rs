@@ -27,6 +27,7 @@ fn frames() -> Vec<Bytes> {
         let load = crate::input::Load {
             requests: 1 + nth,
             queued_tokens: u64::from(nth),
+            ..Default::default()
         };
         net.input(
             0,

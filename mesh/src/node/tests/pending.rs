@@ -4,7 +4,7 @@ use serde_bytes::ByteBuf;
 
 use super::feed_faults::named;
 use super::*;
-use crate::input::{Load, Member};
+use crate::input::{Load, Member, Register};
 use crate::limits::{
     PENDING_BYTES_PER_FRAME, PENDING_HASHES_MAX, PENDING_HASHES_PER_WORKER_MAX, PUSH_DELAY_MS,
 };
@@ -66,6 +66,35 @@ fn pending_prompts_count_only_while_their_writer_is_live_and_linked() {
 }
 
 #[test]
+fn named_registers_count_only_while_their_writer_is_live_and_linked() {
+    let mut net = Net::mesh(&["a", "b"]);
+    let write = |net: &mut Net, value: u8| {
+        net.input(
+            0,
+            Input::Local(Local::Register(Register {
+                name: "r".into(),
+                value: [value].into(),
+            })),
+        );
+        net.run(PUSH_DELAY_MS + 2);
+    };
+    write(&mut net, 1);
+    net.input(1, Input::Member(Member::Down(net.replica_id(0))));
+    write(&mut net, 2);
+    write(&mut net, 3);
+    net.input(1, Input::Member(Member::Up(net.replica_id(0))));
+    net.cut(0, 1);
+    net.link(0, 1);
+    net.run(1_000);
+    let seen: Vec<_> = net
+        .registers
+        .iter()
+        .map(|it| it.value.first().copied())
+        .collect();
+    assert_eq!(seen, [Some(1), None, Some(3), None, Some(3)]);
+}
+
+#[test]
 fn only_changed_hashes_are_sent() {
     let mut net = Net::mesh(&["a", "b"]);
     announce(&mut net, 0..100);
@@ -73,6 +102,7 @@ fn only_changed_hashes_are_sent() {
     let load = Load {
         requests: 1,
         queued_tokens: 0,
+        ..Load::default()
     };
     let worker = worker();
     net.input(0, Input::Local(Local::Load { worker, load }));

@@ -113,6 +113,7 @@ fn events_of_the_host_between_two_replica_ids_take_effect_in_the_next_one() {
     let load = Load {
         requests: 3,
         queued_tokens: 0,
+        ..Load::default()
     };
     let place = Local::Place {
         worker: worker(),

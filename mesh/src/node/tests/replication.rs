@@ -172,6 +172,7 @@ fn load_registers_of_a_peer_that_is_not_live_are_withdrawn() {
     let load = crate::input::Load {
         requests: 3,
         queued_tokens: 9,
+        ..Default::default()
     };
     net.input(
         0,

@@ -19,6 +19,7 @@ mod shrink;
 mod swarm;
 mod timeline;
 mod units;
+mod workload_swarm;
 
 use std::io::{self, Write as _};
 use std::path::Path;

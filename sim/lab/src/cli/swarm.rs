@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
 use std::ops::Range;
+use std::path::PathBuf;
 use std::process::ExitCode;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
@@ -12,7 +13,7 @@ use indicatif::{ProgressBar, ProgressStyle};
 use serde::Serialize;
 
 use super::units::seeds;
-use super::{exit_code, mutants, print, print_json};
+use super::{exit_code, mutants, print, print_json, workload_swarm};
 use covey_sim::check::invariants::Violation;
 use covey_sim::check::mutant_search::{HEADER, MutantSearch, search_all};
 use covey_sim::check::swarm::{Batch, Report, TWICE_EVERY, run_traced, swarm_by};
@@ -40,6 +41,17 @@ pub struct SwarmArgs {
     /// `--features mutants`
     #[arg(long, value_name = "NAME")]
     mutant: Option<String>,
+    /// Instead of faults, draw fleets, traffic and loads, and compare Covey with simple methods [default seeds: 0..20]
+    #[arg(long, conflicts_with = "mutant")]
+    workloads: bool,
+    /// With --workloads: the folder in which each loss is saved as a scenario file
+    #[arg(
+        long,
+        value_name = "FOLDER",
+        default_value = "losses",
+        requires = "workloads"
+    )]
+    save: PathBuf,
 }
 
 #[derive(Serialize)]
@@ -62,8 +74,15 @@ struct FailureJson<'a> {
 /// Runs many seeds and prints the result.
 ///
 /// # Errors
-/// If the build has no mutants.
+/// If the build has no mutants, or a loss cannot be saved.
 pub fn swarm(args: &SwarmArgs) -> Result<ExitCode, String> {
+    if args.workloads {
+        return workload_swarm::run(
+            &batch(args, args.seeds.clone().unwrap_or(0..20)),
+            &args.save,
+            args.json,
+        );
+    }
     let print_text = |text: &str| {
         if !args.json {
             print(text);
@@ -104,19 +123,22 @@ pub fn swarm(args: &SwarmArgs) -> Result<ExitCode, String> {
     Ok(exit_code(is_sound))
 }
 
+fn batch(args: &SwarmArgs, seeds: Range<u64>) -> Batch {
+    Batch {
+        seeds,
+        jobs: usize::from(args.jobs),
+        until: args.time.map(|time| Instant::now() + time),
+        twice_every: TWICE_EVERY,
+    }
+}
+
 fn run_with_bar(args: &SwarmArgs, seeds: Range<u64>) -> Report {
     let bar = ProgressBar::new(seeds.end - seeds.start);
     let style =
         ProgressStyle::with_template("{bar:30} {pos}/{len} seeds, {per_sec}, {eta} left {msg}");
     bar.set_style(style.expect("a valid template"));
     let failed = AtomicU64::new(0);
-    let batch = Batch {
-        seeds,
-        jobs: usize::from(args.jobs),
-        until: args.time.map(|time| Instant::now() + time),
-        twice_every: TWICE_EVERY,
-    };
-    let report = swarm_by(&batch, &run_traced, |_, has_failed| {
+    let report = swarm_by(&batch(args, seeds), &run_traced, |_, has_failed| {
         if has_failed {
             bar.set_message(format!(
                 "{} failed",

@@ -81,7 +81,10 @@ async fn in_shadow_mode_the_choice_of_the_mesh_is_reported_and_not_used() {
     covered(&gateway, prompt.len() as u64 / 256).await;
     for nth in 0..30 {
         let id = format!("r{nth}");
-        let request = gateway.post(CHAT).header("x-request-id", &id);
+        let request = gateway
+            .post(CHAT)
+            .header("x-request-id", &id)
+            .header("x-session-id", &id);
         let response = response_of(request.body(chat_body(&prompt, false).to_string())).await;
         assert_eq!(header(&response, "x-covey-outcome"), "off");
         used.insert(header(&response, "x-covey-worker").to_owned());
@@ -95,7 +98,7 @@ async fn in_shadow_mode_the_choice_of_the_mesh_is_reported_and_not_used() {
             assert_eq!(shadow["worker"], *holder);
         }
     }
-    assert_eq!(used.len(), 2, "load alone decides");
+    assert_eq!(used.len(), 2, "the sessions decide, and not the holder");
     let metrics = gateway.page("/metrics").await;
     assert!(
         metrics.contains("covey_gateway_shadow_requests_total{outcome=\"other\"}"),

@@ -1,5 +1,5 @@
 //! I11: the mesh never fails or delays a request. If a gateway lists a worker that no operator has withdrawn, a new
-//! request gets a worker at once, unless it waits for full engines. This holds in every state of the replica, the links
+//! request gets a worker at once, unless it waits in the queue. This holds in every state of the replica, the links
 //! and the clocks.
 
 use covey_router::Rejection;

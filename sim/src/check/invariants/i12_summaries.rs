@@ -271,6 +271,7 @@ mod tests {
                 Load {
                     requests: 1,
                     queued_tokens: 0,
+                    ..Load::default()
                 },
             );
         }));

@@ -131,8 +131,7 @@ impl ReadIndex {
         for ((replica_id, worker), load) in loads {
             let sum = sums.entry(worker).or_default();
             if *replica_id != self.replica_id {
-                sum.requests += load.requests;
-                sum.queued_tokens += load.queued_tokens;
+                *sum = sum.plus(*load);
             }
         }
         let wrong = sums.into_iter().filter_map(|(worker, sum)| {
@@ -283,6 +282,7 @@ mod tests {
         let load = Load {
             requests: 2,
             queued_tokens: 10,
+            ..Load::default()
         };
         made.index.load(ReplicaId(9), &worker(0), load);
         let registers = |load| Loads::from([((ReplicaId(9), worker(0)), load)]);

@@ -5,6 +5,7 @@ use crate::compare::Method;
 use crate::kernel::Random;
 use crate::scenario::{CachePlan, EnginePlan, Fault, Plan, Serving, WorkerGroup, WorkerRole};
 use crate::workload::{ClientPlan, MODEL, Source};
+use covey_router::Tuning;
 
 impl Plan {
     /// Gives every third seed clients and engines instead of generated ops. This changes the size of the plan, so it
@@ -39,6 +40,12 @@ impl Plan {
             from_ms: random.below(1_000),
             engine,
             method: Method::Mesh,
+            assumed_cache_tokens: None,
+            // These short requests gain nothing from waiting for room, but faults must meet requests that do.
+            tuning: self.random("admission").chance(0.3).then_some(Tuning {
+                gain_min: -1e6,
+                ..Tuning::DEFAULT
+            }),
             gateway_waiting_max: Some(random.magnitude(1, 24) as usize),
         });
     }

@@ -272,6 +272,8 @@ impl Description {
             runs_to_end,
             method: self.keys.compare[0],
             gateway_waiting_max: None,
+            assumed_cache_tokens: self.keys.assumed_cache_tokens.map(Into::into),
+            tuning: self.keys.tuning,
         }
     }
 }

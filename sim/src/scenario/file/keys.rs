@@ -1,7 +1,9 @@
 //! [`Keys`]: the keys of a scenario file with their defaults. A key whose default depends on other keys is an `Option`.
 
+use std::num::NonZeroU64;
 use std::path::PathBuf;
 
+use covey_router::Tuning;
 use serde::Deserialize;
 use serde_json::{Map, Value};
 
@@ -29,6 +31,8 @@ pub(super) struct Keys {
     pub(super) seeds: Option<u64>,
     /// [`EngineKeys`] that replace those of a preset.
     pub(super) engine: Map<String, Value>,
+    pub(super) assumed_cache_tokens: Option<NonZeroU64>,
+    pub(super) tuning: Option<Tuning>,
     pub(super) network: NetworkKeys,
     pub(super) goodput: GoodputLimits,
     pub(super) fault: Vec<FaultKeys>,
@@ -51,6 +55,8 @@ impl Default for Keys {
             seed: 1,
             seeds: None,
             engine: Map::new(),
+            assumed_cache_tokens: None,
+            tuning: None,
             network: NetworkKeys::default(),
             goodput: GoodputLimits::default(),
             fault: Vec::new(),

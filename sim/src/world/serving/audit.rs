@@ -92,6 +92,7 @@ impl World {
         let roster = router.roster();
         let model = roster.models().find(Some(self.requested_model(nth)));
         let queued = model.map_or(0, |it| it.pool().waiting());
+        let needs_room = model.is_some_and(|it| it.pool().waiting_for_room() > 0);
         let [queue, workers] = self.places(nth, node, router);
         let (kind, places) = if queued > queue.taken {
             (Wait::Queue, queue)
@@ -108,6 +109,9 @@ impl World {
         self.outcome.violations.extend(found);
         if kind == Wait::Queue {
             self.increment_counter("request-queued");
+            if needs_room {
+                self.increment_counter("room-awaited");
+            }
             if places.own == 0 && 2 * places.taken >= places.limit {
                 self.increment_counter("key-passed-flood");
             }

@@ -83,6 +83,12 @@ impl Gateway {
         }
     }
 
+    /// Returns the router of a gateway whose node has left. Its view is stale from now on.
+    pub(super) fn into_router(self) -> Arc<Router> {
+        self.inbox.is_joining.store(true, Ordering::Relaxed);
+        self.router
+    }
+
     /// Adds a worker to the configuration or removes it, from the next [`Self::refresh`] on.
     pub(in crate::world) fn list(&mut self, worker: &WorkerId, is_listed: bool) {
         self.is_list_changed |= if is_listed {
@@ -130,6 +136,11 @@ impl Gateway {
         self.inbox.is_load_changed.store(false, Ordering::Relaxed);
         let mut loads = Vec::new();
         self.host.sample_load(&mut loads);
-        self.last_sample.update(loads, self.host.sample_pending())
+        let mut changed = self.last_sample.update(loads, self.host.sample_pending());
+        changed.extend(
+            self.last_sample
+                .update_registers(self.host.sample_registers()),
+        );
+        changed
     }
 }

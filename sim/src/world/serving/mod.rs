@@ -75,6 +75,15 @@ impl Service {
         let mut config = Config::new(Vec::new());
         config.policy = serving.method.policy().unwrap_or_default();
         config.waiting_max = serving.gateway_waiting_max.unwrap_or(config.waiting_max);
+        config.worker_capacity_tokens = serving.assumed_cache_tokens;
+        config.tuning = serving.tuning.unwrap_or_default();
+        if !matches!(serving.method, Method::Mesh | Method::MeshEvents) {
+            let any = covey_router::ANY_MODEL;
+            config.admission.insert(
+                covey_crdt::id::ModelName::new(any).expect("a valid name"),
+                false,
+            );
+        }
         if matches!(serving.workload, Source::Short { .. }) {
             // The prompts of the swarm are shorter than the defaults.
             config.mesh.block_bytes = 4 * block_tokens;

@@ -526,7 +526,7 @@ impl World {
         let gateway = self.slots[node].gateway.take();
         service
             .departed
-            .extend(gateway.map(|gateway| gateway.router));
+            .extend(gateway.map(super::Gateway::into_router));
         for request in service.in_flight.values_mut() {
             request.node.take_if(|of| *of == node);
         }

@@ -2,4 +2,5 @@
 
 mod model;
 mod mutants;
+mod overload;
 mod swarm;

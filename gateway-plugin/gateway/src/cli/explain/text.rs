@@ -93,10 +93,12 @@ fn unusual_rows(decision: &DecisionView) -> Vec<(&'static str, String)> {
     let mut rows = Vec::new();
     if decision.waited_ms > 0 {
         let ms = number(decision.waited_ms);
-        rows.push((
-            "waited",
-            format!("{ms} ms, because all engines had waiting requests"),
-        ));
+        let cause = match decision.waited_for.as_deref() {
+            Some("room") => "live conversations filled the caches or the engines",
+            Some("worker") => "no worker could serve it yet",
+            Some(_) | None => "all engines had waiting requests",
+        };
+        rows.push(("waited", format!("{ms} ms, because {cause}")));
     }
     if let Some(shadow) = &decision.shadow {
         let [other, own] = [shadow.predicted_tokens, shadow.selected_tokens].map(number);
@@ -212,8 +214,9 @@ fn reason_text(decision: &DecisionView) -> &'static str {
         "session" if decision.policy == "sticky" => "the session key selects it",
         "session" => "it is the worker of the session, and no other one was better",
         "prefix" => "the first blocks of the prompt select it",
+        "room" => "the workers with better scores had no room in their caches",
         "fallback" => {
-            "some gateways cannot be reached, and without coverage all gateways send this prompt there"
+            "the mesh is partitioned or not used, and without coverage all gateways send this prompt there"
         }
         _ => "unknown to this version of the command",
     }

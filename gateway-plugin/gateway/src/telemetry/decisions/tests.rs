@@ -58,6 +58,8 @@ fn store(ring: &Decisions, id: &str, to: &str) -> Arc<Attempt> {
         outcome: Outcome::Hit,
         role: Role::Both,
         prompt_tokens: 1_000,
+        waited_for: None,
+        shared_tokens: 0,
         waited: Duration::ZERO,
         shadow: None,
         version: Version {

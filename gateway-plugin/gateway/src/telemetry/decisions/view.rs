@@ -129,9 +129,12 @@ pub struct DecisionView {
     pub sources: SourcesView,
     /// Length of the prompt in tokens.
     pub prompt_tokens: u64,
-    /// Time in the gateway's queue, because requests waited in every engine, in milliseconds.
+    /// Time in the gateway's queue, in milliseconds.
     #[serde(default)]
     pub waited_ms: u64,
+    /// What it has waited for: `slot`, `room` or `worker`.
+    #[serde(default)]
+    pub waited_for: Option<String>,
     /// The selected worker.
     pub chosen: CandidateView,
     /// The part of the request that this worker processes: `both` for all of it, `prefill` or `decode`.
@@ -184,6 +187,7 @@ pub(super) fn of(attempt: &Attempt) -> DecisionView {
         sources: sources(attempt),
         prompt_tokens: decided.prompt_tokens,
         waited_ms: millis(decided.waited),
+        waited_for: decided.waited_for.map(|wait| <&str>::from(wait).to_owned()),
         chosen: view(&decided.chosen),
         role: decided.role.name().to_owned(),
         runners_up: decided.runners_up.iter().map(view).collect(),

@@ -88,17 +88,35 @@ pub(super) fn demand(page: &mut Page<'_>, router: &Router) -> Result<(), Error> 
         ["model", "state"],
         workers,
     )?;
+    queues(page, router)
+}
+
+fn queues(page: &mut Page<'_>, router: &Router) -> Result<(), Error> {
+    let roster = router.roster();
     let of = |pool: &Arc<Pool>| (ModelCard::base(pool.name()).id(), pool.waiting() as f64);
     let waiting: Vec<_> = roster.models().pools().map(of).collect();
     page.gauge(
         "covey_gateway_waiting_requests",
-        "Requests that wait in the gateway because all engines are full",
+        "Requests that wait in the gateway for a slot, or for room in a cache",
         waiting.iter().fold(0.0, |sum, (_, n)| sum + n),
     )?;
     page.gauges(
         "covey_model_waiting_requests",
-        "Requests that wait because all engines of the pool are full",
+        "Requests that wait for a slot of the pool, or for room in its caches",
         "model",
         waiting.iter().map(|(model, n)| (model.as_str(), *n)),
-    )
+    )?;
+    let pools = || {
+        waiting
+            .iter()
+            .map(|(model, _)| model.as_str())
+            .zip(roster.models().pools())
+    };
+    page.gauges(
+        "covey_model_waiting_for_room_requests",
+        "Requests that wait because they would evict live conversations",
+        "model",
+        pools().map(|(model, pool)| (model, pool.waiting_for_room() as f64)),
+    )?;
+    page.gauges("covey_model_working_set_ratio", "Tokens of live conversations as a share of the pool's caches; absent if too few return soon", "model", pools().filter_map(|(model, pool)| Some((model, router.working_set_share(pool)?))))
 }

@@ -162,6 +162,7 @@ fn only_the_load_of_other_live_gateways_is_included() {
     let load = |requests| Load {
         requests,
         queued_tokens: 100,
+        ..Load::default()
     };
     writer.load(REPLICA_ID, &worker(0), load(50));
     writer.load(ReplicaId(1), &worker(0), load(2));
@@ -171,7 +172,8 @@ fn only_the_load_of_other_live_gateways_is_included() {
         index.load().others(WorkerNo(0)),
         Load {
             requests: 5,
-            queued_tokens: 200
+            queued_tokens: 200,
+            ..Load::default()
         }
     );
     writer.load(ReplicaId(1), &worker(0), Load::default());

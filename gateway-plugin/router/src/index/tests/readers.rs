@@ -94,6 +94,7 @@ fn the_queue_of_the_writer_is_bounded() {
     let load = |requests| Load {
         requests,
         queued_tokens: 1,
+        ..Load::default()
     };
     let mut longest = 0;
     for turn in 0..3 * LOG_OPS_MAX as u32 {

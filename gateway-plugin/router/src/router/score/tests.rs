@@ -98,8 +98,17 @@ impl Workers for Numbers {
             .unwrap_or_default()
     }
 
-    fn computed_of(&self, worker: WorkerNo, _: u64) -> u64 {
-        self.computed.get(worker.0 as usize).copied().unwrap_or(0)
+    fn uncomputed(&self, worker: WorkerNo, load: Load) -> u64 {
+        let computed = self.computed.get(worker.0 as usize).copied();
+        load.queued_tokens.saturating_sub(computed.unwrap_or(0))
+    }
+
+    fn context_cost(&self) -> f64 {
+        0.1 * self.decoding_share
+    }
+
+    fn tuning(&self) -> &Tuning {
+        &Tuning::DEFAULT
     }
 
     fn waiting_tokens(&self, _: WorkerNo, requests: u32) -> u64 {
@@ -147,7 +156,9 @@ fn depth(scored: &Scored) -> u32 {
 fn query(overlap: Option<&Overlap>) -> Query<'_> {
     Query {
         sources: placed(overlap, 100),
-        uses: 1,
+        shared_tokens: 0,
+        shared_uses: 0,
+        offered: None,
         session: None,
         fallback: None,
         turn: 0,
@@ -158,6 +169,7 @@ fn queued(queued_tokens: u64) -> Load {
     Load {
         requests: 1,
         queued_tokens,
+        ..Load::default()
     }
 }
 

@@ -28,7 +28,8 @@ fn additional_requests_of_workers_count_until_the_report_expires() {
         router.external_load(&busy),
         Load {
             requests: 3,
-            queued_tokens: 6_000
+            queued_tokens: 6_000,
+            ..Load::default()
         },
         "as large as those of this gateway"
     );
@@ -44,6 +45,7 @@ fn additional_requests_of_workers_count_until_the_report_expires() {
         Some(Load {
             requests: 3,
             queued_tokens: 10,
+            ..Load::default()
         }),
     );
     assert_eq!(host.publish(), None);
@@ -55,14 +57,6 @@ fn additional_requests_of_workers_count_until_the_report_expires() {
     );
 
     router.probes().record_total(&other, 8, 0);
-    let whole = route(&router, &long_prompt(9));
-    assert_eq!(
-        whole.worker().id(),
-        other.id(),
-        "ignored while all gateways are connected"
-    );
-    drop(whole);
-    router.link().view().set_unreachable_share(0.5);
     let next = route(&router, &long_prompt(2));
     assert_eq!(
         (

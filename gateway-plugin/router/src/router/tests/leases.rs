@@ -15,7 +15,10 @@ fn prompts_are_queued_until_the_first_token() {
         load(),
         Load {
             requests: 1,
-            queued_tokens: 400
+            queued_tokens: 400,
+            context_tokens: 400,
+            pinned_tokens: 400,
+            ..Load::default()
         }
     );
     lease.first_token();
@@ -24,7 +27,9 @@ fn prompts_are_queued_until_the_first_token() {
         load(),
         Load {
             requests: 1,
-            queued_tokens: 0
+            context_tokens: 400,
+            pinned_tokens: 400,
+            ..Load::default()
         },
         "only the first call has an effect"
     );
@@ -84,7 +89,9 @@ proptest! {
                 let mine = || open.iter().filter(|lease| *lease.worker().id() == id(name));
                 let requests = mine().count() as u32;
                 let queued_tokens = mine().filter(|lease| !lease.has_first_token()).count() as u64 * 400;
-                prop_assert_eq!(worker(&router, name).own_load(), Load { requests, queued_tokens });
+                let (context_tokens, pinned_tokens) = (u64::from(requests) * 400, u64::from(requests) * 400);
+                let load = Load { requests, queued_tokens, context_tokens, pinned_tokens, ..Load::default() };
+                prop_assert_eq!(worker(&router, name).own_load(), load);
             }
         }
         let _in_use = worker(&router, "a");

@@ -93,6 +93,7 @@ fn queues_of_other_gateways_become_shorter_with_time() {
         Some(Load {
             requests: 1,
             queued_tokens: 30_000,
+            ..Load::default()
         }),
     );
     assert_eq!(host.publish(), None);
@@ -104,6 +105,7 @@ fn queues_of_other_gateways_become_shorter_with_time() {
         Some(Load {
             requests: 1,
             queued_tokens: 10_000,
+            ..Load::default()
         }),
     );
     assert_eq!(host.publish(), None);
@@ -127,6 +129,7 @@ fn the_queue_of_a_stopped_gateway_does_not_affect_the_speed() {
             Some(Load {
                 requests: 9,
                 queued_tokens: 900_000,
+                ..Load::default()
             }),
         );
         now_us.store(began + 1_000_000, Ordering::Relaxed);
@@ -137,6 +140,7 @@ fn the_queue_of_a_stopped_gateway_does_not_affect_the_speed() {
             Some(Load {
                 requests: 1,
                 queued_tokens: 100_000,
+                ..Load::default()
             }),
         );
         now_us.store(began + 2_000_000, Ordering::Relaxed);
@@ -182,6 +186,7 @@ fn the_time_of_a_long_non_streaming_request_does_not_count_for_later_prompts() {
     let load = Load {
         requests: 1,
         queued_tokens: 50_000,
+        ..Load::default()
     };
     host.load(ReplicaId(9), &id("a"), Some(load));
     assert_eq!(host.publish(), None);
@@ -213,4 +218,33 @@ fn gateways_start_round_robin_at_different_workers() {
         first.iter().all(|count| (1..=20).contains(count)),
         "{first:?}"
     );
+}
+
+#[test]
+fn aborts_and_long_non_streaming_responses_of_a_peer_change_neither_speed_nor_queue() {
+    let (router, now_us) = on_a_clock(config(&["a"]));
+    let (mut host, a) = (router.mesh_host(ReplicaId(1), None), worker(&router, "a"));
+    let mut after_ms = |ms: u64, requests, queued_tokens, non_streaming_tokens| {
+        now_us.fetch_add(ms * 1_000, Ordering::Relaxed);
+        let load = Load {
+            requests,
+            queued_tokens,
+            non_streaming_tokens,
+            ..Load::default()
+        };
+        host.load(ReplicaId(9), a.id(), Some(load));
+        a.load
+            .progress
+            .left(load, &a.pace(), now_us.load(Ordering::Relaxed))
+    };
+    after_ms(0, 1, 8_000, 0);
+    after_ms(1_000, 1, 0, 0);
+    after_ms(0, 2, 90_000, 0);
+    after_ms(10, 1, 0, 0);
+    assert_eq!(
+        [0, 500, 500].map(|ms| after_ms(ms, 2, 8_000, 8_000)),
+        [8_000, 4_000, 0]
+    );
+    after_ms(30_000, 1, 0, 0);
+    assert_eq!(a.pace().tokens_in(1_000_000), 8_000);
 }

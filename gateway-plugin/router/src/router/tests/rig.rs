@@ -163,6 +163,7 @@ impl Rig {
             | Local::Labelled { .. }
             | Local::Load { .. }
             | Local::Pending(_)
+            | Local::Register(_)
             | Local::RoutingStats(_)
             | Local::CanReadEvents { .. }
             | Local::FeedOp(_)

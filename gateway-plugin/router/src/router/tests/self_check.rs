@@ -334,6 +334,7 @@ fn a_feed_that_has_stopped_does_not_overrule_placements() {
         Some(Load {
             requests: 1,
             queued_tokens,
+            ..Load::default()
         })
     };
     fleet.rig.host.load(ReplicaId(2), &id("a"), load(500));

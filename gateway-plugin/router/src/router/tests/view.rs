@@ -72,6 +72,7 @@ fn a_view_is_clean_only_after_publication() {
         Some(Load {
             requests: 1,
             queued_tokens: 1,
+            ..Load::default()
         }),
     );
     let held = rig.router.link().reading();
@@ -82,6 +83,7 @@ fn a_view_is_clean_only_after_publication() {
         Some(Load {
             requests: 2,
             queued_tokens: 1,
+            ..Load::default()
         }),
     );
     last.record_event(&MeshEvent::Clean);

@@ -130,8 +130,7 @@ impl Run {
         };
         let load = Load {
             requests: 1,
-            queued_tokens: position,
-        };
+            queued_tokens: position, ..Load::default() };
         self.local(0, place);
         self.local(
             0,

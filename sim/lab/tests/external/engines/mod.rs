@@ -3,6 +3,7 @@
 //!
 //! `ARGS` selects [`Part`]s.
 
+mod admission;
 mod calibrate;
 mod comparison;
 mod conversations;
@@ -54,6 +55,8 @@ enum Part {
     Host,
     /// [`calibrate`] an engine, and compare the simulator with it.
     Calibrate,
+    /// [`admission`] of more agents than the cache holds.
+    Admission,
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -103,6 +106,9 @@ async fn gateways_and_real_engines_agree() {
     if parts.contains(&Part::Calibrate) {
         calibrate::check(&mut report, &installation).await;
     }
+    if parts.contains(&Part::Admission) {
+        admission::check(&mut report, &installation).await;
+    }
     assert!(report.finish(), "a target is missed: see the table");
 }
 
@@ -110,7 +116,7 @@ async fn gateways_and_real_engines_agree() {
 fn selected_parts(kind: Kind, args: &str) -> Vec<Part> {
     let mut all = vec![Part::Shapes, Part::Eviction, Part::Images];
     if kind == Kind::Vllm {
-        all.extend([Part::Prefill, Part::Fleet, Part::Rolling]);
+        all.extend([Part::Prefill, Part::Fleet, Part::Rolling, Part::Admission]);
         all.extend([Part::Window, Part::Recurrent, Part::Host, Part::Calibrate]);
     }
     let names: Vec<String> = all.iter().map(Part::to_string).collect();

@@ -4,6 +4,7 @@
 //! - Gateways: [`Process`] is the real binary. [`TestGateway`] runs in the test, which can then read its router.
 //! - Time: wait with [`until`] or [`until_read`]. Only [`assert_within`] may bound a duration.
 
+mod agents;
 mod api;
 mod client;
 mod files;
@@ -19,5 +20,5 @@ pub(crate) use covey_lab::launch::{Child, Mesh, free_address, write_private};
 pub(crate) use rustix::process::Signal;
 
 pub(crate) use self::{
-    api::*, client::*, files::*, gateway::*, load::*, process::*, served::*, wait::*,
+    agents::*, api::*, client::*, files::*, gateway::*, load::*, process::*, served::*, wait::*,
 };

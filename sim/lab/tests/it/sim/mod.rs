@@ -1,5 +1,6 @@
 //! Tests with real processes, in real time: the engine model over HTTP and ZMQ, fleets with faults.
 
+mod admission;
 mod calibrate;
 mod cli;
 mod control;

@@ -100,8 +100,11 @@ pub(crate) fn turn(node: &mut Node, at_ms: u64, input: Input, outputs: &mut Outp
             Output::Close { .. } | Output::NewReplicaId { .. } => {
                 outputs.unexpected = Some(format!("node {from}: {output:?}"));
             }
-            Output::Changed(_) | Output::Load { .. } | Output::Pending { .. } | Output::Feed(_) => {
-            }
+            Output::Changed(_)
+            | Output::Load { .. }
+            | Output::Pending { .. }
+            | Output::Register { .. }
+            | Output::Feed(_) => {}
         }
     }
 }

@@ -39,6 +39,7 @@ fn hit() -> DecisionView {
         },
         prompt_tokens: 12_040,
         waited_ms: 0,
+        waited_for: None,
         chosen: candidate("w1", 11_264, 1_200),
         runners_up: vec![candidate("w0", 4_096, 300), candidate("w3", 0, 0)],
         shadow: None,

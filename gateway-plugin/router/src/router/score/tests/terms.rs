@@ -31,7 +31,7 @@ fn a_prefill_avoids_the_worker_with_more_streams() {
     fleet.decoding_share = 1.0;
     let scored = chosen(&fleet, &query(None), 1);
     assert_eq!(scored.worker, WorkerNo(1));
-    assert_eq!(scored.terms.delay, (2_000 + 2 * 6_400) / 2 + REQUEST_TOKENS);
+    assert_eq!(scored.terms.delay, (2_000 + 6_400) / 4 + 640 + 128);
 }
 
 #[test]
@@ -53,7 +53,8 @@ fn a_restarted_worker_gets_requests_with_a_shared_prefix() {
     let system_prompt = Overlap::of(&[(7, &[3])]);
     let shared = Query {
         sources: placed(Some(&system_prompt), 10),
-        uses: 100,
+        shared_tokens: 7 * 64,
+        shared_uses: 100,
         ..query
     };
     assert_ne!(

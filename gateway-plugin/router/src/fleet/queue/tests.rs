@@ -1,0 +1,345 @@
+//! The order of one queue, and of the queues of several gateways.
+
+use super::*;
+
+const A: Client = client(1, -9);
+const B: Client = client(2, -9);
+const LOW: Client = client(3, 0);
+const TURNS: Turns = Turns {
+    after_us: 100_000_000,
+    us_per_token: 1_000.0,
+};
+
+const fn client(id: u64, priority_min: i32) -> Client {
+    let mut client = Client::new(id);
+    client.priority_min = priority_min;
+    client
+}
+
+const fn request(client: Client, priority: i32, tokens: u64) -> Applicant {
+    Applicant {
+        client,
+        priority,
+        tokens,
+        head_start_us: 0,
+        deadline_us: u64::MAX,
+        fingerprint: 0,
+        seed: 0,
+    }
+}
+
+fn has_left(place: &Place) -> bool {
+    place
+        .poll(&mut Context::from_waker(Waker::noop()))
+        .is_ready()
+}
+
+/// The queues of three gateways for one pool.
+#[derive(Default)]
+struct Mesh {
+    queues: [Arc<Queue>; 3],
+    /// Errors of their dates.
+    ahead_ms: [u64; 3],
+    paused: Option<usize>,
+    ms: u64,
+    /// All requests so far; `None` if one has left.
+    places: Vec<Option<Place>>,
+}
+
+impl Mesh {
+    fn now(&self, gateway: usize) -> Now {
+        Now {
+            us: self.ms * 1_000,
+            unix_ms: self.ms + self.ahead_ms[gateway],
+        }
+    }
+
+    fn join(&mut self, gateway: usize, applicant: Applicant) -> bool {
+        self.ms += 1;
+        let places = Limit {
+            amount: 100,
+            is_shared: true,
+        };
+        let place = self.queues[gateway].join(
+            Applicant {
+                seed: gateway as u64,
+                ..applicant
+            },
+            places,
+            self.now(gateway),
+        );
+        place.map(|place| self.places.push(Some(place))).is_some()
+    }
+
+    /// Lets all gateways see the same rooms at the same time, each with these slots. Returns the requests that leave.
+    fn offer(&mut self, slots: u32, rooms: &[i64]) -> Vec<usize> {
+        self.ms += 20;
+        let (set, all) = (WorkingSet::default(), || self.queues.iter().enumerate());
+        all().for_each(|(nth, queue)| _ = queue.publish(&set, self.now(nth)));
+        for (nth, queue) in all().filter(|(nth, _)| self.paused != Some(*nth)) {
+            let peers = all().filter(|(other, _)| *other != nth);
+            let registers =
+                peers.filter_map(|(other, it)| Some((ReplicaId(other as u128), it.register()?)));
+            queue.expire(self.now(nth).us);
+            queue.read_peers(&registers.collect(), &set, self.now(nth));
+            let rooms = (0..).zip(rooms).map(|(no, &tokens)| Room {
+                tokens,
+                id_hash: no.into(),
+                worker: WorkerNo(no),
+                slots,
+            });
+            queue.admit(
+                Offer {
+                    rooms: rooms.collect(),
+                    turns: Some(TURNS),
+                },
+                self.now(nth),
+            );
+        }
+        let left = self
+            .places
+            .iter_mut()
+            .enumerate()
+            .filter_map(|(nth, place)| place.take_if(|it| has_left(it)).map(|_| nth));
+        left.collect()
+    }
+
+    /// Returns the requests in the order in which they get one slot after the other.
+    fn drain(&mut self) -> Vec<usize> {
+        let next = || {
+            let mut admitted = self.offer(1, &[0]);
+            assert!(admitted.len() <= 1, "{admitted:?} got the same slot");
+            admitted.pop()
+        };
+        std::iter::from_fn(next).collect()
+    }
+}
+
+/// Returns the order of admission, and checks that it does not depend on where the requests arrive (I16).
+fn admitted(requests: &[(Client, i32)]) -> Vec<usize> {
+    let orders = [(1, 0), (2, 0), (3, 0), (3, 3_600_000)].map(|(gateways, ahead_ms)| {
+        let mut mesh = Mesh {
+            ahead_ms: [0, ahead_ms, 0],
+            ..Mesh::default()
+        };
+        for (nth, (client, priority)) in requests.iter().enumerate() {
+            mesh.join(nth % gateways, request(*client, *priority, 0));
+        }
+        mesh.drain()
+    });
+    assert!(orders.iter().all(|order| *order == orders[0]), "{orders:?}");
+    orders[0].clone()
+}
+
+#[test]
+fn urgent_requests_go_first_and_clients_take_turns() {
+    assert_eq!(admitted(&[(A, 0), (A, 5), (A, -1), (A, 0)]), [2, 0, 3, 1]);
+    assert_eq!(
+        admitted(&[(A, 0), (A, 0), (A, 0), (B, 0), (B, 0)]),
+        [0, 3, 1, 4, 2]
+    );
+}
+
+#[test]
+fn a_claim_overtakes_only_clients_that_could_not_make_it() {
+    assert_eq!(admitted(&[(A, -9), (A, -9), (B, 0), (B, 0)]), [0, 2, 1, 3]);
+    assert_eq!(admitted(&[(LOW, -9), (A, -1), (A, -1)]), [1, 2, 0]);
+    assert_eq!(admitted(&[(A, 1), (LOW, 0), (LOW, 0)]), [1, 2, 0]);
+}
+
+#[test]
+fn a_key_at_one_gateway_gets_as_many_turns_as_a_key_at_all() {
+    let mut mesh = Mesh::default();
+    (0..90).for_each(|nth| _ = mesh.join(nth % 3, request(A, 0, 0)));
+    (0..30).for_each(|_| _ = mesh.join(0, request(B, 0, 0)));
+    assert_eq!(
+        mesh.drain()[..40].iter().filter(|nth| **nth >= 90).count(),
+        20
+    );
+}
+
+#[test]
+fn gateways_do_not_fill_the_same_room() {
+    let mut mesh = Mesh::default();
+    (0..9).for_each(|nth| _ = mesh.join(nth % 3, request(A, 0, 100)));
+    assert_eq!(mesh.offer(99, &[250, 50, 100]), [0, 1, 2]);
+}
+
+#[test]
+fn a_large_prompt_reserves_one_worker_and_gets_its_turn() {
+    let mut mesh = Mesh::default();
+    for tokens in [9_000, 100, 100, 0] {
+        mesh.join(0, request(A, 0, tokens));
+    }
+    assert_eq!(mesh.offer(9, &[5_000, 150]), [1, 3]);
+    mesh.ms += 100_000;
+    assert_eq!(mesh.offer(9, &[0, 0]), [0]);
+    assert!(mesh.offer(9, &[0, 0]).is_empty(), "turns are rare");
+    mesh.ms += 100;
+    assert_eq!(mesh.offer(9, &[0, 0]), [2]);
+}
+
+/// I11.
+#[test]
+fn a_paused_gateway_delays_the_others_for_less_than_two_seconds() {
+    let mut mesh = Mesh {
+        paused: Some(0),
+        ..Mesh::default()
+    };
+    (0..21).for_each(|nth| _ = mesh.join(nth / 20, request(A, 0, 100)));
+    while mesh.offer(9, &[100]).is_empty() {
+        assert!(mesh.ms < 2_000);
+    }
+    assert!(mesh.ms > 1_000 && mesh.places[20].is_none());
+}
+
+#[test]
+fn one_retry_within_30_seconds_inherits_the_place_at_any_gateway() {
+    for (gateway, after_ms, order) in [
+        (0, 0, [2, 1, 3]),
+        (1, 29_000, [2, 1, 3]),
+        (1, 31_000, [1, 2, 3]),
+    ] {
+        let (mut mesh, retried) = (
+            Mesh::default(),
+            Applicant {
+                fingerprint: 7,
+                ..request(A, 0, 0)
+            },
+        );
+        mesh.join(0, retried);
+        mesh.join(2, request(A, 0, 0));
+        mesh.places[0] = None;
+        for ms in [0, 0, after_ms] {
+            mesh.ms += ms;
+            mesh.offer(0, &[0]);
+        }
+        mesh.join(gateway, retried);
+        mesh.offer(0, &[0]);
+        mesh.join(2, retried);
+        assert_eq!(mesh.drain(), order);
+    }
+}
+
+#[test]
+fn a_client_gets_its_share_of_the_places_until_its_deadlines() {
+    let mut mesh = Mesh::default();
+    mesh.join(
+        0,
+        Applicant {
+            deadline_us: 10,
+            ..request(A, 0, 0)
+        },
+    );
+    assert_eq!(
+        (0..99).filter(|_| mesh.join(0, request(A, 0, 0))).count(),
+        49
+    );
+    assert_eq!(mesh.offer(0, &[0]), [0]);
+    assert!(mesh.join(0, request(A, 0, 0)) && mesh.join(0, request(B, 0, 0)));
+    mesh.places.clear();
+    for _ in 0..5 {
+        mesh.ms += 31_000;
+        mesh.offer(0, &[0]);
+    }
+    assert!(
+        mesh.queues
+            .iter()
+            .all(|it| !it.is_awaited() && it.register().is_none())
+    );
+}
+
+#[test]
+fn the_expected_wait_follows_the_admissions_and_the_turns() {
+    let mut mesh = Mesh::default();
+    (0..25).for_each(|_| _ = mesh.join(0, request(A, -1, 0)));
+    let queue = Arc::clone(&mesh.queues[0]);
+    for _ in 0..5 {
+        assert_eq!(queue.expected_wait_us(A, -1, || 2, 0), None);
+        mesh.offer(1, &[0]);
+    }
+    assert_eq!(queue.expected_wait_us(A, -1, || 8, 0), None);
+    let waits =
+        [(A, -1), (A, -2), (B, 0), (LOW, 0)].map(|it| queue.expected_wait_us(it.0, it.1, || 2, 0));
+    assert_eq!(waits, [400_000, 0, 0, 400_000].map(Some));
+    mesh.places.clear();
+    assert_eq!(queue.expected_wait_us(A, -1, || 2, 61_000_000), None);
+}
+
+#[test]
+fn an_admitted_request_keeps_its_slot_until_it_gives_up_its_place() {
+    let mut mesh = Mesh::default();
+    (0..2).for_each(|_| _ = mesh.join(0, request(A, 0, 0)));
+    let first = mesh.places[0].take();
+    assert!(mesh.offer(1, &[0]).is_empty() && mesh.offer(1, &[0]).is_empty());
+    drop(first);
+    assert_eq!(mesh.offer(1, &[0]), [1]);
+}
+
+#[test]
+fn the_largest_head_fits_a_register() {
+    let ticket = Ticket {
+        priority: i32::MIN,
+        since: i64::MIN,
+        id: u64::MAX,
+        client: u64::MAX,
+        priority_min: i32::MIN,
+        tokens: u32::MAX,
+    };
+    let head = Head {
+        tickets: vec![ticket; HEAD_LEN],
+        served: [(u64::MAX, i64::MIN); HEAD_LEN].into(),
+        abandoned: [(u64::MAX, Some(i64::MIN)); HEAD_LEN].into(),
+        ..Head::default()
+    };
+    // The counters and the prefix of the name add less than 64 bytes.
+    let bytes = head.encode().len() + covey_crdt::limits::NAME_BYTES_MAX + 64;
+    assert!(bytes <= covey_mesh::limits::REGISTER_BYTES_MAX, "{bytes}");
+}
+
+#[test]
+fn a_warm_request_gets_a_slot_behind_any_number_of_requests_without_room() {
+    let (queue, now) = (Arc::new(Queue::default()), Now { us: 0, unix_ms: 0 });
+    let join = |tokens| {
+        queue
+            .join(
+                request(A, 0, tokens),
+                Limit {
+                    amount: 999,
+                    is_shared: false,
+                },
+                now,
+            )
+            .expect("a place")
+    };
+    let (cold, warm) = ([100; 500].map(join), join(0));
+    // The room of a worker without a slot is of no use.
+    let rooms = [(0, 0, 9), (1, i64::MAX, 0)].map(|(no, tokens, slots)| Room {
+        tokens,
+        id_hash: 0,
+        worker: WorkerNo(no),
+        slots,
+    });
+    queue.admit(
+        Offer {
+            rooms: rooms.into(),
+            turns: Some(TURNS),
+        },
+        now,
+    );
+    assert!(has_left(&warm) && !cold.iter().any(has_left));
+}
+
+/// Found by the swarm: a clone of the gateway repeated its register.
+#[test]
+fn a_request_stays_in_the_queue_if_a_peer_with_the_same_ticket_leaves() {
+    let mut mesh = Mesh::default();
+    mesh.join(0, request(A, 0, 0));
+    mesh.offer(0, &[0]);
+    let copy = [(
+        ReplicaId(9),
+        mesh.queues[0].register().expect("a request waits"),
+    )];
+    mesh.queues[0].read_peers(&copy.into(), &WorkingSet::default(), mesh.now(0));
+    assert_eq!(mesh.drain(), [0]);
+}

@@ -1,0 +1,145 @@
+//! Admission by the working set, and the copies of a shared prefix.
+
+use std::task::{Context, Poll, Waker};
+
+use super::*;
+
+/// Returns a prompt with a prefix that all have, and `own_tokens` of one conversation.
+fn turn(shared_tokens: u32, conversation: u32, own_tokens: u32) -> RequestKey {
+    let tokens =
+        (0..shared_tokens).chain((0..own_tokens).map(|nth| (conversation + 1) << 16 | nth));
+    key(&tokens.flat_map(u32::to_le_bytes).collect::<Vec<_>>())
+}
+
+fn poll(dispatch: &mut Dispatch) -> Option<Result<Lease, Rejection>> {
+    match dispatch.poll_lease(&mut Context::from_waker(Waker::noop())) {
+        Poll::Ready(result) => Some(result),
+        Poll::Pending => None,
+    }
+}
+
+/// One worker with agents that have 1,000 own tokens after a shared prefix of 4,000.
+struct Agents {
+    rig: Rig,
+    own_tokens: u32,
+}
+
+impl Agents {
+    /// Starts conversations, and continues them until the router knows that they return.
+    fn new(count: u32, capacity_tokens: Option<u64>) -> Self {
+        let mut rig = Rig::new(Config {
+            queue_timeout: Duration::from_secs(20),
+            ..config(&["a"])
+        });
+        let (boot_id, before) = (
+            BootId::new("boot").expect("a boot ID"),
+            rig.router.link().incarnation(&id("a")),
+        );
+        rig.router.probes().publish_boot_id(
+            &worker(&rig.router, "a"),
+            before,
+            boot_id,
+            capacity_tokens,
+        );
+        rig.pump();
+        let mut agents = Self {
+            rig,
+            own_tokens: 1_000,
+        };
+        (0..8).for_each(|_| agents.converse(count));
+        agents
+    }
+
+    fn send(&self, conversation: u32) -> Dispatch {
+        self.rig
+            .router
+            .dispatch(Request::hashed(turn(4_000, conversation, self.own_tokens)))
+    }
+
+    /// Serves the next turn of the first conversations. None of them may wait.
+    fn converse(&mut self, count: u32) {
+        self.own_tokens += 4;
+        self.rig.wait_ms(600);
+        for conversation in 0..count {
+            let lease = poll(&mut self.send(conversation)).expect("it does not wait");
+            lease.expect("a worker").finish(End::Completed);
+            self.rig.pump();
+        }
+        self.rig.router.tick();
+    }
+}
+
+#[test]
+fn a_new_conversation_waits_until_live_ones_end_although_its_prefix_is_cached() {
+    let mut agents = Agents::new(12, Some(17_500));
+    let mut new = agents.send(99);
+    for _ in 0..3 {
+        assert!(poll(&mut new).is_none());
+        agents.converse(12);
+    }
+    let (router, roster) = (Arc::clone(&agents.rig.router), agents.rig.router.roster());
+    let pool = roster.models().pools().next().expect("a pool");
+    let share = router
+        .working_set_share(pool)
+        .expect("conversations return");
+    assert!(
+        (0.92..0.97).contains(&share) && pool.waiting_for_room() == 1,
+        "the prefix counts once: {share}"
+    );
+    (0..3).for_each(|_| agents.converse(6));
+    let lease = poll(&mut new).expect("room").expect("a worker");
+    assert_eq!(lease.decision().waited_for, Some(Wait::Room));
+}
+
+#[test]
+fn nothing_waits_if_there_is_room_or_the_size_is_unknown_or_admission_is_off() {
+    for capacity_tokens in [Some(30_000), None] {
+        assert!(poll(&mut Agents::new(12, capacity_tokens).send(99)).is_some());
+    }
+    let mut agents = Agents::new(12, Some(17_500));
+    let (mut waiting, mut config) = (agents.send(98), Config::clone(&agents.rig.router.config()));
+    assert!(poll(&mut waiting).is_none());
+    config.admission.insert(model("m"), false);
+    agents.rig.router.configure(config).expect("valid settings");
+    agents.converse(12);
+    assert!(poll(&mut waiting).is_some() && poll(&mut agents.send(99)).is_some());
+}
+
+#[test]
+fn with_endless_conversations_some_requests_get_a_turn_and_the_rest_is_rejected() {
+    let mut agents = Agents::new(12, Some(17_500));
+    let (mut waiting, mut results): (Vec<_>, Vec<_>) =
+        ((50..99).map(|it| agents.send(it)).collect(), Vec::new());
+    for _ in 0..36 {
+        waiting.retain_mut(|it| poll(it).map(|result| results.push(result.err())).is_none());
+        agents.converse(12);
+    }
+    assert!(waiting.is_empty());
+    assert_eq!(
+        (&results[0], &results[48]),
+        (&None, &Some(Rejection::QueueTimeout))
+    );
+}
+
+#[test]
+fn streams_that_share_a_long_prefix_use_all_workers() {
+    for is_burst in [true, false] {
+        let mut rig = Rig::with_workers(Policy::CacheAware, &["a", "b", "c", "d"]);
+        let start = |conversation| {
+            let mut lease = rig.route(&turn(16_000, conversation, 200));
+            if !is_burst {
+                rig.wait_ms(100);
+                lease.first_token();
+                rig.pump();
+            }
+            lease
+        };
+        let _running: Vec<_> = (0..48).map(start).collect();
+        let requests =
+            ["a", "b", "c", "d"].map(|name| worker(&rig.router, name).own_load().requests);
+        assert!(
+            requests.iter().all(|it| (10..=14).contains(it)),
+            "{requests:?}"
+        );
+    }
+}
