@@ -43,6 +43,10 @@ pub struct Tuning {
     pub slowness_max: f64,
     /// Whether a queue shrinks at the speed of its worker, and not only at first tokens.
     pub estimates_progress: bool,
+    /// Whether only the requests that are probably decoding count as streams.
+    pub estimates_decoding: bool,
+    /// Whether the requests count that a worker reports beyond those of the connected gateways.
+    pub counts_external_load: bool,
     /// Share of a cache up to which new conversations are admitted. The rest is for the growth of the live ones.
     pub admitted_share: f64,
     /// Further share that they can take while no request waits.
@@ -67,6 +71,10 @@ pub struct Tuning {
     pub overfull: f64,
     /// Hits in a row after which a larger share is tried.
     pub hits_before_probe: u32,
+    /// Step by which the usable share of the devices falls if as many tokens are loaded from host memory as they hold.
+    pub load_step: f64,
+    /// Loaded tokens for each one on the device at which that share stays the same.
+    pub loads_per_hit: f64,
 }
 
 impl Tuning {
@@ -87,6 +95,8 @@ impl Tuning {
         fallback_factor: 2.0,
         slowness_max: 4.0,
         estimates_progress: true,
+        estimates_decoding: true,
+        counts_external_load: true,
         admitted_share: 0.8,
         peak_share: 0.15,
         device_share: 0.75,
@@ -94,12 +104,13 @@ impl Tuning {
         cache_price: 1.0,
         held_cache_price: 0.75,
         gain_min: 0.1,
-
         turn_share: 0.04,
         miss_step: 0.03,
         misses_per_hit: 0.004,
         overfull: 1.2,
         hits_before_probe: 5_000,
+        load_step: 0.03,
+        loads_per_hit: 0.03,
     };
 }
 

@@ -82,20 +82,33 @@ impl SessionStream {
             started.push(self.start(((at_us - from_us) / factor) as u64));
             self.schedule_after(at_us);
         }
-        if let Arrivals::Clients { clients, .. } = self.traffic.arrivals {
-            let ramp_us = (RAMP.as_micros() as f64).min(RAMP_US_MAX / clients as f64);
-            let wanted = (clients as f64 * factor)
-                .round()
-                .min(1.0 + self.clock_us / ramp_us);
-            while self.live() < wanted as usize && !self.is_exhausted() {
-                let pause_us = match &self.traffic.sessions {
-                    Sessions::Generated(shape) => shape.pause_us.draw(&mut self.random),
-                    Sessions::Recorded(_) | Sessions::Short => 0,
-                };
-                started.push(self.start(pause_us.min(self.traffic.pause_us_max)));
-            }
+        while !self.traffic.shares_clients
+            && self.live() < self.clients(factor)
+            && !self.is_exhausted()
+        {
+            started.push(self.start_after_pause());
         }
         started
+    }
+
+    /// Returns the number of clients in its closed loop at `factor` times the load.
+    pub(crate) fn clients(&self, factor: f64) -> usize {
+        let Arrivals::Clients { clients, .. } = self.traffic.arrivals else {
+            return 0;
+        };
+        let ramp_us = (RAMP.as_micros() as f64).min(RAMP_US_MAX / clients as f64);
+        (clients as f64 * factor)
+            .round()
+            .min(1.0 + self.clock_us / ramp_us) as usize
+    }
+
+    /// Starts the next session of a client.
+    pub(crate) fn start_after_pause(&mut self) -> Started {
+        let pause_us = match &self.traffic.sessions {
+            Sessions::Generated(shape) => shape.pause_us.draw(&mut self.random),
+            Sessions::Recorded(_) | Sessions::Short => 0,
+        };
+        self.start(pause_us.min(self.traffic.pause_us_max))
     }
 
     /// Continues with sessions that do not depend on the earlier ones. Then all methods get the same sessions, although

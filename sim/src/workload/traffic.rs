@@ -66,6 +66,10 @@ pub struct Traffic {
     pub sessions: Sessions,
     /// When they start.
     pub arrivals: Arrivals,
+    /// Whether its clients also run the sessions of other such workloads. Sessions then start in the ratio of the
+    /// workloads' clients, however long they take.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub shares_clients: bool,
     /// Factors of the load in the order of their times. The load changes linearly between them.
     pub load: Vec<LoadPoint>,
     /// A session ends before a follow-up that has more tokens, including its response.
@@ -169,6 +173,7 @@ impl Traffic {
             name: String::new(),
             sessions,
             arrivals,
+            shares_clients: false,
             load: Vec::new(),
             context_tokens_max: TOKENS_MAX,
             pause_us_max: PAUSE_US_MAX,

@@ -25,6 +25,33 @@ fn a_fleet_that_starts_in_a_collapse_reaches_its_peak() {
 }
 
 #[test]
+fn prefill_workers_and_the_device_of_a_hybrid_model_are_protected() {
+    let groups =
+        "group = [{ name = 'p', role = 'prefill', workers = 1 }, { name = 'd', role = 'decode' }]";
+    let hybrid = "engine = { host_tokens = 600_000, host_tokens_per_s = 10_000, groups = ['recurrent', 'recurrent', 'full'],";
+    for (fleet, off, gain) in [
+        (
+            AGENTS.replace("workers = 2", "workers = 5") + groups,
+            "compare = ['no-admission']",
+            2.0,
+        ),
+        (
+            AGENTS.replace("engine = {", hybrid),
+            "compare = ['mesh']\ntuning.load_step = 0",
+            1.1,
+        ),
+    ] {
+        let [with, without] = ["compare = ['mesh']", off].map(|keys| {
+            results::<1>(&["gateways = 2", keys, &fleet])[0]
+                .whole
+                .throughput_per_s
+                .unwrap()
+        });
+        assert!(with >= gain * without, "{fleet}: {with} and {without}");
+    }
+}
+
+#[test]
 fn a_wrong_cache_size_does_no_harm_and_is_corrected() {
     for (tokens, clients, gain) in [
         (20_000, "20", 0.97),

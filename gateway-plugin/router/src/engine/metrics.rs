@@ -12,7 +12,7 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::EngineKind;
 use super::capacity::{Offload, usable_tokens};
-use crate::fleet::{Report, Requests};
+use crate::fleet::{Hits, Report, Requests};
 
 /// Boot ID of an engine whose restarts cannot be detected.
 pub const UNTRACKED: &str = "untracked";
@@ -37,6 +37,7 @@ pub(super) struct Values {
     pub(super) longest_requests_tokens: Option<u64>,
     pub(super) offload: Offload,
     requests: Option<Requests>,
+    hits: Hits,
     /// Tensor-parallel and pipeline-parallel rank of the process whose `requests` are counted.
     process: Option<(u16, u16)>,
     pub(super) is_awake: Option<bool>,
@@ -153,6 +154,12 @@ impl Metrics {
         }
     }
 
+    /// Adds a counter of cached tokens.
+    pub(super) fn add_hits(&mut self, sample: &Sample<'_>, field: fn(&mut Hits) -> &mut u64) {
+        let sum = field(&mut self.values(sample).hits);
+        *sum = sum.saturating_add(sample.value as u64);
+    }
+
     /// Adds a series that changes while the engine computes. Returns the values of its rank.
     pub(super) fn add_activity(&mut self, sample: &Sample<'_>) -> &mut Values {
         // A sum does not depend on the order of the lines.
@@ -201,6 +208,10 @@ impl Metrics {
                 .clone()
                 .filter_map(|values| values.requests)
                 .reduce(sum),
+            hits: values
+                .clone()
+                .map(|values| values.hits)
+                .fold(Hits::default(), Hits::plus),
             is_asleep: is_awake == Some(false),
             progress: values
                 .clone()

@@ -98,6 +98,12 @@ fn read_sample(metrics: &mut Metrics, sample: &Sample<'_>) {
             if sample.label("priority").is_some_and(|it| !it.is_empty()) => {}
         "sglang:num_running_reqs" => metrics.add_requests(sample, |it| &mut it.running),
         "sglang:num_queue_reqs" => metrics.add_requests(sample, |it| &mut it.waiting),
+        "sglang:cached_tokens_total" => match sample.label("cache_source") {
+            Some(source) if source == "host" || source.starts_with("storage") => {
+                metrics.add_hits(sample, |it| &mut it.loaded_tokens)
+            }
+            _ => metrics.add_hits(sample, |it| &mut it.device_tokens),
+        },
         // `generation_tokens_total` grows only when a request ends, so it cannot prove a stall.
         "sglang:realtime_tokens_total" => metrics.add_activity(sample).counts_tokens = true,
         _ => {}

@@ -72,6 +72,10 @@ fn read_sample(metrics: &mut Metrics, sample: &Sample<'_>) {
         "vllm:cache_config_info" => read_cache_config(metrics, sample),
         "vllm:num_requests_running" => metrics.add_requests(sample, |it| &mut it.running),
         "vllm:num_requests_waiting" => metrics.add_requests(sample, |it| &mut it.waiting),
+        "vllm:prefix_cache_hits_total" => metrics.add_hits(sample, |it| &mut it.device_tokens),
+        "vllm:external_prefix_cache_hits_total" => {
+            metrics.add_hits(sample, |it| &mut it.loaded_tokens)
+        }
         "vllm:engine_sleep_state" => match sample.label("sleep_state") {
             Some("awake") => metrics.values(sample).is_awake = Some(sample.value > 0.0),
             // Levels 1 and 2 discard the cache. Level 0 only pauses, and sets neither series:

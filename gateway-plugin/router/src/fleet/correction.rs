@@ -7,14 +7,13 @@
 //! It is local to this gateway. Upholds I14: a client can cause misses, so reports never remove replicated coverage,
 //! and each client is corrected by the reports of its own group of clients.
 
-use std::collections::VecDeque;
 use std::sync::atomic::{AtomicBool, AtomicU8, Ordering};
 
-use parking_lot::Mutex;
-use xxhash_rust::xxh3::xxh3_64_with_seed;
+use super::detector::{Detector, Observation};
+use crate::random::mix;
 
 /// Number of reports from which the factor is computed. With more, it follows too slowly when a cache becomes full.
-const WINDOW: usize = 8;
+const REPORTS: usize = 8;
 /// Number of reports before the first correction.
 const REPORTS_MIN: usize = 3;
 /// Smallest estimate that counts, in tokens, if the blocks of the engine are not larger. Rounding can explain the loss
@@ -54,20 +53,10 @@ impl Correction {
     }
 }
 
-/// Estimated and reported cached tokens of one request.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct Comparison {
-    /// Before the correction.
-    pub(crate) estimated_tokens: u64,
-    pub(crate) reported_tokens: u64,
-}
-
-/// The recent reports of one worker.
+/// The corrections of one worker for each group, so that decisions need no lock.
 #[derive(Debug)]
 pub(crate) struct Corrections {
     seed: u64,
-    windows: Mutex<[VecDeque<Comparison>; GROUPS]>,
-    /// The results of each window, so that decisions need no lock.
     lowered_percents: [AtomicU8; GROUPS],
     are_lost: [AtomicBool; GROUPS],
     /// SGLang without `--enable-cache-report` reports 0 in the responses API although its cache works.
@@ -79,7 +68,6 @@ impl Corrections {
     pub(crate) fn new(seed: u64) -> Self {
         Self {
             seed,
-            windows: Mutex::default(),
             lowered_percents: Default::default(),
             are_lost: Default::default(),
             has_reported_a_hit: AtomicBool::new(false),
@@ -94,37 +82,55 @@ impl Corrections {
         }
     }
 
-    /// Returns the part of the recent estimates of all clients that was not reported.
-    pub(crate) fn lowered_percent(&self) -> u8 {
-        lowered_percent(self.windows.lock().iter().flatten())
+    /// Returns the part of the recent estimates of all clients that was not reported. `block_tokens` is the engine's
+    /// block size, or 0.
+    pub(super) fn lowered_percent(&self, window: &Detector, block_tokens: u32) -> u8 {
+        lowered_percent((0..GROUPS).flat_map(|group| self.reports(group, window, block_tokens))).0
     }
 
-    /// Records a report. `block_tokens` is the engine's block size, or 0.
-    pub(crate) fn record(&self, client: u64, comparison: Comparison, block_tokens: u32) {
-        if comparison.reported_tokens > 0 {
-            self.has_reported_a_hit.store(true, Ordering::Relaxed);
-        }
-        if comparison.estimated_tokens <= ESTIMATE_TOKENS_MIN.max(block_tokens.into()) {
+    /// Updates the correction of a client after its report was added to the window.
+    pub(super) fn update(&self, seen: &Observation, window: &mut Detector, block_tokens: u32) {
+        // The requests of other clients must not displace the reports of a group.
+        let mut counts = [0; GROUPS];
+        window.prune(|old| {
+            estimated_and_reported(old, block_tokens).is_some() && {
+                let count = &mut counts[self.group(old.client)];
+                *count += 1;
+                *count <= REPORTS
+            }
+        });
+        self.has_reported_a_hit.fetch_or(
+            seen.reported_tokens > Some(seen.known_tokens),
+            Ordering::Relaxed,
+        );
+        if estimated_and_reported(seen, block_tokens).is_none() {
             return;
         }
-        let (group, mut windows) = (self.group(client), self.windows.lock());
-        let window = &mut windows[group];
-        if window.len() == WINDOW {
-            window.pop_front();
-        }
-        window.push_back(comparison);
-        let percent = lowered_percent(window.iter());
+        let group = self.group(seen.client);
+        let (percent, count) = lowered_percent(self.reports(group, window, block_tokens));
         let is_lost = percent >= LOST_PERCENT_MIN
-            && window.len() == WINDOW
+            && count == REPORTS
             && self.has_reported_a_hit.load(Ordering::Relaxed);
         self.lowered_percents[group].store(percent, Ordering::Relaxed);
         self.are_lost[group].store(is_lost, Ordering::Relaxed);
     }
 
+    fn reports(
+        &self,
+        group: usize,
+        window: &Detector,
+        block_tokens: u32,
+    ) -> impl Iterator<Item = [u64; 2]> {
+        let of_group = window
+            .newest()
+            .filter(move |seen| self.group(seen.client) == group);
+        of_group
+            .filter_map(move |seen| estimated_and_reported(seen, block_tokens))
+            .take(REPORTS)
+    }
+
     /// Forgets the reports, because the engine has restarted.
     pub(crate) fn forget(&self) {
-        let mut windows = self.windows.lock();
-        *windows = Default::default();
         for (percent, is_lost) in self.lowered_percents.iter().zip(&self.are_lost) {
             percent.store(0, Ordering::Relaxed);
             is_lost.store(false, Ordering::Relaxed);
@@ -132,23 +138,28 @@ impl Corrections {
     }
 
     fn group(&self, client: u64) -> usize {
-        xxh3_64_with_seed(&client.to_le_bytes(), self.seed) as usize % GROUPS
+        mix(client ^ self.seed) as usize % GROUPS
     }
 }
 
-/// Returns the part of the estimated tokens that was not reported. Long prompts weigh more, as they do in the load.
-fn lowered_percent<'a>(comparisons: impl Iterator<Item = &'a Comparison>) -> u8 {
+/// Returns these tokens of a request, if it shows anything about estimates. What events have shown is no estimate.
+fn estimated_and_reported(seen: &Observation, block_tokens: u32) -> Option<[u64; 2]> {
+    let both = [seen.predicted_tokens, seen.reported_tokens?]
+        .map(|it| it.saturating_sub(seen.known_tokens));
+    (both[0] > ESTIMATE_TOKENS_MIN.max(block_tokens.into())).then_some(both)
+}
+
+/// Returns the part of the estimated tokens that was not reported, and the number of reports. Long prompts weigh more,
+/// as they do in the load.
+fn lowered_percent(reports: impl Iterator<Item = [u64; 2]>) -> (u8, usize) {
     let (mut count, mut estimated, mut reported) = (0, 0.0, 0.0);
-    for comparison in comparisons {
+    for [estimated_tokens, reported_tokens] in reports {
         count += 1;
-        estimated += comparison.estimated_tokens as f64;
-        reported += comparison.reported_tokens as f64;
+        estimated += estimated_tokens as f64;
+        reported += reported_tokens as f64;
     }
     // The conversion turns a negative result into 0.
     let percent = (100.0 * (1.0 - reported / estimated)).round() as u8;
-    if count >= REPORTS_MIN && percent > TOLERANCE_PERCENT {
-        percent
-    } else {
-        0
-    }
+    let is_certain = count >= REPORTS_MIN && percent > TOLERANCE_PERCENT;
+    (if is_certain { percent } else { 0 }, count)
 }

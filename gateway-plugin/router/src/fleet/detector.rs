@@ -1,4 +1,5 @@
-//! Detects why the predicted cached tokens of a worker differ from those that it reports.
+//! [`Detector`]: the one window of a worker's predicted and reported cached tokens. The [corrections](super::correction)
+//! are computed from it after each response, and the cause of differences on request.
 //!
 //! The first cause that fits is named: different lengths of prompts (tokenization), reports that are not multiples of
 //! the block size, differences of requests with salts or adapters only, and blocks that the worker does not reuse.
@@ -11,8 +12,9 @@ use covey_prompt::RequestKind;
 use serde::{Deserialize, Serialize};
 use strum::EnumCount as _;
 
-/// Number of compared requests.
-const WINDOW: usize = 64;
+/// Number of kept requests, enough to correct each group of clients, and of those that a diagnosis compares.
+const WINDOW: usize = 256;
+const DIAGNOSED: usize = 64;
 /// Minimum number of requests that show a cause.
 const EVIDENCE_MIN: usize = 4;
 /// Minimum number of different reports for deriving the block size from their greatest common divisor.
@@ -136,6 +138,10 @@ pub struct Observation {
     pub reported_tokens: Option<u64>,
     /// Number of tokens in a block; 0 if the engine's tokens are unknown.
     pub block_tokens: u32,
+    /// The part of the prediction that events have shown.
+    pub known_tokens: u64,
+    /// ID of the client.
+    pub client: u64,
     /// Class of the request.
     pub kind: RequestKind,
 }
@@ -204,7 +210,9 @@ pub struct Detector {
     learned_block_tokens: Option<u32>,
     /// Whether the worker has ever reported cached tokens, by kind of request.
     reports: [bool; RequestKind::COUNT],
+    /// The last cause that was named, and whether anything has changed since.
     named: Option<Mismatch>,
+    is_changed: bool,
 }
 
 impl Detector {
@@ -216,25 +224,35 @@ impl Detector {
         cached_tokens.or(reports.then_some(0))
     }
 
-    /// Adds a request. Returns the new cause if it has changed; `Some(None)` if there are no differences any longer.
-    pub fn observe(&mut self, mut seen: Observation) -> Option<Option<Mismatch>> {
+    /// Adds a request.
+    pub(super) fn observe(&mut self, mut seen: Observation) {
         seen.reported_tokens = self.reported(seen.kind, seen.reported_tokens);
-        if self.window.len() == WINDOW {
-            self.window.pop_front();
-        }
-        self.window.push_back(seen);
-        self.changed()
+        self.window.push_front(seen);
+        self.is_changed = true;
     }
 
-    /// Sets the knowledge from the worker's events, and their block size. Returns a changed cause.
-    pub fn feed(
-        &mut self,
-        state: FeedState,
-        block_tokens: Option<u32>,
-    ) -> Option<Option<Mismatch>> {
-        self.feed = state;
+    /// Makes room in a full window. It keeps the recent requests, and those that `is_needed`, newest first, selects.
+    pub(super) fn prune(&mut self, mut is_needed: impl FnMut(&Observation) -> bool) {
+        if self.window.len() >= WINDOW {
+            let mut ages = 0..;
+            self.window
+                .retain(|seen| is_needed(seen) | (ages.next() < Some(DIAGNOSED)));
+        }
+    }
+
+    /// Returns all kept requests, the newest first.
+    pub(super) fn newest(&self) -> impl Iterator<Item = &Observation> {
+        self.window.iter()
+    }
+
+    fn recent(&self) -> impl Iterator<Item = &Observation> {
+        self.newest().take(DIAGNOSED)
+    }
+
+    /// Sets the knowledge from the worker's events, and their block size.
+    pub(crate) fn feed(&mut self, state: FeedState, block_tokens: Option<u32>) {
+        (self.feed, self.is_changed) = (state, true);
         self.learned_block_tokens = block_tokens.or(self.learned_block_tokens);
-        self.changed()
     }
 
     /// Returns the knowledge from the worker's events.
@@ -243,53 +261,34 @@ impl Detector {
         self.feed
     }
 
-    /// Returns the current cause.
-    #[must_use]
-    pub const fn named(&self) -> Option<Mismatch> {
-        self.named
-    }
-
     /// Removes all requests, because the worker has restarted.
     pub fn forget(&mut self) {
         self.window.clear();
         self.named = None;
     }
 
-    fn changed(&mut self) -> Option<Option<Mismatch>> {
-        let now = self.cause().map(|(mismatch, _)| mismatch);
-        (self.named != now).then(|| {
-            self.named = now;
-            now
-        })
-    }
-
-    /// Returns the cause of differences as of the last request, without the work of [`Self::diagnose`].
-    #[must_use]
-    pub const fn mismatch(&self) -> Option<Mismatch> {
-        self.named
+    /// Returns the cause of differences, and whether the previous call returned another one.
+    pub(super) fn mismatch(&mut self) -> (Option<Mismatch>, bool) {
+        let before = self.named;
+        if std::mem::take(&mut self.is_changed) {
+            self.named = self.cause().map(|(mismatch, _)| mismatch);
+        }
+        (self.named, self.named != before)
     }
 
     /// Returns the result for the last requests.
     #[must_use]
     pub fn diagnose(&self) -> Diagnosis {
-        let reporting = || {
-            self.window
-                .iter()
-                .filter(|seen| seen.reported_tokens.is_some())
-        };
+        let reporting = || self.recent().filter(|seen| seen.reported_tokens.is_some());
         let reported = |seen: &Observation| seen.reported_tokens.unwrap_or_default();
         let mut diagnosis = Diagnosis {
-            requests: self.window.len() as u64,
+            requests: self.recent().count() as u64,
             reported: reporting().count() as u64,
             exact: reporting().filter(|seen| seen.error() == Some(0)).count() as u64,
             close: reporting().filter(|seen| seen.is_close()).count() as u64,
             predicted_tokens: reporting().map(|seen| seen.predicted_tokens).sum(),
             reported_tokens: reporting().map(reported).sum(),
-            prompt_counts_differ: self
-                .window
-                .iter()
-                .filter(|seen| seen.counts_differ())
-                .count() as u64,
+            prompt_counts_differ: self.recent().filter(|seen| seen.counts_differ()).count() as u64,
             ..Diagnosis::default()
         };
         if let Some((mismatch, evidence)) = self.cause() {
@@ -310,12 +309,12 @@ impl Detector {
 
     /// Returns the requests whose predictions should be exact.
     fn exact(&self) -> impl Iterator<Item = &Observation> {
-        self.window.iter().filter(|seen| !seen.is_estimate)
+        self.recent().filter(|seen| !seen.is_estimate)
     }
 
     fn tokenization(&self) -> Option<(Mismatch, String)> {
-        let counted = self.window.iter().filter(|seen| seen.has_counts()).count();
-        let mut differ = self.window.iter().rev().filter(|seen| seen.counts_differ());
+        let counted = self.recent().filter(|seen| seen.has_counts()).count();
+        let mut differ = self.recent().filter(|seen| seen.counts_differ());
         let latest = differ.next()?;
         let count = 1 + differ.count();
         // One in twenty is sufficient, because a template can fail for requests with tools only.
@@ -329,13 +328,13 @@ impl Detector {
     }
 
     fn block_size(&self) -> Option<(Mismatch, String)> {
-        let used = Some(self.window.back()?.block_tokens).filter(|used| *used > 0)?;
+        let used = Some(self.window.front()?.block_tokens).filter(|used| *used > 0)?;
         if let Some(learned) = self.learned_block_tokens.filter(|learned| *learned != used) {
             let of =
                 format!("blocks have {learned} tokens in its events and {used} in predictions");
             return Some((Mismatch::BlockSize, of));
         }
-        let same = || self.window.iter().filter(|seen| seen.block_tokens == used);
+        let same = || self.recent().filter(|seen| seen.block_tokens == used);
         let reports: Vec<u64> = same()
             .filter_map(|seen| seen.reported_tokens)
             .filter(|tokens| *tokens > 0)
@@ -393,7 +392,7 @@ impl Detector {
     }
 
     fn not_cached(&self) -> Option<(Mismatch, String)> {
-        let reports = self.window.iter().rev().filter_map(|seen| {
+        let reports = self.recent().filter_map(|seen| {
             let is_large = seen.predicted_tokens > ESTIMATE_ERROR_TOKENS;
             Some((seen.predicted_tokens, seen.reported_tokens?)).filter(|_| is_large)
         });

@@ -56,7 +56,6 @@ use parking_lot::Mutex;
 use tracing::{info, warn};
 
 pub use self::check_results::{CheckResult, CheckState};
-pub(crate) use self::correction::Comparison;
 pub use self::correction::Correction;
 pub use self::curve::{CURVE_SIZES, Curve};
 pub use self::description::{Description, ModelCard};
@@ -70,8 +69,8 @@ pub use self::health::{Check, Health};
 pub use self::models::{Model, Models};
 pub use self::optional_probe::{OptionalProbe, ProbeFailures};
 pub use self::pool::Pool;
-pub(crate) use self::queue::{Applicant, Now, Offer, Place, Room, Turns};
-pub use self::report::{Report, Requests};
+pub(crate) use self::queue::{Applicant, Now, Offer, Place, Queue, Room, Turns};
+pub use self::report::{Hits, Report, Requests};
 pub use self::roster::Roster;
 pub use self::signal::Signal;
 pub use self::worker::{Worker, WorkerNo};

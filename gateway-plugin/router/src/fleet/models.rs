@@ -8,6 +8,7 @@ use std::sync::Arc;
 use covey_crdt::id::ModelName;
 use covey_crdt::table::Table;
 use covey_prompt::PromptFormat;
+use xxhash_rust::xxh3::xxh3_64;
 
 use super::description::{Description, ModelCard};
 use super::pool::Pool;
@@ -27,6 +28,8 @@ pub struct Model {
     workers: Vec<WorkerNo>,
     /// The same workers as a set.
     pub(crate) serving: Bits,
+    /// Names these workers in the queues of all gateways.
+    pub(crate) scope: u32,
     /// The same workers in the order of the hashes of their IDs, which is equal on all gateways.
     pub(crate) ring: Vec<(u64, WorkerNo)>,
     context_tokens: Option<u64>,
@@ -56,6 +59,7 @@ impl Model {
         ring.sort_unstable();
         Self {
             ring,
+            scope: xxh3_64(card.name.as_str().as_bytes()) as u32,
             pool: Arc::clone(pool),
             workers: workers.iter().map(|worker| worker.no()).collect(),
             serving: workers.iter().map(|worker| worker.no().0).collect(),
@@ -121,6 +125,8 @@ pub struct Models {
     /// A hash table, so that the cost of a request does not depend on the number of models.
     by_name: Table<String, Arc<Model>>,
     sorted: Vec<Arc<Model>>,
+    /// The models that only some workers of their pool have.
+    by_scope: Table<u32, Arc<Model>>,
     pools: BTreeMap<ModelName, Arc<Pool>>,
     default: Option<Arc<Model>>,
 }
@@ -183,6 +189,11 @@ impl Models {
             .cloned();
         Self {
             by_name,
+            by_scope: sorted
+                .iter()
+                .filter(|it| it.workers.len() < it.pool.workers().len())
+                .map(|it| (it.scope, Arc::clone(it)))
+                .collect(),
             sorted,
             pools,
             default,
@@ -206,6 +217,19 @@ impl Models {
             .get(name)
             .or_else(sglang_adapter)
             .or_else(|| self.by_name.get(ANY_MODEL))
+    }
+
+    /// Returns whether a worker of a pool is in a [`Model::scope`].
+    pub(crate) fn is_in_scope(&self, scope: u32, worker: WorkerNo) -> bool {
+        self.by_scope
+            .get(&scope)
+            .is_none_or(|model| model.serving.contains(worker.0))
+    }
+
+    /// Returns whether the requests of a scope wait for all workers of a model. Those for an adapter on a few workers
+    /// must not delay the rest of its pool.
+    pub(crate) fn covers(&self, scope: u32, model: &Model) -> bool {
+        scope == model.scope || !self.by_scope.contains_key(&scope)
     }
 
     /// Returns the models that clients can name, sorted by name.

@@ -26,6 +26,7 @@ use crate::config::{Config, any_model};
 use crate::engine::{EngineKind, OTHER};
 use crate::index::ReuseSettings;
 use crate::tuning::Tuning;
+use crate::worker_spec::Role;
 
 /// Time for which a request occupies a slot of an engine, before one has ended.
 const SERVICE_FIRST_US: u64 = 2_000_000;
@@ -47,6 +48,8 @@ pub struct Pool {
     token_keyspace: Option<Arc<Keyspace>>,
     reuse_settings: ReuseSettings,
     pub(crate) tuning: Tuning,
+    /// Role of the workers whose caches decide whether a prompt is computed again.
+    pub(crate) cache_role: Role,
     /// Name of the registers of its queue.
     pub(crate) register: String,
     pub(crate) state: Arc<PoolState>,
@@ -81,6 +84,7 @@ impl Pool {
             EngineKind::KNOWN.iter().position(|kind| *kind == engine)
         };
         let engine = most_common(workers.iter().filter_map(position));
+        let has = |role| workers.iter().any(|worker| worker.role() == role);
         let tokenizers = &config.tokens.tokenizers;
         Self {
             name: name.clone(),
@@ -93,6 +97,11 @@ impl Pool {
             token_keyspace: block_tokens.and_then(keyspace).map(Arc::new),
             reuse_settings: config.reuse_settings(name),
             tuning: config.tuning,
+            cache_role: if has(Role::Prefill) && !has(Role::Both) {
+                Role::Prefill
+            } else {
+                Role::Both
+            },
             register: format!("queue/{name}"),
             state,
         }
@@ -153,7 +162,7 @@ impl Pool {
         self.state.curve.lock().curve(now_us)
     }
 
-    /// Returns the number of requests that wait at this gateway for a slot, or for room in a cache.
+    /// Returns the number of requests that wait at this gateway for a slot, for room in a cache, or for a cold start.
     #[must_use]
     pub fn waiting(&self) -> usize {
         self.state.queue.len()

@@ -61,6 +61,9 @@ pub(crate) struct Applicant {
     pub(crate) priority: i32,
     /// Room that it needs in a cache; 0 if it only needs a slot.
     pub(crate) tokens: u64,
+    pub(crate) scope: u32,
+    /// Whether its model has no worker yet. Its deadline then only wakes it, and it keeps its place.
+    pub(crate) awaits_worker: bool,
     /// Time that it counts as having waited already.
     pub(crate) head_start_us: u64,
     pub(crate) deadline_us: u64,
@@ -89,6 +92,10 @@ struct State {
     all: Lines,
     waiters: Table<u64, Waiter>,
     deadlines: BTreeSet<(u64, u64)>,
+    /// Number of the waiters that await a worker.
+    cold: usize,
+    /// Whether its pool no longer exists, so that nothing would wake a request.
+    is_closed: bool,
     /// Requests that were admitted and do not count as load yet, and their sums for each worker.
     admitted: Table<u64, (WorkerNo, u32)>,
     promised: Table<WorkerNo, Promised>,
@@ -112,6 +119,7 @@ struct Waiter {
     ticket: Ticket,
     deadline_us: u64,
     fingerprint: u64,
+    awaits_worker: bool,
     waker: Waker,
 }
 
@@ -167,6 +175,17 @@ impl Queue {
         self.is_slot_awaited.load(Ordering::Relaxed)
     }
 
+    /// Returns whether `is_rival` holds for the scope of one of them, and for whether it needs only a slot.
+    pub(crate) fn has_rival(&self, is_rival: impl Fn(u32, bool) -> bool) -> bool {
+        self.is_awaited()
+            && self
+                .state
+                .lock()
+                .all
+                .needs()
+                .any(|(scope, is_slot_only)| is_rival(scope, is_slot_only))
+    }
+
     /// Returns whether one of them needs room.
     pub(crate) fn is_room_awaited(&self) -> bool {
         self.is_awaited() && self.state.lock().all.needing_room() > 0
@@ -198,7 +217,7 @@ impl Queue {
     }
 
     /// Admits the requests of this gateway that get a part of the offer.
-    pub(crate) fn admit(&self, offer: Offer, now: Now) {
+    pub(crate) fn admit(&self, offer: Offer<'_>, now: Now) {
         self.change(|state| state.admit(offer, now))
             .into_iter()
             .for_each(Waker::wake);
@@ -223,7 +242,7 @@ impl Queue {
         Some(interval_us.saturating_mul(ahead as u64))
     }
 
-    /// Removes and wakes the requests whose deadline is not after `now_us`.
+    /// Wakes the requests whose deadline is not after `now_us`.
     pub(crate) fn expire(&self, now_us: u64) {
         let due = self.change(|state| {
             state.abandoned.retain(|_, place| {
@@ -237,15 +256,48 @@ impl Queue {
                     .deadlines
                     .first()
                     .filter(|(at_us, _)| *at_us <= now_us)?;
-                state.remove(id)
+                state.deadlines.pop_first();
+                let waiter = &state.waiters[&id];
+                if waiter.awaits_worker {
+                    Some(waiter.waker.clone())
+                } else {
+                    Some(state.remove(id)?.waker)
+                }
             };
             std::iter::from_fn(next).collect::<Vec<_>>()
         });
-        due.into_iter().for_each(|waiter| waiter.waker.wake());
+        due.into_iter().for_each(Waker::wake);
+    }
+
+    /// Removes and wakes the requests whose scope has lost its workers. They try unhealthy ones, are rejected, or
+    /// return to wait for a cold start.
+    pub(crate) fn release(&self, has_worker: impl Fn(u32) -> bool) {
+        let released = self.change(|state| {
+            let lost: BTreeSet<u32> = state
+                .own
+                .needs()
+                .map(|(scope, _)| scope)
+                .filter(|it| !has_worker(*it))
+                .collect();
+            if lost.is_empty() || state.cold == state.own.len() {
+                return Vec::new();
+            }
+            let is_lost =
+                |it: &&Ticket| lost.contains(&it.scope) && !state.waiters[&it.id].awaits_worker;
+            let ids: Vec<u64> = state
+                .own
+                .in_order()
+                .filter(is_lost)
+                .map(|it| it.id)
+                .collect();
+            ids.into_iter().filter_map(|id| state.remove(id)).collect()
+        });
+        released.into_iter().for_each(|waiter| waiter.waker.wake());
     }
 
     /// Admits all requests, because the pool no longer exists.
     pub(super) fn admit_all(&self) {
+        self.state.lock().is_closed = true;
         self.expire(u64::MAX);
     }
 
@@ -292,7 +344,12 @@ impl Queue {
             }
             return had_one;
         }
-        state.head.tickets = state.own.in_order().take(HEAD_LEN).copied().collect();
+        // The pool may be cold only for this gateway. Its requests must not keep slots free at the others.
+        let first = state.own.in_order().take(HEAD_LEN);
+        state.head.tickets = first
+            .filter(|it| !state.waiters[&it.id].awaits_worker)
+            .copied()
+            .collect();
         let estimates = working_set.estimates();
         // Repeating those of a peer would multiply the frames by the number of gateways.
         if state
@@ -360,11 +417,13 @@ impl State {
             id: mix(mix(applicant.seed) ^ arrival as u64),
             client: client.id,
             priority_min: client.priority_min,
+            scope: applicant.scope,
             tokens: u32::try_from(applicant.tokens).unwrap_or(u32::MAX),
         };
         if self.all.needing_room() == 0 {
             self.moved_us = now.us;
         }
+        self.cold += usize::from(applicant.awaits_worker);
         self.own.insert(ticket);
         self.all.insert(ticket);
         self.deadlines.insert((deadline_us, ticket.id));
@@ -374,6 +433,7 @@ impl State {
                 ticket,
                 deadline_us,
                 fingerprint,
+                awaits_worker: applicant.awaits_worker,
                 waker: Waker::noop().clone(),
             },
         );
@@ -382,6 +442,7 @@ impl State {
 
     fn remove(&mut self, id: u64) -> Option<Waiter> {
         let waiter = self.waiters.remove(&id)?;
+        self.cold -= usize::from(waiter.awaits_worker);
         self.own.remove(&waiter.ticket);
         self.all.remove(&waiter.ticket);
         self.deadlines.remove(&(waiter.deadline_us, id));
@@ -389,7 +450,7 @@ impl State {
         Some(waiter)
     }
 
-    fn admit(&mut self, mut offer: Offer, now: Now) -> Vec<Waker> {
+    fn admit(&mut self, mut offer: Offer<'_>, now: Now) -> Vec<Waker> {
         for room in &mut offer.rooms {
             if let Some(promised) = self.promised.get(&room.worker) {
                 room.slots = room.slots.saturating_sub(promised.slots);
@@ -544,10 +605,30 @@ impl Place {
     pub(crate) fn poll(&self, cx: &mut Context<'_>) -> Poll<Option<WorkerNo>> {
         let state = &mut *self.queue.state.lock();
         match state.waiters.get_mut(&self.id) {
-            Some(waiter) => waiter.waker.clone_from(cx.waker()),
-            None => return Poll::Ready(state.admitted.get(&self.id).map(|(worker, _)| *worker)),
+            Some(waiter)
+                if !state.is_closed && state.deadlines.contains(&(waiter.deadline_us, self.id)) =>
+            {
+                waiter.waker.clone_from(cx.waker())
+            }
+            Some(_) | None => {
+                return Poll::Ready(state.admitted.get(&self.id).map(|(worker, _)| *worker));
+            }
         }
         Poll::Pending
+    }
+
+    /// Sets a new deadline after the old one has passed. Returns `false` if the request is not in that queue.
+    pub(crate) fn extend(&mut self, queue: &Arc<Queue>, deadline_us: u64) -> bool {
+        let state = &mut *self.queue.state.lock();
+        let Some(waiter) = state
+            .waiters
+            .get_mut(&self.id)
+            .filter(|_| Arc::ptr_eq(queue, &self.queue))
+        else {
+            return false;
+        };
+        (waiter.deadline_us, self.deadline_us) = (deadline_us, deadline_us);
+        state.deadlines.insert((deadline_us, self.id))
     }
 }
 

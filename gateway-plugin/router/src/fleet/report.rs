@@ -15,6 +15,33 @@ pub struct Report {
     pub is_asleep: bool,
     /// A value that changes whenever the engine computes, such as a hash of its token counters.
     pub progress: Option<u64>,
+    /// Its cache hits since its start; 0 if it does not count them.
+    pub hits: Hits,
+}
+
+/// Cached prompt tokens by the memory that had them.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Hits {
+    /// Tokens that were on the device.
+    pub device_tokens: u64,
+    /// Tokens that it had to load from host memory or storage.
+    pub loaded_tokens: u64,
+}
+
+impl Hits {
+    pub(crate) const fn plus(self, other: Self) -> Self {
+        Self {
+            device_tokens: self.device_tokens.saturating_add(other.device_tokens),
+            loaded_tokens: self.loaded_tokens.saturating_add(other.loaded_tokens),
+        }
+    }
+
+    pub(crate) const fn since(self, before: Self) -> Self {
+        Self {
+            device_tokens: self.device_tokens.saturating_sub(before.device_tokens),
+            loaded_tokens: self.loaded_tokens.saturating_sub(before.loaded_tokens),
+        }
+    }
 }
 
 /// Requests that an engine reports.

@@ -11,11 +11,12 @@ use covey_crdt::id::{Incarnation, WorkerId};
 use covey_mesh::input::Load;
 use crossbeam::atomic::AtomicCell;
 use parking_lot::{Mutex, MutexGuard};
+use tracing::{info, warn};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::correction::Corrections;
 use super::description::Description;
-use super::detector::Detector;
+use super::detector::{Detector, Mismatch, Observation};
 use super::ejection::Ejection;
 use super::feed_lag::FeedLag;
 use super::health::Health;
@@ -215,7 +216,35 @@ impl Worker {
     /// Returns how far this gateway lowers its estimates, as a mean of all clients.
     #[must_use]
     pub fn lowered_percent(&self) -> u8 {
-        self.corrections.lowered_percent()
+        let block_tokens = self.reported_block_tokens().unwrap_or_default();
+        self.corrections
+            .lowered_percent(&self.detector(), block_tokens)
+    }
+
+    /// Records the prediction and the report of a request.
+    pub(crate) fn observe(&self, seen: Observation) {
+        let block_tokens = self.reported_block_tokens().unwrap_or_default();
+        let mut window = self.detector();
+        window.observe(seen);
+        self.corrections.update(&seen, &mut window, block_tokens);
+    }
+
+    /// Returns why its predictions are wrong, if they are. It logs a change of that.
+    #[must_use]
+    pub fn mismatch(&self) -> Option<Mismatch> {
+        let (cause, is_new) = self.detector().mismatch();
+        match cause {
+            _ if !is_new => {}
+            None => info!(worker = %self.id, "predictions match the reports of the worker again"),
+            Some(mismatch) => {
+                let evidence = self.detector().diagnose().evidence;
+                warn!(
+                    worker = %self.id, mismatch = mismatch.name(), evidence,
+                    "predictions do not match the reports of the worker: {}", mismatch.remedy()
+                );
+            }
+        }
+        cause
     }
 
     /// Returns whether its KV events have kept up with the prompts that it has computed.

@@ -6,12 +6,16 @@
 //!
 //! A cache can hold less than its stated size, for example because the groups of a hybrid model share it. Live
 //! conversations then miss it, and each such miss lowers the *usable* share. Hits raise it slowly, also above 1.
+//!
+//! With host memory, such conversations still hit, but are loaded again in each turn. Only the engine's counters show
+//! that, and they correct the usable share of the device in the same way.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
+use super::report::Hits;
 use crate::tuning::Tuning;
 
 /// Buckets of pauses. Each ends √2 times later than the previous one, and the last one after 6 minutes.
@@ -26,6 +30,8 @@ const REQUEST_TOKENS_UNLIMITED: f32 = 32_000.0;
 const REQUESTS_MIN: u64 = 16;
 /// If conversations still miss at this usable share, the size of the caches is not the cause.
 const USABLE_MIN: f64 = 0.08;
+/// Smallest usable share of a device. Below it, small batches would cost more than loads from host memory.
+const DEVICE_USABLE_MIN: f64 = 0.5;
 /// Time for which misses are then ignored, in microseconds.
 const IGNORED_US: u64 = 600_000_000;
 /// Time for which the hit of one key casts doubt on the misses of another, in microseconds.
@@ -61,6 +67,8 @@ pub(crate) struct Protection {
     pub(crate) horizon_us: u64,
     /// Share of the stated size that a cache really holds.
     pub(crate) usable: f64,
+    /// The same for its device, if it also has host memory.
+    pub(crate) device_usable: f64,
 }
 
 /// The measurements. While requests wait, gateways continue those with the most updates, so that all of them see the
@@ -76,6 +84,7 @@ pub(crate) struct Estimates {
     returned: [f32; BUCKETS],
     /// The usable share minus 1.
     surplus: f64,
+    device_surplus: f64,
     hits_until_probe: u32,
 }
 
@@ -86,6 +95,7 @@ pub(crate) struct WorkingSet {
     /// The result, so that decisions need no lock. The horizon is 0 if the caches are not protected.
     horizon_us: AtomicU64,
     usable: AtomicU64,
+    device_usable: AtomicU64,
 }
 
 #[derive(Debug, Default)]
@@ -105,7 +115,12 @@ impl WorkingSet {
     pub(crate) fn protection(&self) -> Option<Protection> {
         let horizon_us = self.horizon_us.load(Ordering::Acquire);
         let usable = f64::from_bits(self.usable.load(Ordering::Relaxed));
-        (horizon_us > 0).then_some(Protection { horizon_us, usable })
+        let device_usable = f64::from_bits(self.device_usable.load(Ordering::Relaxed));
+        (horizon_us > 0).then_some(Protection {
+            horizon_us,
+            usable,
+            device_usable,
+        })
     }
 
     /// Counts a request that gets a worker. `returned_tokens` of its `tokens` were last used `pause_us` before its
@@ -168,6 +183,15 @@ impl WorkingSet {
         }
     }
 
+    /// Records the new hits of one worker. All devices of the pool hold `pool_tokens`.
+    pub(crate) fn record_hits(&self, hits: Hits, pool_tokens: f64, tuning: &Tuning) {
+        let it = &mut self.state.lock().estimates;
+        let balance = tuning.loads_per_hit * hits.device_tokens as f64 - hits.loaded_tokens as f64;
+        let step = tuning.load_step * (balance / pool_tokens).clamp(-1.0, 1.0);
+        it.device_surplus = (it.device_surplus + step).clamp(DEVICE_USABLE_MIN - 1.0, 0.0);
+        it.updates = it.updates.wrapping_add(1);
+    }
+
     pub(crate) fn estimates(&self) -> Estimates {
         self.state.lock().estimates
     }
@@ -176,6 +200,7 @@ impl WorkingSet {
     pub(crate) fn adopt(&self, other: &Estimates) {
         let own = &mut self.state.lock().estimates;
         let is_valid = (USABLE_MIN..=USABLE_MAX).contains(&other.usable())
+            && (DEVICE_USABLE_MIN - 1.0..=0.0).contains(&other.device_surplus)
             && (other.tokens + other.returned.iter().sum::<f32>()).is_finite();
         if other.updates > own.updates && is_valid {
             *own = *other;
@@ -207,6 +232,10 @@ impl WorkingSet {
             us => us,
         };
         self.usable.store(usable.to_bits(), Ordering::Relaxed);
+        self.device_usable.store(
+            (1.0 + estimates.device_surplus).to_bits(),
+            Ordering::Relaxed,
+        );
         self.horizon_us.store(horizon_us, Ordering::Release);
     }
 }

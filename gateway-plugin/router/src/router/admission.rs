@@ -18,7 +18,9 @@ use super::caches::{Cache, Caches};
 use super::mesh_link::MeshLink;
 use crate::clock::micros;
 use crate::config::Config;
-use crate::fleet::{Needs, Now, Offer, Pool, Room, Roster, Turns, Worker, WorkerNo, eligibility};
+use crate::fleet::{
+    Model, Needs, Now, Offer, Pool, Room, Roster, Turns, Worker, WorkerNo, eligibility,
+};
 use crate::index::Reading;
 use crate::shares::Limit;
 use crate::worker_spec::Role;
@@ -106,16 +108,26 @@ pub(super) struct Admission<'a> {
 }
 
 impl Admission<'_> {
-    /// Returns whether a new request need not wait for a slot.
-    pub(super) fn has_slot(self, now_us: u64) -> bool {
-        // New requests do not overtake those that wait.
-        if self.pool.state.queue.is_slot_awaited() {
-            return false;
-        }
+    /// Returns whether a new request for a model need not wait for a slot.
+    pub(super) fn has_slot(self, model: &Model, now_us: u64) -> bool {
         let reading = self.link.reading();
-        let mut eligible = self.eligible(&reading, now_us).peekable();
+        let mut eligible = self
+            .roster
+            .of(model.workers())
+            .filter(|it| is_eligible(it, Role::Both, &reading, now_us))
+            .peekable();
+        // New requests do not overtake those that wait.
         eligible.peek().is_none()
-            || eligible.any(|worker| self.free_slots(worker, &reading, now_us) > 0)
+            || (!self.pool.state.queue.has_rival(|scope, is_slot_only| {
+                is_slot_only && self.roster.models().covers(scope, model)
+            }) && eligible.any(|worker| self.free_slots(worker, &reading, now_us) > 0))
+    }
+
+    /// Returns whether no worker of the pool can get a request.
+    pub(super) fn is_cold(self, now_us: u64) -> bool {
+        self.eligible(Role::Both, &self.link.reading(), now_us)
+            .next()
+            .is_none()
     }
 
     /// Exchanges the head of the queue with the other gateways, and admits the requests that the workers can take.
@@ -134,7 +146,7 @@ impl Admission<'_> {
                 Some(self.mean_cache_tokens(&reading)? / state.pace.tokens_per_us())
             });
         if self.pool.waiting() > 0 {
-            state.queue.admit(self.offer(&reading, config, now.us), now);
+            self.offer(&reading, config, now);
         }
         if state.queue.publish(&state.working_set, now) {
             self.link.load_changed();
@@ -147,11 +159,12 @@ impl Admission<'_> {
         let room = self.room(worker, &reading, 0, now.us);
         if room.slots > 0
             && self.roster.is_listed(worker.no())
-            && is_eligible(worker, &reading, now.us)
+            && is_eligible(worker, Role::Both, &reading, now.us)
         {
             self.pool.state.queue.admit(
                 Offer {
                     rooms: vec![room],
+                    is_in_scope: &|scope, worker| self.roster.models().is_in_scope(scope, worker),
                     turns: None,
                 },
                 now,
@@ -181,7 +194,7 @@ impl Admission<'_> {
         let reading = self.link.reading();
         let caches = Caches::of(self.pool, &reading, self.link.view(), now_us)?;
         let all = self
-            .eligible(&reading, now_us)
+            .eligible(self.pool.cache_role, &reading, now_us)
             .filter_map(|worker| caches.at(worker));
         let (live, size) = all.fold((0.0, 0.0), |(live, size), it| {
             (live + it.working_set, size + it.size)
@@ -189,7 +202,8 @@ impl Admission<'_> {
         (size > 0.0).then(|| live / size)
     }
 
-    fn offer(self, reading: &Reading, config: &Config, now_us: u64) -> Offer {
+    fn offer(self, reading: &Reading, config: &Config, now: Now) {
+        let (queue, now_us) = (&self.pool.state.queue, now.us);
         let is_on = || {
             self.roster
                 .models()
@@ -211,25 +225,33 @@ impl Admission<'_> {
             }
             room
         };
-        let mut rooms: Vec<_> = self.eligible(reading, now_us).map(room_at).collect();
-        if rooms.is_empty() {
-            // The requests then wait for a cold start, try unhealthy workers, or are rejected.
-            rooms.push(Room {
-                tokens: i64::MAX,
-                id_hash: 0,
-                worker: WorkerNo(0),
-                slots: u32::MAX,
-            });
+        let mut rooms: Vec<_> = self
+            .eligible(Role::Both, reading, now_us)
+            .map(room_at)
+            .collect();
+        if self.pool.cache_role == Role::Prefill && !rooms.is_empty() {
+            rooms = with_slots_of(
+                self.eligible(Role::Prefill, reading, now_us)
+                    .map(room_at)
+                    .collect(),
+                rooms,
+            );
         }
+        let is_in_scope = &|scope, worker| self.roster.models().is_in_scope(scope, worker);
+        queue.release(|scope| rooms.iter().any(|room| is_in_scope(scope, room.worker)));
         let tokens_per_us = self.pool.state.pace.tokens_per_us() * rooms.len() as f64;
         let turns = Turns {
             after_us: patience_us(config),
             us_per_token: (self.pool.tuning.turn_share * tokens_per_us).recip(),
         };
-        Offer {
-            rooms,
-            turns: Some(turns),
-        }
+        queue.admit(
+            Offer {
+                rooms,
+                is_in_scope,
+                turns: Some(turns),
+            },
+            now,
+        );
     }
 
     fn room(self, worker: &Worker, reading: &Reading, tokens: i64, now_us: u64) -> Room {
@@ -265,31 +287,53 @@ impl Admission<'_> {
 
     fn eligible<'a>(
         &'a self,
+        role: Role,
         reading: &'a Reading,
         now_us: u64,
     ) -> impl Iterator<Item = &'a Arc<Worker>> {
         self.roster
             .of(self.pool.workers())
-            .filter(move |worker| is_eligible(worker, reading, now_us))
+            .filter(move |worker| is_eligible(worker, role, reading, now_us))
     }
 
     /// Returns `None` unless all caches can be measured. Otherwise, the others would get every request without room.
     fn mean_cache_tokens(self, reading: &Reading) -> Option<f64> {
         let (workers, mut sum, mut count) = (self.pool.workers(), 0.0, 0.0);
-        for &no in workers.iter().step_by(workers.len() / SIZE_SAMPLES + 1) {
-            let worker = self
-                .roster
-                .worker(no)
-                .filter(|it| it.role() != Role::Decode)?;
+        let is_holder = |it: &&Arc<Worker>| match self.pool.cache_role {
+            Role::Both => it.role().generates(),
+            role => it.role() == role,
+        };
+        for worker in self.roster.of(workers).filter(is_holder).take(SIZE_SAMPLES) {
+            if worker.role() == Role::Decode {
+                return None;
+            }
             if let Some(record) = reading
-                .worker(no)
-                .filter(|it| worker.role() == Role::Both && !it.incarnation.is_removed())
+                .worker(worker.no())
+                .filter(|it| !it.incarnation.is_removed())
             {
                 (sum, count) = (sum + record.capacity_tokens? as f64, count + 1.0);
             }
         }
         (count > 0.0).then(|| sum / count)
     }
+}
+
+/// Returns the rooms of prefill workers with the slots of the decode workers, because a request needs both.
+fn with_slots_of(mut prefill: Vec<Room>, decode: Vec<Room>) -> Vec<Room> {
+    if prefill.is_empty() {
+        return decode;
+    }
+    let slots = decode
+        .iter()
+        .map(|it| it.slots)
+        .fold(0, u32::saturating_add);
+    let count = prefill.len() as u32;
+    // The largest rooms get the remainder.
+    prefill.sort_unstable();
+    for (nth, room) in (0..).zip(prefill.iter_mut().rev()) {
+        room.slots = slots / count + u32::from(nth < slots % count);
+    }
+    prefill
 }
 
 /// Returns the time for which warm requests can keep a cold one waiting, in microseconds.
@@ -307,9 +351,9 @@ pub(super) fn places(roster: &Roster, config: &Config, client: Client) -> Limit 
     }
 }
 
-fn is_eligible(worker: &Worker, reading: &Reading, now_us: u64) -> bool {
+fn is_eligible(worker: &Worker, role: Role, reading: &Reading, now_us: u64) -> bool {
     let needs = Needs {
-        role: Some(Role::Both),
+        role: Some(role),
         now_us,
         random: now_us,
         ..Needs::default()

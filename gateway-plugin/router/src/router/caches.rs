@@ -11,9 +11,8 @@ use covey_crdt::limits::BYTES_PER_TOKEN;
 use covey_mesh::input::Load;
 
 use super::view::View;
-use crate::fleet::{Pool, Protection, Worker};
+use crate::fleet::{Hits, Pool, Protection, Worker};
 use crate::index::Reading;
-use crate::worker_spec::Role;
 
 /// Share of the requests at unreachable gateways from which a gateway knows too little about the caches.
 const EXTERNAL_SHARE_MAX: f64 = 0.2;
@@ -68,7 +67,7 @@ impl<'a> Caches<'a> {
             .reading
             .worker(worker.no())?
             .capacity_tokens
-            .filter(|_| worker.role() == Role::Both)?;
+            .filter(|_| worker.role() == self.pool.cache_role)?;
         let (state, tuning) = (&self.pool.state, &self.pool.tuning);
         let others = (!worker.load.doubts_others()).then(|| self.reading.others(worker.no()));
         let load = worker.own_load().plus(others.unwrap_or_default());
@@ -98,7 +97,8 @@ impl<'a> Caches<'a> {
         // Host memory keeps conversations during pauses. Running ones need the device, or are loaded again in each turn.
         let device = worker.device_tokens.load(Ordering::Relaxed);
         if device < stated {
-            room = room.min(tuning.device_share * device as f64 - pinned);
+            room = room
+                .min(tuning.device_share * self.protection.device_usable * device as f64 - pinned);
         }
         if working_set == 0.0 {
             // Nothing can be evicted, so even a prompt that fills the cache fits.
@@ -111,6 +111,37 @@ impl<'a> Caches<'a> {
             room,
             peak_room: tuning.peak_share * if device < stated { device as f64 } else { size },
         })
+    }
+
+    /// Learns from the new hits of a worker with host memory how much its device holds.
+    pub(super) fn record_hits(&self, worker: &Worker, hits: Hits) {
+        let (tuning, device) = (
+            &self.pool.tuning,
+            worker.device_tokens.load(Ordering::Relaxed) as f64,
+        );
+        let Some(cache) = self
+            .at(worker)
+            .filter(|it| (1.0..it.size).contains(&device))
+        else {
+            return;
+        };
+        // With long pauses, host memory is meant to be used. Without load, the loads say nothing about the limit.
+        let limit = tuning.device_share * self.protection.device_usable * device;
+        let is_expected =
+            cache.working_set > tuning.overfull * device || cache.pinned < limit / 2.0;
+        let hits = if is_expected {
+            Hits {
+                device_tokens: hits.device_tokens.saturating_add(hits.loaded_tokens),
+                loaded_tokens: 0,
+            }
+        } else {
+            hits
+        };
+        self.pool.state.working_set.record_hits(
+            hits,
+            device * self.pool.workers().len() as f64,
+            tuning,
+        );
     }
 
     /// Returns the tokens of requests in flight that have no placement within the horizon.

@@ -1,8 +1,8 @@
 //! [`Dispatch`]: the course of one request, from its arrival to its last attempt.
 //!
 //! ```text
-//! wait for its model ─▶ wait in its pool's queue ─▶ select ─▶ Lease ─▶ failure? ─▶ select again
-//!     (waitlist)              (admission)         (selection)            (retry)
+//! wait for a worker, a slot and room ─▶ select ─▶ Lease ─▶ failure? ─▶ select again
+//!            (admission)              (selection)           (retry)
 //! ```
 
 use std::future::poll_fn;
@@ -16,15 +16,17 @@ use covey_prompt::{Client, Request, Work};
 use super::admission::Gate;
 use super::candidates::{Attempt, Candidates, Moment};
 use super::decision::Wait;
-use super::lease::{End, Lease};
+use super::demands::Demand;
+use super::lease::{End, Lease, Unsent};
 use super::prefill::PrefillPlan;
 use super::rejection::Rejection;
 use super::retry::{Failure, Retries};
 use super::selection::{Unselected, in_grace, select, select_or_hold};
-use super::waitlist::{Demand, Timer};
 use super::{Router, admission};
 use crate::clock::micros;
-use crate::fleet::{Applicant, Model, ModelCard, Now, Place, Pool, Roster, Worker, WorkerNo};
+use crate::fleet::{
+    Applicant, Model, ModelCard, Now, Place, Pool, Queue, Roster, Worker, WorkerNo,
+};
 use crate::random::mix;
 use crate::worker_spec::Role;
 
@@ -43,7 +45,7 @@ pub struct Dispatch {
     router: Arc<Router>,
     request: Arc<Request>,
     arrived_us: u64,
-    waiting: Option<Waiting>,
+    place: Option<Place>,
     /// Time from the arrival to the end of the last wait.
     waited: Duration,
     waited_for: Option<Wait>,
@@ -59,18 +61,13 @@ pub struct Dispatch {
     prefill: PrefillPlan,
 }
 
-enum Waiting {
-    Timer(Timer),
-    Queue(Place),
-}
-
 impl Dispatch {
     pub(super) fn new(router: &Arc<Router>, request: Request) -> Self {
         Self {
             arrived_us: router.clock.now_us(),
             router: Arc::clone(router),
             request: Arc::new(request),
-            waiting: None,
+            place: None,
             waited: Duration::ZERO,
             waited_for: None,
             demand: None,
@@ -111,29 +108,28 @@ impl Dispatch {
     /// [`Rejection`], as for [`Self::lease`].
     pub fn poll_lease(&mut self, cx: &mut Context<'_>) -> Poll<Result<Lease, Rejection>> {
         loop {
-            let mut admitted = None;
-            match &self.waiting {
-                Some(Waiting::Timer(timer)) => ready!(timer.poll(cx)),
-                Some(Waiting::Queue(place)) => admitted = ready!(place.poll(cx)),
-                None => {}
-            }
-            // Its place in the queue is kept until the request counts as load.
-            let mut ended = self.waiting.take();
-            if let Some(waiting) = &ended {
+            let admitted = match &self.place {
+                Some(place) => ready!(place.poll(cx)),
+                None => None,
+            };
+            let had_worker = self.waited_for != Some(Wait::Worker);
+            if let Some(place) = &self.place {
                 self.waited = self.router.clock.since(self.arrived_us);
-                if let Waiting::Queue(place) = waiting
-                    && place.deadline_us <= self.router.clock.now_us()
-                {
+                if had_worker && place.deadline_us <= self.router.clock.now_us() {
+                    self.place = None;
                     return Poll::Ready(Err(Rejection::QueueTimeout));
                 }
             }
-            if let Some(timer) = self.next_timer(&mut ended)? {
-                (self.waiting, self.waited_for) = (Some(Waiting::Timer(timer)), Some(Wait::Worker));
+            // Its place in the queue is kept until the request counts as load.
+            let ended = self.place.take();
+            if self.lacks_worker()? {
+                self.await_worker(ended)?;
                 continue;
             }
             let gate = match admitted {
-                Some(worker) => Gate::Admitted(worker),
-                None => self.enter_pool(),
+                Some(worker) if had_worker => Gate::Admitted(worker),
+                // After a cold start, it has a slot, but its size has not been compared with the room.
+                Some(_) | None => self.enter_pool(admitted.is_some()),
             };
             let selected = self.select(gate);
             drop(ended);
@@ -283,12 +279,11 @@ impl Dispatch {
             return Ok(None);
         }
         let is_required = self.requires_prefill(decode);
-        let attempt = Attempt {
-            role: Role::Prefill,
-            tried: self.prefill.failed(),
-            ..self.current_attempt()
-        };
-        let lease = match self.select_for(&attempt) {
+        let lease = match decode
+            .prefill
+            .take()
+            .map_or_else(|| self.select_for(&self.prefill_attempt()), Ok)
+        {
             Ok(lease) if is_required || !lease.worker().health().is_down() => lease,
             Err(rejection) if is_required => return Err(rejection),
             Ok(mut unused) => {
@@ -377,6 +372,45 @@ impl Dispatch {
         }
     }
 
+    fn prefill_attempt(&self) -> Attempt<'_> {
+        Attempt {
+            role: Role::Prefill,
+            tried: self.prefill.failed(),
+            ..self.current_attempt()
+        }
+    }
+
+    /// Passes the gate at a prefill worker, if these have the caches.
+    fn pass_prefill_gate(&self, gate: Gate) -> Result<Option<Lease>, Unselected> {
+        let is_split = self
+            .pool
+            .as_ref()
+            .is_some_and(|it| it.cache_role == Role::Prefill);
+        if !is_split
+            || gate == Gate::Open
+            || self.holder.is_some()
+            || !self
+                .prefill
+                .is_wanted(&self.request, &self.router.config.load())
+        {
+            return Ok(None);
+        }
+        let attempt = Attempt {
+            number: 1,
+            gate,
+            ..self.prefill_attempt()
+        };
+        match select_or_hold(
+            &self.router,
+            &self.request,
+            self.model_name().as_deref(),
+            &attempt,
+        ) {
+            Err(Unselected::Rejected(_)) => Ok(None),
+            selected => selected.map(Some),
+        }
+    }
+
     fn select_for(&self, attempt: &Attempt<'_>) -> Result<Lease, Rejection> {
         select(
             &self.router,
@@ -388,6 +422,9 @@ impl Dispatch {
 
     fn select(&mut self, gate: Gate) -> Result<Lease, Unselected> {
         self.demand = None;
+        let prefill = self.pass_prefill_gate(gate)?;
+        let gate = if prefill.is_some() { Gate::Open } else { gate };
+        let prefill = Unsent::new(prefill);
         let attempt = Attempt {
             waited: self.waited,
             waited_for: self.waited_for,
@@ -407,6 +444,7 @@ impl Dispatch {
             }
             selected => selected?,
         };
+        lease.prefill = prefill;
         lease.follows(self.retries.suspects());
         self.retries.count_attempt();
         self.current = Some(Arc::clone(lease.worker()));
@@ -425,8 +463,8 @@ impl Dispatch {
         (may_serve && roster.is_listed(holder.no())).then_some(holder.no())
     }
 
-    /// Returns a timer if no worker can be selected yet. `ended` is its previous wait.
-    fn next_timer(&mut self, ended: &mut Option<Waiting>) -> Result<Option<Timer>, Rejection> {
+    /// Returns whether no worker can be selected yet, but may be later.
+    fn lacks_worker(&mut self) -> Result<bool, Rejection> {
         let (router, now_us) = (Arc::clone(&self.router), self.router.clock.now_us());
         // Before the roster is loaded, so that it contains what the workers have reported.
         let is_current = router.fleet.is_current();
@@ -441,82 +479,113 @@ impl Dispatch {
                 && is_current
                 && router.fleet.is_current());
         let awaits_cold_start = self.awaits_cold_start(&roster, model.map(Arc::as_ref), now_us);
-        let config = router.config.load();
-        let client = self.request.client;
-        let places = admission::places(&roster, &config, client);
-        if is_searching || awaits_descriptions || awaits_cold_start {
-            let pause_us =
-                (now_us.saturating_sub(self.arrived_us) / 8).clamp(PAUSE_US_MIN, PAUSE_US_MAX);
-            let until_us = now_us + pause_us;
-            let timer = match ended.take() {
-                // It keeps its place, also in a full list.
-                Some(Waiting::Timer(timer)) => Some(timer.restarted(until_us)),
-                Some(Waiting::Queue(_)) | None => router.waitlist.timer(client, until_us, places),
-            };
-            return timer.map(Some).ok_or(Rejection::QueueFull);
+        Ok(is_searching || awaits_descriptions || awaits_cold_start)
+    }
+
+    /// Lets the request wait until it looks for a worker again. It keeps its `place`, also in a full queue.
+    fn await_worker(&mut self, mut place: Option<Place>) -> Result<(), Rejection> {
+        let (roster, now_us) = (self.router.roster(), self.router.clock.now_us());
+        let deadline_us =
+            now_us + (now_us.saturating_sub(self.arrived_us) / 8).clamp(PAUSE_US_MIN, PAUSE_US_MAX);
+        // In the queue of a cold pool, the first slots go to the most urgent requests.
+        let pool = roster
+            .models()
+            .find(self.model_name().as_deref())
+            .map(|model| model.pool());
+        let cold = pool.filter(|pool| self.router.admission(pool, &roster).is_cold(now_us));
+        let queue = Arc::clone(cold.map_or(&self.router.unassigned, |pool| &pool.state.queue));
+        self.waited_for = Some(Wait::Worker);
+        // If its workers have left while it waited, it has not passed the gate yet.
+        self.pool.take_if(|_| self.retries.attempts() == 0);
+        self.place = place.take_if(|place| place.extend(&queue, deadline_us));
+        if self.place.is_none() {
+            self.join(
+                &queue,
+                Applicant {
+                    awaits_worker: true,
+                    ..self.applicant(deadline_us)
+                },
+            )?;
         }
-        Ok(None)
+        Ok(())
     }
 
     /// Returns what the selection has to check. A request passes the queue of its pool only once.
-    fn enter_pool(&mut self) -> Gate {
+    fn enter_pool(&mut self, has_slot: bool) -> Gate {
         let (roster, now_us) = (self.router.fleet.peek(), self.router.clock.now_us());
         let model = roster.models().find(self.model_name().as_deref());
-        let Some(pool) = model
-            .map(|model| model.pool())
-            .filter(|_| self.pool.is_none())
-        else {
+        let Some(model) = model.filter(|_| self.pool.is_none()) else {
             return Gate::Open;
         };
+        let pool = model.pool();
         self.pool = Some(Arc::clone(pool));
         pool.state.retries.deposit(now_us);
         if self.request.work != Work::Generation || self.continues_in_grace() {
             return Gate::Open;
         }
         Gate::Arrival {
-            has_slot: self.router.admission(pool, &roster).has_slot(now_us),
+            has_slot: has_slot || self.router.admission(pool, &roster).has_slot(model, now_us),
         }
     }
 
     /// Lets the request wait for a slot, and for room for `tokens`.
     fn join_queue(&mut self, tokens: u64, is_warm: bool) -> Result<(), Rejection> {
-        let (router, request) = (&self.router, &self.request);
-        let (config, now, key) = (
-            router.config.load(),
-            Now::of(&router.clock),
-            &request.prompt.key,
-        );
-        let queue = &self
+        let (config, now_us) = (self.router.config.load(), self.router.clock.now_us());
+        let pool = self
             .pool
-            .as_ref()
-            .expect("only the gate of a pool holds requests")
-            .state
-            .queue;
-        let tip = key.chain().last().map_or(0, |hash| hash.0);
-        let applicant = Applicant {
-            client: request.client,
-            priority: request.priority,
+            .clone()
+            .expect("only the gate of a pool holds requests");
+        let mut applicant = Applicant {
             tokens,
-            // Behind the new conversations, a warm request would lose its cache.
-            head_start_us: if is_warm {
-                admission::patience_us(&config)
-            } else {
-                micros(self.waited)
-            },
-            deadline_us: now.us.saturating_add(micros(config.queue_timeout)),
-            fingerprint: mix(mix(request.client.id ^ tip) ^ key.length().units()),
-            seed: router.seed,
+            ..self.applicant(now_us.saturating_add(micros(config.queue_timeout)))
         };
-        let is_last = !is_warm && !queue.has_place_of(applicant.fingerprint);
-        if is_last && self.expected_wait() > Some(config.queue_timeout) {
+        if is_warm {
+            // Behind the new conversations, it would lose its cache.
+            applicant.head_start_us = admission::patience_us(&config);
+        } else if !pool.state.queue.has_place_of(applicant.fingerprint)
+            && self.expected_wait() > Some(config.queue_timeout)
+        {
             return Err(Rejection::QueueTimeout);
         }
-        let places = admission::places(&router.fleet.peek(), &config, request.client);
-        let place = queue
-            .join(applicant, places, now)
-            .ok_or(Rejection::QueueFull)?;
-        self.waiting = Some(Waiting::Queue(place));
         self.waited_for = Some(if tokens > 0 { Wait::Room } else { Wait::Slot });
+        self.join(&pool.state.queue, applicant)
+    }
+
+    /// Describes the request as one that needs only a slot.
+    fn applicant(&self, deadline_us: u64) -> Applicant {
+        let (request, key) = (&self.request, &self.request.prompt.key);
+        let tip = key.chain().last().map_or(0, |hash| hash.0);
+        Applicant {
+            client: request.client,
+            priority: request.priority,
+            tokens: 0,
+            scope: self
+                .router
+                .fleet
+                .peek()
+                .models()
+                .find(self.model_name().as_deref())
+                .map_or(0, |it| it.scope),
+            awaits_worker: false,
+            head_start_us: micros(self.waited),
+            deadline_us,
+            fingerprint: mix(mix(request.client.id ^ tip) ^ key.length().units()),
+            seed: self.router.seed,
+        }
+    }
+
+    fn join(&mut self, queue: &Arc<Queue>, applicant: Applicant) -> Result<(), Rejection> {
+        let router = &self.router;
+        let places = admission::places(
+            &router.fleet.peek(),
+            &router.config.load(),
+            applicant.client,
+        );
+        self.place = Some(
+            queue
+                .join(applicant, places, Now::of(&router.clock))
+                .ok_or(Rejection::QueueFull)?,
+        );
         Ok(())
     }
 
@@ -580,7 +649,7 @@ impl Dispatch {
         if self.demand.is_none() {
             let client = self.request.client;
             self.demand =
-                name.and_then(|name| self.router.waitlist.demand(name, model.is_some(), client));
+                name.and_then(|name| self.router.demands.add(name, model.is_some(), client));
         } else if name.is_none() {
             self.demand = None;
         }

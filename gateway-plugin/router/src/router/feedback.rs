@@ -6,7 +6,7 @@ use covey_prompt::{Request, Usage};
 
 use super::decision::Decision;
 use super::predictions::Predictions;
-use crate::fleet::{Comparison, LiveReuse, Observation, Pool, Worker};
+use crate::fleet::{LiveReuse, Observation, Pool, Worker};
 
 /// What admission expects of the next turn of a live conversation.
 #[derive(Clone, Copy, Debug)]
@@ -65,10 +65,12 @@ impl Feedback<'_> {
             reported_tokens,
             block_tokens,
             kind: prompt.kind,
+            known_tokens: cached.known_tokens,
+            client: self.request.client.id,
         };
-        predictions.record(self.worker, observation);
+        predictions.record(observation);
+        self.worker.observe(observation);
         if let Some(reported_tokens) = reported_tokens {
-            self.correct(reported_tokens);
             self.record_reuse(reported_tokens);
             if self.had_exact_events {
                 self.check_events(reported_tokens, block_tokens);
@@ -109,18 +111,6 @@ impl Feedback<'_> {
             .state
             .working_set
             .record_reuse(reuse, &self.pool.tuning, self.now_us);
-    }
-
-    /// Corrects later estimates by a report. Tokens that events have shown are no estimate.
-    fn correct(&self, reported_tokens: u64) {
-        let known_tokens = self.decision.prediction.known_tokens;
-        let comparison = Comparison {
-            estimated_tokens: self.predicted_tokens().saturating_sub(known_tokens),
-            reported_tokens: reported_tokens.saturating_sub(known_tokens),
-        };
-        let block_tokens = self.worker.reported_block_tokens().unwrap_or_default();
-        let corrections = &self.worker.corrections;
-        corrections.record(self.request.client.id, comparison, block_tokens);
     }
 
     /// Reports to the checks of the pool whether the worker had more of the prompt than its events showed.

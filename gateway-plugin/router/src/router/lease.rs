@@ -48,6 +48,8 @@ pub struct Lease {
     /// What it adds to the load of the worker now. Engines run each of its sequences as a request.
     load: Load,
     pub(super) expected_hit: Option<ExpectedHit>,
+    /// The prefill worker whose cache has admitted the request, until the driver asks for it.
+    pub(super) prefill: Unsent,
     started_us: u64,
     /// The part of the worker's slots by which its requests exceeded them at the selection.
     excess: f64,
@@ -122,6 +124,7 @@ impl Lease {
                 .with_refusals(worker.engine().refusals),
             load: added,
             expected_hit: None,
+            prefill: Unsent::default(),
             started_us,
             excess: load.slots.excess(requests),
             status: None,
@@ -202,7 +205,7 @@ impl Lease {
 
     /// Records the status of the response.
     pub fn responded(&mut self, status: u16) {
-        self.status = Some(status);
+        (self.status, self.prefill) = (Some(status), Unsent::default());
         self.worker.health().record_seen(self.router.clock.now_us());
     }
 
@@ -498,6 +501,28 @@ impl Lease {
                 ended_us: now_us,
             };
             self.router.self_checks.start(check, &self.router.link);
+        }
+    }
+}
+
+/// A lease whose worker has not got the request. If it is dropped, its prompt is not announced any longer.
+#[derive(Default)]
+pub(super) struct Unsent(Option<Box<Lease>>);
+
+impl Unsent {
+    pub(super) fn new(lease: Option<Lease>) -> Self {
+        Self(lease.map(Box::new))
+    }
+
+    pub(super) fn take(&mut self) -> Option<Lease> {
+        self.0.take().map(|lease| *lease)
+    }
+}
+
+impl Drop for Unsent {
+    fn drop(&mut self) {
+        if let Some(lease) = &mut self.0 {
+            lease.end_pending(0);
         }
     }
 }

@@ -5,7 +5,7 @@
 //! | question | module |
 //! |---|---|
 //! | What happens to a request, and in which order? | `dispatch` |
-//! | When does it wait? | `admission` for full engines and `caches`, `waitlist` for a cold start |
+//! | When does it wait? | `admission` for full engines and `caches`; `demands` counts cold starts |
 //! | Which worker gets it? | `selection`, `candidates`, `score`; the result is a `decision` or a `rejection` |
 //! | Which workers have its prompt? | `sources`, `pending` |
 //! | Does it continue a conversation, or share a prefix? | `prefixes` |
@@ -26,6 +26,7 @@ mod candidates;
 mod computed_prompt;
 mod curves;
 mod decision;
+mod demands;
 mod dispatch;
 mod eviction;
 mod feedback;
@@ -50,7 +51,6 @@ mod subscriptions;
 #[cfg(test)]
 mod tests;
 mod view;
-mod waitlist;
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -90,11 +90,11 @@ pub use self::subscriptions::Subscriptions;
 pub use self::view::{VIEW_AGE_MAX, View};
 use covey_prompt::{Api, Client, Object, PromptFormat, Request, RequestKey, Unscorable};
 
-use self::waitlist::Waitlist;
+use self::demands::Demands;
 use crate::clock::Clock;
 use crate::config::{Config, InvalidConfig, any_model};
 use crate::fleet::{
-    Fleet, Ineligible, ModelCard, Needs, Now, Pool, Roster, Worker, WorkerNo, eligibility,
+    Fleet, Ineligible, ModelCard, Needs, Now, Pool, Queue, Roster, Worker, WorkerNo, eligibility,
 };
 use crate::policy::Policy;
 use crate::random::mix;
@@ -120,7 +120,9 @@ pub struct Router {
     seed: u64,
     fleet: Arc<Fleet>,
     link: Arc<MeshLink>,
-    waitlist: Arc<Waitlist>,
+    /// The queue of the requests that do not know their pool or worker yet. Nothing is offered to it.
+    unassigned: Arc<Queue>,
+    demands: Arc<Demands>,
     responses: Arc<Keyspace>,
     prefixes: Arc<Prefixes>,
     pending: PendingPrompts,
@@ -160,7 +162,8 @@ impl Router {
             seed,
             link: Arc::new(MeshLink::new(&fleet)),
             fleet,
-            waitlist: Arc::default(),
+            unassigned: Arc::default(),
+            demands: Arc::default(),
             responses: Arc::new(responses.expect("a valid size")),
             prefixes: Arc::new(Prefixes::new()),
             pending: PendingPrompts::default(),
@@ -288,7 +291,7 @@ impl Router {
             self.fleet.refresh(&self.config.load())
         };
         let now_us = self.clock.now_us();
-        self.waitlist.wake_due(now_us);
+        self.unassigned.expire(now_us);
         if self.pending.lock().expire(now_us) {
             self.link.load_changed();
         }
@@ -415,7 +418,7 @@ impl Router {
     /// Returns the number of requests that wait for a cold start, by model. Models without such requests are missing.
     #[must_use]
     pub fn cold_start_demand(&self) -> BTreeMap<ModelName, usize> {
-        self.waitlist.demands()
+        self.demands.by_model()
     }
 
     /// Returns the counts of the mesh node's events, over all its replica IDs.

@@ -1,14 +1,12 @@
-//! Compares predicted cached tokens with those that workers report, and logs when a cause of differences appears or
-//! disappears.
+//! [`Predictions`]: the counters of predicted and reported cached tokens, for the metrics.
 //!
 //! The counters contain only predictions that should be exact. The cause is found by [`crate::fleet::Detector`].
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use strum::EnumCount as _;
-use tracing::{info, warn};
 
-use crate::fleet::{Mismatch, Observation, Worker};
+use crate::fleet::Observation;
 use crate::index::UnknownRule;
 
 /// Upper bounds of the error histogram in tokens.
@@ -38,14 +36,12 @@ pub struct Predictions {
 
 impl Predictions {
     /// Records the usage that a worker reported.
-    pub(super) fn record(&self, worker: &Worker, observation: Observation) {
+    pub(super) fn record(&self, observation: Observation) {
         if let Some(reported) = observation.reported_tokens
             && !observation.is_estimate
         {
             self.count(observation.predicted_tokens, reported);
         }
-        let change = worker.detector().observe(observation);
-        log_change(worker, change);
     }
 
     /// Records a decision for a worker whose KV events cannot be used.
@@ -72,23 +68,6 @@ impl Predictions {
             tokens: self.tokens.each_ref().map(read),
             errors: self.errors.each_ref().map(read),
             unknown_rules: self.unknown_rules.each_ref().map(read),
-        }
-    }
-}
-
-/// Logs that a cause of wrong predictions has appeared or disappeared.
-pub(super) fn log_change(worker: &Worker, changed: Option<Option<Mismatch>>) {
-    match changed {
-        None => {}
-        Some(None) => {
-            info!(worker = %worker.id(), "predictions match the reports of the worker again")
-        }
-        Some(Some(mismatch)) => {
-            let evidence = worker.detector().diagnose().evidence;
-            warn!(
-                worker = %worker.id(), mismatch = mismatch.name(), evidence,
-                "predictions do not match the reports of the worker: {}", mismatch.remedy()
-            );
         }
     }
 }

@@ -8,11 +8,13 @@ use covey_mesh::input::{Load, Local};
 use covey_mesh::status::Status;
 use tracing::{info, warn};
 
+use super::Router;
+use super::caches::Caches;
 use super::view::unreachable_share;
-use super::{Router, predictions};
 use crate::clock::micros;
 use crate::fleet::{
-    ALL_CLIENTS, Check, Description, FeedState, OptionalProbe, Pool, Report, Transition, Worker,
+    ALL_CLIENTS, Check, Description, FeedState, Hits, OptionalProbe, Pool, Report, Transition,
+    Worker,
 };
 use crate::worker_spec::Role;
 
@@ -62,7 +64,10 @@ impl Probes<'_> {
         health.record_seen(now_us);
         // Until the mesh handles probes, it has the engine of a saved replica, and that disputes nothing.
         let in_mesh = Some(started_at).filter(|_| !router.link.is_stale());
+        self.record_hits(worker, report.hits);
         router.fleet.record_report(worker, report, in_mesh, now_us);
+        // This logs a new cause of wrong predictions.
+        let _ = worker.mismatch();
         let device_tokens = router
             .config
             .load()
@@ -105,6 +110,17 @@ impl Probes<'_> {
             worker,
             health.record_counters(report, is_loaded, timeout_us, now_us),
         );
+    }
+
+    fn record_hits(self, worker: &Worker, hits: Hits) {
+        let (link, roster) = (&self.0.link, self.0.fleet.peek());
+        if hits.loaded_tokens > 0
+            && let Some((pool, before)) = roster.pool_of(worker).zip(worker.last_report())
+            && let Some(caches) =
+                Caches::of(pool, &link.reading(), link.view(), self.0.clock.now_us())
+        {
+            caches.record_hits(worker, hits.since(before.hits));
+        }
     }
 
     /// Publishes the engine's process and cache size to the mesh. `started_at` is the worker's incarnation *before* the
@@ -206,8 +222,7 @@ impl Probes<'_> {
 
     /// Records the state of the subscriber of a worker's events. `block_tokens` is the block size in the events.
     pub fn record_subscriber(self, worker: &Worker, state: FeedState, block_tokens: Option<u32>) {
-        let change = worker.detector().feed(state, block_tokens);
-        predictions::log_change(worker, change);
+        worker.detector().feed(state, block_tokens);
     }
 
     /// Stops using all ranks of the worker's engine, because no connection can be established.

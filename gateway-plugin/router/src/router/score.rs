@@ -186,7 +186,11 @@ impl<'a, F: Workers> Scorer<'a, F> {
             query,
             fleet,
             fallback: None,
-            decoding_share: fleet.decoding_share(),
+            decoding_share: if tuning.estimates_decoding {
+                fleet.decoding_share()
+            } else {
+                1.0
+            },
             context_cost: tuning.context_weight * fleet.context_cost(),
             tuning,
             repaid_share,
@@ -473,7 +477,11 @@ impl<'a, F: Workers> Scorer<'a, F> {
         if load.queued_tokens > 0 && self.tuning.estimates_progress {
             load.queued_tokens = self.fleet.uncomputed(worker, load);
         }
-        load.plus(external)
+        if self.tuning.counts_external_load {
+            load.plus(external)
+        } else {
+            load
+        }
     }
 
     /// Returns a random eligible worker of the step that was not compared yet.

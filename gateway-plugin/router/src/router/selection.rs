@@ -286,7 +286,8 @@ impl<'a> Selection<'a> {
             && !(has_slot && fits)
         {
             let is_warm = protected.is_some() && fits && footprint.is_warm();
-            let needs_room = protected.is_some() && !is_warm;
+            let has_cache = workers.worker(ranking.chosen.worker).role() == pool.cache_role;
+            let needs_room = protected.is_some() && has_cache && !is_warm;
             // Any prompt must fit into an empty cache.
             let size = workers
                 .reading
@@ -350,7 +351,13 @@ impl<'a> Selection<'a> {
         let admitted = self.attempt.gate.admitted();
         let waiters = match admitted {
             Some(_) => Waiters::Behind,
-            None if pool.state.queue.is_awaited() => Waiters::Ahead,
+            None if pool
+                .state
+                .queue
+                .has_rival(|scope, _| workers.roster.models().covers(scope, workers.model)) =>
+            {
+                Waiters::Ahead
+            }
             None => Waiters::None,
         };
         let fits = |it: &Scored| {

@@ -77,6 +77,7 @@ pub(super) struct WorkloadKeys {
     pub(super) kind: Option<Kind>,
     pub(super) sessions: Option<Rate>,
     pub(super) clients: Option<usize>,
+    pub(super) share_clients: Option<bool>,
     pub(super) total_sessions: Option<usize>,
     pub(super) trace: Option<PathBuf>,
     pub(super) copies: Option<u64>,

@@ -101,6 +101,7 @@ fn traffic(keys: &WorkloadKeys, context: &Context<'_>) -> Result<Traffic, Invali
             pool.map(|(_, workers)| workers).sum(),
         )?,
         sessions: trace.map_or_else(|| Sessions::Generated(shape.into()), Sessions::Recorded),
+        shares_clients: keys.share_clients == Some(true),
         load: load(keys)?,
         context_tokens_max: within(
             "max_context_tokens",
@@ -114,6 +115,12 @@ fn traffic(keys: &WorkloadKeys, context: &Context<'_>) -> Result<Traffic, Invali
 }
 
 fn arrivals(keys: &WorkloadKeys, has_trace: bool, workers: usize) -> Result<Arrivals, Invalid> {
+    if keys.share_clients == Some(true) && keys.clients.is_none() {
+        return Err(Invalid::new(
+            "share_clients",
+            "only a closed loop has clients to share; add `clients`",
+        ));
+    }
     // A rate or clients that were written for generated sessions do not fit the trace of the command line.
     let is_paced = match (&keys.trace, keys.kind) {
         (Some(_), _) => {

@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use super::super::{Served, WorkloadGauges};
 use crate::kernel::Random;
-use crate::workload::{Arrivals, ClientPlan, ClientRequest, SessionStream, Traffic};
+use crate::workload::{Arrivals, ClientPlan, ClientRequest, SessionStream, Started, Traffic};
 
 /// Pause before the first retry in microseconds. As in OpenAI's SDK, it doubles four times, and up to a quarter of it is
 /// left out.
@@ -71,21 +71,48 @@ impl Clients {
     /// Returns the time until the first request of each, and its number.
     pub(super) fn start(&mut self, at_ms: u64, ramp: f64, for_us: u64) -> Vec<(u64, usize)> {
         let (surge, mut due) = ((100 + self.surge_percent).max(0) as f64 / 100.0, Vec::new());
+        let factor = |stream: &SessionStream| ramp * surge * stream.traffic().factor_at(at_ms);
         for (workload, stream) in self.streams.iter_mut().enumerate() {
-            for started in stream.advance(for_us, ramp * surge * stream.traffic().factor_at(at_ms))
-            {
-                let session = Session {
-                    workload,
-                    is_stream: started.is_stream,
-                    turns: started.turns.into(),
-                    served: None,
-                };
-                self.started += 1;
-                self.sessions.insert(self.started, session);
-                due.push((started.after_us, self.started));
-            }
+            due.extend(
+                stream
+                    .advance(for_us, factor(stream))
+                    .into_iter()
+                    .map(|it| (workload, it)),
+            );
         }
-        due
+        while let Some(workload) = self.next_shared(factor) {
+            due.push((workload, self.streams[workload].start_after_pause()));
+        }
+        let start = |(workload, started): (usize, Started)| {
+            let session = Session {
+                workload,
+                is_stream: started.is_stream,
+                turns: started.turns.into(),
+                served: None,
+            };
+            self.started += 1;
+            self.sessions.insert(self.started, session);
+            (started.after_us, self.started)
+        };
+        due.into_iter().map(start).collect()
+    }
+
+    /// Returns the workload whose session an idle shared client starts: that with the fewest for each of its clients.
+    fn next_shared(&self, factor: impl Fn(&SessionStream) -> f64) -> Option<usize> {
+        let shared = || {
+            self.streams
+                .iter()
+                .enumerate()
+                .filter(|(_, it)| it.traffic().shares_clients)
+        };
+        let idle: i64 = shared()
+            .map(|(_, it)| it.clients(factor(it)) as i64 - it.live() as i64)
+            .sum();
+        let rank = |it: &SessionStream| {
+            ((it.live() + it.ended()) << 20).checked_div(it.clients(factor(it)))
+        };
+        let open = shared().filter(|(_, it)| idle > 0 && !it.is_exhausted());
+        Some(open.filter_map(|(nth, it)| Some((rank(it)?, nth))).min()?.1)
     }
 
     /// Returns whether the next request of a session is a retry.

@@ -8,7 +8,7 @@ use std::task::{Context, Waker};
 use covey_crdt::id::{ModelName, ReplicaId, WorkerId};
 use covey_mesh::input::{Input, Local};
 use covey_mesh::status::Phase;
-use covey_router::fleet::{Check, Report, Requests, Signal as Wanted, Worker};
+use covey_router::fleet::{Check, Hits, Report, Requests, Signal as Wanted, Worker};
 use covey_router::{Clock, Config, REGISTERS_SETTLE, Role, Router, TICK, WorkerSpec};
 
 use super::super::{Checks, World};
@@ -210,6 +210,10 @@ impl World {
             block_tokens: Some(service.clients.block_tokens),
             requests: Some(requests),
             is_asleep: false,
+            hits: Hits {
+                device_tokens: stats.hit_tokens,
+                loaded_tokens: stats.host_hit_tokens,
+            },
             progress: Some(stats.prefilled_tokens + stats.generated_tokens),
         };
         let (probes, link) = (router.probes(), router.link());

@@ -97,12 +97,12 @@ fn queues(page: &mut Page<'_>, router: &Router) -> Result<(), Error> {
     let waiting: Vec<_> = roster.models().pools().map(of).collect();
     page.gauge(
         "covey_gateway_waiting_requests",
-        "Requests that wait in the gateway for a slot, or for room in a cache",
+        "Requests that wait in the gateway for a slot, for room in a cache, or for the cold start of a pool",
         waiting.iter().fold(0.0, |sum, (_, n)| sum + n),
     )?;
     page.gauges(
         "covey_model_waiting_requests",
-        "Requests that wait for a slot of the pool, or for room in its caches",
+        "Requests that wait for a slot of the pool, for room in its caches, or for its cold start",
         "model",
         waiting.iter().map(|(model, n)| (model.as_str(), *n)),
     )?;

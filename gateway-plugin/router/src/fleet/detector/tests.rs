@@ -10,6 +10,8 @@ fn seen(predicted: u64, reported: u64) -> Observation {
         reported_tokens: Some(reported),
         block_tokens: 16,
         is_estimate: false,
+        known_tokens: 0,
+        client: 0,
         kind: RequestKind::Chat,
     }
 }
@@ -17,12 +19,12 @@ fn seen(predicted: u64, reported: u64) -> Observation {
 /// Returns the cause after these requests.
 fn named(feed: FeedState, all: impl IntoIterator<Item = Observation>) -> Option<Mismatch> {
     let mut detector = Detector::default();
-    let _ = detector.feed(feed, None);
+    detector.feed(feed, None);
     for one in all {
-        let _ = detector.observe(one);
+        detector.observe(one);
     }
-    assert_eq!(detector.named(), detector.diagnose().mismatch);
-    detector.named()
+    assert_eq!(detector.mismatch().0, detector.diagnose().mismatch);
+    detector.mismatch().0
 }
 
 #[test]
@@ -70,19 +72,16 @@ fn reports_that_are_no_multiples_show_another_block_size() {
     let large = (1..40).map(|i| seen((2 * i + i % 2) * 16, i * 32));
     assert_eq!(named(FeedState::None, large), Some(Mismatch::BlockSize));
     let mut detector = Detector::default();
-    assert_eq!(detector.observe(seen(0, 0)), None);
-    assert_eq!(
-        detector.feed(FeedState::Complete, Some(64)),
-        Some(Some(Mismatch::BlockSize))
-    );
+    detector.observe(seen(0, 0));
+    assert_eq!(detector.mismatch(), (None, false));
+    detector.feed(FeedState::Complete, Some(64));
+    assert_eq!(detector.mismatch(), (Some(Mismatch::BlockSize), true));
     assert!(detector.diagnose().evidence.contains("64"));
-    assert_eq!(
-        detector.observe(Observation {
-            block_tokens: 64,
-            ..seen(0, 0)
-        }),
-        Some(None)
-    );
+    detector.observe(Observation {
+        block_tokens: 64,
+        ..seen(0, 0)
+    });
+    assert_eq!(detector.mismatch(), (None, true));
 }
 
 #[test]
@@ -146,10 +145,12 @@ fn changes_of_the_cause_are_returned_once() {
     let mut changes = Vec::new();
     for i in 0..200 {
         let ours = if (20..60).contains(&i) { 999 } else { 1_000 };
-        changes.extend(detector.observe(Observation {
+        detector.observe(Observation {
             prompt_tokens: ours,
             ..seen(16, 16)
-        }));
+        });
+        let (cause, is_new) = detector.mismatch();
+        changes.extend(is_new.then_some(cause));
     }
     assert_eq!(changes, [Some(Mismatch::Tokenization), None]);
     detector.forget();

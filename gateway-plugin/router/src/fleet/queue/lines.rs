@@ -20,6 +20,14 @@ pub(super) struct Ticket {
     pub(super) priority_min: i32,
     /// Room that it needs in a cache; 0 if it only needs a slot.
     pub(super) tokens: u32,
+    /// The workers that have its adapter: see `Model::scope`.
+    pub(super) scope: u32,
+}
+
+impl Ticket {
+    pub(super) const fn need(&self) -> (u32, bool) {
+        (self.scope, self.tokens == 0)
+    }
 }
 
 /// One line of requests for each key.
@@ -30,6 +38,8 @@ pub(super) struct Lines {
     len: usize,
     /// The tickets that need only a slot.
     slot_only: BTreeSet<Ticket>,
+    /// Numbers of the tickets by their scope, and by whether they need only a slot. They are never 0.
+    needs: BTreeMap<(u32, bool), usize>,
     /// How often tickets were inserted again. A gateway can appear under two replica IDs, or as a clone.
     copies: BTreeMap<Ticket, usize>,
 }
@@ -55,6 +65,11 @@ impl Lines {
         &self.slot_only
     }
 
+    /// Returns the different results of [`Ticket::need`].
+    pub(super) fn needs(&self) -> impl Iterator<Item = (u32, bool)> {
+        self.needs.keys().copied()
+    }
+
     pub(super) fn insert(&mut self, ticket: Ticket) {
         let line = self.by_client.entry(ticket.client).or_insert_with(|| Line {
             priority_min: ticket.priority_min,
@@ -63,6 +78,7 @@ impl Lines {
         });
         if line.tickets.insert(ticket) {
             self.len += 1;
+            *self.needs.entry(ticket.need()).or_default() += 1;
             self.slot_only
                 .extend((ticket.tokens == 0).then_some(ticket));
         } else {
@@ -81,6 +97,9 @@ impl Lines {
         };
         if line.tickets.remove(ticket) {
             self.len -= 1;
+            if let Some(count @ 2..) = self.needs.remove(&ticket.need()) {
+                self.needs.insert(ticket.need(), count - 1);
+            }
             self.slot_only.remove(ticket);
         }
         if line.tickets.is_empty() {

@@ -31,9 +31,10 @@ pub(crate) struct Turns {
 }
 
 /// What the workers of a pool can take now.
-#[derive(Debug)]
-pub(crate) struct Offer {
+pub(crate) struct Offer<'a> {
     pub(crate) rooms: Vec<Room>,
+    /// Returns whether a worker is in the scope of a request.
+    pub(crate) is_in_scope: &'a dyn Fn(u32, WorkerNo) -> bool,
     /// `None` if the caches were not looked at. Requests are then admitted until the first one needs room.
     pub(crate) turns: Option<Turns>,
 }
@@ -46,7 +47,7 @@ pub(super) struct Assignment {
     pub(super) is_in_order: bool,
 }
 
-impl Offer {
+impl Offer<'_> {
     /// Assigns workers to the first requests. `has_turn` tells whether a request gets in without room.
     pub(super) fn assign(
         self,
@@ -61,22 +62,43 @@ impl Offer {
         let (mut reserved, mut assigned) = (BTreeSet::new(), Vec::new());
         let (mut passed, mut is_first) = (0, true);
         // A request that needs no room leaves the slots of the largest rooms to those that do.
-        let take_slot =
-            |rooms: &mut BTreeSet<Room>| rooms.pop_first().map(|room| take(rooms, room, 0));
-        for &ticket in lines.in_order() {
-            let worker = if ticket.tokens == 0 {
-                take_slot(&mut open).or_else(|| take_slot(&mut reserved))
-            } else if self.turns.is_none() {
+        let take_slot = |rooms: &mut BTreeSet<Room>, scope| {
+            let smallest = *rooms
+                .iter()
+                .find(|it| (self.is_in_scope)(scope, it.worker))?;
+            Some(take(rooms, smallest, 0))
+        };
+        // The scopes whose workers are all taken. Without it, each of their requests would visit all others.
+        let mut closed = BTreeSet::new();
+        for (nth, &ticket) in lines.in_order().enumerate() {
+            let need = ticket.need();
+            let worker = if self.turns.is_none()
+                && (ticket.tokens > 0 || nth > assigned.len() + PASSED_MAX)
+            {
                 return assigned;
+            } else if closed.contains(&need) {
+                passed += 1;
+                None
+            } else if ticket.tokens == 0 {
+                let worker = take_slot(&mut open, ticket.scope)
+                    .or_else(|| take_slot(&mut reserved, ticket.scope));
+                closed.extend(worker.is_none().then_some(need));
+                worker
             } else {
-                let has_turn = std::mem::take(&mut is_first) && has_turn(&ticket);
-                match open.pop_last() {
+                let largest = open
+                    .iter()
+                    .rfind(|it| (self.is_in_scope)(ticket.scope, it.worker))
+                    .copied();
+                let has_turn =
+                    largest.is_some() && std::mem::take(&mut is_first) && has_turn(&ticket);
+                match largest {
                     Some(room) if room.tokens >= ticket.tokens.into() || has_turn => {
                         Some(take(&mut open, room, ticket.tokens))
                     }
                     // It reserves the largest room, and later requests use the other workers.
                     largest => {
-                        reserved.extend(largest);
+                        reserved.extend(largest.and_then(|it| open.take(&it)));
+                        closed.extend(largest.is_none().then_some(need));
                         passed += 1;
                         None
                     }
@@ -99,10 +121,10 @@ impl Offer {
             .slot_only()
             .iter()
             .filter(|it| !served.contains(&it.id));
-        assigned.extend(rest.map_while(|&ticket| {
+        assigned.extend(rest.take(PASSED_MAX).filter_map(|&ticket| {
             Some(Assignment {
                 ticket,
-                worker: take_slot(&mut reserved)?,
+                worker: take_slot(&mut reserved, ticket.scope)?,
                 is_in_order: false,
             })
         }));
@@ -110,8 +132,9 @@ impl Offer {
     }
 }
 
-/// Takes a slot and tokens of a room, and puts the rest into `rooms`.
+/// Takes a slot and tokens of one of `rooms`.
 fn take(rooms: &mut BTreeSet<Room>, room: Room, tokens: u32) -> WorkerNo {
+    rooms.remove(&room);
     let rest = Room {
         tokens: room.tokens.saturating_sub(tokens.into()),
         slots: room.slots - 1,

@@ -21,6 +21,8 @@ const fn request(client: Client, priority: i32, tokens: u64) -> Applicant {
         client,
         priority,
         tokens,
+        scope: 0,
+        awaits_worker: false,
         head_start_us: 0,
         deadline_us: u64::MAX,
         fingerprint: 0,
@@ -92,6 +94,7 @@ impl Mesh {
                 Offer {
                     rooms: rooms.collect(),
                     turns: Some(TURNS),
+                    is_in_scope: &|scope, worker| scope == 0 || scope == worker.0,
                 },
                 self.now(nth),
             );
@@ -285,6 +288,7 @@ fn the_largest_head_fits_a_register() {
         client: u64::MAX,
         priority_min: i32::MIN,
         tokens: u32::MAX,
+        scope: u32::MAX,
     };
     let head = Head {
         tickets: vec![ticket; HEAD_LEN],
@@ -324,6 +328,7 @@ fn a_warm_request_gets_a_slot_behind_any_number_of_requests_without_room() {
         Offer {
             rooms: rooms.into(),
             turns: Some(TURNS),
+            is_in_scope: &|scope, worker| scope == 0 || scope == worker.0,
         },
         now,
     );
@@ -342,4 +347,21 @@ fn a_request_stays_in_the_queue_if_a_peer_with_the_same_ticket_leaves() {
     )];
     mesh.queues[0].read_peers(&copy.into(), &WorkingSet::default(), mesh.now(0));
     assert_eq!(mesh.drain(), [0]);
+}
+
+#[test]
+fn an_adapter_gets_only_the_room_of_its_workers_and_blocks_no_others() {
+    let mut mesh = Mesh::default();
+    for (nth, scope) in [1, 1, 1, 0].into_iter().enumerate() {
+        mesh.join(
+            nth % 3,
+            Applicant {
+                scope,
+                ..request(A, 0, 100)
+            },
+        );
+    }
+    assert_eq!(mesh.offer(9, &[5_000, 150]), [0, 3]);
+    mesh.queues[1].release(|scope| scope == 0);
+    assert_eq!(mesh.offer(0, &[0]), [1]);
 }

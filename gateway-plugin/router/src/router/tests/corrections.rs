@@ -62,12 +62,12 @@ fn predictions_follow_a_worker_that_keeps_reporting_no_cached_tokens() {
             .predicted_tokens
     };
     assert_eq!([0; 6].map(&mut predicted), [0, 999, 999, 999, 0, 0]);
-    assert_eq!(a.detector().named(), Some(Mismatch::NotCached));
+    assert_eq!(a.mismatch(), Some(Mismatch::NotCached));
     assert_eq!(a.lowered_percent(), 100);
     // The coverage was never removed.
     let recovery = [992; 9].map(&mut predicted);
     assert!(recovery.is_sorted() && recovery[8] == 999, "{recovery:?}");
-    assert_eq!(a.detector().named(), None);
+    assert_eq!(a.mismatch(), None);
 }
 
 /// I14: a client can make an engine skip its cache, for example with `prompt_logprobs`.

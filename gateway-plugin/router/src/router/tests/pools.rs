@@ -398,6 +398,30 @@ fn requests_wait_for_a_cold_start_and_count_as_demand() {
 }
 
 #[test]
+fn the_first_slots_after_a_cold_start_go_to_the_urgent_requests() {
+    let config = |workers| Config {
+        waiting_max: 99,
+        ..scaled_to_zero(workers)
+    };
+    let (router, now_us) = on_a_clock(config(&[]));
+    let mut waiting = [5, 4, 3, 2, 1, 0].map(|priority| {
+        let mut request = request(&router, "cold", 10);
+        request.priority = priority;
+        router.dispatch(request)
+    });
+    assert!(waiting.iter_mut().all(|it| poll(it).is_pending()));
+    let mut started = config(&[("a", "cold")]);
+    started.workers[0].slots = 1.try_into().ok();
+    router.configure(started).expect("valid settings");
+    advance(&router, &now_us, 250);
+    let leases = waiting.each_mut().map(poll);
+    assert_eq!(
+        leases.each_ref().map(|it| it.is_ready()),
+        [false, false, false, true, true, true]
+    );
+}
+
+#[test]
 fn the_wait_for_a_cold_start_is_bounded() {
     let (router, now_us) = on_a_clock(scaled_to_zero(&[]));
     let mut dispatch = router.dispatch(request(&router, "cold", 10));
@@ -466,7 +490,7 @@ fn sessions_that_an_engine_does_not_report_do_not_hide_its_queue() {
 }
 
 #[test]
-fn a_request_keeps_its_place_in_a_full_waitlist() {
+fn a_request_keeps_its_place_in_a_full_queue() {
     let (router, now_us) = on_a_clock(scaled_to_zero(&[("a", "m")]));
     let dispatch = || router.dispatch(request(&router, "cold", 10));
     let mut waiting = [dispatch(), dispatch()];

@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::*;
-use crate::fleet::{CheckState, Comparison, Mismatch};
+use crate::fleet::{CheckState, Mismatch, Observation};
 
 const WORKERS: [&str; 4] = ["a", "b", "c", "d"];
 const BLOCK: usize = 16;
@@ -290,12 +290,19 @@ fn an_eviction_is_seen_although_the_placement_stays() {
 fn reports_do_not_correct_predictions_from_events() {
     let mut fleet = Fleet::new(Some(TEMPLATE));
     let holder = index_of(&fleet.serve(&conversation(0, 1)).decision);
-    let miss = Comparison {
-        estimated_tokens: 1_000,
-        reported_tokens: 0,
+    let miss = Observation {
+        prompt_tokens: 0,
+        reported_prompt_tokens: 0,
+        predicted_tokens: 1_000,
+        is_estimate: true,
+        reported_tokens: Some(0),
+        block_tokens: 0,
+        known_tokens: 0,
+        client: 0,
+        kind: covey_prompt::RequestKind::Chat,
     };
     let holder = worker(&fleet.rig.router, WORKERS[holder]);
-    (0..8).for_each(|_| holder.corrections.record(0, miss, 0));
+    (0..8).for_each(|_| holder.observe(miss));
     let next = fleet.serve(&conversation(0, 2));
     assert!(next.cached > 0);
     assert_eq!(next.decision.chosen.predicted_tokens, next.cached);
