@@ -68,8 +68,9 @@ pub use covey_prompt::{Api, Client, Request, Subset, Work};
 #[cfg(feature = "tokens")]
 pub use covey_prompt::{Tokenizer, TokenizerOptions};
 pub use covey_router::{
-    ANY_MODEL, Config, Dispatch, End, Endpoint, Failure, InvalidConfig, Lease, MeshSettings,
-    Policy, Rejection, Role, RoutingMode, Source, TokenSettings, Transfer, WorkerSpec,
+    ANY_MODEL, Config, Dispatch, End, Endpoint, Failure, InvalidConfig, KeyLimits, Lease,
+    LimitReached, MeshSettings, Permit, Policy, Rejection, Role, RoutingMode, Source,
+    TokenSettings, Transfer, WorkerSpec,
 };
 
 pub use self::coverage::{Coverage, HashedPrompt, Holder, PromptHasher};

@@ -30,7 +30,8 @@ pub trait Host {
         Vec::new()
     }
 
-    /// Returns the named registers of this gateway. It is called after [`Self::sample_load`].
+    /// Returns the named registers of this gateway that have changed since the last call; at first, all of them.
+    /// It is called after [`Self::sample_load`].
     fn sample_registers(&self) -> Vec<Register> {
         Vec::new()
     }

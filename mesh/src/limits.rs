@@ -152,11 +152,13 @@ pub(crate) const RESTORED_UNLISTED_MS: u64 = 3_600_000;
 /// Load registers in one frame.
 pub(crate) const LOADS_PER_FRAME: usize = 192;
 /// Named registers of one gateway.
-pub const REGISTERS_MAX: usize = 1_024;
-/// Bytes of the name and the value of a named register.
-pub const REGISTER_BYTES_MAX: usize = 2_048;
-/// Named registers in one frame.
-pub(crate) const REGISTERS_PER_FRAME: usize = 4;
+pub const REGISTERS_MAX: usize = 65_536;
+/// Bytes of their names and values.
+pub(crate) const REGISTERS_BYTES_MAX: usize = 16 * 1024 * 1024;
+/// Bytes of the name and the value of a named register, and of all those in one frame.
+pub const REGISTER_BYTES_MAX: usize = 16 * 1024;
+/// Bytes of the row of a named register besides its name and value, at most.
+pub(crate) const REGISTER_ROW_BYTES: usize = 8;
 /// Hashes of the pending prompts of one gateway at one worker.
 pub const PENDING_HASHES_PER_WORKER_MAX: usize = 256;
 /// Hashes of the pending prompts of one gateway at all workers.
@@ -336,8 +338,7 @@ const _: () = assert!(LOADS_PER_FRAME * (NAME_BYTES_MAX + 56) < FRAME_BYTES_MAX 
 const _: () = {
     let ops = FRAME_BYTES_GOAL + FRAME_BYTES_GOAL / 8 + OP_BYTES_MAX;
     let content = FRAME_BYTES_GOAL + 30 + 8 * (RUN_BLOCKS_MAX as usize);
-    let loads =
-        LOADS_PER_FRAME * (NAME_BYTES_MAX + 56) + REGISTERS_PER_FRAME * (REGISTER_BYTES_MAX + 8);
+    let loads = LOADS_PER_FRAME * (NAME_BYTES_MAX + 56) + REGISTER_BYTES_MAX + REGISTER_ROW_BYTES;
     let row = PENDING_ROW_BYTES + NAME_BYTES_MAX + 8 * PENDING_HASHES_PER_WORKER_MAX;
     assert!(ops + content + loads + PENDING_BYTES_PER_FRAME + row + 2_048 < FRAME_BYTES_MAX);
 };

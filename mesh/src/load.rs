@@ -254,7 +254,7 @@ impl Loads {
                 .named
                 .entry(replica_id)
                 .or_default()
-                .set(register.clone())
+                .receive(register.clone())
                 && is_live
             {
                 ctx.output(Output::Register {

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use covey_crdt::id::WorkerId;
 
 use crate::input::{Load, Local, PendingHashes, Register};
+use crate::registers::Registers;
 
 /// The last sample of the load registers and the pending prompts.
 #[derive(Debug, Default)]
@@ -12,7 +13,7 @@ pub struct LoadSample {
     /// Registers that are not zero.
     registers: BTreeMap<WorkerId, Load>,
     pending: Vec<(WorkerId, PendingHashes)>,
-    named: Vec<Register>,
+    named: Registers,
 }
 
 impl LoadSample {
@@ -44,21 +45,10 @@ impl LoadSample {
         changed
     }
 
-    /// Does the same for the named registers.
-    pub fn update_registers(&mut self, named: Vec<Register>) -> Vec<Local> {
-        let before = std::mem::replace(&mut self.named, named);
-        let changed = self
-            .named
-            .iter()
-            .filter(|now| !before.contains(now))
-            .cloned();
-        let is_gone = |old: &&Register| self.named.iter().all(|now| now.name != old.name);
-        let removed = before
-            .iter()
-            .filter(is_gone)
-            .cloned()
-            .map(Register::removed);
-        removed.chain(changed).map(Local::Register).collect()
+    /// Records the named registers that have changed, and returns them as inputs.
+    pub fn update_registers(&mut self, mut changed: Vec<Register>) -> Vec<Local> {
+        changed.retain(|register| self.named.receive(register.clone()));
+        changed.into_iter().map(Local::Register).collect()
     }
 
     /// Returns the whole sample as inputs: the registers that are not zero, and the pending prompts.
@@ -70,7 +60,7 @@ impl LoadSample {
         });
         loads
             .chain([Local::Pending(self.pending.clone())])
-            .chain(self.named.iter().cloned().map(Local::Register))
+            .chain(self.named.iter().map(Local::Register))
             .collect()
     }
 }

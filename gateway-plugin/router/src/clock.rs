@@ -59,6 +59,22 @@ impl fmt::Debug for Clock {
     }
 }
 
+/// The time on both clocks of a gateway.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Now {
+    pub(crate) us: u64,
+    pub(crate) unix_ms: u64,
+}
+
+impl Now {
+    pub(crate) fn of(clock: &Clock) -> Self {
+        Self {
+            us: clock.now_us(),
+            unix_ms: clock.unix_ms(),
+        }
+    }
+}
+
 /// Returns a duration in microseconds, or the largest number if it does not fit.
 #[must_use]
 pub fn micros(duration: Duration) -> u64 {

@@ -4,6 +4,7 @@
 //! embed Covey use `covey`: the API of this crate can change with any version. `covey` exports a few of its
 //! types. Their items with `#[doc(hidden)]` are only for the crates of this workspace.
 
+mod accounts;
 pub mod bits;
 mod clock;
 mod config;
@@ -13,6 +14,7 @@ pub mod fleet;
 pub mod index;
 mod policy;
 mod random;
+mod registers;
 mod router;
 mod session;
 mod shares;

@@ -63,6 +63,12 @@ pub struct Tuning {
     pub gain_min: f64,
     /// Share of a pool's time that can be spent on letting conversations take turns.
     pub turn_share: f64,
+    /// With several keys: time that requests should wait inside an engine, in milliseconds. There, no key can overtake.
+    pub engine_wait_ms: f64,
+    /// Time per output token at the workers that are reserved for light keys, in milliseconds. The usual SLO is 50.
+    pub reserve_token_ms: f64,
+    /// Share of a pool's throughput that this can cost.
+    pub reserve_cost: f64,
     /// Step by which an unexpected miss lowers the usable share of the caches.
     pub miss_step: f64,
     /// Unexpected misses for each hit at which that share stays the same.
@@ -105,6 +111,9 @@ impl Tuning {
         held_cache_price: 0.75,
         gain_min: 0.1,
         turn_share: 0.04,
+        engine_wait_ms: 100.0,
+        reserve_token_ms: 32.0,
+        reserve_cost: 0.09,
         miss_step: 0.03,
         misses_per_hit: 0.004,
         overfull: 1.2,

@@ -15,16 +15,17 @@ pub const POOL_IDLE: Duration = Duration::from_secs(4);
 const NO_CA_BUNDLE: &str = "https needs CA certificates, and this host has none; install the package ca-certificates, or set \
                             SSL_CERT_FILE or SSL_CERT_DIR, and restart";
 
-/// Creates the client.
-pub(super) fn new(connect_timeout: Duration) -> Result<reqwest::Client, reqwest::Error> {
+/// Creates the client. Probes have no `connect_timeout`, because it would also expire while the gateway lacks CPU time.
+pub(super) fn new(connect_timeout: Option<Duration>) -> Result<reqwest::Client, reqwest::Error> {
     http_client(|builder| {
         let builder = builder
             .no_proxy()
             .redirect(reqwest::redirect::Policy::none());
-        builder
-            .tcp_nodelay(true)
-            .pool_idle_timeout(POOL_IDLE)
-            .connect_timeout(connect_timeout)
+        let builder = match connect_timeout {
+            Some(timeout) => builder.connect_timeout(timeout),
+            None => builder,
+        };
+        builder.tcp_nodelay(true).pool_idle_timeout(POOL_IDLE)
     })
 }
 

@@ -1,5 +1,6 @@
 //! [`Covey`]: a router, its member of the mesh, and the tasks that drive both.
 
+use std::future::poll_fn;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -8,14 +9,17 @@ use bytes::Bytes;
 use covey_crdt::id::WorkerId;
 use covey_mesh::net::{Mesh, Secrets};
 use covey_mesh::status::Phase;
-use covey_prompt::{Api, Request, Work};
+use covey_prompt::{Api, Client, Request, Work};
 use covey_router::fleet::Drain;
-use covey_router::{Config, Dispatch, Lease, Rejection, Router, TICK, WorkerSpec, session};
+use covey_router::{
+    Config, Dispatch, IDLE_TICK, KeyLimits, Lease, LimitReached, Permit, Rejection, Router, TICK,
+    WorkerSpec, session,
+};
 use http::HeaderMap;
 use parking_lot::Mutex;
-use tokio::sync::watch;
+use tokio::sync::{Semaphore, watch};
 use tokio::task::{JoinSet, spawn_blocking};
-use tokio::time::{MissedTickBehavior, interval};
+use tokio::time::{Instant, sleep_until, timeout};
 
 use super::registry::{self, Registry};
 use super::subscribers::{self, FeedBoard, Inbox, SubscriberView};
@@ -45,8 +49,7 @@ impl Covey {
     /// [`StartError`] if an address is in use or the configuration cannot be used.
     pub fn start(config: Config) -> Result<Self, StartError> {
         config.workers.iter().try_for_each(registry::check_url)?;
-        let client = client::new(config.connect_timeout)
-            .map_err(|error| StartError::Client(error.into()))?;
+        let client = client::new(None).map_err(|error| StartError::Client(error.into()))?;
         let inbox = Arc::new(Inbox::default());
         let member = Member::start(config.clone(), Some(Arc::<Inbox>::clone(&inbox)))?;
         let (router, mesh) = (Arc::clone(&member.router), &member.mesh);
@@ -59,6 +62,7 @@ impl Covey {
             client,
             registry: Arc::clone(&registry),
             ticks: ticks.subscribe(),
+            starts: Semaphore::new(probes::STARTS_MAX),
         };
         let subscribing = subscribers::Context::new(&router, mesh, inbox, &feeds);
         tasks.spawn(probes::run(probing, changes.subscribe()));
@@ -93,6 +97,15 @@ impl Covey {
             request.work = Work::Computation;
         }
         request
+    }
+
+    /// Counts a request against the limits of its API key, which hold for all gateways together. For a limit of tokens,
+    /// also call [`Permit::reserve`] and [`Dispatch::with_permit`].
+    ///
+    /// # Errors
+    /// [`LimitReached`], for which the client should get status 429.
+    pub fn permit(&self, client: Client, limits: KeyLimits) -> Result<Permit, LimitReached> {
+        Permit::new(self.router(), client, limits)
     }
 
     /// Starts the course of a request, with waiting and retries.
@@ -222,11 +235,9 @@ impl Covey {
 /// Calls [`Router::tick`]. Reports each call to `ticks`, and new workers, settings or descriptions
 /// to `changes`.
 async fn tick(router: Arc<Router>, ticks: watch::Sender<()>, changes: watch::Sender<()>) {
-    let mut timer = interval(TICK);
-    timer.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let mut config = None;
     loop {
-        timer.tick().await;
+        let ticked = Instant::now();
         let current = router.config();
         let is_same = config.is_some_and(|config| Arc::ptr_eq(&config, &current));
         config = Some(current);
@@ -234,5 +245,11 @@ async fn tick(router: Arc<Router>, ticks: watch::Sender<()>, changes: watch::Sen
             changes.send_replace(());
         }
         ticks.send_replace(());
+        if timeout(IDLE_TICK, poll_fn(|cx| router.poll_tick(cx)))
+            .await
+            .is_ok()
+        {
+            sleep_until(ticked + TICK).await;
+        }
     }
 }

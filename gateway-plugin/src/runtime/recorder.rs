@@ -79,8 +79,8 @@ impl Recorder {
         worker: WorkerSpec,
         authorization: Option<HeaderValue>,
     ) -> Result<Self, RecordError> {
-        let client =
-            super::client::new(CONNECT_TIMEOUT).map_err(|error| failed(&worker.url, &error))?;
+        let client = super::client::new(Some(CONNECT_TIMEOUT))
+            .map_err(|error| failed(&worker.url, &error))?;
         let engine = Engine {
             client,
             worker,

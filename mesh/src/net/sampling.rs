@@ -1,5 +1,5 @@
 //! Sampling of this gateway's own load registers and pending prompts: immediately after a change that follows a quiet
-//! period, every 10 ms while they change, and every 100 ms otherwise.
+//! period, every 10 ms while they change, and every second otherwise.
 
 use std::sync::atomic::{AtomicBool, Ordering, fence};
 
@@ -12,7 +12,7 @@ use crate::load_sample::LoadSample;
 /// Smallest interval between two samples.
 const ACTIVE_MS: u64 = 10;
 /// Interval while the load does not change. Reporting a change is optional, so samples continue.
-const QUIET_MS: u64 = 100;
+const QUIET_MS: u64 = 1_000;
 
 /// Flag shared with request threads: set while the load is quiet, cleared by the first reported change.
 #[derive(Debug, Default)]
@@ -186,10 +186,10 @@ mod tests {
     #[test]
     fn load_is_sampled_without_reported_changes() {
         let (signal, mut schedule) = (LoadSignal::default(), Schedule::new(MonoTime::default()));
-        let times: Vec<u64> = (0..350)
+        let times: Vec<u64> = (0..3_500)
             .filter(|ms| samples(&mut schedule, *ms, false, &signal))
             .collect();
-        assert_eq!(times, [0, 100, 200, 300]);
+        assert_eq!(times, [0, 1_000, 2_000, 3_000]);
     }
 
     #[test]

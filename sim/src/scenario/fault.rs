@@ -222,6 +222,20 @@ pub enum Fault {
         /// The worker.
         worker: usize,
     },
+    /// One of the gateways that probe a worker cannot connect to it.
+    BlockOwner {
+        /// The worker.
+        worker: usize,
+        /// Duration.
+        for_ms: u64,
+    },
+    /// Both gateways that probe a worker are suspended. Unlike a crash, that does not close their links.
+    FreezeOwners {
+        /// The worker.
+        worker: usize,
+        /// Duration.
+        for_ms: u64,
+    },
     /// The steps of an engine take longer, also after a restart. Slowdowns add up.
     SlowDown {
         /// The worker.

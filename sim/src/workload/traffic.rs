@@ -138,6 +138,12 @@ pub struct ClientPlan {
     pub key: Option<u64>,
     /// Lower numbers leave a gateway's queue first.
     pub priority: i32,
+    /// Share of their key in an overload; `None` for 1.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub weight: Option<f64>,
+    /// Number of the first gateways, at which their requests arrive; `None` for all.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub gateways: Option<usize>,
     /// Whether requests name their session.
     pub has_session_ids: bool,
     /// Share of the sessions whose responses are streamed.
@@ -156,6 +162,8 @@ impl Default for ClientPlan {
             model: MODEL.to_owned(),
             key: None,
             priority: 0,
+            weight: None,
+            gateways: None,
             has_session_ids: true,
             streaming: 1.0,
             bytes_per_token: None,

@@ -75,6 +75,13 @@ impl World {
                     self.report_to_others(node, Member::Up(replica_id));
                 }
             }
+            Fault::BlockOwner { worker, for_ms } => self.block_owner(worker, for_ms),
+            Fault::FreezeOwners { worker, for_ms } => {
+                for node in self.owners_of(worker) {
+                    self.increment_counter("owners-frozen");
+                    self.pause(node, for_ms);
+                }
+            }
             Fault::Surge { percent } => self.surge(percent),
             Fault::Add { .. }
             | Fault::Drain { .. }

@@ -93,6 +93,10 @@ fn settings(gateway: &Gateway) -> Vec<(&'static str, String)> {
         .collect();
     let hash = short_hash(&names.join("\n"));
     settings.push(("workers", format!("{} ({hash})", counts.join(" and "))));
+    // A picker has no keys: Envoy checks them.
+    if config.protocol == ClientProtocol::Gateway {
+        settings.push(("keys", gateway.frontend.keys.summary()));
+    }
     let version = format!("{} ({})", env!("CARGO_PKG_VERSION"), WireVersions::local());
     settings.push((VERSION_SETTING, version));
     let secrets = gateway.reloader.rotation.lock().fingerprints();

@@ -188,7 +188,7 @@ pub(super) async fn serve_requests(
         // Only the engine knows the requests of unreachable gateways, and the WebSockets of the others.
         let report = worker.last_report().filter(|_| !worker.health().is_down());
         let reported = report.and_then(|it| it.requests).map_or(0, |it| it.all());
-        worker.report_wanted.raise();
+        worker.want_report();
         // The reports of a worker that is no longer listed are out of date.
         let is_listed = router.roster().workers().any(|it| it.id() == worker.id());
         router

@@ -1,12 +1,15 @@
 //! Files with secrets: API keys of clients and workers, the token of operators, and certificates.
 
-use std::collections::{HashMap, HashSet};
+use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::fmt;
+use std::num::NonZeroU64;
 use std::path::Path;
 use std::sync::Arc;
 
 use axum::http::HeaderValue;
-use covey::Client;
+use covey::{Client, KeyLimits};
+use covey_crdt::id::ModelName;
+use covey_router::fleet::ModelCard;
 use ring::digest::{SHA256, SHA256_OUTPUT_LEN, digest};
 use ring::hmac;
 use rustls::ServerConfig;
@@ -50,10 +53,12 @@ pub struct ApiKey {
     pub name: String,
     /// The key.
     pub secret: Secret,
-    /// Maximum number of requests in flight.
-    pub requests_max: u64,
-    /// Maximum number of requests in a minute.
-    pub requests_per_minute: Option<u32>,
+    /// Its limits for all gateways together.
+    pub limits: KeyLimits,
+    /// Its share of an overloaded pool.
+    pub weight: f64,
+    /// The models, adapters and aliases that it can use; `None` for all.
+    pub models: Option<BTreeSet<String>>,
     /// The most urgent priority that its requests can claim, and their default.
     pub priority: i32,
     /// Whether its requests use no cached blocks of other keys, and others none of its blocks.
@@ -71,7 +76,59 @@ impl ApiKey {
         let mut client = Client::new(xxh3_64(self.name.as_bytes()));
         client.priority_min = self.priority;
         client.is_alone = self.is_alone;
+        client.weight = self.weight;
         client
+    }
+
+    /// Returns whether it can use a model or an adapter. An alias in its list stands for its model.
+    pub(crate) fn allows_model(&self, id: &str, aliases: &BTreeMap<String, ModelName>) -> bool {
+        let is_it = |name: &String| {
+            aliases
+                .get(name)
+                .map_or(name == id, |model| ModelCard::base(model).id() == id)
+        };
+        self.models
+            .as_ref()
+            .is_none_or(|models| models.iter().any(is_it))
+    }
+
+    /// Returns `false` if it has a rule that the messages of a WebSocket would evade, because the gateway does not read them.
+    pub(crate) const fn allows_websockets(&self) -> bool {
+        !self.is_isolated && self.models.is_none() && self.limits.tokens_per_minute.is_none()
+    }
+
+    /// Returns a hash of its secret and its settings, by which gateways compare their keys.
+    pub(crate) fn fingerprint(&self) -> u64 {
+        let Self {
+            name,
+            secret,
+            limits,
+            weight,
+            models,
+            priority,
+            is_isolated,
+            allows_commands,
+            is_alone: _,
+        } = self;
+        let limits = [
+            limits.requests_max,
+            limits.requests_per_minute,
+            limits.tokens_per_minute,
+        ];
+        xxh3_64(
+            serde_json::json!([
+                name,
+                secret.0,
+                limits,
+                weight,
+                models,
+                priority,
+                is_isolated,
+                allows_commands
+            ])
+            .to_string()
+            .as_bytes(),
+        )
     }
 
     /// Returns the cache salt of a request with the salt `own`. It is derived from the secret, so all gateways have the
@@ -111,9 +168,30 @@ pub(super) fn api_keys(given: &[KeySettings]) -> Result<Vec<ApiKey>, ConfigError
         if !names.insert(&key.name) {
             return Err(error("two keys have this name"));
         }
-        if key.max_requests == Some(0) || key.requests_per_minute == Some(0) {
+        if [
+            key.max_requests,
+            key.requests_per_minute,
+            key.tokens_per_minute,
+        ]
+        .contains(&Some(0))
+        {
             return Err(error(
                 "a limit must be at least 1; without it, there is none",
+            ));
+        }
+        let weight = key.weight.unwrap_or(1.0);
+        if !(0.01..=100.0).contains(&weight) {
+            return Err(error(
+                "the weight must be between 0.01 and 100; the default is 1",
+            ));
+        }
+        if key
+            .models
+            .as_ref()
+            .is_some_and(|it| it.is_empty() || it.iter().any(|name| name.contains('*')))
+        {
+            return Err(error(
+                "`models` must list whole names, at least one; remove it to allow all models",
             ));
         }
         let secret = Secret::new(read("keys", &key.file)?);
@@ -123,8 +201,13 @@ pub(super) fn api_keys(given: &[KeySettings]) -> Result<Vec<ApiKey>, ConfigError
         keys.push(ApiKey {
             name: key.name.clone(),
             secret,
-            requests_max: key.max_requests.unwrap_or(u64::MAX),
-            requests_per_minute: key.requests_per_minute,
+            limits: KeyLimits {
+                requests_max: key.max_requests.and_then(NonZeroU64::new),
+                requests_per_minute: key.requests_per_minute.and_then(NonZeroU64::new),
+                tokens_per_minute: key.tokens_per_minute.and_then(NonZeroU64::new),
+            },
+            weight,
+            models: key.models.clone().map(BTreeSet::from_iter),
             priority: key.priority,
             is_isolated: key.isolate,
             allows_commands: key.allow_commands,

@@ -277,10 +277,16 @@ pub struct KeySettings {
     pub name: String,
     /// File with the key.
     pub file: PathBuf,
-    /// Maximum number of requests in flight.
+    /// Maximum number of requests in flight. Like the next two limits, it is for all gateways together.
     pub max_requests: Option<u64>,
     /// Maximum number of requests in a minute.
-    pub requests_per_minute: Option<u32>,
+    pub requests_per_minute: Option<u64>,
+    /// Maximum number of prompt and output tokens in a minute.
+    pub tokens_per_minute: Option<u64>,
+    /// Its share of an overloaded pool, relative to other keys of the same priority. The default is 1.
+    pub weight: Option<f64>,
+    /// The models, adapters and aliases that it can use and list. The default is all.
+    pub models: Option<Vec<String>>,
     /// The most urgent priority that its requests can claim, and their default. Lower numbers go first.
     #[serde(default)]
     pub priority: i32,

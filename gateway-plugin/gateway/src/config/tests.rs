@@ -390,8 +390,8 @@ fn keys_have_different_names_and_contents() {
         config.keys[0].secret.matches(&[b'a'; 32]) && !config.keys[0].secret.matches(&[b'b'; 32])
     );
     assert_eq!(
-        (config.keys[0].requests_max, config.keys[1].requests_max),
-        (3, u64::MAX)
+        [0, 1].map(|nth| config.keys[nth].limits.requests_max),
+        [std::num::NonZeroU64::new(3), None]
     );
     rejected(
         &(key("a", &one, "") + &key("a", &two, "")),

@@ -5,7 +5,7 @@
 
 use axum::http::header::{CONTENT_TYPE, RETRY_AFTER};
 use axum::http::{HeaderValue, Response, StatusCode};
-use covey::Rejection;
+use covey::{LimitReached, Rejection};
 use serde_json::json;
 
 /// Reason for a failed request. The names are metric labels.
@@ -144,7 +144,9 @@ impl Fault {
             Self::NoWorker | Self::Connect | Self::Busy | Self::Transfer => {
                 "No worker can be reached. Retry later."
             }
-            Self::ModelNotFound => "The model does not exist.",
+            Self::ModelNotFound => {
+                "The model does not exist, or this API key cannot use it. GET /v1/models lists those that it can."
+            }
             Self::ContextLengthExceeded => "The prompt exceeds the model's maximum context length.",
             Self::FirstTokenTimeout => "The worker did not generate the first token in time.",
             Self::InterTokenTimeout => "The worker did not generate the next token in time.",
@@ -162,7 +164,7 @@ impl Fault {
                 "A nested object has a field that only the gateway may set: a transfer, `rid` or `priority`."
             }
             Self::NotIsolated => {
-                "The gateway cannot keep this request apart from those of other API keys. Use chat completions over HTTP."
+                "The gateway cannot keep this request apart from those of other API keys, or within the limits of its key. Use chat completions over HTTP."
             }
             Self::QueueTimeout => "The wait for a free worker is too long. Retry later.",
             Self::CommandForbidden => {
@@ -206,6 +208,21 @@ pub(crate) fn rejected<B: From<String>>(rejection: &Rejection) -> Response<B> {
         fault.kind(),
         fault.name(),
     )
+}
+
+/// Returns the response to a request that exceeds a limit of its key.
+pub(crate) fn limit_reached<B: From<String>>(limit: LimitReached) -> Response<B> {
+    let fault = Fault::KeyLimit;
+    let mut response = error(
+        fault.status(),
+        &limit.to_string(),
+        fault.kind(),
+        fault.name(),
+    );
+    response
+        .headers_mut()
+        .insert(RETRY_AFTER, limit.retry_after_s().into());
+    response
 }
 
 /// Returns an error in the form of OpenAI's API.

@@ -2,16 +2,18 @@
 
 use std::collections::HashMap;
 use std::sync::Arc;
-use std::time::Instant;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
 
 use arc_swap::ArcSwap;
 use axum::http::HeaderMap;
 use axum::http::header::AUTHORIZATION;
-use parking_lot::Mutex;
+use covey::{KeyLimits, LimitReached, Permit, Request};
+use covey_router::Router;
 use tokio::sync::Notify;
 
 use super::fault::Fault;
-use super::headers::API_KEY;
+use super::headers::{API_KEY, value};
 use crate::config::{ApiKey, Secret};
 use crate::telemetry::counters::KeyCounters;
 
@@ -20,35 +22,35 @@ use crate::telemetry::counters::KeyCounters;
 pub(crate) struct KeyUsage {
     pub(crate) name: String,
     pub(crate) counters: KeyCounters,
-    /// Number of requests that the limit per minute allows now, and the time of this value.
-    allowance: Mutex<(f64, Instant)>,
-}
-
-impl KeyUsage {
-    fn takes_turn(&self, per_minute: u32) -> bool {
-        let mut allowance = self.allowance.lock();
-        let per_minute = f64::from(per_minute);
-        let (left, since) = *allowance;
-        let left = (left + since.elapsed().as_secs_f64() * per_minute / 60.0).min(per_minute);
-        let is_allowed = left >= 1.0;
-        *allowance = (if is_allowed { left - 1.0 } else { left }, Instant::now());
-        is_allowed
-    }
 }
 
 /// A request in flight with a key.
 #[derive(Debug)]
-pub(crate) struct KeyGuard(Key);
+pub(crate) struct KeyGuard {
+    key: Key,
+    /// `None` if the key has no limits.
+    permit: Option<Arc<Permit>>,
+}
 
 impl KeyGuard {
     pub(crate) const fn settings(&self) -> &Arc<ApiKey> {
-        &self.0.settings
+        &self.key.settings
+    }
+
+    /// Charges the key with the estimated tokens of its request. Returns the permit for its dispatch.
+    pub(crate) fn reserve(&self, request: &Request) -> Result<Option<Arc<Permit>>, LimitReached> {
+        if let Some(permit) = &self.permit {
+            permit
+                .reserve(request)
+                .inspect_err(|_| _ = self.key.usage.counters.rejected.inc())?;
+        }
+        Ok(self.permit.clone())
     }
 }
 
 impl Drop for KeyGuard {
     fn drop(&mut self) {
-        self.0.usage.counters.in_flight.dec();
+        self.key.usage.counters.in_flight.dec();
     }
 }
 
@@ -57,6 +59,7 @@ impl Drop for KeyGuard {
 pub(crate) struct Keys {
     by_secret: ArcSwap<HashMap<Secret, Key>>,
     replaced: Notify,
+    fingerprint: AtomicU64,
 }
 
 /// A key and its use.
@@ -68,19 +71,54 @@ pub(crate) struct Key {
 
 impl Key {
     /// Counts a request, unless a limit of the key is reached.
-    pub(crate) fn enter(self) -> Result<KeyGuard, Fault> {
-        let others = self.usage.counters.in_flight.inc().unsigned_abs();
-        let guard = KeyGuard(self);
-        let Self { settings, usage } = &guard.0;
-        let per_minute = settings.requests_per_minute;
-        if others >= settings.requests_max
-            || per_minute.is_some_and(|limit| !usage.takes_turn(limit))
-        {
-            usage.counters.rejected.inc();
-            return Err(Fault::KeyLimit);
+    pub(crate) fn enter(&self, router: &Arc<Router>) -> Result<KeyGuard, LimitReached> {
+        let (limits, counters) = (self.settings.limits, &self.usage.counters);
+        let permit = (limits != KeyLimits::default())
+            .then(|| Permit::new(router, self.settings.client(), limits));
+        let permit = permit
+            .transpose()
+            .inspect_err(|_| _ = counters.rejected.inc())?;
+        counters.requests.inc();
+        counters.in_flight.inc();
+        Ok(KeyGuard {
+            key: self.clone(),
+            permit: permit.map(Arc::new),
+        })
+    }
+
+    /// Adds [OpenAI's headers](https://platform.openai.com/docs/guides/rate-limits) for its limits per minute.
+    pub(crate) fn add_headers(&self, router: &Router, headers: &mut HeaderMap) {
+        const NAMES: [[&str; 3]; 2] = [
+            [
+                "x-ratelimit-limit-requests",
+                "x-ratelimit-remaining-requests",
+                "x-ratelimit-reset-requests",
+            ],
+            [
+                "x-ratelimit-limit-tokens",
+                "x-ratelimit-remaining-tokens",
+                "x-ratelimit-reset-tokens",
+            ],
+        ];
+        let allowances = self
+            .settings
+            .limits
+            .allowances(router, self.settings.client());
+        for ([limit, remaining, reset], allowance) in NAMES.into_iter().zip(allowances) {
+            let Some(allowance) = allowance else { continue };
+            headers.insert(limit, allowance.limit.get().into());
+            headers.insert(remaining, allowance.remaining.into());
+            headers.insert(reset, value(&go_duration(allowance.reset)));
         }
-        usage.counters.requests.inc();
-        Ok(guard)
+    }
+}
+
+/// Returns a duration as OpenAI writes it: `20ms`, `1.5s` or `6m0s`.
+fn go_duration(duration: Duration) -> String {
+    match duration.as_millis() {
+        ms @ 1..1_000 => format!("{ms}ms"),
+        ms @ (0 | 1_000..60_000) => format!("{}s", ms as f64 / 1e3),
+        ms => format!("{}m{}s", ms / 60_000, (ms % 60_000) as f64 / 1e3),
     }
 }
 
@@ -100,7 +138,23 @@ impl Keys {
         };
         self.by_secret
             .store(Arc::new(keys.iter().map(entry).collect()));
+        self.fingerprint.store(
+            keys.iter()
+                .map(ApiKey::fingerprint)
+                .fold(0, u64::wrapping_add),
+            Ordering::Relaxed,
+        );
         self.replaced.notify_waiters();
+    }
+
+    /// Returns a text that differs if the keys of two gateways do. Its hash is too short to confirm a guessed secret.
+    pub(crate) fn summary(&self) -> String {
+        let hash = self.fingerprint.load(Ordering::Relaxed) >> 48;
+        match self.by_secret.load().len() {
+            0 => "none".to_owned(),
+            1 => format!("1 key (#{hash:04x})"),
+            count => format!("{count} keys (#{hash:04x})"),
+        }
     }
 
     /// Returns the use of all keys, ordered by name.
@@ -117,7 +171,7 @@ impl Keys {
             let keys = self.by_secret.load();
             let is_usable = |old: &ApiKey| {
                 keys.get(&old.secret)
-                    .is_some_and(|key| !key.settings.is_isolated)
+                    .is_some_and(|key| key.settings.allows_websockets())
             };
             opened_with.map_or(keys.is_empty(), is_usable)
         };
@@ -146,10 +200,6 @@ fn new_usage(key: &ApiKey) -> KeyUsage {
     KeyUsage {
         name: key.name.clone(),
         counters: KeyCounters::default(),
-        allowance: Mutex::new((
-            f64::from(key.requests_per_minute.unwrap_or_default()),
-            Instant::now(),
-        )),
     }
 }
 

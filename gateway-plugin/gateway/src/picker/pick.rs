@@ -214,7 +214,7 @@ async fn own_response(
     match route {
         Route::Models if received.method == Method::GET => {
             let id = routes::model_id(&received.path);
-            models::answer(frontend, id.as_deref())
+            models::answer(frontend, None, id.as_deref())
         }
         Route::Command(command) => {
             let headers = upstream_headers(&frontend.config.load_full(), &received.headers, route);

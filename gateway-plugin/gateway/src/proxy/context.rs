@@ -70,7 +70,14 @@ impl RequestContext {
             debug!(request_id, "a request was rejected: {rejection}");
         }
         self.record.rejected(fault);
-        let mut response = fault::rejected(rejection);
+        // That message lists all models.
+        let is_secret = fault == Fault::ModelNotFound
+            && self.in_flight.key().is_some_and(|key| key.models.is_some());
+        let mut response = if is_secret {
+            fault.response()
+        } else {
+            fault::rejected(rejection)
+        };
         if matches!(rejection, Rejection::QueueFull | Rejection::QueueTimeout)
             && let Some(wait) = dispatch.expected_wait()
         {

@@ -9,7 +9,7 @@ use axum::http::header::USER_AGENT;
 use axum::http::request::Parts;
 use axum::http::{HeaderMap, HeaderValue, Method, Request, StatusCode, Version};
 use bytes::Bytes;
-use covey::{Client, Dispatch, Failure, Rejection, Work};
+use covey::{Client, Dispatch, Failure, LimitReached, Rejection, Work};
 use covey_router::Decision;
 use hyper::body::Incoming;
 use tokio::time::timeout;
@@ -29,9 +29,8 @@ use super::worker_body::WorkerBody;
 use super::{commands, cors, models, prefill, websocket};
 use crate::config::Config;
 use crate::http::connections::Slot;
-use crate::http::fault::{Fault, error, text};
+use crate::http::fault::{self, Fault, error, text};
 use crate::http::headers::{self, Authorization};
-use crate::http::keys::Key;
 use crate::http::routes::{self, Endpoint, Route};
 use crate::http::upload::{self, Buffer, Upload};
 use crate::lifecycle::{Lifecycle, Readiness};
@@ -102,24 +101,24 @@ async fn forward(
     request: Request<Incoming>,
 ) -> Response {
     let key = frontend.keys.find(request.headers());
-    let usage = key
-        .iter()
-        .flatten()
-        .next()
-        .map(|key| Arc::clone(&key.usage));
+    let found = key.as_ref().ok().and_then(Option::as_ref);
+    let usage = found.map(|key| Arc::clone(&key.usage));
     let record = RequestRecord::start(&frontend.telemetry, route.api(), request.headers(), usage);
-    let enter = |key: Option<Key>| {
-        let key = key.map(Key::enter).transpose()?;
-        let client = key
+    let enter = || {
+        key.as_ref().map_err(|fault| record.refuse(*fault))?;
+        let guard = found.map(|key| key.enter(&frontend.router)).transpose();
+        let guard = guard.map_err(|limit| limit_reached(&record, limit))?;
+        let client = guard
             .as_ref()
             .map_or(Client::ANONYMOUS, |key| key.settings().client());
         slot.protect(client.id);
-        RequestContext::enter(frontend, &record, client, key)
+        RequestContext::enter(frontend, &record, client, guard)
+            .map_err(|fault| Box::new(record.refuse(fault)))
     };
     let entered = if route == Route::Rejected {
         Err(rejected(request.method(), request.uri().path()))
     } else {
-        key.and_then(enter).map_err(|fault| record.refuse(fault))
+        enter().map_err(|response| *response)
     };
     let mut response = match entered {
         Ok(context) => serve(&context, route, request).await,
@@ -131,11 +130,19 @@ async fn forward(
     response
         .headers_mut()
         .insert(headers::REQUEST_ID, headers::value(record.id.as_str()));
+    if let Some(key) = found {
+        key.add_headers(&frontend.router, response.headers_mut());
+    }
     // The result of a stream that waits is not known yet.
     if !matches!(response.body(), ClientBody::Waiting(_)) {
         record.responded(response.status().as_u16());
     }
     response
+}
+
+fn limit_reached(record: &RequestRecord, limit: LimitReached) -> Response {
+    record.rejected(Fault::KeyLimit);
+    fault::limit_reached(limit)
 }
 
 async fn serve(context: &RequestContext, route: Route, request: Request<Incoming>) -> Response {
@@ -145,7 +152,8 @@ async fn serve(context: &RequestContext, route: Route, request: Request<Incoming
     let model_id = routes::model_id(parts.uri.path()).filter(|_| route == Route::Models);
     if route == Route::Models
         && parts.method == Method::GET
-        && let Some(response) = models::answer(frontend, model_id.as_deref())
+        && let Some(response) =
+            models::answer(frontend, context.in_flight.key(), model_id.as_deref())
     {
         return response;
     }
@@ -205,16 +213,35 @@ async fn answer(
         tokens = request.prompt.tokens(),
         "request received"
     );
+    let permit = match context
+        .in_flight
+        .key
+        .as_ref()
+        .map(|key| key.reserve(&request))
+        .transpose()
+    {
+        Ok(permit) => permit.flatten(),
+        Err(limit) => return limit_reached(&context.record, limit),
+    };
     let interval = config.limits.keep_alive_interval;
     // The head of another response cannot be sent early, because an error could not follow it.
     let can_wait = request.is_stream && request.work == Work::Generation && !interval.is_zero();
     let Some(api) = request.api.filter(|_| can_wait) else {
-        return send(context.clone(), router.dispatch(request), outgoing).await;
+        return send(
+            context.clone(),
+            router.dispatch(request).with_permit(permit),
+            outgoing,
+        )
+        .await;
     };
     let model = request.model.clone().unwrap_or_default();
     let agent = outgoing.headers.get(USER_AGENT);
     let is_opencode = agent.is_some_and(|it| it.as_bytes().starts_with(b"opencode"));
-    let mut response = Box::pin(send(context.clone(), router.dispatch(request), outgoing));
+    let mut response = Box::pin(send(
+        context.clone(),
+        router.dispatch(request).with_permit(permit),
+        outgoing,
+    ));
     match timeout(interval, &mut response).await {
         Ok(response) => response,
         Err(_) => {

@@ -13,7 +13,7 @@ use crate::http::keys::KeyGuard;
 #[derive(Debug)]
 pub(super) struct InFlight {
     pub(super) client: Client,
-    key: Option<KeyGuard>,
+    pub(super) key: Option<KeyGuard>,
     gauge: Gauge,
     _share: Share,
 }

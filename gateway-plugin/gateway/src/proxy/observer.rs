@@ -352,6 +352,8 @@ impl Observer {
             is_unread: self.is_compressed || (has_prompt && output.is_partial()),
         });
         self.context.record.add_output(&lease);
+        let mut lease = lease;
+        lease.set_total_tokens(self.tail.total_tokens());
         Some(lease)
     }
 }

@@ -14,6 +14,7 @@ use covey_router::{Router, session};
 use super::alias;
 use super::context::RequestContext;
 use super::rules::{Checked, Rules, has_foreign_charset};
+use crate::config::ApiKey;
 use crate::http::fault::Fault;
 use crate::http::upload::Buffer;
 use crate::http::{headers, routes};
@@ -152,7 +153,29 @@ fn complete(
     if rules.ignores_salt(|| engine(&context.frontend.router, request)) {
         return Err(Fault::NotIsolated);
     }
+    let key = rules.key.as_ref().filter(|key| key.models.is_some());
+    // A worker would describe all its models.
+    if key.is_some_and(|key| head.path.contains("/models") || !allows_model(key, context, request))
+    {
+        return Err(Fault::ModelNotFound);
+    }
     Ok(())
+}
+
+/// Returns whether a key can use the model that a request names, or else the default one.
+fn allows_model(key: &ApiKey, context: &RequestContext, request: &Request) -> bool {
+    let (roster, config) = (
+        context.frontend.router.roster(),
+        context.frontend.config.load(),
+    );
+    let allows = |id: &str| key.allows_model(id, &config.aliases);
+    let model = roster.models().find(request.model.as_deref());
+    // A stored response belongs to its key, and is read without a model.
+    (request.model.is_none()
+        && request.work == Work::Information
+        && request.stored_response.is_some())
+        || request.model.as_deref().is_some_and(allows)
+        || model.is_some_and(|model| allows(&model.card().id()))
 }
 
 /// Returns the kind of the engines of a request's model, if it has workers.

@@ -130,6 +130,7 @@ impl Rules {
             Work::Information => false,
         };
         self.salt().is_some()
+            || self.limits_models() && !is_form && !start.is_empty()
             || (self.key.is_some() && can_continue)
             || (self.has_several_keys && work != Work::Information && may_be_json(start))
             || (self.removes_transfers && self.key.is_some() && can_transfer)
@@ -154,6 +155,13 @@ impl Rules {
         if self.removes_transfers && self.endpoint.is_form && form_may_transfer(body) {
             return Err(Fault::ForbiddenField);
         }
+        // The gateway reads the first model of a form, and engines the last one.
+        if self.limits_models()
+            && self.endpoint.is_form
+            && covey_prompt::may_name_several_models(body)
+        {
+            return Err(Fault::BodyUnreadable);
+        }
         let Some(object) = object else {
             return if self.needs_body(body) {
                 Err(Fault::BodyUnreadable)
@@ -161,6 +169,15 @@ impl Rules {
                 Ok(Checked::default())
             };
         };
+        // SGLang selects an adapter by this field, whatever the model is.
+        if let Some(models) = self.key.as_ref().and_then(|key| key.models.as_ref())
+            && object.get("lora_path").is_some_and(|json| json != b"null")
+            && !object
+                .string("lora_path")
+                .is_some_and(|name| models.contains(&name))
+        {
+            return Err(Fault::ModelNotFound);
+        }
         if NESTED.iter().any(|path| self.is_forbidden_at(object, path)) {
             return Err(Fault::ForbiddenField);
         }
@@ -200,8 +217,12 @@ impl Rules {
 
     /// Returns whether a WebSocket would evade a rule, because the gateway does not read its messages.
     pub(crate) fn forbids_websockets(&self) -> bool {
-        let is_needed = |key: &Arc<ApiKey>| key.is_isolated || self.endpoint.can_continue;
+        let is_needed = |key: &Arc<ApiKey>| !key.allows_websockets() || self.endpoint.can_continue;
         self.key.as_ref().is_some_and(is_needed)
+    }
+
+    fn limits_models(&self) -> bool {
+        self.key.as_ref().is_some_and(|key| key.models.is_some())
     }
 
     /// Returns the key if the request needs its salt.
@@ -216,6 +237,7 @@ impl Rules {
     fn is_forbidden_at(&self, object: &Object<'_>, path: &[&str]) -> bool {
         let Some((name, rest)) = path.split_first() else {
             return self.removed_from(object).next().is_some()
+                || (self.limits_models() && object.get("lora_path").is_some())
                 || self.lowered_priority(object).is_some();
         };
         let inner = object.get(name).filter(|json| json.starts_with(b"{"));

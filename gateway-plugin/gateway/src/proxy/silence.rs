@@ -59,6 +59,8 @@ impl SilenceTimeout {
     /// Looks for a sign of life. A worker that leaves still finishes its requests, although it is no longer probed, or
     /// fails its health checks.
     fn ask(&self) {
+        // A busy engine can answer this sooner than a health check.
+        self.worker.want(covey_router::fleet::Probe::Metrics);
         let (router, upstream) = (Arc::clone(&self.router), Arc::clone(&self.upstream));
         let (worker, mut request) = (
             Arc::clone(&self.worker),

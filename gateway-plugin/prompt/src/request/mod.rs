@@ -40,7 +40,7 @@ use self::json::Document;
 pub use self::key::RequestKey;
 pub use self::kind::RequestKind;
 pub use self::length::PromptLength;
-pub use self::model_name::{model_in_form, model_name};
+pub use self::model_name::{may_name_several_models, model_in_form, model_name};
 pub use self::object::{Edit, Object};
 pub use self::prompt::Prompt;
 pub use self::prompt::PromptFormat;
@@ -53,6 +53,10 @@ use self::view::Prompts;
 
 /// Tokens that a chat template adds to the estimated length of a prompt.
 const TEMPLATE_TOKENS: u64 = 64;
+/// Output tokens that a request is expected to have at most. Agents allow far more than they use.
+const EXPECTED_OUTPUT_TOKENS: u64 = 256;
+/// The same for a prompt that cannot be read. The size of a body says little about the tokens of audio.
+const EXPECTED_UNREAD_TOKENS: u64 = 8_192;
 /// Margin on an estimated length. An underestimate fails the request, and an overestimate only excludes small workers.
 const ESTIMATE_MARGIN: f64 = 1.1;
 
@@ -222,6 +226,27 @@ impl Request {
         prompt_tokens.saturating_add(self.output_tokens)
     }
 
+    /// Returns the estimated tokens of its prompt, also if that could not be read.
+    #[doc(hidden)]
+    pub fn expected_prompt_tokens(&self) -> u64 {
+        self.prompt.token_count().unwrap_or(
+            self.prompt
+                .tokens()
+                .max(self.unread_tokens.min(EXPECTED_UNREAD_TOKENS)),
+        )
+    }
+
+    /// Returns the estimated output tokens of all its sequences.
+    #[doc(hidden)]
+    pub fn expected_output_tokens(&self) -> u64 {
+        let each = match self.output_tokens {
+            _ if self.work != Work::Generation => 0,
+            0 => EXPECTED_OUTPUT_TOKENS,
+            max => max.min(EXPECTED_OUTPUT_TOKENS),
+        };
+        each * u64::from(self.sequences)
+    }
+
     /// Returns the length of the prompt if every engine with a shorter context rejects it.
     #[doc(hidden)]
     pub fn exact_tokens(&self) -> Option<u64> {
@@ -232,7 +257,7 @@ impl Request {
 }
 
 /// The sender of a request: an API key.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq)]
 #[non_exhaustive]
 pub struct Client {
     /// Differs between clients, and is equal on all gateways. Each client has a share of the queues, and its own stored
@@ -242,6 +267,8 @@ pub struct Client {
     pub priority_min: i32,
     /// Whether the gateway has no other client, so that this one can use all places of the queues.
     pub is_alone: bool,
+    /// Its share of an overloaded pool, relative to other clients of the same priority. Above 0; the default is 1.
+    pub weight: f64,
 }
 
 impl Client {
@@ -250,6 +277,7 @@ impl Client {
         id: 0,
         priority_min: i32::MIN,
         is_alone: true,
+        weight: 1.0,
     };
 
     /// Creates one of several clients. It can claim any priority.

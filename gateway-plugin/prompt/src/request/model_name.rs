@@ -22,6 +22,23 @@ pub fn model_name(body: &[u8]) -> Option<String> {
     name.filter(|name| !name.is_empty())
 }
 
+/// Returns whether a parser of forms could find another field `model` than [`model_in_form`] does.
+#[must_use]
+pub fn may_name_several_models(form: &[u8]) -> bool {
+    let is_value = |at: &usize| {
+        form[at.saturating_sub(LINE_BYTES_MAX)..*at]
+            .trim_ascii_end()
+            .last()
+            .is_none_or(|it| b"=\"'".contains(it))
+    };
+    let is_whole = |at: &usize| form.get(at + 5).is_some_and(|it| b"\"; \t\r".contains(it));
+    memmem::find_iter(form, b"model")
+        .filter(is_whole)
+        .filter(is_value)
+        .count()
+        > usize::from(model_in_form(form).is_some())
+}
+
 fn is_form(body: &[u8]) -> bool {
     body.trim_ascii_start().starts_with(b"--")
 }

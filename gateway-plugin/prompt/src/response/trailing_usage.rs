@@ -27,17 +27,24 @@ impl TrailingUsage {
     /// Returns the tokens of the input; `None` if the body does not end with a usage.
     #[must_use]
     pub fn prompt_tokens(&self) -> Option<u64> {
+        // Rerankers report only the total.
+        self.count(&["prompt_tokens", "total_tokens"])
+    }
+
+    /// Does the same for the tokens of the input and the output together.
+    #[must_use]
+    pub fn total_tokens(&self) -> Option<u64> {
+        self.count(&["total_tokens", "prompt_tokens"])
+    }
+
+    fn count(&self, names: &[&str]) -> Option<u64> {
         let at = self
             .tail
             .windows(KEY.len())
             .rposition(|window| window == KEY)?;
         let usage =
             Value::deserialize(&mut Deserializer::from_slice(&self.tail[at + KEY.len()..])).ok()?;
-        // Rerankers report only the total.
-        usage
-            .get("prompt_tokens")
-            .or_else(|| usage.get("total_tokens"))?
-            .as_u64()
+        names.iter().find_map(|name| usage.get(name))?.as_u64()
     }
 }
 

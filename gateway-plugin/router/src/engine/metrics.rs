@@ -38,6 +38,7 @@ pub(super) struct Values {
     pub(super) offload: Offload,
     requests: Option<Requests>,
     hits: Hits,
+    generated_tokens: u64,
     /// Tensor-parallel and pipeline-parallel rank of the process whose `requests` are counted.
     process: Option<(u16, u16)>,
     pub(super) is_awake: Option<bool>,
@@ -160,6 +161,16 @@ impl Metrics {
         *sum = sum.saturating_add(sample.value as u64);
     }
 
+    /// Adds a counter that grows with each computed token. `is_output` tells whether these are generated ones.
+    pub(super) fn add_tokens(&mut self, sample: &Sample<'_>, is_output: bool) {
+        let values = self.add_activity(sample);
+        values.counts_tokens = true;
+        // Each process of a rank can report the same tokens.
+        values.generated_tokens = values
+            .generated_tokens
+            .max(u64::from(is_output) * sample.value as u64);
+    }
+
     /// Adds a series that changes while the engine computes. Returns the values of its rank.
     pub(super) fn add_activity(&mut self, sample: &Sample<'_>) -> &mut Values {
         // A sum does not depend on the order of the lines.
@@ -212,12 +223,36 @@ impl Metrics {
                 .clone()
                 .map(|values| values.hits)
                 .fold(Hits::default(), Hits::plus),
+            generated_tokens: values
+                .clone()
+                .map(|it| it.generated_tokens)
+                .fold(0, u64::saturating_add),
             is_asleep: is_awake == Some(false),
             progress: values
                 .clone()
                 .any(|values| values.counts_tokens)
                 .then_some(activity),
         }
+    }
+
+    /// Completes the result of [`EngineKind::short_metrics`] from an earlier whole page. Returns `None` if it is from
+    /// another process, or lacks something.
+    #[must_use]
+    pub fn completed_by(self, whole: &Self) -> Option<Self> {
+        let shape = |it: &Values| {
+            (
+                it.capacity_tokens,
+                it.requests.is_some(),
+                it.is_awake.is_some(),
+                it.counts_tokens,
+            )
+        };
+        let is_alike =
+            self.boot_id == whole.boot_id && self.of(None).map(shape).eq(whole.of(None).map(shape));
+        is_alike.then_some(Self {
+            offload: whole.offload,
+            ..self
+        })
     }
 
     /// Returns the offloading tier of one rank, or that of all ranks together for `None`.

@@ -48,6 +48,10 @@ pub struct EngineKind {
     info_routes: &'static [InfoRoute],
     /// Start of the names of its metrics, and the function that reads one of them.
     metrics: Option<(&'static str, ReadSample)>,
+    /// A route with only the metrics that Covey reads, if that is cheaper than `/metrics`.
+    pub short_metrics: Option<&'static str>,
+    /// A route that shows with status 200 that it is healthy, if that is cheaper than `/health` while it is idle.
+    pub idle_health: Option<&'static str>,
     /// A text in its metrics that shows a cache outside of the device, of unknown size.
     offload_declaration: Option<&'static str>,
     /// Header of `/metrics` that identifies its process.
@@ -91,6 +95,8 @@ impl EngineKind {
         second_names: |_| Vec::new(),
         info_routes: &[],
         metrics: None,
+        short_metrics: None,
+        idle_health: None,
         offload_declaration: None,
         boot_id_header: None,
         refusals: Refusals {

@@ -17,6 +17,9 @@ pub static SGLANG: EngineKind = EngineKind {
     // Earlier versions have only the second one.
     info_routes: &[route("/server_info"), route("/get_server_info")],
     metrics: Some(("sglang:", read_sample)),
+    // `/health` generates a token unless the engine is busy:
+    // https://github.com/sgl-project/sglang/blob/v0.5.23/python/sglang/srt/entrypoints/http_server.py
+    idle_health: Some("/ready"),
     advice: Advice {
         metrics: "start SGLang with --enable-metrics",
         cached_tokens: "nothing was cached, or SGLang runs without --enable-cache-report",
@@ -105,7 +108,9 @@ fn read_sample(metrics: &mut Metrics, sample: &Sample<'_>) {
             _ => metrics.add_hits(sample, |it| &mut it.device_tokens),
         },
         // `generation_tokens_total` grows only when a request ends, so it cannot prove a stall.
-        "sglang:realtime_tokens_total" => metrics.add_activity(sample).counts_tokens = true,
+        "sglang:realtime_tokens_total" => {
+            metrics.add_tokens(sample, sample.label("mode") == Some("decode"))
+        }
         _ => {}
     }
 }

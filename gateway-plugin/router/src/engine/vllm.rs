@@ -19,6 +19,21 @@ pub static VLLM: EngineKind = EngineKind {
         read: event_sources,
     }],
     metrics: Some(("vllm:", read_sample)),
+    // The whole page takes 10 ms in the process that streams all tokens. Only the path with a slash has this filter.
+    short_metrics: Some(concat!(
+        "/metrics/?name[]=process_start_time_seconds",
+        "&name[]=vllm:cache_config_info",
+        "&name[]=vllm:num_requests_running",
+        "&name[]=vllm:num_requests_waiting",
+        "&name[]=vllm:prefix_cache_hits_total",
+        "&name[]=vllm:external_prefix_cache_hits_total",
+        "&name[]=vllm:engine_sleep_state",
+        "&name[]=vllm:generation_tokens_total",
+        "&name[]=vllm:prompt_tokens_total",
+        "&name[]=vllm:iteration_tokens_total_count",
+        "&name[]=vllm:kv_cache_usage_perc",
+        "&name[]=vllm:gpu_cache_usage_perc",
+    )),
     // Only the `OffloadingConnector` has these metrics. Most have no series before their first use.
     offload_declaration: Some("# TYPE vllm:kv_offload_"),
     // After SIGTERM with `--shutdown-timeout`, its `/health` stays 200. A request with text then gets status 500, because
@@ -85,7 +100,7 @@ fn read_sample(metrics: &mut Metrics, sample: &Sample<'_>) {
             }
             _ => {}
         },
-        "vllm:generation_tokens_total" => metrics.add_activity(sample).counts_tokens = true,
+        "vllm:generation_tokens_total" => metrics.add_tokens(sample, true),
         // vLLM counts a prompt with its first output token. During a long chunked prefill, only
         // the cache usage moves. The numbers of requests are left out: they also move in a
         // stalled engine.

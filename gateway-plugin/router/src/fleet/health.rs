@@ -11,6 +11,8 @@ use super::report::Report;
 
 /// Health checks that must fail in a row before a worker is down.
 const FAILURES_MAX: u32 = 2;
+/// Time between two checks from which they do not count as being in a row, in microseconds.
+const SERIES_US: u64 = 10_000_000;
 
 /// Result of a health check.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -92,6 +94,16 @@ impl Health {
         self.is_down.load(Ordering::Relaxed)
     }
 
+    /// Returns whether it is down, or its last check has failed and it has not computed since.
+    pub(crate) fn is_failing(&self) -> bool {
+        let history = self.history.lock();
+        self.is_down() || (history.failures > 0 && !self.has_progress_since(history.slow_since_us))
+    }
+
+    fn has_progress_since(&self, us: Option<u64>) -> bool {
+        us.is_some_and(|us| self.progress_us.load(Ordering::Relaxed) > us)
+    }
+
     /// Returns whether the engine sleeps.
     #[must_use]
     pub fn is_asleep(&self) -> bool {
@@ -128,11 +140,22 @@ impl Health {
                 self.record_seen(now_us);
                 true
             }
-            Check::Failed => false,
+            Check::Failed => {
+                history.slow_since_us = None;
+                false
+            }
             // SGLang's `/health` generates a token, so it is slow exactly when the engine is busy.
             Check::TimedOut { started_us } => {
-                self.progress_us.load(Ordering::Relaxed)
-                    > *history.slow_since_us.get_or_insert(started_us)
+                // Progress after a check of long ago says nothing about this one.
+                if self.has_progress_since(
+                    history
+                        .slow_since_us
+                        .filter(|us| us + SERIES_US < started_us),
+                ) && !self.is_down()
+                {
+                    (history.failures, history.slow_since_us) = (0, None);
+                }
+                self.has_progress_since(Some(*history.slow_since_us.get_or_insert(started_us)))
             }
         };
         if is_alive {
@@ -168,6 +191,7 @@ impl Health {
     pub(crate) fn record_counters(
         &self,
         report: &Report,
+        is_own: bool,
         is_loaded: bool,
         timeout_us: u64,
         now_us: u64,
@@ -179,7 +203,10 @@ impl Health {
             report.progress,
         ) {
             (Some((_, before)), Some(progress)) if before != progress => {
-                self.record_progress(now_us);
+                // The report of another gateway does not show that this one can reach the worker.
+                if is_own {
+                    self.record_progress(now_us);
+                }
                 history.stalled_us = 0;
             }
             (Some((at_us, _)), Some(_))
@@ -269,7 +296,7 @@ mod tests {
                 progress,
                 ..Report::default()
             };
-            health.record_counters(&report, is_loaded, 10 * SECOND, s * SECOND)
+            health.record_counters(&report, true, is_loaded, 10 * SECOND, s * SECOND)
         };
         assert!(
             (0..100).all(|s| report(None, true, s).is_none()),

@@ -8,6 +8,7 @@ use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU32, AtomicU64, Ordering};
 use covey_mesh::input::{Load, PendingHashes};
 use parking_lot::Mutex;
 
+use super::decoding::Decoding;
 use super::external_load::ExternalLoad;
 use super::progress::{Pace, Progress};
 use super::slots::Slots;
@@ -31,6 +32,9 @@ pub(crate) struct WorkerLoad {
     pub(crate) websockets: AtomicU32,
     pub(crate) progress: Progress,
     pub(crate) slots: Slots,
+    pub(crate) decoding: Mutex<Decoding>,
+    /// Number of requests up to which heavy keys can fill it; 0 if it is not reserved.
+    pub(crate) heavy_limit: AtomicU32,
     pub(crate) external: ExternalLoad,
 }
 
@@ -51,6 +55,18 @@ impl WorkerLoad {
     pub(crate) fn external(&self, accounted: u64, pool: &Pace, now_us: u64) -> Load {
         self.external
             .remaining(accounted, now_us, |us| self.progress.tokens_in(us, pool))
+    }
+
+    pub(crate) fn is_reserved(&self) -> bool {
+        self.heavy_limit.load(Ordering::Relaxed) > 0
+    }
+
+    /// Returns how many more requests it takes from heavy keys, if all gateways have sent it `requests`.
+    pub(crate) fn unreserved(&self, requests: u32) -> u32 {
+        match self.heavy_limit.load(Ordering::Relaxed) {
+            0 => u32::MAX,
+            limit => limit.saturating_sub(requests),
+        }
     }
 
     /// Compares the requests that the engine reports with those in the registers of other gateways.

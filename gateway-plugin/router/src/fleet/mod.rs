@@ -6,8 +6,9 @@
 //! | What do the workers of a model share? | `pool`, `queue`, `retry_budget` |
 //! | Can a worker get this request? | `eligibility` |
 //! | What does a worker serve? | `description` |
+//! | Which gateways probe it, when, and what do they publish? | `probing`, `findings` |
 //! | Does it work? | `health`, `ejection` |
-//! | How busy is it? | `load`, `progress`, `slots`, `external_load` |
+//! | How busy is it? | `load`, `progress`, `slots`, `decoding`, `external_load` |
 //! | Why are predictions wrong for it, and how far are they lowered? | `detector`, `correction` |
 //! | Do its KV events count? | `check_results`, `feed_lag` |
 //! | How many tokens does a text have? | `density` |
@@ -20,6 +21,7 @@
 mod check_results;
 mod correction;
 mod curve;
+mod decoding;
 mod density;
 mod description;
 mod detector;
@@ -28,11 +30,13 @@ mod ejection;
 mod eligibility;
 mod external_load;
 mod feed_lag;
+mod findings;
 mod health;
 mod load;
 mod models;
 mod optional_probe;
 mod pool;
+mod probing;
 mod progress;
 mod queue;
 mod report;
@@ -43,6 +47,7 @@ mod slots;
 mod worker;
 mod working_set;
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -64,15 +69,18 @@ pub use self::drain::{DRAINED, Drain};
 pub(crate) use self::ejection::ALL_CLIENTS;
 pub use self::eligibility::Ineligible;
 pub(crate) use self::eligibility::{Needs, eligibility};
+pub(crate) use self::findings::{Findings, Measurement, decode_description, encode_description};
 pub(crate) use self::health::Transition;
 pub use self::health::{Check, Health};
 pub use self::models::{Model, Models};
 pub use self::optional_probe::{OptionalProbe, ProbeFailures};
 pub use self::pool::Pool;
-pub(crate) use self::queue::{Applicant, Now, Offer, Place, Queue, Room, Turns};
+pub use self::probing::Probe;
+pub(crate) use self::probing::{Probing, REQUESTED_PAUSE_US, Situation};
+pub(crate) use self::queue::{Applicant, Offer, Place, Queue, Room, Turns};
 pub use self::report::{Hits, Report, Requests};
 pub use self::roster::Roster;
-pub use self::signal::Signal;
+pub(crate) use self::signal::Signal;
 pub use self::worker::{Worker, WorkerNo};
 pub(crate) use self::working_set::{LiveReuse, Protection};
 use crate::config::Config;
@@ -85,6 +93,12 @@ pub struct Fleet {
     by_id: Mutex<Table<WorkerId, Arc<Worker>>>,
     /// Whether a worker has changed since the pools were built.
     is_outdated: AtomicBool,
+    /// These workers.
+    changed: Mutex<BTreeSet<WorkerNo>>,
+    /// The workers at which this gateway may have load or pending prompts. Samples visit no others.
+    active: Mutex<BTreeMap<WorkerNo, Arc<Worker>>>,
+    /// Raised if the next tick should not wait for the pause of an idle router.
+    pub(crate) tick_wanted: Signal,
 }
 
 impl Fleet {
@@ -119,6 +133,22 @@ impl Fleet {
         worker
     }
 
+    /// Records that a worker has just got load.
+    pub(crate) fn activate(&self, worker: &Arc<Worker>) {
+        self.active
+            .lock()
+            .entry(worker.no())
+            .or_insert_with(|| Arc::clone(worker));
+    }
+
+    /// Returns the workers at which this gateway has load or pending prompts.
+    pub(crate) fn active(&self) -> Vec<Arc<Worker>> {
+        let mut active = self.active.lock();
+        active
+            .retain(|_, worker| worker.own_load().requests > 0 || worker.load.pending().is_some());
+        active.values().cloned().collect()
+    }
+
     /// Replaces the listed workers, and builds the pools. Workers that stay keep their state.
     pub(crate) fn configure(&self, config: &Config) {
         let mut by_id = self.by_id.lock();
@@ -128,11 +158,11 @@ impl Fleet {
             let worker = by_id
                 .entry(spec.id.clone())
                 .or_insert_with(|| roster.insert(&spec.id));
-            worker.configure(spec, roster.is_listed(worker.no()));
+            worker.configure(spec, roster.is_listed(worker.no()), config);
             listed.push(worker.no());
         }
         roster.set_listed(listed);
-        self.publish(roster, config);
+        self.publish(roster, |roster, _| roster.build_pools(config));
     }
 
     /// Builds the pools again if a worker has changed. Returns whether it did. Changes are collected for this call,
@@ -141,7 +171,9 @@ impl Fleet {
         let is_outdated = self.is_outdated();
         if is_outdated {
             let _changing = self.by_id.lock();
-            self.publish(Roster::clone(&self.roster.load()), config);
+            self.publish(Roster::clone(&self.roster.load()), |roster, changed| {
+                roster.update_pools(changed, config)
+            });
         }
         is_outdated
     }
@@ -157,8 +189,11 @@ impl Fleet {
         !self.is_outdated() && !self.by_id.is_locked()
     }
 
-    pub(crate) fn record_description(&self, worker: &Worker, description: Description) {
-        self.mark(worker.record_description(description));
+    /// Returns whether the description has changed.
+    pub(crate) fn record_description(&self, worker: &Worker, description: Description) -> bool {
+        let has_changed = worker.record_description(description);
+        self.mark(worker, has_changed);
+        has_changed
     }
 
     pub(crate) fn record_report(
@@ -168,7 +203,7 @@ impl Fleet {
         in_mesh: Option<&Incarnation>,
         now_us: u64,
     ) {
-        self.mark(worker.record_report(report, in_mesh, now_us));
+        self.mark(worker, worker.record_report(report, in_mesh, now_us));
     }
 
     /// Learns the block size from the replicated feed of a worker. `None`: the feed has ended. `setting` is the
@@ -186,7 +221,7 @@ impl Fleet {
         };
         let has_changed =
             worker.record_event_block_tokens(keyspace.map(|keyspace| keyspace.block_units));
-        self.mark(has_changed);
+        self.mark(&worker, has_changed);
         let Some(keyspace) = keyspace.filter(|_| has_changed) else {
             return;
         };
@@ -243,16 +278,19 @@ impl Fleet {
         Some(Duration::from_micros(worker.ejection.eject(scope, now_us)))
     }
 
-    fn mark(&self, has_changed: bool) {
+    fn mark(&self, worker: &Worker, has_changed: bool) {
         if has_changed {
+            self.changed.lock().insert(worker.no());
             self.is_outdated.store(true, Ordering::SeqCst);
+            self.tick_wanted.raise();
         }
     }
 
-    fn publish(&self, mut roster: Roster, config: &Config) {
+    fn publish(&self, mut roster: Roster, build: impl FnOnce(&mut Roster, &BTreeSet<WorkerNo>)) {
         // Before the workers are read, so that a later change is not lost.
         self.is_outdated.store(false, Ordering::SeqCst);
-        roster.build_pools(config);
+        let changed = std::mem::take(&mut *self.changed.lock());
+        build(&mut roster, &changed);
         let (new, old) = (Arc::new(roster), self.roster());
         self.roster.store(Arc::clone(&new));
         let removed = old

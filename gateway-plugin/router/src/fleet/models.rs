@@ -129,6 +129,8 @@ pub struct Models {
     by_scope: Table<u32, Arc<Model>>,
     pools: BTreeMap<ModelName, Arc<Pool>>,
     default: Option<Arc<Model>>,
+    /// Whether a worker or a name belongs to several pools.
+    has_overlap: bool,
 }
 
 /// The cards and workers of all names, or the workers of all pools.
@@ -148,6 +150,12 @@ impl Models {
                 add(&mut bases, &ModelCard::base(&card.base), Some(worker));
             }
         }
+        let is_foreign = |it: &Description, card: &ModelCard| {
+            it.base() != Some(&card.base) || names[&card.name].0.base != card.base
+        };
+        let has_overlap = workers
+            .iter()
+            .any(|(_, it)| it.models.iter().any(|card| is_foreign(it, card)));
         for card in without_workers(previous, workers, config) {
             add(&mut names, &card, None);
             add(&mut bases, &ModelCard::base(&card.base), None);
@@ -171,32 +179,78 @@ impl Models {
             Arc::new(Model::new(card, &workers, pool, config))
         };
         let sorted: Vec<_> = names.into_values().map(model).collect();
+        let described = workers
+            .iter()
+            .filter_map(|(_, description)| description.base());
+        Self {
+            has_overlap,
+            ..Self::indexed(sorted, pools, config.models.iter().chain(described))
+        }
+    }
+
+    /// Returns the map with one pool built again from its `workers`; `None` if their change affects other pools.
+    pub(super) fn with_pool(
+        &self,
+        pool: &Pool,
+        workers: &[(&Worker, Arc<Description>)],
+        config: &Config,
+    ) -> Option<Self> {
+        let is_own = |card: &ModelCard| card.base == *pool.name();
+        let stays = |card: &ModelCard| {
+            is_own(card)
+                && self
+                    .by_name
+                    .get(&card.id())
+                    .is_none_or(|it| is_own(&it.card))
+        };
+        if self.has_overlap
+            || !workers
+                .iter()
+                .all(|(_, it)| it.base().is_some() && it.models.iter().all(stays))
+        {
+            return None;
+        }
+        let (new, mut pools) = (Self::new(workers, self, config), self.pools.clone());
+        pools.insert(pool.name().clone(), Arc::clone(new.pool(pool.name())?));
+        let others = self.sorted.iter().filter(|it| !is_own(&it.card));
+        let mut sorted: Vec<_> = others
+            .chain(new.sorted.iter().filter(|it| is_own(&it.card)))
+            .cloned()
+            .collect();
+        sorted.sort_by(|one, other| one.card.name.cmp(&other.card.name));
+        Some(Self::indexed(
+            sorted,
+            pools,
+            self.default.iter().map(|it| &it.card.name),
+        ))
+    }
+
+    /// Creates the tables. The default is the first of `defaults` that has workers, or else the first.
+    fn indexed<'a>(
+        sorted: Vec<Arc<Model>>,
+        pools: BTreeMap<ModelName, Arc<Pool>>,
+        defaults: impl Iterator<Item = &'a ModelName>,
+    ) -> Self {
         let by_name: Table<_, _> = sorted
             .iter()
             .map(|model| (model.card.id(), Arc::clone(model)))
             .collect();
-        let first_names = config.models.iter().chain(
-            workers
-                .iter()
-                .filter_map(|(_, description)| description.base()),
-        );
-        let candidates = first_names
-            .chain(pools.keys())
-            .filter_map(|name| by_name.get(&ModelCard::base(name).id()));
-        // The first that has workers, or else the first.
-        let default = candidates
-            .min_by_key(|model| model.workers.is_empty())
-            .cloned();
+        let named = |name: &ModelName| by_name.get(&ModelCard::base(name).id());
+        let candidates = defaults
+            .filter_map(named)
+            .chain(pools.keys().filter_map(named));
+        let partial = sorted
+            .iter()
+            .filter(|it| it.workers.len() < it.pool.workers().len());
         Self {
+            default: candidates
+                .min_by_key(|model| model.workers.is_empty())
+                .cloned(),
+            by_scope: partial.map(|it| (it.scope, Arc::clone(it))).collect(),
             by_name,
-            by_scope: sorted
-                .iter()
-                .filter(|it| it.workers.len() < it.pool.workers().len())
-                .map(|it| (it.scope, Arc::clone(it)))
-                .collect(),
             sorted,
             pools,
-            default,
+            has_overlap: false,
         }
     }
 

@@ -6,7 +6,18 @@ use crate::engine::EngineKind;
 const LOG_INTERVAL_US: u64 = 60_000_000;
 
 /// A probe other than the health check. The names appear in logs, metrics and `covey doctor`.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, strum::IntoStaticStr)]
+#[derive(
+    Clone,
+    Copy,
+    Debug,
+    PartialEq,
+    Eq,
+    PartialOrd,
+    Ord,
+    serde::Serialize,
+    serde::Deserialize,
+    strum::IntoStaticStr,
+)]
 #[strum(serialize_all = "snake_case")]
 pub enum OptionalProbe {
     /// `/v1/models`.

@@ -5,13 +5,14 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use covey_crdt::id::ModelName;
 use covey_crdt::keyspace::{Keyspace, Unit};
 use covey_crdt::limits::BYTES_PER_TOKEN;
 use covey_prompt::{RequestKind, Tokenizer};
 use parking_lot::Mutex;
+use xxhash_rust::xxh3::xxh3_64;
 
 use super::check_results::{CheckResult, CheckResults};
 use super::curve::{CacheCurve, Curve};
@@ -25,6 +26,8 @@ use super::working_set::WorkingSet;
 use crate::config::{Config, any_model};
 use crate::engine::{EngineKind, OTHER};
 use crate::index::ReuseSettings;
+use crate::random::mix;
+use crate::registers::Topic;
 use crate::tuning::Tuning;
 use crate::worker_spec::Role;
 
@@ -43,6 +46,8 @@ const CONTEXT_COST_FIRST: f64 = 0.1;
 pub struct Pool {
     name: ModelName,
     workers: Vec<WorkerNo>,
+    /// Those of them that compute whole requests, in an order that is equal on all gateways.
+    pub(crate) ring: Vec<WorkerNo>,
     engine: &'static EngineKind,
     tokenizer: Option<Arc<Tokenizer>>,
     token_keyspace: Option<Arc<Keyspace>>,
@@ -50,7 +55,8 @@ pub struct Pool {
     pub(crate) tuning: Tuning,
     /// Role of the workers whose caches decide whether a prompt is computed again.
     pub(crate) cache_role: Role,
-    /// Name of the registers of its queue.
+    /// A hash of its name, and the name of the registers of its queue.
+    pub(crate) id: u64,
     pub(crate) register: String,
     pub(crate) state: Arc<PoolState>,
 }
@@ -85,6 +91,12 @@ impl Pool {
         };
         let engine = most_common(workers.iter().filter_map(position));
         let has = |role| workers.iter().any(|worker| worker.role() == role);
+        let id = xxh3_64(name.as_str().as_bytes());
+        let mut ring: Vec<_> = workers
+            .iter()
+            .filter(|it| it.role() == Role::Both)
+            .collect();
+        ring.sort_unstable_by_key(|it| it.id_hash());
         let tokenizers = &config.tokens.tokenizers;
         Self {
             name: name.clone(),
@@ -102,7 +114,9 @@ impl Pool {
             } else {
                 Role::Both
             },
-            register: format!("queue/{name}"),
+            id,
+            ring: ring.iter().map(|it| it.no()).collect(),
+            register: Topic::Queue(id).name(),
             state,
         }
     }
@@ -111,6 +125,11 @@ impl Pool {
     #[must_use]
     pub const fn name(&self) -> &ModelName {
         &self.name
+    }
+
+    /// Returns the account of the work of a key in this pool.
+    pub(crate) fn account(&self, client: u64) -> u64 {
+        mix(client ^ self.id)
     }
 
     /// Returns its workers in ascending order.
@@ -179,6 +198,10 @@ impl Pool {
 #[derive(Debug, Default)]
 pub(crate) struct PoolState {
     pub(crate) queue: Arc<Queue>,
+    /// Held from the lookup of a request until it is load, so that simultaneous requests see each other.
+    pub(crate) selecting: Mutex<()>,
+    /// Whether its last request had one of several keys.
+    pub(crate) is_shared: AtomicBool,
     pub(crate) working_set: WorkingSet,
     pub(crate) retries: RetryBudget,
     pub(crate) pace: Arc<Pace>,
@@ -243,6 +266,9 @@ impl PoolState {
             (old + (new - old) * SERVICE_WEIGHT) as u64,
             Ordering::Relaxed,
         );
+        if self.is_shared.load(Ordering::Relaxed) {
+            self.working_set.set_service_us(self.service_us());
+        }
     }
 }
 

@@ -27,8 +27,10 @@ use self::offer::Assignment;
 pub(crate) use self::offer::{Offer, Room, Turns};
 use super::worker::WorkerNo;
 use super::working_set::WorkingSet;
-use crate::clock::Clock;
+use crate::accounts::WORK_DECAY_S;
+use crate::clock::Now;
 use crate::random::mix;
+use crate::registers::encode;
 use crate::shares::{Limit, Shares};
 
 /// Time after which a peer that leaves its turn unused is skipped, and the duration of that, in microseconds.
@@ -37,22 +39,8 @@ const SKIPPED_US: u64 = 10_000_000;
 /// Time for which a retry can inherit the place of a request, in microseconds, and the number of such places.
 const INHERITED_US_MAX: u64 = 30_000_000;
 const ABANDONED_MAX: usize = 4_096;
-
-/// The time on both clocks of a gateway.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct Now {
-    pub(crate) us: u64,
-    pub(crate) unix_ms: u64,
-}
-
-impl Now {
-    pub(crate) fn of(clock: &Clock) -> Self {
-        Self {
-            us: clock.now_us(),
-            unix_ms: clock.unix_ms(),
-        }
-    }
-}
+/// Ratio of the work of two keys from which a conversation can lose its room.
+const UNFAIR_RATIO: f64 = 1.1;
 
 /// A request that has to wait.
 #[derive(Clone, Copy, Debug)]
@@ -62,6 +50,8 @@ pub(crate) struct Applicant {
     /// Room that it needs in a cache; 0 if it only needs a slot.
     pub(crate) tokens: u64,
     pub(crate) scope: u32,
+    /// The recent work of its key in the pool.
+    pub(crate) work: f64,
     /// Whether its model has no worker yet. Its deadline then only wakes it, and it keeps its place.
     pub(crate) awaits_worker: bool,
     /// Time that it counts as having waited already.
@@ -81,8 +71,6 @@ pub(crate) struct Queue {
     len: AtomicUsize,
     is_slot_awaited: AtomicBool,
     is_awaited: AtomicBool,
-    /// The encoded head. It has a lock of its own, because the mesh thread reads it (I11).
-    register: Mutex<Option<Arc<[u8]>>>,
 }
 
 #[derive(Debug, Default)]
@@ -104,6 +92,7 @@ struct State {
     peers: BTreeMap<ReplicaId, Peer>,
     head: Head,
     published: Head,
+    register: Option<Arc<[u8]>>,
     /// Last time at which the first request that needs room has got it, or at which there was none.
     moved_us: u64,
     /// Microseconds since 1970, but it grows with each use.
@@ -189,6 +178,59 @@ impl Queue {
     /// Returns whether one of them needs room.
     pub(crate) fn is_room_awaited(&self) -> bool {
         self.is_awaited() && self.state.lock().all.needing_room() > 0
+    }
+
+    /// Returns whether a new request of a key with this recent work would be before all that wait.
+    pub(crate) fn would_lead(&self, client: Client, priority: i32, work: f64, now: Now) -> bool {
+        let state = &mut *self.state.lock();
+        let rank = Some(rank(work, state.stamp(now)));
+        let leads = |first: &Ticket| {
+            let is_peer = first.priority_min == client.priority_min;
+            let priority = if is_peer {
+                first.priority
+            } else {
+                priority.max(client.priority_min)
+            };
+            (priority, rank) < (first.priority, state.all.rank(first.client))
+        };
+        state.all.rank(client.id).is_none() && state.all.in_order().next().is_none_or(leads)
+    }
+
+    /// Returns whether a conversation of a key with this recent work gives its room to a key with less. That happens only if
+    /// no request has got room for `still_us`, as with conversations that never end.
+    pub(crate) fn displaces(&self, client: Client, work: f64, still_us: u64, now: Now) -> bool {
+        let state = &mut *self.state.lock();
+        let rank = Some(rank(work / UNFAIR_RATIO, state.stamp(now)));
+        let is_short_of_share = |first: &Ticket| {
+            first.tokens > 0
+                && first.client != client.id
+                && first.priority_min <= client.priority_min
+                && state.all.rank(first.client) < rank
+        };
+        let displaces = now.us.saturating_sub(state.moved_us) >= still_us
+            && state.all.in_order().next().is_some_and(is_short_of_share);
+        if displaces {
+            (state.moved_us, state.head.moves) = (now.us, state.head.moves + 1);
+        }
+        displaces
+    }
+
+    /// Updates the ranks of the first keys of this gateway from their recent work. The others follow when they come first.
+    pub(crate) fn update_ranks(&self, work_of: impl Fn(u64) -> f64, now: Now) {
+        let state = &mut *self.state.lock();
+        let (at, mut updated) = (state.stamp(now), BTreeSet::new());
+        loop {
+            let Some(client) = state
+                .own
+                .in_order()
+                .take(HEAD_LEN)
+                .map(|it| it.client)
+                .find(|it| updated.insert(*it))
+            else {
+                return;
+            };
+            state.raise(client, rank(work_of(client), at));
+        }
     }
 
     /// Adds a request, unless its client has used its share of the places.
@@ -338,7 +380,7 @@ impl Queue {
     pub(crate) fn publish(&self, working_set: &WorkingSet, now: Now) -> bool {
         let state = &mut *self.state.lock();
         if state.all.len() == 0 && state.abandoned.is_empty() {
-            let had_one = self.register.lock().take().is_some();
+            let had_one = state.register.take().is_some();
             if had_one {
                 (state.head, state.published) = Default::default();
             }
@@ -349,6 +391,11 @@ impl Queue {
         state.head.tickets = first
             .filter(|it| !state.waiters[&it.id].awaits_worker)
             .copied()
+            .collect();
+        let clients: BTreeSet<u64> = state.head.tickets.iter().map(|it| it.client).collect();
+        state.head.ranks = clients
+            .into_iter()
+            .filter_map(|it| Some((it, state.all.rank(it)?)))
             .collect();
         let estimates = working_set.estimates();
         // Repeating those of a peer would multiply the frames by the number of gateways.
@@ -364,13 +411,13 @@ impl Queue {
         }
         state.head.written = state.stamp(now);
         state.published.clone_from(&state.head);
-        *self.register.lock() = Some(state.head.encode().into());
+        state.register = Some(encode(&state.head));
         true
     }
 
     /// Returns the register of this gateway, if it has one.
     pub(crate) fn register(&self) -> Option<Arc<[u8]>> {
-        self.register.lock().clone()
+        self.state.lock().register.clone()
     }
 
     fn change<T>(&self, change: impl FnOnce(&mut State) -> T) -> T {
@@ -426,6 +473,7 @@ impl State {
         self.cold += usize::from(applicant.awaits_worker);
         self.own.insert(ticket);
         self.all.insert(ticket);
+        self.raise(client.id, rank(applicant.work, arrival));
         self.deadlines.insert((deadline_us, ticket.id));
         self.waiters.insert(
             ticket.id,
@@ -438,6 +486,13 @@ impl State {
             },
         );
         ticket.id
+    }
+
+    /// Raises the rank of a key that waits. Ranks never fall, so all gateways arrive at the same ones.
+    fn raise(&mut self, client: u64, rank: i64) {
+        self.all.raise(client, rank);
+        self.own
+            .raise(client, self.all.rank(client).unwrap_or(rank));
     }
 
     fn remove(&mut self, id: u64) -> Option<Waiter> {
@@ -489,10 +544,6 @@ impl State {
     /// Admits a request, if it is one of this gateway.
     fn grant(&mut self, assignment: &Assignment, now: Now) -> Option<Waker> {
         let Waiter { ticket, waker, .. } = self.remove(assignment.ticket.id)?;
-        let at = self.stamp(now);
-        self.own.serve(ticket.client, at);
-        self.all.serve(ticket.client, at);
-        remember(&mut self.head.served, ticket.client, at);
         if ticket.tokens > 0 && assignment.is_in_order {
             self.head.moves += 1;
             self.moved_us = now.us;
@@ -565,16 +616,25 @@ impl State {
             &peer.head.tickets
         };
         if tickets != peer.listed {
-            // In this order, a line does not become empty, which would forget its turn.
+            // In this order, a line does not become empty, which would forget its rank.
             tickets.iter().for_each(|ticket| self.all.insert(*ticket));
             peer.listed.iter().for_each(|old| self.all.remove(old));
             peer.listed = tickets.to_vec();
         }
-        for &(client, at) in &peer.head.served {
-            self.own.serve(client, at);
-            self.all.serve(client, at);
+        for &(client, rank) in &peer.head.ranks {
+            self.raise(client, rank);
         }
     }
+}
+
+/// Returns the rank of a key: the time at which its recent work will have decayed to one token. Unlike the work, it stays
+/// the same while the key gets nothing.
+fn rank(work: f64, at: i64) -> i64 {
+    if work <= 1.0 {
+        return i64::MIN;
+    }
+    // Errors of rounding must not change the register.
+    at.saturating_add((work.ln() * WORK_DECAY_S * 1e6) as i64) / 1_000 * 1_000
 }
 
 impl Peer {

@@ -1,7 +1,9 @@
 //! [`Report`]: the state of an engine, as its metrics show it.
 
+use serde::{Deserialize, Serialize};
+
 /// The metrics of one worker at one moment.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Report {
     /// Identifies the engine's process, such as its start time.
     pub boot_id: String,
@@ -17,10 +19,12 @@ pub struct Report {
     pub progress: Option<u64>,
     /// Its cache hits since its start; 0 if it does not count them.
     pub hits: Hits,
+    /// Output tokens since its start; 0 if it does not count them while it generates.
+    pub generated_tokens: u64,
 }
 
 /// Cached prompt tokens by the memory that had them.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Hits {
     /// Tokens that were on the device.
     pub device_tokens: u64,
@@ -45,7 +49,7 @@ impl Hits {
 }
 
 /// Requests that an engine reports.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Requests {
     /// Requests in the engine's batch.
     pub running: u32,

@@ -1,5 +1,6 @@
 //! [`Roster`]: the workers and pools of a gateway at one moment.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use covey_crdt::id::WorkerId;
@@ -106,6 +107,31 @@ impl Roster {
     pub(super) fn set_listed(&mut self, listed: Vec<WorkerNo>) {
         self.listed_set = listed.iter().map(|no| no.0).collect();
         self.listed = listed.into();
+    }
+
+    /// Applies the new descriptions of some workers. If only their adapters have changed, other pools stay as they are.
+    pub(super) fn update_pools(&mut self, changed: &BTreeSet<WorkerNo>, config: &Config) {
+        let listed = changed
+            .iter()
+            .filter(|no| self.is_listed(**no))
+            .filter_map(|no| self.worker(*no));
+        let bases: BTreeSet<_> = listed
+            .map(|worker| worker.description().base().cloned())
+            .collect();
+        for base in bases {
+            let rebuilt = || {
+                let pool = self.models.pool(&base?)?;
+                let described: Vec<_> = self
+                    .of(pool.workers())
+                    .map(|it| (&**it, it.describe(config)))
+                    .collect();
+                self.models.with_pool(pool, &described, config)
+            };
+            match rebuilt() {
+                Some(models) => self.models = Arc::new(models),
+                None => return self.build_pools(config),
+            }
+        }
     }
 
     /// Builds the pools from the descriptions of the listed workers.

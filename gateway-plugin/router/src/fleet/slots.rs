@@ -7,6 +7,9 @@
 //!
 //! A wrong number is corrected by the next report with more running requests. If the engine or the settings state the
 //! number, nothing is estimated.
+//!
+//! An engine can also lack compute long before its slots are used. If several keys share it, a second limit therefore
+//! keeps its queue short, whatever the cause.
 
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 
@@ -18,7 +21,7 @@ const REPORTS: u32 = 3;
 /// Requests that an engine gets before its slots are known, and the factor by which that grows with each report.
 const WINDOW_FIRST: u32 = 12;
 const WINDOW_GROWTH: u32 = 3;
-/// Time after the last report at which the window no longer applies, in microseconds.
+/// Time after which a limit no longer applies without a new report, in microseconds.
 const WINDOW_US: u64 = 5_000_000;
 
 /// State of one worker.
@@ -37,6 +40,11 @@ pub(crate) struct Slots {
     /// The limit until `count` is proven, and the time until which it applies.
     window: AtomicU32,
     window_until_us: AtomicU64,
+    /// The limit that keeps the queue short, and the time until which it applies.
+    fair: AtomicU32,
+    fair_until_us: AtomicU64,
+    /// Reports in a row without a longer queue than that.
+    calm: AtomicU32,
 }
 
 impl Slots {
@@ -84,7 +92,7 @@ impl Slots {
 
     /// Lets an engine get more requests, unless it queues the `sent` ones, as in TCP's slow start. Without a window, a
     /// first burst would wait in the engine, where urgent requests cannot overtake it.
-    pub(crate) fn widen(&self, running: u32, waiting: u32, sent: u32, now_us: u64) {
+    pub(crate) fn widen(&self, running: u32, waiting: u32, sent: u32) {
         let window = self.window.load(Ordering::Relaxed).max(WINDOW_FIRST);
         // The gauges of some engines are late.
         let taken = if sent >= window && !has_queue(running, waiting) {
@@ -96,8 +104,58 @@ impl Slots {
             window.max(taken.saturating_mul(WINDOW_GROWTH)),
             Ordering::Relaxed,
         );
-        self.window_until_us
-            .store(now_us + WINDOW_US, Ordering::Relaxed);
+        // Owners do not repeat the report of an idle worker, so the time starts when the window is used up.
+        self.window_until_us.store(u64::MAX, Ordering::Relaxed);
+    }
+
+    /// Limits an engine to the requests that it has started, and `tolerated` waiting ones. The limit depends only on the
+    /// last reports, so that all gateways have the same one. `is_awaited` keeps it in force.
+    pub(crate) fn shorten_queue(
+        &self,
+        started: u32,
+        waiting: u32,
+        tolerated: u32,
+        is_awaited: bool,
+        now_us: u64,
+    ) {
+        let calm = if waiting <= tolerated {
+            (self.calm.load(Ordering::Relaxed) + 1).min(6)
+        } else {
+            0
+        };
+        self.calm.store(calm, Ordering::Relaxed);
+        // The step doubles, so that an engine with free capacity soon gets a whole burst.
+        let growth = calm
+            .checked_sub(1)
+            .map_or(0, |doublings| (started / 32).max(2) << doublings);
+        self.fair.store(
+            started
+                .saturating_add(tolerated)
+                .saturating_add(growth)
+                .max(1),
+            Ordering::Relaxed,
+        );
+        if waiting.saturating_sub(tolerated) >= 2 || (is_awaited && self.has_fair_limit(now_us)) {
+            self.fair_until_us
+                .store(now_us + WINDOW_US, Ordering::Relaxed);
+        }
+    }
+
+    pub(crate) fn has_fair_limit(&self, now_us: u64) -> bool {
+        now_us < self.fair_until_us.load(Ordering::Relaxed)
+    }
+
+    /// Returns how many more requests that limit allows. One that `leads` the queue can exceed it a little, so a key below
+    /// its share does not wait at all.
+    pub(crate) fn free_fairly(&self, requests: u32, leads: bool, now_us: u64) -> u32 {
+        let limit = self.fair.load(Ordering::Relaxed);
+        if self.has_fair_limit(now_us) {
+            limit
+                .saturating_add(u32::from(leads) * (limit / 8).max(2))
+                .saturating_sub(requests)
+        } else {
+            u32::MAX
+        }
     }
 
     /// Returns the part of the slots by which `requests` exceed them: 1 if as many wait as run. 0 if none has to wait.
@@ -122,6 +180,10 @@ impl Slots {
     /// Returns how many more requests the engine should get, if all gateways have sent it `requests`.
     pub(crate) fn free(&self, requests: u32, now_us: u64) -> u32 {
         if !self.is_proven.load(Ordering::Relaxed) {
+            if requests >= self.window.load(Ordering::Relaxed) {
+                self.window_until_us
+                    .fetch_min(now_us + WINDOW_US, Ordering::Relaxed);
+            }
             let has_window = now_us < self.window_until_us.load(Ordering::Relaxed);
             return if has_window {
                 self.window.load(Ordering::Relaxed).saturating_sub(requests)
@@ -184,14 +246,17 @@ mod tests {
     fn the_window_grows_unless_the_engine_queues_and_ends_without_reports() {
         let slots = Slots::default();
         let free_after = |(running, waiting, sent)| {
-            slots.widen(running, waiting, sent, 0);
+            slots.widen(running, waiting, sent);
             slots.free(0, 1)
         };
         assert_eq!(
             [(0, 0, 0), (4, 8, 12), (12, 0, 12), (0, 0, 36)].map(free_after),
             [12, 12, 36, 108]
         );
-        assert_eq!(slots.free(500, WINDOW_US), u32::MAX);
+        assert_eq!(
+            [1, 2].map(|nth| slots.free(500, nth * WINDOW_US)),
+            [0, u32::MAX]
+        );
     }
 
     /// Agents that sent their next request at once lost their cache, because their worker seemed to be full.

@@ -22,6 +22,7 @@ use super::feed_lag::FeedLag;
 use super::health::Health;
 use super::load::WorkerLoad;
 use super::optional_probe::{OptionalProbe, ProbeFailures};
+use super::probing::{Probe, Probing};
 use super::progress::Pace;
 use super::report::Report;
 use super::signal::Signal;
@@ -68,10 +69,12 @@ pub struct Worker {
     restarted_until_us: AtomicU64,
     reported: Mutex<Reported>,
     detector: Mutex<Detector>,
-    /// Raised if the router needs the worker's description and metrics now.
-    pub probe_wanted: Signal,
-    /// Raised if the router needs a new number of its requests. Drivers limit the rate of these reads.
-    pub report_wanted: Signal,
+    pub(crate) probing: Mutex<Probing>,
+    /// Raised if the schedule of its probes has to be computed again.
+    pub(crate) probing_changed: Arc<Signal>,
+    /// Copies for request threads and the mesh thread, which must not wait for `probing`.
+    pub(crate) is_first_owner: AtomicBool,
+    pub(crate) is_report_wanted: AtomicBool,
 }
 
 /// What the worker has reported.
@@ -113,8 +116,10 @@ impl Worker {
             restarted_until_us: AtomicU64::new(0),
             reported: Mutex::default(),
             detector: Mutex::default(),
-            probe_wanted: Signal::default(),
-            report_wanted: Signal::default(),
+            probing: Mutex::default(),
+            probing_changed: Arc::default(),
+            is_first_owner: AtomicBool::new(false),
+            is_report_wanted: AtomicBool::new(false),
         }
     }
 
@@ -176,6 +181,46 @@ impl Worker {
     #[must_use]
     pub const fn health(&self) -> &Health {
         &self.health
+    }
+
+    /// Returns whether this gateway is one of those that probe it for all.
+    #[must_use]
+    pub fn is_owned(&self) -> bool {
+        self.probing.lock().is_owner
+    }
+
+    pub(crate) fn is_first_owner(&self) -> bool {
+        self.is_first_owner.load(Ordering::Relaxed)
+    }
+
+    /// Makes this gateway send a probe now, also if it is no owner.
+    pub fn want(&self, probe: Probe) {
+        self.probing.lock().want(probe, 0);
+        self.probing_changed.raise();
+    }
+
+    /// Makes its first owner read its metrics soon, if that is this gateway.
+    pub fn want_report(&self) {
+        if self.is_first_owner() && !self.is_report_wanted.swap(true, Ordering::Relaxed) {
+            self.probing_changed.raise();
+        }
+    }
+
+    /// Asks for a report if only that can show whether the requests of all gateways have to wait.
+    pub(crate) fn record_requests(&self, requests: u32, now_us: u64) {
+        if self.load.slots.is_unsure(requests) || self.load.slots.has_fair_limit(now_us) {
+            self.want_report();
+        }
+    }
+
+    /// Returns what it has said about itself, without the overrides of the settings.
+    #[must_use]
+    pub fn reported_description(&self) -> Option<Description> {
+        self.reported.lock().description.clone()
+    }
+
+    pub(crate) fn is_described(&self) -> bool {
+        self.reported.lock().description.is_some()
     }
 
     /// Returns whether it has rejected the gateway's own key since its last success.
@@ -293,7 +338,9 @@ impl Worker {
     }
 
     /// Replaces the settings. If they name another engine, everything that the old one reported is forgotten.
-    pub(super) fn configure(&self, spec: &WorkerSpec, was_listed: bool) {
+    pub(super) fn configure(&self, spec: &WorkerSpec, was_listed: bool, config: &Config) {
+        self.probing.lock().configure(spec, was_listed, config);
+        self.probing_changed.raise();
         let old = self.spec.swap(Arc::new(spec.clone()));
         self.role.store(spec.role);
         self.is_drained.store(spec.is_drained, Ordering::Relaxed);

@@ -86,6 +86,8 @@ pub(crate) struct Estimates {
     surplus: f64,
     device_surplus: f64,
     hits_until_probe: u32,
+    /// Mean duration of a request. The owner of a worker needs it also if it has no requests itself.
+    pub(crate) service_us: Option<u64>,
 }
 
 /// The estimator of one pool.
@@ -190,6 +192,11 @@ impl WorkingSet {
         let step = tuning.load_step * (balance / pool_tokens).clamp(-1.0, 1.0);
         it.device_surplus = (it.device_surplus + step).clamp(DEVICE_USABLE_MIN - 1.0, 0.0);
         it.updates = it.updates.wrapping_add(1);
+    }
+
+    pub(super) fn set_service_us(&self, us: u64) {
+        let it = &mut self.state.lock().estimates;
+        (it.service_us, it.updates) = (Some(us), it.updates.wrapping_add(1));
     }
 
     pub(crate) fn estimates(&self) -> Estimates {

@@ -16,12 +16,12 @@ use covey_prompt::{Client, Request};
 
 use super::caches::{Cache, Caches};
 use super::mesh_link::MeshLink;
-use crate::clock::micros;
+use super::reserve::Reserve;
+use crate::clock::{Clock, Now, micros};
 use crate::config::Config;
-use crate::fleet::{
-    Model, Needs, Now, Offer, Pool, Room, Roster, Turns, Worker, WorkerNo, eligibility,
-};
+use crate::fleet::{Model, Needs, Offer, Pool, Room, Roster, Turns, Worker, WorkerNo, eligibility};
 use crate::index::Reading;
+use crate::registers::Topic;
 use crate::shares::Limit;
 use crate::worker_spec::Role;
 
@@ -37,12 +37,29 @@ pub(super) enum Gate {
     #[default]
     Open,
     /// The request has just arrived.
-    Arrival { has_slot: bool },
+    Arrival { has_slot: bool, standing: Standing },
     /// The queue has admitted it, because this worker has room.
     Admitted(WorkerNo),
 }
 
+/// The position of a new request among those that wait.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Standing {
+    Behind,
+    /// None waits, or it would be before all of them.
+    First,
+    /// Its key also has little work, so it can use the reserve.
+    Light,
+}
+
 impl Gate {
+    pub(super) const fn standing(self) -> Standing {
+        match self {
+            Self::Arrival { standing, .. } => standing,
+            Self::Open | Self::Admitted(_) => Standing::Behind,
+        }
+    }
+
     pub(super) const fn admitted(self) -> Option<WorkerNo> {
         match self {
             Self::Admitted(worker) => Some(worker),
@@ -105,22 +122,82 @@ pub(super) struct Admission<'a> {
     pub(super) pool: &'a Pool,
     pub(super) roster: &'a Roster,
     pub(super) link: &'a MeshLink,
+    pub(super) reserve: Reserve<'a>,
 }
 
 impl Admission<'_> {
-    /// Returns whether a new request for a model need not wait for a slot.
-    pub(super) fn has_slot(self, model: &Model, now_us: u64) -> bool {
+    /// Returns the gate of a new request. `has_slot` tells that the queue has already given it one.
+    pub(super) fn arrive(
+        self,
+        model: &Model,
+        request: &Request,
+        has_slot: bool,
+        clock: &Clock,
+    ) -> Gate {
+        let (state, client, now_us) = (&self.pool.state, request.client, clock.now_us());
+        state.is_shared.store(!client.is_alone, Ordering::Relaxed);
+        let leads = !state.queue.is_awaited()
+            || (!client.is_alone
+                && state.queue.would_lead(
+                    client,
+                    request.priority,
+                    self.reserve.work(client.id, now_us),
+                    Now::of(clock),
+                ));
+
+        let standing = match leads {
+            false => Standing::Behind,
+            true if self.reserve.is_light(client, now_us) => Standing::Light,
+            true => Standing::First,
+        };
+        Gate::Arrival {
+            has_slot: has_slot || self.has_slot(model, standing, now_us),
+            standing,
+        }
+    }
+
+    /// Returns whether a warm conversation with these tokens has to give its room to another key.
+    pub(super) fn displaces(
+        self,
+        client: Client,
+        tokens: u64,
+        horizon_us: u64,
+        clock: &Clock,
+    ) -> bool {
+        let queue = &self.pool.state.queue;
+        !client.is_alone && queue.is_awaited() && {
+            // Its room becomes free only after the horizon.
+            let still_us = horizon_us
+                .max((self.turn_us_per_token(self.pool.workers().len()) * tokens as f64) as u64);
+            queue.displaces(
+                client,
+                self.reserve.work(client.id, clock.now_us()),
+                still_us,
+                Now::of(clock),
+            )
+        }
+    }
+
+    fn turn_us_per_token(self, workers: usize) -> f64 {
+        (self.pool.tuning.turn_share * self.pool.state.pace.tokens_per_us() * workers as f64)
+            .recip()
+    }
+
+    fn has_slot(self, model: &Model, standing: Standing, now_us: u64) -> bool {
         let reading = self.link.reading();
         let mut eligible = self
             .roster
             .of(model.workers())
             .filter(|it| is_eligible(it, Role::Both, &reading, now_us))
             .peekable();
-        // New requests do not overtake those that wait.
+        let is_rival =
+            |scope, is_slot_only| is_slot_only && self.roster.models().covers(scope, model);
+        let is_next = standing > Standing::Behind || !self.pool.state.queue.has_rival(is_rival);
         eligible.peek().is_none()
-            || (!self.pool.state.queue.has_rival(|scope, is_slot_only| {
-                is_slot_only && self.roster.models().covers(scope, model)
-            }) && eligible.any(|worker| self.free_slots(worker, &reading, now_us) > 0))
+            || (is_next
+                && eligible.any(|worker| {
+                    self.free_slots(worker, &reading, standing.max(Standing::First), now_us) > 0
+                }))
     }
 
     /// Returns whether no worker of the pool can get a request.
@@ -148,8 +225,15 @@ impl Admission<'_> {
         if self.pool.waiting() > 0 {
             self.offer(&reading, config, now);
         }
+        // Peers get the new ranks before the next offer uses them.
+        if self.pool.waiting() > 0 && state.is_shared.load(Ordering::Relaxed) {
+            state
+                .queue
+                .update_ranks(|client| self.reserve.work(client, now.us), now);
+        }
         if state.queue.publish(&state.working_set, now) {
-            self.link.load_changed();
+            self.link
+                .publish(Topic::Queue(self.pool.id), state.queue.register());
         }
     }
 
@@ -218,12 +302,7 @@ impl Admission<'_> {
                 .map_or(i64::MAX, |cache| cache.room as i64);
             // A request stops counting as load a moment before its placement appears. That must not look like room.
             let before = worker.load.last_room_tokens.swap(tokens, Ordering::Relaxed);
-            let room = self.room(worker, reading, tokens.min(before), now_us);
-            if room.slots == 0 {
-                // The estimate of its slots may be too low.
-                worker.report_wanted.raise();
-            }
-            room
+            self.room(worker, reading, tokens.min(before), now_us)
         };
         let mut rooms: Vec<_> = self
             .eligible(Role::Both, reading, now_us)
@@ -239,10 +318,9 @@ impl Admission<'_> {
         }
         let is_in_scope = &|scope, worker| self.roster.models().is_in_scope(scope, worker);
         queue.release(|scope| rooms.iter().any(|room| is_in_scope(scope, room.worker)));
-        let tokens_per_us = self.pool.state.pace.tokens_per_us() * rooms.len() as f64;
         let turns = Turns {
             after_us: patience_us(config),
-            us_per_token: (self.pool.tuning.turn_share * tokens_per_us).recip(),
+            us_per_token: self.turn_us_per_token(rooms.len()),
         };
         queue.admit(
             Offer {
@@ -259,30 +337,48 @@ impl Admission<'_> {
             tokens,
             id_hash: worker.id_hash(),
             worker: worker.no(),
-            slots: self.free_slots(worker, reading, now_us),
+            slots: self.free_slots(worker, reading, Standing::Behind, now_us),
         }
     }
 
-    fn free_slots(self, worker: &Worker, reading: &Reading, now_us: u64) -> u32 {
+    fn free_slots(
+        self,
+        worker: &Worker,
+        reading: &Reading,
+        standing: Standing,
+        now_us: u64,
+    ) -> u32 {
         let (slots, own, view) = (
             &worker.load.slots,
             worker.own_load().requests,
             self.link.view(),
         );
-        let free = slots.free(
-            own.saturating_add(reading.others(worker.no()).requests),
-            now_us,
-        );
+        let is_shared = self.pool.state.is_shared.load(Ordering::Relaxed);
+        let free_with = |requests| {
+            let free = slots.free(requests, now_us);
+            if is_shared {
+                let unreserved = if standing == Standing::Light {
+                    u32::MAX
+                } else {
+                    worker.load.unreserved(requests)
+                };
+                free.min(unreserved).min(slots.free_fairly(
+                    requests,
+                    standing > Standing::Behind,
+                    now_us,
+                ))
+            } else {
+                free
+            }
+        };
+        let free = free_with(own.saturating_add(reading.others(worker.no()).requests));
         if free > 0
             || !(view.is_partitioned() || worker.load.doubts_others() || self.link.is_stale())
         {
             return free;
         }
         // The requests of other gateways may have ended long ago, so this one can always use its share (I11).
-        slots
-            .free(0, now_us)
-            .div_ceil(view.gateways())
-            .saturating_sub(own)
+        free_with(0).div_ceil(view.gateways()).saturating_sub(own)
     }
 
     fn eligible<'a>(

@@ -170,6 +170,8 @@ pub enum Reason {
     Fallback,
     /// The workers with better scores had no room in their caches.
     Room,
+    /// Some workers are reserved for API keys with little work.
+    Reserve,
 }
 
 impl Reason {

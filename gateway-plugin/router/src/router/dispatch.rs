@@ -18,23 +18,20 @@ use super::candidates::{Attempt, Candidates, Moment};
 use super::decision::Wait;
 use super::demands::Demand;
 use super::lease::{End, Lease, Unsent};
+use super::permit::Permit;
 use super::prefill::PrefillPlan;
 use super::rejection::Rejection;
 use super::retry::{Failure, Retries};
 use super::selection::{Unselected, in_grace, select, select_or_hold};
 use super::{Router, admission};
-use crate::clock::micros;
-use crate::fleet::{
-    Applicant, Model, ModelCard, Now, Place, Pool, Queue, Roster, Worker, WorkerNo,
-};
+use crate::clock::{Now, micros};
+use crate::fleet::{Applicant, Model, ModelCard, Place, Pool, Queue, Roster, Worker, WorkerNo};
 use crate::random::mix;
 use crate::worker_spec::Role;
 
 /// Time for which a request waits for the placement of its stored response. Another gateway may have received the
 /// response a moment ago.
 const STORED_RESPONSE_WAIT_US: u64 = 200_000;
-/// Time for which a request without workers waits for new descriptions. Its adapter may have been loaded a moment ago.
-const DESCRIPTIONS_WAIT_US: u64 = 2_000_000;
 /// Bounds of the pause between two tries of a waiting request. It grows with the time that the request has waited.
 const PAUSE_US_MIN: u64 = 10_000;
 const PAUSE_US_MAX: u64 = 250_000;
@@ -59,6 +56,7 @@ pub struct Dispatch {
     first_attempt_us: Option<u64>,
     retries: Retries,
     prefill: PrefillPlan,
+    permit: Option<Arc<Permit>>,
 }
 
 impl Dispatch {
@@ -77,7 +75,15 @@ impl Dispatch {
             first_attempt_us: None,
             retries: Retries::default(),
             prefill: PrefillPlan::default(),
+            permit: None,
         }
+    }
+
+    /// Lets the usage that workers report correct the tokens that a permit has reserved.
+    #[must_use]
+    pub fn with_permit(mut self, permit: Option<Arc<Permit>>) -> Self {
+        self.permit = permit;
+        self
     }
 
     /// Returns the request.
@@ -288,7 +294,7 @@ impl Dispatch {
             Err(rejection) if is_required => return Err(rejection),
             Ok(mut unused) => {
                 // A dropped lease would announce the prompt for 30 s at a worker that never gets it.
-                unused.end_pending(0);
+                unused.withdraw();
                 return Ok(None);
             }
             Err(_) => return Ok(None),
@@ -445,6 +451,7 @@ impl Dispatch {
             selected => selected?,
         };
         lease.prefill = prefill;
+        lease.permit.clone_from(&self.permit);
         lease.follows(self.retries.suspects());
         self.retries.count_attempt();
         self.current = Some(Arc::clone(lease.worker()));
@@ -474,7 +481,7 @@ impl Dispatch {
         let has_workers = model.is_some_and(|model| !model.workers().is_empty());
         let is_starting = model.is_some_and(|model| self.has_only_unknown_left(&roster, model));
         let awaits_descriptions = (!has_workers || is_starting)
-            && now_us < self.arrived_us + DESCRIPTIONS_WAIT_US
+            && now_us < self.arrived_us + router.probes().descriptions_wait_us()
             && !(router.probes().describe_since(self.arrived_us)
                 && is_current
                 && router.fleet.is_current());
@@ -523,9 +530,12 @@ impl Dispatch {
         if self.request.work != Work::Generation || self.continues_in_grace() {
             return Gate::Open;
         }
-        Gate::Arrival {
-            has_slot: has_slot || self.router.admission(pool, &roster).has_slot(model, now_us),
-        }
+        self.router.admission(pool, &roster).arrive(
+            model,
+            &self.request,
+            has_slot,
+            &self.router.clock,
+        )
     }
 
     /// Lets the request wait for a slot, and for room for `tokens`.
@@ -537,6 +547,10 @@ impl Dispatch {
             .expect("only the gate of a pool holds requests");
         let mut applicant = Applicant {
             tokens,
+            work: self
+                .router
+                .reserve(&pool)
+                .work(self.request.client.id, now_us),
             ..self.applicant(now_us.saturating_add(micros(config.queue_timeout)))
         };
         if is_warm {
@@ -559,6 +573,7 @@ impl Dispatch {
             client: request.client,
             priority: request.priority,
             tokens: 0,
+            work: 0.0,
             scope: self
                 .router
                 .fleet
@@ -586,6 +601,7 @@ impl Dispatch {
                 .join(applicant, places, Now::of(&router.clock))
                 .ok_or(Rejection::QueueFull)?,
         );
+        router.want_tick();
         Ok(())
     }
 

@@ -16,10 +16,16 @@ use super::computed_prompt::ComputedPrompt;
 use super::decision::Decision;
 use super::feedback::{ExpectedHit, Feedback};
 use super::pending::{AFTER_ABORT_US, AFTER_PLACEMENT_US, PendingId, Table};
+use super::permit::Permit;
 use super::retry::Failure;
 use super::self_checks::SelfCheck;
+use crate::accounts::WORK_DECAY_S;
+use crate::clock::Now;
 use crate::fleet::{ALL_CLIENTS, Pool, Worker};
 use crate::worker_spec::{Role, WorkerSpec};
+
+/// Assumed rate of the output of a response that the gateway has not seen.
+const UNSEEN_TOKENS_PER_S: u64 = 20;
 
 /// End of a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -50,6 +56,11 @@ pub struct Lease {
     pub(super) expected_hit: Option<ExpectedHit>,
     /// The prefill worker whose cache has admitted the request, until the driver asks for it.
     pub(super) prefill: Unsent,
+    pub(super) permit: Option<Arc<Permit>>,
+    /// The estimated work with which its key was charged, in tokens.
+    work: Option<u64>,
+    /// Tokens that a response has reported whose content is not read.
+    total_tokens: Option<u64>,
     started_us: u64,
     /// The part of the worker's slots by which its requests exceeded them at the selection.
     excess: f64,
@@ -62,6 +73,7 @@ pub struct Lease {
     /// Whether the driver has passed any part of the response body.
     has_read: bool,
     first_token_us: Option<u64>,
+    is_withdrawn: bool,
     is_websocket: bool,
     is_unauthorized: bool,
     /// Workers that have failed the request before. They were at fault if this one serves it.
@@ -106,9 +118,7 @@ impl Lease {
                 .added(before, added, &pool.state.pace, started_us);
         }
         load.add(added);
-        if load.slots.is_unsure(requests) {
-            worker.report_wanted.raise();
-        }
+        worker.record_requests(requests, started_us);
         Self {
             had_exact_events: decision.check.is_some()
                 && decision.outcome.is_of_lookup()
@@ -124,6 +134,9 @@ impl Lease {
                 .with_refusals(worker.engine().refusals),
             load: added,
             expected_hit: None,
+            permit: None,
+            work: None,
+            total_tokens: None,
             prefill: Unsent::default(),
             started_us,
             excess: load.slots.excess(requests),
@@ -132,6 +145,7 @@ impl Lease {
             is_placed: false,
             has_read: false,
             first_token_us: None,
+            is_withdrawn: false,
             is_websocket: false,
             is_unauthorized: false,
             suspects: Vec::new(),
@@ -155,7 +169,80 @@ impl Lease {
                 is_new,
             );
         }
+        self.router.fleet.activate(&self.worker);
+        if self.load.requests > 0 {
+            self.charge(
+                self.load.queued_tokens,
+                self.request.expected_output_tokens(),
+            );
+        }
         self.router.link.load_changed();
+    }
+
+    /// Replaces the work with which the key is charged for this attempt.
+    fn charge(&mut self, uncached_tokens: u64, output_tokens: u64) {
+        let work = match self.decision.role {
+            Role::Both => uncached_tokens.saturating_add(output_tokens),
+            Role::Prefill => uncached_tokens,
+            Role::Decode => output_tokens,
+            Role::Encode => 0,
+        };
+        let (client, before) = (self.request.client, self.work.replace(work));
+        if client.is_alone {
+            return;
+        }
+        let (reserve, now) = (self.router.reserve(&self.pool), Now::of(&self.router.clock));
+        let added = work as f64 - before.unwrap_or(0) as f64;
+        // Only as much of an estimate is returned as has not decayed.
+        let left = (now.us.saturating_sub(self.started_us) as f64 / -1e6 / WORK_DECAY_S).exp();
+        reserve.charge(client, added.max(added * left), now);
+        if before.is_none() {
+            reserve.count(client, added, now);
+        }
+    }
+
+    /// Replaces the estimates in the accounts of its key by what the worker has reported.
+    fn settle(&mut self, end: End) {
+        let (request, usage) = (&self.request, self.output.usage().unwrap_or_default());
+        if self.is_withdrawn
+            || !matches!(request.work, Work::Generation | Work::Computation)
+            || (end == End::Failed && !self.has_first_token())
+        {
+            return self.charge(0, 0);
+        }
+        let estimated = if request.prompt.is_scorable {
+            self.decision.prompt_tokens
+        } else {
+            request.expected_prompt_tokens()
+        };
+        let prompt = Some(usage.prompt_tokens)
+            .filter(|it| *it > 0)
+            .or(self.total_tokens)
+            .unwrap_or(estimated);
+        let output = match (self.output.output_tokens(), self.output.output_events()) {
+            _ if self.total_tokens.is_some() => 0,
+            (Some(reported), _) if end == End::Completed => reported,
+            // Most streams have no usage unless the client asks for it. They have an event for each token.
+            (_, events) if request.is_stream && (events > 0 || end == End::Aborted) => events,
+            // A client must not save by leaving just before the end.
+            _ if request.api.is_some() => request
+                .expected_output_tokens()
+                .max(UNSEEN_TOKENS_PER_S * self.router.clock.since(self.started_us).as_secs()),
+            _ => request.expected_output_tokens(),
+        };
+        if let Some(permit) = &self.permit {
+            permit.record_used(prompt.saturating_add(output));
+        }
+        self.charge(
+            prompt.saturating_sub(usage.cached_tokens.unwrap_or(self.predicted_tokens())),
+            output,
+        );
+    }
+
+    /// Records the tokens from the usage of a response whose content is not read, such as embeddings.
+    #[doc(hidden)]
+    pub const fn set_total_tokens(&mut self, tokens: Option<u64>) {
+        self.total_tokens = tokens;
     }
 
     /// Returns the ID, URL and rank of the worker to send the request to.
@@ -303,7 +390,7 @@ impl Lease {
     /// passes.
     #[doc(hidden)]
     pub fn unreachable(mut self) {
-        self.end_pending(0);
+        self.withdraw();
         self.router.probes().record_unreachable(&self.worker);
     }
 
@@ -397,7 +484,13 @@ impl Lease {
         }
     }
 
-    pub(super) fn end_pending(&mut self, after_us: u64) {
+    /// Records that the worker never gets the request.
+    pub(super) fn withdraw(&mut self) {
+        self.end_pending(0);
+        self.is_withdrawn = true;
+    }
+
+    fn end_pending(&mut self, after_us: u64) {
         let Some(id) = self.pending.take() else {
             return;
         };
@@ -501,6 +594,7 @@ impl Lease {
                 ended_us: now_us,
             };
             self.router.self_checks.start(check, &self.router.link);
+            self.router.want_tick();
         }
     }
 }
@@ -522,7 +616,7 @@ impl Unsent {
 impl Drop for Unsent {
     fn drop(&mut self) {
         if let Some(lease) = &mut self.0 {
-            lease.end_pending(0);
+            lease.withdraw();
         }
     }
 }
@@ -546,6 +640,7 @@ impl Drop for Lease {
         };
         let now_us = self.router.clock.now_us();
         self.record_result(end, now_us);
+        self.settle(end);
         let usage = self.usage();
         usage.inspect(|usage| self.record_usage(*usage, end));
         if self.is_computed(end) {

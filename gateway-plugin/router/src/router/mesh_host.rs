@@ -18,14 +18,17 @@ use covey_mesh::mesh_event::MeshEvent;
 use covey_mesh::output::{FeedCommand, Output};
 
 use super::mesh_events::MeshEventCounters;
+use super::owners::Owners;
 use super::pending::AFTER_PLACEMENT_US;
 use super::prefixes::Prefixes;
 use super::subscriptions::Subscriptions;
 use super::view::View;
 use super::{Router, curves};
-use crate::clock::Clock;
-use crate::fleet::{Drain, Fleet};
+use crate::accounts::Accounts;
+use crate::clock::{Clock, Now};
+use crate::fleet::{Drain, Fleet, Worker};
 use crate::index::{Index, IndexWriter};
+use crate::registers::{Registers, Topic};
 use crate::worker_spec::Role;
 
 /// The host of one mesh node. It holds parts of the router and not the router, whose sink holds the mesh.
@@ -35,6 +38,9 @@ pub struct MeshHost {
     fleet: Arc<Fleet>,
     view: Arc<View>,
     prefixes: Arc<Prefixes>,
+    registers: Arc<Registers>,
+    accounts: Arc<Accounts>,
+    owners: Arc<Owners>,
     events: Arc<MeshEventCounters>,
     subscriptions: Option<Arc<dyn Subscriptions>>,
     clock: Clock,
@@ -42,6 +48,10 @@ pub struct MeshHost {
     block_tokens: Option<u32>,
     /// Whether the replica became clean after the last version of the index.
     is_clean_unshown: bool,
+    /// The workers whose record or load has changed since then, and whether a queue has.
+    new_records: Vec<Arc<Worker>>,
+    new_loads: Vec<Arc<Worker>>,
+    has_new_queue: bool,
     /// The loads of other gateways that have queued tokens, by worker.
     queued: Table<WorkerId, BTreeMap<ReplicaId, Load>>,
 }
@@ -57,6 +67,9 @@ impl MeshHost {
         if let Some(subscriptions) = &subscriptions {
             subscriptions.started(replica_id);
         }
+        router.link.registers.restart();
+        router.accounts.forget_peers();
+        router.owners.forget_peers();
         // A new node has no roles.
         for worker in router.fleet.peek().all() {
             worker.reads_events.store(false, Ordering::Relaxed);
@@ -72,6 +85,12 @@ impl MeshHost {
             clock: router.clock.clone(),
             block_tokens: router.config.load().tokens.block_tokens,
             is_clean_unshown: false,
+            new_records: Vec::new(),
+            new_loads: Vec::new(),
+            has_new_queue: false,
+            registers: Arc::clone(&router.link.registers),
+            accounts: Arc::clone(&router.accounts),
+            owners: Arc::clone(&router.owners),
             queued: Table::default(),
         }
     }
@@ -107,6 +126,7 @@ impl MeshHost {
             // Other gateways announce the prompts of the old process for up to that time, plus their delay.
             let until_us = self.clock.now_us() + 3 * AFTER_PLACEMENT_US;
             worker.record_incarnation(&record.incarnation, until_us);
+            self.new_records.push(worker);
         }
         match (&change, &self.subscriptions) {
             (Change::Feed { worker, feed }, Some(subscriptions)) => {
@@ -147,6 +167,9 @@ impl MeshHost {
         let Some(worker) = self.fleet.find(id) else {
             return;
         };
+        if worker.is_first_owner() {
+            self.new_loads.push(Arc::clone(&worker));
+        }
         let (progress, now_us) = (&worker.load.progress, self.clock.now_us());
         let (pace, computed) = (
             worker.pace(),
@@ -180,6 +203,47 @@ impl MeshHost {
                 ..Load::default()
             };
             progress.added(others_before.plus(worker.own_load()), added, &pace, now_us);
+        }
+    }
+
+    /// Passes a register of another gateway to the part that reads its topic.
+    fn register(&mut self, peer: ReplicaId, register: Register) {
+        let (topic, value) = (Topic::of(&register.name), &register.value);
+        match topic.filter(|_| self.writer.if_current(|| ())) {
+            // It is in the index, so that an offer sees a queue and the load of the same moment.
+            Some(Topic::Queue(_)) => {
+                self.writer.register(peer, register);
+                self.has_new_queue = true;
+            }
+            Some(Topic::Account(id)) => {
+                self.accounts.receive(id, peer, value, Now::of(&self.clock));
+                if value.is_empty() {
+                    self.fleet.tick_wanted.raise();
+                }
+            }
+            Some(Topic::Probe(id)) => self.owners.receive_findings(id, peer, value),
+            Some(Topic::Description(id)) => self.owners.receive_description(id, peer, value),
+            Some(Topic::Stalled) => {
+                self.registers.set_stalled(peer, !value.is_empty());
+                self.owners.notify_all();
+            }
+            None => {}
+        }
+    }
+
+    /// Wakes the tasks that have to look at the new version of the index.
+    fn notify(&mut self) {
+        self.new_records
+            .drain(..)
+            .for_each(|worker| worker.probing_changed.raise());
+        for worker in self.new_loads.drain(..) {
+            let load = worker
+                .own_load()
+                .plus(self.index.load().others(worker.no()));
+            worker.record_requests(load.requests, self.clock.now_us());
+        }
+        if std::mem::take(&mut self.has_new_queue) {
+            self.fleet.tick_wanted.raise();
         }
     }
 
@@ -224,7 +288,7 @@ impl Host for MeshHost {
             Output::Register {
                 replica_id,
                 register,
-            } => self.writer.register(replica_id, register),
+            } => self.register(replica_id, register),
             Output::MeshEvent(event) => self.record_event(&event),
             Output::Feed(command) => self.command(command),
             Output::Send { .. } | Output::Close { .. } | Output::NewReplicaId { .. } => {}
@@ -249,37 +313,36 @@ impl Host for MeshHost {
             self.is_clean_unshown = false;
             self.writer.if_current(|| self.view.cleaned());
         }
+        if retry.is_none() {
+            self.notify();
+        }
         retry
     }
 
     /// Returns the pending prompts of this gateway at all workers that have any.
     fn sample_pending(&self) -> Vec<(WorkerId, PendingHashes)> {
-        let roster = self.fleet.peek();
-        let sets = roster.all().filter_map(|worker| {
+        let sets = self.fleet.active().into_iter().filter_map(|worker| {
             let hashes = worker.load.pending()?;
             Some((worker.id().clone(), hashes))
         });
         sets.collect()
     }
 
-    /// Returns the heads of the queues.
     fn sample_registers(&self) -> Vec<Register> {
-        let roster = self.fleet.peek();
-        let heads = roster.models().pools().filter_map(|pool| {
-            Some(Register {
-                value: pool.state.queue.register()?,
-                name: pool.register.as_str().into(),
-            })
-        });
-        heads.collect()
+        if self.owners.is_stalled(self.clock.now_us()) {
+            self.registers.set(Topic::Stalled, Some([1].into()));
+        }
+        let mut changed = Vec::new();
+        self.writer
+            .if_current(|| changed = self.registers.take_changes());
+        changed
     }
 
-    /// Appends the load of this gateway at all workers, also if it is zero.
     fn sample_load(&self, out: &mut Vec<(WorkerId, Load)>) {
         out.extend(
             self.fleet
-                .peek()
-                .all()
+                .active()
+                .iter()
                 .map(|worker| (worker.id().clone(), worker.own_load())),
         );
     }

@@ -18,12 +18,14 @@ use super::sink::Sink;
 use super::view::{VIEW_AGE_MAX, View};
 use crate::fleet::{Drain, Fleet, Worker};
 use crate::index::{Index, Reading, Step};
+use crate::registers::{Registers, Topic};
 
 /// The router's side of the mesh.
 pub struct MeshLink {
     fleet: Arc<Fleet>,
     pub(super) index: Arc<Index>,
     pub(super) view: Arc<View>,
+    pub(super) registers: Arc<Registers>,
     pub(super) own: OwnPlacements,
     sink: OnceLock<Box<dyn Sink>>,
     placements: AtomicU64,
@@ -36,6 +38,7 @@ impl MeshLink {
             fleet: Arc::clone(fleet),
             index: Arc::new(Index::new(Arc::clone(fleet))),
             view: Arc::default(),
+            registers: Arc::default(),
             own: OwnPlacements::default(),
             sink: OnceLock::new(),
             placements: AtomicU64::new(0),
@@ -67,8 +70,23 @@ impl MeshLink {
     /// then routed by load.
     #[must_use]
     pub fn is_stale(&self) -> bool {
-        let is_joining = self.sink.get().is_some_and(|sink| sink.is_joining());
-        is_joining || !self.view.is_complete() || self.view_age() > VIEW_AGE_MAX
+        self.is_joining() || !self.view.is_complete() || self.is_stalled()
+    }
+
+    pub(super) fn is_joining(&self) -> bool {
+        self.sink.get().is_some_and(|sink| sink.is_joining())
+    }
+
+    /// Returns whether the mesh thread does not run, so that all registers are out of date.
+    pub(super) fn is_stalled(&self) -> bool {
+        self.view_age() > VIEW_AGE_MAX
+    }
+
+    /// Replaces or removes a register of this gateway.
+    pub(super) fn publish(&self, topic: Topic, value: Option<Arc<[u8]>>) {
+        if self.registers.set(topic, value) {
+            self.load_changed();
+        }
     }
 
     /// Returns the time since the last turn of the mesh thread; zero without a sink.

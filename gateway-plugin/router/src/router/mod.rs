@@ -5,8 +5,10 @@
 //! | question | module |
 //! |---|---|
 //! | What happens to a request, and in which order? | `dispatch` |
+//! | Is it within the limits of its key? | `permit` |
 //! | When does it wait? | `admission` for full engines and `caches`; `demands` counts cold starts |
 //! | Which worker gets it? | `selection`, `candidates`, `score`; the result is a `decision` or a `rejection` |
+//! | Which workers stay fast while one key floods? | `reserve` |
 //! | Which workers have its prompt? | `sources`, `pending` |
 //! | Does it continue a conversation, or share a prefix? | `prefixes` |
 //! | When do KV events overrule placements? | `self_checks` |
@@ -14,7 +16,7 @@
 //! | Who computes its prompt? | `prefill` |
 //! | How does its response become load and coverage? | `lease` decides when, `computed_prompt` how much |
 //! | How does reported usage correct the estimates? | `feedback`, `predictions` |
-//! | How do health checks and metrics change a worker? | `probes` |
+//! | How do health checks and metrics change a worker, and who reads them? | `probes`, `owners` |
 //! | What does the mesh gain, and what would a pooled cache? | `own_placements`, `curves` |
 //! | How does the router talk to the mesh? | `mesh_link`, `sink`, `mesh_host`, `view` |
 //!
@@ -35,12 +37,15 @@ mod mesh_events;
 mod mesh_host;
 mod mesh_link;
 mod own_placements;
+mod owners;
 mod pending;
+mod permit;
 mod predictions;
 mod prefill;
 mod prefixes;
 mod probes;
 mod rejection;
+mod reserve;
 mod retry;
 mod score;
 mod selection;
@@ -53,10 +58,11 @@ mod tests;
 mod view;
 
 use std::borrow::Cow;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::task::{Context, Poll};
 use std::time::Duration;
 
 use arc_swap::ArcSwap;
@@ -76,12 +82,15 @@ pub use self::lease::{End, Lease};
 pub use self::mesh_events::{DELAY_BOUNDS_MS, MeshEventCounters, MeshEventCounts};
 pub use self::mesh_host::MeshHost;
 pub use self::mesh_link::MeshLink;
+use self::owners::Owners;
 pub use self::pending::PendingCounts;
 use self::pending::PendingPrompts;
+pub use self::permit::{Allowance, KeyLimits, LimitReached, Permit};
 pub use self::predictions::{ERROR_BUCKETS_TOKENS, Outcomes, Predictions};
 use self::prefixes::Prefixes;
-pub use self::probes::{Probes, REGISTERS_SETTLE, URGENT_PAUSE_MAX};
+pub use self::probes::{Probes, REGISTERS_SETTLE};
 pub use self::rejection::Rejection;
+use self::reserve::Reserve;
 pub use self::retry::Failure;
 pub use self::selection::ENGINE_START_MAX;
 use self::self_checks::SelfChecks;
@@ -91,16 +100,20 @@ pub use self::view::{VIEW_AGE_MAX, View};
 use covey_prompt::{Api, Client, Object, PromptFormat, Request, RequestKey, Unscorable};
 
 use self::demands::Demands;
-use crate::clock::Clock;
+use crate::accounts::Accounts;
+use crate::clock::{Clock, Now};
 use crate::config::{Config, InvalidConfig, any_model};
 use crate::fleet::{
-    Fleet, Ineligible, ModelCard, Needs, Now, Pool, Queue, Roster, Worker, WorkerNo, eligibility,
+    Fleet, Ineligible, ModelCard, Needs, Pool, Queue, Roster, Worker, WorkerNo, eligibility,
 };
 use crate::policy::Policy;
 use crate::random::mix;
+use crate::registers::Topic;
 
-/// Time between two calls of [`Router::tick`].
+/// Shortest time between two calls of [`Router::tick`].
 pub const TICK: Duration = Duration::from_millis(20);
+/// Longest time between them.
+pub const IDLE_TICK: Duration = Duration::from_millis(500);
 
 /// Block size in the keyspace of stored responses. The hash of an ID, in hexadecimal digits, is one block.
 const RESPONSE_BYTES: u32 = 32;
@@ -123,6 +136,8 @@ pub struct Router {
     /// The queue of the requests that do not know their pool or worker yet. Nothing is offered to it.
     unassigned: Arc<Queue>,
     demands: Arc<Demands>,
+    accounts: Arc<Accounts>,
+    owners: Arc<Owners>,
     responses: Arc<Keyspace>,
     prefixes: Arc<Prefixes>,
     pending: PendingPrompts,
@@ -146,6 +161,7 @@ impl Router {
         config.check()?;
         let fleet = Arc::new(Fleet::default());
         fleet.configure(&config);
+        let link = Arc::new(MeshLink::new(&fleet));
         let responses = ModelName::new(RESPONSES_MODEL).expect("a valid name");
         let responses = Keyspace::new(
             responses,
@@ -160,7 +176,9 @@ impl Router {
             listed_us: AtomicU64::new(clock.now_us()),
             clock,
             seed,
-            link: Arc::new(MeshLink::new(&fleet)),
+            accounts: Arc::new(Accounts::new(&link.registers)),
+            owners: Arc::default(),
+            link,
             fleet,
             unassigned: Arc::default(),
             demands: Arc::default(),
@@ -188,6 +206,11 @@ impl Router {
         config.check()?;
         self.fleet.configure(&config);
         self.config.store(Arc::new(config));
+        self.remove_unused_registers();
+        self.roster()
+            .workers()
+            .for_each(|worker| worker.probing_changed.raise());
+        self.want_tick();
         // If no gateway lists a worker for a minute, it is removed from the mesh.
         let after = self.roster();
         if after
@@ -284,7 +307,7 @@ impl Router {
     }
 
     /// Applies the workers' new descriptions, wakes waiting requests, ends pending prompts and runs self-checks. Call
-    /// it every [`TICK`]. Returns whether the pools have changed.
+    /// it when [`Self::poll_tick`] completes, or after [`IDLE_TICK`]. Returns whether the pools have changed.
     pub fn tick(&self) -> bool {
         let has_changed = self.fleet.is_outdated() && {
             let _configuring = self.configuring.lock();
@@ -300,7 +323,57 @@ impl Router {
         for pool in roster.models().pools() {
             self.admission(pool, &roster).tick(&config, now);
         }
+        // The task of a worker can write once more while the worker is removed, so this is repeated.
+        if self.accounts.sweep(now_us) || has_changed {
+            self.remove_unused_registers();
+        }
+        self.owners.tick(self.link.is_stale(), now_us);
+        self.link.registers.set(Topic::Stalled, None);
+        if self.link.registers.has_changes() {
+            self.link.load_changed();
+        }
+        if self.link.is_joining()
+            || self.unassigned.is_awaited()
+            || self.self_checks.is_waiting()
+            || roster
+                .models()
+                .pools()
+                .any(|it| it.state.queue.is_awaited())
+        {
+            self.want_tick();
+        }
         has_changed
+    }
+
+    /// Completes if the next tick should come as soon as [`TICK`] allows, for example because requests wait.
+    pub fn poll_tick(&self, cx: &mut Context<'_>) -> Poll<()> {
+        self.fleet.tick_wanted.poll_take(cx)
+    }
+
+    /// Makes [`Self::poll_tick`] complete.
+    pub fn want_tick(&self) {
+        self.fleet.tick_wanted.raise();
+    }
+
+    /// Withdraws the registers about pools and workers that this gateway no longer has.
+    fn remove_unused_registers(&self) {
+        let roster = self.roster();
+        let pools = roster.models().pools().map(|pool| pool.id);
+        let ids: BTreeSet<u64> = pools
+            .chain(roster.workers().map(|it| it.probing.lock().topic))
+            .collect();
+        self.owners.retain(&ids);
+        self.link.registers.retain(|topic| match topic {
+            Topic::Queue(id) | Topic::Probe(id) | Topic::Description(id) => ids.contains(&id),
+            Topic::Account(_) | Topic::Stalled => true,
+        });
+    }
+
+    fn reserve<'a>(&'a self, pool: &'a Pool) -> Reserve<'a> {
+        Reserve {
+            pool,
+            accounts: &self.accounts,
+        }
     }
 
     /// Returns the inputs for health checks, descriptions and metrics of workers.
@@ -456,6 +529,7 @@ impl Router {
             pool,
             roster,
             link: &self.link,
+            reserve: self.reserve(pool),
         }
     }
 

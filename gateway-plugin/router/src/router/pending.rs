@@ -33,8 +33,7 @@ const GRID_BITS: u32 = 2;
 const PROMPTS_MAX: usize = PENDING_HASHES_MAX / POINTS;
 const PROMPTS_PER_WORKER_MAX: usize = PENDING_HASHES_PER_WORKER_MAX / POINTS;
 
-/// The pending prompts of this gateway. A selection holds the lock from its lookup until it has added its prompt, so
-/// that simultaneous requests see each other.
+/// The pending prompts of this gateway.
 pub(super) type PendingPrompts = Mutex<Table>;
 
 /// Identifies a pending prompt. IDs grow with time.

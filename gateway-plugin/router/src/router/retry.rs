@@ -12,7 +12,7 @@ use std::sync::Arc;
 use covey_prompt::{Request, Work};
 
 use super::candidates::Attempt;
-use crate::fleet::{Model, Roster, Worker, WorkerNo};
+use crate::fleet::{Model, Probe, Roster, Worker, WorkerNo};
 
 /// Workers that are tried for one request.
 const ATTEMPTS_MAX: u32 = 8;
@@ -160,7 +160,7 @@ impl Retries {
             Failure::Status(404)
                 if request.api.is_some() && request.model.is_some() && !is_bound =>
             {
-                worker.probe_wanted.raise();
+                worker.want(Probe::Models);
                 true
             }
             Failure::Status(_)

@@ -41,7 +41,7 @@ pub(super) struct Query<'a> {
     /// Length of the prefix that many conversations share, and the number of recent ones.
     pub(super) shared_tokens: u64,
     pub(super) shared_uses: u32,
-    /// The eligible worker for whose room the queue has admitted the request. Samples would rarely find it.
+    /// The eligible worker that the queue or the reserve offers to the request. Samples would rarely find it.
     pub(super) offered: Option<WorkerNo>,
     /// Hash of the session.
     pub(super) session: Option<u64>,
@@ -118,6 +118,26 @@ pub(super) struct Ranking {
     pub(super) reason: Reason,
     /// The best of the other compared workers.
     pub(super) runners_up: Vec<Scored>,
+}
+
+impl Ranking {
+    /// Selects the best compared worker that `suits`, for this reason. Returns `false` if there is none.
+    pub(super) fn prefer(&mut self, suits: impl Fn(&Scored) -> bool, reason: Reason) -> bool {
+        if suits(&self.chosen) {
+            return true;
+        }
+        let Some(best) = self
+            .runners_up
+            .iter_mut()
+            .filter(|it| suits(it))
+            .min_by_key(|it| it.score)
+        else {
+            return false;
+        };
+        std::mem::swap(best, &mut self.chosen);
+        self.reason = reason;
+        true
+    }
 }
 
 /// Selects a worker. Returns `None` if none can be used. `random` is the only source of randomness.

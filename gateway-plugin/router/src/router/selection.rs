@@ -13,14 +13,13 @@ use covey_prompt::Request;
 use tracing::debug_span;
 
 use super::Router;
-use super::admission::{Footprint, Gate, Waiters};
+use super::admission::{Footprint, Gate, Standing, Waiters};
 use super::caches::Caches;
 use super::candidates::{Attempt, Candidates, Moment};
 use super::decision::{Decision, Outcome, Reason, Shadow};
 use super::feedback::ExpectedHit;
 use super::lease::Lease;
 use super::own_placements::through_mesh_tokens;
-use super::pending::Table;
 use super::prefixes::History;
 use super::rejection::Rejection;
 use super::score::{Fallback, Query, Ranking, Scored, Workers, rank};
@@ -100,12 +99,12 @@ pub(super) fn select_or_hold(
         attempt,
         Moment { now_us, random },
     );
-    let mut pending = router.pending.lock();
+    let _selecting = model.pool().state.selecting.lock();
     // The selection can fail, and then announces nothing.
-    if pending.expire(now_us) {
+    if router.pending.lock().expire(now_us) {
         router.link.load_changed();
     }
-    let mut looked_up = look_up(router, request, &workers, &pending);
+    let mut looked_up = look_up(router, request, &workers);
     if let Ok(lookups) = &looked_up
         && router.link.view().may_have_grace(&router.clock)
     {
@@ -123,7 +122,7 @@ pub(super) fn select_or_hold(
     let (mut ranking, shadow) = selection.rank()?;
     let expected_hit = selection.pass_gate(&mut ranking)?;
     let (worker, pool) = (workers.worker(ranking.chosen.worker), model.pool());
-    let decision = selection.decision(&ranking, shadow, &pending);
+    let decision = selection.decision(&ranking, shadow);
     let record = reading.worker(worker.no());
     let incarnation = record.map_or_else(Incarnation::unknown, |record| record.incarnation.clone());
     let mut lease = Lease::new(
@@ -136,8 +135,9 @@ pub(super) fn select_or_hold(
         reading.others(worker.no()),
     );
     lease.expected_hit = expected_hit;
+
     lease.announce(
-        &mut pending,
+        &mut router.pending.lock(),
         record.and_then(|record| record.capacity_tokens),
     );
     Ok(lease)
@@ -199,6 +199,7 @@ impl<'a> Selection<'a> {
                 offered: attempt
                     .gate
                     .admitted()
+                    .or_else(|| reserved_worker(router, request, workers))
                     .filter(|no| workers.is_eligible(*no)),
                 fallback: None,
                 turn,
@@ -280,9 +281,29 @@ impl<'a> Selection<'a> {
             .then(|| Caches::of(pool, workers.reading, view, now_us))
             .flatten();
         let protected = caches.filter(|_| workers.model.has_admission);
+        if gate != Gate::Open && !self.request.client.is_alone {
+            self.respect_reserve(ranking);
+        }
         let fits = protected.is_none_or(|caches| self.prefer_room(ranking, &caches));
         let footprint = self.footprint(ranking.chosen.cached.claimed_tokens);
-        if let Gate::Arrival { has_slot } = gate
+        let is_displaced = |caches: Caches<'_>| {
+            let admission = self.router.admission(pool, workers.roster);
+            matches!(
+                gate,
+                Gate::Arrival {
+                    standing: Standing::Behind,
+                    ..
+                }
+            ) && footprint.is_warm()
+                && admission.displaces(
+                    self.request.client,
+                    footprint.own,
+                    caches.protection.horizon_us,
+                    &self.router.clock,
+                )
+        };
+        let fits = fits && !protected.is_some_and(is_displaced);
+        if let Gate::Arrival { has_slot, .. } = gate
             && !(has_slot && fits)
         {
             let is_warm = protected.is_some() && fits && footprint.is_warm();
@@ -345,12 +366,40 @@ impl<'a> Selection<'a> {
         })
     }
 
+    /// Sends a new conversation of a light key to the reserve, and keeps one of a heavy key from filling it.
+    fn respect_reserve(&self, ranking: &mut Ranking) {
+        let is_light = self
+            .router
+            .reserve(self.workers.model.pool())
+            .is_light(self.request.client, self.workers.needs.now_us);
+        let suits = |it: &Scored| {
+            let load = &self.workers.worker(it.worker).load;
+            let requests = load
+                .own()
+                .plus(self.workers.reading.others(it.worker))
+                .requests;
+            // Light keys can exceed the limit by a half, while heavy ones drain.
+            if is_light {
+                load.is_reserved() && load.unreserved(requests / 3 * 2) > 0
+            } else {
+                load.unreserved(requests) > 0
+            }
+        };
+        if !self
+            .footprint(ranking.chosen.cached.claimed_tokens)
+            .is_warm()
+        {
+            ranking.prefer(suits, Reason::Reserve);
+        }
+    }
+
     /// Selects the best compared worker whose cache can take the request. Returns `false` if there is none.
     fn prefer_room(&self, ranking: &mut Ranking, caches: &Caches<'_>) -> bool {
         let (workers, pool) = (self.workers, self.workers.model.pool());
         let admitted = self.attempt.gate.admitted();
         let waiters = match admitted {
             Some(_) => Waiters::Behind,
+            None if self.attempt.gate.standing() > Standing::Behind => Waiters::None,
             None if pool
                 .state
                 .queue
@@ -367,23 +416,10 @@ impl<'a> Selection<'a> {
                     .at(workers.worker(it.worker))
                     .is_none_or(|cache| footprint.fits(cache, pool, waiters))
         };
-        if fits(&ranking.chosen) {
-            return true;
-        }
-        let others = &mut ranking.runners_up;
-        let Some(best) = others
-            .iter_mut()
-            .filter(|it| fits(it))
-            .min_by_key(|it| it.score)
-        else {
-            return false;
-        };
-        std::mem::swap(best, &mut ranking.chosen);
-        ranking.reason = Reason::Room;
-        true
+        ranking.prefer(fits, Reason::Room)
     }
 
-    fn decision(&self, ranking: &Ranking, shadow: Option<Scored>, pending: &Table) -> Decision {
+    fn decision(&self, ranking: &Ranking, shadow: Option<Scored>) -> Decision {
         let Self {
             router,
             request,
@@ -399,7 +435,7 @@ impl<'a> Selection<'a> {
         let through_mesh_tokens = through_mesh_tokens(
             &router.link.own,
             router.link.view(),
-            pending,
+            &router.pending.lock(),
             chain,
             length,
             worker,
@@ -447,6 +483,29 @@ impl<'a> Selection<'a> {
     }
 }
 
+/// Returns a worker on the request's side of the reserve, if its pool has one. Samples can miss that side.
+fn reserved_worker(
+    router: &Router,
+    request: &Request,
+    workers: &Candidates<'_>,
+) -> Option<WorkerNo> {
+    let pool = workers.model.pool();
+    workers
+        .roster
+        .worker(*pool.ring.first()?)
+        .filter(|it| it.load.is_reserved())?;
+    let reserved = router.reserve(pool).workers(workers.needs.now_us);
+    let side = if router
+        .reserve(pool)
+        .is_light(request.client, workers.needs.now_us)
+    {
+        reserved
+    } else {
+        &pool.ring[reserved.len()..]
+    };
+    Some(side[(workers.needs.random as usize).checked_rem(side.len())?])
+}
+
 /// Returns the rejection of a request whose model has no pool.
 pub(super) fn unknown_model(router: &Router, roster: &Roster, name: Option<&str>) -> Rejection {
     // The model may be that of an engine that is still loading its weights.
@@ -478,7 +537,6 @@ fn look_up<'a>(
     router: &Router,
     request: &Request,
     workers: &Candidates<'a>,
-    pending: &Table,
 ) -> Result<Lookups<'a>, Outcome> {
     let prompt = &request.prompt;
     if !router.policy.uses_coverage() {
@@ -508,7 +566,7 @@ fn look_up<'a>(
         prompt,
         workers.reading,
         settings,
-        pending,
+        &router.pending,
         has_restarted,
     ))
 }

@@ -50,6 +50,10 @@ impl SelfChecks {
         }
     }
 
+    pub(super) fn is_waiting(&self) -> bool {
+        !self.0.lock().is_empty()
+    }
+
     /// Runs the waiting checks again.
     pub(super) fn poll(&self, link: &MeshLink, now_us: u64) {
         self.0.lock().retain(|check| !check.conclude(link, now_us));

@@ -7,7 +7,7 @@ use covey_crdt::change::Coverage;
 use covey_prompt::{Prompt, PromptLength};
 
 use super::decision::Prediction;
-use super::pending::Table;
+use super::pending::PendingPrompts;
 use crate::fleet::{Correction, Pool, WorkerNo};
 use crate::index::{Overlap, Reading, Reuse, ReuseLookup, ReuseSettings, Step};
 
@@ -36,16 +36,17 @@ impl<'a> Lookups<'a> {
         prompt: &Prompt,
         reading: &'a Reading,
         settings: &ReuseSettings,
-        own: &Table,
+        own: &PendingPrompts,
         has_restarted: impl Fn(WorkerNo) -> bool,
     ) -> Self {
         let key = &prompt.key;
         let stored = prompt
             .engine_key()
             .map(|key| reading.reuse(key.keyspace(), key.chain(), key.length().units(), settings));
+        let pending = own.lock().lookup(key.chain(), reading, has_restarted);
         Self {
             placed: reading.lookup_in(Coverage::Placed, key.keyspace(), key.chain()),
-            pending: own.lookup(key.chain(), reading, has_restarted),
+            pending,
             stored,
         }
     }

@@ -25,6 +25,8 @@ mod block_sizes;
 mod corrections;
 mod curve;
 mod external_load;
+mod gateways;
+mod key_limits;
 mod leases;
 mod pace;
 mod pending;
@@ -33,6 +35,7 @@ mod pools;
 mod rig;
 mod routing_mode;
 mod self_check;
+mod shared_probes;
 mod through_mesh;
 
 use self::rig::Rig;

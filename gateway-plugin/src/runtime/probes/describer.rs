@@ -7,7 +7,7 @@
 use std::time::Duration;
 
 use covey_router::engine::{EngineKind, InfoRoute, ModelList, Purpose, ServerInfo};
-use covey_router::fleet::{Check, Description, OptionalProbe};
+use covey_router::fleet::{Check, Description, OptionalProbe, Probe};
 use parking_lot::Mutex;
 use tokio::time::timeout;
 use tracing::info;
@@ -43,11 +43,11 @@ struct Known {
 }
 
 impl Known {
-    fn engine(&self) -> &'static EngineKind {
+    fn engine(&self) -> Option<&'static EngineKind> {
         // A proxy in front of the engine can replace the owner of its models.
         let by_models = self.models.as_ref().and_then(|models| models.engine);
         let by_info = || self.server_info.as_ref()?.engine;
-        by_models.or_else(by_info).unwrap_or_default()
+        by_models.or_else(by_info)
     }
 }
 
@@ -63,16 +63,7 @@ impl<'a> Describer<'a> {
     pub(super) async fn watch_models(&self) {
         let engine = self.engine;
         loop {
-            let config = engine.router().config();
-            let pause = match self.known.lock().models {
-                Some(_) => config.probe_interval,
-                // The engine gets no requests until it is described.
-                None => config.probe_interval.min(config.health_interval),
-            };
-            let requested = engine.raised(|worker| &worker.probe_wanted);
-            if timeout(engine.jittered(pause), requested).await.is_ok() {
-                engine.metrics_wanted.notify_one();
-            }
+            engine.due(Probe::Models).await;
             // If no worker is healthy, requests are sent to unhealthy ones. This needs their models.
             let is_missing = engine.is_responding() && self.known.lock().models.is_none();
             if !engine.is_down() || is_missing {
@@ -98,12 +89,16 @@ impl<'a> Describer<'a> {
         known.started_us = started_us;
         let is_needed = engine.ranks().any(|worker| worker.spec().models.is_empty());
         engine.record_result(OptionalProbe::Models, error.filter(|_| is_needed));
+        let had_models = known.models.is_some();
         if is_current {
             (known.models, known.failures) = (Some(models.unwrap_or_default()), 0);
         } else {
             self.count_failure(&mut known);
         }
-        self.record(&known);
+        // An earlier list can be older than that of an owner.
+        if is_current || !had_models {
+            self.record(&known);
+        }
         engine
             .ranks()
             .for_each(|worker| router.probes().record_probe_end(worker, started_us));
@@ -131,6 +126,12 @@ impl<'a> Describer<'a> {
         let engine = self.engine;
         let mut failures = 0;
         loop {
+            if !engine.is_owned() {
+                // The owners keep it current.
+                *self.known.lock() = Known::default();
+                engine.server_info_wanted.notified().await;
+                continue;
+            }
             let retry = engine.router().config().probe_interval;
             let can_respond = engine.is_up() || engine.is_healthy();
             let pause = if !can_respond || self.needed_routes().is_empty() {
@@ -228,7 +229,9 @@ impl<'a> Describer<'a> {
         }
         if !known.has_capacity {
             // The cache size is published with the metrics.
-            self.engine.metrics_wanted.notify_one();
+            self.engine
+                .ranks()
+                .for_each(|worker| worker.want(Probe::Metrics));
         }
         known.server_info = Some(server_info);
         self.record(&known);
@@ -244,13 +247,24 @@ impl<'a> Describer<'a> {
 
     fn record(&self, known: &Known) {
         let Some(models) = &known.models else { return };
-        let (engine, info) = (known.engine(), known.server_info.as_ref());
+        let info = known.server_info.as_ref();
         for worker in self.engine.ranks() {
+            // Until this gateway has read the server info, that of an owner applies.
+            let shared = worker
+                .reported_description()
+                .filter(|_| info.is_none())
+                .unwrap_or_default();
+            let engine = known.engine().unwrap_or(shared.engine);
             let description = Description {
                 models: models.cards_at(engine),
-                context_tokens: models.context_tokens.or_else(|| info?.context_tokens),
-                events: info.and_then(|info| info.events(worker.spec().rank())),
-                slots: info.and_then(|info| info.slots),
+                context_tokens: models
+                    .context_tokens
+                    .or_else(|| info?.context_tokens)
+                    .or(shared.context_tokens),
+                events: info
+                    .and_then(|info| info.events(worker.spec().rank()))
+                    .or(shared.events),
+                slots: info.and_then(|info| info.slots).or(shared.slots),
                 engine,
             };
             self.engine

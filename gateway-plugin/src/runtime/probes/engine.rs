@@ -2,24 +2,31 @@
 //! are one process, so they are probed together.
 
 use std::future::poll_fn;
+use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::Poll;
 use std::time::Duration;
 
 use covey_router::Router;
-use covey_router::fleet::{Check, OptionalProbe, Signal, Worker};
+use covey_router::engine::EngineKind;
+use covey_router::fleet::{Check, OptionalProbe, Probe, Worker};
 use http::header::AUTHORIZATION;
 use http::{HeaderMap, StatusCode};
 use parking_lot::Mutex;
-use tokio::sync::{Notify, watch};
-use tokio::time::timeout;
+use tokio::sync::{Notify, Semaphore, watch};
+use tokio::time::{Instant, sleep, timeout};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use crate::runtime::registry::Registry;
 
 /// Maximum size of a response.
 const BODY_BYTES_MAX: usize = 16 << 20;
+/// Probes that can be in their first [`STEP`] at the same time. After it, an engine that hangs delays no other one.
+pub(in crate::runtime) const STARTS_MAX: usize = 64;
+/// Timeouts are counted in steps of this length, however late each one ends. So a gateway that lacks CPU time, or was
+/// paused, still reads the responses that have arrived.
+const STEP: Duration = Duration::from_millis(100);
 
 /// What the probes of all engines share.
 pub(in crate::runtime) struct Context {
@@ -28,6 +35,7 @@ pub(in crate::runtime) struct Context {
     pub(in crate::runtime) registry: Arc<Registry>,
     /// Changes after each [`Router::tick`].
     pub(in crate::runtime) ticks: watch::Receiver<()>,
+    pub(in crate::runtime) starts: Semaphore,
 }
 
 /// Reason why a route returned no document. It never contains the body, which can contain keys.
@@ -80,7 +88,6 @@ pub(super) struct Engine {
     pub(super) last_check: Mutex<Option<Check>>,
     /// Whether the last health check got a response, with any status.
     pub(super) has_responded: AtomicBool,
-    pub(super) metrics_wanted: Notify,
     pub(super) server_info_wanted: Notify,
 }
 
@@ -92,7 +99,6 @@ impl Engine {
             ranks,
             last_check: Mutex::default(),
             has_responded: AtomicBool::new(false),
-            metrics_wanted: Notify::new(),
             server_info_wanted: Notify::new(),
         }
     }
@@ -145,19 +151,62 @@ impl Engine {
         }
     }
 
-    /// Waits until the signal of any rank is raised, and lowers those of all ranks.
-    pub(super) async fn raised(&self, signal: fn(&Worker) -> &Signal) {
+    /// Waits until a probe is due for any rank, and records its start for all.
+    pub(super) async fn due(&self, probe: Probe) {
+        let (probes, mut timer, mut timer_us) =
+            (self.router().probes(), pin!(sleep(Duration::ZERO)), 0);
         poll_fn(|cx| {
-            let raised = self
-                .ranks()
-                .filter(|worker| signal(worker).poll_take(cx).is_ready());
-            if raised.count() > 0 {
-                Poll::Ready(())
-            } else {
-                Poll::Pending
+            loop {
+                let now_us = self.router().clock().now_us();
+                match self
+                    .ranks()
+                    .map(|worker| probes.due_us(worker, probe, now_us, cx))
+                    .min()
+                {
+                    None | Some(u64::MAX) => return Poll::Pending,
+                    Some(due_us) if due_us <= now_us => return Poll::Ready(()),
+                    Some(due_us) if due_us == timer_us && !timer.is_elapsed() => {}
+                    Some(due_us) => {
+                        timer_us = due_us;
+                        timer
+                            .as_mut()
+                            .reset(Instant::now() + Duration::from_micros(due_us - now_us));
+                    }
+                }
+                std::task::ready!(timer.as_mut().poll(cx));
             }
         })
         .await;
+        self.ranks()
+            .for_each(|worker| probes.record_start(worker, probe));
+    }
+
+    /// Runs a request when it has its turn. Returns `None` if it has not ended within `limit`.
+    pub(super) async fn within<T>(
+        &self,
+        limit: Duration,
+        request: impl Future<Output = T>,
+    ) -> Option<T> {
+        let (mut turn, mut request) = (self.context.starts.acquire().await.ok(), pin!(request));
+        for _ in 0..limit.as_millis() / STEP.as_millis() {
+            match timeout(STEP, &mut request).await {
+                Ok(result) => return Some(result),
+                Err(_) => drop(turn.take()),
+            }
+        }
+        None
+    }
+
+    /// Returns whether this gateway probes the engine for all.
+    pub(super) fn is_owned(&self) -> bool {
+        self.ranks().any(|worker| worker.is_owned())
+    }
+
+    pub(super) fn kind(&self) -> &'static EngineKind {
+        self.ranks()
+            .next()
+            .map(|it| it.description().engine)
+            .unwrap_or_default()
     }
 
     /// Waits until the pools contain the descriptions that were recorded before this call.
@@ -166,6 +215,7 @@ impl Engine {
         ticks.mark_unchanged();
         // The first tick can have begun before this call.
         for _ in 0..2 {
+            self.router().want_tick();
             // Fails if the gateway is stopping.
             let _ = ticks.changed().await;
         }
@@ -202,7 +252,7 @@ impl Engine {
             }
             Ok((std::mem::take(response.headers_mut()), body))
         };
-        timeout(limit, reading)
+        self.within(limit, reading)
             .await
             .unwrap_or(Err(FetchError::NoResponse))
     }

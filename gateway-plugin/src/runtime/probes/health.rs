@@ -6,8 +6,8 @@
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use covey_router::fleet::Check;
-use tokio::time::{sleep, timeout};
+use covey_router::fleet::{Check, Probe};
+use tokio::time::timeout;
 
 use super::describer::{Describer, FAILURES_MAX};
 use super::engine::Engine;
@@ -24,16 +24,20 @@ pub(super) async fn watch(engine: &Engine, describer: &Describer<'_>, reporter: 
     let router = engine.router();
     // Checks in a row that have passed and were not recorded, because the models are unknown.
     let mut withheld = 0;
-    let mut recorded_us = 0;
+    let (mut recorded_us, mut was_owned, mut lacks_idle_route) = (0, false, false);
     loop {
-        if let Some(check) = check(engine).await {
+        engine.due(Probe::Health).await;
+        if engine.is_owned() != was_owned {
+            was_owned = !was_owned;
+            engine.server_info_wanted.notify_one();
+        }
+        if let Some(check) = check(engine, &mut lacks_idle_route).await {
             *engine.last_check.lock() = Some(check);
             let can_come_up = match check {
                 Check::Passed => !engine.is_up(),
                 Check::Failed => false,
                 // Progress since the last check makes a slow engine count as up.
                 Check::TimedOut { .. } => {
-                    engine.metrics_wanted.notify_one();
                     engine.is_down()
                         && engine
                             .ranks()
@@ -50,23 +54,43 @@ pub(super) async fn watch(engine: &Engine, describer: &Describer<'_>, reporter: 
                     .for_each(|worker| router.probes().record_check(worker, check));
             }
         }
-        sleep(engine.jittered(router.config().health_interval)).await;
     }
 }
 
 /// Checks whether the engine responds and reports no failure. Returns `None` if the gateway has no
 /// free resources for the check.
-async fn check(engine: &Engine) -> Option<Check> {
+async fn check(engine: &Engine, lacks_idle_route: &mut bool) -> Option<Check> {
     let started_us = engine.router().clock().now_us();
-    let result = timeout(HEALTH_TIMEOUT, engine.get("/health").send()).await;
-    let has_responded = matches!(result, Ok(Ok(_)));
+    let is_idle = || {
+        engine.is_up()
+            && engine
+                .ranks()
+                .all(|it| engine.router().link().accounted(it).requests == 0)
+    };
+    let request = async {
+        if let Some(path) = engine
+            .kind()
+            .idle_health
+            .filter(|_| !*lacks_idle_route && !engine.is_slow() && is_idle())
+        {
+            let response = engine.get(path).send().await?;
+            if response.status().is_success() {
+                return Ok(response);
+            }
+            // Only `/health` can declare an engine down.
+            *lacks_idle_route = response.status().is_client_error();
+        }
+        engine.get("/health").send().await
+    };
+    let result = engine.within(HEALTH_TIMEOUT, request).await;
+    let has_responded = matches!(result, Some(Ok(_)));
     engine.has_responded.store(has_responded, Ordering::Relaxed);
     match result {
         // Engines without this route answer with 404, and are alive.
-        Ok(Ok(response)) if !response.status().is_server_error() => Some(Check::Passed),
-        Ok(Err(error)) if is_local(&error) => None,
-        Ok(_) => Some(Check::Failed),
-        Err(_) => Some(Check::TimedOut { started_us }),
+        Some(Ok(response)) if !response.status().is_server_error() => Some(Check::Passed),
+        Some(Err(error)) if is_local(&error) => None,
+        Some(_) => Some(Check::Failed),
+        None => Some(Check::TimedOut { started_us }),
     }
 }
 
@@ -79,6 +103,9 @@ async fn prepare(engine: &Engine, describer: &Describer<'_>, reporter: &Reporter
             return false;
         }
         engine.pools_updated().await;
+    }
+    if !engine.is_owned() {
+        return true;
     }
     engine.server_info_wanted.notify_one();
     // Placements are dropped until the mesh has the boot ID. If the metrics are slow, their loop

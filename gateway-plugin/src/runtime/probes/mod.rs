@@ -4,7 +4,9 @@
 //! Each engine has one task with four loops. They are separate because a busy engine answers some
 //! routes slowly, and these must not delay the others.
 //!
-//! | route | when | loop |
+//! The router decides when a probe is due. Two gateways own each engine, and the others only check its health rarely.
+//!
+//! | route | when, at an owner | loop |
 //! |---|---|---|
 //! | `/health` | every `health_interval` | `health` |
 //! | `/v1/models` | every `probe_interval`, and on request | `describer` |
@@ -27,8 +29,8 @@ use tokio::sync::watch;
 use tokio::task::{AbortHandle, JoinSet};
 
 use self::describer::Describer;
-pub(super) use self::engine::Context;
 use self::engine::Engine;
+pub(super) use self::engine::{Context, STARTS_MAX};
 use self::reporter::Reporter;
 use covey_router::fleet::Worker;
 

@@ -8,9 +8,9 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use covey_crdt::id::{BootId, Incarnation, WorkerId};
+use covey_router::REGISTERS_SETTLE;
 use covey_router::engine::{Capacity, Metrics, Offload, UNTRACKED};
-use covey_router::fleet::{OptionalProbe, Report, Worker};
-use covey_router::{REGISTERS_SETTLE, URGENT_PAUSE_MAX};
+use covey_router::fleet::{OptionalProbe, Probe, Report, Worker};
 use parking_lot::Mutex;
 use tokio::time::sleep;
 use tracing::warn;
@@ -32,12 +32,15 @@ pub(super) struct Reporter<'a> {
 
 #[derive(Default)]
 struct History {
-    boot_id: Option<String>,
+    has_read: bool,
     /// Ranks whose cache is empty because they sleep.
     discarded: BTreeSet<WorkerId>,
     /// Failed reads in a row while health checks pass.
     failures: u32,
     has_warned: bool,
+    /// The last whole page, if a short one can follow it, and the boot ID of a process that has none.
+    whole: Option<Metrics>,
+    lacks_short_page: Option<String>,
 }
 
 impl<'a> Reporter<'a> {
@@ -53,15 +56,7 @@ impl<'a> Reporter<'a> {
     pub(super) async fn watch(&self) {
         let engine = self.engine;
         loop {
-            let requested = async {
-                sleep(engine.router().probes().report_pauses().1).await;
-                engine.raised(|worker| &worker.report_wanted).await;
-            };
-            tokio::select! {
-                () = sleep(engine.jittered(self.pause())) => {}
-                () = engine.metrics_wanted.notified() => {}
-                () = requested => {}
-            }
+            engine.due(Probe::Metrics).await;
             // Only the metrics can show that a slow engine works.
             if engine.is_up() || engine.is_slow() {
                 self.read_with_totals().await;
@@ -69,13 +64,29 @@ impl<'a> Reporter<'a> {
         }
     }
 
-    fn pause(&self) -> Duration {
-        let (regular, _) = self.engine.router().probes().report_pauses();
-        if self.engine.is_slow() {
-            regular.min(URGENT_PAUSE_MAX)
-        } else {
-            regular
+    /// Reads the cheapest page that has all metrics. The first one of each process is the whole page.
+    async fn fetch(&self) -> Result<Metrics, FetchError> {
+        let read = async |path| {
+            let (headers, body) = self.engine.fetch(path, METRICS_TIMEOUT).await?;
+            Metrics::of_response(&headers, &body).ok_or(FetchError::Malformed)
+        };
+        let model = self.history.lock().whole.clone();
+        let tried = self.engine.kind().short_metrics.zip(model);
+        if let Some((path, model)) = &tried {
+            match read(path).await.map(|short| short.completed_by(model)) {
+                Ok(Some(metrics)) => return Ok(metrics),
+                Err(FetchError::NoResponse) => return Err(FetchError::NoResponse),
+                Ok(None) | Err(_) => {}
+            }
         }
+        let (whole, history) = (read("/metrics").await?, &mut *self.history.lock());
+        // If the whole page has not changed, a proxy or the engine does not support the short one.
+        if tried.is_some_and(|(_, model)| whole.clone().completed_by(&model).is_some()) {
+            history.lacks_short_page = Some(whole.boot_id.clone());
+        }
+        history.whole =
+            Some(whole.clone()).filter(|it| history.lacks_short_page.as_ref() != Some(&it.boot_id));
+        Ok(whole)
     }
 
     /// Reads the metrics, and compares the reported requests with those of the gateways.
@@ -92,7 +103,9 @@ impl<'a> Reporter<'a> {
         let Some(metrics) = self.read().await.filter(|_| start.elapsed() <= CURRENT_MAX) else {
             return;
         };
-        sleep(REGISTERS_SETTLE).await;
+        if metrics.report(None).requests.is_some_and(|it| it.all() > 0) {
+            sleep(REGISTERS_SETTLE).await;
+        }
         for (worker, accounted) in accounted {
             if let Some(requests) = metrics.report(worker.spec().rank()).requests {
                 router
@@ -110,9 +123,7 @@ impl<'a> Reporter<'a> {
         let with_incarnation =
             |worker| (worker, link.incarnation(Arc::<Worker>::as_ref(worker).id()));
         let ranks: Vec<_> = engine.ranks().map(with_incarnation).collect();
-        let page = engine.fetch("/metrics", METRICS_TIMEOUT).await;
-        let parse = |(headers, body): (_, Vec<u8>)| Metrics::of_response(&headers, &body);
-        let result = page.and_then(|page| parse(page).ok_or(FetchError::Malformed));
+        let result = self.fetch().await;
         engine.record_result(OptionalProbe::Metrics, result.as_ref().err().copied());
         let metrics = match result {
             Ok(metrics) => metrics,
@@ -123,7 +134,11 @@ impl<'a> Reporter<'a> {
             }
         };
         self.history.lock().failures = 0;
-        let before = self.history.lock().boot_id.replace(metrics.boot_id.clone());
+        self.history.lock().has_read = true;
+        let before = engine
+            .ranks()
+            .find_map(|it| it.last_report())
+            .map(|it| it.boot_id);
         if before.is_some_and(|before| before != metrics.boot_id) {
             engine.server_info_wanted.notify_one();
             // An engine can restart between two health checks. Its new events must not be
@@ -152,7 +167,7 @@ impl<'a> Reporter<'a> {
         let (failures, has_read) = {
             let mut history = self.history.lock();
             history.failures = history.failures.saturating_add(1);
-            (history.failures, history.boot_id.is_some())
+            (history.failures, history.has_read)
         };
         for worker in engine.ranks() {
             let (current, last) = (router.link().incarnation(worker.id()), worker.last_report());
@@ -224,9 +239,13 @@ impl<'a> Reporter<'a> {
             .offload_tokens
             .or(config.worker_offload_tokens);
         let capacity = reported.with_settings(configured, offload_tokens).tokens();
-        router
-            .probes()
-            .publish_boot_id(worker, started_at, boot_id, capacity);
+        // Only owners read the server info, and a capacity that is too small could not grow again.
+        router.probes().publish_boot_id(
+            worker,
+            started_at,
+            boot_id,
+            capacity.filter(|_| worker.is_owned()),
+        );
         // The server info can still supply the cache size.
         if !history.has_warned && (capacity.is_some() || server_info.is_some()) {
             let is_shared = configured.is_none() && metrics.is_shared(rank);

@@ -241,7 +241,11 @@ impl Subscription {
                     worker: worker.clone(),
                 });
             }
-            Output::Probe => self.context.router.worker(worker)?.probe_wanted.raise(),
+            Output::Probe => self
+                .context
+                .router
+                .worker(worker)?
+                .want(covey_router::fleet::Probe::Metrics),
             Output::SubscriberEvent(event) => log(worker, event),
             Output::Ask { .. } | Output::Reconnect | Output::State(_) => {}
         }

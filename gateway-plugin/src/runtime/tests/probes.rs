@@ -38,7 +38,7 @@ async fn a_requested_report_reads_only_the_metrics() {
     config.probe_interval = NEVER;
     let (_covey, worker) = start(config).await;
     let report = || async {
-        worker.report_wanted.raise();
+        worker.want_report();
         engine.await_requests("/metrics", 1).await;
     };
     // The probes of the start can still be running.

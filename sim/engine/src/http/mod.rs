@@ -376,6 +376,7 @@ fn router(server: Arc<Server>) -> Router {
         .merge(control::routes())
         .route("/health", get(|| async {}))
         .route("/metrics", get(scrape))
+        .route("/metrics/", get(scrape))
         .route("/covey/truth", get(truth))
         .route("/covey/fault", post(fault))
         .route("/covey/transfer/{id}", get(offered))

@@ -99,17 +99,17 @@ impl State {
 
     fn page(&mut self, path: &str) -> Option<Vec<Step>> {
         Some(vec![match (path, self.dialect) {
-            ("/health", _) => {
+            ("/health", _) | ("/ready", Dialect::Sglang) => {
                 let response = reply(&format!("{} Health", self.health), "text/plain", "");
                 return Some(vec![Step::Pause(self.health_delay), response]);
             }
-            ("/metrics", _) => text(&self.metrics()),
+            ("/metrics", _) | ("/metrics/", Dialect::Vllm) => text(&self.metrics()),
             ("/v1/models", Dialect::Vllm | Dialect::Sglang) if self.lists_models => self.models(),
             ("/kv_event_sources", Dialect::Vllm) => ok(&self.event_sources()),
             ("/server_info", Dialect::Sglang) => ok(&self.server_info()),
             (
                 "/v1/models" | "/kv_event_sources" | "/server_info" | "/get_server_info" | "/props"
-                | "/api/version",
+                | "/api/version" | "/metrics/" | "/ready",
                 _,
             ) => error("404 Not Found", "Not Found"),
             _ => return None,

@@ -107,7 +107,7 @@ impl FakeWorker {
         self.state()
             .probes
             .iter()
-            .filter(|it| it.path() == path)
+            .filter(|it| it.path().trim_end_matches('/') == path)
             .count()
     }
 

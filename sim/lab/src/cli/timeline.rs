@@ -259,6 +259,12 @@ fn worker_fault(fault: Fault) -> Option<String> {
         }
         Fault::Add { worker } => format!("w{worker} is added"),
         Fault::Drain { worker, .. } => format!("w{worker} is drained"),
+        Fault::BlockOwner { worker, for_ms } => {
+            format!("an owner cannot reach w{worker} for {for_ms} ms")
+        }
+        Fault::FreezeOwners { worker, for_ms } => {
+            format!("the owners of w{worker} are suspended for {for_ms} ms")
+        }
         Fault::Undrain { worker } => format!("the drain of w{worker} ends"),
         Fault::SlowDown { worker, percent } => {
             format!("the steps of w{worker} change by {percent:+} %")

@@ -26,6 +26,7 @@ mod http2;
 mod identical;
 mod incidents;
 mod indexer;
+mod key_limits;
 mod kit;
 mod kubernetes;
 mod leaving;

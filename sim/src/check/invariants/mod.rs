@@ -8,6 +8,7 @@ mod i11_requests;
 mod i12_status;
 mod i12_summaries;
 mod i14_shares;
+pub(crate) mod i16_probes;
 mod i1_equal_vectors_equal_state;
 mod i2_bounds;
 mod i2_top_k;

@@ -115,6 +115,24 @@ impl Plan {
                 self.event(at_ms, fault);
             }
         }
+        if let Some(mut random) = self.random_if("owners", 0.3) {
+            // They start early and last, so that the bounds of I16 can expire.
+            let (at_ms, worker) = (random.between(1_500, 3_000), random.index(self.workers));
+            let for_ms = self.faults_ms - at_ms;
+            match random.index(3) {
+                0 => return self.event(at_ms, Fault::BlockOwner { worker, for_ms }),
+                1 => self.event(at_ms, Fault::WorkerRestart { worker }),
+                _ => self.event(
+                    at_ms,
+                    Fault::WorkersDown {
+                        worker,
+                        count: 1,
+                        for_ms,
+                    },
+                ),
+            }
+            self.event(at_ms, Fault::FreezeOwners { worker, for_ms });
+        }
     }
 }
 

@@ -98,6 +98,8 @@ pub(super) struct WorkloadKeys {
     pub(super) model: Option<String>,
     pub(super) key: Option<String>,
     pub(super) priority: Option<i32>,
+    pub(super) weight: Option<f64>,
+    pub(super) gateways: Option<usize>,
     pub(super) session_ids: Option<bool>,
     pub(super) streaming: Option<Share>,
     pub(super) bytes_per_token: Option<f64>,

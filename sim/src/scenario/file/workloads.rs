@@ -218,6 +218,15 @@ fn client(keys: &WorkloadKeys, context: &Context<'_>) -> Result<ClientPlan, Inva
         // The integers of TOML have 63 bits.
         key: keys.key.as_ref().map(|key| xxh3_64(key.as_bytes()) >> 1),
         priority: keys.priority.unwrap_or(0),
+        weight: keys
+            .weight
+            .filter(|it| *it != 1.0)
+            .map(|it| within("weight", it, 0.01, 100.0))
+            .transpose()?,
+        gateways: keys
+            .gateways
+            .map(|it| within("gateways", it, 1, 256))
+            .transpose()?,
         has_session_ids: keys.session_ids.unwrap_or(true),
         streaming: keys.streaming.map_or(STREAMING, |share| share.0),
         bytes_per_token: (keys.token_ids != Some(true)).then_some(bytes_per_token),

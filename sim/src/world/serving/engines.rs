@@ -1,6 +1,6 @@
 //! The engines of the workers: their processes, steps, replies and KV events.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;
 use std::time::Duration;
 
@@ -23,6 +23,10 @@ pub(super) struct Server {
     pub(super) group: usize,
     /// End of the grace period if it is drained, in microseconds.
     pub(super) drained_us: Option<u64>,
+    /// The last start or end of a process.
+    pub(super) changed_us: u64,
+    /// Times until which gateways cannot connect to it.
+    pub(super) blocked_until_us: BTreeMap<usize, u64>,
     slowdown_percent: i64,
     /// Work of its earlier processes.
     past_work_us: u64,
@@ -51,7 +55,8 @@ impl Server {
         }
     }
 
-    fn stop(&mut self) {
+    fn stop(&mut self, now_us: u64) {
+        self.changed_us = now_us;
         self.past_work_us += self.engine.take().map_or(0, |it| it.stats().work_us);
         (self.step_us, self.drained_us) = (None, None);
         self.states.clear();
@@ -111,7 +116,7 @@ impl World {
         if let Some(service) = &mut self.service {
             service.servers[workers.clone()]
                 .iter_mut()
-                .for_each(Server::stop);
+                .for_each(|it| it.stop(self.now_us));
             workers.for_each(|worker| self.break_requests_at(worker));
         }
     }
@@ -123,8 +128,12 @@ impl World {
         worker: usize,
         job: Job,
     ) -> Result<(), Failure> {
-        let now = self.advance(worker);
-        let engine = self.service().servers[worker].engine.as_mut();
+        let (now, node) = (self.advance(worker), self.service().in_flight[&nth].node);
+        let is_reachable = self.reaches(node, worker);
+        let engine = self.service().servers[worker]
+            .engine
+            .as_mut()
+            .filter(|_| is_reachable);
         let submitted = engine
             .ok_or(Failure::Unreachable)?
             .submit(now, RequestId(nth as u64), job);

@@ -88,6 +88,7 @@ impl Exchange {
         routed.session = request.session;
         routed.priority = plan.priority;
         routed.client = Client::new(request.client);
+        routed.client.weight = plan.weight.unwrap_or(1.0);
         routed.client.is_alone = !clients.has_several_keys;
         let waiter = Waiter {
             nth,

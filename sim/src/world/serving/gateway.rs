@@ -1,16 +1,18 @@
 //! [`Gateway`]: the real router of one simulated gateway, with the product's default settings, and its connection to the node.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::task::{Context, Waker};
 
 use covey_crdt::id::{ReplicaId, WorkerId};
 use covey_mesh::host::Host;
 use covey_mesh::input::Local;
 use covey_mesh::load_sample::LoadSample;
-use covey_router::{Clock, Config, MeshHost, Router, Sink, WorkerSpec};
+use covey_router::{Clock, Config, IDLE_TICK, MeshHost, Router, Sink, WorkerSpec, micros};
 use parking_lot::Mutex;
 
+use super::prober::Prober;
 use super::stats::Stats;
 
 /// Shortest time between two samples of the load in microseconds, as in the driver of real gateways.
@@ -32,8 +34,8 @@ pub(in crate::world) struct Gateway {
     /// Time of the last sample, or of the next one if it is scheduled.
     sample_us: u64,
     is_sample_scheduled: bool,
-    /// Time of the last read of each worker's metrics.
-    pub(super) reports_us: BTreeMap<usize, u64>,
+    ticked_us: u64,
+    pub(super) prober: Prober,
 }
 
 /// What the router has passed to the mesh thread.
@@ -79,7 +81,8 @@ impl Gateway {
             last_sample: LoadSample::default(),
             sample_us: 0,
             is_sample_scheduled: false,
-            reports_us: BTreeMap::new(),
+            ticked_us: 0,
+            prober: Prober::default(),
         }
     }
 
@@ -104,9 +107,23 @@ impl Gateway {
             let mut config = Config::clone(&self.router.config());
             config.workers = self.listed.iter().map(spec).collect();
             self.router.configure(config).expect("the IDs differ");
+            self.prober.list(&self.router);
         }
         self.inbox.is_joining.store(is_joining, Ordering::Relaxed);
         let _no_concurrent_reader = self.host.publish();
+    }
+
+    /// Calls the tick of the router if a real gateway would.
+    pub(super) fn tick(&mut self, now_us: u64) {
+        if self
+            .router
+            .poll_tick(&mut Context::from_waker(Waker::noop()))
+            .is_ready()
+            || now_us >= self.ticked_us + micros(IDLE_TICK)
+        {
+            self.ticked_us = now_us;
+            self.router.tick();
+        }
     }
 
     /// Returns the ops that the router has submitted since the last call.

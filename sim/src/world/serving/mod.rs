@@ -8,7 +8,7 @@
 //! |---|---|
 //! | When do requests arrive? | `clients` |
 //! | What happens to one? | `requests`; its calls of the router are in `exchange` |
-//! | How does a router learn about the mesh and the workers? | `routers`, `gateway` |
+//! | How does a router learn about the mesh and the workers? | `routers`, `gateway`; `prober`, `probes` |
 //! | What do the engines do? | `engines` |
 //! | What do the checks know about it? | `audit` |
 
@@ -17,6 +17,8 @@ mod clients;
 mod engines;
 mod exchange;
 mod gateway;
+mod prober;
+mod probes;
 mod requests;
 mod routers;
 pub(super) mod signal;
@@ -64,7 +66,6 @@ pub(super) struct Service {
     /// Time of all routers in microseconds.
     clock: Arc<AtomicU64>,
     balancer: Random,
-    checks: Random,
     audit: Audit,
 }
 
@@ -107,7 +108,6 @@ impl Service {
             rival: Rival::of(plan, serving, block_tokens),
             clock: Arc::default(),
             balancer: Random::new(plan.seed, "load balancer"),
-            checks: Random::new(plan.seed, "health checks"),
             audit: Audit::default(),
         }
     }
@@ -181,7 +181,6 @@ impl World {
     /// Schedules the periodic work.
     pub(super) fn start_service(&mut self) {
         self.signal_at(0, Signal::Tick);
-        self.schedule_checks();
     }
 
     pub(super) fn serve(&mut self, signal: Signal) {
@@ -192,7 +191,6 @@ impl World {
             Signal::Step { worker } => self.step_engine(worker),
             Signal::Tick => self.tick_routers(),
             Signal::Sample { node } => self.sample_load(node),
-            Signal::Check { node, worker } => self.check_worker(node, worker),
             Signal::Total {
                 node,
                 worker,

@@ -108,8 +108,14 @@ impl World {
     }
 
     /// Returns a random gateway that is ready, or else one that runs.
-    fn balance(&mut self) -> Option<usize> {
-        let nodes = self.slots.len();
+    fn balance(&mut self, sent: &Sent) -> Option<usize> {
+        let nodes = self.slots.len().min(
+            self.service()
+                .clients
+                .plan(sent)
+                .gateways
+                .unwrap_or(usize::MAX),
+        );
         let has_routers = self.service().rival.is_none();
         let mut running: Vec<usize> = (0..nodes)
             .filter(|node| {
@@ -138,7 +144,7 @@ impl World {
         let Some(sent) = self.service().clients.send(session, now_us) else {
             return self.start_sessions(0);
         };
-        let node = self.balance();
+        let node = self.balance(&sent);
         let service = self.service.as_mut().expect("a plan with requests");
         service.sent += 1;
         service.clients.served[sent.served].gateway = node.unwrap_or(0);

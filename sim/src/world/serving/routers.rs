@@ -1,15 +1,13 @@
-//! What a real gateway does for its router besides requests: ticks, samples of the load, health checks and reads of
-//! metrics.
+//! What a real gateway does for its router besides requests: ticks, and samples of the load.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::task::{Context, Waker};
 
 use covey_crdt::id::{ModelName, ReplicaId, WorkerId};
 use covey_mesh::input::{Input, Local};
 use covey_mesh::status::Phase;
-use covey_router::fleet::{Check, Hits, Report, Requests, Signal as Wanted, Worker};
-use covey_router::{Clock, Config, REGISTERS_SETTLE, Role, Router, TICK, WorkerSpec};
+
+use covey_router::{Clock, Role, Router, TICK, WorkerSpec};
 
 use super::super::{Checks, World};
 use super::{Gateway, Signal};
@@ -101,6 +99,10 @@ impl World {
         self.signal_at(now_us + TICK_US, Signal::Tick);
         for node in 0..self.slots.len() {
             let Some(router) = self.router(node) else {
+                // A gateway that continues from a copy has no router. The mesh converges only if it still reports boot IDs.
+                if self.is_recovering && (now_us / TICK_US).is_multiple_of(STATS_TICKS) {
+                    (0..self.plan.workers).for_each(|worker| self.probe_one(node, worker));
+                }
                 continue;
             };
             self.refresh_router(node);
@@ -117,9 +119,14 @@ impl World {
             {
                 self.handle(node, Input::Local(Local::RoutingStats(Box::new(stats))));
             }
-            router.tick();
+            self.slots[node]
+                .gateway
+                .iter_mut()
+                .for_each(|it| it.tick(now_us));
+            self.send_probes(node, &router);
             self.flush_router(node);
         }
+        self.check_health();
         for (nth, reply) in std::mem::take(&mut self.service().postponed) {
             self.reply(nth, reply);
         }
@@ -139,113 +146,6 @@ impl World {
             rival.synchronize(|from, to| self.network.passes_both(from, to));
         }
     }
-
-    /// Schedules the first health check of each worker by each gateway.
-    pub(super) fn schedule_checks(&mut self) {
-        if self.service().rival.is_some() {
-            return;
-        }
-        let interval_us = Config::HEALTH_INTERVAL.as_micros() as u64;
-        for node in 0..self.plan.nodes {
-            for worker in 0..self.plan.workers {
-                let at_us = self.service().checks.below(interval_us);
-                let next = Signal::Check { node, worker };
-                self.signal_at(at_us, next);
-            }
-        }
-    }
-
-    pub(super) fn check_worker(&mut self, node: usize, worker: usize) {
-        let interval_us = Config::HEALTH_INTERVAL.as_micros() as u64;
-        let again_us = self
-            .service()
-            .checks
-            .between(interval_us * 9 / 10, interval_us * 11 / 10);
-        self.signal_at(self.now_us + again_us, Signal::Check { node, worker });
-        let Some(router) = self.router(node) else {
-            // A gateway that continues from a copy has no router. The mesh converges only if it still reports boot IDs.
-            if self.is_recovering {
-                self.probe_one(node, worker);
-            }
-            return;
-        };
-        let listed = router.worker(&self.worker_ids.get(worker));
-        let Some(listed) = listed.filter(|it| router.roster().is_listed(it.no())) else {
-            return;
-        };
-        if self.engines[worker].is_down {
-            return router.probes().record_check(&listed, Check::Failed);
-        }
-        router.probes().record_check(&listed, Check::Passed);
-        let gateway = self.slots[node].gateway.as_mut().expect("it has a router");
-        let since_us = gateway
-            .reports_us
-            .get(&worker)
-            .map(|at_us| self.now_us - at_us);
-        // Metrics are read only together with a check, so the one that is nearest to their time reads them.
-        if since_us
-            .is_none_or(|since_us| is_report_due(&router, &listed, since_us + interval_us / 2))
-        {
-            gateway.reports_us.insert(worker, self.now_us);
-            self.read_metrics(node, worker, &router, &listed);
-        }
-    }
-
-    fn read_metrics(&mut self, node: usize, worker: usize, router: &Router, listed: &Worker) {
-        let boot_id = self
-            .worker_ids
-            .boot_id(worker, self.engines[worker].boot_id());
-        let (now_us, capacity_tokens) = (self.now_us, self.engines[worker].capacity_tokens);
-        let service = self.service();
-        let Some(stats) = service.servers[worker].engine.as_ref().map(|it| it.stats()) else {
-            return;
-        };
-        let requests = Requests {
-            running: stats.running as u32,
-            waiting: stats.waiting as u32,
-        };
-        let report = Report {
-            boot_id: boot_id.as_str().to_owned(),
-            capacity_tokens: Some(capacity_tokens),
-            block_tokens: Some(service.clients.block_tokens),
-            requests: Some(requests),
-            is_asleep: false,
-            hits: Hits {
-                device_tokens: stats.hit_tokens,
-                loaded_tokens: stats.host_hit_tokens,
-            },
-            progress: Some(stats.prefilled_tokens + stats.generated_tokens),
-        };
-        let (probes, link) = (router.probes(), router.link());
-        probes.record_report(listed, &report, &link.incarnation(listed.id()));
-        probes.record_probe_end(listed, now_us);
-        let total = Signal::Total {
-            node,
-            worker,
-            requests: requests.all(),
-            accounted: link.accounted(listed).requests,
-        };
-        self.signal_at(now_us + REGISTERS_SETTLE.as_micros() as u64, total);
-        // The boot ID takes the same way as in plans without requests, on which it can be late or come from another
-        // engine.
-        self.probe_one(node, worker);
-    }
-
-    pub(super) fn record_total(
-        &mut self,
-        node: usize,
-        worker: usize,
-        requests: u32,
-        accounted: u32,
-    ) {
-        let Some(router) = self.router(node) else {
-            return;
-        };
-        if let Some(listed) = router.worker(&self.worker_ids.get(worker)) {
-            self.refresh_router(node);
-            router.probes().record_total(&listed, requests, accounted);
-        }
-    }
 }
 
 fn spec(id: &WorkerId, group: &WorkerGroup) -> WorkerSpec {
@@ -259,17 +159,4 @@ fn spec(id: &WorkerId, group: &WorkerGroup) -> WorkerSpec {
         WorkerRole::Decode => Role::Decode,
     };
     spec
-}
-
-/// Returns whether a gateway reads the metrics of a worker that it has read `since_us` ago.
-fn is_report_due(router: &Router, worker: &Worker, since_us: u64) -> bool {
-    let take = |wanted: &Wanted| {
-        wanted
-            .poll_take(&mut Context::from_waker(Waker::noop()))
-            .is_ready()
-    };
-    let (regular, requested) = router.probes().report_pauses();
-    take(&worker.probe_wanted)
-        || (u128::from(since_us) >= requested.as_micros() && take(&worker.report_wanted))
-        || u128::from(since_us) >= regular.as_micros()
 }

@@ -15,8 +15,6 @@ pub(in crate::world) enum Signal {
     Tick,
     /// A gateway publishes its load.
     Sample { node: usize },
-    /// A gateway checks the health of a worker, and reads its metrics if they are due.
-    Check { node: usize, worker: usize },
     /// A gateway compares the requests that a worker has reported with those of all gateways.
     Total {
         node: usize,
@@ -36,7 +34,6 @@ impl Signal {
             Self::Step { worker } => (1, worker),
             Self::Tick => (2, 0),
             Self::Sample { node } => (3, node),
-            Self::Check { node, worker } => (4, worker << 8 | node),
             Self::Total { node, worker, .. } => (5, worker << 8 | node),
         };
         (number as u64) << 4 | kind

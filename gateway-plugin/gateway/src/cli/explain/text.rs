@@ -215,6 +215,7 @@ fn reason_text(decision: &DecisionView) -> &'static str {
         "session" => "it is the worker of the session, and no other one was better",
         "prefix" => "the first blocks of the prompt select it",
         "room" => "the workers with better scores had no room in their caches",
+        "reserve" => "one key floods the pool, so some workers are reserved for the other keys",
         "fallback" => {
             "the mesh is partitioned or not used, and without coverage all gateways send this prompt there"
         }

@@ -20,8 +20,8 @@ pub(super) struct Head {
     pub(super) written: i64,
     /// The first requests of the gateway.
     pub(super) tickets: Vec<Ticket>,
-    /// The last keys that have had their turn there, each with that time.
-    pub(super) served: VecDeque<(u64, i64)>,
+    /// Their keys, each with its rank. All gateways order by these, because their accounts differ a little.
+    pub(super) ranks: Vec<(u64, i64)>,
     /// The fingerprints of the last requests whose clients have given up, each with its [`Ticket::since`], or with
     /// `None` if a retry has inherited that place there.
     pub(super) abandoned: VecDeque<(u64, Option<i64>)>,
@@ -31,17 +31,13 @@ pub(super) struct Head {
 }
 
 impl Head {
-    pub(super) fn encode(&self) -> Vec<u8> {
-        rmp_serde::to_vec(self).expect("plain data")
-    }
-
     /// Decodes a register that has just arrived. A gateway that writes another format counts as having no queue.
     pub(super) fn decode(bytes: &[u8], now: i64) -> Self {
         let mut head: Self = rmp_serde::from_slice(bytes).unwrap_or_default();
         let skew = now.saturating_sub(head.written);
         if skew.unsigned_abs() > SKEW_US_MAX {
             let abandoned = head.abandoned.iter_mut().filter_map(|(_, at)| at.as_mut());
-            let listed = head.served.iter_mut().map(|(_, at)| at).chain(abandoned);
+            let listed = head.ranks.iter_mut().map(|(_, at)| at).chain(abandoned);
             for at in head
                 .tickets
                 .iter_mut()
@@ -55,7 +51,7 @@ impl Head {
     }
 }
 
-/// Adds an entry to one of the lists. It replaces the one with the same key, or else the oldest one.
+/// Adds an entry to a list. It replaces the one with the same key, or else the oldest one.
 pub(super) fn remember<T>(list: &mut VecDeque<(u64, T)>, key: u64, at: T) {
     list.retain(|(known, _)| *known != key);
     list.truncate(HEAD_LEN - 1);

@@ -1,7 +1,8 @@
-//! [`Lines`]: the order of waiting requests: by priority, then by the turn of their key, then by waiting time.
+//! [`Lines`]: the order of waiting requests: by priority, then by the recent work of their key, then by waiting time.
 //!
-//! Keys that may claim the same priority take turns, whatever they do claim, so none can starve another (I14). The
-//! order depends only on what gateways publish, so all of them compute the same one (I16).
+//! Among keys that may claim the same priority, the one with the least work goes first, whatever they do claim. So none
+//! can starve another (I14). This is [VTC](https://arxiv.org/abs/2401.00588) with counters that decay. The order depends
+//! only on what gateways publish, so all of them compute the same one (I16).
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -35,6 +36,8 @@ impl Ticket {
 pub(super) struct Lines {
     /// Lines are never empty.
     by_client: BTreeMap<u64, Line>,
+    /// The keys by the most urgent priority that they may claim. Classes are never empty.
+    classes: BTreeMap<i32, Class>,
     len: usize,
     /// The tickets that need only a slot.
     slot_only: BTreeSet<Ticket>,
@@ -47,8 +50,15 @@ pub(super) struct Lines {
 #[derive(Debug)]
 struct Line {
     priority_min: i32,
-    /// Time at which the key has had its last turn.
-    served: i64,
+    /// A time that grows with the recent work of the key. Without any, it is the arrival of its first request.
+    rank: i64,
+    tickets: BTreeSet<Ticket>,
+}
+
+#[derive(Debug, Default)]
+struct Class {
+    /// The rank and the key of each line.
+    lines: BTreeSet<(i64, u64)>,
     tickets: BTreeSet<Ticket>,
 }
 
@@ -73,10 +83,13 @@ impl Lines {
     pub(super) fn insert(&mut self, ticket: Ticket) {
         let line = self.by_client.entry(ticket.client).or_insert_with(|| Line {
             priority_min: ticket.priority_min,
-            served: i64::MIN,
+            rank: ticket.since,
             tickets: BTreeSet::new(),
         });
         if line.tickets.insert(ticket) {
+            let class = self.classes.entry(line.priority_min).or_default();
+            class.lines.insert((line.rank, ticket.client));
+            class.tickets.insert(ticket);
             self.len += 1;
             *self.needs.entry(ticket.need()).or_default() += 1;
             self.slot_only
@@ -95,7 +108,12 @@ impl Lines {
         let Some(line) = self.by_client.get_mut(&ticket.client) else {
             return;
         };
+        let class = self
+            .classes
+            .get_mut(&line.priority_min)
+            .expect("each line has one");
         if line.tickets.remove(ticket) {
+            class.tickets.remove(ticket);
             self.len -= 1;
             if let Some(count @ 2..) = self.needs.remove(&ticket.need()) {
                 self.needs.insert(ticket.need(), count - 1);
@@ -103,41 +121,75 @@ impl Lines {
             self.slot_only.remove(ticket);
         }
         if line.tickets.is_empty() {
+            class.lines.remove(&(line.rank, ticket.client));
+            if class.lines.is_empty() {
+                self.classes.remove(&line.priority_min);
+            }
             self.by_client.remove(&ticket.client);
         }
     }
 
-    /// Records that a key has had its turn.
-    pub(super) fn serve(&mut self, client: u64, at: i64) {
-        if let Some(line) = self.by_client.get_mut(&client) {
-            line.served = line.served.max(at);
+    /// Returns the rank of a key, if it waits.
+    pub(super) fn rank(&self, client: u64) -> Option<i64> {
+        self.by_client.get(&client).map(|line| line.rank)
+    }
+
+    pub(super) fn raise(&mut self, client: u64, rank: i64) {
+        if let Some(line) = self
+            .by_client
+            .get_mut(&client)
+            .filter(|line| line.rank < rank)
+        {
+            let class = self
+                .classes
+                .get_mut(&line.priority_min)
+                .expect("each line has one");
+            class
+                .lines
+                .remove(&(std::mem::replace(&mut line.rank, rank), client));
+            class.lines.insert((rank, client));
         }
     }
 
-    /// Returns the tickets in the order of their admission.
+    /// Returns the tickets in the order of their admission. The first ones cost the same with any number of keys.
     pub(super) fn in_order(&self) -> impl Iterator<Item = &Ticket> {
-        // A class has the lines of the keys that may claim the same priority, by their rounds and turns.
-        let mut classes: BTreeMap<i32, Class<'_>> = BTreeMap::new();
-        for line in self.by_client.values() {
-            classes
-                .entry(line.priority_min)
-                .or_default()
-                .push(0, line.served, line.tickets.iter());
-        }
+        let of_line = |&(rank, client): &(i64, u64)| {
+            self.by_client[&client]
+                .tickets
+                .iter()
+                .map(move |it| (rank, it))
+        };
+        // A class is as urgent as its requests, whichever of its keys comes first.
+        let classes = self.classes.values().map(|class| {
+            class
+                .tickets
+                .iter()
+                .map(|it| it.priority)
+                .zip(class.lines.iter().flat_map(of_line))
+                .peekable()
+        });
+        let mut classes: Vec<_> = classes.collect();
         std::iter::from_fn(move || {
-            // The most urgent request selects the class.
-            let waiting = classes.values_mut().filter(|class| !class.turns.is_empty());
-            waiting.min_by_key(|class| class.urgency())?.pop()
+            let firsts = classes
+                .iter_mut()
+                .enumerate()
+                .filter_map(|(nth, class)| Some((*class.peek()?, nth)));
+            let ((_, (_, ticket)), nth) = firsts.min()?;
+            classes[nth].next();
+            Some(ticket)
         })
     }
 
-    /// Returns the number of tickets that would certainly be admitted before a new one. A key is not charged with the
-    /// whole line of another one, because they take turns (I14).
+    /// Returns the number of tickets that would probably be admitted before a new one. A key is not charged with the
+    /// whole line of another one, because each has its share (I14).
     pub(super) fn ahead(&self, client: u64, priority_min: i32, priority: i32) -> usize {
         let own = self
             .by_client
             .get(&client)
             .map_or(0, |line| line.up_to(priority));
+        if own == 0 && self.classes.keys().all(|it| *it == priority_min) {
+            return 0;
+        }
         let ahead = |line: &Line| {
             if line.priority_min == priority_min {
                 line.tickets.len().min(own)
@@ -161,46 +213,5 @@ impl Line {
                 .take_while(|it| it.priority <= priority)
                 .count(),
         }
-    }
-}
-
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-struct Turn {
-    round: usize,
-    since: i64,
-    client: u64,
-}
-
-type Rest<'a> = std::collections::btree_set::Iter<'a, Ticket>;
-
-#[derive(Default)]
-struct Class<'a> {
-    /// The next ticket of each line, and those behind it.
-    turns: BTreeMap<Turn, (&'a Ticket, Rest<'a>)>,
-    /// The priorities of these next tickets.
-    priorities: BTreeSet<(i32, Turn)>,
-}
-
-impl<'a> Class<'a> {
-    fn urgency(&self) -> Option<(i32, Turn)> {
-        self.priorities.first().copied()
-    }
-
-    fn push(&mut self, round: usize, served: i64, mut tickets: Rest<'a>) {
-        let Some(next) = tickets.next() else { return };
-        let turn = Turn {
-            round,
-            since: served.max(next.since),
-            client: next.client,
-        };
-        self.priorities.insert((next.priority, turn));
-        self.turns.insert(turn, (next, tickets));
-    }
-
-    fn pop(&mut self) -> Option<&'a Ticket> {
-        let (turn, (ticket, rest)) = self.turns.pop_first()?;
-        self.priorities.remove(&(ticket.priority, turn));
-        self.push(turn.round + 1, turn.since, rest);
-        Some(ticket)
     }
 }

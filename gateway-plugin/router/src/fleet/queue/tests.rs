@@ -22,6 +22,7 @@ const fn request(client: Client, priority: i32, tokens: u64) -> Applicant {
         priority,
         tokens,
         scope: 0,
+        work: 0.0,
         awaits_worker: false,
         head_start_us: 0,
         deadline_us: u64::MAX,
@@ -44,6 +45,8 @@ struct Mesh {
     ahead_ms: [u64; 3],
     paused: Option<usize>,
     ms: u64,
+    /// The key of each request.
+    clients: Vec<u64>,
     /// All requests so far; `None` if one has left.
     places: Vec<Option<Place>>,
 }
@@ -70,6 +73,8 @@ impl Mesh {
             places,
             self.now(gateway),
         );
+        self.clients
+            .extend(place.is_some().then_some(applicant.client.id));
         place.map(|place| self.places.push(Some(place))).is_some()
     }
 
@@ -77,6 +82,19 @@ impl Mesh {
     fn offer(&mut self, slots: u32, rooms: &[i64]) -> Vec<usize> {
         self.ms += 20;
         let (set, all) = (WorkingSet::default(), || self.queues.iter().enumerate());
+        let served = |client| {
+            self.places
+                .iter()
+                .zip(&self.clients)
+                .filter(|it| it.0.is_none() && *it.1 == client)
+                .count()
+        };
+        all().for_each(|(nth, queue)| {
+            queue.update_ranks(
+                |client| (100 * served(client) as u64 * (100 + client)) as f64,
+                self.now(nth),
+            )
+        });
         all().for_each(|(nth, queue)| _ = queue.publish(&set, self.now(nth)));
         for (nth, queue) in all().filter(|(nth, _)| self.paused != Some(*nth)) {
             let peers = all().filter(|(other, _)| *other != nth);
@@ -292,12 +310,12 @@ fn the_largest_head_fits_a_register() {
     };
     let head = Head {
         tickets: vec![ticket; HEAD_LEN],
-        served: [(u64::MAX, i64::MIN); HEAD_LEN].into(),
+        ranks: [(u64::MAX, i64::MIN); HEAD_LEN].into(),
         abandoned: [(u64::MAX, Some(i64::MIN)); HEAD_LEN].into(),
         ..Head::default()
     };
     // The counters and the prefix of the name add less than 64 bytes.
-    let bytes = head.encode().len() + covey_crdt::limits::NAME_BYTES_MAX + 64;
+    let bytes = encode(&head).len() + covey_crdt::limits::NAME_BYTES_MAX + 64;
     assert!(bytes <= covey_mesh::limits::REGISTER_BYTES_MAX, "{bytes}");
 }
 

@@ -99,8 +99,8 @@ proptest! {
         open.clear();
         let mut sampled = Vec::new();
         router.mesh_host(ReplicaId(1), None).sample_load(&mut sampled);
-        prop_assert_eq!(sampled.len(), 3);
-        prop_assert!(sampled.iter().all(|(_, load)| *load == Load::default()));
+        prop_assert_eq!(sampled, []);
+        prop_assert!(router.roster().all().all(|it| it.own_load() == Load::default()));
     }
 }
 

@@ -577,3 +577,39 @@ fn the_second_attempt_tells_whether_the_worker_or_the_request_is_at_fault() {
         assert_eq!([7, 8].map(|key| ejection.admits(key, 1, 0)), [admits, true]);
     }
 }
+
+#[test]
+fn a_new_adapter_and_a_request_cause_no_work_for_other_pools() {
+    let mut config = serving(&[("a", "m"), ("b", "n")]);
+    config.workers[0].models.clear();
+    config.models.clear();
+    let (router, _) = on_a_clock(config);
+    let cards = [
+        ModelCard::base(&model("m")),
+        ModelCard::adapter(&model("lora"), &model("m")),
+    ];
+    let [first, second, third] = [1, 2, 1].map(|count| {
+        let description = crate::fleet::Description {
+            models: cards[..count].to_vec(),
+            ..Default::default()
+        };
+        router
+            .probes()
+            .record_description(&worker(&router, "a"), description);
+        router.tick();
+        assert_eq!(
+            router.roster().models().find(Some("lora")).is_some(),
+            count == 2
+        );
+        router
+            .roster()
+            .models()
+            .pool(&model("n"))
+            .cloned()
+            .expect("a pool")
+    });
+    assert!(Arc::ptr_eq(&first, &second) && Arc::ptr_eq(&first, &third));
+    let _other_selection = first.state.selecting.lock();
+    let _lease = now(&mut router.dispatch(request(&router, "m", 10)));
+    assert_eq!(router.fleet.active().len(), 1);
+}
