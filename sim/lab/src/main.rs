@@ -6,7 +6,7 @@ use std::process::ExitCode;
 use covey_engine::http;
 use covey_gateway::command_line::{self, COULD_NOT_RUN};
 use covey_lab::cli::{self, Cli, Command, Live};
-use covey_lab::live::{cpu, demo, envoy, events, external, race, soak};
+use covey_lab::live::{cpu, demo, envoy, events, external, idle, race, soak, streams};
 
 fn main() -> ExitCode {
     let command = command_line::parse::<Cli>().command;
@@ -30,6 +30,8 @@ fn main() -> ExitCode {
             Command::Worker(args) => http::run(&args).await.map(|()| ExitCode::SUCCESS),
             Command::Live(Live::Race(args)) => race::run(&args).await,
             Command::Live(Live::Cpu(args)) => cpu::run(&args).await,
+            Command::Live(Live::Streams(args)) => streams::run(&args).await,
+            Command::Live(Live::Idle(args)) => idle::run(&args).await,
             Command::Live(Live::Events(args)) => events::run(&args).await,
             Command::Live(Live::Envoy(args)) => envoy::run(&args).await,
             Command::Live(Live::Send(args)) => external::run(&args).await,

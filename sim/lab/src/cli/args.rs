@@ -8,8 +8,10 @@ use crate::live::demo::DemoArgs;
 use crate::live::envoy::EnvoyArgs;
 use crate::live::events::EventsArgs;
 use crate::live::external::SendArgs;
+use crate::live::idle::IdleArgs;
 use crate::live::race::RaceArgs;
 use crate::live::soak::SoakArgs;
+use crate::live::streams::StreamsArgs;
 use covey_engine::http::WorkerArgs;
 
 /// Simulates a fleet of gateways and LLM workers: what Covey gains, and what faults do to requests
@@ -58,6 +60,10 @@ pub enum Live {
     Race(Box<RaceArgs>),
     /// Measure the CPU time per request of Covey, nginx and other routers
     Cpu(Box<CpuArgs>),
+    /// Measure the memory per stream and the CPU time per token of Covey and nginx, with many slow streams
+    Streams(Box<StreamsArgs>),
+    /// Start a mesh, and measure what it costs its gateways and workers without requests
+    Idle(Box<IdleArgs>),
     /// Compare predictions from KV events with the engines' reports, while caches are full and processes fail
     Events(Box<EventsArgs>),
     /// Send requests through the real Envoy with Covey's pickers, and kill one of them

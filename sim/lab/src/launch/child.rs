@@ -1,7 +1,7 @@
 //! [`Child`]: a running program with its own directory and log.
 
 use std::fs::{self, File};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
 use rustix::process::{Pid, Signal, kill_process, kill_process_group};
@@ -146,6 +146,11 @@ impl Child {
         format!("/proc/{}", self.process.id()).into()
     }
 
+    /// Returns the resident memory of the process. It needs `/proc`.
+    pub fn resident_kib(&self) -> Result<f64, String> {
+        resident_kib(&self.proc_directory()).ok_or_else(|| self.error("has ended"))
+    }
+
     /// Returns the CPU time of its process group in seconds; `None` on systems without `/proc`.
     #[must_use]
     pub fn cpu_s(&self) -> Option<f64> {
@@ -162,6 +167,15 @@ impl Drop for Child {
     fn drop(&mut self) {
         self.kill();
     }
+}
+
+/// Returns the resident memory of the process with this directory in `/proc`; `None` after its end.
+pub(crate) fn resident_kib(process: &Path) -> Option<f64> {
+    let status = fs::read_to_string(process.join("status")).ok()?;
+    let line = status
+        .lines()
+        .find_map(|line| line.strip_prefix("VmRSS:"))?;
+    line.trim_end_matches("kB").trim().parse().ok()
 }
 
 fn spawn(name: &str, command: &mut Command, dir: &TempDir) -> Result<std::process::Child, String> {

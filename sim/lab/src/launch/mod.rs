@@ -18,6 +18,7 @@ use std::path::Path;
 use tempfile::{NamedTempFile, TempDir};
 
 pub use child::Child;
+pub(crate) use child::resident_kib;
 pub use engine::Engine;
 pub use envoy::Envoy;
 pub use gateway::Gateway;

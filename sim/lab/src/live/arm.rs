@@ -149,7 +149,7 @@ impl Arm {
             }
             Self::Nginx => on_path("nginx").ok_or("nginx is not installed; `make cpu` installs it"),
             Self::Mesh | Self::Off | Self::One | Self::Sticky | Self::RoundRobin => {
-                return covey(options);
+                return covey(options.covey.as_deref());
             }
         }
         .map_err(str::to_owned)
@@ -216,20 +216,18 @@ pub(super) fn installed(arms: &[Arm], options: &Options) -> Vec<Arm> {
     installed
 }
 
-fn on_path(name: &str) -> Option<PathBuf> {
+pub(super) fn on_path(name: &str) -> Option<PathBuf> {
     std::env::split_paths(&std::env::var_os("PATH").unwrap_or_default())
         .chain(SYSTEM_DIRS.map(PathBuf::from))
         .map(|dir| dir.join(name))
         .find(|path| path.is_file())
 }
 
-fn covey(options: &Options) -> Result<PathBuf, String> {
+/// Returns the given binary of the gateway, or the one next to this program.
+pub(super) fn covey(given: Option<&Path>) -> Result<PathBuf, String> {
     let own = std::env::current_exe()
         .map_err(|why| format!("the path of this program is unknown: {why}"))?;
-    let covey = options
-        .covey
-        .clone()
-        .unwrap_or_else(|| own.with_file_name("covey"));
+    let covey = given.map_or_else(|| own.with_file_name("covey"), Path::to_owned);
     if covey.is_file() {
         return Ok(covey);
     }

@@ -3,12 +3,14 @@
 //! `run` measures one fleet (`fleet`) under one load (`load`), with at most one fault (`fault`). `report` prints the
 //! same table for all scenarios: [`demo`], [`race`], [`cpu`], [`events`] and [`envoy`]. The engine models are tasks of
 //! this process. [`soak`] uses the same fleet and load for a long run, with engine models as processes. [`external`]
-//! sends such a load to gateways that run already.
+//! sends such a load to gateways that run already. [`idle`] and [`streams`] measure costs with workers that have no
+//! engine model.
 //!
 //! Upholds: dropping a fleet ends all its processes.
 
 mod arm;
 pub mod client;
+mod costs;
 pub mod cpu;
 pub mod demo;
 pub mod envoy;
@@ -17,6 +19,7 @@ pub mod external;
 mod fault;
 mod fleet;
 mod haproxy;
+pub mod idle;
 mod load;
 mod optimum;
 mod progress;
@@ -29,6 +32,8 @@ mod setup;
 mod simulated;
 pub mod soak;
 mod states;
+pub mod streams;
+mod stubs;
 mod switch;
 mod tracer;
 

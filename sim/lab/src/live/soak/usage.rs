@@ -6,6 +6,7 @@ use std::{fmt, fs};
 
 use serde::Serialize;
 
+use crate::launch::resident_kib;
 use crate::live::report::quantiles;
 
 /// Time in which the bounded buffers of a gateway fill. The dashboard's history is the slowest one: it has up to an
@@ -40,9 +41,7 @@ impl Usage {
     /// Reads the directory of a process in `/proc`.
     pub(super) fn read(process: &Path, at: Duration) -> Result<Self, String> {
         let cannot = |why| format!("{} cannot be read: {why}", process.display());
-        let status = fs::read_to_string(process.join("status")).map_err(cannot)?;
-        let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:"));
-        let kib = line.and_then(|line| line.trim_end_matches("kB").trim().parse::<f64>().ok());
+        let kib = resident_kib(process);
         Ok(Self {
             at_s: at.as_secs(),
             resident_mib: kib.ok_or("the measured gateway has ended")? / 1_024.0,
