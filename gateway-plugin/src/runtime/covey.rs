@@ -53,7 +53,8 @@ impl Covey {
         let inbox = Arc::new(Inbox::default());
         let member = Member::start(config.clone(), Some(Arc::<Inbox>::clone(&inbox)))?;
         let (router, mesh) = (Arc::clone(&member.router), &member.mesh);
-        let registry = Arc::new(Registry::new(Arc::clone(&router), config));
+        let changed = Arc::clone(&inbox.records_changed);
+        let registry = Arc::new(Registry::new(Arc::clone(&router), config, changed));
         let feeds = Arc::new(FeedBoard::default());
         let (ticks, changes) = (watch::Sender::new(()), watch::Sender::new(()));
         let (mut ticker, mut tasks) = (JoinSet::new(), JoinSet::new());

@@ -77,6 +77,14 @@ impl Encoded {
         }
     }
 
+    /// Records that `count` snapshots before it were never stored, and takes over their events.
+    #[must_use]
+    pub fn after_skipped(mut self, count: u64, events: Vec<EventView>) -> Self {
+        self.merged += count;
+        self.events.splice(..0, events);
+        self
+    }
+
     /// Returns its JSON between two texts.
     pub fn json(&self, before: &str, after: &str) -> Bytes {
         let mut inflated = Vec::new();

@@ -132,7 +132,16 @@ impl SnapshotBuilder {
         if let Some(last) = &self.last {
             snapshot.events = events::between(last, &snapshot);
         }
+        // The coverage by gateway is most of a snapshot, and causes no events.
+        let coverage = snapshot
+            .workers
+            .iter_mut()
+            .map(|row| std::mem::take(&mut row.by));
+        let coverage: Vec<_> = coverage.collect();
         self.last = Some(snapshot.clone());
+        for (row, by) in snapshot.workers.iter_mut().zip(coverage) {
+            row.by = by;
+        }
         snapshot
     }
 

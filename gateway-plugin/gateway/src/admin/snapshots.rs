@@ -1,4 +1,4 @@
-//! Records the snapshots of the dashboard: one each second, and one immediately after an important change. Also sends
+//! Records the snapshots of the dashboard: one each second, and one as soon as a check finds an important change. Also sends
 //! the results of routing to the other gateways, for their dashboards.
 
 use std::panic::AssertUnwindSafe;
@@ -7,14 +7,14 @@ use std::time::Duration;
 
 use covey::WorkerId;
 use covey_mesh::input::Local;
-use covey_mesh::status::{Phase, Status};
+use covey_mesh::status::{PeerStatus, Phase, Status};
 use covey_status::{
     LAST_SEEN_MS_MAX, ModelView, SnapshotBuilder, SnapshotInput, Source, Viewer, WorkerIndex,
     WorkerView,
 };
 use futures_util::FutureExt as _;
 use tokio::task::{JoinError, spawn_blocking};
-use tokio::time::{MissedTickBehavior, interval, sleep};
+use tokio::time::{Instant, sleep, sleep_until};
 use tracing::error;
 
 use super::own_report::OwnReport;
@@ -26,6 +26,8 @@ use crate::gateway::Gateway;
 const CHECK_PAUSE: Duration = Duration::from_millis(250);
 /// Number of checks after which a snapshot is recorded even without a change.
 const CHECKS_PER_SNAPSHOT: u32 = 4;
+/// Number of cells in the tables of a snapshot up to which building it takes about as long as waking another thread.
+const INLINE_CELLS_MAX: usize = 128;
 /// Pause after a panic. It limits the log if the panic repeats.
 const RESTART_PAUSE: Duration = Duration::from_secs(1);
 
@@ -46,30 +48,49 @@ async fn restart_on_panic<F: Future<Output = ()>>(mut start: impl FnMut() -> F) 
 async fn record_until_panic(gateway: &Arc<Gateway>, history: &Arc<History>) {
     let mut builder = SnapshotBuilder::after(history.latest().map_or(0, |last| last.seq));
     let mut report = OwnReport::default();
-    let mut checks = interval(CHECK_PAUSE);
-    checks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let (mut recorded, mut since) = (Vec::new(), CHECKS_PER_SNAPSHOT);
+    let (mut checked_at, mut pauses, mut sent) = (Instant::now(), 0, None);
     loop {
-        checks.tick().await;
+        checked_at = (checked_at + CHECK_PAUSE * pauses).max(Instant::now());
+        sleep_until(checked_at).await;
         let status = gateway.status().await;
         let silent_ms = u64::try_from(gateway.mesh().silent_for().as_millis()).unwrap_or(u64::MAX);
         let current = important_state(&status, silent_ms);
-        since += 1;
+        since += pauses;
+        // An open page shows each change at once.
+        let is_urgent = history.clients() > 0 || current != recorded;
+        pauses = if is_urgent {
+            1
+        } else {
+            pauses_until_change(&status)
+        };
         if since < CHECKS_PER_SNAPSHOT && current == recorded {
+            pauses = pauses.min(CHECKS_PER_SNAPSHOT - since);
             continue;
         }
         let stats = report.stats(gateway, &status);
-        if since >= CHECKS_PER_SNAPSHOT {
-            // If the queue is full, the numbers are not sent. The next ones include them.
-            let _ = gateway
+        // The node keeps the last report, but a new node has none.
+        let due = Some((status.replica_id.clone(), stats.clone()));
+        // If the queue is full, the numbers are not sent. The next ones include them.
+        if since >= CHECKS_PER_SNAPSHOT
+            && sent != due
+            && gateway
                 .mesh()
-                .submit(Local::RoutingStats(Box::new(stats.clone())));
+                .submit(Local::RoutingStats(Box::new(stats.clone())))
+        {
+            sent = due;
         }
         (recorded, since) = (current, 0);
         let overdue = report.problems.overdue_workers(gateway.router());
         let (gateway, history) = (Arc::clone(gateway), Arc::clone(history));
-        // In a large fleet, a snapshot takes milliseconds, for which requests must not wait.
-        let task = spawn_blocking(move || {
+        let gateways = status.peers.len() + 1;
+        let workers = gateway
+            .router()
+            .config()
+            .workers
+            .len()
+            .max(status.workers as usize);
+        let build = move || {
             let viewer = Viewer {
                 status: &status,
                 silent_ms,
@@ -77,14 +98,38 @@ async fn record_until_panic(gateway: &Arc<Gateway>, history: &Arc<History>) {
             };
             record_one(&gateway, &history, &mut builder, viewer, overdue);
             builder
-        });
-        builder = match task.await.map_err(JoinError::try_into_panic) {
+        };
+        if gateways * (gateways + workers) <= INLINE_CELLS_MAX {
+            builder = build();
+            continue;
+        }
+        // In a large fleet, a snapshot takes milliseconds, for which requests must not wait.
+        builder = match spawn_blocking(build)
+            .await
+            .map_err(JoinError::try_into_panic)
+        {
             Ok(builder) => builder,
             Err(Ok(panic)) => std::panic::resume_unwind(panic),
             // The runtime shuts down.
             Err(Err(_)) => return,
         };
     }
+}
+
+/// Returns the number of pauses until a peer can count as silent or lagging, at most those between two snapshots. Each
+/// check wakes the mesh thread, so the earlier ones are skipped.
+fn pauses_until_change(status: &Status) -> u32 {
+    let left_ms = |peer: &PeerStatus| {
+        let lag_ms = peer.lag_ms.max(peer.their_lag_ms).unwrap_or(0);
+        let silence_left_ms =
+            LAST_SEEN_MS_MAX.checked_sub(peer.last_seen_ms.filter(|_| peer.linked)?)?;
+        Some(silence_left_ms.min(covey_status::LAG_MS_MAX.checked_sub(lag_ms)?))
+    };
+    let present = status.peers.iter().filter(|peer| !peer.left);
+    // A peer that has a problem can recover at any time.
+    let pauses =
+        present.map(|peer| left_ms(peer).unwrap_or(0) / CHECK_PAUSE.as_millis() as u64 + 1);
+    pauses.fold(CHECKS_PER_SNAPSHOT.into(), u64::min) as u32
 }
 
 fn record_one(
@@ -148,8 +193,6 @@ fn source(gateway: &Gateway) -> Source {
 
 #[cfg(test)]
 mod tests {
-    use covey_mesh::status::PeerStatus;
-
     use super::*;
 
     #[test]
@@ -186,6 +229,27 @@ mod tests {
             unchanged,
             "the mesh thread is silent"
         );
+    }
+
+    #[test]
+    fn no_check_is_skipped_that_could_find_a_silent_or_lagging_peer() {
+        let pauses = |linked, last_seen_ms, lag_ms| {
+            let peer = PeerStatus {
+                linked,
+                last_seen_ms: Some(last_seen_ms),
+                lag_ms: Some(lag_ms),
+                ..PeerStatus::default()
+            };
+            pauses_until_change(&Status {
+                peers: vec![peer],
+                ..Status::default()
+            })
+        };
+        assert_eq!(pauses(true, 0, 0), CHECKS_PER_SNAPSHOT);
+        assert_eq!(pauses(true, LAST_SEEN_MS_MAX - 300, 0), 2);
+        assert_eq!(pauses(true, 0, covey_status::LAG_MS_MAX - 100), 1);
+        assert_eq!(pauses(true, LAST_SEEN_MS_MAX + 1, 0), 1);
+        assert_eq!(pauses(false, 0, 0), 1);
     }
 
     #[tokio::test(start_paused = true)]

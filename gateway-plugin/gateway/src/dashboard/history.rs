@@ -1,14 +1,16 @@
-//! Stores the last snapshots of a source and sends them to readers. Each snapshot is converted to JSON once.
+//! Stores the last snapshots of a source and sends them to readers. Each snapshot is converted to JSON at most once.
 //!
-//! The number of readers is bounded. [`covey_status::archive`] decides which snapshots are stored.
+//! The number of readers is bounded. [`covey_status::archive`] decides which snapshots stay stored. In an idle mesh
+//! without readers, most are skipped, because encoding and compressing them costs more than building them.
 
+use std::mem::take;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
 use covey_status::archive::{Archive, Encoded};
-use covey_status::{FoundWorkers, MeshSnapshot, WorkerIndex};
+use covey_status::{EventView, FoundWorkers, MeshSnapshot, Verdict, WorkerIndex};
 use futures_util::Stream;
 use futures_util::stream::unfold;
 use parking_lot::{Mutex, MutexGuard};
@@ -21,6 +23,8 @@ pub const CLIENTS_MAX: usize = 64;
 const KEEP_ALIVE: Duration = Duration::from_secs(15);
 /// Snapshot number that ends all streams.
 const CLOSED: u64 = u64::MAX;
+/// Number of idle snapshots that are skipped in a row. The archive takes more than 10 s for a step of the clock.
+const SKIPPED_MAX: u64 = 8;
 
 #[derive(Debug, Default)]
 struct Snapshots {
@@ -28,6 +32,26 @@ struct Snapshots {
     latest: Option<Arc<MeshSnapshot>>,
     /// All workers at the time of `latest`; `None` for a recording.
     workers: Option<Arc<WorkerIndex>>,
+    /// Whether the archive lacks `latest`.
+    is_pending: bool,
+    /// Number of snapshots between the archive and `latest`, and their events.
+    skipped: u64,
+    skipped_events: Vec<EventView>,
+}
+
+impl Snapshots {
+    /// Returns the archive, after adding the last snapshot if it is missing.
+    fn complete_archive(&mut self) -> &Archive {
+        if take(&mut self.is_pending)
+            && let Some(latest) = &mut self.latest
+        {
+            let encoded = Encoded::new(Arc::make_mut(latest));
+            self.archive.push(
+                encoded.after_skipped(take(&mut self.skipped), take(&mut self.skipped_events)),
+            );
+        }
+        &self.archive
+    }
 }
 
 /// The last snapshots of a source.
@@ -54,11 +78,18 @@ impl History {
     }
 
     /// Adds a snapshot with the data about all its workers, and wakes the readers.
-    pub fn push(&self, mut snapshot: MeshSnapshot, workers: Option<WorkerIndex>) {
-        let (seq, encoded) = (snapshot.seq, Encoded::new(&mut snapshot));
+    pub fn push(&self, snapshot: MeshSnapshot, workers: Option<WorkerIndex>) {
+        let (seq, is_idle) = (snapshot.seq, is_idle(&snapshot));
         let mut snapshots = self.lock();
-        snapshots.archive.push(encoded);
-        snapshots.latest = Some(Arc::new(snapshot));
+        let previous = snapshots.latest.replace(Arc::new(snapshot));
+        if let Some(previous) = previous.filter(|_| snapshots.is_pending) {
+            snapshots.skipped += 1;
+            snapshots.skipped_events.extend_from_slice(&previous.events);
+        }
+        snapshots.is_pending = true;
+        if !is_idle || self.clients() > 0 || snapshots.skipped >= SKIPPED_MAX {
+            snapshots.complete_archive();
+        }
         snapshots.workers = workers.map(Arc::new);
         drop(snapshots);
         self.newest.send_replace(seq);
@@ -96,13 +127,13 @@ impl History {
     /// Returns the last snapshot as JSON.
     #[must_use]
     pub fn latest_json(&self) -> Option<Bytes> {
-        let last = self.lock().archive.last().cloned()?;
+        let last = self.lock().complete_archive().last().cloned()?;
         Some(last.json("", ""))
     }
 
     /// Returns all stored snapshots as JSON lines. Each is decompressed when it is read.
     pub fn recording(&self) -> impl Iterator<Item = Bytes> + use<> {
-        let all: Vec<_> = self.lock().archive.all().cloned().collect();
+        let all: Vec<_> = self.lock().complete_archive().all().cloned().collect();
         all.into_iter().map(|snapshot| snapshot.json("", "\n"))
     }
 
@@ -122,7 +153,7 @@ impl History {
         let newest = self.newest.subscribe();
         let newest_seq = self
             .lock()
-            .archive
+            .complete_archive()
             .last()
             .map_or(0, |snapshot| snapshot.seq);
         // A larger number is from before a restart of the source. The reader does not have any of the present
@@ -168,6 +199,17 @@ impl History {
     pub fn clients(&self) -> usize {
         self.clients.load(Ordering::Relaxed)
     }
+}
+
+/// Returns whether a snapshot shows no requests, no problem and no change.
+fn is_idle(snapshot: &MeshSnapshot) -> bool {
+    // Each gateway runs a repair session once a minute (P13).
+    let is_routine = |event: &EventView| event.kind == "repair" && event.level == "info";
+    snapshot.verdict.word == Verdict::Converged
+        && snapshot.incidents.is_empty()
+        && snapshot.events.iter().all(is_routine)
+        && snapshot.results.requests_per_s == 0.0
+        && snapshot.workers.iter().all(|row| row.view.requests == 0)
 }
 
 /// A reader. It is counted until its stream is dropped.
@@ -220,6 +262,47 @@ mod tests {
                 && text.ends_with("\n\n")
         );
         Some(snapshot.seq)
+    }
+
+    #[tokio::test]
+    async fn idle_snapshots_are_skipped_without_losing_an_event_or_the_last_one() {
+        let history = Arc::new(History::default());
+        let push = |seq| {
+            let mut snapshot = snapshot(seq);
+            snapshot.verdict.word = Verdict::Converged;
+            snapshot.events.push(EventView {
+                t_ms: seq,
+                kind: if seq == 12 { "link" } else { "repair" }.to_owned(),
+                level: "info".to_owned(),
+                ..EventView::default()
+            });
+            history.push(snapshot, None);
+        };
+        (1..=23).for_each(push);
+        assert_eq!(history.latest().map(|it| it.seq), Some(23));
+        let parse = |line: Bytes| serde_json::from_slice(&line).expect("a snapshot");
+        let stored: Vec<MeshSnapshot> = history.recording().map(parse).collect();
+        assert!(stored.iter().map(|it| it.seq).eq([9, 12, 21, 23]));
+        assert!(
+            stored
+                .iter()
+                .flat_map(|it| &it.events)
+                .map(|it| it.t_ms)
+                .eq(1..=23)
+        );
+        // Without this field, the page would show a gap.
+        assert!(
+            history
+                .latest_json()
+                .is_some_and(|it| it.starts_with(b"{\"merged\":1,"))
+        );
+
+        push(24);
+        let mut reader = Box::pin(history.events(None).expect("room"));
+        (25..=26).for_each(push);
+        for seq in 24..=26 {
+            assert_eq!(next(&mut reader).await, Some(seq));
+        }
     }
 
     #[tokio::test]

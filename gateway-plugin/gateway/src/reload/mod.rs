@@ -4,12 +4,12 @@
 mod rotation;
 
 use std::sync::Arc;
+use std::sync::mpsc::{self, RecvTimeoutError};
 use std::time::Duration;
 
 use covey::Covey;
 use parking_lot::Mutex;
 use tokio::task::spawn_blocking;
-use tokio::time::sleep;
 use tracing::{info, warn};
 
 pub(crate) use self::rotation::Rotation;
@@ -110,18 +110,21 @@ impl Reloader {
 
     /// Polls the secret files until the task is aborted.
     pub(crate) async fn watch_secrets(self: Arc<Self>) {
-        loop {
-            sleep(SECRETS_POLL_INTERVAL).await;
-            let this = Arc::clone(&self);
-            let _ = spawn_blocking(move || {
-                // With the lock, the paths stay current.
-                let _lock = this.source.lock();
-                if let Some(read) = this.read_secrets() {
-                    this.rotation.lock().on_poll(this.covey.mesh(), read);
-                }
-            })
-            .await;
+        if self.covey.mesh().bound_address().is_none() {
+            return;
         }
+        // Reading can block. The thread also waits, because a timer of the runtime would wake three threads for each poll.
+        let (_running, aborted) = mpsc::channel::<()>();
+        let poll = move || {
+            while aborted.recv_timeout(SECRETS_POLL_INTERVAL) == Err(RecvTimeoutError::Timeout) {
+                // With the lock, the paths stay current.
+                let _lock = self.source.lock();
+                if let Some(read) = self.read_secrets() {
+                    self.rotation.lock().on_poll(self.covey.mesh(), read);
+                }
+            }
+        };
+        let _ = spawn_blocking(poll).await;
     }
 
     /// Returns `None` if the mesh is off.

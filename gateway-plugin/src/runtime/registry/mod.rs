@@ -20,14 +20,18 @@ use covey_mesh::input::Local;
 use covey_router::{Config, InvalidConfig, Router, WorkerSpec};
 use http::Uri;
 use parking_lot::Mutex;
-use tokio::time::sleep;
+use tokio::sync::Notify;
+use tokio::time::{sleep, timeout};
 use tracing::{info, warn};
 
 use super::client::check_ca_bundle;
 use crate::start_error::StartError;
 
-/// Pause between two comparisons of the records with the workers of this gateway.
+/// Pause between a change and the comparison of the records with the workers of this gateway. It combines changes, and
+/// lets the mesh thread publish them in the index.
 const PAUSE: Duration = Duration::from_millis(250);
+/// Longest time between two comparisons.
+const PAUSE_MAX: Duration = Duration::from_secs(60);
 
 /// Reason why an added worker is not used.
 pub const NOT_ALLOWED: &str = "its addresses must be IP addresses within engines.allowed_networks; \
@@ -37,6 +41,8 @@ pub const NOT_ALLOWED: &str = "its addresses must be IP addresses within engines
 pub(super) struct Registry {
     router: Arc<Router>,
     state: Mutex<State>,
+    /// Notified when a comparison is due.
+    changed: Arc<Notify>,
 }
 
 struct State {
@@ -56,9 +62,10 @@ struct Addition {
 }
 
 impl Registry {
-    pub(super) fn new(router: Arc<Router>, given: Config) -> Self {
+    pub(super) fn new(router: Arc<Router>, given: Config, changed: Arc<Notify>) -> Self {
         Self {
             router,
+            changed,
             state: Mutex::new(State {
                 given,
                 added: BTreeMap::new(),
@@ -100,6 +107,7 @@ impl Registry {
                 counter: 0,
             },
         );
+        self.changed.notify_one();
         Ok(self.configure(&state.given, &state.added)?)
     }
 
@@ -109,6 +117,7 @@ impl Registry {
             // The configuration was valid with this worker.
             let _ = self.configure(&state.given, &state.added);
         }
+        self.changed.notify_one();
         self.router.link().submit(Local::Removed {
             worker: worker.clone(),
         })
@@ -132,8 +141,15 @@ impl Registry {
 
     /// Uses the workers that other gateways added, until the task is aborted.
     pub(super) async fn watch(self: Arc<Self>) {
+        let mut backoff = PAUSE;
         loop {
-            sleep(PAUSE).await;
+            // A late mesh thread can publish a change after the comparison, so that is repeated with a backoff.
+            if timeout(backoff, self.changed.notified()).await.is_ok() {
+                backoff = PAUSE;
+                sleep(PAUSE).await;
+            } else {
+                backoff = PAUSE_MAX.min(2 * backoff);
+            }
             self.use_added();
         }
     }
@@ -205,6 +221,7 @@ impl Registry {
             // earlier addition.
             Some(_) | None => {
                 // If the mesh thread is busy, the next comparison repeats it.
+                self.changed.notify_one();
                 self.router.link().submit(Local::Labelled {
                     worker: id.clone(),
                     labels: entry.labels(record),

@@ -50,7 +50,11 @@ pub(super) struct Unread {
 
 /// The unread messages of all subscriptions.
 #[derive(Debug, Default)]
-pub(in crate::runtime) struct Inbox(Mutex<Slots>);
+pub(in crate::runtime) struct Inbox {
+    slots: Mutex<Slots>,
+    /// Notified when the record of any worker has changed.
+    pub(in crate::runtime) records_changed: Arc<Notify>,
+}
 
 #[derive(Debug, Default)]
 struct Slots {
@@ -73,7 +77,7 @@ impl Inbox {
         &self,
         mut targets: BTreeMap<WorkerId, Target>,
     ) -> Vec<(WorkerId, Arc<Notify>)> {
-        let mut slots = self.0.lock();
+        let mut slots = self.slots.lock();
         for (worker, slot) in &mut slots.by_worker {
             let target = targets.remove(worker);
             if slot.target != target {
@@ -102,7 +106,7 @@ impl Inbox {
     /// Returns the target of a worker, and takes its unread messages.
     pub(super) fn take(&self, worker: &WorkerId) -> (Option<Target>, Unread) {
         let take = |slot: &mut Slot| (slot.target.clone(), std::mem::take(&mut slot.unread));
-        self.0
+        self.slots
             .lock()
             .by_worker
             .get_mut(worker)
@@ -113,7 +117,7 @@ impl Inbox {
     /// Removes a worker, unless it has a target again. Returns whether its task must end. The task
     /// calls this last, so that two tasks never submit ops for one worker.
     pub(super) fn close(&self, worker: &WorkerId) -> bool {
-        let by_worker = &mut self.0.lock().by_worker;
+        let by_worker = &mut self.slots.lock().by_worker;
         let is_closed = by_worker
             .get(worker)
             .is_none_or(|slot| slot.target.is_none());
@@ -124,14 +128,14 @@ impl Inbox {
     }
 
     fn post(&self, worker: &WorkerId, write: impl FnOnce(&mut Unread)) {
-        if let Some(slot) = self.0.lock().by_worker.get_mut(worker) {
+        if let Some(slot) = self.slots.lock().by_worker.get_mut(worker) {
             write(&mut slot.unread);
             slot.wake.notify_one();
         }
     }
 
     fn post_replica_id(&self, replica_id: ReplicaId, is_new_node: bool) {
-        let mut slots = self.0.lock();
+        let mut slots = self.slots.lock();
         slots.replica_id = Some(replica_id);
         for slot in slots.by_worker.values_mut() {
             if is_new_node {
@@ -185,6 +189,7 @@ impl Subscriptions for Inbox {
     }
 
     fn record(&self, view: &WorkerView) {
+        self.records_changed.notify_one();
         self.post(&view.worker, |unread| {
             unread.incarnation = Some(view.incarnation.clone())
         });

@@ -16,6 +16,8 @@ use super::connection::{Connection, Signal};
 
 /// Time between two reports.
 const REPORT_INTERVAL: Duration = Duration::from_secs(1);
+/// Reports are due at multiples of this time, so that many feeds share one wakeup of the runtime and of the mesh thread.
+const REPORT_GRID_MS: u64 = 250;
 
 /// State of a subscriber, for status and metrics.
 #[derive(Clone, Debug)]
@@ -119,10 +121,11 @@ impl Runner {
         if Instant::now() < self.report_at {
             return None;
         }
-        self.report_at = Instant::now() + REPORT_INTERVAL;
         let (now, state) = (self.now(), self.subscriber.state());
         let wall = SystemTime::now().duration_since(UNIX_EPOCH);
         let wall_ms = wall.map_or(0, |since| since.as_millis() as u64);
+        self.report_at =
+            Instant::now() + REPORT_INTERVAL - Duration::from_millis(wall_ms % REPORT_GRID_MS);
         Some(RunnerReport {
             state,
             state_ms: now.since_ms(state.since),
