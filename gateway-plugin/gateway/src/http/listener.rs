@@ -92,7 +92,10 @@ impl Listener {
         let Some(tls) = tls else {
             return protocol.serve(stream, slot, outbox, stopped).await;
         };
-        match timeout(HANDSHAKE_TIMEOUT, TlsAcceptor::from(tls).accept(stream)).await {
+        // A TLS session has over 1 KiB. Without the boxes, each level of futures would have room for it, also for plain
+        // connections.
+        let accepted = async { TlsAcceptor::from(tls).accept(stream).await.map(Box::new) };
+        match timeout(HANDSHAKE_TIMEOUT, Box::pin(accepted)).await {
             Ok(Ok(stream)) => protocol.serve(stream, slot, outbox, stopped).await,
             Ok(Err(error)) => debug!("a TLS handshake failed: {error}"),
             Err(_) => debug!("a TLS handshake took too long"),

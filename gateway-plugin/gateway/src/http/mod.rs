@@ -14,5 +14,6 @@ pub(crate) mod routes;
 pub(crate) mod streams;
 pub(crate) mod supervisor;
 pub(crate) mod upload;
+pub(crate) mod wakeup;
 
 pub use fault::Fault;

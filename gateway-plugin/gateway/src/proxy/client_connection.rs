@@ -31,6 +31,7 @@ use crate::http::listener::Protocol;
 use crate::http::outbox::{Delivery, Kind, Outbox};
 use crate::http::streams::Streams;
 use crate::http::supervisor::supervised;
+use crate::http::wakeup::when_woken;
 
 /// Time in which a client without open streams must acknowledge a GOAWAY.
 const GOAWAY_TIMEOUT: Duration = Duration::from_secs(10);
@@ -77,11 +78,13 @@ impl Protocol for Frontend {
             go_away: Notify::new(),
             tunnel: Mutex::new(None),
         });
-        supervised(this.serve_requests(stream, stopped)).await;
+        // Pinned here, because a future that takes it by value would have two copies.
+        supervised(pin!(this.serve_requests(stream, stopped))).await;
         // In this task, the session counts against `limits.connections` and is part of the drain.
         let tunnel = this.tunnel.lock().take();
         if let Some(tunnel) = tunnel {
-            tunnel.run().await;
+            // Boxed, so that other connections do not have its size.
+            Box::pin(tunnel.run()).await;
         }
     }
 }
@@ -98,12 +101,17 @@ impl ClientConnection {
         let builder = builder(self.streams.clone(), idle_timeout);
         let mut connection =
             pin!(builder.serve_connection_with_upgrades(TokioIo::new(stream), service));
+        let closing = pin!(async {
+            tokio::select! {
+                () = stopped => {}
+                () = self.go_away.notified() => {}
+                () = self.streams.idle_for(idle_timeout) => {}
+            }
+        });
         let mut result = tokio::select! {
             biased;
             result = connection.as_mut() => Some(result),
-            () = stopped => None,
-            () = self.go_away.notified() => None,
-            () = self.streams.idle_for(idle_timeout) => None,
+            () = when_woken(closing) => None,
         };
         if result.is_none() {
             // With HTTP/2, requests that cross the GOAWAY are still served (RFC 9113, 6.8).

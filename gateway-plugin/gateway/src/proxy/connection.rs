@@ -7,8 +7,8 @@ use std::collections::HashMap;
 use std::future::poll_fn;
 use std::pin::{Pin, pin};
 use std::sync::{Arc, Weak};
-use std::task::{Context, Poll};
-use std::time::{Duration, Instant};
+use std::task::{Context, Poll, Waker};
+use std::time::Duration;
 
 use axum::http::uri::{Authority, Scheme};
 use axum::http::{Request, Response, StatusCode};
@@ -18,16 +18,20 @@ use http_body::{Body, Frame, SizeHint};
 use hyper::body::Incoming;
 use hyper::client::conn::TrySendError;
 use hyper::client::conn::http1::{self, SendRequest};
+use hyper::rt::{Read, Write};
 use hyper_rustls::MaybeHttpsStream;
 use hyper_util::rt::TokioIo;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::net::TcpStream;
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 
 use super::worker_body::WorkerBody;
+use crate::http::wakeup::Wakeup;
 
 /// Pause between two searches for expired connections.
 const EXPIRE_PAUSE: Duration = Duration::from_secs(1);
+/// Size up to which a part of a response is copied. The event of a token has a few hundred bytes.
+const COPIED_BYTES_MAX: usize = 1 << 10;
 
 pub(crate) type Stream = MaybeHttpsStream<TokioIo<TcpStream>>;
 /// Address of a worker.
@@ -45,6 +49,14 @@ pub(crate) struct Connection {
 
 impl Connection {
     pub(crate) async fn new(stream: Stream) -> hyper::Result<Self> {
+        // The enum has the size of a TLS session, which a plain connection would keep, too.
+        match stream {
+            Stream::Http(stream) => Self::over(stream).await,
+            Stream::Https(stream) => Self::over(Box::new(stream)).await,
+        }
+    }
+
+    async fn over(stream: impl Read + Write + Unpin + Send + 'static) -> hyper::Result<Self> {
         let (sender, driver) = http1::handshake(stream).await?;
         Ok(Self {
             sender,
@@ -92,6 +104,8 @@ fn drive(driver: &mut Option<Driver>, cx: &mut Context<'_>) {
 }
 
 /// Idle connections by worker. The last one in each list was used last.
+///
+/// One task closes expired connections. It runs exactly while the map has entries, and only it removes them.
 #[derive(Default)]
 pub(crate) struct Idle(Mutex<HashMap<WorkerAddress, Vec<(Connection, Instant)>>>);
 
@@ -106,25 +120,33 @@ impl Idle {
         (since.elapsed() < POOL_IDLE).then_some(connection)
     }
 
-    fn keep(&self, address: WorkerAddress, connection: Connection) {
-        self.lock()
+    fn keep(self: &Arc<Self>, address: WorkerAddress, connection: Connection) {
+        let mut by_worker = self.lock();
+        if by_worker.is_empty() {
+            tokio::spawn(Self::expire(Arc::downgrade(self)));
+        }
+        by_worker
             .entry(address)
             .or_default()
             .push((connection, Instant::now()));
     }
 
-    /// Closes expired connections until all other references to `idle` are dropped.
-    pub(crate) async fn expire(idle: Weak<Self>) {
+    /// Closes expired connections until none is left.
+    async fn expire(idle: Weak<Self>) {
         loop {
             sleep(EXPIRE_PAUSE).await;
             let Some(idle) = idle.upgrade() else { return };
-            let is_old = |(_, since): &mut (Connection, Instant)| since.elapsed() >= POOL_IDLE;
-            let old: Vec<_> = idle
-                .lock()
-                .values_mut()
-                .flat_map(|all| all.extract_if(.., is_old))
-                .collect();
-            drop(old);
+            // Declared first, so that the connections are closed after the lock is released.
+            let mut old = Vec::new();
+            let mut by_worker = idle.lock();
+            by_worker.retain(|_, all| {
+                old.extend(all.extract_if(.., |(_, since)| since.elapsed() >= POOL_IDLE));
+                // Each new pod has a new address, so empty lists would accumulate (I9).
+                !all.is_empty()
+            });
+            if by_worker.is_empty() {
+                return;
+            }
         }
     }
 }
@@ -136,6 +158,8 @@ pub(crate) struct ResponseBody {
     /// `None` after the end.
     origin: Option<(WorkerAddress, Connection)>,
     idle: Arc<Idle>,
+    /// The waker of the connection.
+    wakeup: Arc<Wakeup>,
 }
 
 impl ResponseBody {
@@ -149,6 +173,7 @@ impl ResponseBody {
             incoming,
             origin: Some((address, connection)),
             idle: Arc::clone(idle),
+            wakeup: Wakeup::new(),
         };
         if received.is_end_stream() {
             received.release();
@@ -176,15 +201,21 @@ impl Body for ResponseBody {
         cx: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, hyper::Error>>> {
         let this = self.get_mut();
-        let mut frame = Pin::new(&mut this.incoming).poll_frame(cx);
-        if let (Poll::Pending, Some((_, connection))) = (&frame, &mut this.origin) {
-            drive(&mut connection.driver, cx);
-            frame = Pin::new(&mut this.incoming).poll_frame(cx);
+        // hyper passes each frame through a channel whose ends wake each other. Both are in this task, which would run
+        // twice for each token, and wake another thread to do so. Frames arrive only while the connection is driven,
+        // so the receiving end needs no waker.
+        if let Some((_, connection)) = &mut this.origin {
+            this.wakeup.poll(|cx| drive(&mut connection.driver, cx));
+        }
+        let frame =
+            Pin::new(&mut this.incoming).poll_frame(&mut Context::from_waker(Waker::noop()));
+        if frame.is_pending() {
+            this.wakeup.wait(cx);
         }
         if matches!(frame, Poll::Ready(None)) || this.is_end_stream() {
             this.release();
         }
-        frame
+        frame.map_ok(|frame| frame.map_data(detached))
     }
 
     fn is_end_stream(&self) -> bool {
@@ -193,5 +224,83 @@ impl Body for ResponseBody {
 
     fn size_hint(&self) -> SizeHint {
         self.incoming.size_hint()
+    }
+}
+
+/// Copies small data out of the connection's buffer. While any of it is in use, hyper allocates a new buffer to read.
+fn detached(data: Bytes) -> Bytes {
+    if data.len() <= COPIED_BYTES_MAX {
+        Bytes::copy_from_slice(&data)
+    } else {
+        data
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::atomic::{AtomicUsize, Ordering};
+    use std::task::Wake;
+
+    use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, DuplexStream, duplex};
+
+    use super::*;
+
+    async fn connected() -> (Connection, DuplexStream) {
+        let (own, worker) = duplex(1 << 10);
+        (
+            Connection::over(TokioIo::new(own))
+                .await
+                .expect("a connection"),
+            worker,
+        )
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn old_addresses_are_removed_and_an_empty_pool_has_no_task() {
+        let idle = Arc::new(Idle::default());
+        let address = |nth| (None, format!("10.0.0.{nth}").parse().ok());
+        for _ in 0..2 {
+            for nth in 0..10 {
+                idle.keep(address(nth), connected().await.0);
+            }
+            sleep(POOL_IDLE / 2).await;
+            assert_eq!((idle.lock().len(), Arc::weak_count(&idle)), (10, 1));
+            assert!(idle.take(&address(0)).is_some());
+            sleep(POOL_IDLE).await;
+            assert_eq!((idle.lock().len(), Arc::weak_count(&idle)), (0, 0));
+        }
+    }
+
+    struct Wakes(AtomicUsize);
+
+    impl Wake for Wakes {
+        fn wake(self: Arc<Self>) {
+            self.0.fetch_add(1, Ordering::Relaxed);
+        }
+    }
+
+    #[tokio::test]
+    async fn a_token_wakes_its_task_once() {
+        let (mut connection, mut worker) = connected().await;
+        let respond = async {
+            worker.read_u8().await.expect("a request");
+            let head = b"HTTP/1.1 200 OK\r\ntransfer-encoding: chunked\r\n\r\n";
+            worker.write_all(head).await.expect("written");
+        };
+        let (response, ()) = tokio::join!(
+            connection.send(Request::new(WorkerBody::whole([]))),
+            respond
+        );
+        let incoming = response.map_err(drop).expect("a response").into_body();
+        let mut body = ResponseBody::new(incoming, (None, None), connection, &Arc::default());
+        let wakes = Arc::new(Wakes(AtomicUsize::new(0)));
+        let waker = Waker::from(Arc::clone(&wakes));
+        let mut poll = || Pin::new(&mut body).poll_frame(&mut Context::from_waker(&waker));
+        for tokens in 1..=10 {
+            assert!(poll().is_pending());
+            worker.write_all(b"1\r\nx\r\n").await.expect("written");
+            assert!(matches!(poll(), Poll::Ready(Some(Ok(_)))));
+            assert_eq!(wakes.0.load(Ordering::Relaxed), tokens);
+        }
     }
 }

@@ -37,7 +37,6 @@ pub(crate) struct Upstream {
 }
 
 impl Upstream {
-    /// Must be called on a runtime.
     pub(crate) fn new(connect_timeout: Duration) -> Self {
         // Without a CA bundle, plain HTTP must still work. No https server is trusted then.
         let connector = HttpsConnectorBuilder::new()
@@ -53,7 +52,6 @@ impl Upstream {
             .enable_http1()
             .wrap_connector(http(connect_timeout));
         let idle = Arc::default();
-        tokio::spawn(Idle::expire(Arc::downgrade(&idle)));
         Self { connector, idle }
     }
 
@@ -78,7 +76,8 @@ impl Upstream {
             let is_kept = kept.is_some();
             let mut connection = match kept {
                 Some(connection) => connection,
-                None => self.connect(uri.clone()).await?,
+                // Boxed, so that a request does not keep the memory of this future until its first token.
+                None => Box::pin(self.connect(uri.clone())).await?,
             };
             let mut error = match connection.send(request).await {
                 Ok(response) => {
