@@ -130,8 +130,8 @@ pub struct World {
     /// Whether the fault phase has ended.
     is_recovering: bool,
     quiet: Option<Quiet>,
-    /// Number of commands for subscribers of engine events. Roles change for some time after convergence.
-    feed_commands: u64,
+    /// Number of commands for subscribers of engine events, and of changed registers. Roles change for some time after convergence.
+    role_changes: u64,
     /// Whether the bound includes the time to spread the effects of lost ops.
     is_spreading: bool,
     /// Whether the bound includes a session with a gateway that stays slow.
@@ -217,7 +217,7 @@ impl World {
             is_warming_up,
             is_recovering: false,
             quiet: None,
-            feed_commands: 0,
+            role_changes: 0,
             is_spreading: false,
             needs_slow_donor: false,
             is_done: false,

@@ -137,7 +137,7 @@ impl World {
             healthy
                 .next()
                 .map_or(0, |(_, _, node)| node.vector().hash()),
-            self.feed_commands,
+            self.role_changes,
         )
     }
 

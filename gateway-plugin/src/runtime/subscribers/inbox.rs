@@ -238,7 +238,7 @@ mod tests {
                 None,
             );
         }
-        assert_eq!(inbox.0.lock().by_worker.len(), 1);
+        assert_eq!(inbox.slots.lock().by_worker.len(), 1);
         let (_, unread) = inbox.take(&worker);
         assert_eq!(
             (unread.role, unread.was_stopped),

@@ -37,7 +37,7 @@ impl Cost {
 pub(super) struct CostArgs {
     /// Seconds for which each program is measured
     #[arg(long, default_value_t = 30, value_parser = up_to(3_600))]
-    duration_s: usize,
+    seconds: usize,
     /// Binary of the gateway [default: `covey` next to this program]
     #[arg(long, value_name = "FILE", env = "COVEY_BINARY")]
     covey: Option<PathBuf>,
@@ -51,7 +51,7 @@ pub(super) struct CostArgs {
 
 impl CostArgs {
     pub(super) const fn duration(&self) -> Duration {
-        Duration::from_secs(self.duration_s as u64)
+        Duration::from_secs(self.seconds as u64)
     }
 
     /// Returns the binaries of the gateway with their names.

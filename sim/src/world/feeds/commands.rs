@@ -86,7 +86,7 @@ impl World {
     }
 
     pub(in crate::world) fn feed_command(&mut self, node: usize, command: FeedCommand) {
-        self.feed_commands += 1;
+        self.role_changes += 1;
         if let Some(feeds) = &mut self.feeds {
             feeds.tasks.push_back((node, Task::Command(command)));
         }

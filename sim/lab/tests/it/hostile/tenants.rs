@@ -11,6 +11,8 @@ async fn position_of_b(settings: [&str; 2]) -> usize {
     let worker = full_worker(|_| vec![Step::Await, chat_json("hi")]).await;
     let gateway = Tenants::with_keys(&[&worker], settings, &[]).await;
     until_slots_are_known(&worker).await;
+    // A queue that the engine keeps reporting would lower its limit.
+    worker.state().waiting = 0;
     let urgent = || gateway.post(A, CHAT, chat_with(r#""priority":-1"#)).send();
     // Requests that arrive at the same time can all see the last free slot.
     let _running: Vec<_> = (0..SLOTS).map(|_| tokio::spawn(urgent())).collect();
@@ -38,10 +40,9 @@ async fn position_of_b(settings: [&str; 2]) -> usize {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_claimed_priority_starves_no_key_of_equal_priority() {
-    assert_eq!(position_of_b(["", ""]).await, 1);
+    assert_eq!(position_of_b(["", ""]).await, 0);
     assert_eq!(
-        position_of_b([", priority = -5", ", priority = -5"]).await,
-        1
+        position_of_b([", priority = -5", ", priority = -5"]).await, 0
     );
     assert_eq!(
         position_of_b([", priority = -5", ""]).await,

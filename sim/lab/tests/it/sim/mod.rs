@@ -4,6 +4,8 @@ mod admission;
 mod calibrate;
 mod cli;
 mod control;
+#[cfg(target_os = "linux")]
+mod costs;
 pub(crate) mod demo;
 mod feeds;
 mod fleet;
