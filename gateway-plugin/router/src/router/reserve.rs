@@ -19,7 +19,9 @@ const BY_WORK: u64 = u64::MAX - 2;
 const LIGHT_RATIO: f64 = 0.85;
 /// Share by which the limit of a reserved worker can grow in a second. New prompts first lower the output rate, which
 /// would otherwise raise the limit further.
-const GROWTH_PER_S: f64 = 0.02;
+const GROWTH_PER_S: f64 = 0.04;
+/// Time in which it falls to a new value, in seconds. Without that, it would follow the lowest of the noisy rates.
+const SETTLING_S: f64 = 3.0;
 /// Share of the work from which light keys get a reserve. It ends some minutes after their last request.
 const LIGHT_SHARE_MIN: f64 = 0.000_1;
 /// Share of a reserved worker's peak that light keys should need, at most.
@@ -115,10 +117,15 @@ impl<'a> Reserve<'a> {
         let kept =
             (1.0 - tuning.reserve_cost * all.len() as f64 / reserved.len() as f64).max(UTILIZATION);
         let batch = (goal_s * own.tokens_per_s).max(own.token_s()? * kept * tokens_per_s / count);
-        let growth = 1.0 + GROWTH_PER_S * now_us.saturating_sub(own.at_us) as f64 / 1e6;
-        let most = own
-            .heavy_limit
-            .map_or(own.running, |before| before * growth);
-        (is_slow && tuning.reserve_cost > 0.0).then_some(batch.min(most).max(1.0))
+        let seconds = now_us.saturating_sub(own.at_us) as f64 / 1e6;
+        let approach = |before: f64| {
+            (before + (batch - before) * seconds / (seconds + SETTLING_S))
+                .min(before * (1.0 + GROWTH_PER_S * seconds))
+        };
+        (is_slow && tuning.reserve_cost > 0.0).then(|| {
+            own.heavy_limit
+                .map_or(batch.min(own.running), approach)
+                .max(1.0)
+        })
     }
 }

@@ -80,7 +80,7 @@ impl World {
             return gateway.skip_sample();
         }
         for local in gateway.sample() {
-self.role_changes += u64::from(matches!(local, Local::Register(_)));
+            self.role_changes += u64::from(matches!(local, Local::Register(_)));
             if let Local::Load { worker, load } = &local
                 && self.watch.checks > Checks::Off
             {

@@ -42,7 +42,8 @@ async fn position_of_b(settings: [&str; 2]) -> usize {
 async fn a_claimed_priority_starves_no_key_of_equal_priority() {
     assert_eq!(position_of_b(["", ""]).await, 0);
     assert_eq!(
-        position_of_b([", priority = -5", ", priority = -5"]).await, 0
+        position_of_b([", priority = -5", ", priority = -5"]).await,
+        0
     );
     assert_eq!(
         position_of_b([", priority = -5", ""]).await,
