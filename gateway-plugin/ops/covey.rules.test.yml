@@ -250,6 +250,14 @@ tests:
     promql_expr_test:
       - {expr: *firing, eval_time: 1m, exp_samples: []}
       - {expr: *firing, eval_time: 2m, exp_samples: [{labels: '{alertname="CoveyPairCut", severity="warning"}', value: 1}]}
+  - name: mesh_full
+    interval: 1m
+    input_series:
+      - {series: 'covey_incident_active{job="covey", instance="a", kind="mesh_full", severity="warning"}', values: '1x5'}
+      - {series: 'covey_incident_active{job="covey", instance="b", kind="mesh_full", severity="warning"}', values: '1x5'}
+    promql_expr_test:
+      - {expr: *firing, eval_time: 4m, exp_samples: []}
+      - {expr: *firing, eval_time: 5m, exp_samples: [{labels: '{alertname="CoveyMeshFull", severity="warning"}', value: 1}]}
   - name: no_seed
     interval: 1m
     input_series:

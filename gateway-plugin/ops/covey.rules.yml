@@ -55,7 +55,7 @@ groups:
         expr: max by (job, kind) (covey_incident_active) > 0
       # Incidents that separate replicas. They explain lag, repair traffic and wrong predictions.
       - record: covey:mesh_incidents:max
-        expr: max by (job) (covey:incidents:max{kind=~"partition|refused|mesh_thread_stalled|gateway_silent|pair_cut|no_seed|wrong_clock|settings_differ"})
+        expr: max by (job) (covey:incidents:max{kind=~"partition|refused|mesh_thread_stalled|gateway_silent|pair_cut|mesh_full|no_seed|wrong_clock|settings_differ"})
       - alert: CoveyNoWorker
         expr: covey:incidents:max{kind="no_worker"}
         for: 15s
@@ -157,6 +157,17 @@ groups:
           description: "This fails no request. A conversation that moves between gateways can miss its cache."
           action: "`covey status` names the cause. Give all gateways the same mesh secret, cluster name and hash key, a common wire version, and the right date."
           runbook: "gateway-plugin/docs/runbook.md#refused"
+          where: *where
+          since: *since
+      - alert: CoveyMeshFull
+        expr: covey:incidents:max{kind="mesh_full"}
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.job }}: a gateway cannot join, because the mesh is full"
+          description: "This fails no request. The gateway routes as in a partition, so conversations can miss their cache."
+          action: "Run fewer gateways, or lower the surge of rolling updates. The gateway joins by itself when there is room."
+          runbook: "gateway-plugin/docs/runbook.md#mesh_full"
           where: *where
           since: *since
       - alert: CoveyNoSeed

@@ -114,6 +114,13 @@ impl Clock {
         }
     }
 
+    /// Returns whether the local clock is good and agrees with a peer's. Such a reading cannot change the state.
+    pub(crate) fn is_confirmed_by(&self, ctx: &Context, peer: ReplicaId) -> bool {
+        let offset_ms = self.offset_ms(ctx.now, ctx.wall.0.into(), peer);
+        self.state == ClockState::Good
+            && offset_ms.is_some_and(|ms| ms.unsigned_abs() < TOLERANCE_MS)
+    }
+
     pub(crate) fn forget_peer(&mut self, peer: ReplicaId) {
         self.readings.remove(&peer);
     }

@@ -60,7 +60,7 @@ pub enum Input {
     },
     /// A change of a link.
     Link(Link),
-    /// A report of the membership service. It may be late, wrong or flapping.
+    /// A report of the failure detector. It may be late, wrong or flapping.
     Member(Member),
     /// The transport found a second running process with this node's replica ID: a cloned machine (P16).
     ReplicaIdTaken,
@@ -249,6 +249,8 @@ pub enum Link {
     Blocked(ReplicaId),
     /// The push queue has room again.
     Writable(ReplicaId),
+    /// The transport needs traffic to determine whether the link still works. The node sends an exchange at once.
+    Probe(ReplicaId),
 }
 
 impl Link {
@@ -259,12 +261,13 @@ impl Link {
             Self::Up(replica_id)
             | Self::Down(replica_id)
             | Self::Blocked(replica_id)
-            | Self::Writable(replica_id) => replica_id,
+            | Self::Writable(replica_id)
+            | Self::Probe(replica_id) => replica_id,
         }
     }
 }
 
-/// A report of the membership service about a peer.
+/// A report of the failure detector about a peer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Member {
     /// The peer is live.

@@ -35,6 +35,7 @@ pub mod node;
 mod node_config;
 mod observe;
 pub mod output;
+mod pace;
 mod pending;
 mod phase;
 mod registers;

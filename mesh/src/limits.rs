@@ -41,8 +41,13 @@ pub const SEQ_MAX: u64 = 1 << 52;
 
 /// Delay between the first op of a batch and its push, in milliseconds.
 pub const PUSH_DELAY_MS: u64 = 2;
-/// Period of exchanges with each peer, in milliseconds (jittered by an eighth).
+/// Period of exchanges with each peer while the replica changes, in milliseconds (jittered by an eighth).
 pub const EXCHANGE_MS: u64 = 250;
+/// Period of exchanges, summaries and maintenance while nothing changes, in milliseconds. A heartbeat can be late by
+/// half of it before its sender counts as unreachable.
+pub const HEARTBEAT_MS: u64 = 800;
+/// For each further group of this many peers, the period of exchanges grows by [`EXCHANGE_MS`].
+pub(crate) const EXCHANGE_PEERS: usize = 64;
 /// Exchanges contain the positions of feeds that this gateway does not read only once in this time, in milliseconds.
 pub(crate) const OTHER_FEEDS_MS: u64 = 10_000;
 /// For each further group of this many peers, information that several peers send is sent less often.
@@ -91,13 +96,15 @@ pub(crate) const STAGED_MAX: usize = 16_384;
 // --- Peers
 // ------------------------------------------------------------------------------------------------------------
 
-/// Linked peers. Further links are closed.
-pub const PEERS_MAX: usize = 256;
-/// Peers for which the node records the chain content that they have. Others receive all content with each op.
-pub(crate) const CONTENT_PEERS_MAX: usize = 64;
+/// Gateways in a mesh: 256, and a quarter more for the surge of a rolling update, which is the default of Kubernetes.
+pub const GATEWAYS_MAX: usize = 320;
+/// Linked peers. Beyond that, the newest ones are refused.
+pub const PEERS_MAX: usize = GATEWAYS_MAX - 1;
+/// A refusal by a full mesh counts for this time, in milliseconds. That covers two further connection attempts.
+pub(crate) const MESH_FULL_MS: u64 = 15_000;
 /// After this time without reports, a gateway is no longer displayed, in milliseconds.
 pub const GONE_MS: u64 = 15 * 60_000;
-/// Gateways without a link that are displayed.
+/// Gateways that are displayed in addition to those of a full mesh.
 pub(crate) const GONE_MAX: usize = 256;
 /// A clock reading of a peer is used for this time, in milliseconds.
 pub(crate) const READING_MS: u64 = 5_000;
@@ -207,6 +214,8 @@ pub(crate) const TRANSFER_MS: u64 = 3_000;
 pub const SUMMARY_WORKERS: usize = 32;
 /// Gateways in one summary.
 pub const SUMMARY_PEERS_MAX: usize = 128;
+/// Gateways without a problem in one summary. With all of them, each gateway would receive N² rows per second.
+pub(crate) const SUMMARY_PEERS_SAMPLED: usize = 16;
 /// Routing outcomes in one summary.
 pub const SUMMARY_OUTCOMES_MAX: usize = 32;
 /// Pools with their own results in one summary.
@@ -258,6 +267,8 @@ pub struct Sizes {
     pub repair_bytes_per_s: u64,
     /// Period of repair sessions without a reason, in milliseconds: [`PERIODIC_REPAIR_MS`].
     pub periodic_repair_ms: u64,
+    /// Linked peers: [`PEERS_MAX`].
+    pub peers: usize,
 }
 
 impl Sizes {
@@ -282,6 +293,7 @@ impl Sizes {
             periodic_repair_ms: self
                 .periodic_repair_ms
                 .clamp(1_000, most.periodic_repair_ms),
+            peers: self.peers.clamp(1, most.peers),
         }
     }
 }
@@ -303,6 +315,7 @@ impl Default for Sizes {
             permits: PERMITS_MAX,
             repair_bytes_per_s: REPAIR_BYTES_PER_S,
             periodic_repair_ms: PERIODIC_REPAIR_MS,
+            peers: PEERS_MAX,
         }
     }
 }

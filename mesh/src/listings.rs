@@ -72,8 +72,13 @@ impl Listings {
         reports: impl Iterator<Item = (WorkerId, Listing)>,
     ) {
         let nth = self.columns.get(&peer).map(|column| column.nth);
-        let is_free = |nth: &usize| self.columns.values().all(|column| column.nth != *nth);
-        let nth = nth.or_else(|| (0..PEERS_MAX).find(is_free));
+        let nth = nth.or_else(|| {
+            let mut is_free = [true; PEERS_MAX];
+            for column in self.columns.values() {
+                is_free[column.nth] = false;
+            }
+            is_free.iter().position(|is_free| *is_free)
+        });
         let column = self.columns.entry(peer).or_insert(Column {
             nth: nth.expect("links are bounded"),
             workers: 0,

@@ -1,7 +1,7 @@
 //! Peers: links, acceptance, liveness, and what each peer reported with its last exchange.
 //!
 //! A peer is *linked* while the transport has a connection, *accepted* after its first exchange with the same cluster
-//! name, and *live* while the membership service does not suspect it.
+//! name, and *live* while the failure detector does not suspect it.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -10,7 +10,9 @@ use covey_crdt::id::{GatewayName, ReplicaId};
 
 use crate::context::Context;
 use crate::input::MonoTime;
-use crate::limits::{EXCHANGE_MS, GROUP_PEERS, RETRY_MS, STUCK_MS};
+use crate::limits::{
+    EXCHANGE_MS, EXCHANGE_PEERS, GROUP_PEERS, HEARTBEAT_MS, MESH_FULL_MS, RETRY_MS, STUCK_MS,
+};
 use crate::phase::Phase;
 
 /// A linked peer.
@@ -20,7 +22,7 @@ pub(crate) struct Peer {
     pub(crate) name: Option<GatewayName>,
     /// Whether its push queue is full.
     pub(crate) is_blocked: bool,
-    /// Last report of the membership service.
+    /// Last report of the failure detector.
     pub(crate) member: Option<bool>,
     /// Content of its last exchange.
     pub(crate) last: Option<LastExchange>,
@@ -111,6 +113,8 @@ pub(crate) struct Members {
     pub(crate) refused: Option<String>,
     /// Whether a peer was accepted under this replica ID.
     pub(crate) has_met: bool,
+    /// The last peer that had no room for this gateway, and the time of its refusal.
+    pub(crate) full_peer: Option<(ReplicaId, MonoTime)>,
 }
 
 impl Members {
@@ -217,13 +221,47 @@ impl Members {
         self.exchanges.first().map(|(at, _)| *at)
     }
 
-    /// Returns the peers with a due exchange, and schedules the next exchanges.
-    pub(crate) fn due_exchanges(&mut self, ctx: &mut Context) -> Vec<ReplicaId> {
+    /// Returns whether the mesh has recently had no room for this gateway.
+    pub(crate) fn is_mesh_full(&self, now: MonoTime) -> bool {
+        self.full_peer
+            .is_some_and(|(peer, at)| now.since_ms(at) < MESH_FULL_MS && !self.is_accepted(peer))
+    }
+
+    /// Returns the period of exchanges while the replica changes. Both their number and their size grow with the mesh.
+    fn exchange_ms(&self) -> u64 {
+        EXCHANGE_MS
+            * (self.peers.len().div_ceil(EXCHANGE_PEERS) as u64)
+                .clamp(1, HEARTBEAT_MS / EXCHANGE_MS)
+    }
+
+    /// Makes the exchanges with all joining peers due.
+    pub(crate) fn exchange_with_joining(&mut self, now: MonoTime) {
+        for peer in self.select(|peer| peer.phase() == Some(Phase::Joining)) {
+            self.schedule_exchange(peer, now);
+        }
+    }
+
+    /// Spreads the exchanges that wait for a heartbeat over the next period.
+    pub(crate) fn resume_exchanges(&mut self, ctx: &mut Context) {
+        let period_ms = self.exchange_ms();
+        for peer in self.select(|peer| peer.exchange_at > ctx.now.plus_ms(period_ms)) {
+            let delay_ms = 1 + ctx.random() % period_ms;
+            self.schedule_exchange(peer, ctx.now.plus_ms(delay_ms));
+        }
+    }
+
+    /// Returns the peers with a due exchange, and schedules the next exchanges: at `heartbeat`, if they can wait.
+    pub(crate) fn due_exchanges(
+        &mut self,
+        ctx: &mut Context,
+        heartbeat: Option<MonoTime>,
+    ) -> Vec<ReplicaId> {
         let due = self.exchanges.iter().take_while(|(at, _)| *at <= ctx.now);
         let mut due: Vec<_> = due.map(|(_, replica_id)| *replica_id).collect();
         due.sort_unstable();
         for replica_id in &due {
-            self.schedule_exchange(*replica_id, ctx.jittered(EXCHANGE_MS));
+            let at = heartbeat.unwrap_or_else(|| ctx.jittered(self.exchange_ms()));
+            self.schedule_exchange(*replica_id, at);
         }
         due
     }

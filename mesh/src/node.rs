@@ -26,8 +26,8 @@ use crate::events::{Events, can_hand_off};
 use crate::idle_placements::expire_idle;
 use crate::input::{Input, Link, Local, Member, MonoTime};
 use crate::limits::{
-    EPS_MS, EXPIRY_MS, FEEDS_PER_FRAME, MAINTENANCE_MS, OTHER_FEEDS_MS, PEERS_MAX,
-    REPLICA_IDS_PER_FRAME, Sizes,
+    EPS_MS, EXPIRY_MS, FEEDS_PER_FRAME, MAINTENANCE_MS, OTHER_FEEDS_MS, REPLICA_IDS_PER_FRAME,
+    Sizes,
 };
 use crate::load::Loads;
 use crate::log::Logs;
@@ -41,10 +41,11 @@ use crate::observe::report::Components;
 use crate::observe::status::Status;
 use crate::observe::summary::{MeshView, Summary};
 use crate::output::{NewReplicaId, Output};
+use crate::pace::{Advertised, Pace};
 use crate::phase::Phase;
 use crate::repair::Repair;
 use crate::version_vector::{VersionVector, decode_replica_ids, encode_replica_ids};
-use crate::wire::{Exchange, FeedRow, Message, OtherCluster, RefuseFrame};
+use crate::wire::{Exchange, FeedRow, MeshFull, Message, OtherCluster, RefuseFrame};
 use crate::workers::Workers;
 
 /// A mesh member.
@@ -60,6 +61,7 @@ pub struct Node {
     pub(crate) loads: Loads,
     pub(crate) workers: Workers,
     pub(crate) observer: Observer,
+    pace: Pace,
     maintenance_at: MonoTime,
     expiry_at: MonoTime,
     last_phase: Phase,
@@ -85,12 +87,14 @@ impl Node {
             loads: Loads::default(),
             workers: Workers::default(),
             observer: Observer::default(),
+            pace: Pace::default(),
             maintenance_at: now.plus_ms(MAINTENANCE_MS),
             expiry_at: now.plus_ms(EXPIRY_MS),
             last_phase: Phase::Joining,
             config,
         };
         node.set_sizes(Sizes::default());
+        node.pace.record_activity(now);
         node.finish_turn();
         node
     }
@@ -112,6 +116,7 @@ impl Node {
             return self.on_input_between_replica_ids(input);
         }
         self.set_time(now, wall);
+        self.pace.advance(&self.ctx);
         if self.maintenance_at <= now {
             // Ops of this turn are retained at least until the next one.
             self.logs.trim(&self.ctx);
@@ -123,14 +128,41 @@ impl Node {
         }
         let has_maintained = !self.ctx.is_halted && self.on_timers();
         self.finish_turn();
+        self.update_pace(has_maintained);
         // Exchanges and summaries follow the complete turn, so that they describe a state that the host has seen (I12).
         if !self.ctx.is_halted {
-            for peer in self.members.due_exchanges(&mut self.ctx) {
+            let heartbeat = self.pace.heartbeat(self.ctx.now);
+            for peer in self.members.due_exchanges(&mut self.ctx, heartbeat) {
                 self.send_exchange(peer);
             }
         }
         if has_maintained {
             self.send_summary();
+        }
+    }
+
+    /// Adapts the times of exchanges and maintenance to the result of a turn.
+    fn update_pace(&mut self, has_maintained: bool) {
+        let now = self.ctx.now;
+        let state = Advertised {
+            phase: self.last_phase,
+            digest: self.logs.replica.digest(),
+            vector: self.logs.vector.hash(),
+            reads_events: self.events.can_read_any(),
+        };
+        if self.pace.record_state(now, state) {
+            self.members.resume_exchanges(&mut self.ctx);
+        }
+        if self.observer.has_changes
+            || self.events.has_changes
+            || self.logs.gateways.is_incomplete()
+            || self.logs.feeds.is_incomplete()
+        {
+            self.pace.record_activity(now);
+        }
+        let at = self.pace.next_maintenance(now, self.repair.is_running());
+        if has_maintained || at < self.maintenance_at {
+            self.maintenance_at = at;
         }
     }
 
@@ -228,7 +260,10 @@ impl Node {
                 own.set_can_read_events(worker.clone(), can);
                 self.events.set_readable(ctx, logs, worker, can);
             }
-            Local::FeedOp(op) => self.events.on_op(ctx, logs, *op),
+            Local::FeedOp(op) => {
+                self.pace.record_activity(ctx.now);
+                self.events.on_op(ctx, logs, *op);
+            }
             Local::FeedReport { worker, report } => self.events.on_report(ctx.now, &worker, report),
             Local::RequestHandOff { worker } => {
                 let givers = self
@@ -265,6 +300,7 @@ impl Node {
             }
         }
         if self.loads.own.version() != version {
+            self.pace.record_activity(self.ctx.now);
             self.logs.schedule_push(self.ctx.now);
         }
     }
@@ -287,16 +323,9 @@ impl Node {
             return;
         }
         match link {
-            Link::Up(_) if self.members.peers.len() < PEERS_MAX => {
-                self.link_down(replica_id);
-                self.members.add(replica_id, self.ctx.now);
-                self.observer.has_changes = true;
-            }
-            Link::Up(_) => self.ctx.output(Output::Close { peer: replica_id }),
-            Link::Down(_) => {
-                self.link_down(replica_id);
-                self.observer.has_changes = true;
-            }
+            Link::Up(_) => self.link_up(replica_id),
+            Link::Down(_) => self.link_down(replica_id),
+            Link::Probe(_) => self.members.schedule_exchange(replica_id, self.ctx.now),
             Link::Blocked(_) | Link::Writable(_) => {
                 if let Some(peer) = self.members.peers.get_mut(&replica_id) {
                     peer.is_blocked = link == Link::Blocked(replica_id);
@@ -306,8 +335,48 @@ impl Node {
         }
     }
 
+    /// Adds a peer. A full mesh keeps its oldest replica IDs. If the order of arrival decided, two gateways that
+    /// compete for one place could each keep a part of the links forever.
+    fn link_up(&mut self, replica_id: ReplicaId) {
+        self.link_down(replica_id);
+        if self.members.peers.len() >= self.ctx.sizes.peers {
+            let newest = self
+                .members
+                .peers
+                .keys()
+                .copied()
+                .fold(replica_id, Ord::max);
+            self.close_surplus(newest);
+            if newest == replica_id {
+                return;
+            }
+        }
+        self.members.add(replica_id, self.ctx.now);
+    }
+
+    /// Closes a link for which there is no room.
+    fn close_surplus(&mut self, peer: ReplicaId) {
+        // Otherwise, this gateway is the one beyond the limit, and the peer may be a member.
+        if peer > self.ctx.replica_id {
+            let gateways_max = self.ctx.sizes.peers as u64 + 1;
+            self.ctx.send(
+                peer,
+                Class::Control,
+                &Message::MeshFull(MeshFull { gateways_max }),
+            );
+            // If it counted as unreachable, the members would route as in a partition.
+            self.observer.directory.set_left(peer);
+        }
+        self.link_down(peer);
+        self.ctx.output(Output::Close { peer });
+    }
+
     /// A peer is lost: all state of its link is discarded.
     fn link_down(&mut self, replica_id: ReplicaId) {
+        let Some(peer) = self.members.get(replica_id) else {
+            return;
+        };
+        self.observer.has_changes |= peer.is_accepted();
         if self.members.is_live(replica_id) {
             self.loads.clear_peer_load(&mut self.ctx, replica_id);
         }
@@ -330,6 +399,7 @@ impl Node {
             return;
         };
         peer.member = Some(is_up);
+        self.pace.record_activity(self.ctx.now);
         match (was_live, self.members.is_live(replica_id)) {
             (true, false) => self.loads.clear_peer_load(&mut self.ctx, replica_id),
             (false, true) => self.loads.restore_peer_load(&mut self.ctx, replica_id),
@@ -345,7 +415,6 @@ impl Node {
         }
         let is_due = self.maintenance_at <= self.ctx.now;
         if is_due {
-            self.maintenance_at = self.ctx.now.plus_ms(MAINTENANCE_MS);
             self.maintain();
         }
         is_due
@@ -383,8 +452,14 @@ impl Node {
         self.observer.has_changes |= std::mem::take(&mut self.events.has_changes);
         if self.observer.is_due(self.ctx.now, self.members.groups()) {
             let summary = self.summary(self.ctx.now);
-            self.observer
-                .send(&mut self.ctx, &self.logs, summary, &self.members.accepted());
+            let heartbeat = self.pace.heartbeat(self.ctx.now);
+            self.observer.send(
+                &mut self.ctx,
+                &self.logs,
+                summary,
+                &self.members.accepted(),
+                heartbeat,
+            );
         }
     }
 
@@ -406,6 +481,10 @@ impl Node {
         let phase = self.repair.phase();
         if phase == self.last_phase {
             return;
+        }
+        if self.last_phase == Phase::Joining {
+            // When a large mesh starts, these wait for a free donor.
+            self.members.exchange_with_joining(self.ctx.now);
         }
         self.last_phase = phase;
         self.observer.has_changes = true;
@@ -429,6 +508,12 @@ impl Node {
     #[must_use]
     pub fn phase(&self) -> Phase {
         self.repair.phase()
+    }
+
+    /// Returns whether replica, load and links have not changed for some seconds. Named registers do not count.
+    #[must_use]
+    pub fn is_idle(&self) -> bool {
+        self.pace.is_idle(self.ctx.now)
     }
 
     /// Returns the state of the local clock.
@@ -561,6 +646,9 @@ impl Node {
                 .on_exchange(self.ctx.now, &self.members, from);
         } else if let Message::OtherCluster(message) = message {
             self.on_refusal(from, &message);
+        } else if let Message::MeshFull(_) = message {
+            self.members.full_peer = Some((from, self.ctx.now));
+            self.pace.record_activity(self.ctx.now);
         } else if self.members.is_accepted(from) {
             // Frames of another class can overtake the first exchange. They are ignored.
             self.on_message(from, message);
@@ -570,8 +658,11 @@ impl Node {
     fn on_message(&mut self, from: ReplicaId, message: Message) {
         let (ctx, logs) = (&mut self.ctx, &mut self.logs);
         match message {
-            Message::Exchange(_) | Message::OtherCluster(_) => {}
+            Message::Exchange(_) | Message::OtherCluster(_) | Message::MeshFull(_) => {}
             Message::Ops(ops) => {
+                if !ops.loads.is_empty() {
+                    self.pace.record_activity(ctx.now);
+                }
                 let is_live = self.members.is_live(from);
                 self.loads.on_rows(ctx, from, &ops.loads, is_live);
                 self.loads.on_registers(ctx, from, &ops.registers, is_live);
@@ -638,8 +729,8 @@ impl Node {
     }
 }
 
-/// Exchanges: four times a second, each gateway sends every peer its clock, phase, digest and the changed part of its
-/// vector.
+/// Exchanges: each gateway sends every peer its clock, phase, digest and the changed part of its vector. It does so
+/// four times a second while these change, and otherwise with each heartbeat.
 ///
 /// Exchanges reveal gaps (the peer counts ops that are missing here), clocks that are wrong, and replicas that differ
 /// although their vectors are equal. Entries of feeds that this gateway does not read follow only every few seconds:
@@ -755,6 +846,11 @@ impl Node {
             (exchange.vector, exchange.reads_events, exchange.leaves);
         if let Some(peer) = self.members.peers.get_mut(&from) {
             peer.has_accepted |= exchange.echo_us > 0;
+            // These decide whether the peer can own feeds.
+            let before = peer.last.map(|it| (it.phase, it.reads_events, it.leaves));
+            if before != Some((phase, reads_events, leaves)) {
+                self.pace.record_activity(at);
+            }
             peer.last = Some(LastExchange {
                 at,
                 mono_us,
@@ -816,9 +912,8 @@ impl Node {
         if peer.is_accepted() {
             return true;
         }
-        if !self.logs.content.open(from) {
-            return false;
-        }
+        self.logs.content.open(from);
+        self.observer.has_changes = true;
         peer.name = Some(name.clone());
         self.members.schedule_exchange(from, self.ctx.now);
         self.members.has_met = true;
@@ -851,8 +946,11 @@ impl Node {
                 peer.rtt_us = Some(rtt_us);
             }
         }
-        self.clock
-            .compare(&mut self.ctx, |peer| self.members.is_live(peer));
+        // A median for each exchange would take time in proportion to the square of the mesh.
+        if !self.clock.is_confirmed_by(&self.ctx, from) {
+            self.clock
+                .compare(&mut self.ctx, |peer| self.members.is_live(peer));
+        }
     }
 
     /// Records which ops the peer has and this node does not. Returns `false` if a feed entry is invalid.

@@ -49,6 +49,7 @@ pub(crate) enum Message {
     TransferRequest(TransferRequest),
     TransferChunk(TransferChunk),
     Summary(Box<Summary>),
+    MeshFull(MeshFull),
 }
 
 /// Identity, clock, phase and vector of the sender. The vector contains only entries that changed since the last
@@ -93,6 +94,13 @@ pub(crate) struct Exchange {
 pub(crate) struct OtherCluster {
     /// Cluster name of the sender.
     pub cluster: String,
+}
+
+/// Refusal of a peer for which the mesh has no room.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub(crate) struct MeshFull {
+    /// Number of gateways that the sender allows.
+    pub gateways_max: u64,
 }
 
 /// Position of a feed (R2), with the low 64 bits of the state's digest. An empty boot ID stands for "no state".

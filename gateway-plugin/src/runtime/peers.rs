@@ -5,10 +5,12 @@ use std::time::Duration;
 
 use covey_mesh::net::Mesh;
 use covey_router::Router;
-use tokio::time::{MissedTickBehavior, interval};
+use tokio::time::{MissedTickBehavior, interval, timeout};
 
 /// Pause between two updates.
 const UPDATE_PAUSE: Duration = Duration::from_millis(250);
+/// Longest pause while the mesh is idle. Reports about gateways without a link can change the status meanwhile.
+const IDLE_PAUSE: Duration = Duration::from_secs(5);
 
 /// Watches the mesh until the task is aborted.
 pub(super) async fn watch(router: Arc<Router>, mesh: Mesh) {
@@ -24,5 +26,6 @@ pub(super) async fn watch(router: Arc<Router>, mesh: Mesh) {
             router.link().report_listed();
         }
         router.probes().record_peers(&status);
+        let _ = timeout(IDLE_PAUSE, mesh.active()).await;
     }
 }

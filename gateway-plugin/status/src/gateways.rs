@@ -129,7 +129,8 @@ fn apply_status(row: &mut GatewayView, status: &Status) {
 pub(super) fn set_links(rows: &mut [GatewayView], view: &MeshView, viewer: Option<&Status>) {
     let names = rows.iter().map(|row| row.name.clone());
     let positions: BTreeMap<String, usize> = names.zip(0..).collect();
-    for row in rows {
+    let have_left: Vec<bool> = rows.iter().map(|row| row.left).collect();
+    for (own, row) in rows.iter_mut().enumerate() {
         let report = view
             .gateways
             .iter()
@@ -155,6 +156,18 @@ pub(super) fn set_links(rows: &mut [GatewayView], view: &MeshView, viewer: Optio
             ),
             None => links(report.map_or(&[], |report| &report.summary.peers)),
         };
+        if let Some(omitted) = report.and_then(|report| report.summary.omitted) {
+            let is_omitted =
+                |nth: &usize| *nth != own && !have_left[*nth] && row.sees[*nth].is_none();
+            let others: Vec<usize> = (0..have_left.len()).filter(is_omitted).collect();
+            // Otherwise, the report is about other gateways than those of the snapshot, and the links are unknown (I12).
+            if others.len() == usize::from(omitted.count) {
+                let shared = link(&omitted.row());
+                for nth in others {
+                    row.sees[nth] = Some(shared);
+                }
+            }
+        }
     }
 }
 

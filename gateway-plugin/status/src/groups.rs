@@ -72,6 +72,10 @@ pub(super) fn set_groups(
     let digest = |nth: usize| gateways[nth].digest.as_deref();
     let mut leader: Vec<usize> = (0..gateways.len()).collect();
     for (one, other) in pairs() {
+        // Merging visits all gateways, so it must not take place for each pair.
+        if leader[one] == leader[other] {
+            continue;
+        }
         // After a divergence, a third replica can be close to both. Only digests count then.
         let same = match diverged {
             None => compare(one, other) == Pair::Same,

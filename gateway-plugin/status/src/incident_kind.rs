@@ -12,7 +12,7 @@
 //! The alert is named `Covey<Kind>`, and the runbook has the order of this file. `make test ARGS=ops::` checks both.
 
 use covey_mesh::input::{Problem, short_text};
-use covey_mesh::limits::{SUMMARY_NAMES_MAX, SUMMARY_TEXT_BYTES_MAX};
+use covey_mesh::limits::{GATEWAYS_MAX, SUMMARY_NAMES_MAX, SUMMARY_TEXT_BYTES_MAX};
 
 use crate::incident::{SEPARATE, Severity, Text};
 use crate::reports::Reports;
@@ -69,6 +69,12 @@ incident_kinds! {
     /// other side.
     Refused = warning(REPORTED_MS).verdict(Verdict::Degraded).reported(refused);
 
+    /// The mesh has no room for a gateway.
+    MeshFull = warning(REPORTED_MS).verdict(Verdict::Degraded).reported(|_| Text::new(
+        format!("A gateway cannot join: the mesh is full with {GATEWAYS_MAX} gateways"),
+        "This fails no request. The gateway routes as in a partition, so conversations can miss their cache.",
+        "Run fewer gateways, or lower the surge of rolling updates. The gateway joins by itself when there is room.",
+    ));
     /// A gateway has seeds, has met no peer, and was not refused.
     // Delay: the first gateway of a new mesh is alone until the second one has started.
     NoSeed = warning(15_000).verdict(Verdict::Degraded).reported(|_| Text::new(

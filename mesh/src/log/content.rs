@@ -16,13 +16,8 @@ use covey_crdt::id::ReplicaId;
 use covey_crdt::table::Table;
 use smallvec::SmallVec;
 
+use super::peer_set::PeerSet;
 use crate::class::Class;
-use crate::limits::CONTENT_PEERS_MAX;
-
-/// A set of peers: one bit for each link.
-pub(crate) type PeerSet = u64;
-
-const _: () = assert!(CONTENT_PEERS_MAX == PeerSet::BITS as usize);
 
 #[derive(Clone, Copy, Debug)]
 struct LinkState {
@@ -49,21 +44,21 @@ fn insert(parts: &mut Parts, mut new: Part) {
         // Each peer is in one confirmed part, so a run has few parts however often it grows.
         for old in parts.iter_mut().filter(|old| old.frame.is_none()) {
             match old.depth.cmp(&new.depth) {
-                Ordering::Greater => new.peers &= !old.peers,
+                Ordering::Greater => new.peers -= old.peers,
                 Ordering::Equal => new.peers |= std::mem::take(&mut old.peers),
-                Ordering::Less => old.peers &= !new.peers,
+                Ordering::Less => old.peers -= new.peers,
             }
         }
-        parts.retain(|old| old.peers != 0);
+        parts.retain(|old| !old.peers.is_empty());
     }
-    if new.peers != 0 {
+    if !new.peers.is_empty() {
         parts.insert(parts.partition_point(|old| old.depth > new.depth), new);
     }
 }
 
 fn remove(parts: &mut Parts, peers: PeerSet) {
-    parts.iter_mut().for_each(|part| part.peers &= !peers);
-    parts.retain(|part| part.peers != 0);
+    parts.iter_mut().for_each(|part| part.peers -= peers);
+    parts.retain(|part| !part.peers.is_empty());
 }
 
 /// Chain content of all peers.
@@ -71,6 +66,7 @@ fn remove(parts: &mut Parts, peers: PeerSet) {
 pub(crate) struct ContentRecord {
     /// The links by their bits in a [`PeerSet`].
     links: Vec<Option<LinkState>>,
+    bits: Table<ReplicaId, usize>,
     /// The parts of each run, deepest first.
     runs: Table<RunId, Parts>,
     /// Runs with frames in transit, oldest first.
@@ -79,28 +75,33 @@ pub(crate) struct ContentRecord {
 }
 
 impl ContentRecord {
-    /// Starts the record of a new link. Returns `false` if there are too many links.
-    pub(crate) fn open(&mut self, replica_id: ReplicaId) -> bool {
+    /// Starts the record of a new link. The node limits their number.
+    pub(crate) fn open(&mut self, replica_id: ReplicaId) {
         let link = Some(LinkState {
             replica_id,
             confirmed: [0; 3],
             received: [0; 3],
         });
-        match self.links.iter().position(Option::is_none) {
+        let free = self.links.iter().position(Option::is_none);
+        self.bits
+            .insert(replica_id, free.unwrap_or(self.links.len()));
+        match free {
             Some(free) => self.links[free] = link,
-            None if self.links.len() < CONTENT_PEERS_MAX => self.links.push(link),
-            None => return false,
+            None => self.links.push(link),
         }
-        true
     }
 
     /// Discards the record of a link.
     pub(crate) fn close(&mut self, replica_id: ReplicaId) {
-        self.retract_all(replica_id);
-        self.links
-            .iter_mut()
-            .filter(|link| link.is_some_and(|link| link.replica_id == replica_id))
-            .for_each(|link| *link = None);
+        if let Some(&bit) = self.bits.get(&replica_id) {
+            self.retract_all(replica_id);
+            self.bits.remove(&replica_id);
+            self.links[bit] = None;
+        }
+    }
+
+    fn link_mut(&mut self, peer: ReplicaId) -> Option<&mut LinkState> {
+        self.links[*self.bits.get(&peer)?].as_mut()
     }
 
     /// Records that a peer has no content: some that was sent is missing there.
@@ -114,13 +115,10 @@ impl ContentRecord {
 
     /// Returns the set of these peers. Peers without a record are left out.
     pub(crate) fn set_of(&self, replica_ids: &[ReplicaId]) -> PeerSet {
-        let open = self
-            .links
+        replica_ids
             .iter()
-            .enumerate()
-            .filter_map(|(bit, link)| Some((bit, link.as_ref()?.replica_id)));
-        open.filter(|(_, replica_id)| replica_ids.contains(replica_id))
-            .fold(0, |set, (bit, _)| set | 1 << bit)
+            .filter_map(|peer| self.bits.get(peer).copied())
+            .collect()
     }
 
     /// Returns the peers in a set.
@@ -130,7 +128,7 @@ impl ContentRecord {
             .iter()
             .enumerate()
             .filter_map(|(bit, link)| Some((bit, link.as_ref()?.replica_id)));
-        open.filter(move |(bit, _)| set >> bit & 1 == 1)
+        open.filter(move |(bit, _)| set.contains(*bit))
             .map(|(_, replica_id)| replica_id)
     }
 
@@ -157,8 +155,8 @@ impl ContentRecord {
     /// Returns the depth up to which all of `peers` have a run before the next frame of `class` arrives, or 0.
     pub(crate) fn depth(&self, run: RunId, class: Class, mut peers: PeerSet) -> u32 {
         for (depth, having) in self.parts(run, class) {
-            peers &= !having;
-            if peers == 0 {
+            peers -= having;
+            if peers.is_empty() {
                 return depth;
             }
         }
@@ -170,12 +168,10 @@ impl ContentRecord {
             return part.peers;
         };
         let arrived = |bit: &usize| {
-            part.peers >> bit & 1 == 1
+            part.peers.contains(*bit)
                 && self.links[*bit].is_some_and(|link| link.confirmed[class as usize] >= serial)
         };
-        (0..self.links.len())
-            .filter(arrived)
-            .fold(0, |set, bit| set | 1 << bit)
+        (0..self.links.len()).filter(arrived).collect()
     }
 
     /// Returns the serial number for a new content frame.
@@ -211,11 +207,7 @@ impl ContentRecord {
 
     /// Records the arrival of a content frame, to be confirmed with the next exchange.
     pub(crate) fn received_frame(&mut self, from: ReplicaId, class: u8, serial: u64) {
-        if let Some(link) = self
-            .links
-            .iter_mut()
-            .flatten()
-            .find(|link| link.replica_id == from)
+        if let Some(link) = self.link_mut(from)
             && let Some(last) = link.received.get_mut(usize::from(class))
         {
             *last = serial.max(*last);
@@ -224,21 +216,15 @@ impl ContentRecord {
 
     /// Returns the serial numbers to confirm to a peer.
     pub(crate) fn to_confirm(&self, peer: ReplicaId) -> [u64; 3] {
-        self.links
-            .iter()
-            .flatten()
-            .find(|link| link.replica_id == peer)
+        self.bits
+            .get(&peer)
+            .and_then(|bit| self.links[*bit])
             .map_or([0; 3], |link| link.received)
     }
 
     /// Takes a peer's confirmation.
     pub(crate) fn confirm(&mut self, peer: ReplicaId, serials: [u64; 3]) {
-        if let Some(link) = self
-            .links
-            .iter_mut()
-            .flatten()
-            .find(|link| link.replica_id == peer)
-        {
+        if let Some(link) = self.link_mut(peer) {
             link.confirmed = serials;
         }
         // Entries are merged in the order in which they were sent, so that each is visited once.
@@ -332,37 +318,43 @@ mod tests {
         depth: 10,
     };
 
+    fn set(bits: u8) -> PeerSet {
+        (0..8).filter(|bit| bits >> bit & 1 == 1).collect()
+    }
+
     impl ContentRecord {
         fn holders(&self, run: RunId, class: Class) -> PeerSet {
             self.parts(run, class)
-                .fold(0, |all, (_, peers)| all | peers)
+                .fold(set(0), |all, (_, peers)| all | peers)
         }
     }
 
     #[test]
     fn a_growing_run_has_one_part_per_peer_and_unused_blocks_are_forgotten() {
         let mut record = ContentRecord::default();
-        (1..=100).for_each(|depth| record.received(BlockRef { run: RUN, depth }, 1 << (depth % 2)));
+        (1..=100)
+            .for_each(|depth| record.received(BlockRef { run: RUN, depth }, set(1 << (depth % 2))));
         assert_eq!(
             record.parts(RUN, Class::Push).collect::<Vec<_>>(),
-            [(100, 1), (99, 2)]
+            [(100, set(1)), (99, set(2))]
         );
         assert_eq!(
-            [1, 3, 7].map(|peers| record.depth(RUN, Class::Push, peers)),
+            [1, 3, 7].map(|peers| record.depth(RUN, Class::Push, set(peers))),
             [100, 99, 0]
         );
         record.follow(&Change::Unused {
             run: RUN,
             after: 40,
         });
-        assert_eq!(record.depth(RUN, Class::Push, 1), 40);
+        assert_eq!(record.depth(RUN, Class::Push, set(1)), 40);
     }
 
     /// Hazard: content in a slow repair frame counts as present, and a push that overtakes it cannot be applied.
     #[test]
     fn content_in_transit_counts_only_for_frames_that_cannot_overtake_it() {
         let mut record = ContentRecord::default();
-        assert!(record.open(ReplicaId(1)) && record.open(ReplicaId(2)));
+        record.open(ReplicaId(1));
+        record.open(ReplicaId(2));
         let both = record.set_of(&[ReplicaId(1), ReplicaId(2)]);
         let serial = record.next_serial();
         record.sent(END, Class::Repair, serial, both);
@@ -371,7 +363,7 @@ mod tests {
                 record.holders(RUN, Class::Repair),
                 record.holders(RUN, Class::Push)
             ),
-            (both, 0)
+            (both, set(0))
         );
         record.confirm(ReplicaId(1), [0, 0, serial]);
         assert_eq!(
@@ -386,14 +378,14 @@ mod tests {
     #[test]
     fn a_missing_chain_retracts_only_its_own_runs_and_a_closed_link_everything() {
         let mut record = ContentRecord::default();
-        assert!(record.open(ReplicaId(1)));
-        record.received(END, 1);
+        record.open(ReplicaId(1));
+        record.received(END, set(1));
         record.received(
             BlockRef {
                 run: RunId(8),
                 ..END
             },
-            1,
+            set(1),
         );
         record.retract(ReplicaId(1), RUN);
         assert_eq!(
@@ -401,17 +393,17 @@ mod tests {
                 record.holders(RUN, Class::Push),
                 record.holders(RunId(8), Class::Push)
             ),
-            (0, 1)
+            (set(0), set(1))
         );
         record.close(ReplicaId(1));
-        assert!(record.open(ReplicaId(3)));
-        assert_eq!(record.holders(RunId(8), Class::Push), 0);
+        record.open(ReplicaId(3));
+        assert_eq!(record.holders(RunId(8), Class::Push), set(0));
     }
 
     #[test]
     fn confirmations_return_the_last_serial_of_each_class() {
         let mut record = ContentRecord::default();
-        assert!(record.open(ReplicaId(1)));
+        record.open(ReplicaId(1));
         record.received_frame(ReplicaId(1), 2, 9);
         record.received_frame(ReplicaId(1), 0, 4);
         record.received_frame(ReplicaId(1), 3, 4);

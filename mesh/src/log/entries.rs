@@ -479,4 +479,9 @@ impl<Id: Clone + Hash + Ord, P: Ord + Clone, T> LogSet<Id, P, T> {
     pub(crate) const fn held_ops(&self) -> u64 {
         self.held_ops
     }
+
+    /// Returns whether ops are missing or wait.
+    pub(crate) fn is_incomplete(&self) -> bool {
+        self.held_ops > 0 || self.behind.keys().len() > 0
+    }
 }

@@ -8,6 +8,7 @@
 
 mod content;
 mod entries;
+mod peer_set;
 mod push;
 
 use std::collections::{BTreeMap, VecDeque};
@@ -29,8 +30,9 @@ use covey_crdt::stored::{FeedGap, Generation, StoredKey, StoredOp};
 use covey_crdt::timestamp::{Hlc, Timestamp};
 use serde_bytes::ByteBuf;
 
-use self::content::{ContentRecord, PeerSet};
+use self::content::ContentRecord;
 use self::entries::{LogSet, Retained};
+use self::peer_set::PeerSet;
 use self::push::PushQueue;
 use crate::class::Class;
 use crate::context::Context;
@@ -1004,12 +1006,12 @@ impl Logs {
         let mut split = |set: PeerSet| {
             if groups
                 .iter()
-                .any(|group| group & set != 0 && group & !set != 0)
+                .any(|&group| !(group & set).is_empty() && !(group - set).is_empty())
             {
                 groups = groups
                     .iter()
-                    .flat_map(|group| [group & set, group & !set])
-                    .filter(|group| *group != 0)
+                    .flat_map(|&group| [group & set, group - set])
+                    .filter(|group| !group.is_empty())
                     .collect();
             }
         };
@@ -1021,9 +1023,9 @@ impl Logs {
                     if depth.min(at.depth) < last {
                         split(rest);
                     }
-                    (rest, last) = (rest & !having, depth.min(at.depth));
+                    (rest, last) = (rest - having, depth.min(at.depth));
                 }
-                if rest == 0 {
+                if rest.is_empty() {
                     break;
                 }
             }
@@ -1088,7 +1090,7 @@ impl Logs {
         frame: &Ops,
         ends: &[BlockRef],
     ) -> (PeerSet, usize) {
-        let (mut reached, mut encoded) = (0, 0);
+        let (mut reached, mut encoded) = (PeerSet::default(), 0);
         for part in self.partition(to, class, ends) {
             let (content, is_complete) = self.gather(part, class, ends, ctx.sizes.frame_bytes);
             let message = if is_complete {

@@ -21,9 +21,9 @@ use super::transport::{
 
 /// Shortest and longest time between two looks at a plan that does not change.
 const PLAN_MS_MIN: u64 = 50;
-const PLAN_MS_MAX: u64 = 1_000;
+const PLAN_MS_MAX: u64 = 10_000;
 /// Addresses used from one name.
-const ADDRESSES_MAX: usize = 256;
+const ADDRESSES_MAX: usize = crate::limits::GATEWAYS_MAX;
 
 /// Carries out the dialling plan. Never returns.
 pub(super) async fn dial_all(context: Arc<NetContext>, endpoint: Endpoint) {

@@ -14,6 +14,7 @@ use covey_crdt::id::ReplicaId;
 use super::metrics::LinkFailure;
 use super::transport::HANDSHAKE_TIMEOUT;
 use crate::input::MonoTime;
+use crate::limits::GATEWAYS_MAX;
 
 const BACKOFF_MS_MIN: u64 = 1_000;
 pub(super) const BACKOFF_MS_MAX: u64 = 5_000;
@@ -32,9 +33,12 @@ const QUICK_REPLY: Duration = Duration::from_millis(1_500);
 const OWN_ADDRESS_MS: u64 = 600_000;
 /// Time for which a member is dialled after the membership service has reported it as down.
 const GONE_MS: u64 = 900_000;
-const TARGETS_MAX: usize = 1_024;
-/// Dials in progress. After a partition of the largest mesh into halves, each gateway redials half of the mesh.
-const DIALS_MAX: usize = 64;
+/// Time for which a discovered member is dialled, unless it is reported as live.
+const DISCOVERED_MS: u64 = 60_000;
+/// The largest mesh, and the addresses that several rolling updates leave behind.
+const TARGETS_MAX: usize = 6 * GATEWAYS_MAX;
+/// Dials in progress. The addresses that a rolling update has left behind must not delay the dials of the members.
+const DIALS_MAX: usize = 2 * GATEWAYS_MAX;
 /// If a link is younger than this, a dial by this gateway may be simultaneous with the peer's and is completed, so that
 /// both sides select the same connection.
 pub(super) const CONCURRENT_DIAL_MS: u64 = 1_000;
@@ -84,7 +88,8 @@ struct Linked {
 #[derive(Debug)]
 struct Reported {
     address: SocketAddr,
-    down_at: Option<MonoTime>,
+    /// Time at which it is forgotten; `None` while it is live.
+    until: Option<MonoTime>,
 }
 
 /// The plan of one replica ID.
@@ -182,15 +187,10 @@ impl Plan {
     /// Removes members that have been down for long, and targets without seed and member.
     fn remove_unused(&mut self, now: MonoTime) {
         self.members
-            .retain(|_, reported| reported.down_at.is_none_or(|at| now.since_ms(at) < GONE_MS));
-        let members = &self.members;
+            .retain(|_, reported| reported.until.is_none_or(|until| now < until));
+        let members: BTreeSet<_> = self.members.values().map(|it| it.address).collect();
         self.targets.retain(|address, target| {
-            let is_member = || {
-                members
-                    .values()
-                    .any(|reported| reported.address == *address)
-            };
-            target.is_dialling || !target.seeds.is_empty() || is_member()
+            target.is_dialling || !target.seeds.is_empty() || members.contains(address)
         });
     }
 
@@ -235,15 +235,30 @@ impl Plan {
             replica_id,
             Reported {
                 address,
-                down_at: None,
+                until: None,
             },
         );
+    }
+
+    /// Records a replica ID that may have ended before this one started.
+    pub(super) fn on_discovered(
+        &mut self,
+        replica_id: ReplicaId,
+        address: SocketAddr,
+        now: MonoTime,
+    ) {
+        if !self.members.contains_key(&replica_id) {
+            self.on_member_up(replica_id, address, now);
+            if let Some(reported) = self.members.get_mut(&replica_id) {
+                reported.until = Some(now.plus_ms(DISCOVERED_MS));
+            }
+        }
     }
 
     /// Records that the membership service reports a replica ID as down.
     pub(super) fn on_member_down(&mut self, replica_id: ReplicaId, now: MonoTime) {
         if let Some(reported) = self.members.get_mut(&replica_id) {
-            reported.down_at.get_or_insert(now);
+            reported.until.get_or_insert(now.plus_ms(GONE_MS));
         }
     }
 

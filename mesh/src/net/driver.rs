@@ -27,6 +27,8 @@ use crate::observe::mesh_event::MeshEvent;
 use crate::output::Output;
 
 const TICK_MS: u64 = 250;
+/// Longest time without a turn while the node is idle. Routers stop using an index that has had none for a second.
+const IDLE_TURN_MS: u64 = 500;
 /// Limits of one turn, so that timers and the heartbeat are not delayed.
 const COMMANDS_PER_TURN: usize = 512;
 const EVENTS_PER_TURN: usize = 128;
@@ -293,10 +295,17 @@ impl<'a> Driver<'a> {
             decide_at,
             Some(sample_at),
         ];
+        // The watchdog must not take an idle thread for a stalled one.
+        let turn_ms = (self.setup.config.stall_after / 4)
+            .as_millis()
+            .clamp(1, IDLE_TURN_MS.into());
+        // The tick of an idle node waits for a turn that takes place anyway.
+        let tick_at = (!self.node.is_idle()).then_some(self.tick_at);
         timers
             .into_iter()
             .flatten()
-            .fold(self.tick_at, MonoTime::min)
+            .chain(tick_at)
+            .fold(self.now().plus_ms(turn_ms as u64), MonoTime::min)
     }
 
     /// Closes the network. At a graceful shutdown, queued frames are sent first.
@@ -486,7 +495,8 @@ impl Driver<'_> {
     fn tick(&mut self) {
         let now = self.now();
         self.on_links(|links| links.decide(now));
-        if now < self.tick_at {
+        let has_new_secrets = |(network, _): &(Network, _)| network.has_new_secrets();
+        if now < self.tick_at && !self.network.as_ref().is_some_and(has_new_secrets) {
             return;
         }
         self.tick_at = now.plus_ms(TICK_MS);
@@ -527,6 +537,10 @@ impl Driver<'_> {
         self.publish_at =
             wait.map(|wait| now.plus_ms(u64::try_from(wait.as_millis()).unwrap_or(TICK_MS)));
         self.publish_condition();
+        let (published, is_idle) = (&self.setup.shared.is_idle, self.node.is_idle());
+        if *published.borrow() != is_idle && !self.is_replaced() {
+            published.send_replace(is_idle);
+        }
         let state = &self.setup.state;
         state.status.serve(now, || self.node.status(now));
         state.view.serve(now, || self.node.view(now));

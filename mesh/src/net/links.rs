@@ -3,7 +3,7 @@
 //! All code here runs on the loop. Upholds the transport contract: a frame is delivered in order, or the link goes
 //! down.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -12,6 +12,7 @@ use tokio::sync::oneshot;
 use tracing::{info, warn};
 
 use super::context::{Event, NetContext};
+use super::failure_detector::FailureDetector;
 use super::link::{Link, LinkId, Preferred};
 use super::membership::MemberChange;
 use super::metrics::{LinkFailure, LinkSnapshot};
@@ -25,7 +26,7 @@ use crate::limits::PEERS_MAX;
 /// Number of links. The node closes links above [`PEERS_MAX`] itself and reports them.
 const LINKS_MAX: usize = PEERS_MAX + 44;
 /// Time for which an undecided connection waits. A live peer sends something on its existing link in this time, because
-/// it takes part in an exchange every 250 ms.
+/// it acknowledges the exchange that the node sends as a probe.
 const DECISION_MS: u64 = 400;
 
 /// The links of one replica ID, and the inputs for the node that result from their events.
@@ -33,9 +34,7 @@ pub(super) struct Links {
     context: Arc<NetContext>,
     links: BTreeMap<ReplicaId, Link>,
     undecided: BTreeMap<ReplicaId, Undecided>,
-    /// Replica IDs that the membership service reports as live, for peers with a link that is established after the
-    /// report.
-    members: BTreeSet<ReplicaId>,
+    detector: FailureDetector,
     inputs: VecDeque<Input>,
 }
 
@@ -55,7 +54,7 @@ impl Links {
             context,
             links: BTreeMap::new(),
             undecided: BTreeMap::new(),
-            members: BTreeSet::new(),
+            detector: FailureDetector::default(),
             inputs: VecDeque::new(),
         }
     }
@@ -71,6 +70,9 @@ impl Links {
             Event::Established { link, is_kept } => self.on_established(*link, is_kept),
             Event::Frame { link, from, bytes } => {
                 if self.is_current(from, link) {
+                    if self.detector.on_frame(from, self.context.now()) {
+                        self.inputs.push_back(Input::Member(Member::Up(from)));
+                    }
                     self.inputs.push_back(Input::Received { from, bytes });
                 }
             }
@@ -93,22 +95,16 @@ impl Links {
     }
 
     /// Handles a report of the membership service.
-    pub(super) fn on_member(&mut self, change: MemberChange) {
-        let now = self.context.now();
-        let member = match change {
-            MemberChange::Up(replica_id, address) => {
-                self.members.insert(replica_id);
-                self.context.plan().on_member_up(replica_id, address, now);
-                self.context.plan_changed.notify_one();
-                Member::Up(replica_id)
+    pub(super) fn on_member(&self, change: MemberChange) {
+        let (mut plan, now) = (self.context.plan(), self.context.now());
+        match change {
+            MemberChange::Discovered(replica_id, address) => {
+                plan.on_discovered(replica_id, address, now)
             }
-            MemberChange::Down(replica_id) => {
-                self.members.remove(&replica_id);
-                self.context.plan().on_member_down(replica_id, now);
-                Member::Down(replica_id)
-            }
-        };
-        self.inputs.push_back(Input::Member(member));
+            MemberChange::Up(replica_id, address) => plan.on_member_up(replica_id, address, now),
+            MemberChange::Down(replica_id) => plan.on_member_down(replica_id, now),
+        }
+        self.context.plan_changed.notify_one();
     }
 
     /// Records that a linked peer belongs to the cluster `theirs`. The node closes the link next.
@@ -147,6 +143,8 @@ impl Links {
                         received,
                         until,
                     };
+                    self.inputs
+                        .push_back(Input::Link(LinkInput::Probe(replica_id)));
                     if let Some(earlier) = self.undecided.insert(replica_id, undecided) {
                         earlier.link.close(CloseCode::Duplicate);
                     }
@@ -170,9 +168,6 @@ impl Links {
         self.links.insert(replica_id, link);
         self.inputs
             .push_back(Input::Link(LinkInput::Up(replica_id)));
-        if self.members.contains(&replica_id) {
-            self.inputs.push_back(Input::Member(Member::Up(replica_id)));
-        }
     }
 
     /// Returns the time of the next [`Self::decide`].
@@ -180,11 +175,19 @@ impl Links {
         self.undecided
             .values()
             .map(|undecided| undecided.until)
+            .chain(self.detector.next_check())
             .min()
     }
 
-    /// Accepts or closes the undecided connections that are due.
+    /// Suspects silent peers, and accepts or closes the undecided connections that are due.
     pub(super) fn decide(&mut self, now: MonoTime) {
+        for peer in self.detector.check(now) {
+            self.inputs.push_back(Input::Member(Member::Down(peer)));
+        }
+        self.context
+            .counters()
+            .members_live
+            .set(self.detector.live_count() as u64);
         let due: Vec<ReplicaId> = self
             .undecided
             .iter()
@@ -226,6 +229,7 @@ impl Links {
         is_refused: bool,
     ) -> Option<Link> {
         let link = self.links.remove(&replica_id)?;
+        self.detector.remove(replica_id);
         info!(peer = %link.peer.name, %replica_id, address = %link.remote(), why = why.name(), "link down");
         self.context
             .plan()

@@ -123,6 +123,14 @@ impl Mesh {
         shared.current.load().status.last()
     }
 
+    /// Waits while the node [is idle](Node::is_idle). A task that polls the status can pause for this time: requests, new
+    /// links and silent peers all end it.
+    pub async fn active(&self) {
+        let mut is_idle = self.shared().is_idle.subscribe();
+        // This handle keeps the sender alive.
+        drop(is_idle.wait_for(|is_idle| !is_idle).await);
+    }
+
     fn last<T>(&self, age_ms_max: u64, field: impl Fn(&RunState) -> &OnRequest<T>) -> Arc<T> {
         let shared = self.shared();
         let run = shared.current.load();
@@ -201,6 +209,7 @@ impl Mesh {
     /// and ends otherwise. The hash key does not change.
     pub fn set_secrets(&self, secrets: Secrets) {
         self.shared().secrets.send_replace(Some(secrets));
+        self.shared().wake.notify_one();
     }
 
     /// Returns the results of reading and writing the saved replica.

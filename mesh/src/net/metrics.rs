@@ -168,7 +168,7 @@ pub struct NetSnapshot {
     pub membership_messages_in: u64,
     /// Membership messages rejected before the membership service received them.
     pub membership_refused: u64,
-    /// Other gateways that the membership service reports as live.
+    /// Linked gateways that the failure detector does not suspect.
     pub members_live: u64,
     /// Milliseconds between the timestamp of a peer's op and its application.
     pub propagation_ms: Quantiles,

@@ -11,6 +11,7 @@ mod dial;
 mod dial_plan;
 mod driver;
 mod event_log;
+mod failure_detector;
 mod framing;
 mod handshake;
 mod identity;

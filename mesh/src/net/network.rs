@@ -124,6 +124,10 @@ impl Network {
         })
     }
 
+    pub(super) fn has_new_secrets(&self) -> bool {
+        self.secrets.has_changed().unwrap_or(false)
+    }
+
     /// Replaces the certificate if necessary. Returns an error if a background task has ended.
     pub(super) fn tick(&mut self, now: MonoTime, wall: WallMs) -> Result<(), String> {
         if let Some(ended) = self.tasks.try_join_next() {
@@ -137,7 +141,7 @@ impl Network {
         let stepped_ms = wall.0.abs_diff(issued_wall.0.saturating_add(elapsed_ms));
         let is_stale =
             Duration::from_millis(elapsed_ms) >= REISSUE_AFTER || stepped_ms > CLOCK_STEP_MS;
-        if is_stale || self.secrets.has_changed().unwrap_or(false) {
+        if is_stale || self.has_new_secrets() {
             self.issued_at = (now, wall);
             match issue_tls(
                 &self.base,

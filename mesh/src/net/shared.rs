@@ -130,6 +130,8 @@ pub(super) struct Shared {
     /// Wakes the loop for commands, queries, stops and changed load.
     pub(super) wake: Notify,
     pub(super) load_signal: LoadSignal,
+    /// Whether the node was idle at its last turn.
+    pub(super) is_idle: watch::Sender<bool>,
     pub(super) current: ArcSwap<RunState>,
     pub(super) counters: NetCounters,
     pub(super) refusals: Refusals,
@@ -152,6 +154,7 @@ impl Shared {
             queries: Queries::default(),
             wake: Notify::new(),
             load_signal: LoadSignal::default(),
+            is_idle: watch::Sender::new(false),
             current: ArcSwap::new(first),
             counters: NetCounters::default(),
             refusals: Refusals::default(),

@@ -72,9 +72,21 @@ impl Watchdog {
         let mut backoff_ms = BACKOFF_MS_MIN;
         let mut start_at = MonoTime::default();
         let mut stop_by = None;
+        let mut was_woken = false;
         loop {
-            thread::park_timeout(poll);
+            let before = self.shared.platform.mono();
+            // A thread wakes the watchdog shortly before it counts as finished, so a short pause follows each wakeup.
+            let steady = running
+                .as_ref()
+                .filter(|_| !was_woken && self.shared.stop() == Stop::No);
+            let pause = steady.map_or(poll, |run| {
+                self.config
+                    .stall_after
+                    .saturating_sub(run.state.silent_for(before))
+            });
+            thread::park_timeout(pause);
             let now = self.shared.platform.mono();
+            was_woken = Duration::from_micros(now.us.saturating_sub(before.us)) < pause;
             stalled.retain(|thread| !thread.is_finished());
             if let Some(ended) =
                 running.take_if(|run| run.thread.is_finished() || self.has_stalled(run, now))

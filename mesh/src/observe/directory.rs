@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use covey_crdt::id::{GatewayName, ReplicaId};
 
 use crate::input::MonoTime;
-use crate::limits::{GONE_MAX, GONE_MS};
+use crate::limits::{GATEWAYS_MAX, GONE_MAX, GONE_MS};
 use crate::members::Members;
 use crate::observe::summary::PeerSeen;
 
@@ -93,9 +93,21 @@ impl Directory {
         }
     }
 
+    /// Records that a replica ID is no longer a member.
+    pub(crate) fn set_left(&mut self, replica_id: ReplicaId) {
+        for entry in self.entries.values_mut() {
+            entry.left |= entry.replica_id == Some(replica_id);
+        }
+    }
+
     fn insert(&mut self, name: GatewayName, entry: KnownGateway) {
-        if self.entries.len() < GONE_MAX || self.entries.contains_key(&name) {
-            self.entries.insert(name, entry);
+        self.entries.insert(name, entry);
+        // Each rolling update of a Deployment brings new names. The old ones must not keep them out.
+        if self.entries.len() > GATEWAYS_MAX + GONE_MAX
+            && let Some((oldest, _)) = self.entries.iter().min_by_key(|(_, it)| it.seen_ms)
+        {
+            let oldest = oldest.clone();
+            self.entries.remove(&oldest);
         }
     }
 

@@ -1,11 +1,12 @@
 //! Exchange of summaries: sending the own one to all peers once a second, and storing those of the peers.
 //!
 //! A summary is also sent shortly after links or the phase have changed. It describes 32 workers,
-//! in round robin. With 64 gateways, summaries take about 2 kB per peer and second.
+//! in round robin. Workers and routing statistics are omitted while they do not change, so that the summary of an
+//! idle gateway shares one datagram with its exchange. A full one takes about 2 kB.
 //!
 //! A lost or wrong summary changes what operators see and nothing else.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use covey_crdt::id::{ReplicaId, WorkerId};
@@ -46,6 +47,12 @@ pub(crate) struct Observer {
     last_worker: Option<WorkerId>,
     /// Time of the last summaries that covered all feeds.
     all_feeds_at: MonoTime,
+    /// Routing statistics of the last summary.
+    sent_routing: Option<RoutingStats>,
+    /// Digest of the last summary.
+    sent_digest: Option<String>,
+    /// Time of the last summary with another digest or other recipients.
+    changed_at: MonoTime,
 }
 
 impl Observer {
@@ -63,19 +70,37 @@ impl Observer {
         logs: &Logs,
         mut summary: Summary,
         to: &[ReplicaId],
+        heartbeat: Option<MonoTime>,
     ) {
-        self.summary_at = ctx.jittered(SUMMARY_MS);
+        self.summary_at = heartbeat.unwrap_or_else(|| ctx.jittered(SUMMARY_MS));
+        self.omit_unchanged(ctx.now, &mut summary);
         (self.last_at, self.has_changes) = (ctx.now, false);
         if to.is_empty() {
             return;
         }
-        summary.workers = self.next_workers(logs);
+        // After this time, peers have all rows, and those of removed workers have expired.
+        if ctx.now.since_ms(self.changed_at) <= 3 * round_ms(&summary) {
+            summary.workers = self.next_workers(logs);
+        }
         for feeds in self.pages(ctx.now, std::mem::take(&mut summary.feeds)) {
             summary.feeds = feeds;
             let bytes = Message::Summary(Box::new(summary.clone())).encode();
             to.iter()
                 .for_each(|peer| ctx.send_frame(*peer, Class::Control, bytes.clone()));
             summary.workers.clear();
+        }
+    }
+
+    /// Compares a summary with the previous one. A new peer sets `has_changes`, and so receives everything.
+    fn omit_unchanged(&mut self, now: MonoTime, summary: &mut Summary) {
+        if self.has_changes || summary.digest.is_none() || summary.digest != self.sent_digest {
+            self.sent_digest.clone_from(&summary.digest);
+            self.changed_at = now;
+        }
+        if self.has_changes || summary.routing != self.sent_routing {
+            self.sent_routing.clone_from(&summary.routing);
+        } else {
+            (summary.routing, summary.has_same_routing) = (None, true);
         }
     }
 
@@ -142,12 +167,18 @@ impl Observer {
             .for_each(|seen| self.directory.on_report(now, seen));
         let before = self.received.remove(&from);
         let last_at = before.as_ref().map_or(now, |before| before.at);
-        let (mut workers, mut feeds) = before
-            .map(|before| (before.workers, before.feeds))
+        let (previous, mut workers, mut feeds) = before
+            .map(|before| (before.summary, before.workers, before.feeds))
             .unwrap_or_default();
+        if summary.workers.is_empty() && summary.replica.workers > 0 {
+            // The rows have not changed since the previous summary, so they have not become older.
+            workers.postpone(now.since_ms(last_at));
+        }
+        if std::mem::take(&mut summary.has_same_routing) {
+            summary.routing = Arc::unwrap_or_clone(previous).routing;
+        }
         // Summaries cover all workers in turn. The peer no longer has a worker that two rounds do not mention.
-        let round_ms = SUMMARY_MS * (summary.replica.workers / SUMMARY_WORKERS as u64 + 2);
-        workers.expire(last_at, 2 * round_ms);
+        workers.expire(last_at, 2 * round_ms(&summary));
         if summary.feeds.len() < SUMMARY_FEEDS {
             feeds.clear();
         } else {
@@ -173,8 +204,13 @@ impl Observer {
     /// Discards gateways that are gone, and the summaries of earlier replica IDs.
     pub(crate) fn trim(&mut self, now: MonoTime) {
         self.directory.trim(now);
+        let current: BTreeSet<_> = self
+            .directory
+            .iter()
+            .filter_map(|(_, it)| it.replica_id)
+            .collect();
         self.received
-            .retain(|replica_id, _| self.directory.of_replica_id(*replica_id).is_some());
+            .retain(|replica_id, _| current.contains(replica_id));
     }
 
     /// Returns the peers with a suitable subscriber of a worker.
@@ -190,6 +226,11 @@ impl Observer {
             .map(|(replica_id, _)| *replica_id)
             .collect()
     }
+}
+
+/// Returns the time in which the summaries of a gateway cover all its workers.
+const fn round_ms(summary: &Summary) -> u64 {
+    SUMMARY_MS * (summary.replica.workers / SUMMARY_WORKERS as u64 + 2)
 }
 
 /// Returns the coverage of a worker in this replica.

@@ -8,7 +8,7 @@ use crate::clock::Clock;
 use crate::context::Context;
 use crate::events::Events;
 use crate::input::MonoTime;
-use crate::limits::SUMMARY_PEERS_MAX;
+use crate::limits::{EPS_MS, SUMMARY_MS, SUMMARY_PEERS_MAX, SUMMARY_PEERS_SAMPLED};
 use crate::load::Loads;
 use crate::log::Logs;
 use crate::members::{Members, Peer};
@@ -17,7 +17,9 @@ use crate::observe::directory::KnownGateway;
 use crate::observe::gossip::{Observer, Received, worker_seen};
 use crate::observe::reported::Reported;
 use crate::observe::status::{PeerStatus, Status};
-use crate::observe::summary::{GatewayReport, MeshView, PeerSeen, ReplicaCounts, Summary};
+use crate::observe::summary::{
+    GatewayReport, MeshView, OmittedPeers, PeerSeen, ReplicaCounts, Summary,
+};
 use crate::phase::Phase;
 use crate::repair::Repair;
 
@@ -59,6 +61,7 @@ impl Components<'_> {
             repairing: self.repair.is_running(),
             refused: self.members.refused.clone(),
             has_met_no_peer: self.config.expect_peers && !self.members.has_met,
+            is_mesh_full: self.members.is_mesh_full(now),
             shares_name,
             peers: self.peers(now),
         }
@@ -137,7 +140,7 @@ impl Components<'_> {
             .received
             .get(&replica_id)
             .and_then(|received| self.seen_by(received));
-        status.their_lag_ops = theirs.and_then(|seen| seen.lag_ops);
+        status.their_lag_ops = theirs.as_ref().and_then(|seen| seen.lag_ops);
         status.their_lag_ms = theirs.and_then(|seen| seen.lag_ms);
         // The local clock was read with the last input.
         let wall_ms = i128::from(self.ctx.wall.0) + i128::from(now.since_ms(self.ctx.now));
@@ -145,19 +148,21 @@ impl Components<'_> {
     }
 
     /// Returns what a peer reported about this gateway.
-    fn seen_by<'r>(&self, received: &'r Received) -> Option<&'r PeerSeen> {
+    fn seen_by(&self, received: &Received) -> Option<PeerSeen> {
         received
             .summary
             .peers
             .iter()
             .find(|seen| seen.name == self.config.name.as_str())
+            .cloned()
+            .or_else(|| received.summary.omitted.map(OmittedPeers::row))
     }
 
     pub(crate) fn summary(&self, now: MonoTime) -> Summary {
         let (phase, counts) = (self.repair.phase(), self.logs.replica.counts());
-        let mut peers: Vec<PeerSeen> = self.peers(now).into_iter().map(PeerSeen::from).collect();
-        peers.sort_by_key(|peer| (peer.left, !peer.linked));
-        peers.truncate(SUMMARY_PEERS_MAX);
+        // Each gateway starts elsewhere, so that the samples of one second cover the mesh.
+        let round = self.ctx.wall.0 / SUMMARY_MS + u64::from(self.ctx.replica_id.0 as u16);
+        let (peers, omitted) = select_peers(self.peers(now), round);
         Summary {
             wall_ms: self.ctx.wall.0,
             phase,
@@ -180,6 +185,8 @@ impl Components<'_> {
             peers,
             workers: Vec::new(),
             feeds: self.events.seen(now),
+            omitted,
+            has_same_routing: false,
         }
     }
 
@@ -219,6 +226,9 @@ impl Components<'_> {
 
     fn own_report(&self, now: MonoTime) -> GatewayReport {
         let mut summary = self.summary(now);
+        // This report is not sent, so it can list all peers.
+        summary.peers = self.peers(now).into_iter().map(PeerSeen::from).collect();
+        summary.omitted = None;
         let ids = self.logs.replica.records().map(|(id, _)| id);
         let workers = ids.filter_map(|id| worker_seen(self.logs, id));
         GatewayReport {
@@ -230,4 +240,36 @@ impl Components<'_> {
             summary: Arc::new(summary),
         }
     }
+}
+
+/// Selects the rows of a summary: all notable peers, and the sample of the others for this round.
+fn select_peers(peers: Vec<PeerStatus>, round: u64) -> (Vec<PeerSeen>, Option<OmittedPeers>) {
+    let (mut rows, mut others): (Vec<_>, Vec<_>) = peers.into_iter().partition(is_notable);
+    let sampled = others.len().min(SUMMARY_PEERS_SAMPLED);
+    let first = (round * sampled as u64).checked_rem(others.len() as u64);
+    others.rotate_left(first.unwrap_or(0) as usize);
+    rows.extend(others.drain(..sampled));
+    others.retain(|peer| !peer.left);
+    let oldest_ms = others.iter().filter_map(|peer| peer.last_seen_ms).max();
+    let omitted = oldest_ms
+        .filter(|_| rows.len() <= SUMMARY_PEERS_MAX)
+        .map(|ms| OmittedPeers {
+            count: others.len() as u16,
+            last_seen_ms: ms as u16,
+        });
+    rows.truncate(SUMMARY_PEERS_MAX);
+    (rows.into_iter().map(PeerSeen::from).collect(), omitted)
+}
+
+/// Returns whether a peer has a problem or has just left.
+fn is_notable(peer: &PeerStatus) -> bool {
+    if peer.left {
+        // Gateways without a link to it would otherwise take the shutdown for a crash.
+        return peer.last_seen_ms < Some(3 * SUMMARY_MS);
+    }
+    !peer.is_reachable()
+        || (peer.lag_ops, peer.lag_ms) != (Some(0), Some(0))
+        || peer
+            .offset_ms
+            .is_some_and(|ms| ms.unsigned_abs() > EPS_MS / 2)
 }

@@ -53,6 +53,13 @@ impl<T: Row> Rows<T> {
         }
     }
 
+    /// Treats all rows as if they had arrived `ms` later.
+    pub(super) fn postpone(&mut self, ms: u64) {
+        for (arrived, _) in &mut self.pages {
+            *arrived = arrived.plus_ms(ms);
+        }
+    }
+
     pub(super) fn clear(&mut self) {
         self.remove_while(|_, _| true);
     }

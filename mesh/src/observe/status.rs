@@ -45,6 +45,9 @@ pub struct Status {
     /// Whether peers are expected and none has been linked under this replica ID.
     #[serde(default)]
     pub has_met_no_peer: bool,
+    /// Whether peers refuse this gateway because the mesh has no room for it.
+    #[serde(default)]
+    pub is_mesh_full: bool,
     /// Whether another live gateway has the same name (R9).
     #[serde(default)]
     pub shares_name: bool,
@@ -61,7 +64,7 @@ pub struct PeerStatus {
     pub replica_id: String,
     /// Whether the link is up and the peer was accepted.
     pub linked: bool,
-    /// Last report of the membership service; `None` if there was none.
+    /// Last report of the failure detector; `None` if there was none.
     pub member: Option<bool>,
     /// Whether the gateway shut down gracefully.
     pub left: bool,
@@ -90,9 +93,10 @@ pub struct PeerStatus {
     pub offset_ms: Option<i64>,
 }
 
-/// Time after which a linked peer counts as unreachable, in milliseconds. Exchanges take place every 250 ms, and some
-/// of them are late on a busy machine.
+/// Time after which a linked peer counts as unreachable, in milliseconds. Exchanges take place at least every
+/// 800 ms, and some of them are late on a busy machine.
 pub const LAST_SEEN_MS_MAX: u64 = 1_200;
+const _: () = assert!(LAST_SEEN_MS_MAX >= crate::limits::HEARTBEAT_MS * 3 / 2);
 
 impl PeerStatus {
     /// Returns whether the peer is connected and not unreachable.

@@ -45,13 +45,43 @@ pub struct Summary {
     pub counters: Counters,
     /// Routing statistics; `None` if the host does not route.
     pub routing: Option<RoutingStats>,
-    /// The other gateways, one entry per name, at most [`SUMMARY_PEERS_MAX`].
+    /// The other gateways, one entry per name, at most [`SUMMARY_PEERS_MAX`]. A large mesh lists those with a
+    /// problem, and a sample of the others.
     pub peers: Vec<PeerSeen>,
     /// A part of its workers. Successive summaries cover all of them, [`SUMMARY_WORKERS`] at a time.
     pub workers: Vec<WorkerSeen>,
     /// Feeds that it reads, most recent change of health first. A frame carries at most [`SUMMARY_FEEDS`]; successive
     /// summaries cover all of them.
     pub feeds: Vec<FeedSeen>,
+    /// The gateways that `peers` omits; `None` if there are none, or if some of them have a problem.
+    #[serde(default)]
+    pub omitted: Option<OmittedPeers>,
+    /// Whether the frame omits `routing`, because it equals that of the previous summary.
+    #[serde(default)]
+    pub has_same_routing: bool,
+}
+
+/// Gateways that are linked and reachable, and of which no ops are missing.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct OmittedPeers {
+    /// Their number, without gateways that have left.
+    pub count: u16,
+    /// Longest time since the last exchange of one of them, in milliseconds.
+    pub last_seen_ms: u16,
+}
+
+impl OmittedPeers {
+    /// Returns a row without a name that is true for each of them.
+    #[must_use]
+    pub fn row(self) -> PeerSeen {
+        PeerSeen {
+            linked: true,
+            last_seen_ms: Some(self.last_seen_ms.into()),
+            lag_ops: Some(0),
+            lag_ms: Some(0),
+            ..PeerSeen::default()
+        }
+    }
 }
 
 /// A feed that a gateway reads.

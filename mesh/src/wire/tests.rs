@@ -165,6 +165,10 @@ fn messages() -> Vec<(&'static str, Message)> {
         ("transfer-request", Message::TransferRequest(transfer)),
         ("transfer-chunk", Message::TransferChunk(chunk)),
         ("summary", Message::Summary(Box::new(summary()))),
+        (
+            "mesh-full",
+            Message::MeshFull(MeshFull { gateways_max: 320 }),
+        ),
     ]
 }
 
@@ -222,6 +226,11 @@ fn summary() -> Summary {
         peers: vec![peer],
         workers: vec![worker],
         feeds: vec![feed],
+        omitted: Some(crate::observe::summary::OmittedPeers {
+            count: 239,
+            last_seen_ms: 790,
+        }),
+        has_same_routing: false,
     }
 }
 
@@ -317,6 +326,7 @@ fn a_kind_without_golden_bytes_does_not_compile() {
             Message::TransferRequest(_) => "transfer-request",
             Message::TransferChunk(_) => "transfer-chunk",
             Message::Summary(_) => "summary",
+            Message::MeshFull(_) => "mesh-full",
         };
         assert_eq!(kind, expected);
     }

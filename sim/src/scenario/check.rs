@@ -60,7 +60,12 @@ impl Plan {
     fn check_sizes(&self) -> Checked {
         // One gateway can serve requests, but generated ops need a peer.
         let nodes_min = if self.serving.is_some() { 1 } else { 2 };
-        within("nodes", self.nodes as u64, nodes_min, 64)?;
+        within(
+            "nodes",
+            self.nodes as u64,
+            nodes_min,
+            covey_mesh::limits::GATEWAYS_MAX as u64,
+        )?;
         within("workers", self.workers as u64, 1, 4_096)?;
         within("capacity_tokens", self.capacity_tokens, 1, 1 << 40)?;
         within("sessions", self.sessions, 1, 1 << 20)?;

@@ -47,7 +47,7 @@ impl Cut {
     #[must_use]
     pub const fn stops(self, from: usize, to: usize) -> bool {
         match self {
-            Self::Split { side } => side >> from & 1 != side >> to & 1,
+            Self::Split { side } => has_node(side, from) != has_node(side, to),
             Self::Isolate { node } => from == node || to == node,
             Self::OneWay {
                 from: one,
@@ -333,4 +333,10 @@ pub struct Event {
     pub at_ms: u64,
     /// The fault.
     pub fault: Fault,
+}
+
+/// Returns whether a set of gateways contains one. The last of its 64 bits also stands for all further gateways.
+pub(crate) const fn has_node(nodes: u64, node: usize) -> bool {
+    let bit = if node < 64 { node } else { 63 };
+    nodes >> bit & 1 == 1
 }

@@ -20,6 +20,7 @@ use crate::workload::Traffic;
 use covey_engine::Group;
 
 pub use check::InvalidPlan;
+pub(crate) use fault::has_node;
 pub use fault::{Cut, Event, Fault};
 pub use links::{LinkPlan, NetworkPlan, SendQueuePlan};
 pub use serving::{EnginePlan, Serving, WorkerGroup, WorkerRole};
@@ -78,7 +79,7 @@ pub struct Broken {
 pub struct Plan {
     /// Seed of the plan and of all random numbers during the run.
     pub seed: u64,
-    /// Number of gateways, 2 to 64.
+    /// Number of gateways, 2 to 320.
     pub nodes: usize,
     /// Number of workers.
     pub workers: usize,

@@ -31,7 +31,7 @@ impl Preset {
 macro_rules! presets {
     ($prefix:literal) => {
         presets!($prefix: "partition", "rolling-restart", "cold-gateway", "killed-gateway", "workers-removed",
-            "long-partition", "month", "restarts", "fleet", "fleet-events")
+            "long-partition", "month", "restarts", "fleet", "fleet-events", "sidecars")
     };
     ($prefix:literal: $($name:literal),*) => {
         &[$(Preset {

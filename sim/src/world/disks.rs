@@ -71,7 +71,7 @@ impl World {
         let keeps_disk = self
             .plan
             .saves
-            .is_some_and(|saves| saves.lost_disks >> nth & 1 == 0);
+            .is_some_and(|saves| !crate::scenario::has_node(saves.lost_disks, nth));
         let slot = &mut self.slots[nth];
         slot.disk.open = None;
         let Some(node) = slot

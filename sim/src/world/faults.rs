@@ -241,7 +241,7 @@ impl World {
     fn stagger(&mut self, nodes: u64, step_ms: u64) {
         self.increment_counter("stagger");
         let mut down: Vec<usize> = (0..self.slots.len())
-            .filter(|node| nodes >> node & 1 == 1)
+            .filter(|node| crate::scenario::has_node(nodes, *node))
             .collect();
         let mut up = down.clone();
         self.random.faults.shuffle(&mut down);

@@ -13,7 +13,7 @@ use covey_status::{FaultView, ModelView, WorkerView};
 use super::{Checks, World};
 use crate::check::trace::node_name;
 use crate::kernel::clock::EPOCH_MS;
-use crate::scenario::Cut;
+use crate::scenario::{Cut, has_node};
 
 /// A clock with a larger error is shown as a fault, in milliseconds. The mesh tolerates smaller errors.
 const CLOCK_ERROR_MS: u64 = 250;
@@ -155,7 +155,7 @@ impl World {
         match cut {
             Cut::Split { side } => {
                 let (one, other): (Vec<usize>, Vec<usize>) =
-                    (0..self.slots.len()).partition(|node| side >> node & 1 == 1);
+                    (0..self.slots.len()).partition(|node| has_node(side, *node));
                 let smaller = if one.len() <= other.len() { one } else { other };
                 let names: Vec<String> = smaller.into_iter().map(node_name).collect();
                 let text = format!("{} cut off from the others", names.join(", "));

@@ -55,7 +55,7 @@ impl Engine {
     }
 
     pub(super) const fn is_listed_by(&self, slot: usize) -> bool {
-        self.listed_by >> slot & 1 == 1
+        crate::scenario::has_node(self.listed_by, slot)
     }
 
     pub(super) fn boot_id(&self) -> u64 {

@@ -117,6 +117,9 @@ fn expects_workers(gateway: &Gateway, failed: &BTreeMap<Service, String>) -> boo
 /// Returns the problems between this gateway and the others.
 fn links(gateway: &Gateway, status: &Status, net: &NetSnapshot) -> Vec<Problem> {
     let mut problems = refusals(gateway);
+    if status.is_mesh_full {
+        problems.push(problem(IncidentKind::MeshFull, "", &[], ""));
+    }
     // The seeds of a deployment with one replica name only that replica.
     let has_only_itself =
         net.dials > 0 && (net.dials_failed).contains(&(LinkFailure::OwnAddress, net.dials));

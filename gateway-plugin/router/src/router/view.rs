@@ -121,9 +121,9 @@ impl View {
 
 /// Returns the share of the other gateways that are unreachable. Gateways are compared by name, because a restarted one
 /// has another replica ID. Gateways that shut down gracefully do not count. If the gateway should have peers and has
-/// met none, the share is 1.
+/// met none, or the mesh has no room for it, the share is 1.
 pub(super) fn unreachable_share(status: &Status) -> f64 {
-    if status.has_met_no_peer {
+    if status.has_met_no_peer || status.is_mesh_full {
         return 1.0;
     }
     let mut others: BTreeMap<&str, bool> = BTreeMap::new();
@@ -205,5 +205,10 @@ mod tests {
             }),
             1.0
         );
+        let refused = Status {
+            is_mesh_full: true,
+            ..Status::default()
+        };
+        assert_eq!(unreachable_share(&refused), 1.0);
     }
 }

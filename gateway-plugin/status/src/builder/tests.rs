@@ -363,3 +363,22 @@ fn a_search_finds_a_worker_that_the_snapshot_does_not_list() {
 }
 
 const WORKERS_TOO_MANY: usize = super::super::WORKERS_MAX + 6;
+
+#[test]
+fn links_that_a_summary_omits_are_up_only_if_their_number_is_right() {
+    for (count, expected) in [(2, Some(true)), (1, None)] {
+        let (mut view, none) = (mesh(), BTreeMap::new());
+        change(&mut view, 1, |summary| {
+            summary.peers.clear();
+            summary.omitted = Some(covey_mesh::summary::OmittedPeers {
+                count,
+                last_seen_ms: 700,
+            });
+        });
+        let snapshot = SnapshotBuilder::default().snapshot(input(0, &view, Some(&status()), &none));
+        assert_eq!(
+            snapshot.gateways[1].sees[2].map(|link| link.is_up()),
+            expected
+        );
+    }
+}

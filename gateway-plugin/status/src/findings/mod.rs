@@ -51,16 +51,16 @@ impl Finding {
     /// Returns whether `other` is only a consequence of this finding.
     pub(super) fn explains(&self, other: &Self) -> bool {
         use IncidentKind::{
-            DiscoveryFailed, EventsUnread, GatewaySilent, Lagging, NoSeed, NoWorker,
-            PredictionsWrong, Refused, RequestsFailing, SelfCheckFailed, SettingsDiffer,
-            WorkerDown, WorkerStalled,
+            DiscoveryFailed, EventsUnread, GatewaySilent, Lagging, MeshFull, NoSeed, NoWorker,
+            PairCut, Partition, PredictionsWrong, Refused, RequestsFailing, SelfCheckFailed,
+            SettingsDiffer, WorkerDown, WorkerStalled,
         };
         let is_same_pool = self.subject == other.subject || self.subject.is_empty();
         match (self.kind, other.kind) {
             (NoWorker, RequestsFailing | WorkerDown | WorkerStalled) => is_same_pool,
             // The text of a gateway without any worker names the failed lookup.
             (NoWorker, DiscoveryFailed) => self.subject.is_empty(),
-            (Refused, NoSeed) => true,
+            (Refused, NoSeed) | (MeshFull, NoSeed | Partition | GatewaySilent | PairCut) => true,
             // A gateway can notice wrong predictions before its own check has failed.
             (SelfCheckFailed, PredictionsWrong) => self.subject == other.subject,
             // These can last for days, while the linked gateways replicate and read events as usual.

@@ -91,6 +91,8 @@ pub fn warnings(router: &Router, status: &Status) -> Vec<String> {
             "cluster",
             &format!("the other one is {cluster:?}"),
         );
+    } else if status.is_mesh_full {
+        add(IncidentKind::MeshFull, "", &status.name);
     } else if status.has_met_no_peer {
         add(IncidentKind::NoSeed, "", &status.name);
     }

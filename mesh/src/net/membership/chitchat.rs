@@ -3,6 +3,7 @@
 //!
 //! A message from a peer can make chitchat panic. It is then restarted with a higher generation.
 
+use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,28 +15,32 @@ use chitchat::{
 use covey_crdt::id::ReplicaId;
 use quinn::Connection;
 use tokio::sync::mpsc;
-use tokio::time::{MissedTickBehavior, interval};
+use tokio::time::sleep;
 use tracing::{info, warn};
 
 use super::members::{LiveEntry, LiveMembers};
 use super::service::{MemberChange, Membership, MembershipConfig};
 use super::tunnel::{Tunnel, forward};
 use crate::input::MonoTime;
+use crate::limits::GROUP_PEERS;
 use crate::net::framing::FrameError;
-use crate::net::platform::Task;
+use crate::net::platform::{Task, random_seed};
 use crate::net::transport::canonical;
 
-const GOSSIP_INTERVAL: Duration = Duration::from_millis(200);
-const INTERVAL_MAX: Duration = Duration::from_secs(2);
+/// Each message lists all members, so regular rounds are rare. Changes spread with the introductions.
+const GOSSIP_INTERVAL: Duration = Duration::from_secs(5);
+const INTERVAL_MAX: Duration = Duration::from_secs(50);
 /// Time after which dead members and deleted keys are removed. With a longer time, digests can exceed the size of a
 /// message if gateways restart often.
 const GRACE: Duration = Duration::from_secs(900);
 const SAMPLES: usize = 1_000;
 const PHI: f64 = 8.0;
-/// Interval at which chitchat is informed of linked peers that it does not contain yet.
+/// Interval of the additional rounds after a new link or member.
 const INTRODUCTION_INTERVAL: Duration = Duration::from_millis(250);
-/// Time after a restart in which no member is reported as down.
-const SETTLE_MS: u64 = 3_000;
+/// Number of these rounds. One is not enough: gateways that join together can ask a seed before it knows the others.
+const INTRODUCTIONS: u32 = 4;
+/// Time after a restart in which no member is reported as down. Chitchat needs two heartbeats of each one.
+const SETTLE_MS: u64 = 4 * GOSSIP_INTERVAL.as_millis() as u64;
 const RESTART_DELAY: Duration = Duration::from_secs(1);
 const REPLICA_ID_KEY: &str = "life";
 
@@ -133,7 +138,7 @@ impl Service {
                 Err(error) => warn!(%error, "cannot start the membership service; retrying"),
             }
             self.config.shared.counters.membership_restarts.add(1);
-            tokio::time::sleep(RESTART_DELAY).await;
+            sleep(RESTART_DELAY).await;
             settled_at = self.now().plus_ms(SETTLE_MS);
         }
     }
@@ -177,8 +182,8 @@ impl Service {
         let mut live = handle
             .with_chitchat(|chitchat| chitchat.live_nodes_watcher())
             .await;
-        let mut introduction = interval(INTRODUCTION_INTERVAL);
-        introduction.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let (mut known, mut introductions) = (BTreeSet::new(), INTRODUCTIONS);
+        let mut has_news = false;
         loop {
             tokio::select! {
                 ended = &mut terminated => {
@@ -189,31 +194,42 @@ impl Service {
                 changed = live.changed() => if changed.is_err() {
                     return Ended::Failed("the watcher of live members has ended".to_owned());
                 },
-                _ = introduction.tick() => {
-                    if let Some(higher) = self.introduce_peers(handle).await {
-                        return Ended::HigherGeneration(higher);
-                    }
-                }
+                () = self.tunnel.connected.notified(), if introductions == 0 => introductions = INTRODUCTIONS,
+                () = sleep(if introductions > 0 { INTRODUCTION_INTERVAL } else { GOSSIP_INTERVAL }) => {}
+            }
+            if let Some(higher) = handle.with_chitchat(|it| higher_generation(it)).await {
+                return Ended::HigherGeneration(higher);
+            }
+            let mut found = handle
+                .with_chitchat(|it| self.discover(it, &mut known))
+                .await;
+            let linked = self.tunnel.peers();
+            let is_unlinked = |it: &MemberChange| matches!(it, MemberChange::Discovered(_, address) if !linked.contains(address));
+            if found.iter().any(is_unlinked) {
+                (introductions, has_news) = (INTRODUCTIONS, true);
+            }
+            introductions = introductions.saturating_sub(1);
+            has_news &= introductions > 0;
+            // A new gateway dials all members. If each of them gossiped then, one start would cost N² entries.
+            let is_urgent = has_news || known.len() <= GROUP_PEERS;
+            if is_urgent || introductions == 0 {
+                self.introduce_peers(handle, &known, introductions > 0);
             }
             let entries: Vec<LiveEntry> = live
                 .borrow_and_update()
                 .iter()
                 .filter_map(|(id, state)| self.entry(id, state))
                 .collect();
-            for change in members.update(&entries, self.now() >= settled_at) {
+            found.extend(members.update(&entries, self.now() >= settled_at));
+            for change in found {
                 if changes.send(change).await.is_err() {
                     return Ended::ReceiverDropped;
                 }
             }
-            self.config
-                .shared
-                .counters
-                .members_live
-                .set(members.len() as u64);
         }
     }
 
-    /// Converts a live entry of another gateway.
+    /// Converts an entry of another gateway.
     fn entry(&self, id: &ChitchatId, state: &NodeState) -> Option<LiveEntry> {
         let replica_id = state
             .get(REPLICA_ID_KEY)
@@ -227,33 +243,59 @@ impl Service {
         })
     }
 
-    /// Gossips with linked peers that chitchat does not contain yet: it has no seeds. Returns the highest other
-    /// generation of this gateway that is not lower than the current one. It belongs to an earlier replica ID with a
-    /// clock that was ahead.
-    async fn introduce_peers(&self, handle: &ChitchatHandle) -> Option<u64> {
-        let peers = self.tunnel.peers();
-        let (missing, higher) = handle
-            .with_chitchat(|chitchat| {
-                let present: Vec<SocketAddr> = chitchat
-                    .live_nodes()
-                    .map(|id| canonical(id.gossip_advertise_addr))
-                    .collect();
-                let missing: Vec<SocketAddr> = peers
-                    .iter()
-                    .copied()
-                    .filter(|peer| !present.contains(peer))
-                    .collect();
-                (missing, higher_generation(chitchat))
-            })
-            .await;
-        for peer in missing {
-            // This fails only if chitchat has ended, which its termination watcher reports.
-            let _ = handle.gossip(peer);
+    /// Updates `known`, and returns the new members. Waiting until chitchat finds them live would take several rounds.
+    fn discover(
+        &self,
+        chitchat: &Chitchat,
+        known: &mut BTreeSet<(SocketAddr, ReplicaId)>,
+    ) -> Vec<MemberChange> {
+        let (before, mut found) = (std::mem::take(known), Vec::new());
+        // The highest generation of an address comes first, so that the plan expects it there.
+        for (id, state) in chitchat.node_states().iter().rev() {
+            if let Some(LiveEntry {
+                address,
+                replica_id: Some(replica_id),
+                ..
+            }) = self.entry(id, state)
+            {
+                known.insert((address, replica_id));
+                if !before.contains(&(address, replica_id)) {
+                    found.push(MemberChange::Discovered(replica_id, address));
+                }
+            }
         }
-        higher
+        found
+    }
+
+    /// Gossips with a linked peer. Chitchat has no seeds, so one that it does not contain yet is preferred.
+    fn introduce_peers(
+        &self,
+        handle: &ChitchatHandle,
+        known: &BTreeSet<(SocketAddr, ReplicaId)>,
+        has_changes: bool,
+    ) {
+        let known: BTreeSet<_> = known.iter().map(|(address, _)| address).collect();
+        let (present, missing): (Vec<_>, Vec<_>) = self
+            .tunnel
+            .peers()
+            .into_iter()
+            .partition(|peer| known.contains(peer));
+        let peers = if missing.is_empty() && has_changes {
+            present
+        } else {
+            missing
+        };
+        if let Some(nth) =
+            (random_seed(&*self.config.shared.platform) as usize).checked_rem(peers.len())
+        {
+            // This fails only if chitchat has ended, which its termination watcher reports.
+            let _ = handle.gossip(peers[nth]);
+        }
     }
 }
 
+/// Returns the highest other generation of this gateway that is not lower than the current one. It belongs to an
+/// earlier replica ID with a clock that was ahead.
 fn higher_generation(chitchat: &Chitchat) -> Option<u64> {
     let own = chitchat.self_chitchat_id();
     let others = chitchat

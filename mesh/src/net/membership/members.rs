@@ -98,7 +98,8 @@ impl LiveMembers {
     }
 
     /// Returns the number of live members.
-    pub(super) fn len(&self) -> usize {
+    #[cfg(test)]
+    fn len(&self) -> usize {
         self.live.len()
     }
 }

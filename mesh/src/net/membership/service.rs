@@ -21,6 +21,8 @@ pub(in crate::net) const CHANGES_MAX: usize = 256;
 /// A change of the live members.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(in crate::net) enum MemberChange {
+    /// The replica ID was at the address. It is not known yet whether it still runs.
+    Discovered(ReplicaId, SocketAddr),
     /// The replica ID is live and accepts connections at the address.
     Up(ReplicaId, SocketAddr),
     /// The replica ID is not live any longer.

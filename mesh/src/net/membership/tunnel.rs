@@ -16,7 +16,7 @@ use chitchat::transport::{
 use parking_lot::Mutex;
 use quinn::{Connection, RecvStream, SendStream};
 use tokio::net::UdpSocket;
-use tokio::sync::watch;
+use tokio::sync::{Notify, watch};
 
 use super::scan::{MESSAGE_BYTES_MAX, scan};
 use crate::net::counters::NetCounters;
@@ -35,6 +35,8 @@ struct Routes {
 #[derive(Clone, Debug)]
 pub(super) struct Tunnel {
     routes: Arc<Mutex<Routes>>,
+    /// Notified for each new connection.
+    pub(super) connected: Arc<Notify>,
     chitchat: Arc<watch::Sender<Option<SocketAddr>>>,
 }
 
@@ -42,6 +44,7 @@ impl Default for Tunnel {
     fn default() -> Self {
         Self {
             routes: Arc::default(),
+            connected: Arc::default(),
             chitchat: Arc::new(watch::Sender::new(None)),
         }
     }
@@ -57,6 +60,7 @@ impl Tunnel {
         let mut routes = self.routes.lock();
         routes.proxy_of_peer.insert(peer, proxy);
         routes.peer_of_proxy.insert(proxy, peer);
+        self.connected.notify_one();
         Route {
             tunnel: self.clone(),
             peer,

@@ -117,7 +117,8 @@ impl Endpoint {
                         .is_blocked = false;
                 }
                 Input::Received { from, bytes } => self.receive(from, &bytes),
-                Input::Local(_) | Input::Member(_) | Input::ReplicaIdTaken | Input::Elapsed => {
+                Input::Member(_) | Input::Link(Link::Probe(_)) => {}
+                Input::Local(_) | Input::ReplicaIdTaken | Input::Elapsed => {
                     unreachable!("unexpected input: {input:?}")
                 }
             }

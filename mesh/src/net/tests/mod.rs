@@ -11,6 +11,7 @@ mod cloned;
 mod contract;
 mod failing_disk;
 mod hazards;
+mod idle;
 mod loopback;
 mod network;
 mod platform;

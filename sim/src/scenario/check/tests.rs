@@ -153,8 +153,8 @@ fn the_reported_field_of_every_fault_is_a_path_in_the_json() {
 
 #[test]
 fn sizes_out_of_range_are_rejected_with_the_valid_range() {
-    assert!(error(|plan| plan.nodes = 1).contains("nodes is 1: set 2 to 64"));
-    assert!(error(|plan| plan.nodes = 65).contains("nodes is 65: set 2 to 64"));
+    assert!(error(|plan| plan.nodes = 1).contains("nodes is 1: set 2 to 320"));
+    assert!(error(|plan| plan.nodes = 321).contains("nodes is 321: set 2 to 320"));
     assert!(error(|plan| plan.workers = 5_000).contains("workers is 5000: set 1 to 4096"));
     assert!(error(|plan| plan.ops_per_min = 0).contains("ops_per_min is 0"));
     assert!(error(|plan| plan.hash_bits = 65).contains("hash_bits is 65: set 1 to 64"));

@@ -194,7 +194,12 @@ impl Description {
     fn build(&self, workers: &[usize], traffic: Vec<Traffic>) -> Result<Scenario, Invalid> {
         let (keys, total) = (&self.keys, workers.iter().sum());
         let size = FleetSize {
-            gateways: within("gateways", keys.gateways, 1, 64)?,
+            gateways: within(
+                "gateways",
+                keys.gateways,
+                1,
+                covey_mesh::limits::GATEWAYS_MAX,
+            )?,
             groups: &self.groups,
             workers,
             keeps_shares: self.is_quick,

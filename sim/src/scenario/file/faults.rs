@@ -143,6 +143,14 @@ impl Described {
         check_options(keys, key)?;
         let targets =
             targets_of(kind, value, size).map_err(|problem| Invalid::new(key, problem))?;
+        // These gateways share the last bit of a side.
+        let further = targets.numbers.range(63..).count();
+        if kind == Kind::Partition && further > 0 && 63 + further < size.gateways {
+            return Err(Invalid::new(
+                key,
+                "put gw-63 and all later gateways on the same side",
+            ));
+        }
         let factor = if kind == Kind::Surge {
             let factor = value.as_f64().ok_or_else(|| {
                 Invalid::new(
@@ -255,7 +263,7 @@ impl Described {
         let numbers = self.targets.numbers.iter().copied();
         match self.kind {
             Kind::Partition => {
-                let side = numbers.map(|node| 1 << node).sum();
+                let side = numbers.fold(0, |side, node| side | 1 << node.min(63));
                 let cut = Cut::Split { side };
                 add(from_ms, Fault::Cut { cut, for_ms });
             }

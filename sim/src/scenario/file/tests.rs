@@ -423,7 +423,7 @@ fn all_published_scenarios_are_valid() {
 /// Each case is a file, `=>`, and the start of its error after the name of the file.
 const ERRORS: &str = r#"
 seed = 1 ; gatways = 8 => line 2: gatways: unknown key; did you mean `gateways`?
-gateways = 65 => line 1: gateways: 65 is out of range; write 1 to 64
+gateways = 321 => line 1: gateways: 321 is out of range; write 1 to 320
 workers = "8" => line 1: workers: invalid type: string "8", expected a whole number
 compare = [ ; "mesh", ; "nomesh"] => line 3: compare[1]: unknown value `nomesh`; did you mean `no-mesh`?
 compare = ["mesh", "mesh"] => line 1: compare: `mesh` is in the list twice

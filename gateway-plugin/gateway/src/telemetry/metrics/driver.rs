@@ -121,7 +121,7 @@ pub(super) fn saved_state(page: &mut Page<'_>, saved: &SavedState) -> Result<(),
 fn membership(page: &mut Page<'_>, net: &NetSnapshot) -> Result<(), Error> {
     page.gauge(
         "covey_mesh_members_live",
-        "Other gateways that are live by the membership protocol",
+        "Other gateways that are linked and not suspected",
         net.members_live as f64,
     )?;
     page.counter(

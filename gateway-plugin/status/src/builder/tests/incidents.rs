@@ -526,3 +526,11 @@ fn a_worker_with_several_models_is_counted_once() {
     let texts: Vec<_> = incidents.iter().map(|it| &it.what).collect();
     assert_eq!(texts, ["1 worker of model a is down"]);
 }
+
+#[test]
+fn a_gateway_beyond_the_limit_blames_no_peer() {
+    let mut rig = Rig::running();
+    rig.cut(&[0], &[1, 2, 3, 4]);
+    rig.report_problem(&[0], "mesh_full", "", &[]);
+    assert_eq!(listed(rig.run(40)), [("mesh_full", "gw-0")]);
+}

@@ -1,0 +1,80 @@
+//! [`FailureDetector`]: suspects a linked peer whose frames have stopped.
+//!
+//! Each peer sends an exchange at least with each heartbeat, so this needs no messages of its own.
+
+use std::collections::BTreeMap;
+
+use covey_crdt::id::ReplicaId;
+
+use crate::input::MonoTime;
+use crate::observe::status::LAST_SEEN_MS_MAX;
+
+/// A check that is later than this is postponed by the same time.
+const LATE_MS: u64 = 50;
+
+/// The live peers.
+#[derive(Debug, Default)]
+pub(super) struct FailureDetector {
+    /// Time at which each one is suspected, unless a frame arrives before.
+    deadlines: BTreeMap<ReplicaId, MonoTime>,
+    check_at: Option<MonoTime>,
+    is_postponed: bool,
+}
+
+impl FailureDetector {
+    /// Records a frame. Returns whether its sender was not live before.
+    pub(super) fn on_frame(&mut self, from: ReplicaId, now: MonoTime) -> bool {
+        let deadline = now.plus_ms(LAST_SEEN_MS_MAX + 1);
+        self.check_at.get_or_insert(deadline);
+        self.deadlines.insert(from, deadline).is_none()
+    }
+
+    pub(super) fn remove(&mut self, peer: ReplicaId) {
+        self.deadlines.remove(&peer);
+    }
+
+    pub(super) fn live_count(&self) -> usize {
+        self.deadlines.len()
+    }
+
+    pub(super) const fn next_check(&self) -> Option<MonoTime> {
+        self.check_at
+    }
+
+    /// Returns the peers that are suspected from now on.
+    pub(super) fn check(&mut self, now: MonoTime) -> Vec<ReplicaId> {
+        let mut suspected = Vec::new();
+        let Some(due) = self.check_at.filter(|at| *at <= now) else {
+            return suspected;
+        };
+        // If this thread did not run, the frames may wait in the socket.
+        self.is_postponed = !self.is_postponed && now.since_ms(due) > LATE_MS;
+        if self.is_postponed {
+            self.check_at = Some(now.plus_ms(LATE_MS));
+            return suspected;
+        }
+        self.deadlines.retain(|peer, deadline| {
+            suspected.extend((*deadline <= now).then_some(*peer));
+            *deadline > now
+        });
+        self.check_at = self.deadlines.values().copied().min();
+        suspected
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_pause_of_the_own_thread_makes_only_silent_peers_suspected() {
+        let (mut detector, at) = (FailureDetector::default(), MonoTime::from_ms);
+        let (live, dead) = (ReplicaId(1), ReplicaId(2));
+        assert!(detector.on_frame(live, at(0)) && detector.on_frame(dead, at(0)));
+        assert_eq!(detector.check(at(LAST_SEEN_MS_MAX)), []);
+        assert_eq!(detector.check(at(1_500)), []);
+        assert!(!detector.on_frame(live, at(1_501)));
+        assert_eq!(detector.check(at(1_700)), [dead]);
+        assert!(detector.on_frame(dead, at(1_800)));
+    }
+}
