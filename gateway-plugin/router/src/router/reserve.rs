@@ -119,7 +119,10 @@ impl<'a> Reserve<'a> {
         let batch = (goal_s * own.tokens_per_s).max(own.token_s()? * kept * tokens_per_s / count);
         let seconds = now_us.saturating_sub(own.at_us) as f64 / 1e6;
         let approach = |before: f64| {
-            (before + (batch - before) * seconds / (seconds + SETTLING_S))
+            // Light keys add their requests to the limit, so it has to stay below the batch.
+            let error = batch - before.max(own.running);
+            (before + error * seconds / (seconds + SETTLING_S))
+                .max(batch / 2.0)
                 .min(before * (1.0 + GROWTH_PER_S * seconds))
         };
         (is_slow && tuning.reserve_cost > 0.0).then(|| {
