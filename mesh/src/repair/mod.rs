@@ -44,6 +44,8 @@ const AVOID_MS: u64 = 1_000;
 const AVOID_SLOW_MS: u64 = 10_000;
 /// The same if its timestamps are ahead of the local clock, in milliseconds.
 const AVOID_FUTURE_MS: u64 = 5_000;
+/// A joining gateway gives up a donor this many times sooner if it has sent nothing.
+const UNANSWERED_DIVISOR: u64 = 16;
 
 /// Repair sessions of a node, as receiver and as donor.
 #[derive(Clone, Debug)]
@@ -487,7 +489,13 @@ impl Repair {
             }
             None => {
                 session.count_overdue(ctx.now, logs, members);
-                if session.overdue_ms >= self.overdue_ms_max {
+                // In a rolling update, a new gateway often selects a donor that has just stopped. Before the first
+                // reply, a change of the donor loses nothing.
+                let is_unanswered = !self.has_joined
+                    && session.cost.replies == 0
+                    && session.cost.content_bytes == 0;
+                let divisor = if is_unanswered { UNANSWERED_DIVISOR } else { 1 };
+                if session.overdue_ms >= self.overdue_ms_max / divisor {
                     // The limit doubles, so that a session also ends if all donors are slow, or only this one has the
                     // state.
                     self.overdue_ms_max = self.overdue_ms_max.saturating_mul(2);
