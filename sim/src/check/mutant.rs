@@ -127,7 +127,7 @@ pub const MUTANTS: &[Mutant] = &[
     },
     Mutant {
         name: "adopts-v-end",
-        seed: Some(0),
+        seed: Some(10),
         description: "a session adopts the vector that the donor has at its end, so ops that the donor applied \
             during the session are lost",
     },
@@ -160,7 +160,7 @@ pub const MUTANTS: &[Mutant] = &[
     },
     Mutant {
         name: "trimmed-unsaid",
-        seed: Some(2),
+        seed: Some(16),
         description: "a pull for ops that are no longer retained is not answered, so no session starts",
     },
     Mutant {

@@ -88,7 +88,7 @@ pub(crate) struct Probing {
     /// The owners whose checks fail, and whether those of any pass.
     failing_peers: Vec<ReplicaId>,
     is_up_elsewhere: bool,
-    follows_failure: bool,
+    failing_since_us: u64,
     pub(crate) takeover_us: Option<u64>,
     timers: [Timer; Probe::COUNT],
 }
@@ -205,12 +205,17 @@ impl Probing {
                 at.now_us + part(micros(at.config.health_interval) / 4, rank),
             );
         }
+        if self.failing_peers.is_empty() {
+            self.failing_since_us = at.now_us;
+        }
         self.failing_peers = failing;
     }
 
-    /// Returns whether the checks of the owners have failed from before the start of this gateway's last one until now.
-    pub(crate) const fn confirms_failure(&self) -> bool {
-        self.follows_failure && !self.failing_peers.is_empty() && !self.is_up_elsewhere
+    /// Returns whether the checks of the owners fail, and these have had time to find a sign of life in the metrics.
+    pub(crate) const fn confirms_failure(&self, now_us: u64) -> bool {
+        now_us >= self.failing_since_us + URGENT_PAUSE_US
+            && !self.failing_peers.is_empty()
+            && !self.is_up_elsewhere
     }
 
     /// Asks for a probe at this time, whatever the role.
@@ -219,9 +224,6 @@ impl Probing {
     }
 
     pub(crate) const fn record_start(&mut self, probe: Probe, now_us: u64) {
-        if matches!(probe, Probe::Health) {
-            self.follows_failure = !self.failing_peers.is_empty();
-        }
         let timer = &mut self.timers[probe as usize];
         *timer = Timer {
             last_us: Some(now_us),

@@ -246,8 +246,8 @@ impl Probes<'_> {
         self.change(worker, |probing, now_us| {
             let (health, is_slow) = (worker.health(), matches!(check, Check::TimedOut { .. }));
             let mut transition = health.record_check(check, now_us);
-            // A check that an owner's failure has caused is the second one. A third would take seconds more.
-            if is_slow && probing.confirms_failure() && health.is_failing() {
+            // After the failure of an owner, this check is the second one. A third would take seconds more.
+            if is_slow && probing.confirms_failure(now_us) && health.is_failing() {
                 transition = transition.or(health.record_unreachable());
             }
             // Only the metrics can show that a slow engine works.

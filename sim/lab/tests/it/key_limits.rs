@@ -46,8 +46,8 @@ fn list(gateway: &Api, key: usize, path: &str) -> reqwest::RequestBuilder {
 
 /// Returns a response whose usage has these tokens.
 fn answer(tokens: u64) -> Step {
-    ok(
-        &json!({"choices": [{"message": {"content": "hi"}}], "usage": {"prompt_tokens": 10, "completion_tokens": tokens - 10}}),
+    reply("200 OK", "application/json", 
+        &json!({"choices": [{"message": {"content": "hi"}}], "usage": {"prompt_tokens": 10, "completion_tokens": tokens - 10}}).to_string(),
     )
 }
 
@@ -71,7 +71,7 @@ async fn reported_tokens_count_at_all_gateways_and_after_a_restart() {
     );
     let worker = FakeWorker::start(|_| vec![answer(30_000)]).await;
     let mut gateways = start(&mesh, &worker, &keys, 2).await;
-    let first = response_of(ask(&gateways[0], 0)).await;
+    let first = response_of(ask(&gateways[1], 0)).await;
     assert_eq!(
         ["x-ratelimit-limit-tokens", "x-ratelimit-limit-requests"].map(|it| header(&first, it)),
         ["1000", "60000"]
@@ -102,10 +102,10 @@ async fn reported_tokens_count_at_all_gateways_and_after_a_restart() {
             "{error}"
         );
     };
-    until_refused(&gateways[1]).await;
-    gateways.remove(0).signal(Signal::KILL);
+    until_refused(&gateways[0]).await;
+    gateways.remove(1).signal(Signal::KILL);
     std::fs::write(keys.dir.path().join("1"), secret_text(9)).unwrap();
-    let restarted = Process::start(&worker, &[&mesh.member("gw0"), &keys.setting]).await;
+    let restarted = Process::start(&worker, &[&mesh.member("gw1"), &keys.setting]).await;
     until_refused(&restarted).await;
     until("the replaced key is named", || {
         has_incident(&restarted, IncidentKind::SettingsDiffer)
