@@ -395,9 +395,9 @@ impl Admission<'_> {
     /// Returns `None` unless all caches can be measured. Otherwise, the others would get every request without room.
     fn mean_cache_tokens(self, reading: &Reading) -> Option<f64> {
         let (workers, mut sum, mut count) = (self.pool.workers(), 0.0, 0.0);
-        let is_holder = |it: &&Arc<Worker>| match self.pool.cache_role {
-            Role::Both => it.role().generates(),
-            role => it.role() == role,
+        let is_holder = |it: &&Arc<Worker>| {
+            it.role() == self.pool.cache_role
+                || (self.pool.cache_role == Role::Both && it.role().generates())
         };
         for worker in self.roster.of(workers).filter(is_holder).take(SIZE_SAMPLES) {
             if worker.role() == Role::Decode {

@@ -216,3 +216,47 @@ async fn failing_metrics_keep_the_placements_and_end_a_reported_sleep() {
     }
     assert_eq!(holders(), Some(1));
 }
+
+#[tokio::test]
+async fn the_cheap_route_of_an_engine_is_used_until_it_fails() {
+    let page = "process_start_time_seconds 1\nvllm:num_requests_running 0\n";
+    // A filter can return an empty page, and earlier versions of SGLang lack the route.
+    for (owner, cheap, usual, status) in [
+        ("vllm", "/metrics/", "/metrics", 200),
+        ("sglang", "/ready", "/health", 404),
+    ] {
+        let engine = FakeEngine::start().await;
+        engine.set(
+            "/v1/models",
+            200,
+            json!({"data": [{"id": "a", "owned_by": owner}]}),
+        );
+        [cheap, usual]
+            .iter()
+            .for_each(|path| engine.set(path, 200, page));
+        let (_covey, worker) = start(config(&engine)).await;
+        for (used, unused) in [(cheap, usual), (usual, cheap)] {
+            engine.await_requests(used, 3).await;
+            let before = engine.requests(unused);
+            engine.await_requests(used, 3).await;
+            assert_eq!(engine.requests(unused), before, "{unused}");
+            engine.set(cheap, status, "");
+        }
+        assert!(
+            !worker.health().is_down() && worker.last_report().is_some_and(|it| it.boot_id == "1")
+        );
+    }
+}
+
+#[tokio::test]
+async fn a_gateway_that_lacks_cpu_time_blames_no_worker() {
+    let engine = FakeEngine::start().await;
+    let (_covey, worker) = start(config(&engine)).await;
+    tokio::time::pause();
+    let before = engine.requests("/health");
+    while engine.requests("/health") < before + 10 {
+        // Each turn of the scheduler takes longer than the timeout of a check.
+        tokio::time::advance(Duration::from_secs(3)).await;
+        assert!(!worker.health().is_down());
+    }
+}

@@ -183,6 +183,7 @@ async fn offer(gateways: &[Process], key: usize, count: u32, pause: Duration) ->
 
 /// The rates depend on the machine, so only `make check-limits` measures them.
 #[tokio::test(flavor = "multi_thread")]
+#[expect(clippy::print_stdout, reason = "the check shows its rates")]
 async fn a_key_that_offers_three_times_its_limit_gets_the_limit() {
     // Each of the first limits allows five requests per second.
     let limits = [

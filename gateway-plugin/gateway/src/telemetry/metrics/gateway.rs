@@ -103,6 +103,11 @@ pub(super) fn workers(page: &mut Page<'_>, covey: &Covey) -> Result<(), Error> {
             ))
         },
     )?;
+    gauges(
+        "covey_worker_owned",
+        "1 if this gateway probes the worker for all gateways",
+        &|worker| Some(flag(worker.is_owned())),
+    )?;
     let configured = router.config().worker_capacity_tokens;
     gauges(
         "covey_worker_capacity_tokens",

@@ -197,7 +197,7 @@ fn all_gateways_notice_a_change_about_as_soon_as_one_alone() {
             worst_ms(16, 1),
             worst_ms(16, 2),
         ];
-        println!("case {nth}: {all:?}");
+
         assert!(
             shared.max(one_lost) <= alone + 1_000 && both_lost <= alone + 5_000,
             "case {nth}: {all:?}"

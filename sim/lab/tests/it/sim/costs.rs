@@ -11,7 +11,7 @@ fn measure(args: &str) -> Value {
     serde_json::from_str::<Value>(&json).unwrap()["runs"][0].clone()
 }
 
-/// This guards the present 47 KiB. The goal is 40, but the buffers of hyper cannot be made smaller.
+/// This guards the present 45 KiB. The goal is 40, but the buffers of hyper cannot be made smaller.
 #[test]
 fn the_memory_of_a_slow_stream_does_not_grow() {
     let run = measure("streams --tokens-per-s 1 --seconds 1");
