@@ -443,7 +443,7 @@ impl Node {
             self.workers
                 .remove_unlisted(ctx, logs, members, &self.loads, &self.config);
             self.workers.trim(ctx.now);
-            self.observer.trim(ctx.now);
+            self.observer.trim(ctx.now, members.accepted());
         }
     }
 

@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use covey_mesh::net::Mesh;
+use covey_mesh::status::PeerStatus;
 use covey_router::Router;
 use tokio::time::{MissedTickBehavior, interval, timeout};
 
@@ -26,6 +27,10 @@ pub(super) async fn watch(router: Arc<Router>, mesh: Mesh) {
             router.link().report_listed();
         }
         router.probes().record_peers(&status);
-        let _ = timeout(IDLE_PAUSE, mesh.active()).await;
+        // No event follows if a late peer recovers before it is suspected.
+        let is_late = |peer: &PeerStatus| peer.linked && !peer.left && !peer.is_reachable();
+        if !status.peers.iter().any(is_late) {
+            let _ = timeout(IDLE_PAUSE, mesh.active()).await;
+        }
     }
 }

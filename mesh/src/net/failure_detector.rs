@@ -9,13 +9,13 @@ use covey_crdt::id::ReplicaId;
 use crate::input::MonoTime;
 use crate::observe::status::LAST_SEEN_MS_MAX;
 
-/// A check that is later than this is postponed by the same time.
-const LATE_MS: u64 = 50;
+/// Time for reading the frames that wait in the socket, before a peer is suspected.
+const GRACE_MS: u64 = 50;
 
 /// The live peers.
 #[derive(Debug, Default)]
 pub(super) struct FailureDetector {
-    /// Time at which each one is suspected, unless a frame arrives before.
+    /// Time at which each one is late, unless a frame arrives before.
     deadlines: BTreeMap<ReplicaId, MonoTime>,
     check_at: Option<MonoTime>,
     is_postponed: bool,
@@ -24,7 +24,7 @@ pub(super) struct FailureDetector {
 impl FailureDetector {
     /// Records a frame. Returns whether its sender was not live before.
     pub(super) fn on_frame(&mut self, from: ReplicaId, now: MonoTime) -> bool {
-        let deadline = now.plus_ms(LAST_SEEN_MS_MAX + 1);
+        let deadline = now.plus_ms(LAST_SEEN_MS_MAX + 1 - GRACE_MS);
         self.check_at.get_or_insert(deadline);
         self.deadlines.insert(from, deadline).is_none()
     }
@@ -44,20 +44,21 @@ impl FailureDetector {
     /// Returns the peers that are suspected from now on.
     pub(super) fn check(&mut self, now: MonoTime) -> Vec<ReplicaId> {
         let mut suspected = Vec::new();
-        let Some(due) = self.check_at.filter(|at| *at <= now) else {
+        if self.check_at.is_none_or(|at| at > now) {
             return suspected;
-        };
+        }
         // If this thread did not run, the frames may wait in the socket.
-        self.is_postponed = !self.is_postponed && now.since_ms(due) > LATE_MS;
+        self.is_postponed = !self.is_postponed && self.deadlines.values().any(|at| *at <= now);
         if self.is_postponed {
-            self.check_at = Some(now.plus_ms(LATE_MS));
+            self.check_at = Some(now.plus_ms(GRACE_MS));
             return suspected;
         }
         self.deadlines.retain(|peer, deadline| {
-            suspected.extend((*deadline <= now).then_some(*peer));
-            *deadline > now
+            let is_silent = deadline.plus_ms(GRACE_MS) <= now;
+            suspected.extend(is_silent.then_some(*peer));
+            !is_silent
         });
-        self.check_at = self.deadlines.values().copied().min();
+        self.check_at = self.deadlines.values().min().map(|at| now.max(*at));
         suspected
     }
 }
@@ -71,9 +72,9 @@ mod tests {
         let (mut detector, at) = (FailureDetector::default(), MonoTime::from_ms);
         let (live, dead) = (ReplicaId(1), ReplicaId(2));
         assert!(detector.on_frame(live, at(0)) && detector.on_frame(dead, at(0)));
-        assert_eq!(detector.check(at(LAST_SEEN_MS_MAX)), []);
-        assert_eq!(detector.check(at(1_500)), []);
-        assert!(!detector.on_frame(live, at(1_501)));
+        assert_eq!(detector.check(at(500)), []);
+        assert_eq!(detector.check(at(LAST_SEEN_MS_MAX + 1)), []);
+        assert!(!detector.on_frame(live, at(LAST_SEEN_MS_MAX + 2)));
         assert_eq!(detector.check(at(1_700)), [dead]);
         assert!(detector.on_frame(dead, at(1_800)));
     }

@@ -201,13 +201,15 @@ impl Observer {
         true
     }
 
-    /// Discards gateways that are gone, and the summaries of earlier replica IDs.
-    pub(crate) fn trim(&mut self, now: MonoTime) {
+    /// Discards gateways that are gone, and the summaries of earlier replica IDs. Those of `accepted` peers stay, because
+    /// their next summaries omit what has not changed.
+    pub(crate) fn trim(&mut self, now: MonoTime, accepted: Vec<ReplicaId>) {
         self.directory.trim(now);
         let current: BTreeSet<_> = self
             .directory
             .iter()
             .filter_map(|(_, it)| it.replica_id)
+            .chain(accepted)
             .collect();
         self.received
             .retain(|replica_id, _| current.contains(replica_id));

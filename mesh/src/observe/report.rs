@@ -244,19 +244,30 @@ impl Components<'_> {
 
 /// Selects the rows of a summary: all notable peers, and the sample of the others for this round.
 fn select_peers(peers: Vec<PeerStatus>, round: u64) -> (Vec<PeerSeen>, Option<OmittedPeers>) {
-    let (mut rows, mut others): (Vec<_>, Vec<_>) = peers.into_iter().partition(is_notable);
-    let sampled = others.len().min(SUMMARY_PEERS_SAMPLED);
-    let first = (round * sampled as u64).checked_rem(others.len() as u64);
-    others.rotate_left(first.unwrap_or(0) as usize);
-    rows.extend(others.drain(..sampled));
-    others.retain(|peer| !peer.left);
+    let (mut rows, others): (Vec<_>, Vec<_>) = peers.into_iter().partition(is_notable);
+    let (mut left, mut others): (Vec<_>, Vec<_>) = others.into_iter().partition(|peer| peer.left);
+    // If rows are cut, readers cannot tell their peers from the omitted ones. So none is omitted then.
+    let is_cut = rows.len() + SUMMARY_PEERS_SAMPLED > SUMMARY_PEERS_MAX;
+    let mut room = if is_cut {
+        SUMMARY_PEERS_MAX
+    } else {
+        SUMMARY_PEERS_SAMPLED
+    };
+    for peers in [&mut others, &mut left] {
+        let sampled = peers.len().min(room);
+        let first = (round * sampled as u64).checked_rem(peers.len() as u64);
+        peers.rotate_left(first.unwrap_or(0) as usize);
+        rows.extend(peers.drain(..sampled));
+        room -= sampled;
+    }
     let oldest_ms = others.iter().filter_map(|peer| peer.last_seen_ms).max();
-    let omitted = oldest_ms
-        .filter(|_| rows.len() <= SUMMARY_PEERS_MAX)
-        .map(|ms| OmittedPeers {
-            count: others.len() as u16,
-            last_seen_ms: ms as u16,
-        });
+    let omitted = oldest_ms.filter(|_| !is_cut).map(|ms| OmittedPeers {
+        count: others.len() as u16,
+        last_seen_ms: ms as u16,
+    });
+    if is_cut {
+        rows.sort_by_key(|peer| (peer.left, !peer.linked));
+    }
     rows.truncate(SUMMARY_PEERS_MAX);
     (rows.into_iter().map(PeerSeen::from).collect(), omitted)
 }

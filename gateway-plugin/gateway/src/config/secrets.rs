@@ -176,7 +176,7 @@ pub(super) fn api_keys(given: &[KeySettings]) -> Result<Vec<ApiKey>, ConfigError
         .contains(&Some(0))
         {
             return Err(error(
-                "a limit must be at least 1; without it, there is none",
+                "max_requests, requests_per_minute and tokens_per_minute must be at least 1; omit one for no limit",
             ));
         }
         let weight = key.weight.unwrap_or(1.0);

@@ -46,11 +46,14 @@ impl Snapshots {
             && let Some(latest) = &mut self.latest
         {
             let encoded = Encoded::new(Arc::make_mut(latest));
-            self.archive.push(
-                encoded.after_skipped(take(&mut self.skipped), take(&mut self.skipped_events)),
-            );
+            self.store(encoded);
         }
         &self.archive
+    }
+
+    fn store(&mut self, encoded: Encoded) {
+        self.archive
+            .push(encoded.after_skipped(take(&mut self.skipped), take(&mut self.skipped_events)));
     }
 }
 
@@ -78,17 +81,21 @@ impl History {
     }
 
     /// Adds a snapshot with the data about all its workers, and wakes the readers.
-    pub fn push(&self, snapshot: MeshSnapshot, workers: Option<WorkerIndex>) {
-        let (seq, is_idle) = (snapshot.seq, is_idle(&snapshot));
+    pub fn push(&self, mut snapshot: MeshSnapshot, workers: Option<WorkerIndex>) {
+        let seq = snapshot.seq;
+        let is_stored =
+            !is_idle(&snapshot) || self.clients() > 0 || self.lock().skipped + 1 >= SKIPPED_MAX;
+        // This takes long in a large mesh, so readers must not wait for it.
+        let encoded = is_stored.then(|| Encoded::new(&mut snapshot));
         let mut snapshots = self.lock();
         let previous = snapshots.latest.replace(Arc::new(snapshot));
         if let Some(previous) = previous.filter(|_| snapshots.is_pending) {
             snapshots.skipped += 1;
             snapshots.skipped_events.extend_from_slice(&previous.events);
         }
-        snapshots.is_pending = true;
-        if !is_idle || self.clients() > 0 || snapshots.skipped >= SKIPPED_MAX {
-            snapshots.complete_archive();
+        snapshots.is_pending = !is_stored;
+        if let Some(encoded) = encoded {
+            snapshots.store(encoded);
         }
         snapshots.workers = workers.map(Arc::new);
         drop(snapshots);

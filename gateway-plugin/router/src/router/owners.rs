@@ -35,8 +35,8 @@ struct State {
     owned: BTreeSet<u64>,
     was_stale: bool,
     ticked_us: u64,
-    /// The gateways that have stopped, or were restarted.
-    gone: BTreeSet<ReplicaId>,
+    /// The reachable gateways.
+    present: BTreeSet<ReplicaId>,
 }
 
 impl Owners {
@@ -118,9 +118,12 @@ impl Owners {
         self.notify_all();
     }
 
-    /// Replaces the gateways that are gone. Returns whether they have changed.
-    pub(super) fn set_gone(&self, gone: &BTreeSet<ReplicaId>) -> bool {
-        std::mem::replace(&mut self.0.lock().gone, gone.clone()) != *gone
+    /// Replaces the reachable gateways. Returns those that have gone.
+    pub(super) fn set_present(&self, present: BTreeSet<ReplicaId>) -> BTreeSet<ReplicaId> {
+        let mut state = self.0.lock();
+        let gone = &state.present - &present;
+        state.present = present;
+        gone
     }
 
     /// Records that the tasks of this gateway run.

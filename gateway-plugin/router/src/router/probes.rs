@@ -1,6 +1,6 @@
 //! [`Probes`]: tells a driver when to probe a worker, applies the results, and shares them with the other gateways.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::sync::atomic::Ordering;
 use std::task::Context;
 use std::time::Duration;
@@ -480,7 +480,7 @@ impl Probes<'_> {
         averages.sample(own, reported, external);
     }
 
-    /// Records the number of gateways, and the share that is unreachable. Call it several times per second.
+    /// Records the number of gateways, and the share that is unreachable. Call it whenever the status can have changed.
     pub fn record_peers(self, status: &Status) {
         let (view, unreachable) = (self.0.link.view(), unreachable_share(status));
         if unreachable > 0.0 && view.unreachable_share() == 0.0 {
@@ -516,16 +516,11 @@ impl Probes<'_> {
             .filter(is_silent)
             .filter_map(id_of)
             .collect();
-        // A gateway can restart before its silence is noticed.
-        let (mut gone, mut by_name) = (silent.clone(), BTreeMap::new());
-        for peer in &status.peers {
-            gone.extend(
-                by_name
-                    .insert(&peer.name, peer)
-                    .and_then(|other| id_of(other).min(id_of(peer))),
-            );
-        }
-        if self.0.owners.set_gone(&gone) {
+        // A gateway can restart before its silence is noticed. The status then lists only its new ID.
+        let listed = status.peers.iter().filter_map(id_of);
+        let present: BTreeSet<_> = listed.filter(|id| !silent.contains(id)).collect();
+        let gone = self.0.owners.set_present(present);
+        if !gone.is_empty() {
             self.0
                 .accounts
                 .repeat_for(|peer| gone.contains(&peer), Now::of(&self.0.clock));

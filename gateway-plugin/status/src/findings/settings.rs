@@ -91,6 +91,9 @@ fn effect(setting: &str) -> &'static str {
         "workers" => {
             "This fails no request. A gateway cannot continue a conversation at a worker that it does not list."
         }
+        "keys" => {
+            "Clients can get status 401 or other limits, depending on the gateway that they reach."
+        }
         _ => SEPARATE,
     }
 }

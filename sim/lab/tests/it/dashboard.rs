@@ -103,6 +103,8 @@ async fn a_shutdown_is_in_the_stream_at_once_and_the_stream_ends_with_its_gatewa
     assert_eq!(stream.headers()["content-type"], "text/event-stream");
     let mut text = String::new();
     let mut snapshots: Vec<MeshSnapshot> = Vec::new();
+    // Before there is a reader, an idle gateway stores only some snapshots.
+    let read_from = until_snapshot(&one, "the snapshot", |_| true).await.seq;
     let left = Instant::now();
     assert!(two.running.stop(std::time::Duration::ZERO).await);
     let is_shutdown = |event: &EventView| event.text == "two shut down";
@@ -135,10 +137,10 @@ async fn a_shutdown_is_in_the_stream_at_once_and_the_stream_ends_with_its_gatewa
     assert!(
         snapshots
             .windows(2)
-            .all(|pair| pair[1].seq == pair[0].seq + 1),
+            .all(|pair| (pair[0].seq + 1..=read_from.max(pair[0].seq + 1)).contains(&pair[1].seq)),
         "all snapshots in order"
     );
-    assert_eq!(snapshots[0].seq, 1);
+    assert!(snapshots[0].seq <= read_from, "the history comes first");
     let last = &snapshots.last().expect("one").verdict;
     assert_eq!(
         (last.word.name(), last.missing),

@@ -206,9 +206,16 @@ async fn a_key_that_offers_three_times_its_limit_gets_the_limit() {
         let mesh = Mesh::new().unwrap();
         let gateways = start(&mesh, &worker, &keys, count).await;
         for (key, limit) in [(6, 10), (7, 5)] {
+            let start = Instant::now();
             let passed = served(&offer(&gateways, key, 40, Duration::from_millis(50)).await);
             println!("{count} gateways, limit {limit}: {passed} of 40 requests");
-            assert!((limit..if is_full() { limit + 2 } else { 40 }).contains(&passed));
+            // On a slow machine, responses of 3 s end while requests still arrive.
+            let rounds = if is_full() {
+                1
+            } else {
+                start.elapsed().as_secs() as usize / 3
+            };
+            assert!((limit..=limit * rounds + 1).contains(&passed));
         }
         let of_key = |key| {
             offer(
