@@ -60,7 +60,8 @@ impl Pace {
         f64::from_bits(self.work.load(Ordering::Relaxed)) >= EVIDENCE_TOKENS
     }
 
-    fn tokens_per_s(&self) -> Option<f64> {
+    /// Returns `None` until a long prompt was computed.
+    pub(crate) fn tokens_per_s(&self) -> Option<f64> {
         let time = f64::from_bits(self.time.load(Ordering::Relaxed));
         (time > 0.0).then(|| f64::from_bits(self.work.load(Ordering::Relaxed)) / time)
     }
