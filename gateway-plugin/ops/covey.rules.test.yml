@@ -2,7 +2,7 @@
 # each fires once. A series has one value per minute unless its test states another interval.
 rule_files: [covey.rules.yml]
 evaluation_interval: 1m
-group_eval_order: [covey-recording, covey-incidents, covey-outside, covey-trends]
+group_eval_order: [covey-recording, covey-scaling, covey-incidents, covey-outside, covey-trends]
 tests:
   - name: a healthy mesh
     interval: 1m
@@ -218,6 +218,33 @@ tests:
       - {series: 'covey_mesh_verdict{job="covey", instance="a", word="unknown"}', values: '1x10'}
     promql_expr_test:
       - {expr: *firing, eval_time: 10m, exp_samples: [{labels: '{alertname="CoveyMeshThreadStalled", severity="warning"}', value: 1}]}
+  - name: clients abandon requests in an overload
+    interval: 1m
+    input_series:
+      - {series: 'covey_incident_active{job="covey", instance="a", kind="overload", severity="critical"}', values: '1x15'}
+      - {series: 'covey_incident_active{job="covey", instance="a", kind="requests_failing", severity="critical"}', values: '0x5 1x9'}
+      - {series: 'covey_model_requests_total{job="covey", instance="a", model="m", status="499"}', values: '0x5 600+600x9'}
+    promql_expr_test:
+      - {expr: *firing, eval_time: 5m, exp_samples: [{labels: '{alertname="CoveyOverload", severity="critical"}', value: 1}]}
+      - {expr: *firing, eval_time: 8m, exp_samples: [{labels: '{alertname="CoveyRequestsFailing", severity="critical"}', value: 1}]}
+      - {expr: *firing, eval_time: 15m, exp_samples: [{labels: '{alertname="CoveyRequestsFailing", severity="critical"}', value: 1}]}
+  - name: the aborts and limits of one key are no failure of the fleet
+    interval: 1m
+    input_series:
+      - {series: 'covey_incident_active{job="covey", instance="a", kind="requests_failing", severity="critical"}', values: '0x20'}
+      - {series: 'covey_model_requests_total{job="covey", instance="a", model="m", status="200"}', values: '0+600x20'}
+      - {series: 'covey_model_requests_total{job="covey", instance="a", model="m", status="429"}', values: '0+600x20'}
+      - {series: 'covey_model_requests_total{job="covey", instance="a", model="m", status="499"}', values: '0+600x20'}
+      - {series: 'covey_fleet_model_failed_ratio{job="covey", instance="a", model="m"}', values: '0.33x20'}
+    promql_expr_test:
+      - {expr: *firing, eval_time: 20m, exp_samples: []}
+  - name: an overload explains wrong predictions
+    interval: 1m
+    input_series:
+      - {series: 'covey_incident_active{job="covey", instance="a", kind="predictions_wrong", severity="warning"}', values: '1x15'}
+      - {series: 'covey_incident_active{job="covey", instance="b", kind="overload", severity="critical"}', values: '1x15'}
+    promql_expr_test:
+      - {expr: *firing, eval_time: 15m, exp_samples: [{labels: '{alertname="CoveyOverload", severity="critical"}', value: 1}]}
   - name: two causes give two alerts
     interval: 1m
     input_series:
@@ -242,6 +269,39 @@ tests:
     promql_expr_test:
       - {expr: *firing, eval_time: 1m, exp_samples: []}
       - {expr: *firing, eval_time: 2m, exp_samples: [{labels: '{alertname="CoveyRequestsFailing", severity="critical"}', value: 1}]}
+  - name: overload
+    interval: 1m
+    input_series:
+      - {series: 'covey_incident_active{job="covey", instance="a", kind="overload", severity="critical"}', values: '1x5'}
+      - {series: 'covey_incident_active{job="covey", instance="b", kind="overload", severity="critical"}', values: '1x5'}
+      - {series: 'covey_serving_verdict{job="covey", instance="a", word="slow"}', values: '1x5'}
+    promql_expr_test:
+      - {expr: *firing, eval_time: 4m, exp_samples: []}
+      - {expr: *firing, eval_time: 5m, exp_samples: [{labels: '{alertname="CoveyOverload", severity="critical"}', value: 1}]}
+  - name: worker_slow
+    interval: 1m
+    input_series:
+      - {series: 'covey_incident_active{job="covey", instance="a", kind="worker_slow", severity="warning"}', values: '1x5'}
+      - {series: 'covey_incident_active{job="covey", instance="b", kind="worker_slow", severity="warning"}', values: '1x5'}
+    promql_expr_test:
+      - {expr: *firing, eval_time: 4m, exp_samples: []}
+      - {expr: *firing, eval_time: 5m, exp_samples: [{labels: '{alertname="CoveyWorkerSlow", severity="warning"}', value: 1}]}
+  - name: key_dominates
+    interval: 1m
+    input_series:
+      - {series: 'covey_incident_active{job="covey", instance="a", kind="key_dominates", severity="warning"}', values: '1x15'}
+      - {series: 'covey_incident_active{job="covey", instance="b", kind="key_dominates", severity="warning"}', values: '1x15'}
+    promql_expr_test:
+      - {expr: *firing, eval_time: 14m, exp_samples: []}
+      - {expr: *firing, eval_time: 15m, exp_samples: [{labels: '{alertname="CoveyKeyDominates", severity="warning"}', value: 1}]}
+  - name: prompts_miss
+    interval: 1m
+    input_series:
+      - {series: 'covey_incident_active{job="covey", instance="a", kind="prompts_miss", severity="warning"}', values: '1x15'}
+      - {series: 'covey_incident_active{job="covey", instance="b", kind="prompts_miss", severity="warning"}', values: '1x15'}
+    promql_expr_test:
+      - {expr: *firing, eval_time: 14m, exp_samples: []}
+      - {expr: *firing, eval_time: 15m, exp_samples: [{labels: '{alertname="CoveyPromptsMiss", severity="warning"}', value: 1}]}
   - name: pair_cut
     interval: 1m
     input_series:
@@ -540,6 +600,96 @@ tests:
       - {series: 'covey_feed_conflicts_total{job="covey", instance="b"}', values: '0 1x5'}
     promql_expr_test:
       - {expr: *firing, eval_time: 3m, exp_samples: [{labels: '{alertname="CoveyFeedConflict", severity="warning"}', value: 1}]}
+
+  # The query of an autoscaler.
+  - name: gateways do not add up, and other models and meshes do not count
+    interval: 1m
+    input_series:
+      - {series: 'covey_gateway_uptime_seconds{job="covey", instance="a"}', values: '9000x70'}
+      - {series: 'covey_gateway_uptime_seconds{job="covey", instance="b"}', values: '9000x70'}
+      - {series: 'covey_gateway_uptime_seconds{job="covey-2", instance="a"}', values: '9000x70'}
+      - {series: 'covey_fleet_model_needed_workers{job="covey", instance="a", model="m"}', values: '9'}
+      - {series: 'covey_fleet_model_needed_workers{job="covey", instance="b", model="m"}', values: '10'}
+      - {series: 'covey_fleet_model_needed_workers{job="covey", instance="a", model="n"}', values: '50'}
+      - {series: 'covey_fleet_model_needed_workers{job="covey-2", instance="a", model="m"}', values: '50'}
+      - {series: 'covey_fleet_model_requests_per_second{job="covey", instance="a", model="m"}', values: '30'}
+    promql_expr_test:
+      - {expr: &desired 'covey:desired_workers:max{job="covey", model="m"}', eval_time: 0m, exp_samples: [{labels: *desired, value: 12}]}
+  - name: the margin is added before rounding up
+    interval: 1m
+    input_series:
+      - {series: 'covey_gateway_uptime_seconds{job="covey", instance="a"}', values: '9000x70'}
+      - {series: 'covey_fleet_model_needed_workers{job="covey", instance="a", model="m"}', values: '0.001 0.8 0.9 5 5.001 100'}
+    promql_expr_test:
+      - {expr: *desired, eval_time: 0m, exp_samples: [{labels: *desired, value: 1}]}
+      - {expr: *desired, eval_time: 1m, exp_samples: [{labels: *desired, value: 1}]}
+      - {expr: *desired, eval_time: 2m, exp_samples: [{labels: *desired, value: 2}]}
+      - {expr: *desired, eval_time: 3m, exp_samples: [{labels: *desired, value: 6}]}
+      - {expr: *desired, eval_time: 4m, exp_samples: [{labels: *desired, value: 7}]}
+      - {expr: *desired, eval_time: 5m, exp_samples: [{labels: *desired, value: 120}]}
+  - name: a restarted gateway counts only after a minute
+    interval: 1m
+    input_series:
+      - {series: 'covey_gateway_uptime_seconds{job="covey", instance="a"}', values: '9000x70'}
+      - {series: 'covey_gateway_uptime_seconds{job="covey", instance="b"}', values: '9000 stale 5 65'}
+      - {series: 'covey_fleet_model_needed_workers{job="covey", instance="a", model="m"}', values: '5x3'}
+      - {series: 'covey_fleet_model_needed_workers{job="covey", instance="b", model="m"}', values: '5 stale 40 10'}
+    promql_expr_test:
+      - {expr: *desired, eval_time: 1m, exp_samples: [{labels: *desired, value: 6}]}
+      - {expr: *desired, eval_time: 2m, exp_samples: [{labels: *desired, value: 6}]}
+      - {expr: *desired, eval_time: 3m, exp_samples: [{labels: *desired, value: 12}]}
+  - name: a restart of all gateways keeps the workers
+    interval: 1m
+    input_series:
+      - {series: 'covey_gateway_uptime_seconds{job="covey", instance="a"}', values: '9000 stale 5 65'}
+      - {series: 'covey_fleet_model_needed_workers{job="covey", instance="a", model="m"}', values: '5 stale 0 4'}
+      - {series: 'covey_model_workers{job="covey", instance="a", model="m", state="eligible"}', values: '6 stale 0 6'}
+    promql_expr_test:
+      - {expr: *desired, eval_time: 1m, exp_samples: [{labels: *desired, value: 6}]}
+      - {expr: *desired, eval_time: 2m, exp_samples: [{labels: *desired, value: 6}]}
+      - {expr: *desired, eval_time: 3m, exp_samples: [{labels: *desired, value: 5}]}
+  - name: light traffic keeps one worker, and an idle pool none
+    interval: 1m
+    input_series:
+      - {series: 'covey_gateway_uptime_seconds{job="covey", instance="a"}', values: '9000x70'}
+      - {series: 'covey_fleet_model_needed_workers{job="covey", instance="a", model="m"}', values: '0x3 stale'}
+      - {series: 'covey_fleet_model_requests_per_second{job="covey", instance="a", model="m"}', values: '0.1 0x69'}
+      - {series: 'covey_model_workers{job="covey", instance="a", model="m", state="eligible"}', values: '1x3 0x66'}
+    promql_expr_test:
+      - {expr: *desired, eval_time: 0m, exp_samples: [{labels: *desired, value: 1}]}
+      - {expr: *desired, eval_time: 3m, exp_samples: [{labels: *desired, value: 0}]}
+      - {expr: *desired, eval_time: 4m, exp_samples: [{labels: *desired, value: 0}]}
+      - {expr: *desired, eval_time: 70m, exp_samples: [{labels: *desired, value: 0}]}
+  - name: requests that wait at any gateway start the first worker
+    interval: 1m
+    input_series:
+      - {series: 'covey_gateway_uptime_seconds{job="covey", instance="a"}', values: '9000x70'}
+      - {series: 'covey_model_cold_start_requests{job="covey", instance="a", model="m"}', values: '0x2'}
+      - {series: 'covey_model_cold_start_requests{job="covey", instance="b", model="m"}', values: '0 30 0'}
+      - {series: 'covey_model_workers{job="covey", instance="a", model="m", state="eligible"}', values: '0 0 1'}
+      - {series: 'covey_fleet_model_needed_workers{job="covey", instance="a", model="m"}', values: '_ _ 2'}
+    promql_expr_test:
+      - {expr: *desired, eval_time: 0m, exp_samples: [{labels: *desired, value: 0}]}
+      - {expr: *desired, eval_time: 1m, exp_samples: [{labels: *desired, value: 1}]}
+      - {expr: *desired, eval_time: 2m, exp_samples: [{labels: *desired, value: 3}]}
+  - name: a crash of all workers does not shrink the pool
+    interval: 1m
+    input_series:
+      - {series: 'covey_gateway_uptime_seconds{job="covey", instance="a"}', values: '9000x70'}
+      - {series: 'covey_fleet_model_needed_workers{job="covey", instance="a", model="m"}', values: '5 stale'}
+      - {series: 'covey_model_workers{job="covey", instance="a", model="m", state="eligible"}', values: '6 0x30'}
+      - {series: 'covey_model_cold_start_requests{job="covey", instance="a", model="m"}', values: '0 9x30'}
+    promql_expr_test:
+      - {expr: *desired, eval_time: 1m, exp_samples: [{labels: *desired, value: 6}]}
+      - {expr: *desired, eval_time: 30m, exp_samples: [{labels: *desired, value: 6}]}
+  - name: a missing estimate is not zero
+    interval: 1m
+    input_series:
+      - {series: 'covey_gateway_uptime_seconds{job="covey", instance="a"}', values: '9000x70'}
+      - {series: 'covey_model_workers{job="covey", instance="a", model="m", state="eligible"}', values: '6'}
+      - {series: 'covey_model_cold_start_requests{job="covey", instance="a", model="m"}', values: '0'}
+    promql_expr_test:
+      - {expr: *desired, eval_time: 0m, exp_samples: []}
 
   - name: results of the recording rules
     interval: 15s

@@ -45,6 +45,24 @@ groups:
       - record: covey:sent_bytes:rate5m
         expr: sum by (job, class) (rate(covey_mesh_sent_bytes_total[5m]))
 
+  # The input of an autoscaler for the workers: gateway-plugin/docs/kubernetes.md#scale-the-workers.
+  - name: covey-scaling
+    interval: 5s
+    rules:
+      # Each gateway reports the whole mesh. A new one has not seen a whole minute of traffic yet.
+      - record: covey:needed_workers:max
+        expr: max by (job, model) (covey_fleet_model_needed_workers and on (job, instance) covey_gateway_uptime_seconds > 60)
+      # The terms, of which the first with a value applies:
+      # 1. The estimate with a margin of 20 %. The last one stays for an hour, so that an outage does not shrink the pool.
+      # 2. One worker for any request. A pool without workers has no estimate, and that of light traffic can be 0.
+      # 3. No worker for an idle pool, and for one that is already empty. In all other cases, the number is unknown.
+      - record: covey:desired_workers:max
+        expr: >-
+          ceil(1.2 * last_over_time(covey:needed_workers:max[1h])) > 0
+          or group by (job, model) (covey_model_cold_start_requests > 0 or max_over_time(covey_fleet_model_requests_per_second[1m]) > 0)
+          or covey:needed_workers:max
+          or max by (job, model) (covey_model_workers{state="eligible"} and on (job, instance) covey_gateway_uptime_seconds > 60) == 0
+
   # One alert for each kind of incident. The dashboard and `covey status` show the same incidents with their details.
   - name: covey-incidents
     # An outage is reported after at most one scrape interval, this interval, and the `for` of its alert.
@@ -73,6 +91,7 @@ groups:
             {{ with printf "min(covey_incident_start_timestamp_seconds{job=%q, kind=%q})" $labels.job $labels.kind | query -}}
             {{ . | first | value | humanizeTimestamp }}{{ end }}
       - alert: CoveyRequestsFailing
+        # The incident counts abandoned requests, but not the aborts and limits of a single key. Statuses cannot distinguish these.
         # Unless all requests fail, it waits for another minute.
         expr: >-
           covey:incidents:max{kind="requests_failing"}
@@ -82,9 +101,55 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "{{ $labels.job }}: requests fail"
-          description: "At least 5 % of the requests for a model end with an error that their clients did not cause."
-          action: "`covey status` shows the last error. Read the logs of the gateways and of the workers."
+          description: "At least 5 % of the requests for a model end with an error that their clients did not cause, or their clients time out before the first token."
+          action: "`covey status` shows the cause. If it reports an overload, add workers. Otherwise, read the logs of the gateways and of the workers."
           runbook: "gateway-plugin/docs/runbook.md#requests_failing"
+          where: *where
+          since: *since
+      - alert: CoveyOverload
+        expr: >-
+          covey:incidents:max{kind="overload"}
+          unless on (job) covey:incidents:max{kind=~"no_worker|requests_failing"}
+        for: 5m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.job }}: the workers of a model are overloaded"
+          description: "Requests wait for long, or miss the SLO twice as often as it allows."
+          action: "Add workers, or lower the load. `covey status` shows how many workers the traffic needs."
+          runbook: "gateway-plugin/docs/runbook.md#overload"
+          where: *where
+          since: *since
+      - alert: CoveyWorkerSlow
+        expr: covey:incidents:max{kind="worker_slow"}
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.job }}: workers are several times slower than the others of their pool"
+          description: "Requests there take longer, although these workers have no more work than the others."
+          action: "Check the GPU for throttling and other processes, and the settings of the engine. `covey workers drain` takes a worker out."
+          runbook: "gateway-plugin/docs/runbook.md#worker_slow"
+          where: *where
+          since: *since
+      - alert: CoveyKeyDominates
+        expr: covey:incidents:max{kind="key_dominates"}
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.job }}: one API key floods the workers of a model"
+          description: "Its requests wait. The other keys go first, but can still miss the SLO."
+          action: "If this load is not intended, set the key's `max_requests` or `tokens_per_minute`. Otherwise, add workers."
+          runbook: "gateway-plugin/docs/runbook.md#key_dominates"
+          where: *where
+          since: *since
+      - alert: CoveyPromptsMiss
+        expr: covey:incidents:max{kind="prompts_miss"}
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.job }}: repeated prompts miss the cache"
+          description: "At least 30 % of the prompt tokens of a model or a key are computed again."
+          action: "`covey status` names the cause. If conversations are evicted, add workers or cache memory. If prompts differ early, move the timestamp or ID to their end."
+          runbook: "gateway-plugin/docs/runbook.md#prompts_miss"
           where: *where
           since: *since
       - alert: CoveyDiverged
@@ -294,7 +359,7 @@ groups:
       - alert: CoveyPredictionsWrong
         expr: >-
           covey:incidents:max{kind="predictions_wrong"}
-          unless on (job) (covey:mesh_incidents:max or covey:incidents:max{kind=~"self_check_failed|worker_disputed"})
+          unless on (job) (covey:mesh_incidents:max or covey:incidents:max{kind=~"self_check_failed|worker_disputed|overload"})
         for: 15m
         labels: {severity: warning}
         annotations:

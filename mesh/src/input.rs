@@ -10,9 +10,7 @@ use covey_crdt::stored::StoredOp;
 
 use crate::events::feed::FeedReport;
 
-pub use crate::observe::routing_stats::{
-    FIRST_TOKEN_BOUNDS_MS, ModelStats, Problem, RoutingStats, short_text,
-};
+pub use crate::observe::routing_stats::{Batch, Problem, RoutingStats, short_text};
 
 /// Monotonic time since the start of the host process, for timers. Never compared between hosts.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]

@@ -218,8 +218,12 @@ pub const SUMMARY_PEERS_MAX: usize = 128;
 pub(crate) const SUMMARY_PEERS_SAMPLED: usize = 16;
 /// Routing outcomes in one summary.
 pub const SUMMARY_OUTCOMES_MAX: usize = 32;
-/// Pools with their own results in one summary.
-pub const SUMMARY_MODELS_MAX: usize = 32;
+/// Batches of results in one summary.
+pub const SUMMARY_BATCHES_MAX: usize = 3;
+/// Batches of a peer that are stored, so that a reader who looks once a second misses none.
+pub(crate) const STORED_BATCHES_MAX: usize = 6;
+/// Bytes in one batch: the results of about 100 pools, keys and workers.
+pub const BATCH_BYTES_MAX: usize = 8 * 1024;
 /// Settings in one summary.
 pub const SUMMARY_SETTINGS_MAX: usize = 16;
 /// Problems in one summary.
@@ -333,10 +337,10 @@ const _: () = assert!(
 const _: () = {
     let rows = (SUMMARY_PEERS_MAX + SUMMARY_WORKERS + SUMMARY_FEEDS) * (NAME_BYTES_MAX + 96);
     let text = SUMMARY_TEXT_BYTES_MAX + 3;
-    let models = SUMMARY_MODELS_MAX * (2 * text + 320);
+    let batches = SUMMARY_BATCHES_MAX * (BATCH_BYTES_MAX + 16);
     let settings = SUMMARY_SETTINGS_MAX * (2 * text + 1);
     let problems = SUMMARY_PROBLEMS_MAX * ((3 + SUMMARY_NAMES_MAX) * text + 32);
-    assert!(rows + models + settings + problems + 8_192 < FRAME_BYTES_MAX);
+    assert!(rows + batches + settings + problems + 8_192 < FRAME_BYTES_MAX);
 };
 // The state of a subscriber has 51 bytes per block.
 const _: () = assert!(

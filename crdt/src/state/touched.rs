@@ -10,12 +10,15 @@ use smallvec::SmallVec;
 
 use super::hashes::Hashes;
 use crate::hash::BlockHash;
+use crate::id::WorkerId;
 use crate::keyspace::Keyspace;
 use crate::op::Touch;
 
 /// A placement with its chain.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Touched {
+    /// The worker that has computed the chain.
+    pub worker: WorkerId,
     /// Keyspace of the block hashes.
     pub keyspace: Arc<Keyspace>,
     /// See [`Touch::prompt_blocks`].
@@ -34,6 +37,7 @@ impl Touched {
         held_blocks: u32,
     ) -> Self {
         Self {
+            worker: touch.worker.clone(),
             keyspace: Arc::clone(&touch.keyspace),
             prompt_blocks: touch.prompt_blocks,
             held_blocks,

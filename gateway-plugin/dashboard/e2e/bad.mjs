@@ -4,7 +4,7 @@ import { after, before, test } from 'node:test';
 
 import { recorded } from '../tools/fake-snapshots.mjs';
 import { serve } from '../tools/fake.mjs';
-import { launch, open, word } from './browser.mjs';
+import { PAGES, launch, open, visit, word } from './browser.mjs';
 
 let browser;
 before(async () => { browser = await launch(); });
@@ -99,6 +99,7 @@ test('recordings with extreme values do not stop the page', async () => {
       await page.waitForFunction((expected) => document.querySelector('.top .label').textContent.includes(expected), name, { timeout: 5000 });
       await page.keyboard.press('End');
       await page.locator('.timebar select').last().selectOption('60000');
+      for (const tab of PAGES.toReversed()) await visit(page, tab);
       await page.keyboard.press('Home');
       assert.equal(await page.getAttribute('#app', 'data-connection'), 'playback', name);
     }

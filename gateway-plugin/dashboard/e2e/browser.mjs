@@ -1,9 +1,10 @@
 // Starts Chromium, and collects errors, policy violations and requests to other origins.
+import assert from 'node:assert/strict';
 import { existsSync } from 'node:fs';
 import { chromium } from 'playwright-core';
 
 export const CHROMIUM = process.env.CHROMIUM ?? '/usr/bin/chromium';
-const ARGS = ['--no-sandbox', '--disable-gpu', '--disable-quic', '--no-first-run', '--disable-background-networking', '--disable-component-update', '--disable-sync'];
+export const ARGS = ['--no-sandbox', '--disable-gpu', '--disable-quic', '--no-first-run', '--disable-background-networking', '--disable-component-update', '--disable-sync'];
 
 export async function launch() {
   if (!existsSync(CHROMIUM)) throw new Error(`no Chromium at ${CHROMIUM}: install it, or set CHROMIUM`);
@@ -21,11 +22,43 @@ export async function open(browser, url, { width = 1440, height = 900, scheme = 
   page.on('pageerror', (error) => wrong.push(`error: ${error.stack ?? error.message}`));
   page.on('request', (request) => { if (!request.url().startsWith(`${origin}/`) && !request.url().startsWith('data:') && !request.url().startsWith('blob:')) wrong.push(`request to ${request.url()}`); });
   await page.goto(url);
-  if (settle) await page.waitForSelector('#incidents[data-count]', { state: 'attached', timeout: 15_000 });
+  if (settle) await page.waitForSelector('#app:is([data-connection="live"], [data-connection="playback"])', { timeout: 15_000 });
   return { page, wrong, close: () => context.close() };
 }
 
+export const PAGES = ['overview', 'convergence', 'workers', 'keys', 'requests'];
+
+/** Selects the tab of a page, and waits until the page is drawn. */
+export async function visit(page, name) {
+  await page.locator(`.tabs a[href="#/${name}"]`).click();
+  await page.waitForSelector(`main[data-page="${name}"]`);
+  await page.evaluate(() => new Promise(requestAnimationFrame));
+}
+
 /** Opens the protocol details. */
-export const details = (page) => page.locator('#details > summary').click();
+export async function details(page) {
+  await visit(page, 'convergence');
+  await page.locator('#details > summary').click();
+}
 
 export const word = (page) => page.getAttribute('#verdict', 'data-word');
+
+/** Waits until the first screen satisfies `wanted`, and returns its content. */
+export async function until(page, what, deadline, wanted) {
+  for (;; await page.waitForTimeout(200)) {
+    const shown = await firstScreen(page);
+    if (wanted(shown)) return shown;
+    assert.ok(performance.now() < deadline, `timeout for ${what}; the page shows ${JSON.stringify(shown, null, 1)}`);
+  }
+}
+
+const firstScreen = (page) => page.evaluate(() => ({
+  serving: document.querySelector('#serving').dataset.word,
+  verdict: document.querySelector('#verdict').dataset.word,
+  connected: document.querySelector('#verdict dd').textContent,
+  incidents: [...document.querySelectorAll('.incident')].map((row) => ({
+    kind: row.dataset.kind,
+    isOnScreen: row.offsetHeight > 0 && row.getBoundingClientRect().bottom <= innerHeight,
+    ...Object.fromEntries(['what', 'where', 'since', 'effect', 'action'].map((part) => [part, row.querySelector(`.${part}`).textContent])),
+  })),
+}));

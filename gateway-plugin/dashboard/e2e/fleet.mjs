@@ -9,8 +9,9 @@ import { dirname, join } from 'node:path';
 import { Switch } from './switch.mjs';
 
 const TARGET = process.env.CARGO_TARGET_DIR ?? new URL('../../../target', import.meta.url).pathname;
+const BIN_DIR = process.env.BIN_DIR ?? join(TARGET, process.env.PROFILE_DIR ?? 'debug');
 export const binary = (name) => {
-  const path = join(TARGET, process.env.PROFILE_DIR ?? 'debug', name);
+  const path = join(BIN_DIR, name);
   if (!existsSync(path)) throw new Error(`no ${path}: cargo build -p covey-gateway -p covey-lab`);
   return path;
 };
@@ -59,6 +60,7 @@ export class Fleet {
   #files = mkdtempSync(join(tmpdir(), 'covey-page-'));
   #talking = true;
   #talks = [];
+  #keys = new Map();
   #engine;
   gateways = [];
   workers = [];
@@ -67,8 +69,8 @@ export class Fleet {
   /** Lines in the configuration of all gateways. */
   settings = [];
 
-  /** `events`: workers publish KV events. `prepare` can change the fleet before its processes start. */
-  static async start({ gateways = 3, workers = 3, prepare, ...engine } = {}) {
+  /** `events`: workers publish KV events. `keys` are names of API keys. `prepare` can change the fleet before its processes start. */
+  static async start({ gateways = 3, workers = 3, keys = [], prepare, ...engine } = {}) {
     const fleet = new Fleet();
     fleet.#engine = engine;
     try {
@@ -76,6 +78,7 @@ export class Fleet {
       const ports = await freePorts(3 * gateways + 3 * workers);
       for (let at = 0; at < workers; at += 1) await fleet.addWorker(ports.splice(0, 3));
       await fleet.#addGateways(gateways, ports);
+      if (keys.length > 0) fleet.#addKeys(keys);
       await prepare?.(fleet);
       await Promise.all(fleet.workers.map((worker) => fleet.startWorker(worker)));
       await Promise.all(fleet.gateways.map((gateway) => fleet.startGateway(gateway)));
@@ -98,11 +101,11 @@ export class Fleet {
   /** Adds a worker to the configuration, without starting it. */
   async addWorker(ports) {
     const [port, eventsPort, replayPort] = ports ?? await freePorts(3);
-    const { cache_tokens = 2500, decode_step_ms = 8, events = false } = this.#engine;
+    const { cache_tokens = 2500, decode_step_ms = 8, slots = 256, events = false } = this.#engine;
     // Without replays, the first events are lost, and no self-check can fail with an incomplete feed.
     const [name, endpoint, replay] = [`w${this.workers.length}`, `tcp://127.0.0.1:${eventsPort}`, `tcp://127.0.0.1:${replayPort}`];
     const args = [
-      'worker', '--exit-with-stdin', '--listen', `127.0.0.1:${port}`, '--model', 'demo', '--id', name, '--cache-tokens', String(cache_tokens),
+      'worker', '--exit-with-stdin', '--listen', `127.0.0.1:${port}`, '--model', 'demo', '--id', name, '--cache-tokens', String(cache_tokens), '--running-max', String(slots),
       '--prefill-tokens-per-s', '6000', '--decode-step-ms', String(decode_step_ms), ...(events ? ['--kv-events', endpoint, '--replay', replay] : []),
     ];
     const worker = { name, port, args, entry: `{ id = "${name}", url = "http://127.0.0.1:${port}"${events ? `, events = "${endpoint}", replay = "${replay}"` : ''} }` };
@@ -113,6 +116,22 @@ export class Fleet {
   async startWorker(worker) {
     worker.process = new Process(worker.name, binary('covey-sim'), worker.args);
     await worker.process.after('worker listens on http://');
+  }
+
+  /** Restarts a worker with an engine that is slower by `factor`. */
+  async slowDown(worker, factor) {
+    for (const [flag, by] of [['--prefill-tokens-per-s', 1 / factor], ['--decode-step-ms', factor]]) {
+      const at = worker.args.indexOf(flag) + 1;
+      worker.args[at] = String(Math.round(worker.args[at] * by));
+    }
+    await worker.process.kill();
+    await this.startWorker(worker);
+  }
+
+  #addKeys(names) {
+    this.#keys = new Map(names.map((name) => [name, randomBytes(24).toString('hex')]));
+    const entries = [...this.#keys].map(([name, secret]) => `{ name = "${name}", file = ${JSON.stringify(this.file(`${name}.key`, secret))} }`);
+    this.settings.push(`keys = [${entries.join(', ')}]`);
   }
 
   async #addGateways(count, ports) {
@@ -163,29 +182,38 @@ export class Fleet {
     }));
   }
 
-  /** Sends conversations to alternating gateways until the fleet stops. */
-  talk(conversations = 4, think_ms = 250) {
-    for (let at = 0; at < conversations; at += 1) this.#talks.push(this.#conversation(at, think_ms));
+  /**
+   * Sends conversations to alternating gateways until the fleet stops. `client` can change while they run. It can have the name of a `key`,
+   * a `timeout_ms`, the `document_bytes` that only one conversation has, and `hasTimestamp`, which starts each prompt with the time.
+   */
+  talk(conversations = 4, think_ms = 250, client = {}) {
+    for (let at = 0; at < conversations; at += 1) this.#talks.push(this.#conversation(this.#talks.length, think_ms, client));
   }
 
-  async #conversation(number, think_ms) {
+  async #conversation(number, think_ms, client) {
+    await pause(think_ms * Math.random());
     for (let round = 0; this.#talking; round += 1) {
-      const messages = [{ role: 'system', content: `You answer conversation ${number}, round ${round}. ${'Be brief, be exact, name your sources. '.repeat(12)}` }];
+      const document = randomBytes((client.document_bytes ?? 0) / 2).toString('hex');
+      const system = `You answer conversation ${number}, round ${round}. ${document}${'Be brief, be exact, name your sources. '.repeat(12)}`;
+      const messages = [];
       for (let turn = 0; turn < 6 && this.#talking; turn += 1) {
+        messages[0] = { role: 'system', content: client.hasTimestamp ? `It is ${new Date().toISOString()}. ${system}` : system };
         const answer = `Answer ${turn} of ${number}-${round}: ${'so it goes on and on. '.repeat(10)}`;
         messages.push({ role: 'user', content: `Question ${turn} of ${number}-${round}: ${'what then, and why? '.repeat(14)}` });
         const ready = this.gateways.filter(({ isReady }) => isReady);
-        await this.#ask(ready[(number + turn + round) % ready.length], messages, answer);
+        await this.#ask(ready[(number + turn + round) % ready.length], messages, answer, client);
         messages.push({ role: 'assistant', content: answer });
         await pause(think_ms * (0.5 + Math.random()));
       }
     }
   }
 
-  async #ask(gateway, messages, answer) {
+  async #ask(gateway, messages, answer, { key, timeout_ms }) {
+    const headers = { 'content-type': 'application/json', ...(key && { authorization: `Bearer ${this.#keys.get(key)}` }) };
+    const signal = timeout_ms && AbortSignal.timeout(timeout_ms);
     const body = JSON.stringify({ model: 'demo', messages, stream: true, stream_options: { include_usage: true }, covey_script: { answer } });
     try {
-      const response = await fetch(`${gateway.base}v1/chat/completions`, { method: 'POST', headers: { 'content-type': 'application/json' }, body });
+      const response = await fetch(`${gateway.base}v1/chat/completions`, { method: 'POST', headers, body, signal });
       await response.text();
       if (response.ok) this.answered += 1;
       else this.failed += 1;

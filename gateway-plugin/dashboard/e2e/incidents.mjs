@@ -5,7 +5,7 @@
 import assert from 'node:assert/strict';
 import { after, before, test } from 'node:test';
 
-import { launch, open } from './browser.mjs';
+import { launch, open, until } from './browser.mjs';
 import { FAULTS } from './faults.mjs';
 import { Fleet, pause } from './fleet.mjs';
 
@@ -146,26 +146,6 @@ function hasIncidents(fault, { incidents }) {
   const isComplete = ({ what, since, effect, action, isOnScreen }) => isOnScreen && (fault.what ?? /\w/).test(what) && /^\d\d:\d\d:\d\d/.test(since) && effect !== '' && action !== '';
   return Object.entries(fault.incidents).every(([kind, place]) => incidents.some((incident) => incident.kind === kind && place.test(incident.where) && isComplete(incident)));
 }
-
-/** Waits until the first screen satisfies `wanted`, and returns its content. */
-async function until(page, what, deadline, wanted) {
-  for (;; await pause(200)) {
-    const shown = await firstScreen(page);
-    if (wanted(shown)) return shown;
-    assert.ok(performance.now() < deadline, `timeout for ${what}; the page shows ${JSON.stringify(shown, null, 1)}`);
-  }
-}
-
-const firstScreen = (page) => page.evaluate(() => ({
-  serving: document.querySelector('#serving').dataset.word,
-  verdict: document.querySelector('#verdict').dataset.word,
-  connected: document.querySelector('#verdict dd').textContent,
-  incidents: [...document.querySelectorAll('.incident')].map((row) => ({
-    kind: row.dataset.kind,
-    isOnScreen: row.offsetHeight > 0 && row.getBoundingClientRect().bottom <= innerHeight,
-    ...Object.fromEntries(['what', 'where', 'since', 'effect', 'action'].map((part) => [part, row.querySelector(`.${part}`).textContent])),
-  })),
-}));
 
 /** Records each word of the two verdicts in `globalThis.verdicts` of the page. */
 const recordVerdicts = (page) => page.evaluate(() => {

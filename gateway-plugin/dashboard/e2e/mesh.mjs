@@ -5,10 +5,10 @@ import assert from 'node:assert/strict';
 import { mkdirSync } from 'node:fs';
 import { after, before, test } from 'node:test';
 
-import { details, launch, open, word } from './browser.mjs';
+import { details, launch, open, visit, word } from './browser.mjs';
 import { Fleet, pause } from './fleet.mjs';
 
-const PANELS = ['matrix', 'ribbon', 'propagation', 'workers', 'cuts', 'traffic', 'clocks', 'effect', 'events'];
+const PANELS = ['matrix', 'ribbon', 'propagation', 'cuts', 'traffic', 'clocks', 'effect', 'events'];
 const SEEN_MS = 2000;
 /** Verdicts have hysteresis: the other gateways must confirm the loss, and it must last for 2 s. The limit is that of all incidents. */
 const VERDICT_MS = 10_000;
@@ -39,6 +39,7 @@ const shown = (page, name) => page.evaluate((gateway) => {
 }, name);
 
 async function tables(page) {
+  await visit(page, 'convergence');
   for (const panel of ['matrix', 'ribbon']) {
     const table = page.locator(`#${panel} details`);
     if (!(await table.evaluate((of) => of.open))) await table.locator('summary').click();
@@ -70,9 +71,12 @@ test('every panel has data, and the mesh is converged', async () => {
       await page.waitForSelector(`#${panel}[data-state="ok"]`, { timeout: 40_000 }).catch(async () => assert.fail(`${panel} has no data: ${await page.locator(`#${panel}`).innerText()}`));
     }
     await page.waitForFunction(() => /hit \d/.test(document.querySelector('#effect').textContent), undefined, { timeout: 30_000 });
-    await page.waitForFunction(() => [...document.querySelectorAll('#workers .c-blocks')].slice(1).every((cell) => Number.parseInt(cell.textContent, 10) > 0), undefined, { timeout: 30_000 });
-    await page.waitForFunction(() => [...document.querySelectorAll('#workers .c-cut')].some((cell) => /ago/.test(cell.textContent)), undefined, { timeout: 60_000 });
-    assert.match(await page.locator('#gain .word').innerText(), /^[1-9]\d*\s% of tokens/);
+    await visit(page, 'workers');
+    await page.locator('#workers tbody button').first().click();
+    await page.locator('[data-value="blocks"] dd', { hasText: /^[1-9]/ }).waitFor();
+    await page.locator('[data-value="cut"] dd', { hasText: 'ago' }).waitFor({ timeout: 60_000 });
+    await visit(page, 'overview');
+    assert.match(await page.locator('#cached dd').innerText(), /^[1-9][\d.]*\s%/);
     assert.equal(await page.getAttribute('#serving', 'data-word'), 'served');
     assert.ok(fleet.answered > 10, `${fleet.answered} requests were answered`);
     assert.deepEqual(wrong, []);

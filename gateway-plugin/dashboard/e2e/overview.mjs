@@ -3,7 +3,7 @@ import assert from 'node:assert/strict';
 import { after, before, test } from 'node:test';
 
 import { serve } from '../tools/fake.mjs';
-import { details, launch, open } from './browser.mjs';
+import { PAGES, details, launch, open, visit } from './browser.mjs';
 
 const SCREEN = { width: 1280, height: 800 };
 const PHONE = { width: 390, height: 844 };
@@ -31,7 +31,7 @@ const onScreen = (page, selector) => page.locator(selector).evaluateAll((all) =>
 const misplaced = (page) => page.evaluate(() => {
   const walker = document.createTreeWalker(document.body, NodeFilter.SHOW_TEXT);
   const boxes = [];
-  const scrolls = (element) => element !== null && (/auto|scroll/.test(getComputedStyle(element).overflowY) && element.scrollHeight > element.clientHeight || scrolls(element.parentElement));
+  const scrolls = (element) => element !== null && (/auto|scroll/.test(getComputedStyle(element).overflowY) && (element.scrollHeight > element.clientHeight || element.scrollWidth > element.clientWidth) || scrolls(element.parentElement));
   while (walker.nextNode()) {
     const node = walker.currentNode;
     if (node.data.trim() === '' || !node.parentElement.checkVisibility() || node.parentElement.closest('.sr, .skip') || scrolls(node.parentElement)) continue;
@@ -48,15 +48,22 @@ const misplaced = (page) => page.evaluate(() => {
   });
 });
 
-test('the first screen has the three answers, and three models with their curves', async () => {
-  await on({ models: 5 }, { ...SCREEN, hash: '#t=10' }, async (page) => {
-    assert.match((await texts(page, '.card .word')).join('|'), /^Served\|Converged\|\d+\s% of tokens$/);
+test('the first screen has the verdicts, four charts, and the aspects of a single model', async () => {
+  await on({}, { ...SCREEN, hash: '#t=10' }, async (page) => {
+    assert.deepEqual(await texts(page, '.card .word'), ['Served', 'Converged']);
     assert.deepEqual(await texts(page, '#incidents'), ['No incidents']);
-    assert.equal(await onScreen(page, '.model .curve'), 3);
-    assert.match((await texts(page, '.conclusion')).join('|'), /^Capacity loses.*\|Routing loses.*\|Neither/);
-    assert.equal(await page.locator('#traffic').isVisible(), false);
-    await page.locator('.all-models').press('Enter');
-    assert.equal(await page.locator('.model').count(), 5);
+    assert.deepEqual([await onScreen(page, '.charts canvas'), await onScreen(page, '.aspect')], [4, 5]);
+    assert.deepEqual((await texts(page, '.charts dd')).map((text) => text.replace(/\s/, ' ')), ['46.5/s', '0 %', '202 ms', '901 ms', '77.8 %', '6', '2']);
+    assert.match((await texts(page, '[data-aspect="headroom"]'))[0], /5 workers needed, 6 available[\s\S]*Cheapest to remove\s+w3/);
+    assert.equal(await page.locator('#models table').isVisible(), false, 'the numbers of the charts appear once');
+  });
+});
+
+test('of 30 models, the one that misses its SLO is shown, and any other can be selected', async () => {
+  await on({ models: 30 }, SCREEN, async (page) => {
+    assert.match((await texts(page, '.model'))[0], /^Model model-5[\s\S]*62.0\s% within the SLO: too few/);
+    await page.getByRole('button', { name: 'model-30' }).press('Enter');
+    assert.deepEqual(await texts(page, '.model h3'), ['Model model-30']);
   });
 });
 
@@ -64,15 +71,16 @@ test('an outage comes first, and four incidents fit', async () => {
   await on({ outage: true }, SCREEN, async (page) => {
     assert.deepEqual((await texts(page, '.card .word')).slice(0, 2), ['Outage', 'Partitioned']);
     assert.equal(await onScreen(page, '.incident'), 4);
-    assert.match((await texts(page, '.incident'))[0], /^No worker is left[\s\S]*Where\s+w0[\s\S]*Since\s+0\ss \(30\ss\)[\s\S]*Effect\s+Every[\s\S]*What to do\s+Start/);
+    assert.match((await texts(page, '.incident'))[0], /^No worker is left[\s\S]*since 0\ss \(30\ss\)\s+Where\s+w0[\s\S]*Effect\s+Every[\s\S]*What to do\s+Start/);
     assert.deepEqual(await texts(page, '.incident code'), ['block_bytes', 'block_bytes']);
+    await visit(page, 'convergence');
     assert.match((await texts(page, '#verdict'))[0], /Connected\s+3 of 4/);
   });
 });
 
-test('shadow mode shows the gain that the mesh would have', async () => {
+test('shadow mode shows what the mesh would find', async () => {
   await on({ shadow: true }, SCREEN, async (page) => {
-    assert.match((await texts(page, '#gain'))[0], /\+47 points\s+Shadow mode: .* would find 78\s% .* instead of 31\s%/);
+    assert.match((await texts(page, '.shadow'))[0], /Shadow mode: .* would find 78\s% .* instead of 31\s%/);
   });
 });
 
@@ -80,15 +88,18 @@ test('nothing overlaps or scrolls sideways at 390 px, in light and dark, with 5 
   for (const gateways of [5, 64]) {
     await on({ playback: false, past: 22, every_ms: 2500, gateways, models: 2, outage: true, shadow: gateways === 5 }, { ...PHONE, hash: '' }, async (page) => {
       await page.waitForSelector('#verdict[data-word="partitioned"]');
-      assert.equal(await onScreen(page, '.card, .incident:first-child'), 4);
+      assert.equal(await onScreen(page, '.card, .incident:first-child'), 3);
       await details(page);
       // All panels are drawn only if they are in the window.
       await page.setViewportSize({ ...PHONE, height: 8000 });
       await page.waitForSelector('#traffic[data-state="ok"]');
-      for (const colorScheme of ['light', 'dark']) {
-        await page.emulateMedia({ colorScheme });
-        assert.deepEqual(await misplaced(page), [], `${gateways} gateways, ${colorScheme}`);
-        assert.equal(await page.evaluate(() => document.documentElement.scrollWidth), PHONE.width);
+      for (const name of PAGES) {
+        await visit(page, name);
+        for (const colorScheme of ['light', 'dark']) {
+          await page.emulateMedia({ colorScheme });
+          assert.deepEqual(await misplaced(page), [], `${name}, ${gateways} gateways, ${colorScheme}`);
+          assert.equal(await page.evaluate(() => document.documentElement.scrollWidth), PHONE.width);
+        }
       }
     });
   }
@@ -97,13 +108,13 @@ test('nothing overlaps or scrolls sideways at 390 px, in light and dark, with 5 
 test('terms are explained by keyboard and by touch', async () => {
   await on({}, { ...PHONE, touch: true }, async (page) => {
     const tip = page.locator('.tip');
-    await page.locator('#serving h2 .term').focus();
+    await page.locator('#verdict h2 .term').focus();
     await page.keyboard.press('Tab');
     assert.match(await tip.innerText(), /^Requests that ended per second/);
     await page.keyboard.press('Escape');
     assert.equal(await tip.isVisible(), false);
-    await page.locator('#gain .term', { hasText: 'Through other gateways' }).tap();
-    assert.match(await tip.innerText(), /knew of only from other gateways/);
+    await page.locator('#cached .term').tap();
+    assert.match(await tip.innerText(), /found in their KV cache/);
     const { x, width } = await tip.boundingBox();
     assert.ok(x >= 0 && x + width <= PHONE.width);
     await page.locator('h1').tap();
@@ -117,7 +128,7 @@ test('without a connection, no answer is good', async () => {
   try {
     fake.close();
     await page.waitForSelector('#app[data-connection="broken"]');
-    assert.deepEqual(await texts(page, '.card .word'), ['Unknown', 'Unknown', 'Unknown']);
+    assert.deepEqual(await texts(page, '.card .word'), ['Unknown', 'Unknown']);
     assert.equal(await page.locator('#incidents').isVisible(), false);
   } finally {
     await close();

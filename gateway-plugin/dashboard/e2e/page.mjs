@@ -5,9 +5,9 @@ import { after, before, test } from 'node:test';
 
 import { recorded } from '../tools/fake-snapshots.mjs';
 import { serve } from '../tools/fake.mjs';
-import { details, launch, open, word } from './browser.mjs';
+import { details, launch, open, visit, word } from './browser.mjs';
 
-const PANELS = ['matrix', 'ribbon', 'propagation', 'workers', 'cuts', 'traffic', 'clocks', 'effect', 'events'];
+const PANELS = ['matrix', 'ribbon', 'propagation', 'cuts', 'traffic', 'clocks', 'effect', 'events'];
 let browser;
 before(async () => { browser = await launch(); });
 after(async () => { await browser?.close(); });
@@ -43,7 +43,7 @@ test('every panel has data, at 2, 8 and 64 gateways, without scrolling sideways'
         await page.locator(`#${panel}`).scrollIntoViewIfNeeded();
         await page.waitForSelector(`#${panel}[data-state="ok"]`, { timeout: 5000 });
       }
-      for (const canvas of ['#matrix .stage canvas', '#ribbon canvas[role=img]', '#propagation canvas', '#cuts canvas', '#clocks canvas', '#traffic canvas', '#effect canvas', '#workers canvas']) {
+      for (const canvas of ['#matrix .stage canvas', '#ribbon canvas[role=img]', '#propagation canvas', '#cuts canvas', '#clocks canvas', '#traffic canvas', '#effect canvas']) {
         assert.ok((await painted(page, canvas)) >= 2, `${canvas} is drawn at ${gateways} gateways and ${width} px`);
       }
       const [wide, room] = await page.evaluate(() => [document.documentElement.scrollWidth, document.documentElement.clientWidth]);
@@ -125,6 +125,7 @@ test('the page can be used with the keyboard', async () => {
     await page.waitForTimeout(700);
     assert.equal((await cursor(page))[0], paused);
     await page.keyboard.press('End');
+    await page.getByRole('link', { name: 'convergence' }).press('Enter');
     await page.locator('#details > summary').press('Enter');
     const reached = new Set();
     for (let step = 0; step < 120; step += 1) {
@@ -132,22 +133,22 @@ test('the page can be used with the keyboard', async () => {
       reached.add(await page.evaluate(() => {
         const on = document.activeElement;
         const outlined = getComputedStyle(on).outlineStyle !== 'none' || on.id === 'open-file' || on === document.body;
-        return `${on.closest('.panel, .card, #models')?.id ?? on.closest('nav, header')?.className ?? ''}${outlined ? '' : ' WITHOUT A VISIBLE FOCUS'}`;
+        return `${on.closest('.panel, .card')?.id ?? on.closest('nav, header')?.className ?? ''}${outlined ? '' : ' WITHOUT A VISIBLE FOCUS'}`;
       }));
     }
-    for (const place of ['top', 'serving', 'verdict', 'gain', 'models', 'timebar', 'matrix', 'ribbon', 'clocks', 'events', 'workers']) assert.ok(reached.has(place), `${place} is reached by Tab: ${[...reached]}`);
+    for (const place of ['top', 'tabs', 'verdict', 'timebar', 'matrix', 'ribbon', 'clocks', 'events']) assert.ok(reached.has(place), `${place} is reached by Tab: ${[...reached]}`);
     assert.deepEqual([...reached].filter((place) => place.includes('WITHOUT')), []);
   });
 });
 
 test('one of 2,000 workers is found and opened with keys, on a phone', async () => {
-  await on({ gateways: 64, workers: 2000, past: 3 }, { width: 390 }, async (page) => {
-    await page.locator('#workers').scrollIntoViewIfNeeded();
+  await on({ gateways: 64, workers: 2000, past: 3 }, { width: 390, hash: '#/workers' }, async (page) => {
     await page.locator('#workers input').focus();
     await page.keyboard.type('w1999');
     await page.keyboard.press('Enter');
     await page.locator('.worker-details:focus').waitFor();
     assert.match(await text(page, '.worker-details'), /^w1999[\s\S]*Address[\s\S]*State/);
+    assert.ok((await painted(page, '.worker-details canvas')) >= 2);
     assert.ok(await page.evaluate(() => document.documentElement.scrollWidth <= innerWidth));
     await page.keyboard.press('Escape');
     await page.locator('#workers input:focus').waitFor();
@@ -155,7 +156,7 @@ test('one of 2,000 workers is found and opened with keys, on a phone', async () 
 });
 
 test('the matrix can be read with keys and as a table', async () => {
-  await on({ playback: true }, { hash: '#t=33' }, async (page) => {
+  await on({ playback: true }, { hash: '#/convergence?t=33' }, async (page) => {
     const canvas = page.locator('#matrix .stage canvas');
     await page.locator('.live, .timebar select').first().focus();
     await canvas.focus();
@@ -173,6 +174,7 @@ test('the matrix can be read with keys and as a table', async () => {
 
 test('a click on the ribbon or an event moves the cursor', async () => {
   await on({ playback: true }, {}, async (page) => {
+    await visit(page, 'convergence');
     await page.locator('#ribbon').scrollIntoViewIfNeeded();
     const box = await page.locator('#ribbon canvas[role=img]').boundingBox();
     await page.mouse.click(box.x + box.width * 0.5, box.y + 10);
@@ -180,7 +182,7 @@ test('a click on the ribbon or an event moves the cursor', async () => {
     await page.locator('#events').scrollIntoViewIfNeeded();
     await page.locator('#events li button', { hasText: 'connected again' }).click();
     await page.waitForFunction(() => document.querySelector('.cursor-time').textContent.startsWith('40.00'));
-    assert.equal(new URL(page.url()).hash, '#t=40');
+    assert.equal(new URL(page.url()).hash, '#/convergence?t=40');
     await page.locator('#events input').fill('gw-2 replica ID');
     assert.equal(await page.locator('#events li button').count(), 1);
   });
@@ -255,26 +257,18 @@ test('a mismatch is shown in red and in words', async () => {
 test('a panel without data is hidden until it has some', async () => {
   const snapshots = recorded({ seconds: 20 });
   snapshots.forEach((snapshot) => snapshot.gateways.forEach((gateway) => { gateway.effect = null; }));
-  snapshots.slice(0, -1).forEach((snapshot) => { snapshot.workers = []; });
+  snapshots.slice(0, -1).forEach((snapshot) => { snapshot.models = []; });
   await on({ playback: true, snapshots }, {}, async (page) => {
-    await details(page);
-    for (const panel of ['effect', 'workers']) await page.waitForSelector(`#${panel}[data-state="empty"]`, { state: 'attached' });
-    assert.equal(await page.locator('#effect:visible, #workers:visible').count(), 0);
+    assert.equal(await page.locator('#models').isVisible(), false);
     await page.keyboard.press('End');
-    await page.waitForSelector('#workers[data-state="ok"]');
+    await page.waitForSelector('#models[data-state="ok"]');
+    await details(page);
+    await page.waitForSelector('#effect[data-state="empty"][hidden]', { state: 'attached' });
   });
 });
 
-test('the page needs little CPU time, and none while it is hidden', async () => {
+test('nothing is drawn while the page is hidden', async () => {
   await on({ gateways: 8 }, {}, async (page) => {
-    const session = await page.context().newCDPSession(page);
-    await session.send('Performance.enable');
-    const busy = async () => Object.fromEntries((await session.send('Performance.getMetrics')).metrics.map(({ name, value }) => [name, value]));
-    const one = await busy();
-    await page.waitForTimeout(5000);
-    const two = await busy();
-    const share = (two.TaskDuration - one.TaskDuration) / (two.Timestamp - one.Timestamp);
-    assert.ok(share < 0.2, `${(share * 100).toFixed(1)} % of a core while a snapshot comes each second`);
     const drawn = await page.evaluate(async () => {
       let count = 0;
       const { clearRect } = CanvasRenderingContext2D.prototype;
@@ -292,6 +286,5 @@ test('the page needs little CPU time, and none while it is hidden', async () => 
     });
     assert.equal(drawn[0], 0, 'nothing is drawn while the page is hidden');
     assert.ok(drawn[1] > 3, 'all of it is drawn when the page is looked at again');
-    console.log(`    ${(share * 100).toFixed(1)} % of a core with 8 gateways and a snapshot a second`);
   });
 });

@@ -1,21 +1,13 @@
-// The page: header, panels, keys and buttons, scheduling of drawing.
+// The page: header, keys and buttons, scheduling of drawing.
 import { Standing, guard } from './connection';
-import { Cursor, SPEEDS, Window, readLink } from './cursor';
+import { Cursor, SPEEDS, Window } from './cursor';
 import { attr, el, setText } from './dom';
 import type { Info, MeshSnapshot } from './snapshot';
 import { moment } from './format';
 import { order } from './order';
-import { Overview } from './overview/overview';
-import type { Panel, Scene } from './panel';
-import { Clocks } from './panels/clocks';
-import { Cuts } from './panels/cuts';
-import { Effect } from './panels/effect';
-import { Events } from './panels/events';
-import { Matrix } from './panels/matrix';
-import { Propagation } from './panels/propagation';
-import { Ribbon } from './panels/ribbon';
-import { Traffic } from './panels/traffic';
-import { Workers } from './panels/workers';
+import { Pages } from './pages';
+import type { Scene } from './panel';
+import { readRoute, writeRoute, type Route } from './route';
 import { Live, file, info, recording } from './source';
 import { Store, hold, lost } from './store';
 import { apply, choice, choose, forget, wordClass, type Choice } from './theme';
@@ -26,6 +18,9 @@ const INFO_AGAIN_MS = 2000;
 const TICK_MS = 250;
 /** Time for which a message about a dropped snapshot is shown. */
 const DROPPED_SHOWN_MS = 10_000;
+/** If its tables are larger, the panels show only every fifth snapshot of a live stream. */
+const LARGE_BYTES = 200_000;
+const LARGE_DRAWN_EVERY = 5;
 
 export function start(root: HTMLElement): void {
   const app = new App(root);
@@ -33,18 +28,22 @@ export function start(root: HTMLElement): void {
   app.begin();
 }
 
-/** Returns the verdict about requests if they fail, and else that about the mesh. */
-function worstWord({ serving, verdict }: MeshSnapshot): string {
-  return serving.word === 'failing' || serving.word === 'outage' ? serving.word : verdict.word;
+/** Returns the verdict about requests if they are slow or fail, and else that about the mesh. */
+function worstWord({ serving, verdict }: Pick<MeshSnapshot, 'serving' | 'verdict'>): string {
+  return ['slow', 'failing', 'outage'].includes(serving.word) ? serving.word : verdict.word;
+}
+
+/** Returns whether only the verdicts and incidents are drawn for this snapshot. This keeps a large live fleet below 5 % of a core. */
+function skipsPanels({ cursor, connection, entry, snapshot }: Scene): boolean {
+  return cursor.live && connection.kind === 'live' && entry.tables.length > LARGE_BYTES && snapshot.seq % LARGE_DRAWN_EVERY !== 0;
 }
 
 class App {
   private readonly store = new Store();
   private readonly cursor = new Cursor(this.store);
   private readonly window = new Window();
-  private readonly overview = new Overview();
   private readonly seek = (t_ms: number): void => this.act(() => { this.cursor.playing = false; this.cursor.seek(t_ms); });
-  private readonly panels: Panel[] = [];
+  private readonly pages = new Pages(this.seek, () => this.request());
   private readonly bar: TimeBar;
   private readonly title = el('span', { class: 'label' });
   private readonly status = el('span', { class: 'status', role: 'status' }, 'connecting');
@@ -88,37 +87,19 @@ class App {
     open.addEventListener('change', () => { const chosen = open.files?.[0]; if (chosen) void this.openFile(chosen); open.value = ''; });
     this.back.addEventListener('click', () => location.reload());
     const brand = el('h1', {}, 'Covey', el('span', { class: 'sr' }, ': state of the mesh'));
-    const header = el('header', { class: 'top' }, brand, this.title, this.nowChip, el('span', { class: 'grow' }), this.status, this.back, el('label', { class: 'open', for: 'open-file' }, 'open recording'), open, theme, el('a', { href: 'plain', class: 'plain' }, 'plain page'));
-    this.root.append(
-      el('a', { class: 'skip', href: '#overview' }, 'skip to the verdicts'), header, this.banner, el('main', {}, this.overview.root, this.bar.root, ...this.sections()),
-      el('footer', {}, 'Keys: ← → snapshot, shift ← → event, Home, End, space play, [ ] speed, L live. To show a recording, drop it onto the page. To create one: curl HOST:9080/api/recording > FILE'));
+    const header = el('header', { class: 'top' }, brand, this.pages.nav, this.title, this.nowChip, this.status, this.back, theme);
+    const skip = el('button', { type: 'button', class: 'skip' }, 'skip to the content');
+    skip.addEventListener('click', () => this.pages.root.focus());
+    const footer = el('footer', {},
+      el('p', {}, 'Keyboard: ← → snapshot, shift ← → event, Home, End, space play, [ ] speed, L live. To record: curl HOST:9080/api/recording > FILE'),
+      el('label', { class: 'open', for: 'open-file' }, 'open recording'), open, el('a', { href: 'plain' }, 'plain page'));
+    this.root.append(skip, header, this.bar.root, this.banner, this.pages.root, footer);
+    this.pages.show(readRoute(location.hash).page);
     this.watchSight();
   }
 
-  /** Returns the panels about convergence, and the details, which are closed at first. */
-  private sections(): HTMLElement[] {
-    const add = (panel: Panel): HTMLElement => { this.panels.push(panel); return panel.root; };
-    const column = (name: string, ...panels: Panel[]): HTMLElement => el('div', { class: `column ${name}` }, ...panels.map(add));
-    const convergence = el('div', { class: 'panels' },
-      column('moment', new Matrix()), column('time', new Ribbon(this.seek), new Propagation(this.seek)), add(new Workers()), add(new Events(this.seek)));
-    const details = el('details', { id: 'details' },
-      el('summary', {}, 'Protocol details', el('span', {}, 'predictions, clocks, evictions, repair and traffic')),
-      el('div', { class: 'panels' }, column('moment', new Effect(this.seek), new Clocks()), column('time', new Cuts(this.seek), new Traffic(this.seek))));
-    details.addEventListener('toggle', () => this.again());
-    return [convergence, details];
-  }
-
-  /** Panels are drawn when they become visible. */
+  /** Draws again if the width changes, or if the tab becomes visible. */
   private watchSight(): void {
-    const sight = new IntersectionObserver((changes) => {
-      for (const change of changes) {
-        const panel = this.panels.find(({ root }) => root === change.target);
-        if (!panel) continue;
-        panel.visible = change.isIntersecting;
-        if (panel.visible && panel.due) this.request();
-      }
-    }, { rootMargin: '500px' });
-    this.panels.forEach(({ root }) => sight.observe(root));
     let width = 0;
     new ResizeObserver(() => {
       if (this.root.clientWidth === width) return;
@@ -152,14 +133,14 @@ class App {
     this.standing.waiting(`Connected to ${found.label}; waiting for its first snapshot.`);
     this.window.span_ms = LIVE_SPAN_MS;
     this.bar.showSpan(LIVE_SPAN_MS);
-    this.live = new Live({ snapshot: (snapshot) => this.snapshot(snapshot), dropped: (why) => this.dropped(why), broken: (why) => this.broken(why) });
+    this.live = new Live({ snapshot: (snapshot, json) => this.snapshot(snapshot, json), dropped: (why) => this.dropped(why), broken: (why) => this.broken(why) });
     this.live.start();
     this.request();
   }
 
-  private snapshot(snapshot: MeshSnapshot): void {
+  private snapshot(snapshot: MeshSnapshot, json: string): void {
     const wasEmpty = this.store.entries.length === 0;
-    this.store.push(snapshot);
+    this.store.push(snapshot, json);
     this.standing.snapshot(performance.now());
     if (wasEmpty) this.restoreLink();
     this.request();
@@ -188,9 +169,8 @@ class App {
     this.nowChip.hidden = true;
     this.back.hidden = false;
     setText(this.back, 'reload');
-    this.overview.failed(why);
+    this.pages.failed(why, this.standing.connection);
     this.bar.failed();
-    for (const panel of this.panels) panel.mark(this.standing.connection, 0);
   }
 
   private async openFile(of: File): Promise<void> {
@@ -216,8 +196,6 @@ class App {
     this.bar.showSpan(null);
     this.cursor.live = false;
     this.cursor.start();
-    // A recording is used through its controls, so they come first.
-    this.overview.root.before(this.bar.root);
     this.restoreLink();
     this.request();
   }
@@ -235,22 +213,28 @@ class App {
   }
 
   private restoreLink(): void {
-    const link = readLink(location.hash);
-    if (!link) return;
-    this.cursor.seek('t_s' in link ? this.store.origin_ms() + link.t_s * 1000 : link.at_ms);
+    const { time } = readRoute(location.hash);
+    if (time) this.cursor.seek('t_s' in time ? this.store.origin_ms() + time.t_s * 1000 : time.at_ms);
+  }
+
+  /** Follows a changed URL. If it has no time, the cursor stays. */
+  private navigate(): void {
+    this.pages.show(readRoute(location.hash).page);
+    this.act(() => this.restoreLink());
   }
 
   private writeLink(): void {
-    let hash = '';
-    if (!this.isLive()) hash = `#t=${Math.round(this.cursor.t_ms() - this.store.origin_ms()) / 1000}`;
-    else if (!this.cursor.live) hash = `#at=${Math.round(this.cursor.t_ms())}`;
+    let time: Route['time'] = null;
+    if (!this.isLive()) time = { t_s: Math.round(this.cursor.t_ms() - this.store.origin_ms()) / 1000 };
+    else if (!this.cursor.live) time = { at_ms: Math.round(this.cursor.t_ms()) };
+    const hash = writeRoute({ page: readRoute(location.hash).page, time });
     if (location.hash !== hash) history.replaceState(null, '', hash === '' ? location.pathname + location.search : hash);
   }
 
   private act(what: () => void): void {
     if (this.store.entries.length === 0) return;
     what();
-    this.request();
+    this.again();
     if (!this.cursor.playing) this.writeLink();
   }
 
@@ -268,6 +252,8 @@ class App {
     document.addEventListener('keydown', (event) => {
       const on = event.target instanceof HTMLElement ? event.target : document.body;
       if (event.ctrlKey || event.metaKey || event.altKey || on.closest('input[type=search], select, textarea')) return;
+      // Arrow keys scroll a table that is wider than the window.
+      if (on.matches('.scroll') && on.scrollWidth > on.clientWidth) return;
       const onSlider = on instanceof HTMLInputElement;
       const isPress = on.closest('button, summary, a, label') !== null;
       const doing: Record<string, (() => void) | undefined> = {
@@ -286,7 +272,7 @@ class App {
         this.toggle();
       }
     });
-    globalThis.addEventListener('hashchange', () => { this.restoreLink(); this.request(); });
+    globalThis.addEventListener('hashchange', () => this.navigate());
   }
 
   private faster(by: 1 | -1): void {
@@ -311,14 +297,7 @@ class App {
     if (this.standing.isOver()) return;
     if (this.standing.tick(performance.now())) this.request();
     if (performance.now() > this.noticeUntil) this.notify('');
-    if (document.hidden) return;
-    const scene = this.scene();
-    if (!scene) return;
-    if (scene.connection.kind === 'broken') {
-      this.overview.draw(scene);
-      this.head(scene);
-      for (const panel of this.panels) panel.mark(scene.connection, scene.quiet_ms);
-    }
+    if (this.standing.connection.kind === 'broken') this.request();
   }
 
   private again(): void {
@@ -335,7 +314,7 @@ class App {
   private scene(): Scene | null {
     const entry = this.store.entries[this.cursor.index()];
     if (!entry) return null;
-    const { snapshot } = entry;
+    const snapshot = this.store.unpack(entry);
     return {
       store: this.store, cursor: this.cursor, window: this.window, entry, snapshot, order: order(snapshot.gateways),
       simulated: snapshot.source.kind === 'simulated', connection: this.standing.connection, quiet_ms: this.standing.quiet_ms(performance.now()),
@@ -351,24 +330,16 @@ class App {
     attr(this.root, 'data-connection', connection.kind);
     if (!scene) {
       const why = connection.kind === 'waiting' ? connection.why : 'Waiting for the first snapshot.';
-      this.overview.waiting(why);
+      this.pages.waiting(why);
       setText(this.status, 'waiting');
-      this.panels.forEach((panel) => panel.waiting(why));
       return;
     }
     const made = `${this.store.version} ${scene.entry.snapshot.seq} ${scene.entry.t_ms} ${scene.window.from_ms} ${scene.window.to_ms} ${connection.kind} ${this.cursor.live}`;
-    const isNew = made !== this.drawn;
-    this.drawn = made;
+    const isNew = made !== this.drawn && (this.drawn === '' || !skipsPanels(scene));
+    if (isNew) this.drawn = made;
     this.head(scene);
-    this.overview.draw(scene);
     this.bar.draw(scene);
-    for (const panel of this.panels) {
-      if (isNew) panel.due = true;
-      // A hidden panel never becomes visible by scrolling, so it must look for new data.
-      if (panel.due && (panel.visible || panel.root.hidden)) panel.draw(scene);
-      else if (panel.visible) panel.move(scene);
-      if (isNew && !panel.visible) panel.mark(scene.connection, scene.quiet_ms);
-    }
+    this.pages.draw(scene, isNew);
     if (this.cursor.playing) this.request();
   }
 

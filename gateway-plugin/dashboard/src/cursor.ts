@@ -134,11 +134,3 @@ export class Window {
     this.from_ms = this.to_ms - span;
   }
 }
-
-/** `#t=12.5` → 12.5 seconds from the start; `#at=…` → milliseconds since 1970. */
-export function readLink(hash: string): { t_s: number } | { at_ms: number } | null {
-  const match = /^#(t|at)=(-?\d+(?:\.\d+)?)$/.exec(hash);
-  if (!match) return null;
-  const value = Number(match[2]);
-  return match[1] === 't' ? { t_s: value } : { at_ms: value };
-}

@@ -19,9 +19,11 @@ export interface Lane {
   lag: number | null;
 }
 
-export interface Cut {
-  gateway: string;
-  worker: string;
+/** Cuts since the last snapshot. A list of all pairs of gateway and worker would be too large to store for an hour. */
+export interface Cuts {
+  count: number;
+  gateways: string[];
+  workers: string[];
 }
 
 export interface Mismatch {
@@ -43,7 +45,7 @@ export interface Derived {
   applied: number | null;
   duplicate: number | null;
   held: number | null;
-  cuts: Cut[];
+  cuts: Cuts;
   /** Milliseconds since the last use of the most recent block that was cut, over all workers. */
   frontier_ms: number | null;
   mismatches: Mismatch[];
@@ -51,6 +53,8 @@ export interface Derived {
   effect: EffectView | null;
   requests_balance: number | null;
   queued_balance: number | null;
+  /** Waiting requests of all models; `null` without models. */
+  queue: { gateways: number; engines: number } | null;
 }
 
 interface Sample {
@@ -97,7 +101,8 @@ export function balance(values: number[]): number | null {
 /** Computes values that depend on earlier snapshots. Each stream of snapshots has its own. */
 export class Deriver {
   private known = new Map<string, Known>();
-  private watermarks = new Map<string, { incarnation: number; watermark_ms: number | null }>();
+  /** Last known coverage by worker and gateway. */
+  private coverage = new Map<string, Map<string, CoverageView>>();
   /** Different watermarks at equal vectors: start time, and whether they were reported. */
   private differ = new Map<string, { since_ms: number; reported: boolean }>();
 
@@ -111,6 +116,7 @@ export class Deriver {
       frontier_ms: frontier(snapshot),
       mismatches: this.mismatches(snapshot, t_ms),
       effect: null,
+      queue: queue(snapshot),
       ...balances(snapshot),
     };
     for (const gateway of snapshot.gateways) this.gateway(t_ms, gateway, out);
@@ -151,21 +157,25 @@ export class Deriver {
     else if (effect) out.effect = plusEffect(out.effect, { ...NO_EFFECT, in_flight: effect.in_flight });
   }
 
-  private cuts(snapshot: MeshSnapshot): Cut[] {
-    const found: Cut[] = [];
+  private cuts(snapshot: MeshSnapshot): Cuts {
+    const [gateways, workers] = [new Set<string>(), new Set<string>()];
+    let count = 0;
+    // Workers that are no longer listed are forgotten, so that memory is bounded.
+    this.coverage = new Map(snapshot.workers.map(({ id }) => [id, this.coverage.get(id) ?? new Map()]));
     for (const worker of snapshot.workers) {
+      const known = this.coverage.get(worker.id);
       worker.by.forEach((coverage, at) => {
         const name = snapshot.gateways[at]?.name;
         if (!coverage || name === undefined) return;
-        const key = `${name}\n${worker.id}`;
-        const [incarnation, , , watermark_ms] = coverage;
-        const before = this.watermarks.get(key);
-        const rose = before?.incarnation === incarnation && watermark_ms !== null && watermark_ms > (before.watermark_ms ?? -1);
-        if (rose) found.push({ gateway: name, worker: worker.id });
-        this.watermarks.set(key, { incarnation, watermark_ms });
+        const before = known?.get(name);
+        known?.set(name, coverage);
+        if (!before || !isCut(before, coverage)) return;
+        count += 1;
+        gateways.add(name);
+        workers.add(worker.id);
       });
     }
-    return found;
+    return { count, gateways: [...gateways], workers: [...workers] };
   }
 
   /** Returns different watermarks at equal vectors. Each is returned once until it disappears. */
@@ -210,6 +220,11 @@ export function watermarkMismatches(snapshot: MeshSnapshot): WatermarkMismatch[]
   return found;
 }
 
+/** Returns whether the watermark rose within one incarnation. */
+function isCut(before: CoverageView, now: CoverageView): boolean {
+  return before[0] === now[0] && (now[3] ?? -1) > (before[3] ?? -1);
+}
+
 function lane(gateway: GatewayView): Lane {
   const lags = gateway.sees.map((cell) => cell?.[2] ?? null).filter((lag): lag is number => lag !== null);
   return {
@@ -219,14 +234,22 @@ function lane(gateway: GatewayView): Lane {
   };
 }
 
+function queue({ models }: MeshSnapshot): Derived['queue'] {
+  const sum = (place: 'gateways' | 'engines'): number => models.reduce((total, model) => total + model.queue[place], 0);
+  return models.length === 0 ? null : { gateways: sum('gateways'), engines: sum('engines') };
+}
+
 function heldOps(snapshot: MeshSnapshot): number | null {
   const held = snapshot.gateways.flatMap((gateway) => (gateway.replica ? [gateway.replica.ops_held] : []));
   return held.length > 0 ? held.reduce((sum, value) => sum + value, 0) : null;
 }
 
 function frontier(snapshot: MeshSnapshot): number | null {
-  const watermarks = snapshot.workers.flatMap((worker) => worker.by.flatMap((coverage) => coverage?.[3] ?? []));
-  return watermarks.length > 0 ? Math.max(0, snapshot.t_ms - Math.max(...watermarks)) : null;
+  let latest_ms = -1;
+  for (const { by } of snapshot.workers) {
+    for (const coverage of by) latest_ms = Math.max(latest_ms, coverage?.[3] ?? -1);
+  }
+  return latest_ms < 0 ? null : Math.max(0, snapshot.t_ms - latest_ms);
 }
 
 function balances(snapshot: MeshSnapshot): Pick<Derived, 'requests_balance' | 'queued_balance'> {

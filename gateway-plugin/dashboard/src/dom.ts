@@ -26,7 +26,11 @@ function set(element: Element, attributes: Attributes): void {
 
 /** Sets the text only if it has changed, so that screen readers and layout are not disturbed. */
 export function setText(element: Element, text: string): void {
-  if (element.textContent !== text) element.textContent = text;
+  if (element.textContent === text) return;
+  const { firstChild } = element;
+  // Changing a text node is cheaper than replacing it.
+  if (firstChild instanceof Text && !firstChild.nextSibling) firstChild.data = text;
+  else element.textContent = text;
 }
 
 /** Sets a text whose parts in `backticks` are code. */

@@ -18,6 +18,15 @@ export function count(value: number | null): string {
   return size >= 100 ? value.toFixed(0).replace('-', MINUS) : digits(value);
 }
 
+/** 0.05/s, 4.2/s, 130/s. */
+export function rate(per_s: number | null): string {
+  return per_s === null ? '–' : `${count(per_s < 1 ? per_s : Math.round(per_s * 10) / 10)}/s`;
+}
+
+export function modelName(name: string): string {
+  return name === '*' ? 'Any model' : name;
+}
+
 /** Short form for a cell of the matrix. */
 export function tiny(value: number): string {
   if (value < 1000) return value.toFixed(0);

@@ -6,7 +6,7 @@ import { el } from './dom';
 import { moment, ticks } from './format';
 import type { Scene } from './panel';
 import { theme } from './theme';
-import { AXIS, RIGHT, fits, gutter } from './timepanel';
+import { AXIS, RIGHT, TICK_PX, fits, gutter } from './timepanel';
 
 export interface LineSpec {
   label: string;
@@ -27,6 +27,8 @@ export interface PlotSpec {
   max?: number;
   /** Smallest upper limit. */
   least?: number;
+  /** Draws over the lines, in CSS pixels. */
+  overlay?(context: CanvasRenderingContext2D): void;
 }
 
 type Values = (number | null)[];
@@ -59,6 +61,13 @@ export class LinePlot {
     });
   }
 
+  private overlay({ ctx }: uPlot): void {
+    ctx.save();
+    ctx.scale(uPlot.pxRatio, uPlot.pxRatio);
+    this.spec.overlay?.(ctx);
+    ctx.restore();
+  }
+
   private top(values: Values[]): number {
     if (this.spec.max !== undefined) return this.spec.max;
     let most = this.spec.least ?? 0;
@@ -72,19 +81,20 @@ export class LinePlot {
     const grid = { stroke: colours.line, width: 1 };
     const lines = spec.lines.map((line): uPlot.Series => {
       const stroke = colours.series[line.colour] ?? colours.ink;
-      return { label: line.label, stroke, width: 1.75, spanGaps: false, points: { show: false }, ...(line.dash ? { dash: line.dash } : {}), ...(line.fill ? { fill: stroke.replace(')', ' / .16)').replace(/rgb\((\d+), (\d+), (\d+)/, 'rgb($1 $2 $3') } : {}) };
+      return { label: line.label, stroke, width: 1.75, spanGaps: false, points: { show: false }, ...(line.dash ? { dash: line.dash } : {}), ...(line.fill ? { fill: stroke.replace(')', ' / .1)').replace(/rgb\((\d+), (\d+), (\d+)/, 'rgb($1 $2 $3') } : {}) };
     });
     return {
       width, height, pxAlign: 1,
-      padding: [6, RIGHT, spec.axis ? 0 : 4, 0],
+      hooks: { draw: [(plot) => this.overlay(plot)] },
+      padding: [spec.overlay ? 14 : 6, RIGHT, spec.axis ? 0 : 4, 0],
       legend: { show: false },
       cursor: { show: false },
       scales: { x: { time: false, auto: false }, y: { auto: false, range: (_, min, max) => [min, max] } },
       series: [{}, ...lines],
       axes: [
         {
-          show: true, size: spec.axis ? AXIS : 0, gap: 2, font: font(11), stroke: colours.muted, grid, ticks: { show: false },
-          splits: (plot) => ticks(plot.scales['x']?.min ?? 0, plot.scales['x']?.max ?? 1, plot.width - gutter(plot.width) - RIGHT, 74, 0),
+          show: true, size: spec.axis ? AXIS : 0, gap: 5, font: font(11), stroke: colours.muted, grid, ticks: { show: false },
+          splits: (plot) => ticks(plot.scales['x']?.min ?? 0, plot.scales['x']?.max ?? 1, plot.width - gutter(plot.width) - RIGHT, TICK_PX, 0),
           values: (plot, splits) => (spec.axis ? splits.map((t) => (fits(plot.valToPos(t, 'x') + gutter(plot.width), gutter(plot.width), plot.width - RIGHT) ? moment(t, this.scene?.simulated ?? false, false) : '')) : splits.map(() => '')),
         },
         {

@@ -1,7 +1,7 @@
 // A panel: heading, state, legend and body. The scene contains the data for drawing.
 import type { Connection } from './connection';
 import type { Cursor, Window } from './cursor';
-import { attr, el, setText } from './dom';
+import { attr, el, setRich, setText } from './dom';
 import { explained } from './glossary';
 import type { MeshSnapshot } from './snapshot';
 import type { Entry, Store } from './store';
@@ -32,6 +32,8 @@ export abstract class Panel {
   visible = true;
   /** It was changed while it was not visible. */
   due = true;
+  /** Without data, it shows the reason instead of being hidden. */
+  protected staysIfEmpty = false;
 
   constructor(readonly id: string, title: string, hint: string) {
     this.head = el('header', {}, el('h2', { id: `${id}-title` }, explained(title, hint)), this.badge, this.legend);
@@ -51,10 +53,10 @@ export abstract class Panel {
     this.root.hidden = this.body.hidden = false;
     const nothing = this.paint(scene);
     // A panel stays while it is in use, and while the cursor is at a snapshot whose tables were removed, so that the page does not jump.
-    this.root.hidden = nothing !== null && !scene.entry.thin && !this.root.contains(document.activeElement);
+    this.root.hidden = nothing !== null && !this.staysIfEmpty && scene.entry.tables !== '' && !this.root.contains(document.activeElement);
     this.body.hidden = nothing !== null;
     this.empty.hidden = nothing === null;
-    if (nothing !== null) setText(this.empty, nothing);
+    if (nothing !== null) setRich(this.empty, nothing);
     this.mark(scene.connection, scene.quiet_ms, nothing !== null);
     this.move(scene);
   }

@@ -1,5 +1,9 @@
-// Search for workers. A snapshot lists at most 64 workers, so the page asks a live gateway about the others.
+// Search and ranking of workers. A snapshot lists at most 64 workers, so the page asks a live gateway about the others.
 import { parseFoundWorkers, type FoundWorkers, type MeshSnapshot, type WorkerView } from './snapshot';
+import { get } from './source';
+
+/** Number of snapshots after which a query is repeated. A response is as large as half a snapshot. */
+const REFRESH_SNAPSHOTS = 5;
 
 export interface Found {
   workers: WorkerView[];
@@ -28,36 +32,38 @@ export function aligned({ gateways, workers, matches }: FoundWorkers, snapshot: 
   return { workers: workers.map((worker) => ({ ...worker, by: places.map((at) => worker.by[at] ?? null) })), matches, unsearched: 0 };
 }
 
-/** Searches at the gateway: one request at a time, and one for each text and snapshot. */
+/** Searches at the gateway: one request at a time, and only while the result is shown. */
 export class LiveSearch {
-  private response: { text: string; found: FoundWorkers | null } | null = null;
+  private response: { query: string; found: FoundWorkers | null } | null = null;
+  private query = '';
   private asked = '';
   private isBusy = false;
 
   constructor(private readonly changed: () => void) {}
 
   /** Returns the last result for this text. Until the gateway responds, and if it fails, this is the result in the snapshot. */
-  find(snapshot: MeshSnapshot, text: string): Found {
-    const key = `${snapshot.seq} ${text}`;
+  find(snapshot: MeshSnapshot, text: string, sort: string | null): Found {
+    this.query = `search=${encodeURIComponent(text)}${sort ? `&sort=${sort}` : ''}`;
+    const key = `${Math.floor(snapshot.seq / REFRESH_SNAPSHOTS)} ${this.query}`;
     if (!this.isBusy && key !== this.asked) {
       this.asked = key;
-      void this.ask(text);
+      void this.ask(this.query);
     }
-    return this.response?.text === text && this.response.found ? aligned(this.response.found, snapshot) : searchSnapshot(snapshot, text);
+    return this.response?.query === this.query && this.response.found ? aligned(this.response.found, snapshot) : searchSnapshot(snapshot, text);
   }
 
-  /** Returns whether the first response for this text is still to come. */
-  isWaitingFor(text: string): boolean {
-    return this.isBusy && this.response?.text !== text;
+  /** Returns whether the first response to the last query is still to come. */
+  isWaiting(): boolean {
+    return this.isBusy && this.response?.query !== this.query;
   }
 
-  private async ask(text: string): Promise<void> {
+  private async ask(query: string): Promise<void> {
     this.isBusy = true;
     try {
-      const answer = await fetch(`api/workers?search=${encodeURIComponent(text)}`, { cache: 'no-store', signal: AbortSignal.timeout(5000) });
-      this.response = { text, found: answer.ok ? parseFoundWorkers(await answer.json()) : null };
+      const answer = await get(`api/workers?${query}`);
+      this.response = { query, found: answer.ok ? parseFoundWorkers(await answer.json()) : null };
     } catch {
-      this.response = { text, found: null };
+      this.response = { query, found: null };
     }
     this.isBusy = false;
     this.changed();

@@ -2,7 +2,7 @@
 import { amount, anyNumber, each, fields, later, list, maybe, row, text, whole, yesNo, type Check } from './check';
 
 export const SCHEMA = 'covey-mesh-snapshot';
-export const VERSION = 3;
+export const VERSION = 4;
 
 export type Word = 'converged' | 'converging' | 'degraded' | 'diverged' | 'partitioned' | 'unknown';
 export type Phase = 'joining' | 'clean' | 'dirty';
@@ -21,6 +21,8 @@ export interface MeshSnapshot {
   incidents: Incident[];
   results: ResultsView;
   models: ModelView[];
+  keys: KeyView[];
+  keys_hidden: number;
   gateways: GatewayView[];
   workers: WorkerView[];
   workers_hidden: number;
@@ -59,8 +61,16 @@ export interface ResultsView {
   first_token_p50_ms: number | null;
   first_token_p99_ms: number | null;
   cached_share: number | null;
-  through_mesh_share: number | null;
-  through_mesh_tokens_per_s: number | null;
+  abandoned_share: number | null;
+  limited_share: number | null;
+  goodput_share: number | null;
+  output_token_ms: number | null;
+  concurrency: number;
+  computed_tokens_per_s: number;
+  output_tokens_per_s: number;
+  computed: Record<'new' | 'evicted' | 'elsewhere' | 'lost', number> | null;
+  time_ms: Record<'queue' | 'first_token' | 'decoding', number> | null;
+  changed_start: { share: number; position_tokens: number } | null;
   shadow_selected_share: number | null;
   shadow_mesh_share: number | null;
 }
@@ -71,13 +81,29 @@ export interface ModelView {
   eligible_workers: number;
   routing_mode: string;
   results: ResultsView;
+  slo: Record<'ttft_ms' | 'ttft_per_1000_tokens_ms' | 'time_per_output_token_ms' | 'share', number>;
+  queue: Record<'gateways' | 'for_room' | 'overdue' | 'engines', number>;
+  headroom: HeadroomView | null;
   curve: CurveView | null;
+}
+
+export interface HeadroomView {
+  compute_share: number;
+  cache_share: number | null;
+  needed_workers: number;
+  limit: string;
+  cheapest_worker: string | null;
+}
+
+export interface KeyView {
+  name: string;
+  model: string;
+  results: ResultsView;
 }
 
 export interface CurveView {
   capacity_tokens: number;
   points: [multiple: number, ratio: number][];
-  actual: number | null;
 }
 
 export interface VerdictView {
@@ -176,6 +202,8 @@ export interface WorkerView {
   requests: number;
   queued_tokens: number;
   differs: boolean;
+  results: ResultsView | null;
+  slowness: number | null;
   /** Missing in snapshots of older gateways. */
   feed?: FeedView | null;
   by: (CoverageView | null)[];
@@ -244,22 +272,30 @@ const FEED = fields({
   publishers: list(text), standbys: list(text), state: text, ...NAMED(['for_ms', 'lag_ms', 'position', 'stored_blocks', 'age_ms'], maybe(amount)), is_complete: maybe(yesNo),
 });
 
+const RESULTS = fields({
+  ...NAMED(['requests_per_s', 'concurrency', 'computed_tokens_per_s', 'output_tokens_per_s'], amount),
+  ...NAMED(['failed_share', 'abandoned_share', 'limited_share', 'goodput_share', 'cached_share'], maybe(amount)),
+  ...NAMED(['first_token_p50_ms', 'first_token_p99_ms', 'output_token_ms'], maybe(amount)),
+  ...NAMED(['shadow_selected_share', 'shadow_mesh_share'], maybe(amount)),
+  computed: maybe(fields(NAMED(['new', 'evicted', 'elsewhere', 'lost'], amount))),
+  time_ms: maybe(fields(NAMED(['queue', 'first_token', 'decoding'], amount))),
+  changed_start: maybe(fields({ share: amount, position_tokens: amount })),
+});
+
 const WORKER = fields({
   id: text, url: maybe(text), up: maybe(yesNo), capacity_tokens: maybe(amount), capacity_source: maybe(text), requests: amount, queued_tokens: amount, differs: yesNo,
   state: later(maybe(text)), feed: later(maybe(FEED)), by: list(maybe(COVERAGE)),
+  results: maybe(RESULTS), slowness: maybe(amount),
 });
 
 const INCIDENT = fields({ ...NAMED(['kind', 'severity', 'what', 'where', 'effect', 'action'], text), since_ms: whole });
 
-const RESULTS = fields({
-  requests_per_s: amount,
-  ...NAMED(['failed_share', 'first_token_p50_ms', 'first_token_p99_ms', 'cached_share'], maybe(amount)),
-  ...NAMED(['through_mesh_share', 'through_mesh_tokens_per_s', 'shadow_selected_share', 'shadow_mesh_share'], maybe(amount)),
-});
-
 const MODEL = fields({
   name: text, workers: amount, eligible_workers: amount, routing_mode: text, results: RESULTS,
-  curve: maybe(fields({ capacity_tokens: amount, points: list(row(amount, amount)), actual: maybe(amount) })),
+  curve: maybe(fields({ capacity_tokens: amount, points: list(row(amount, amount)) })),
+  slo: fields(NAMED(['ttft_ms', 'ttft_per_1000_tokens_ms', 'time_per_output_token_ms', 'share'], amount)),
+  queue: fields(NAMED(['gateways', 'for_room', 'overdue', 'engines'], amount)),
+  headroom: maybe(fields({ compute_share: amount, cache_share: maybe(amount), needed_workers: amount, limit: text, cheapest_worker: maybe(text) })),
 });
 
 const SNAPSHOT = fields({
@@ -268,6 +304,7 @@ const SNAPSHOT = fields({
   verdict: fields({ word: text, why: text, since_ms: whole, converged_ms: maybe(whole), worst_lag_ops: maybe(amount), worst_lag_ms: maybe(amount), eta_ms: maybe(amount), seen: amount, missing: amount }),
   serving: fields({ word: text, why: text, since_ms: whole }), incidents: list(INCIDENT), results: RESULTS, models: list(MODEL),
   gateways: list(GATEWAY), workers: list(WORKER), workers_hidden: amount,
+  keys: list(fields({ name: text, model: text, results: RESULTS })), keys_hidden: amount,
   events: list(fields({ t_ms: whole, gateway: maybe(text), kind: text, level: text, text })),
   faults: list(fields({ kind: text, gateways: list(text), text, since_ms: whole })),
   propagation_bounds_ms: list(amount),
@@ -323,6 +360,43 @@ const FOUND = fields({ gateways: list(text), workers: list(WORKER), matches: who
 /** Returns `null` if the response of `/api/workers` is invalid. */
 export function parseFoundWorkers(value: unknown): FoundWorkers | null {
   return FOUND(value) === null ? (value as FoundWorkers) : null;
+}
+
+export interface RequestView {
+  gateway: string;
+  id: string;
+  unix_ms: number;
+  model: string;
+  key: string | null;
+  worker: string;
+  /** `null` while the request is in flight. */
+  ending: string | null;
+  prompt_tokens: number;
+  cached_tokens: number | null;
+  waited_ms: number;
+  /** Excludes `waited_ms`. */
+  first_token_ms: number | null;
+  reason: string;
+}
+
+/** Response of `/api/requests`. */
+export interface FoundRequests {
+  requests: RequestView[];
+  /** Names of the gateways that did not respond. */
+  unanswered: string[];
+}
+
+const REQUEST = fields({
+  ...NAMED(['gateway', 'id', 'model', 'worker', 'reason'], text),
+  ...NAMED(['key', 'ending'], maybe(text)),
+  ...NAMED(['unix_ms', 'prompt_tokens', 'waited_ms'], amount),
+  ...NAMED(['cached_tokens', 'first_token_ms'], maybe(amount)),
+});
+
+/** Parses the response of `/api/requests`. Returns the reason if it is invalid. */
+export function parseFoundRequests(value: unknown): FoundRequests | string {
+  const wrong = fields({ requests: list(REQUEST), unanswered: list(text) })(value);
+  return wrong === null ? (value as FoundRequests) : `invalid response:${wrong}`;
 }
 
 /** Parses the response of `/api/info`. */

@@ -1,14 +1,15 @@
-// Sources of snapshots: the stream of a gateway, a recording from the server, a file.
+// Sources of snapshots: the stream of a gateway, a recording from the server, a file. Also the queries for single requests.
 //
 // The page reopens the stream itself instead of the browser. It thus detects an interruption at once, and requests the missed snapshots.
 import { QUIET_MS, reason } from './connection';
-import { parseSnapshot, parseInfo, parseRecording, type Info, type MeshSnapshot } from './snapshot';
+import { parseSnapshot, parseFoundRequests, parseInfo, parseRecording, type FoundRequests, type Info, type MeshSnapshot } from './snapshot';
 
 const AGAIN_MS = [500, 1000, 2000, 4000];
 const OPEN_MAX_MS = 8000;
+const QUERY_TIMEOUT_MS = 4500;
 
 export interface Sink {
-  snapshot(snapshot: MeshSnapshot): void;
+  snapshot(snapshot: MeshSnapshot, json: string): void;
   /** A snapshot was invalid and is ignored. */
   dropped(why: string): void;
   /** The stream has ended or could not be opened. */
@@ -32,6 +33,29 @@ export async function recording(): Promise<MeshSnapshot[] | string> {
   } catch {
     return 'no response';
   }
+}
+
+/** Returns the `recent` or `slow` requests of all gateways, or the reason of a failure. */
+export async function requests(order: string): Promise<FoundRequests | string> {
+  try {
+    const answer = await get(`api/requests?order=${order}`);
+    return answer.ok ? parseFoundRequests(await answer.json()) : `status ${answer.status}`;
+  } catch {
+    return 'no response';
+  }
+}
+
+/** Returns the output of `covey explain`, or the reason why there is none. */
+export async function explanation(id: string): Promise<string> {
+  try {
+    return await (await get(`api/requests/${encodeURIComponent(id)}`)).text();
+  } catch {
+    return 'The gateway does not respond.';
+  }
+}
+
+export function get(path: string): Promise<Response> {
+  return fetch(path, { cache: 'no-store', signal: AbortSignal.timeout(QUERY_TIMEOUT_MS) });
 }
 
 export class Live {
@@ -67,7 +91,8 @@ export class Live {
     const stream = new EventSource(`api/snapshots?after=${this.after}`);
     this.stream = stream;
     stream.addEventListener('snapshot', (event) => {
-      const snapshot = parseSnapshot(String((event as MessageEvent).data));
+      const json = String((event as MessageEvent).data);
+      const snapshot = parseSnapshot(json);
       if (typeof snapshot === 'string') {
         this.sink.dropped(snapshot);
         return;
@@ -75,7 +100,7 @@ export class Live {
       this.received = performance.now();
       this.failures = 0;
       this.after = snapshot.seq;
-      this.sink.snapshot(snapshot);
+      this.sink.snapshot(snapshot, json);
     });
     stream.addEventListener('error', () => this.fail('the stream ended'));
   }

@@ -130,7 +130,7 @@ export function groupLetter(group: number): string {
   return String.fromCharCode(65 + (group % 26)) + (group >= 26 ? String(Math.floor(group / 26)) : '');
 }
 
-const WORDS = new Set(['converged', 'converging', 'degraded', 'diverged', 'partitioned', 'served', 'waiting', 'failing', 'outage']);
+const WORDS = new Set(['converged', 'converging', 'degraded', 'diverged', 'partitioned', 'served', 'waiting', 'slow', 'failing', 'outage']);
 
 /** Returns the verdict, or `unknown` for a verdict of a newer version. */
 export function wordClass(word: string): string {

@@ -7,6 +7,8 @@ import { theme } from './theme';
 
 export const AXIS = 20;
 export const RIGHT = 10;
+/** Smallest distance between the labels of the time axis. */
+export const TICK_PX = 58;
 
 /** Width of the labels on the left. */
 export function gutter(width: number): number {
@@ -86,7 +88,7 @@ export function timeGrid(context: CanvasRenderingContext2D, scene: Scene, at: Sc
   context.font = font(11);
   context.textAlign = 'center';
   context.lineWidth = 1;
-  for (const t of ticks(at.from_ms, at.to_ms, at.right - at.left, 74, 0)) {
+  for (const t of ticks(at.from_ms, at.to_ms, at.right - at.left, TICK_PX, 0)) {
     const x = Math.round(at.x(t)) + 0.5;
     context.beginPath();
     context.moveTo(x, top);

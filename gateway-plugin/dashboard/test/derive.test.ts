@@ -97,14 +97,14 @@ describe('cuts', () => {
     snapshot(seq, seq * 1000, [gateway('a'), gateway('b')], [worker('w', watermarks.map((watermark) => coverage({ watermark, incarnation })))]);
   it('result from higher watermarks', () => {
     const deriver = new Deriver();
-    expect(deriver.next(at(1, [100, null])).cuts).toEqual([]);
-    expect(deriver.next(at(2, [200, 50])).cuts).toEqual([{ gateway: 'a', worker: 'w' }, { gateway: 'b', worker: 'w' }]);
-    expect(deriver.next(at(3, [200, 50])).cuts).toEqual([]);
+    expect(deriver.next(at(1, [100, null])).cuts.count).toBe(0);
+    expect(deriver.next(at(2, [200, 50])).cuts).toEqual({ count: 2, gateways: ['a', 'b'], workers: ['w'] });
+    expect(deriver.next(at(3, [200, 50])).cuts.count).toBe(0);
   });
   it('do not result from a new incarnation', () => {
     const deriver = new Deriver();
     deriver.next(at(1, [100, 100]));
-    expect(deriver.next(at(2, [300, 300], 2)).cuts).toEqual([]);
+    expect(deriver.next(at(2, [300, 300], 2)).cuts.count).toBe(0);
   });
   it('have the age of the most recent cut block', () => {
     expect(new Deriver().next(at(5, [1500, 4200])).frontier_ms).toBe(800);

@@ -1,33 +1,32 @@
 import { describe, expect, it } from 'vitest';
 
 import { Cursor } from '../src/cursor';
-import { conclusion } from '../src/overview/curve';
-import { connected, gain } from '../src/overview/verdicts';
+import { ASPECTS, headroom, missesSlo, whatIf } from '../src/overview/aspects';
+import { connected } from '../src/overview/verdicts';
 import { bars } from '../src/panels/clocks';
-import { parseSnapshot, type CurveView, type ModelView } from '../src/snapshot';
+import { parseSnapshot } from '../src/snapshot';
 import { Store } from '../src/store';
-import { results, snapshot } from './made';
+import { model, results, snapshot } from './made';
 
-const curve = (ratios: number[], actual: number | null): CurveView => ({ capacity_tokens: 1, points: ratios.map((ratio, at) => [2 ** (at - 2), ratio]), actual });
-const model = (routing_mode: string): ModelView => ({ name: 'm', workers: 1, eligible_workers: 1, routing_mode, results: results(), curve: null });
+describe('a model', () => {
+  const withCurve = (ratios: number[]) => model({ curve: { capacity_tokens: 1, points: ratios.map((ratio, at) => [2 ** (at - 2), ratio]) } });
+  const needing = (needed_workers: number) => model({ headroom: { compute_share: 0.5, cache_share: null, needed_workers, limit: 'compute', cheapest_worker: 'w7' } });
 
-describe('the conclusion of a cache curve', () => {
-  it.each([
-    [[0.4, 0.6, 0.76, 0.87, 0.9], 0.75, 'Capacity loses hits, not routing: twice the memory would add 11 points.'],
-    [[0.4, 0.6, 0.76, 0.77, 0.9], 0.75, 'Capacity loses hits, not routing: it takes four times the memory to add 14 points.'],
-    [[0.5, 0.7, 0.84, 0.85, 0.85], 0.66, 'Routing loses 18 points of hits, not capacity: more memory would not pay.'],
-    [[0.4, 0.6, 0.76, 0.87, 0.9], 0.6, 'Both lose hits: better routing could add 16 points, and twice the memory would add 11 points.'],
-    [[0.7, 0.8, 0.9, 0.9, 0.91], 0.95, 'Neither routing nor capacity loses hits: more memory would not pay.'],
-    [[0.7, 0.8, 0.9, 0.9, 0.91], null, 'The actual hit ratio is not known yet; more memory would not pay.'],
-    [[], 0.5, ''],
-  ])('of %j and %s', (ratios, actual, sentence) => expect(conclusion(curve(ratios, actual))).toBe(sentence));
-});
-
-describe('the gain', () => {
-  const both = results({ through_mesh_share: 0.52, shadow_selected_share: 0.31, shadow_mesh_share: 0.78 });
-  it('is the share found through other gateways', () => expect(gain({ results: both, models: [model('on'), model('shadow')] }).text).toMatch(/^52\s%/));
-  it('is a prediction in shadow mode', () => expect(gain({ results: both, models: [model('shadow')] }).text).toBe('+47 points'));
-  it('is not 0 if it is unknown', () => expect(gain({ results: results(), models: [model('on')] })).toMatchObject({ word: 'unknown', text: 'Not measured' }));
+  it('shows no second hit ratio in its cache curve', () => {
+    const texts = ['−36 points', '−16 points', '+11 points', '+14 points'].map((text) => ({ text }));
+    expect(whatIf(withCurve([0.4, 0.6, 0.76, 0.87, 0.9]))).toMatchObject({ bars: texts, note: 'More memory would add hits.' });
+    expect(whatIf(withCurve([0.7, 0.8, 0.9, 0.9, 0.92]))).toMatchObject({ note: 'More memory would not pay.' });
+  });
+  it('rounds the needed workers up, and names none to remove if it has too few', () => {
+    expect(headroom(needing(4.1))).toMatchObject({ value: '5', isAlarm: true });
+    expect([4.1, 2].map((needed) => JSON.stringify(headroom(needing(needed))).includes('w7'))).toEqual([false, true]);
+  });
+  it('misses its SLO only with a known goodput', () => {
+    expect([0.89, 0.9, null].map((goodput_share) => missesSlo(model({ results: results({ goodput_share }) })))).toEqual([true, false, false]);
+  });
+  it('does not show unknown values as 0', () => {
+    for (const aspect of ASPECTS.map(({ of }) => of(model()))) expect(typeof aspect === 'string' || aspect.value === '–').toBe(true);
+  });
 });
 
 describe('a playback', () => {

@@ -5,8 +5,8 @@ import { LINES_MAX, groupLines, lineName, worstPair } from '../src/lines';
 import { order } from '../src/order';
 import { aligned, searchSnapshot } from '../src/search';
 import type { MeshSnapshot } from '../src/snapshot';
-import { ROWS_MAX, SPARED_MS, Store } from '../src/store';
-import { cell, coverage, gateway, snapshot, worker } from './made';
+import { BYTES_MAX, SPARED_MS, Store } from '../src/store';
+import { cell, coverage, gateway, model, results, snapshot, worker } from './made';
 
 const ALL = Array.from({ length: 64 }, (_, at) => at);
 
@@ -54,17 +54,30 @@ describe('the search', () => {
 });
 
 describe('the store', () => {
+  const storedBytes = ({ entries }: Store): number => entries.reduce((sum, { tables }) => sum + tables.length, 0);
+
   test('has no gap where the gateway has thinned its history', () => {
     const store = new Store();
     for (const of of [snapshot(1, 0), { ...snapshot(21, 20_000), merged: 19 }, snapshot(41, 40_000)]) store.push(of);
     expect(store.entries.map(({ gap }) => gap)).toEqual([false, false, true]);
   });
 
+  test('bounds the results of an hour, and keeps the data of the charts', () => {
+    const store = new Store();
+    const keys = ALL.map((at) => ({ name: `k${at}`, model: 'm', results: results() }));
+    const workers = ALL.map((at) => worker(`w${at}`, [], { results: results() }));
+    const models = ALL.slice(32).map(() => model({ queue: { gateways: 2, for_room: 0, overdue: 0, engines: 1 } }));
+    for (let second = 1; second <= 3700; second += 1) store.push({ ...snapshot(second, second * 1000), keys, workers, models });
+    expect(storedBytes(store)).toBeLessThanOrEqual(BYTES_MAX);
+    expect(store.entries.find(({ tables }) => !tables)?.derived.queue).toEqual({ gateways: 64, engines: 32 });
+  });
+
   test('keeps tables over 20 minutes of a large fleet', () => {
     const store = new Store();
-    for (let second = 1; second <= 1500; second += 1) store.push(snapshot(second, second * 1000, ALL.map((at) => gateway(`gw-${at}`, { phase: null })), ALL.map((at) => worker(`w${at}`, []))));
-    const whole = store.entries.filter(({ thin }) => !thin);
-    expect(whole.reduce((sum, { rows }) => sum + rows, 0)).toBeLessThanOrEqual(ROWS_MAX);
+    const halfMegabyte = [worker('w', [], { url: 'x'.repeat(500_000) })];
+    for (let second = 1; second <= 1500; second += 1) store.push(snapshot(second, second * 1000, [], halfMegabyte));
+    const whole = store.entries.filter(({ tables }) => tables);
+    expect(storedBytes(store)).toBeLessThanOrEqual(BYTES_MAX);
     expect(whole[0]?.t_ms).toBeLessThanOrEqual(300_000);
     expect(Math.max(...whole.slice(1).map(({ t_ms }, at) => t_ms - (whole[at]?.t_ms ?? 0)))).toBe(SPARED_MS);
   }, 60_000);

@@ -1,6 +1,6 @@
 import { describe, expect, it } from 'vitest';
 
-import { Cursor, Window, readLink } from '../src/cursor';
+import { Cursor, Window } from '../src/cursor';
 import { stretches } from '../src/faults';
 import { points, trailingRatio } from '../src/series';
 import { Store } from '../src/store';
@@ -89,13 +89,12 @@ describe('the store', () => {
     expect(new Store().at(5)).toBe(-1);
   });
   it('removes old tables of large meshes, but not the lanes', () => {
-    const store = new Store(100, 20);
+    const store = new Store(100, 2500);
     const gateways = () => [gateway('a', { sees: [null, [true, 1, 5, 1, 1, 1]] }), gateway('b', { sees: [null, null] })];
     for (let seq = 1; seq <= 5; seq += 1) store.push(snapshot(seq, seq * 1000, gateways(), [worker('w', [coverage(), coverage()])]));
-    expect(store.entries.map(({ thin }) => thin)).toEqual([true, true, false, false, false]);
-    expect(store.entries[0]?.snapshot.gateways[0]?.sees).toEqual([]);
+    expect(store.entries.map(({ tables }) => !tables)).toEqual([true, true, false, false, false]);
     expect(store.entries[0]?.derived.lanes.get('a')?.lag).toBe(5);
-    expect(store.entries[4]?.snapshot.workers).toHaveLength(1);
+    expect(store.entries.map((entry) => store.unpack(entry).workers.length)).toEqual([0, 0, 1, 1, 1]);
   });
 });
 
@@ -151,11 +150,6 @@ describe('the cursor', () => {
     cursor.end(false);
     cursor.play();
     expect(cursor.t_ms()).toBe(0);
-  });
-  it('is read from a link', () => {
-    expect(readLink('#t=12.5')).toEqual({ t_s: 12.5 });
-    expect(readLink('#at=1700000000000')).toEqual({ at_ms: 1_700_000_000_000 });
-    expect([readLink(''), readLink('#t='), readLink('#t=1x'), readLink('#verdict')]).toEqual([null, null, null, null]);
   });
 });
 

@@ -1,37 +1,71 @@
-// Generates the parts of a snapshot that the first screen shows: the verdict about requests, incidents, results and models.
+// Generates the parts of a snapshot about serving: its verdict, incidents, results, models and keys. Also generates single requests.
 
 const NAMES = ['qwen3-32b', 'meta-llama/Llama-3.3-70B-Instruct', 'gpt-oss-120b'];
 const MULTIPLES = [0.25, 0.5, 1, 2, 4];
-/** Hit ratios and the actual one, of pools that are limited by capacity, by routing, and by neither. */
-const CURVES = [[[0.41, 0.6, 0.76, 0.87, 0.9], 0.74], [[0.55, 0.72, 0.84, 0.85, 0.85], 0.66], [[0.7, 0.86, 0.91, 0.91, 0.92], 0.9]];
+/** Hit ratios of a pool that is limited by its caches, and of one that is not. */
+const CURVES = [[0.41, 0.6, 0.76, 0.87, 0.9], [0.7, 0.86, 0.91, 0.91, 0.92]];
+const KEYS = ['agents', 'support-bot', 'search'];
+const ROWS_MAX = 64;
 const SEPARATE = 'This fails no request. A conversation that moves between these gateways can miss its cache.';
 
 /** Returns these parts for the present state of a `FakeMesh`. */
 export function answers(mesh) {
-  const { models, outage } = mesh.story;
+  const { models, keys, outage } = mesh.story;
   const serving = outage ? { word: 'outage', why: 'every request fails: no worker is left' } : { word: 'served', why: `${mesh.workers.length} workers are available` };
   const pools = Array.from({ length: models }, (_, at) => model(mesh, at));
   const requests_per_s = pools.reduce((sum, { results: of }) => sum + of.requests_per_s, 0);
-  return { serving: { ...serving, since_ms: mesh.start_ms }, incidents: incidents(mesh), results: { ...results(mesh, 0), requests_per_s }, models: pools };
-}
-
-function results({ t, story: { shadow, outage } }, at) {
-  const wave = Math.sin(t / 9000 + at);
-  const cached_share = CURVES[at % CURVES.length][1] + 0.02 * wave;
   return {
-    requests_per_s: (42 + 5 * wave) / (at + 1), failed_share: outage ? 1 : 0, first_token_p50_ms: 184 + 20 * wave, first_token_p99_ms: 1420, cached_share,
-    through_mesh_share: shadow ? 0 : 0.7 * cached_share, through_mesh_tokens_per_s: shadow ? 0 : 61_000,
-    shadow_selected_share: shadow ? 0.31 : null, shadow_mesh_share: shadow ? 0.78 : null,
+    serving: { ...serving, since_ms: mesh.start_ms },
+    incidents: incidents(mesh),
+    results: { ...results(mesh, 0), requests_per_s },
+    models: pools,
+    keys: Array.from({ length: Math.min(keys, ROWS_MAX) }, (_, at) => key(mesh, at)),
+    keys_hidden: Math.max(0, keys - ROWS_MAX),
   };
 }
+
+/** Returns results that change with each snapshot. A higher `at` has fewer and slower requests. */
+export function results({ t, story: { shadow, outage } }, at) {
+  const wave = Math.sin(t / 9000 + at);
+  const requests_per_s = (42 + 5 * wave) / (at + 1);
+  return {
+    requests_per_s, concurrency: 3 * requests_per_s, computed_tokens_per_s: 410 * requests_per_s, output_tokens_per_s: 120 * requests_per_s,
+    failed_share: outage ? 1 : 0, abandoned_share: 0, limited_share: 0, goodput_share: outage ? 0 : at === 4 ? 0.62 : 0.98 + 0.01 * wave,
+    first_token_p50_ms: 184 + 20 * wave + 50 * at, first_token_p99_ms: 820 + 90 * wave + 90 * at, output_token_ms: 22 + 2 * wave,
+    cached_share: CURVES[at % CURVES.length][2] + 0.02 * wave,
+    computed: { new: 0.7 + 0.05 * wave, evicted: 0.24 - 0.05 * wave, elsewhere: 0.06, lost: 0 },
+    time_ms: { queue: 40 + 30 * wave, first_token: 210 + 20 * wave, decoding: 2600 + 100 * wave },
+    changed_start: null, shadow_selected_share: shadow ? 0.31 : null, shadow_mesh_share: shadow ? 0.78 : null,
+  };
+}
+
+const modelName = (at) => NAMES[at] ?? `model-${at + 1}`;
 
 function model(mesh, at) {
-  const [ratios, actual] = CURVES[at % CURVES.length];
   const workers = Math.ceil(mesh.workers.length / mesh.story.models);
+  const waiting = Math.max(0, Math.round(6 * Math.sin(mesh.t / 7000)));
   return {
-    name: NAMES[at] ?? `model-${at + 1}`, workers, eligible_workers: mesh.story.outage ? 0 : workers, routing_mode: mesh.story.shadow ? 'shadow' : 'on', results: results(mesh, at),
-    curve: { capacity_tokens: 180_000 * workers, points: MULTIPLES.map((multiple, nth) => [multiple, ratios[nth]]), actual },
+    name: modelName(at), workers, eligible_workers: mesh.story.outage ? 0 : workers, routing_mode: mesh.story.shadow ? 'shadow' : 'on', results: results(mesh, at),
+    slo: { ttft_ms: 10_000, ttft_per_1000_tokens_ms: 500, time_per_output_token_ms: 500, share: 0.9 },
+    queue: { gateways: waiting, for_room: 0, overdue: 0, engines: Math.min(2, waiting) },
+    headroom: { compute_share: 0.52, cache_share: 0.7, needed_workers: 0.7 * workers, limit: 'cache', cheapest_worker: 'w3' },
+    curve: { capacity_tokens: 180_000 * workers, points: MULTIPLES.map((multiple, nth) => [multiple, CURVES[at % CURVES.length][nth]]) },
   };
+}
+
+function key(mesh, at) {
+  const timestamp = at === 1 ? { cached_share: 0.002, changed_start: { share: 0.81, position_tokens: 64 } } : {};
+  return { name: KEYS[at] ?? `team-${at + 1}`, model: modelName(at % mesh.story.models), results: { ...results(mesh, 2 * at + 1), ...timestamp } };
+}
+
+/** Returns the response of `/api/requests`. The second ID has characters that are special in URLs and in HTML. */
+export function requests(mesh, order) {
+  const request = (_, at) => ({
+    gateway: mesh.pieces[at % mesh.n].name, id: at === 1 ? '<img src=x>/?#' : `${order}-${mesh.seq}-${at}`, unix_ms: mesh.start_ms + mesh.t - 130 * at,
+    model: NAMES[0], key: KEYS[at % 4] ?? null, worker: `w${at % mesh.workers.length}`, reason: 'cache', ending: at === 0 ? null : 'completed',
+    prompt_tokens: 2000 + 90 * at, cached_tokens: at === 0 ? null : 1600, waited_ms: order === 'slow' ? 9000 - 100 * at : 0, first_token_ms: at === 0 ? null : 180 + at,
+  });
+  return { requests: Array.from({ length: 50 }, request), unanswered: mesh.isCut(mesh.lonely) ? [mesh.pieces[mesh.lonely].name] : [] };
 }
 
 function incidents(mesh) {

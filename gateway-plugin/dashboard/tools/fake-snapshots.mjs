@@ -1,6 +1,6 @@
 // Generates snapshots without a gateway, for development and tests: a partition from 20 to 40 s, a restart at 55 s, cuts from 12 s on, and a
 // different replica at 70 s. With `outage`, all workers of a model are down and further incidents last.
-import { answers } from './fake-answers.mjs';
+import { answers, results } from './fake-answers.mjs';
 
 /** Seeded random numbers. */
 export function random(seed) {
@@ -19,8 +19,8 @@ const sent = () => ({ frames: 0, bytes: 0 });
 
 /** A simulated mesh. */
 export class FakeMesh {
-  constructor({ gateways = 4, workers = 6, seed = 7, simulated = false, start_ms = 0, models = 1, shadow = false, outage = false } = {}) {
-    this.story = { models, shadow, outage };
+  constructor({ gateways = 4, workers = 6, seed = 7, simulated = false, start_ms = 0, models = 1, keys = 3, shadow = false, outage = false } = {}) {
+    this.story = { models, keys, shadow, outage };
     this.next = random(seed);
     this.seed = seed;
     this.simulated = simulated;
@@ -151,7 +151,7 @@ export class FakeMesh {
     if (this.simulated && this.t >= 30_000 && this.t < 52_000) faults.push({ kind: 'loss', gateways: [], text: 'loss 5 % everywhere', since_ms: 30_000 });
     if (this.simulated && this.t >= 55_000 && this.t < 58_000) faults.push({ kind: 'crash', gateways: ['gw-2'], text: 'crash: gw-2', since_ms: 55_000 });
     return {
-      schema: 'covey-mesh-snapshot', version: 3, seq: this.seq, t_ms,
+      schema: 'covey-mesh-snapshot', version: 4, seq: this.seq, t_ms,
       source: { kind: this.simulated ? 'simulated' : 'live', viewer, cluster: 'demo', package_version: '0.1.0', seed: this.simulated ? this.seed : null },
       ...answers(this), verdict, gateways, workers: this.workers.slice(0, 64).map((worker, at) => this.worker(worker, at)), workers_hidden: Math.max(0, this.workers.length - 64), events, faults, propagation_bounds_ms: BOUNDS,
     };
@@ -189,6 +189,7 @@ export class FakeMesh {
     return {
       id: worker.id, url: `http://10.0.0.${at + 10}:8000`, up: true, capacity_tokens: at === 5 ? null : 180_000, capacity_source: at === 5 ? null : 'probed',
       requests: Math.floor(this.next() * 6), queued_tokens: Math.floor(this.next() * 4000), differs, feed: at === 5 ? null : this.feed(worker, at),
+      results: at === 5 ? null : results(this, at), slowness: at === 4 ? 9.6 : null,
       by: this.pieces.map((piece, row) => (piece.phase === 'joining' || this.isCut(row) ? null : [1, worker.blocks - (differs && row === 1 ? 40 : 0), differs && row === 1 ? 'b'.repeat(16) : 'a'.repeat(16), worker.watermark === null ? null : this.start_ms + worker.watermark, this.start_ms + worker.newest - Math.round(this.next() * 20), 0])),
     };
   }

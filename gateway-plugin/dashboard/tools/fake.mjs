@@ -1,11 +1,12 @@
 // Serves generated snapshots like a gateway, or with `--playback` like `covey-sim play`. Options: `--gateways N`, `--workers N`, `--port N`,
-// `--seed N`, `--models N`, `--shadow`, `--outage`.
+// `--seed N`, `--models N`, `--keys N`, `--shadow`, `--outage`.
 import { readFileSync, existsSync } from 'node:fs';
 import { createServer } from 'node:http';
 import { extname, join, normalize } from 'node:path';
 import { parseArgs } from 'node:util';
 import { pathToFileURL } from 'node:url';
 
+import { requests, results } from './fake-answers.mjs';
 import { FakeMesh, recorded } from './fake-snapshots.mjs';
 
 export const POLICY = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self' data:; connect-src 'self'; base-uri 'none'; frame-ancestors 'none'; form-action 'none'";
@@ -17,6 +18,27 @@ function asset(path, answer) {
   const file = join(dist, name);
   if (!file.startsWith(dist) || !existsSync(file)) return answer.writeHead(404).end('not here');
   return answer.writeHead(200, { 'content-type': TYPES[extname(file)] ?? 'application/octet-stream', 'content-security-policy': POLICY }).end(readFileSync(file));
+}
+
+const RANKS = {
+  rate: (of) => of.requests_per_s,
+  errors: (of) => of.failed_share,
+  ttft: (of) => of.first_token_p50_ms,
+  tpot: (of) => of.output_token_ms,
+  cached: (of) => -of.cached_share,
+};
+
+function findWorkers(mesh, query) {
+  const found = [...mesh.workers.keys()].filter((at) => mesh.workers[at].id.includes(query.get('search')));
+  const rank = RANKS[query.get('sort')];
+  if (rank) found.sort((a, b) => rank(results(mesh, b)) - rank(results(mesh, a)));
+  const workers = found.slice(0, 64).map((at) => mesh.worker(mesh.workers[at], at));
+  return { gateways: mesh.pieces.map(({ name }) => name), workers, matches: found.length };
+}
+
+function explain(id, answer) {
+  if (id === 'unknown') return answer.writeHead(404).end('No gateway has this request.');
+  return answer.writeHead(200, { 'content-type': 'text/plain' }).end(`request ${id}\n\nworker  cached  cost\nw1      1600    52 ms\nw2      0       260 ms\n`);
 }
 
 /** Starts the server. */
@@ -40,10 +62,9 @@ export function serve({ playback = false, port = 0, gateways = 4, workers = 6, s
     if (url.pathname === '/api/info') return json(answer, { mode: playback ? 'playback' : 'live', label: playback ? `seed ${seed}` : 'gw-1', package_version: '0.1.0' });
     if (url.pathname === '/api/snapshot') return json(answer, playback ? recording.at(-1) : held.at(-1));
     if (url.pathname === '/api/recording') return answer.writeHead(200, { 'content-type': 'application/jsonl' }).end(recording.map((snapshot) => JSON.stringify(snapshot)).join('\n'));
-    if (url.pathname === '/api/workers') {
-      const found = mesh.workers.filter(({ id }) => id.includes(url.searchParams.get('search')));
-      return json(answer, { gateways: mesh.pieces.map(({ name }) => name), workers: found.slice(0, 64).map((worker) => mesh.worker(worker, mesh.workers.indexOf(worker))), matches: found.length });
-    }
+    if (url.pathname === '/api/workers') return json(answer, findWorkers(mesh, url.searchParams));
+    if (url.pathname === '/api/requests') return json(answer, requests(mesh, url.searchParams.get('order')));
+    if (url.pathname.startsWith('/api/requests/')) return explain(decodeURIComponent(url.pathname.split('/')[3]), answer);
     if (url.pathname !== '/api/snapshots') return asset(url.pathname, answer);
     answer.writeHead(200, { 'content-type': 'text/event-stream', 'cache-control': 'no-store' });
     const send = (snapshot) => answer.write(`event: snapshot\nid: ${snapshot.seq}\ndata: ${JSON.stringify(snapshot)}\n\n`);
@@ -60,7 +81,11 @@ export function serve({ playback = false, port = 0, gateways = 4, workers = 6, s
 }
 
 if (import.meta.url === pathToFileURL(process.argv[1]).href) {
-  const { values } = parseArgs({ options: { playback: { type: 'boolean' }, port: { type: 'string', default: '9099' }, gateways: { type: 'string', default: '4' }, workers: { type: 'string', default: '6' }, seed: { type: 'string', default: '7' }, models: { type: 'string', default: '1' }, shadow: { type: 'boolean' }, outage: { type: 'boolean' } } });
-  const { url } = await serve({ playback: values.playback ?? false, port: Number(values.port), gateways: Number(values.gateways), workers: Number(values.workers), seed: Number(values.seed), models: Number(values.models), shadow: values.shadow, outage: values.outage });
+  const [flag, number] = [{ type: 'boolean' }, { type: 'string' }];
+  const { values } = parseArgs({
+    options: { playback: flag, shadow: flag, outage: flag, port: number, gateways: number, workers: number, seed: number, models: number, keys: number },
+  });
+  const options = Object.entries(values).map(([name, value]) => [name, value === true || Number(value)]);
+  const { url } = await serve({ port: 9099, ...Object.fromEntries(options) });
   console.log(`generated snapshots: ${url}`);
 }

@@ -9,7 +9,7 @@ const dir = process.argv[2] ?? new URL('../docs', import.meta.url).pathname;
 mkdirSync(dir, { recursive: true });
 
 /** Saves the top of a page, after `selector` has appeared. */
-async function shot(browser, url, name, { selector = '#overview', ...how } = {}) {
+async function shot(browser, url, name, { selector = 'main', ...how } = {}) {
   const { page, wrong, close } = await open(browser, url, { width: 1280, height: 960, ...how });
   await page.waitForSelector(selector, { timeout: 120_000 });
   await pause(1500);
@@ -24,16 +24,17 @@ async function playback(browser) {
   try {
     const url = `http://127.0.0.1:${port}/`;
     while (served.child.exitCode === null && !(await fetch(url).then((answer) => answer.ok, () => false))) await pause(200);
-    await shot(browser, `${url}#t=4.25`, 'playback');
+    await shot(browser, `${url}#/convergence?t=4.25`, 'playback');
   } finally {
     await served.kill();
   }
 }
 
+const keys = ['agents', 'support-bot', 'search'];
 const browser = await launch();
-const fleet = await Fleet.start({ gateways: 5, workers: 6, cache_tokens: 6000 });
+const fleet = await Fleet.start({ gateways: 5, workers: 6, cache_tokens: 16_000, decode_step_ms: 20, slots: 8, keys });
 try {
-  fleet.talk(24, 400);
+  keys.forEach((key, at) => fleet.talk(12 - 4 * at, 800, { key, document_bytes: 4000 - 1000 * at }));
   const { admin } = fleet.gateways[0];
   await pause(20_000);
   fleet.switch.isolate(3, 4);
@@ -44,7 +45,9 @@ try {
   await fleet.startWorker(fleet.workers[1]);
   // The results cover the last minute, and the timeline still shows the partition.
   await pause(65_000);
-  await shot(browser, admin, 'light', { selector: '.curve' });
+  await shot(browser, admin, 'light', { selector: '[data-aspect="cache curve"] li' });
+  await shot(browser, `${admin}#/convergence`, 'convergence');
+  for (const name of ['workers', 'keys', 'requests']) await shot(browser, `${admin}#/${name}`, name, { height: 560 });
   await shot(browser, admin, 'dark', { scheme: 'dark' });
   await shot(browser, admin, 'narrow', { width: 390, height: 844, scale: 2 });
   await fleet.stop();

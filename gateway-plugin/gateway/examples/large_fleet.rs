@@ -1,4 +1,4 @@
-//! Measures the cost of the dashboard for a gateway in a mesh of 64 gateways and 2,000 workers.
+//! Measures the cost of the dashboard for a gateway in a mesh of 64 gateways, 2,000 workers and 5,000 keys.
 //!
 //! `cargo run --release -p covey-gateway --example large_fleet` builds the snapshots of 25 minutes, with one reader and
 //! one search each second. The report of the gateway itself comes from a real node. Those of its peers are generated,
@@ -9,33 +9,49 @@
 use std::collections::BTreeMap;
 use std::hint::black_box;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use covey_crdt::id::{BootId, GatewayName, Incarnation, ReplicaId, WorkerId};
 use covey_crdt::timestamp::WallMs;
 use covey_gateway::dashboard::History;
 use covey_mesh::feed::Role;
-use covey_mesh::input::{Input, Local, MonoTime};
+use covey_mesh::input::{Input, Local, MonoTime, RoutingStats};
 use covey_mesh::limits::SUMMARY_WORKERS;
 use covey_mesh::node::{Node, NodeConfig};
 use covey_mesh::status::Phase;
 use covey_mesh::summary::{FeedSeen, GatewayReport, PeerSeen, Reported, Summary, WorkerSeen};
+use covey_router::{Clock, Config, Router, mix};
+use covey_status::own::{Ended, OwnResults};
 use covey_status::{SnapshotBuilder, SnapshotInput, Source, WorkerIndex, WorkerView};
 use xxhash_rust::xxh3::xxh3_64;
 
 const GATEWAYS: u64 = 64;
 const WORKERS: u64 = 2_000;
+const KEYS: u64 = 5_000;
+/// Of each gateway.
+const REQUESTS_PER_S: u64 = 100;
 const SECONDS: u64 = 25 * 60;
 const START_MS: u64 = 1_800_000_000_000;
 
+static NOW_US: AtomicU64 = AtomicU64::new(0);
+
 fn main() {
+    let clock = Clock::new(|| NOW_US.load(Ordering::Relaxed));
+    let router = Router::new(Config::new(Vec::new()), 0, clock).expect("the defaults");
+    let mut results: Vec<_> = (0..GATEWAYS).map(|_| OwnResults::default()).collect();
     let (node, history) = (node(), History::default());
     let mut builder = SnapshotBuilder::default();
     let mut reports: Vec<GatewayReport> = (0..GATEWAYS).map(report).collect();
     let mut times = [Duration::ZERO; 5];
     for second in 0..SECONDS {
-        for (nth, report) in (0..).zip(&mut reports) {
-            report.summary = Arc::new(summary(nth, second));
+        NOW_US.store(second * 1_000_000, Ordering::Relaxed);
+        for ((nth, report), results) in (0..).zip(&mut reports).zip(&mut results) {
+            let routing = Some(traffic(results, &router, second * GATEWAYS + nth));
+            report.summary = Arc::new(Summary {
+                routing,
+                ..summary(nth, second)
+            });
         }
         let (view, local) = timed(&mut times[0], || {
             let mut view = node.view(MonoTime::from_ms(0));
@@ -56,6 +72,7 @@ fn main() {
         };
         let snapshot = timed(&mut times[1], || builder.snapshot(input));
         let workers = WorkerIndex {
+            results: builder.worker_results(),
             view,
             local,
             overdue: Vec::new(),
@@ -64,10 +81,32 @@ fn main() {
         timed(&mut times[2], || history.push(snapshot, Some(workers)));
         timed(&mut times[3], || history.latest_json());
         timed(&mut times[4], || {
-            serde_json::to_vec(&history.search("worker-1")).expect("plain data serializes")
+            serde_json::to_vec(&history.search("worker-1", None)).expect("plain data serializes")
         });
     }
     print(&times, &history);
+}
+
+/// Returns the report of a gateway after a second of requests.
+fn traffic(results: &mut OwnResults, router: &Router, seed: u64) -> RoutingStats {
+    for random in (0..REQUESTS_PER_S).map(|nth| mix(seed * REQUESTS_PER_S + nth)) {
+        let key = format!("key-{}", random % KEYS);
+        let ended = Ended {
+            key: Some(&key),
+            first_token: Some(Duration::from_millis(random >> 54)),
+            duration: Duration::from_secs(3),
+            prompt_tokens: Some(20_000),
+            cached_tokens: Some(random >> 50),
+            output_tokens: Some(200),
+            ..Ended::default()
+        };
+        results.count(None, &ended);
+        results.count_attempt(&worker(mix(random) % WORKERS), &ended);
+    }
+    RoutingStats {
+        batches: results.batches(router),
+        ..RoutingStats::default()
+    }
 }
 
 fn print(times: &[Duration; 5], history: &History) {
@@ -118,6 +157,8 @@ fn gateway(nth: u64) -> GatewayName {
 fn local(nth: u64) -> WorkerView {
     WorkerView {
         url: Some(format!("http://10.0.{}.{}:8000", nth / 250, nth % 250)),
+        id: worker(nth).to_string(),
+        pool: Some("*".to_owned()),
         up: Some(true),
         ..WorkerView::default()
     }

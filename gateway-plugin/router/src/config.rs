@@ -16,6 +16,7 @@ use serde::Deserialize;
 
 use crate::index::ReuseSettings;
 use crate::policy::{Policy, RoutingMode};
+use crate::slo::Slo;
 use crate::tuning::Tuning;
 use crate::worker_spec::WorkerSpec;
 
@@ -60,6 +61,11 @@ pub struct Config {
     /// Whether new conversations wait while live ones fill the caches, by model or [`ANY_MODEL`]. It is on for other
     /// models.
     pub admission: BTreeMap<ModelName, bool>,
+    /// The SLO of all base models, and the exceptions. Only the program `covey` reports on them.
+    #[doc(hidden)]
+    pub slo: Slo,
+    #[doc(hidden)]
+    pub slo_by_model: BTreeMap<ModelName, Slo>,
     /// Only the simulator changes it.
     #[doc(hidden)]
     pub tuning: Tuning,
@@ -110,6 +116,8 @@ impl Config {
             storage_cost: ReuseSettings::default().storage_cost,
             routing_mode: BTreeMap::new(),
             admission: BTreeMap::new(),
+            slo: Slo::default(),
+            slo_by_model: BTreeMap::new(),
             tuning: Tuning::DEFAULT,
             transfer: Transfer::default(),
             prefill_tokens_min: 512,
@@ -153,6 +161,13 @@ impl Config {
                 .then_some("tokens.block_tokens"),
         ];
         differences.into_iter().flatten().next()
+    }
+
+    /// Returns the SLO of a base model.
+    #[must_use]
+    #[doc(hidden)]
+    pub fn slo_of(&self, model: &ModelName) -> Slo {
+        self.slo_by_model.get(model).copied().unwrap_or(self.slo)
     }
 
     /// Returns what the events of a model's workers do not contain.

@@ -18,6 +18,7 @@ mod registers;
 mod router;
 mod session;
 mod shares;
+mod slo;
 mod tuning;
 mod worker_spec;
 
@@ -29,5 +30,6 @@ pub use self::random::mix;
 pub use self::router::*;
 pub use self::session::session;
 pub use self::shares::{Limit, Shares};
+pub use self::slo::Slo;
 pub use self::tuning::Tuning;
 pub use self::worker_spec::{InvalidWorker, Role, WorkerSpec, is_localhost};

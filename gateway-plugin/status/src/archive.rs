@@ -77,11 +77,10 @@ impl Encoded {
         }
     }
 
-    /// Records that `count` snapshots before it were never stored, and takes over their events.
+    /// Records that `count` snapshots before it were never stored.
     #[must_use]
-    pub fn after_skipped(mut self, count: u64, events: Vec<EventView>) -> Self {
+    pub const fn after_skipped(mut self, count: u64) -> Self {
         self.merged += count;
-        self.events.splice(..0, events);
         self
     }
 

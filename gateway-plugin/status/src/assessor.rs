@@ -8,15 +8,17 @@ use covey_mesh::status::Status;
 
 use super::GatewayView;
 use super::convergence::{difference, difference_of_all};
+use super::findings::failures::{self, Circumstances};
 use super::findings::links::Links;
 use super::findings::{Finding, replicas, reported, settings};
 use super::incident::Incident;
 use super::incident_kind::IncidentKind;
 use super::models::ModelView;
 use super::reports::Reporter;
-use super::results::{Results, SHARE_MS};
+use super::results::MINUTE_MS;
 use super::text::{duration, plural};
 use super::tracker::Tracker;
+use super::traffic::Traffic;
 use super::verdict::{SILENT_MS_MAX, Serving, StableVerdict, Verdict};
 use super::worker::{WorkerState, WorkerView};
 
@@ -65,7 +67,7 @@ impl Evidence<'_> {
 pub(super) struct Assessor {
     /// A clock that follows the times of the snapshots, but never goes back.
     pub(super) now_ms: u64,
-    pub(super) results: Results,
+    pub(super) traffic: Traffic,
     pub(super) mesh: StableVerdict<Verdict>,
     pub(super) serving: StableVerdict<Serving>,
     tracker: Tracker,
@@ -74,10 +76,8 @@ pub(super) struct Assessor {
 }
 
 impl Assessor {
-    /// Assesses the moment `elapsed_ms` after the previous one.
-    pub(super) fn update(&mut self, elapsed_ms: u64, evidence: &Evidence<'_>) {
-        self.now_ms += elapsed_ms;
-        self.results.update(self.now_ms, evidence.reporters);
+    /// Assesses the moment `now_ms`, for which the traffic was updated.
+    pub(super) fn update(&mut self, evidence: &Evidence<'_>) {
         let difference = match evidence.viewer {
             Some(viewer) => difference(viewer.status),
             None => difference_of_all(evidence.gateways),
@@ -127,10 +127,22 @@ impl Assessor {
             (incidents.iter())
                 .any(|(it, _)| it.kind == IncidentKind::RequestsFailing && it.subject == model)
         };
-        let failing = self.results.failing(now_ms, explained_ms, is_incident);
         let ejected = evidence.workers_in(WorkerState::Ejected);
         let ejected: Vec<String> = ejected.map(ToString::to_string).collect();
-        findings.extend(failing.iter().map(|it| Finding::of_failing(it, &ejected)));
+        for (pool, window) in &self.traffic.results.pools {
+            let known = Circumstances {
+                from_ms: explained_ms(pool),
+                is_incident: is_incident(pool),
+                ejected: &ejected,
+            };
+            findings.extend(failures::finding(
+                &self.traffic.results,
+                pool,
+                window,
+                known,
+            ));
+        }
+        findings.append(&mut self.traffic.findings);
         if let Some(viewer) = evidence.viewer.filter(|it| it.silent_ms > SILENT_MS_MAX) {
             // All other data about the mesh is from this thread.
             findings.push(replicas::silent_thread(
@@ -191,11 +203,11 @@ impl Assessor {
     /// model can fail.
     fn all_requests_fail(&self, cause: IncidentKind, reporters: &[Reporter<'_>]) -> bool {
         let have_failed = |window_ms: u64| {
-            let recent = self.results.sum(self.now_ms, None, window_ms);
-            (recent.requests > 0).then_some(recent.failed == recent.requests)
+            let recent = self.traffic.results.sum(None, window_ms);
+            (recent.judged() > 0).then_some(recent.failed() == recent.judged())
         };
         if cause != IncidentKind::NoWorker {
-            return have_failed(4 * NO_SUCCESS_MS).or_else(|| have_failed(SHARE_MS)) == Some(true);
+            return have_failed(4 * NO_SUCCESS_MS).or_else(|| have_failed(MINUTE_MS)) == Some(true);
         }
         // The last successes are reported late, so they count only while some gateway still has a worker.
         let has_no_worker = |reporter: &Reporter<'_>| {
@@ -209,6 +221,9 @@ impl Assessor {
             return (Serving::Unknown, "no gateway reports requests".to_owned());
         }
         let incidents = self.tracker.incidents(self.now_ms).into_iter();
+        let overload = incidents
+            .clone()
+            .find(|(it, _)| it.kind == IncidentKind::Overload);
         let causes: Vec<&Finding> = incidents
             .map(|(finding, _)| finding)
             .filter(|finding| finding.kind <= IncidentKind::RequestsFailing)
@@ -225,6 +240,9 @@ impl Assessor {
                 Serving::Failing
             };
             return (word, worst.text.what.clone());
+        }
+        if let Some((finding, _)) = overload {
+            return (Serving::Slow, finding.text.what.clone());
         }
         // These are no incident while they can be starting, and most have no pool yet. A wrong address must still be
         // visible.
@@ -244,10 +262,11 @@ impl Assessor {
                 format!("no worker takes requests: they are starting, drained or asleep{starting}"),
             ),
             (eligible, all) => {
+                let key = self.traffic.unserved_key().unwrap_or_default();
                 let take = plural(all, "worker takes", "workers take");
                 (
                     Serving::Served,
-                    format!("{eligible} of {all} {take} requests{starting}"),
+                    format!("{eligible} of {all} {take} requests{starting}{key}"),
                 )
             }
         }

@@ -15,7 +15,8 @@ use super::reports::Reporter;
 use super::worker::WorkerView;
 use super::{
     FaultView, GatewayView, LAST_SEEN_MS_MAX, LinkView, MeshSnapshot, ModelView, REPORT_MS_MAX,
-    SCHEMA, ServingView, Source, VERSION, Verdict, VerdictView, events, gateways, models, workers,
+    SCHEMA, ServingView, Source, VERSION, Verdict, VerdictView, WorkerResults, events, gateways,
+    workers,
 };
 
 /// Period in milliseconds over which the decrease of the lag is measured.
@@ -49,6 +50,7 @@ pub struct SnapshotBuilder {
     seq: u64,
     last: Option<MeshSnapshot>,
     assessor: Assessor,
+    restarts: events::Restarts,
     converged_ms: Option<u64>,
     /// Times and values of the largest lag in ops.
     trend: VecDeque<(u64, u64)>,
@@ -77,36 +79,63 @@ impl SnapshotBuilder {
         let compare = |one: usize, other: usize| compare(&known, one, other, status);
         let diverged = groups::set_groups(&mut gateways, &recent, compare);
         let silent_ms = input.viewer.map_or(0, |viewer| viewer.silent_ms);
-        let workers = workers::rows(input.view, &gateways, input.workers, silent_ms);
         let has_report = |row: &GatewayView| {
             !row.left && row.age_ms.is_some_and(|ms| ms + silent_ms <= REPORT_MS_MAX)
         };
         let reports: Vec<bool> = gateways.iter().map(has_report).collect();
         let links = Links::new(&gateways, &reports);
         let last_ms = self.last.as_ref().map_or(input.t_ms, |last| last.t_ms);
-        self.assessor.update(
-            input.t_ms.saturating_sub(last_ms),
-            &Evidence {
-                viewer: input.viewer,
-                gateways: &gateways,
-                reports: &reports,
-                links: &links,
-                reporters: &reporters(&input, &gateways, &reports),
-                diverged,
-                pools: input.pools,
-                unread: &workers.unread,
-                workers: input.workers,
-            },
+        let reporters = reporters(&input, &gateways, &reports);
+        let Assessor {
+            now_ms, traffic, ..
+        } = &mut self.assessor;
+        *now_ms += input.t_ms.saturating_sub(last_ms);
+        traffic.update(*now_ms, &reporters, input.pools, input.workers);
+        let workers = workers::rows(
+            input.view,
+            &gateways,
+            input.workers,
+            &traffic.workers,
+            silent_ms,
         );
+        self.assessor.update(&Evidence {
+            viewer: input.viewer,
+            gateways: &gateways,
+            reports: &reports,
+            links: &links,
+            reporters: &reporters,
+            diverged,
+            pools: input.pools,
+            unread: &workers.unread,
+            workers: input.workers,
+        });
         let verdict = self.verdict(&input, &gateways, &recent, &links);
+        let snapshot = self.assemble(input, verdict, gateways, workers);
+        self.with_events(snapshot)
+    }
+
+    /// Returns the results of all workers at the time of the last snapshot.
+    #[must_use]
+    pub fn worker_results(&self) -> WorkerResults {
+        self.assessor.traffic.workers.clone()
+    }
+
+    fn assemble(
+        &mut self,
+        input: SnapshotInput<'_>,
+        verdict: VerdictView,
+        gateways: Vec<GatewayView>,
+        workers: workers::Rows,
+    ) -> MeshSnapshot {
         let Assessor {
             now_ms,
-            results,
+            traffic,
             serving,
             ..
         } = &self.assessor;
         self.seq += 1;
-        let mut snapshot = MeshSnapshot {
+        let (keys, keys_hidden) = traffic.keys();
+        MeshSnapshot {
             schema: SCHEMA.to_owned(),
             version: VERSION,
             seq: self.seq,
@@ -119,18 +148,23 @@ impl SnapshotBuilder {
             },
             verdict,
             incidents: self.assessor.incidents(input.t_ms),
-            results: results.view(*now_ms, None),
-            models: models::rows(input.pools, results, *now_ms),
+            results: traffic.results.pool_view(None),
+            models: traffic.models.clone(),
+            keys,
+            keys_hidden,
             gateways,
             workers: workers.shown,
             workers_hidden: workers.hidden,
             feeds: workers.feeds,
-            events: Vec::new(),
             faults: input.faults,
             propagation_bounds_ms: DELAY_BOUNDS_MS.to_vec(),
-        };
+            events: self.restarts.since_last(input.workers, input.t_ms),
+        }
+    }
+
+    fn with_events(&mut self, mut snapshot: MeshSnapshot) -> MeshSnapshot {
         if let Some(last) = &self.last {
-            snapshot.events = events::between(last, &snapshot);
+            snapshot.events.extend(events::between(last, &snapshot));
         }
         // The coverage by gateway is most of a snapshot, and causes no events.
         let coverage = snapshot

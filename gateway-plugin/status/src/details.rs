@@ -35,8 +35,6 @@ pub struct WorkerDetails {
     pub advice: Vec<String>,
     /// Boot ID of its last probe.
     pub boot_id: Option<String>,
-    /// Counter of its incarnation in this replica.
-    pub incarnation: u64,
     /// Whether it gets no new requests: it is not ready, or an operator has drained it.
     pub drained: bool,
     /// Whether it has requests and computes nothing.
@@ -120,7 +118,6 @@ impl WorkerDetails {
                 .map(|_| advice(description.engine, &diagnosis))
                 .unwrap_or_default(),
             boot_id: worker.last_report().map(|report| report.boot_id),
-            incarnation: router.link().incarnation(worker.id()).counter,
             drained: router.eligibility(worker) == Err(Ineligible::Drained),
             is_stalled: worker.health().is_stalled(),
             is_disputed: worker.is_disputed(router.clock().now_us()),

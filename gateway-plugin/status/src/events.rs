@@ -1,12 +1,16 @@
 //! Events: the differences between two snapshots, as text. They have no delay, unlike incidents.
 
+use std::collections::BTreeMap;
+
+use covey_crdt::id::WorkerId;
 use covey_mesh::feed::FeedHealth;
 use covey_mesh::status::Phase;
 
 use self::Level::{Bad, Info, Warn};
-use crate::text::phase_name;
+use crate::text::{list, phase_name, plural};
 use crate::{
     EventView, GatewayView, Incident, ListedWorker, MeshSnapshot, Serving, Severity, Verdict,
+    WorkerView,
 };
 
 /// Largest number of events about feeds in one snapshot. Another event has the number of the others.
@@ -37,6 +41,65 @@ pub(super) fn between(before: &MeshSnapshot, now: &MeshSnapshot) -> Vec<EventVie
     diff.incidents();
     diff.verdicts();
     diff.events
+}
+
+/// The incarnations of all workers, including those that no snapshot lists.
+#[derive(Debug, Default)]
+pub(super) struct Restarts(BTreeMap<WorkerId, u64>);
+
+impl Restarts {
+    /// Returns events about the workers that have restarted, were added or were removed since the last call.
+    pub(super) fn since_last(
+        &mut self,
+        workers: &BTreeMap<WorkerId, WorkerView>,
+        t_ms: u64,
+    ) -> Vec<EventView> {
+        let now = workers.iter().map(|(id, it)| (id.clone(), it.incarnation));
+        // A simulation has no list of workers while no gateway runs.
+        if workers.is_empty()
+            || now
+                .clone()
+                .eq(self.0.iter().map(|(id, it)| (id.clone(), *it)))
+        {
+            return Vec::new();
+        }
+        let before = std::mem::replace(&mut self.0, now.collect());
+        // The counter is 0 until the first probe.
+        let restarted = self
+            .0
+            .iter()
+            .filter(|(id, now)| before.get(id).is_some_and(|it| (1..**now).contains(it)));
+        let added = self
+            .0
+            .keys()
+            .filter(|id| !before.is_empty() && !before.contains_key(id));
+        let removed = before.keys().filter(|id| !self.0.contains_key(id));
+        let changes: [(Vec<_>, _, _); 3] = [
+            (
+                restarted.map(|(id, _)| id.to_string()).collect(),
+                Warn,
+                "restarted, with an empty cache",
+            ),
+            (added.map(ToString::to_string).collect(), Info, "added"),
+            (removed.map(ToString::to_string).collect(), Info, "removed"),
+        ];
+        let events =
+            changes
+                .into_iter()
+                .filter(|(ids, ..)| !ids.is_empty())
+                .map(|(ids, level, change)| EventView {
+                    t_ms,
+                    gateway: None,
+                    kind: "worker".to_owned(),
+                    level: level.to_string(),
+                    text: format!(
+                        "{} {} {change}",
+                        plural(ids.len(), "worker", "workers"),
+                        list(&ids)
+                    ),
+                });
+        events.collect()
+    }
 }
 
 #[derive(Clone, Copy, strum::Display)]
@@ -110,13 +173,13 @@ impl<'a> Diff<'a> {
             let text = format!("{name} found a replica with the same ops and another digest");
             add("mismatch", Bad, text);
         }
-        if is.started > was.started {
-            add("repair", Info, format!("{name} started a repair session"));
-        }
-        if is.done > was.done {
-            let segments = is.segments.saturating_sub(was.segments);
-            let text = format!("{name} completed a repair session with {segments} segments");
-            add("repair", Info, text);
+        // Each gateway runs a session once a minute, which normally finds nothing.
+        if let Some(segments @ 1..) = is.segments_new.checked_sub(was.segments_new) {
+            add(
+                "repair",
+                Info,
+                format!("{name} repaired {segments} segments of its replica"),
+            );
         }
         if is.aborted > was.aborted {
             add("repair", Warn, format!("{name} aborted a repair session"));
@@ -248,7 +311,7 @@ impl<'a> Diff<'a> {
             let level = match serving.word {
                 Serving::Served => Info,
                 Serving::Waiting | Serving::Unknown => Warn,
-                Serving::Failing | Serving::Outage => Bad,
+                Serving::Slow | Serving::Failing | Serving::Outage => Bad,
             };
             let text = format!("{}: {}", serving.word.name(), serving.why);
             self.add(None, "verdict", level, text);

@@ -26,6 +26,8 @@ const CONFIRMED_MS: u64 = 1_000;
 const REPORTED_MS: u64 = 2_000;
 /// Delay of problems that also occur for a moment while gateways start, or reload their settings.
 const TRANSIENT_MS: u64 = 4_000;
+/// Delay of problems that a burst of healthy traffic also shows.
+const LASTING_MS: u64 = 10_000;
 
 /// Declares the enum together with the [`Definition`] of each variant, so that a kind is described in one place.
 macro_rules! incident_kinds {
@@ -51,6 +53,19 @@ incident_kinds! {
 
     /// At least 5 % of the requests for a model fail.
     RequestsFailing = critical(CONFIRMED_MS);
+
+    /// Requests for a model wait for long, or miss its SLO twice as often as it allows.
+    Overload = critical(LASTING_MS);
+
+    /// Workers take several times as long as the others of their pool.
+    // Delay: its requests have already taken long to end.
+    WorkerSlow = warning(TRANSIENT_MS);
+
+    /// Requests wait, and most of them belong to one of several keys.
+    KeyDominates = warning(LASTING_MS);
+
+    /// Many tokens are computed again, because conversations are evicted or their prompts differ early.
+    PromptsMiss = warning(LASTING_MS);
 
     /// Clean replicas have applied the same ops and differ.
     // Delay: one observation is proof, and the repair that follows hides it for a while.
@@ -191,6 +206,10 @@ impl IncidentKind {
     #[must_use]
     pub const fn severity(self) -> Severity {
         DEFINITIONS[self as usize].severity
+    }
+
+    pub(crate) fn is_of_traffic(self) -> bool {
+        (Self::Overload..=Self::PromptsMiss).contains(&self)
     }
 
     pub(crate) const fn delay_ms(self) -> u64 {

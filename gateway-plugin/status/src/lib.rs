@@ -7,7 +7,8 @@
 //! |---|---|
 //! | What does a gateway report about itself? | [`own`] |
 //! | What is shown? | `snapshot`, `worker`, `models`, `details` |
-//! | How is a snapshot built? | `builder`, from `gateways`, `groups`, `workers`, `feeds`, `results`, `events` |
+//! | How is a snapshot built? | `builder`, from `gateways`, `groups`, `workers`, `feeds`, `traffic`, `events` |
+//! | What do clients experience, and how many workers do they need? | `results`, `speeds`, `headroom` |
 //! | Which incidents exist, and how do I add one? | `incident_kind` |
 //! | When is a problem an incident? | `findings`, then `tracker` |
 //! | Are requests served, and has the mesh converged? | `assessor`, `convergence`, `verdict` |
@@ -23,6 +24,7 @@ mod feeds;
 mod findings;
 mod gateways;
 mod groups;
+mod headroom;
 mod hysteresis;
 mod incident;
 mod incident_kind;
@@ -32,9 +34,11 @@ mod reports;
 mod results;
 mod secret_problem;
 mod snapshot;
+mod speeds;
 pub mod text;
 pub mod trace;
 mod tracker;
+mod traffic;
 mod verdict;
 mod worker;
 mod worker_reports;
@@ -46,13 +50,16 @@ pub use convergence::{LAG_MS_MAX, difference};
 pub use covey_mesh::status::LAST_SEEN_MS_MAX;
 pub use details::{PoolDetails, SelfCheckView, WorkerDetails};
 pub use findings::settings::{SECRETS_SETTING, VERSION_SETTING};
+pub use headroom::{Headroom, Usage};
 pub use incident::{Incident, Severity, Text};
 pub use incident_kind::IncidentKind;
-pub use models::{CurveView, ModelView};
-pub use results::ResultsView;
+pub use models::{CurveView, KeyView, ModelView};
+pub use results::counts::QueueView;
+pub use results::view::{CausesView, ChangedStart, PhasesView, ResultsView};
 pub use secret_problem::SecretProblem;
 pub use snapshot::*;
 pub use text::phase_name;
+pub use traffic::WorkerResults;
 pub use verdict::{SILENT_MS_MAX, Serving, ServingView, Verdict};
 pub use worker::{WorkerState, WorkerView};
-pub use workers::{FoundWorkers, WorkerIndex};
+pub use workers::{FoundWorkers, WorkerIndex, WorkerOrder};

@@ -13,15 +13,15 @@ use covey_mesh::status::{LAST_SEEN_MS_MAX, Phase};
 use serde::{Deserialize, Serialize};
 
 use crate::incident::Incident;
-use crate::models::ModelView;
-use crate::results::ResultsView;
+use crate::models::{KeyView, ModelView};
+use crate::results::view::ResultsView;
 use crate::verdict::{ServingView, Verdict};
 use crate::worker::WorkerView;
 
 /// Name of the schema in each snapshot.
 pub const SCHEMA: &str = "covey-mesh-snapshot";
 /// Version of the schema. It increases if a field is removed or changes its meaning, but not for new fields.
-pub const VERSION: u32 = 3;
+pub const VERSION: u32 = 4;
 /// Largest number of workers in a snapshot.
 pub const WORKERS_MAX: usize = 64;
 /// Largest age of a usable report in milliseconds. Gateways send one each second.
@@ -50,9 +50,13 @@ pub struct MeshSnapshot {
     pub results: ResultsView,
     /// Pools in the order of their names.
     pub models: Vec<ModelView>,
+    /// Up to 64 keys, each with one pool: those with the most requests in flight, then those with the most problems.
+    pub keys: Vec<KeyView>,
+    /// Number of other such pairs that had requests in the last minute.
+    pub keys_hidden: u64,
     /// Gateways in the order of their names.
     pub gateways: Vec<GatewayView>,
-    /// Up to [`WORKERS_MAX`] workers: first those that fail, then those on which replicas differ, then those that get
+    /// Up to [`WORKERS_MAX`] workers: first those that fail or are slow, then those on which replicas differ, then those that get
     /// no requests.
     pub workers: Vec<ListedWorker>,
     /// Number of other workers.
@@ -276,6 +280,10 @@ pub struct ListedWorker {
     /// Its state at this gateway.
     #[serde(flatten)]
     pub view: WorkerView,
+    /// Its attempts from all gateways, without their time in the queue; `None` if there were none in the last minute.
+    pub results: Option<ResultsView>,
+    /// If it is slow: its time for a token, divided by the median of its pool.
+    pub slowness: Option<f64>,
     /// Whether replicas differ on it.
     pub differs: bool,
     /// Its feed; `None` if there are no events of it.

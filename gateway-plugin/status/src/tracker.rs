@@ -9,6 +9,8 @@ use super::hysteresis::Hysteresis;
 
 /// Milliseconds for which a problem must be absent before its incident ends.
 const END_MS: u64 = 3_000;
+/// The same for problems whose evidence varies with the traffic.
+const TRAFFIC_END_MS: u64 = 15_000;
 
 /// The problems of the recent snapshots by their keys. Times are those of a clock that never goes back.
 #[derive(Debug, Default)]
@@ -49,8 +51,13 @@ impl Tracker {
                 return true;
             }
             // The problem can have ended right after its last finding.
-            tracked.is_incident.update(tracked.last_ms, false, END_MS);
-            tracked.is_incident.update(now_ms, false, END_MS);
+            let end_ms = if tracked.finding.kind.is_of_traffic() {
+                TRAFFIC_END_MS
+            } else {
+                END_MS
+            };
+            tracked.is_incident.update(tracked.last_ms, false, end_ms);
+            tracked.is_incident.update(now_ms, false, end_ms);
             tracked.is_incident.value
         });
     }
@@ -66,7 +73,7 @@ impl Tracker {
         let mut incidents: Vec<_> = raised
             .map(|it| (&it.finding, now_ms - it.first_ms + it.earlier_ms))
             .collect();
-        incidents.sort_by_key(|(finding, _)| finding.kind);
+        incidents.sort_by_key(|(finding, _)| (finding.kind.severity(), finding.kind));
         incidents
     }
 }

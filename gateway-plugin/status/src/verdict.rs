@@ -57,6 +57,8 @@ pub enum Serving {
     Served,
     /// No worker is available and none has failed: they start, are drained or sleep.
     Waiting,
+    /// Requests are served, but they wait for long or miss the SLO.
+    Slow,
     /// Some requests fail, or some models have no worker.
     Failing,
     /// All requests fail.

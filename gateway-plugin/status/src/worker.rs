@@ -21,6 +21,10 @@ pub struct WorkerView {
     pub url: Option<String>,
     /// Its first base model; `None` until it has answered.
     pub pool: Option<String>,
+    /// The part of a request that it computes: `both`, `prefill`, `decode` or `encode`.
+    pub role: String,
+    /// Counter of its incarnation in this replica. It grows with each restart.
+    pub incarnation: u64,
     /// Whether this gateway can reach it; `None` before the first check.
     pub up: Option<bool>,
     /// `None` if only other gateways list the worker.
@@ -60,6 +64,8 @@ impl WorkerView {
             id: worker.id().to_string(),
             url: Some(spec.url.clone()),
             pool: description.base().map(|name| ModelCard::base(name).id()),
+            role: <&str>::from(spec.role).to_owned(),
+            incarnation: router.link().incarnation(worker.id()).counter,
             up: worker.health().is_up(),
             state: Some(WorkerState::of(worker, eligibility, is_overdue)),
             ineligible: eligibility.err().map(|reason| reason.to_string()),

@@ -11,7 +11,10 @@ use serde::{Deserialize, Serialize};
 use super::gateways::natural;
 use super::worker::{WorkerState, WorkerView};
 use super::worker_reports::{self, WorkerReports};
-use super::{CoverageView, FeedCounts, GatewayView, ListedWorker, WORKERS_MAX, feeds};
+use super::{
+    CoverageView, FeedCounts, GatewayView, ListedWorker, ResultsView, WORKERS_MAX, WorkerResults,
+    feeds,
+};
 
 /// Rows of workers.
 #[derive(Debug)]
@@ -37,6 +40,34 @@ pub struct FoundWorkers {
     pub matches: u64,
 }
 
+/// The workers that a search returns first.
+#[derive(Clone, Copy, Debug, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum WorkerOrder {
+    /// The most requests.
+    Rate,
+    /// The highest share of failures.
+    Errors,
+    /// The longest median time to first token.
+    Ttft,
+    /// The longest time per output token.
+    Tpot,
+    /// The lowest cached share.
+    Cached,
+}
+
+impl WorkerOrder {
+    fn value(self, results: &ResultsView) -> Option<f64> {
+        match self {
+            Self::Rate => Some(results.requests_per_s),
+            Self::Errors => results.failed_share,
+            Self::Ttft => results.first_token_p50_ms,
+            Self::Tpot => results.output_token_ms,
+            Self::Cached => results.cached_share.map(|it| 1.0 - it),
+        }
+    }
+}
+
 /// The input of a snapshot about all workers, including those that the snapshot does not list.
 #[derive(Debug)]
 pub struct WorkerIndex {
@@ -44,6 +75,8 @@ pub struct WorkerIndex {
     pub view: Arc<MeshView>,
     /// Local data about workers.
     pub local: BTreeMap<WorkerId, WorkerView>,
+    /// Results of all gateways.
+    pub results: WorkerResults,
     /// Those of them that have not started in time, sorted.
     pub overdue: Vec<WorkerId>,
     /// Age of `view` in milliseconds.
@@ -54,13 +87,18 @@ impl WorkerIndex {
     /// Returns the workers whose ID, address or state contains `text`, ignoring case. `gateways` are those of the
     /// snapshot.
     #[must_use]
-    pub fn search(&self, gateways: &[GatewayView], text: &str) -> FoundWorkers {
+    pub fn search(
+        &self,
+        gateways: &[GatewayView],
+        text: &str,
+        order: Option<WorkerOrder>,
+    ) -> FoundWorkers {
         let mut all = candidates(&self.view, gateways, &self.local, self.silent_ms);
         all.retain(|it| it.row.view.matches(text));
         let matches = all.len() as u64;
         FoundWorkers {
             gateways: gateways.iter().map(|row| row.name.clone()).collect(),
-            workers: first_rows(all, text),
+            workers: first_rows(all, text, &self.results, order),
             matches,
         }
     }
@@ -77,6 +115,7 @@ pub(super) fn rows(
     view: &MeshView,
     gateways: &[GatewayView],
     local: &BTreeMap<WorkerId, WorkerView>,
+    results: &WorkerResults,
     silent_ms: u64,
 ) -> Rows {
     let all = candidates(view, gateways, local, silent_ms);
@@ -89,7 +128,7 @@ pub(super) fn rows(
     Rows {
         unread: unread.map(|it| it.row.view.id.clone()).collect(),
         hidden: all.len().saturating_sub(WORKERS_MAX) as u64,
-        shown: first_rows(all, ""),
+        shown: first_rows(all, "", results, None),
         feeds,
     }
 }
@@ -125,7 +164,7 @@ fn candidates<'a>(
             view: worker,
             feed: feeds::feed(&reports, gateways, silent_ms),
             differs: has_groups && differs(&reports, gateways),
-            by: Vec::new(),
+            ..ListedWorker::default()
         };
         Some(Candidate { row, reports })
     };
@@ -134,21 +173,34 @@ fn candidates<'a>(
 }
 
 /// Returns the complete rows of the most important workers. The worker with the ID `first` precedes all others.
-fn first_rows(mut all: Vec<Candidate<'_>>, first: &str) -> Vec<ListedWorker> {
+fn first_rows(
+    mut all: Vec<Candidate<'_>>,
+    first: &str,
+    results: &WorkerResults,
+    order: Option<WorkerOrder>,
+) -> Vec<ListedWorker> {
+    let of = |row: &ListedWorker| results.0.get(&row.view.id);
     all.sort_by_cached_key(|Candidate { row, .. }| {
         let is_up = row.view.state.is_none_or(|state| state == WorkerState::Up);
         let rank = [
             row.view.id != first,
             !row.view.has_problem(),
+            of(row).is_none_or(|(_, slowness)| slowness.is_none()),
             !row.differs,
             is_up,
         ];
-        (rank, natural(&row.view.id))
+        // The bits of numbers without a sign have their order.
+        let value = order
+            .and_then(|order| order.value(&of(row)?.0))
+            .map(f64::to_bits);
+        (std::cmp::Reverse(value), rank, natural(&row.view.id))
     });
     let complete = |Candidate { row, reports, .. }| ListedWorker {
         by: (reports.coverage.iter())
             .map(|seen| seen.map(coverage))
             .collect(),
+        results: of(&row).map(|it| it.0.clone()),
+        slowness: of(&row).and_then(|it| it.1),
         ..row
     };
     all.into_iter().take(WORKERS_MAX).map(complete).collect()

@@ -6,12 +6,14 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use covey_crdt::id::ReplicaId;
+use bytes::Bytes;
+use covey_crdt::id::{GatewayName, ReplicaId};
 use tokio::time::timeout;
 
 use super::metrics::{NetSnapshot, SavedState};
 use super::on_request::OnRequest;
 use super::queries::{QUERY_TIMEOUT, QueryError};
+use super::questions::Question;
 use super::refusals::RefusalCause;
 use super::secrets::Secrets;
 use super::shared::{Condition, RunState, Shared, Stop};
@@ -156,6 +158,17 @@ impl Mesh {
             .ok()
             .and_then(Result::ok)
             .ok_or(QueryError::TimedOut)
+    }
+
+    /// Sends a question of less than 128 KiB to the hosts of all connected peers. Returns each peer with its answer, or with
+    /// `None` if that does not arrive within a second.
+    pub async fn ask(&self, question: &[u8]) -> Vec<(GatewayName, Option<Bytes>)> {
+        self.shared().questions.ask(question).await
+    }
+
+    /// Waits for the next question of a peer.
+    pub async fn question(&self) -> Question {
+        self.shared().questions.next().await
     }
 
     /// Calls a function on the mesh thread, at the end of a turn. Tests use it to make this thread panic or stall.

@@ -24,6 +24,7 @@ mod network;
 mod on_request;
 mod platform;
 mod queries;
+mod questions;
 mod queue;
 mod reauthentication;
 mod refusals;
@@ -49,6 +50,7 @@ pub use config::{MeshConfig, NetConfig, StateConfig};
 pub use mesh::Mesh;
 pub use metrics::{ByClass, LinkFailure, LinkSnapshot, NetSnapshot, Quantiles, SavedState};
 pub use queries::{QUERY_TIMEOUT, QueryError};
+pub use questions::Question;
 pub use refusals::RefusalCause;
 pub use secret::{
     ACCEPTED_SECRETS_MAX, SECRET_BYTES_MAX, SECRET_BYTES_MIN, SecretError, derive_hash_key,

@@ -19,6 +19,7 @@ use super::metrics::{LinkSnapshot, SavedState};
 use super::on_request::OnRequest;
 use super::platform::Platform;
 use super::queries::Queries;
+use super::questions::Questions;
 use super::refusals::Refusals;
 use super::sampling::LoadSignal;
 use super::secrets::Secrets;
@@ -127,6 +128,7 @@ pub(super) struct Shared {
     pub(super) platform: Arc<dyn Platform>,
     pub(super) commands: ArrayQueue<Local>,
     pub(super) queries: Queries,
+    pub(super) questions: Questions,
     /// Wakes the loop for commands, queries, stops and changed load.
     pub(super) wake: Notify,
     pub(super) load_signal: LoadSignal,
@@ -152,6 +154,7 @@ impl Shared {
             platform,
             commands: ArrayQueue::new(COMMANDS_MAX),
             queries: Queries::default(),
+            questions: Questions::default(),
             wake: Notify::new(),
             load_signal: LoadSignal::default(),
             is_idle: watch::Sender::new(false),

@@ -1,4 +1,4 @@
-//! The streams of a link: one per traffic class and direction, the proofs of secrets, and the membership stream.
+//! The streams of a link: one per traffic class and direction, the proofs of secrets, the questions of hosts, and the membership stream.
 //!
 //! A stream that fails closes the whole link, so no frame is lost silently.
 
@@ -17,6 +17,7 @@ use super::framing::{FrameError, Hello, read_frame, read_kind, with_header};
 use super::identity::Identity;
 use super::link::{LinkId, Queues};
 use super::metrics::LinkFailure;
+use super::questions::{self, Outbox, QUESTION_STREAM};
 use super::reauthentication::{PROOF_STREAM, enforce, read_proofs, send_proofs};
 use super::transport::{CloseCode, canonical, failure};
 use crate::class::Class;
@@ -65,7 +66,9 @@ pub(super) async fn serve(
         return;
     }
     let replica_id = greeted.peer.replica_id;
+    let (outbox, frames) = context.shared.questions.add_link(greeted.peer.name);
     let streams = Arc::new(Streams {
+        outbox,
         context,
         id,
         connection,
@@ -79,6 +82,7 @@ pub(super) async fn serve(
     let (context, connection) = (&streams.context, &streams.connection);
     let proof = streams.proof.subscribe();
     tasks.spawn(enforce(Arc::clone(context), connection.clone(), proof));
+    tasks.spawn(questions::write(connection.clone(), frames));
     tasks.spawn(send_proofs(Arc::clone(context), connection.clone()));
     tasks.spawn(Arc::clone(&streams).write(Class::Control, Some(greeted.control_out)));
     tasks.spawn(Arc::clone(&streams).write(Class::Push, None));
@@ -121,7 +125,8 @@ struct Streams {
     version: u16,
     /// The last proof of a secret that the peer has sent.
     proof: watch::Sender<Bytes>,
-    /// The incoming streams: one bit for each class, and [`PROOF_STREAM`].
+    outbox: Outbox,
+    /// The incoming streams: one bit for each class, [`PROOF_STREAM`] and [`QUESTION_STREAM`].
     received: AtomicU8,
 }
 
@@ -161,6 +166,13 @@ impl Streams {
             Some(class) if self.is_first(1 << kind) => self.read(*class, stream).await,
             None if kind == PROOF_STREAM && self.is_first(PROOF_STREAM) => {
                 read_proofs(stream, &self.proof).await
+            }
+            None if kind == QUESTION_STREAM && self.is_first(QUESTION_STREAM) => {
+                self.context
+                    .shared
+                    .questions
+                    .read(stream, &self.outbox)
+                    .await
             }
             Some(_) | None => {
                 close_for_breach(

@@ -33,9 +33,9 @@ pub(super) const HANDSHAKES_UNPROVEN_MAX: usize = 16;
 const IDLE: Duration = Duration::from_secs(3);
 const KEEP_ALIVE: Duration = Duration::from_secs(1);
 const INITIAL_RTT: Duration = Duration::from_millis(10);
-/// One stream per class, one for proofs of secrets, and one more, so that a second stream of a class is received and
+/// One stream per class, one for proofs of secrets, one for questions, and one more, so that a second stream of a class is received and
 /// rejected.
-const UNI_STREAMS: u32 = 5;
+const UNI_STREAMS: u32 = 6;
 /// The membership stream.
 const BI_STREAMS: u32 = 1;
 const STREAM_WINDOW_BYTES: u32 = 1 << 20;

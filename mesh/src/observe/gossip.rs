@@ -15,7 +15,10 @@ use covey_crdt::limits::WORKERS_MAX;
 use crate::class::Class;
 use crate::context::Context;
 use crate::input::{MonoTime, RoutingStats};
-use crate::limits::{FEED_SEEN_MS, MAINTENANCE_MS, SUMMARY_FEEDS, SUMMARY_MS, SUMMARY_WORKERS};
+use crate::limits::{
+    FEED_SEEN_MS, MAINTENANCE_MS, STORED_BATCHES_MAX, SUMMARY_BATCHES_MAX, SUMMARY_FEEDS,
+    SUMMARY_MS, SUMMARY_WORKERS,
+};
 use crate::log::Logs;
 use crate::observe::directory::Directory;
 use crate::observe::rows::Rows;
@@ -88,6 +91,7 @@ impl Observer {
             to.iter()
                 .for_each(|peer| ctx.send_frame(*peer, Class::Control, bytes.clone()));
             summary.workers.clear();
+            summary.has_same_routing |= summary.routing.take().is_some();
         }
     }
 
@@ -98,7 +102,12 @@ impl Observer {
             self.changed_at = now;
         }
         if self.has_changes || summary.routing != self.sent_routing {
-            self.sent_routing.clone_from(&summary.routing);
+            let sent = std::mem::replace(&mut self.sent_routing, summary.routing.clone());
+            let sent_seq = sent.and_then(|it| Some(it.batches.last()?.seq));
+            if let Some(RoutingStats { batches, .. }) = &mut summary.routing {
+                batches.retain(|it| Some(it.seq) > sent_seq);
+                keep_last(batches, SUMMARY_BATCHES_MAX);
+            }
         } else {
             (summary.routing, summary.has_same_routing) = (None, true);
         }
@@ -176,6 +185,9 @@ impl Observer {
         }
         if std::mem::take(&mut summary.has_same_routing) {
             summary.routing = Arc::unwrap_or_clone(previous).routing;
+        } else if let Some((new, old)) = summary.routing.as_mut().zip(previous.routing.as_ref()) {
+            new.batches.splice(..0, old.batches.iter().cloned());
+            keep_last(&mut new.batches, STORED_BATCHES_MAX);
         }
         // Summaries cover all workers in turn. The peer no longer has a worker that two rounds do not mention.
         workers.expire(last_at, 2 * round_ms(&summary));
@@ -228,6 +240,10 @@ impl Observer {
             .map(|(replica_id, _)| *replica_id)
             .collect()
     }
+}
+
+fn keep_last<T>(items: &mut Vec<T>, count: usize) {
+    items.drain(..items.len().saturating_sub(count));
 }
 
 /// Returns the time in which the summaries of a gateway cover all its workers.

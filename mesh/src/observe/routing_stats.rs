@@ -2,19 +2,14 @@
 //!
 //! Upholds I9: [`RoutingStats::is_valid`] bounds everything that a peer can send.
 
+use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use smol_str::SmolStr;
 
 use crate::limits::{
-    SEQ_MAX, SUMMARY_MODELS_MAX, SUMMARY_NAMES_MAX, SUMMARY_OUTCOMES_MAX, SUMMARY_PROBLEMS_MAX,
-    SUMMARY_SETTINGS_MAX, SUMMARY_TEXT_BYTES_MAX,
+    BATCH_BYTES_MAX, SEQ_MAX, SUMMARY_BATCHES_MAX, SUMMARY_NAMES_MAX, SUMMARY_OUTCOMES_MAX,
+    SUMMARY_PROBLEMS_MAX, SUMMARY_SETTINGS_MAX, SUMMARY_TEXT_BYTES_MAX,
 };
-
-/// Upper bounds of the histogram buckets for the time to first token, in milliseconds. One more bucket counts the rest.
-pub const FIRST_TOKEN_BOUNDS_MS: [u64; 23] = [
-    5, 10, 20, 35, 50, 75, 100, 150, 200, 300, 500, 750, 1_000, 1_500, 2_000, 3_000, 5_000, 7_500,
-    10_000, 20_000, 40_000, 80_000, 180_000,
-];
 
 /// Results, settings and problems of a gateway. Counters start with its process.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -31,8 +26,8 @@ pub struct RoutingStats {
     pub in_flight: u64,
     /// Routing decisions by outcome, at most [`SUMMARY_OUTCOMES_MAX`] outcomes.
     pub outcomes: Vec<(String, u64)>,
-    /// Results of at most [`SUMMARY_MODELS_MAX`] pools.
-    pub models: Vec<ModelStats>,
+    /// The last batches, oldest first. A summary has at most [`SUMMARY_BATCHES_MAX`] new ones.
+    pub batches: Vec<Batch>,
     /// Names and values of at most [`SUMMARY_SETTINGS_MAX`] settings that all gateways should share.
     pub settings: Vec<(SmolStr, SmolStr)>,
     /// At most [`SUMMARY_PROBLEMS_MAX`] problems, the worst first.
@@ -59,8 +54,11 @@ impl RoutingStats {
         sums.iter().all(|sum| *sum <= SEQ_MAX)
             && self.outcomes.len() <= SUMMARY_OUTCOMES_MAX
             && self.outcomes.iter().all(is_outcome)
-            && self.models.len() <= SUMMARY_MODELS_MAX
-            && self.models.iter().all(ModelStats::is_valid)
+            && self.batches.len() <= SUMMARY_BATCHES_MAX
+            && self
+                .batches
+                .iter()
+                .all(|it| it.bytes.len() <= BATCH_BYTES_MAX)
             && self.settings.len() <= SUMMARY_SETTINGS_MAX
             && (self.settings.iter()).all(|(name, value)| is_text(name) && is_text(value))
             && self.problems.len() <= SUMMARY_PROBLEMS_MAX
@@ -68,80 +66,13 @@ impl RoutingStats {
     }
 }
 
-/// Counters of the requests for one pool that have ended at a gateway.
+/// Results of the requests that have ended at a gateway since its previous batch. Each is sent to a peer once.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ModelStats {
-    /// The base model.
-    pub model: SmolStr,
-    /// All requests.
-    pub requests: u64,
-    /// Requests that failed without a fault of their client.
-    pub failed: u64,
-    /// Cause of the last of these; empty before the first.
-    pub last_error: SmolStr,
-    /// Streams by their time to first token: one count per bucket of [`FIRST_TOKEN_BOUNDS_MS`], and one for the rest.
-    pub first_token: [u64; FIRST_TOKEN_BOUNDS_MS.len() + 1],
-    /// Prompt tokens of the requests for which the worker reported cached tokens.
-    pub prompt_tokens: u64,
-    /// The part of `prompt_tokens` that was reported as cached.
-    pub cached_tokens: u64,
-    /// The part of `cached_tokens` that this gateway knew of only through other gateways.
-    pub through_mesh_tokens: u64,
-    /// Prompt tokens of the requests that were routed in the mode `shadow`.
-    pub shadow_prompt_tokens: u64,
-    /// The part of `shadow_prompt_tokens` that was predicted to be cached at the selected workers.
-    pub shadow_selected_tokens: u64,
-    /// The part of `shadow_prompt_tokens` that was predicted to be cached at the workers that the mesh would have
-    /// selected.
-    pub shadow_mesh_tokens: u64,
-}
-
-impl ModelStats {
-    /// Returns all counters, in the order of [`Self::counters_mut`].
-    pub fn counters(&self) -> impl Iterator<Item = u64> + '_ {
-        let sums = [
-            self.requests,
-            self.failed,
-            self.prompt_tokens,
-            self.cached_tokens,
-            self.through_mesh_tokens,
-            self.shadow_prompt_tokens,
-            self.shadow_selected_tokens,
-            self.shadow_mesh_tokens,
-        ];
-        sums.into_iter().chain(self.first_token)
-    }
-
-    /// Returns all counters.
-    pub fn counters_mut(&mut self) -> impl Iterator<Item = &mut u64> {
-        let sums = [
-            &mut self.requests,
-            &mut self.failed,
-            &mut self.prompt_tokens,
-            &mut self.cached_tokens,
-            &mut self.through_mesh_tokens,
-            &mut self.shadow_prompt_tokens,
-            &mut self.shadow_selected_tokens,
-            &mut self.shadow_mesh_tokens,
-        ];
-        sums.into_iter().chain(&mut self.first_token)
-    }
-
-    /// Adds the counters of later requests. The sums stay valid.
-    pub fn add(&mut self, later: &Self) {
-        for (sum, more) in self.counters_mut().zip(later.counters()) {
-            *sum = sum.saturating_add(more).min(SEQ_MAX);
-        }
-        if later.failed > 0 {
-            self.last_error.clone_from(&later.last_error);
-        }
-    }
-
-    fn is_valid(&self) -> bool {
-        is_text(&self.model)
-            && is_text(&self.last_error)
-            && self.counters().all(|count| count <= SEQ_MAX)
-    }
+pub struct Batch {
+    /// It grows with each batch of a process, from 1.
+    pub seq: u64,
+    /// At most [`BATCH_BYTES_MAX`], in the format of the host.
+    pub bytes: Bytes,
 }
 
 /// A problem that a gateway has found by itself. Its kind defines the meaning of the other fields.
@@ -199,17 +130,5 @@ mod tests {
         };
         assert!(!with(&text).is_valid() && !with("a\nb").is_valid());
         assert!(with(&short_text(&text)).is_valid());
-    }
-
-    #[test]
-    fn sums_of_huge_counters_stay_valid() {
-        let huge = ModelStats {
-            cached_tokens: u64::MAX,
-            ..ModelStats::default()
-        };
-        let mut sum = ModelStats::default();
-        sum.add(&huge);
-        sum.add(&huge);
-        assert!(!huge.is_valid() && sum.is_valid());
     }
 }

@@ -8,10 +8,11 @@ use proptest::prelude::*;
 
 use super::*;
 use crate::events::feed::{FeedHealth, FeedReport, Role};
-use crate::input::{ModelStats, Problem, RoutingStats, short_text};
+use crate::input::{Batch, Problem, RoutingStats, short_text};
 use crate::limits::{
-    SEQ_MAX, SUMMARY_FEEDS, SUMMARY_MODELS_MAX, SUMMARY_NAMES_MAX, SUMMARY_OUTCOMES_MAX,
-    SUMMARY_PEERS_MAX, SUMMARY_PROBLEMS_MAX, SUMMARY_SETTINGS_MAX, SUMMARY_WORKERS,
+    BATCH_BYTES_MAX, SEQ_MAX, SUMMARY_BATCHES_MAX, SUMMARY_FEEDS, SUMMARY_NAMES_MAX,
+    SUMMARY_OUTCOMES_MAX, SUMMARY_PEERS_MAX, SUMMARY_PROBLEMS_MAX, SUMMARY_SETTINGS_MAX,
+    SUMMARY_WORKERS,
 };
 use crate::observe::mesh_event::ClockState;
 use crate::observe::summary::{Counters, FeedSeen, PeerSeen, ReplicaCounts, WorkerSeen};
@@ -235,15 +236,10 @@ fn summary() -> Summary {
 }
 
 fn routing_stats() -> RoutingStats {
-    let mut model = ModelStats {
-        model: "m".into(),
-        last_error: "broken".into(),
-        ..ModelStats::default()
+    let batch = Batch {
+        seq: 7,
+        bytes: "results".into(),
     };
-    // Counters that change places change the bytes.
-    for (counter, value) in model.counters_mut().zip(1..) {
-        *counter = value;
-    }
     let problem = Problem {
         kind: "worker_down".into(),
         subject: "m".into(),
@@ -259,7 +255,7 @@ fn routing_stats() -> RoutingStats {
         cached_tokens: 500,
         in_flight: 2,
         outcomes: vec![("hit".to_owned(), 1)],
-        models: vec![model],
+        batches: vec![batch],
         settings: vec![("block_bytes".into(), "256".into())],
         problems: vec![problem],
     }
@@ -347,12 +343,10 @@ fn a_summary_of_64_gateways_stays_small() {
 #[test]
 fn the_largest_summary_fits_a_frame() {
     let text = short_text(&"x".repeat(FRAME_BYTES_MAX));
-    let mut model = ModelStats {
-        model: text.clone(),
-        last_error: text.clone(),
-        ..ModelStats::default()
+    let batch = Batch {
+        seq: u64::MAX,
+        bytes: vec![0xff; BATCH_BYTES_MAX].into(),
     };
-    model.counters_mut().for_each(|counter| *counter = SEQ_MAX);
     let problem = Problem {
         kind: text.clone(),
         subject: text.clone(),
@@ -363,7 +357,7 @@ fn the_largest_summary_fits_a_frame() {
     };
     let routing = RoutingStats {
         outcomes: vec![("x".repeat(32), SEQ_MAX); SUMMARY_OUTCOMES_MAX],
-        models: vec![model; SUMMARY_MODELS_MAX],
+        batches: vec![batch; SUMMARY_BATCHES_MAX],
         settings: vec![(text.clone(), text); SUMMARY_SETTINGS_MAX],
         problems: vec![problem; SUMMARY_PROBLEMS_MAX],
         ..routing_stats()

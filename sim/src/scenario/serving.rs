@@ -1,7 +1,7 @@
 //! [`Serving`]: the clients and the engines of a scenario, and the method that routes between them.
 
 use covey_engine::EngineConfig;
-use covey_router::Tuning;
+use covey_router::{Slo, Tuning};
 use serde::{Deserialize, Serialize};
 
 use super::CachePlan;
@@ -37,6 +37,9 @@ pub struct Serving {
     /// Other weights for the routers; `None` for those of the product.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub tuning: Option<Tuning>,
+    /// The SLO of the gateways; `None` for the product's default.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub slo: Option<Slo>,
 }
 
 /// Equal workers with consecutive numbers.

@@ -66,7 +66,7 @@ use worker_ids::WorkerIds;
 use workers::Engine;
 
 pub use bound::CONVERGE_MS;
-pub use outcome::{Checks, Outcome, Process, Served, Watch};
+pub use outcome::{Checks, Outcome, Process, Served, TrueOrigin, Watch};
 pub(crate) use outcome::{GroupGauges, WorkloadGauges};
 pub use snapshot::WorldSnapshot;
 

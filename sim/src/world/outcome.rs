@@ -95,6 +95,19 @@ pub struct Served {
     pub output_tokens: u32,
     /// Whether its session had a request before.
     pub is_followup: bool,
+    /// Empty unless the run [records it](super::World::record_origins).
+    pub origin: TrueOrigin,
+}
+
+/// Where the start of a prompt had really been computed when it was sent.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct TrueOrigin {
+    /// The most tokens in the cache of another worker that is not drained.
+    pub elsewhere_tokens: u32,
+    /// The tokens that any earlier request had.
+    pub known_tokens: u32,
+    /// Whether the last worker that had them has stopped or is drained.
+    pub is_lost: bool,
 }
 
 impl Served {

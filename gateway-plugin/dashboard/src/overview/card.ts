@@ -1,4 +1,4 @@
-// A card of the first screen: a question, its answer in a word, the reason, and some numbers.
+// The card of a verdict: a question, its answer in a word, the reason, and some numbers.
 import { attr, el, setRich, setText, svg, type Fact } from '../dom';
 
 /** Each answer has a shape, so that it does not depend on colour. */
@@ -8,16 +8,16 @@ const SHAPES = {
   alert: 'M12 4.5v9.5M12 18.2v.6',
   cross: 'M6.5 6.5l11 11M17.5 6.5l-11 11',
   pause: 'M9 6v12M15 6v12',
+  clock: 'M11 5v8l6 3',
   unequal: 'M5 9h14M5 15h14M15.5 4.5l-7 15',
   split: 'M10 5H5.5v14H10M14 5h4.5v14H14',
-  rise: 'M4 17l5.5-6 4 3.5L20 7M15 7h5v5',
   question: 'M8.5 9a3.5 3.5 0 1 1 5 3.2c-1 .5-1.5 1.1-1.5 2.3M12 18.3v.5',
 };
 
 const SHAPE_OF: Record<string, keyof typeof SHAPES> = {
-  served: 'check', waiting: 'pause', failing: 'alert', outage: 'cross',
+  served: 'check', waiting: 'pause', slow: 'clock', failing: 'alert', outage: 'cross',
   converged: 'check', converging: 'arrow', degraded: 'alert', diverged: 'unequal', partitioned: 'split',
-  gain: 'rise', critical: 'cross', warning: 'alert',
+  critical: 'cross', warning: 'alert',
 };
 
 export interface Answer {
@@ -42,11 +42,10 @@ export class Card {
   private readonly why = el('p', { class: 'why' }, 'Waiting for the first snapshot.');
   private readonly past = el('span', { class: 'past', hidden: true });
 
-  /** Screen readers announce the changes of a verdict, but not those of a number. */
-  constructor(id: string, question: HTMLElement, facts: Fact[], isVerdict: boolean) {
+  constructor(id: string, question: HTMLElement, facts: Fact[] = []) {
     this.root = el('section', { id, class: 'card', 'aria-labelledby': `${id}-title`, 'data-word': 'unknown' },
       el('header', {}, el('h2', { id: `${id}-title` }, question), this.past),
-      el('p', { class: 'answer', role: isVerdict ? 'status' : null }, this.icon, this.word),
+      el('p', { class: 'answer', role: 'status' }, this.icon, this.word),
       this.why,
       el('dl', { class: 'facts' }, ...facts.map(({ root }) => root)));
   }

@@ -11,10 +11,10 @@ export class Incidents {
   readonly root = el('section', { id: 'incidents', 'aria-labelledby': 'incidents-title', hidden: true }, this.title, this.list);
   private rows = new Map<string, Row>();
 
-  /** `isOutdated`: the stream has ended, so an empty list proves nothing. */
-  draw({ snapshot, simulated }: Scene, isOutdated: boolean): void {
+  draw({ snapshot, simulated, connection, cursor }: Scene): void {
     const { incidents } = snapshot;
-    this.root.hidden = isOutdated && incidents.length === 0;
+    // After the stream has ended, an empty list proves nothing.
+    this.root.hidden = connection.kind === 'broken' && cursor.live && incidents.length === 0;
     attr(this.root, 'data-count', String(incidents.length));
     setText(this.title, incidents.length === 0 ? 'No incidents' : incidents.length === 1 ? '1 incident' : `${incidents.length} incidents, the worst first`);
     // Rows are kept, so that their text can be selected while snapshots arrive.
@@ -33,7 +33,7 @@ class Row {
   readonly root: HTMLElement;
   private readonly what = el('h3', { class: 'what' });
   private readonly where = el('dd', { class: 'where' });
-  private readonly since = el('dd', { class: 'since' });
+  private readonly since = el('span', { class: 'since' });
   private readonly effect = el('dd', { class: 'effect' });
   private readonly action = el('dd', { class: 'action' });
 
@@ -41,8 +41,8 @@ class Row {
     const word = severity === 'critical' ? 'critical' : 'warning';
     const named = (name: string, value: HTMLElement): HTMLElement => el('div', {}, el('dt', {}, name), value);
     this.root = el('li', { class: 'incident', 'data-kind': kind, 'data-word': word },
-      el('header', {}, icon(word), this.what, el('span', { class: 'severity' }, severity)),
-      el('dl', {}, named('Where', this.where), named('Since', this.since), named('Effect', this.effect), named('What to do', this.action)));
+      el('header', {}, icon(word), this.what, el('p', {}, el('span', { class: 'severity' }, severity), ' since ', this.since)),
+      el('dl', {}, named('Where', this.where), named('Effect', this.effect), named('What to do', this.action)));
   }
 
   draw(incident: Incident, t_ms: number, simulated: boolean): void {

@@ -1,81 +1,101 @@
-// One row for each model: its workers, the results of its requests, and the cache curve of its pool.
+// The aspects of one model. If there are several models, a table compares them and selects one.
 import { attr, el, setText } from '../dom';
-import { count } from '../format';
+import { modelName } from '../format';
 import { explain } from '../glossary';
-import type { CurveView, ModelView } from '../snapshot';
-import { bars, conclusion } from './curve';
-import { Results } from './results';
-import { shadowGain } from './verdicts';
+import { Panel, type Scene } from '../panel';
+import { resultColumns } from '../results';
+import type { ModelView } from '../snapshot';
+import { Table, type Column } from '../table';
+import { TOO_OLD, withTables } from '../tables';
+import { ASPECTS, lacksWorkers, missesSlo, shadow, type AspectSpec, type Bar } from './aspects';
 
-/** Number of models that are shown without a click. */
-const FIRST_MAX = 3;
+const COLUMNS: Column<ModelView>[] = [
+  { name: 'name', label: 'Model', text: ({ name }) => modelName(name) },
+  { name: 'slo', label: 'SLO', note: '1 min', isAlarm: missesSlo, text: (model) => (model.results.goodput_share === null ? '–' : missesSlo(model) ? 'missed' : 'met') },
+  { name: 'headroom', label: 'Workers', isAlarm: lacksWorkers, text: (model) => (model.headroom === null ? '–' : lacksWorkers(model) ? 'too few' : 'enough') },
+  ...resultColumns('10 s'),
+];
 
-export class Models {
-  private readonly list = el('ul');
-  private readonly more = el('button', { type: 'button', class: 'all-models', 'aria-expanded': 'false', hidden: true });
-  readonly root = el('section', { id: 'models', 'aria-label': 'Models', hidden: true }, this.list, this.more);
-  private rows = new Map<string, Row>();
-  private models: ModelView[] = [];
-  private showsAll = false;
+export class Models extends Panel {
+  private readonly table = new Table<ModelView>({ label: 'Table of models', columns: COLUMNS, id: ({ name }) => name, select: ({ name }) => this.select(name) });
+  private readonly name = el('h3');
+  private readonly about = el('span');
+  private readonly shadowText = el('span');
+  private readonly shadow = el('p', { class: 'shadow' }, explain('shadow', 'Shadow mode'), ': ', this.shadowText);
+  private readonly tiles = ASPECTS.map((spec) => new Tile(spec));
+  private scene: Scene | null = null;
+  private chosen: string | null = null;
 
   constructor() {
-    this.more.addEventListener('click', () => {
-      this.showsAll = !this.showsAll;
-      this.draw(this.models);
-    });
+    super('models', 'Models', 'Models that miss their SLO come first, then the largest pools. Select a model to see its details.');
+    const tiles = el('div', { class: 'aspects' }, ...this.tiles.map(({ root }) => root));
+    this.body.append(this.table.root, el('div', { class: 'model' }, el('header', {}, this.name, this.about), this.shadow, tiles));
   }
 
-  draw(models: ModelView[]): void {
-    this.models = models;
-    this.root.hidden = models.length === 0;
-    this.more.hidden = models.length <= FIRST_MAX;
-    attr(this.more, 'aria-expanded', String(this.showsAll));
-    setText(this.more, this.showsAll ? `Show only the ${FIRST_MAX} largest pools` : `Show all ${models.length} models`);
+  protected paint(atCursor: Scene): string | null {
+    this.scene = atCursor;
+    const scene = withTables(atCursor);
+    if (!scene) return TOO_OLD;
     // The order by size is stable. An order by traffic would move the rows all the time.
-    const shown = [...models].sort((a, b) => b.workers - a.workers).slice(0, this.showsAll ? undefined : FIRST_MAX);
-    const before = this.rows;
-    this.rows = new Map(shown.map((model) => [model.name, before.get(model.name) ?? new Row(model.name)]));
-    for (const model of shown) this.rows.get(model.name)?.draw(model);
-    if ([...before.keys()].join() !== [...this.rows.keys()].join()) this.list.replaceChildren(...[...this.rows.values()].map(({ root }) => root));
+    const models = scene.snapshot.models.toSorted((a, b) => Number(missesSlo(b)) - Number(missesSlo(a)) || b.workers - a.workers);
+    const model = models.find(({ name }) => name === this.chosen) ?? models[0];
+    if (!model) return 'There are no models.';
+    // The charts already show the results of a single model.
+    this.head.hidden = models.length === 1;
+    this.table.draw(models.length === 1 ? [] : models);
+    this.table.mark(model.name);
+    setText(this.legend, `${models.length} models`);
+    setText(this.name, model.name === '*' ? modelName(model.name) : `Model ${model.name}`);
+    setText(this.about, scene.note + about(model));
+    const prediction = shadow(model.results);
+    this.shadow.hidden = prediction === null;
+    setText(this.shadowText, prediction ?? '');
+    for (const tile of this.tiles) tile.draw(model);
+    return null;
+  }
+
+  private select(name: string): void {
+    this.chosen = name;
+    if (this.scene) this.paint(this.scene);
   }
 }
 
-class Row {
+class Tile {
   readonly root: HTMLElement;
-  private readonly about = el('span', { class: 'about' });
-  private readonly results = new Results();
-  private readonly shadowText = el('span');
-  private readonly shadow = el('p', { class: 'shadow' }, explain('shadow', 'Shadow mode'), ': ', this.shadowText);
-  private readonly conclusion = el('p', { class: 'conclusion' });
-  private readonly bars = el('ol', { class: 'curve-bars' });
-  private readonly curve = el('figure', { class: 'curve' }, el('figcaption', {}, explain('cache curve', 'Hit ratio'), ' with one pooled cache of ¼ to 4 times the memory'), this.bars);
+  private readonly value = el('b');
+  private readonly unit = el('span');
+  private readonly bars = el('ul');
+  private readonly note = el('p', { class: 'quiet' });
   private drawn = '';
 
-  constructor(name: string) {
-    const { requests, errors, firstToken, cached, through } = this.results;
-    const facts = el('dl', { class: 'facts' }, ...[requests, errors, firstToken, cached, through].map(({ root }) => root));
-    const head = el('header', {}, el('h2', {}, name === '*' ? 'Any model' : name), this.about);
-    this.root = el('li', { class: 'model' }, el('div', {}, head, facts, this.shadow, this.conclusion), this.curve);
+  constructor(private readonly spec: AspectSpec) {
+    this.root = el('section', { class: 'aspect', 'data-aspect': spec.term },
+      el('h4', {}, explain(spec.term, spec.title), el('small', {}, spec.window)),
+      el('p', { class: 'lead' }, this.value, ' ', this.unit), this.bars, this.note);
   }
 
-  draw({ workers, eligible_workers, routing_mode, results, curve }: ModelView): void {
-    const about = [routing_mode === '' && workers === 0 ? 'served by other gateways' : `${eligible_workers} of ${workers} workers available`];
-    if (curve) about.push(`cache of ${count(curve.capacity_tokens)} tokens`);
-    if (routing_mode !== '' && routing_mode !== 'on') about.push(`routing mode ${routing_mode}`);
-    setText(this.about, about.join(' · '));
-    this.results.draw(results);
-    const shadow = shadowGain(results);
-    this.shadow.hidden = shadow === null;
-    setText(this.shadowText, shadow?.sentence ?? '');
-    this.drawCurve(curve);
+  draw(model: ModelView): void {
+    const found = this.spec.of(model);
+    const aspect = typeof found === 'string' ? { value: '–', unit: '', bars: [], note: found } : found;
+    setText(this.value, aspect.value);
+    setText(this.unit, aspect.unit);
+    setText(this.note, aspect.note ?? '');
+    attr(this.root, 'data-alarm', aspect.isAlarm ? 'true' : null);
+    const texts = aspect.bars.map(({ text, share }) => `${text} ${share?.toFixed(2)}`).join();
+    if (texts !== this.drawn) this.bars.replaceChildren(...aspect.bars.map(bar));
+    this.drawn = texts;
   }
+}
 
-  private drawCurve(curve: CurveView | null): void {
-    this.curve.hidden = this.conclusion.hidden = curve === null;
-    const key = JSON.stringify(curve);
-    if (!curve || key === this.drawn) return;
-    this.drawn = key;
-    setText(this.conclusion, conclusion(curve));
-    this.bars.replaceChildren(...bars(curve));
-  }
+function bar({ label, text, share }: Bar): HTMLElement {
+  const fill = share === undefined ? null : el('span', { class: 'fill' });
+  fill?.style.setProperty('--share', `${Math.min(1, share ?? 0) * 100}%`);
+  return el('li', {}, el('span', {}, label), el('span', {}, text), fill);
+}
+
+function about({ workers, eligible_workers, routing_mode }: ModelView): string {
+  if (routing_mode === '' && workers === 0) return 'served by other gateways';
+  const parts = eligible_workers < workers ? [`${workers - eligible_workers} of ${workers} workers unavailable`] : [];
+  if (routing_mode !== '' && routing_mode !== 'on') parts.push(`routing mode ${routing_mode}`);
+  return parts.join(' · ');
 }

@@ -1,9 +1,39 @@
-// The words of the three answers: whether requests are served, whether the mesh has converged, and what it gains.
+// The two verdicts: whether requests are served, and whether the mesh has converged. They are unknown without a current snapshot.
 import type { Connection } from '../connection';
-import { count, duration, wholePercent } from '../format';
-import type { MeshSnapshot, ResultsView, VerdictView } from '../snapshot';
+import { attr, el, fact, setFact } from '../dom';
+import { count, duration, moment } from '../format';
+import { explain } from '../glossary';
+import type { Scene } from '../panel';
+import type { VerdictView } from '../snapshot';
 import { wordClass } from '../theme';
-import { unknown, type Answer } from './card';
+import { Card, unknown, type Answer } from './card';
+
+export class Verdicts {
+  private readonly facts = {
+    connected: fact(explain('connected', 'Connected')),
+    lag: fact(explain('lag', 'Largest lag')),
+    converged: fact('Converged'),
+  };
+  private readonly serving = new Card('serving', explain('serving', 'Are requests served?'));
+  private readonly mesh = new Card('verdict', explain('mesh', 'Has the mesh converged?'), Object.values(this.facts));
+  readonly root = el('div', { class: 'cards' }, this.serving.root, this.mesh.root);
+
+  waiting(why: string): void {
+    for (const card of [this.serving, this.mesh]) card.show(unknown(why));
+  }
+
+  draw({ snapshot, cursor, connection, simulated, quiet_ms }: Scene): void {
+    const { verdict } = snapshot;
+    const isPast = !cursor.live && connection.kind !== 'playback';
+    const past = isPast ? moment(snapshot.t_ms, simulated) : null;
+    this.serving.show(standing(snapshot.serving, connection, isPast, quiet_ms), past);
+    this.mesh.show(standing(verdict, connection, isPast, quiet_ms), past);
+    setFact(this.facts.connected, connected(verdict));
+    attr(this.facts.connected.root, 'data-alarm', verdict.missing > 0 ? 'true' : null);
+    setFact(this.facts.lag, ...lag(verdict));
+    setFact(this.facts.converged, convergedTime(verdict, snapshot.t_ms));
+  }
+}
 
 export function failed(why: string): string {
   return `This page has failed (${why}), and its content may be wrong. Reload it.`;
@@ -14,26 +44,6 @@ export function standing({ word, why }: { word: string; why: string }, connectio
   if (connection.kind === 'broken' && connection.reload) return unknown(failed(connection.why));
   if (connection.kind === 'broken' && !isPast) return unknown(`Disconnected, last snapshot ${Math.floor(quiet_ms / 1000)} s ago: ${word}. ${why}`);
   return { word: wordClass(word), text: word.charAt(0).toUpperCase() + word.slice(1), why };
-}
-
-/** Returns the predicted gain in shadow mode, or else the cached share that was found through other gateways. */
-export function gain({ results, models }: Pick<MeshSnapshot, 'results' | 'models'>): Answer {
-  const shadow = shadowGain(results);
-  if (shadow && !models.some(({ routing_mode }) => routing_mode === 'on')) return { word: 'gain', text: shadow.points, why: `Shadow mode: ${shadow.sentence}` };
-  if (models.length > 0 && models.every(({ routing_mode }) => routing_mode === 'off')) return { word: 'unknown', text: 'Routing is off', why: 'The mesh selects no workers. Shadow mode shows what it would gain.' };
-  if (results.through_mesh_share === null) return { word: 'unknown', text: 'Not measured', why: 'No worker has reported cached tokens in the last minute.' };
-  return { word: 'gain', text: `${wholePercent(results.through_mesh_share)} of tokens`, why: 'were cache hits found only through other gateways' };
-}
-
-/** Returns what routing by the mesh would change; `null` outside shadow mode. */
-export function shadowGain({ shadow_selected_share: selected, shadow_mesh_share: mesh }: ResultsView): { points: string; sentence: string } | null {
-  if (selected === null || mesh === null) return null;
-  // The difference of the rounded shares, so that the three numbers on the page add up.
-  const points = Math.round(mesh * 100) - Math.round(selected * 100);
-  return {
-    points: `${points < 0 ? '−' : '+'}${Math.abs(points)} point${Math.abs(points) === 1 ? '' : 's'}`,
-    sentence: `routing by the mesh would find ${wholePercent(mesh)} of the prompt tokens cached, instead of ${wholePercent(selected)}.`,
-  };
 }
 
 export function connected({ seen, missing }: VerdictView): string {

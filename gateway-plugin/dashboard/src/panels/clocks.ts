@@ -40,7 +40,7 @@ export class Clocks extends Panel {
     const { snapshot, order, entry } = scene;
     const width = this.body.clientWidth;
     if (width === 0) return null;
-    if (entry.thin) return 'This snapshot is too old: its tables are not stored any more.';
+    if (!entry.tables) return 'This snapshot is too old: its tables are not stored any more.';
     const present = order.filter((at) => !snapshot.gateways[at]?.left);
     const shown = worstClocks(snapshot, present);
     this.rest.hidden = shown.length === present.length;

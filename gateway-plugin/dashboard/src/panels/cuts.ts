@@ -27,17 +27,17 @@ export class Cuts extends TimePanel {
   }
 
   protected paint(scene: Scene): string | null {
-    const { store, window, entry } = scene;
+    const { store, window } = scene;
     const width = this.plot.clientWidth;
     if (width === 0) return null;
     const [first, end] = store.range(window.from_ms, window.to_ms);
     const entries = store.entries.slice(first, end);
-    const cuts = entries.reduce((sum, { derived }) => sum + derived.cuts.length, 0);
+    const cuts = entries.reduce((sum, { derived }) => sum + derived.cuts.count, 0);
     const mismatches = entries.flatMap(({ derived }) => derived.mismatches);
     this.worst.hidden = mismatches.length === 0;
     if (mismatches.length > 0) setText(this.worst, `${mismatches.length} mismatch${mismatches.length > 1 ? 'es' : ''} in this window. This is a defect: ${mismatches[mismatches.length - 1]?.text}`);
     const known = entries.some(({ derived }) => derived.frontier_ms !== null);
-    if (!known && mismatches.length === 0) return entry.snapshot.workers.length === 0 ? 'There are no workers.' : 'There were no cuts: all caches have room, or their capacities are unknown.';
+    if (!known && mismatches.length === 0) return 'There were no cuts: all caches have room, or their capacities are unknown.';
     this.ticks(scene, width, entries);
     setText(this.total, cuts === 0 ? 'none in this window' : `${cuts} in this window`);
     const list = points(store, window.from_ms, window.to_ms);
@@ -47,7 +47,7 @@ export class Cuts extends TimePanel {
   }
 
   private ticks(scene: Scene, width: number, entries: Entry[]): void {
-    const gateways = scene.snapshot.gateways.filter(({ left }) => !left);
+    const gateways = [...scene.entry.derived.lanes.values()].filter(({ left }) => !left);
     const names = order(gateways).map((at) => gateways[at]?.name ?? '').sort((a, b) => a.localeCompare(b, 'en', { numeric: true }));
     const lane = names.length <= 8 ? 15 : names.length <= 16 ? 10 : Math.max(2, Math.floor(128 / names.length));
     const bottom = names.length * lane + 4;
@@ -69,8 +69,7 @@ export class Cuts extends TimePanel {
       const x = at.x(t_ms);
       if (x < at.left || x > at.right) continue;
       context.fillStyle = colours.ink;
-      const cut = new Set(derived.cuts.map(({ gateway }) => gateway));
-      for (const name of cut) {
+      for (const name of derived.cuts.gateways) {
         const place = names.indexOf(name);
         if (place >= 0) context.fillRect(x - 0.75, place * lane + (lane > 4 ? 3.5 : 2), 1.5, Math.max(1.5, lane - 3));
       }

@@ -22,7 +22,7 @@ export class Effect extends TimePanel {
     lines: [{ label: 'requests', colour: 0 }, { label: 'queued tokens', colour: 1, dash: [4, 3] }], height: 60, axis: true, least: 2, value: (value) => (value === 0 ? '' : `${count(value)}×`),
   });
   private readonly facts = {
-    predicted: fact(explain('predicted')), cached: fact(explain('cached share', 'reported')), ratio: fact(explain('accuracy')), tokens: fact('prompt tokens'), flight: fact(explain('in flight')),
+    ratio: fact(explain('accuracy', 'accuracy, 20 s')), tokens: fact('tokens, 20 s'), flight: fact(explain('in flight')),
     requests: fact(explain('imbalance', 'most requests')), queued: fact(explain('imbalance', 'longest queue')),
   };
   private readonly outcomes = el('div', { class: 'outcomes', role: 'img' });
@@ -53,8 +53,6 @@ export class Effect extends TimePanel {
     const sum = (value: (of: Entry) => number): number => last.reduce((total, at) => total + value(at), 0);
     const [prompts, caches, predictions] = [sum(prompt), sum(cached), sum(predicted)];
     const span_s = Math.max(1, Math.min(OVER_MS, cursor.t_ms() - (store.first()?.t_ms ?? 0)) / 1000);
-    setText(this.facts.predicted.value, percent(prompts > 0 ? predictions / prompts : null));
-    setText(this.facts.cached.value, percent(prompts > 0 ? caches / prompts : null));
     setText(this.facts.ratio.value, percent(predictions > 0 ? caches / predictions : null));
     setText(this.facts.tokens.value, `${count(Math.round(prompts / span_s))}/s`);
     setText(this.facts.flight.value, count(entry.derived.effect?.in_flight ?? null));

@@ -1,12 +1,13 @@
 // The event log. A click on an event moves the time cursor.
 import { el, setText } from '../dom';
 import { moment } from '../format';
-import type { EventView } from '../snapshot';
+import type { EventView, Level } from '../snapshot';
 import { Panel, type Scene } from '../panel';
 import type { Seek } from '../timepanel';
 
 const SHOWN_MAX = 250;
 const LEVELS = ['all', 'warn', 'bad'] as const;
+export const SYMBOLS: Record<Level, string> = { info: '●', warn: '▲', bad: '◆' };
 
 export class Events extends Panel {
   private readonly words = el('input', { type: 'search', placeholder: 'Filter events', 'aria-label': 'Filter events' });
@@ -15,9 +16,10 @@ export class Events extends Panel {
   private readonly more = el('p', { class: 'quiet' });
   private scene: Scene | null = null;
   private made = '';
+  private latest: EventView | undefined;
 
   constructor(private readonly seek: Seek) {
-    super('events', 'Events', 'Latest first. Click an event to move the cursor');
+    super('events', 'Events', 'Latest first. The charts mark events with the same symbols. Click an event to move the cursor.');
     this.legend.append(this.words, this.level);
     this.body.append(this.list, this.more);
     const again = (): void => { if (this.scene) this.draw(this.scene); };
@@ -36,8 +38,11 @@ export class Events extends Panel {
     const wanted = this.words.value.trim().toLowerCase();
     const level = this.level.value;
     const found = all.filter(({ event }) => isWanted(event, wanted, level));
-    const made = `${scene.store.version} ${wanted} ${level}`;
-    if (made !== this.made) {
+    // The list is kept while it has the same events, so that it keeps the focus.
+    const made = `${all.length} ${wanted} ${level}`;
+    const latest = all.at(-1)?.event;
+    if (made !== this.made || latest !== this.latest) {
+      this.latest = latest;
       this.made = made;
       const origin = scene.simulated;
       this.list.replaceChildren(...found.slice(-SHOWN_MAX).reverse().map(({ event, index }) => this.item(event, scene.store.entries[index]?.t_ms ?? event.t_ms, origin)));
@@ -53,9 +58,9 @@ export class Events extends Panel {
   }
 
   private item(event: EventView, t_ms: number, simulated: boolean): HTMLElement {
-    const level = ['info', 'warn', 'bad'].includes(event.level) ? event.level : 'info';
+    const level = worstLevel([event]);
     return el('li', {}, el('button', { type: 'button', 'data-t': t_ms, 'data-level': level },
-      el('time', {}, moment(event.t_ms, simulated)), el('span', { class: 'level' }, level === 'info' ? '' : level === 'warn' ? '▲' : '◆', el('span', { class: 'sr' }, level)),
+      el('time', {}, moment(event.t_ms, simulated)), el('span', { class: 'level' }, SYMBOLS[level], el('span', { class: 'sr' }, level)),
       el('span', { class: 'kind' }, event.kind), el('span', { class: 'what' }, ...sentence(event))));
   }
 }
@@ -66,6 +71,10 @@ function sentence({ gateway, text }: EventView): (Node | string)[] {
   const at = text.indexOf(gateway);
   if (at < 0) return [el('b', {}, gateway), ` ${text}`];
   return [text.slice(0, at), el('b', {}, gateway), text.slice(at + gateway.length)];
+}
+
+export function worstLevel(events: EventView[]): Level {
+  return (['bad', 'warn'] as const).find((wanted) => events.some(({ level }) => level === wanted)) ?? 'info';
 }
 
 export function isWanted(event: EventView, words: string, level: string): boolean {

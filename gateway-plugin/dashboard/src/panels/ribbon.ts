@@ -101,10 +101,7 @@ export class Ribbon extends TimePanel {
     if (tall < 7) return;
     context.fillStyle = theme().dark ? 'rgb(0 0 0 / .5)' : 'rgb(10 20 35 / .42)';
     const full = Math.log1p(most);
-    let [column, highest] = [-1, 0];
-    const put = (): void => {
-      if (column >= 0 && highest > 0) context.fillRect(column, top + tall - highest, 1, highest);
-    };
+    const heights = new Uint8Array(Math.ceil(at.right) + 1);
     entries.forEach((entry, place) => {
       const lane = entry.derived.lanes.get(name);
       const lag = !lane || lane.left ? 0 : (lane.lag ?? 0);
@@ -112,15 +109,16 @@ export class Ribbon extends TimePanel {
       const x0 = Math.max(Math.floor(at.left), Math.floor(at.x(entry.t_ms)));
       const x1 = Math.min(Math.ceil(at.right), Math.ceil(at.x(entries[place + 1]?.t_ms ?? entry.t_ms + 1000)));
       if (lag === 0) return;
-      const height = Math.max(1.5, (Math.log1p(lag) / full) * tall * 0.8);
-      for (let x = x0; x < x1; x += 1) {
-        if (x !== column) {
-          put();
-          [column, highest] = [x, height];
-        } else highest = Math.max(highest, height);
-      }
+      const height = Math.max(2, Math.round((Math.log1p(lag) / full) * tall * 0.8));
+      for (let x = x0; x < x1; x += 1) heights[x] = Math.max(heights[x] ?? 0, height);
     });
-    put();
+    // Adjacent columns of the same height are one rectangle, because a large mesh has tens of thousands of columns.
+    for (let start = 0, x = 1; x < heights.length; x += 1) {
+      const height = heights[start] ?? 0;
+      if (heights[x] === height) continue;
+      if (height > 0) context.fillRect(start, top + tall - height, x - start, height);
+      start = x;
+    }
   }
 
   private faults(context: CanvasRenderingContext2D, faults: ReturnType<typeof stretches>, top: number, at: Scale): void {
@@ -147,8 +145,8 @@ export class Ribbon extends TimePanel {
     const every = Math.max(1, Math.ceil(11 / lane));
     names.forEach((name, place) => {
       if (place % every !== 0) return;
-      const gateway = scene.snapshot.gateways.find((of) => of.name === name);
-      context.font = font(lane >= 14 ? 12 : 10, gateway?.me ? 700 : 400);
+      const gateway = scene.entry.derived.lanes.get(name);
+      context.font = font(lane >= 14 ? 12 : 10, name === scene.snapshot.source.viewer ? 700 : 400);
       text(context, fit(context, name, at.left - 10), at.left - 7, place * lane + (lane * every > lane && lane < 11 ? lane / 2 : lane / 2), 'right', gateway && !gateway.left ? colours.ink : colours.muted);
     });
     if (faultLanes > 0) {

@@ -6,8 +6,8 @@ use std::collections::BTreeMap;
 
 use covey_status::text::duration;
 use covey_status::{
-    FeedCounts, GatewayView, Incident, MeshSnapshot, ModelView, ResultsView, SILENT_MS_MAX,
-    Serving, ServingView, Verdict,
+    FeedCounts, GatewayView, Incident, KeyView, MeshSnapshot, ModelView, ResultsView,
+    SILENT_MS_MAX, Serving, ServingView, Verdict,
 };
 use serde::{Deserialize, Serialize};
 
@@ -31,6 +31,10 @@ pub struct Assessment {
     pub results: ResultsView,
     /// Pools with their results and cache curves.
     pub models: Vec<ModelView>,
+    /// The keys with the most requests in flight.
+    pub keys: Vec<KeyView>,
+    /// The results of the workers of the snapshot, by ID: first those that fail or are slow.
+    pub worker_results: Vec<(String, ResultsView)>,
     /// State group of each gateway for which it is known. The replicas of a group are equal, except for ops in flight.
     pub groups: BTreeMap<String, u32>,
     /// Workers by the state of their feeds.
@@ -58,6 +62,12 @@ impl Assessment {
             incidents: snapshot.incidents.clone(),
             results: snapshot.results.clone(),
             models: snapshot.models.clone(),
+            keys: snapshot.keys.clone(),
+            worker_results: snapshot
+                .workers
+                .iter()
+                .filter_map(|it| Some((it.view.id.clone(), it.results.clone()?)))
+                .collect(),
             groups: snapshot.gateways.iter().filter_map(group).collect(),
             feeds: snapshot.feeds,
         }

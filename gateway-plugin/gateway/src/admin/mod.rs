@@ -31,8 +31,8 @@ use axum::response::{IntoResponse, Response};
 use axum::routing::{get, post};
 use tokio::task::spawn_blocking;
 
+pub use crate::telemetry::decisions::DecisionsReport;
 pub use assessment::Assessment;
-pub use decisions::DecisionsReport;
 pub use doctor::DoctorReport;
 pub use report::{MeshReport, Quantiles};
 pub use rollout::Rollout;
@@ -67,6 +67,8 @@ pub(crate) fn router(gateway: Arc<Gateway>, history: &Arc<History>) -> Router {
         )
         .route("/decisions", get(decisions::serve_last))
         .route("/decisions/{*id}", get(decisions::serve_one))
+        .route("/api/requests", get(decisions::serve_requests))
+        .route("/api/requests/{*id}", get(decisions::serve_text))
         .route("/feeds", get(serve_feeds))
         .route("/workers/requests", get(workers::serve_requests))
         .route("/workers/add", post(workers::serve_add))

@@ -42,7 +42,7 @@ impl OwnReport {
         }
         let expects_workers = expects_workers(gateway, &failed);
         let setting = |(name, value): (&str, String)| (name.into(), short_text(&value));
-        let models = gateway.telemetry.pools.lock().stats();
+        let batches = gateway.telemetry.results.lock().batches(gateway.router());
         RoutingStats {
             measured: counters.measured_requests.get(),
             // Workers can report any number.
@@ -54,7 +54,7 @@ impl OwnReport {
                 .iter()
                 .map(|of| (of.name().to_owned(), counters.decisions.get(of.name())))
                 .collect(),
-            models,
+            batches,
             settings: settings(gateway).into_iter().map(setting).collect(),
             problems: (self.problems).report(gateway.router(), expects_workers, others),
         }

@@ -10,7 +10,7 @@ use covey_mesh::input::Local;
 use covey_mesh::status::{PeerStatus, Phase, Status};
 use covey_status::{
     LAST_SEEN_MS_MAX, ModelView, SnapshotBuilder, SnapshotInput, Source, Viewer, WorkerIndex,
-    WorkerView,
+    WorkerResults, WorkerView,
 };
 use futures_util::FutureExt as _;
 use tokio::task::{JoinError, spawn_blocking};
@@ -72,8 +72,7 @@ async fn record_until_panic(gateway: &Arc<Gateway>, history: &Arc<History>) {
         // The node keeps the last report, but a new node has none.
         let due = Some((status.replica_id.clone(), stats.clone()));
         // If the queue is full, the numbers are not sent. The next ones include them.
-        if since >= CHECKS_PER_SNAPSHOT
-            && sent != due
+        if sent != due
             && gateway
                 .mesh()
                 .submit(Local::RoutingStats(Box::new(stats.clone())))
@@ -139,7 +138,8 @@ fn record_one(
     viewer: Viewer<'_>,
     overdue: Vec<WorkerId>,
 ) {
-    let workers = WorkerIndex {
+    let mut workers = WorkerIndex {
+        results: WorkerResults::default(),
         view: gateway.mesh().view(),
         local: WorkerView::of_all(gateway.router(), &overdue),
         overdue,
@@ -155,6 +155,7 @@ fn record_one(
         pools: &ModelView::of_all(gateway.router()),
         faults: Vec::new(),
     });
+    workers.results = builder.worker_results();
     history.push(snapshot, Some(workers));
 }
 

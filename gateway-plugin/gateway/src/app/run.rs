@@ -104,6 +104,7 @@ pub async fn start(config: Config, source: ConfigSource) -> Result<Running, RunE
     let (reloader, services) = (Arc::clone(&gateway.reloader), Arc::clone(&gateway.services));
     watchers.spawn(Arc::clone(&reloader).watch_secrets());
     watchers.spawn(discovery::watch(services, move || reloader.use_found()));
+    watchers.spawn(admin::decisions::answer_peers(Arc::clone(&gateway)));
     let history = Arc::new(History::default());
     watchers.spawn(admin::snapshots::record(
         Arc::clone(&gateway),

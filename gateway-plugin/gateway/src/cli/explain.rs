@@ -1,20 +1,18 @@
-//! `covey explain ID`: the reason for a routing decision, and its result. Requests the decision from each given gateway
-//! until one has it.
-
-mod text;
+//! `covey explain ID`: the reason for a routing decision, and its result. Each given gateway asks its whole mesh, until
+//! one finds the request.
 
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 
 use super::client::{AdminClient, ToolError};
-use crate::admin::decisions::DecisionsReport;
 use crate::admin::printable::{json_line, printable, printable_report};
 use crate::cli::args::ExplainArgs;
+use crate::telemetry::decisions::{DecisionsReport, text};
 
 /// No gateway has a decision about the request.
 #[derive(Debug, thiserror::Error)]
 #[error(
     "no gateway has a decision about request {}{}\n  to do: pass the x-request-id of the response, and the admin \
-     address of the gateway that sent it (--admin, repeatable). A gateway stores a limited number of decisions \
+     address of a gateway of its mesh (--admin, repeatable). A gateway stores a limited number of decisions \
      (setting decisions), and none about requests that it rejected itself",
     printable(.id),
     indented(.reasons)

@@ -41,6 +41,14 @@ fn render(report: &MeshReport) -> String {
         verdicts(report),
         incidents::text(&assessment.incidents, assessment.t_ms),
         results(assessment),
+        results_of("key", assessment.keys.iter().map(results_text::key_row)),
+        results_of(
+            "worker",
+            assessment
+                .worker_results
+                .iter()
+                .map(|(id, it)| results_text::row(id, it)),
+        ),
         gateways(report),
         workers(report),
     ];
@@ -86,7 +94,7 @@ fn results(assessment: &Assessment) -> String {
         return String::new();
     }
     let mut rows = results_text::rows(&assessment.results, shown);
-    rows.insert(0, results_text::HEAD.map(str::to_uppercase));
+    rows.insert(0, results_text::head("model").map(str::to_uppercase));
     let mut text = table(&rows);
     if !hidden.is_empty() {
         let _ = writeln!(text, "and {} more models; --json shows all", hidden.len());
@@ -96,6 +104,22 @@ fn results(assessment: &Assessment) -> String {
         let _ = writeln!(text, "{note}");
     }
     text
+}
+
+/// Returns a table with the first results of keys or workers; nothing if there are none.
+fn results_of(subject: &str, rows: impl ExactSizeIterator<Item = [String; 7]>) -> String {
+    let more = match rows.len() {
+        0 => return String::new(),
+        1..=ROWS_MAX => "",
+        _ => "and more; see the dashboard",
+    };
+    let head = results_text::head(subject).map(str::to_uppercase);
+    table(
+        &[head]
+            .into_iter()
+            .chain(rows.take(ROWS_MAX))
+            .collect::<Vec<_>>(),
+    ) + more
 }
 
 fn gateways(report: &MeshReport) -> String {

@@ -8,6 +8,7 @@
 mod discovery;
 mod endpoint;
 mod error;
+mod goodput;
 mod key_path;
 mod mesh;
 mod models;
@@ -412,6 +413,7 @@ fn library(settings: &Settings, list: &WorkerList) -> Result<covey::Config, Conf
     config.host_cost = engines.host_cost;
     config.storage_cost = engines.storage_cost;
     config.policy = settings.policy;
+    settings.goodput.apply(&mut config)?;
     config.admission = models::admission(&settings.admission)?;
     config.routing_mode = models::routing_modes(&settings.routing_mode)?;
     config.transfer = engines.transfer;

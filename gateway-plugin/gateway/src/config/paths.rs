@@ -14,7 +14,13 @@ use super::error::ConfigError;
 /// Settings that are paths, or tables of paths, although their names do not show it.
 const OTHER_PATHS: [&str; 2] = ["kubeconfig", "tokenizers"];
 /// Tables whose keys are names of models. A model can have any name.
-const BY_MODEL: [&str; 4] = ["admission", "aliases", "routing_mode", "attention_chunks"];
+const BY_MODEL: [&str; 5] = [
+    "admission",
+    "by_model",
+    "aliases",
+    "routing_mode",
+    "attention_chunks",
+];
 
 /// Reads a document whose relative paths start at `directory`.
 ///

@@ -10,6 +10,7 @@ use covey_router::index::ReuseSettings;
 use serde::{Deserialize, Deserializer};
 
 use super::error::ConfigError;
+use super::goodput::GoodputSettings;
 use super::key_path::KeyPath;
 use super::mesh::MeshSettings;
 use super::paths;
@@ -45,6 +46,8 @@ pub struct Settings {
     pub routing_mode: BTreeMap<String, String>,
     /// Whether new conversations wait while live ones fill the caches, by model. `*` stands for all models.
     pub admission: BTreeMap<String, bool>,
+    /// The SLO.
+    pub goodput: GoodputSettings,
     /// Header that names the session of a request.
     pub session_header: Option<String>,
     /// Additional paths that clients can use.
@@ -100,6 +103,7 @@ impl Default for Settings {
             policy: Policy::default(),
             routing_mode: BTreeMap::new(),
             admission: BTreeMap::new(),
+            goodput: GoodputSettings::default(),
             session_header: None,
             allow_paths: Vec::new(),
             expose_decisions: false,

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use covey_status::archive::{Archive, Encoded};
-use covey_status::{EventView, FoundWorkers, MeshSnapshot, Verdict, WorkerIndex};
+use covey_status::{FoundWorkers, MeshSnapshot, Verdict, WorkerIndex, WorkerOrder};
 use futures_util::Stream;
 use futures_util::stream::unfold;
 use parking_lot::{Mutex, MutexGuard};
@@ -34,9 +34,8 @@ struct Snapshots {
     workers: Option<Arc<WorkerIndex>>,
     /// Whether the archive lacks `latest`.
     is_pending: bool,
-    /// Number of snapshots between the archive and `latest`, and their events.
+    /// Number of snapshots between the archive and `latest`. They had no events.
     skipped: u64,
-    skipped_events: Vec<EventView>,
 }
 
 impl Snapshots {
@@ -53,7 +52,7 @@ impl Snapshots {
 
     fn store(&mut self, encoded: Encoded) {
         self.archive
-            .push(encoded.after_skipped(take(&mut self.skipped), take(&mut self.skipped_events)));
+            .push(encoded.after_skipped(take(&mut self.skipped)));
     }
 }
 
@@ -88,11 +87,8 @@ impl History {
         // This takes long in a large mesh, so readers must not wait for it.
         let encoded = is_stored.then(|| Encoded::new(&mut snapshot));
         let mut snapshots = self.lock();
-        let previous = snapshots.latest.replace(Arc::new(snapshot));
-        if let Some(previous) = previous.filter(|_| snapshots.is_pending) {
-            snapshots.skipped += 1;
-            snapshots.skipped_events.extend_from_slice(&previous.events);
-        }
+        snapshots.latest = Some(Arc::new(snapshot));
+        snapshots.skipped += u64::from(snapshots.is_pending);
         snapshots.is_pending = !is_stored;
         if let Some(encoded) = encoded {
             snapshots.store(encoded);
@@ -111,11 +107,11 @@ impl History {
 
     /// Searches all workers at the time of the last snapshot. Returns `None` without a snapshot, and for a recording.
     #[must_use]
-    pub fn search(&self, text: &str) -> Option<FoundWorkers> {
+    pub fn search(&self, text: &str, order: Option<WorkerOrder>) -> Option<FoundWorkers> {
         let snapshots = self.lock();
         let (latest, workers) = (snapshots.latest.clone()?, snapshots.workers.clone()?);
         drop(snapshots);
-        Some(workers.search(&latest.gateways, text))
+        Some(workers.search(&latest.gateways, text, order))
     }
 
     /// Returns the workers that have not started in time, as of the last snapshot.
@@ -210,11 +206,9 @@ impl History {
 
 /// Returns whether a snapshot shows no requests, no problem and no change.
 fn is_idle(snapshot: &MeshSnapshot) -> bool {
-    // Each gateway runs a repair session once a minute (P13).
-    let is_routine = |event: &EventView| event.kind == "repair" && event.level == "info";
     snapshot.verdict.word == Verdict::Converged
         && snapshot.incidents.is_empty()
-        && snapshot.events.iter().all(is_routine)
+        && snapshot.events.is_empty()
         && snapshot.results.requests_per_s == 0.0
         && snapshot.workers.iter().all(|row| row.view.requests == 0)
 }
@@ -277,12 +271,9 @@ mod tests {
         let push = |seq| {
             let mut snapshot = snapshot(seq);
             snapshot.verdict.word = Verdict::Converged;
-            snapshot.events.push(EventView {
-                t_ms: seq,
-                kind: if seq == 12 { "link" } else { "repair" }.to_owned(),
-                level: "info".to_owned(),
-                ..EventView::default()
-            });
+            snapshot
+                .events
+                .extend((seq == 12).then(covey_status::EventView::default));
             history.push(snapshot, None);
         };
         (1..=23).for_each(push);
@@ -290,13 +281,7 @@ mod tests {
         let parse = |line: Bytes| serde_json::from_slice(&line).expect("a snapshot");
         let stored: Vec<MeshSnapshot> = history.recording().map(parse).collect();
         assert!(stored.iter().map(|it| it.seq).eq([9, 12, 21, 23]));
-        assert!(
-            stored
-                .iter()
-                .flat_map(|it| &it.events)
-                .map(|it| it.t_ms)
-                .eq(1..=23)
-        );
+        assert_eq!(stored[1].events.len(), 1);
         // Without this field, the page would show a gap.
         assert!(
             history

@@ -88,10 +88,23 @@ fn results(html: &mut String, snapshot: &MeshSnapshot) {
         return;
     }
     let rows = results_text::rows(&snapshot.results, &snapshot.models);
-    table(html, "Results", results_text::HEAD, rows.into_iter());
+    table(
+        html,
+        "Results",
+        results_text::head("model"),
+        rows.into_iter(),
+    );
     let _ = write!(html, "<p>{}</p>", results_text::LEGEND);
     for note in snapshot.models.iter().flat_map(results_text::notes) {
         let _ = write!(html, "<p>{}</p>", escape(&note));
+    }
+    if !snapshot.keys.is_empty() {
+        table(
+            html,
+            "Keys",
+            results_text::head("key"),
+            snapshot.keys.iter().map(results_text::key_row),
+        );
     }
 }
 

@@ -1,30 +1,75 @@
-//! Results of requests and cache curves as text, for `/plain` and `covey status`.
+//! Results of requests, headroom and cache curves as text, for `/plain` and `covey status`.
 
-use covey_status::{ModelView, ResultsView};
-
-/// Heads of the columns of [`rows`].
-pub(crate) const HEAD: [&str; 6] = [
-    "model",
-    "requests/s",
-    "failed",
-    "first token (p50, p99)",
-    "cached",
-    "through other gateways",
-];
+use covey_status::text::{duration, plural};
+use covey_status::{Headroom, KeyView, ModelView, ResultsView};
 
 /// Explanation of the columns.
-pub(crate) const LEGEND: &str = "Cached: share of the prompt tokens. Through other gateways: the part that only the mesh made known.";
+pub(crate) const LEGEND: &str = "All gateways, last minute; requests/s and failed of models: last 10 s. Cached: share of the prompt tokens.";
+
+/// Returns the heads of the columns of [`row`].
+pub(crate) const fn head(subject: &str) -> [&str; 7] {
+    [
+        subject,
+        "requests/s",
+        "failed",
+        "within SLO",
+        "first token (p50, p99)",
+        "per token",
+        "cached",
+    ]
+}
 
 /// Returns a row for each model, after a row for all of them if there are several.
-pub(crate) fn rows(all: &ResultsView, models: &[ModelView]) -> Vec<[String; 6]> {
+pub(crate) fn rows(all: &ResultsView, models: &[ModelView]) -> Vec<[String; 7]> {
     let total = (models.len() > 1).then(|| row("all models", all));
     let each = models.iter().map(|model| row(&model.name, &model.results));
     total.into_iter().chain(each).collect()
 }
 
-/// Returns sentences about the shadow mode and the cache curve of a model, as far as they are known.
+pub(crate) fn key_row(key: &KeyView) -> [String; 7] {
+    row(&format!("{} ({})", key.name, key.model), &key.results)
+}
+
+pub(crate) fn row(name: &str, results: &ResultsView) -> [String; 7] {
+    let first_token = results.first_token_p50_ms.zip(results.first_token_p99_ms);
+    [
+        name.to_owned(),
+        format!("{:.1}", results.requests_per_s),
+        percent(results.failed_share),
+        percent(results.goodput_share),
+        first_token.map_or_else(
+            || "-".to_owned(),
+            |(p50, p99)| format!("{}, {}", time(p50), time(p99)),
+        ),
+        results.output_token_ms.map_or_else(|| "-".to_owned(), time),
+        percent(results.cached_share),
+    ]
+}
+
+/// Returns sentences about a model, as far as their values are known.
 pub(crate) fn notes(model: &ModelView) -> impl Iterator<Item = String> {
-    let (name, results) = (&model.name, &model.results);
+    let (name, results, queue) = (&model.name, &model.results, model.queue);
+    let waiting = (queue.gateways > 0 || queue.engines > 0).then(|| {
+        format!(
+            "waiting for {name} now: {} requests in gateways, {} in engines",
+            queue.gateways, queue.engines
+        )
+    });
+    let phases = results.time_ms.map(|it| {
+        let [queue, first, rest] = [it.queue, it.first_token, it.decoding].map(time);
+        format!("a mean request for {name}: {queue} in the queue, {first} to the engine's first token, {rest} decoding")
+    });
+    let causes = results.computed.map(|it| {
+        let [new, evicted, elsewhere, lost] = [it.new, it.evicted, it.elsewhere, it.lost].map(Some).map(percent);
+        format!("computed tokens of {name}: {new} new, {evicted} evicted, {elsewhere} cached at another worker, {lost} lost with a worker")
+    });
+    let unreported = (results.cached_share.is_none() && results.computed.is_some())
+        .then(|| format!("the responses of {name} report no cached tokens, as in streams without `include_usage`; see `covey doctor`"));
+    let headroom = model
+        .headroom
+        .as_ref()
+        .filter(|it| it.needed_workers > 0.0)
+        .map(|it| headroom(model, it));
     let shadow = results.shadow_mesh_share.map(|share| {
         format!(
             "{name} in shadow mode: {} predicted as cached now, {} with routing by the mesh",
@@ -36,27 +81,37 @@ pub(crate) fn notes(model: &ModelView) -> impl Iterator<Item = String> {
         let point = |(size, ratio): &(f64, f64)| format!("{size}x: {}", percent(Some(*ratio)));
         let points: Vec<String> = curve.points.iter().map(point).collect();
         format!(
-            "hit ratio of {name}: {}; with one pooled cache of this size: {}",
-            percent(curve.actual),
+            "cached share of {name} with one pooled cache of this size (last 20 min): {}",
             points.join(", ")
         )
     });
-    shadow.into_iter().chain(curve)
+    [waiting, phases, causes, unreported, headroom, shadow, curve]
+        .into_iter()
+        .flatten()
 }
 
-fn row(name: &str, results: &ResultsView) -> [String; 6] {
-    let first_token = match (results.first_token_p50_ms, results.first_token_p99_ms) {
-        (Some(median), Some(p99)) => format!("{median:.0} ms, {p99:.0} ms"),
-        _ => "-".to_owned(),
-    };
-    [
-        name.to_owned(),
-        format!("{:.1}", results.requests_per_s),
-        percent(results.failed_share),
-        first_token,
-        percent(results.cached_share),
-        percent(results.through_mesh_share),
-    ]
+fn headroom(model: &ModelView, it: &Headroom) -> String {
+    let (needed, [compute, caches]) = (
+        it.needed_workers.ceil() as usize,
+        [Some(it.compute_share), it.cache_share].map(percent),
+    );
+    let cheapest = it
+        .cheapest_worker
+        .as_ref()
+        .filter(|_| needed < model.eligible_workers);
+    format!(
+        "{} needs {needed} {} and has {}: compute {compute}, caches {caches}{}",
+        model.name,
+        plural(needed, "worker", "workers"),
+        model.eligible_workers,
+        cheapest
+            .map(|id| format!("; cheapest to remove: {id}"))
+            .unwrap_or_default()
+    )
+}
+
+fn time(ms: f64) -> String {
+    duration(ms.round() as u64)
 }
 
 fn percent(share: Option<f64>) -> String {

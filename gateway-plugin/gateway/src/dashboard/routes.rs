@@ -14,6 +14,7 @@ use axum::http::{HeaderMap, HeaderValue, StatusCode};
 use axum::response::{IntoResponse, Redirect, Response};
 use axum::routing::get;
 use bytes::Bytes;
+use covey_status::WorkerOrder;
 use futures_util::stream;
 use serde::{Deserialize, Serialize};
 use tokio::sync::Mutex;
@@ -161,6 +162,7 @@ async fn api_snapshots(
 struct Search {
     #[serde(default)]
     search: String,
+    sort: Option<WorkerOrder>,
 }
 
 async fn api_workers(State(served): State<Served>, Query(query): Query<Search>) -> Response {
@@ -172,7 +174,7 @@ async fn api_workers(State(served): State<Served>, Query(query): Query<Search>) 
     let running = served.search.lock_owned().await;
     let search = move || {
         let _running = running;
-        served.history.search(&query.search)
+        served.history.search(&query.search, query.sort)
     };
     match spawn_blocking(search).await {
         Ok(Some(found)) => axum::Json(found).into_response(),

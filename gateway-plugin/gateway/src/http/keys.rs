@@ -20,7 +20,7 @@ use crate::telemetry::counters::KeyCounters;
 /// Use of a key since the gateway started.
 #[derive(Debug)]
 pub(crate) struct KeyUsage {
-    pub(crate) name: String,
+    pub(crate) name: Arc<str>,
     pub(crate) counters: KeyCounters,
 }
 
@@ -128,10 +128,10 @@ impl Keys {
         let previous = self.by_secret.load();
         let known: HashMap<_, _> = previous
             .values()
-            .map(|key| (&key.usage.name, &key.usage))
+            .map(|key| (&*key.usage.name, &key.usage))
             .collect();
         let entry = |key: &ApiKey| {
-            let usage = known.get(&key.name).copied();
+            let usage = known.get(&*key.name).copied();
             let usage = usage.map_or_else(|| Arc::new(new_usage(key)), Arc::clone);
             let settings = Arc::new(key.clone());
             (key.secret.clone(), Key { settings, usage })
@@ -198,7 +198,7 @@ impl Keys {
 
 fn new_usage(key: &ApiKey) -> KeyUsage {
     KeyUsage {
-        name: key.name.clone(),
+        name: key.name.as_str().into(),
         counters: KeyCounters::default(),
     }
 }

@@ -79,7 +79,7 @@ pub(super) async fn pick(
     let subset = Subset::of(received.metadata.as_ref())
         .or_else(|| given.map(|given| Subset::parse([given])));
     request.subset = Some(endpoints::usable(subset));
-    record.requested(router.roster().models(), &request);
+    record.requested(router, &request);
     let mut dispatch = router.dispatch(request);
     let has_media = dispatch.has_encoders() && body.pieces.iter().any(|piece| has_media(piece));
     if !keeps_body && !body.is_edited {

@@ -203,7 +203,7 @@ async fn answer(
         Ok(prepared) => prepared,
         Err(fault) => return context.record.refuse(fault),
     };
-    context.record.requested(router.roster().models(), &request);
+    context.record.requested(router, &request);
     if matches!(outgoing.body, Upload::Streamed(_)) && !is_routable_unread(&request, config, router)
     {
         return context.record.refuse(Fault::Overloaded);

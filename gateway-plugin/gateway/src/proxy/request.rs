@@ -62,7 +62,7 @@ pub(crate) async fn prepare(
         rules.clone(),
         rules.endpoint.api,
     );
-    let body_bytes = buffer.bytes.len();
+    let (body_bytes, record) = (buffer.bytes.len(), Arc::clone(&context.record));
     let work = move || {
         alias::resolve(&mut buffer.bytes, &frontend.config.load().aliases);
         let object = Object::parse(&buffer.bytes);
@@ -70,6 +70,9 @@ pub(crate) async fn prepare(
         let edited_from = checked.edit.is_some().then_some(buffer.bytes.len());
         let router = &frontend.router;
         let read = |body: &[u8], object: Option<Object<'_>>| {
+            if let Some(api) = api {
+                record.sample_body(api, body, router.clock().now_us());
+            }
             router.read_parsed(api, body, object.as_ref())
         };
         let request = if let Some(edit) = checked.edit.take() {

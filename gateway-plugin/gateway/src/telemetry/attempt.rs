@@ -1,7 +1,7 @@
 //! [`Attempt`]: a request at one worker. The record of the request and the log of decisions share it.
 
 use std::sync::{Arc, OnceLock};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use covey::Lease;
 use covey_prompt::{TrailingUsage, Usage};
@@ -15,6 +15,7 @@ use crate::http::request_id::RequestId;
 #[derive(Debug)]
 pub(crate) struct Attempt {
     pub(super) request_id: RequestId,
+    pub(super) key: Option<Arc<str>>,
     pub(super) decision: Arc<Decision>,
     pub(super) unix_ms: u64,
     pub(super) started: Instant,
@@ -24,15 +25,30 @@ pub(crate) struct Attempt {
 }
 
 impl Attempt {
-    pub(super) fn new(request_id: RequestId, decision: Arc<Decision>) -> Self {
+    pub(super) fn new(
+        request_id: RequestId,
+        key: Option<Arc<str>>,
+        decision: Arc<Decision>,
+    ) -> Self {
         Self {
             request_id,
+            key,
             decision,
             unix_ms: unix_ms(),
             started: Instant::now(),
             first_token: OnceLock::new(),
             result: OnceLock::new(),
         }
+    }
+
+    /// Returns the time without any part of a response, including the wait in the gateway.
+    pub(super) fn silence(&self) -> Duration {
+        let until = self
+            .first_token
+            .get()
+            .copied()
+            .or(self.result.get().map(|it| it.ended));
+        self.decision.waited + (until.unwrap_or_else(Instant::now) - self.started)
     }
 
     pub(super) fn ending(&self) -> Option<Ending> {

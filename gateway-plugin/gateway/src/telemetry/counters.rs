@@ -147,9 +147,6 @@ metric_set! {
         /// Mean time between the output tokens of a streaming request
         #[name = "covey_model_time_per_output_token_seconds"]
         per_output_token: Histogram = Histogram::new(PER_TOKEN_BOUNDS),
-        /// Cached tokens that this gateway knew of only through other gateways, by model
-        #[name = "covey_model_through_mesh_tokens"]
-        through_mesh_tokens: Counter,
         /// Prompt tokens by model: reported by workers, or estimated
         #[name = "covey_model_prompt_tokens"]
         prompt_tokens: CounterBy = CounterBy::new("source", SOURCES),
@@ -257,9 +254,7 @@ impl Counters {
         model.prompt_tokens.inc_by(source, prompt);
         model.cached_tokens.inc_by(cached);
         model.output_tokens.inc_by(source, output);
-        model
-            .through_mesh_tokens
-            .inc_by(summary.for_pool().through_mesh_tokens());
+
         if let Some(key) = key {
             key.prompt_tokens.inc_by(source, prompt);
             key.cached_tokens.inc_by(cached);

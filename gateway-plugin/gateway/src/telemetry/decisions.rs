@@ -4,20 +4,27 @@
 //! tokens, never text of prompts. Upholds I9: at most [`Decisions::capacity`] decisions are stored, and the oldest ones
 //! are replaced.
 
+pub(crate) mod text;
 mod view;
 
+use std::cmp::Reverse;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
 
 use arc_swap::ArcSwapOption;
 
+pub(crate) use self::view::RequestRow;
 pub use self::view::{
-    AnswerView, CandidateView, DecisionView, IndexVersion, ShadowView, SourcesView,
+    AnswerView, CandidateView, DecisionView, DecisionsReport, IndexVersion, ShadowView, SourcesView,
 };
 use super::attempt::Attempt;
 
 /// Maximum number of decisions that are returned for one request ID. Clients can use an ID for many requests.
-const PER_REQUEST_MAX: usize = 32;
+pub(crate) const PER_REQUEST_MAX: usize = 32;
+
+/// Age up to which a decision can be among the slow ones.
+const SLOW_AGE_MAX: Duration = Duration::from_secs(600);
 
 /// The last decisions.
 #[derive(Debug)]
@@ -64,12 +71,33 @@ impl Decisions {
         })
     }
 
-    fn latest(&self, count: usize, is_included: impl Fn(&Attempt) -> bool) -> Vec<DecisionView> {
+    /// Returns the newest requests, or the slowest of the last ten minutes.
+    pub(crate) fn rows(&self, gateway: &str, slowest: bool, count: usize) -> Vec<RequestRow> {
+        let mut attempts: Vec<_> = self
+            .newest_first()
+            .take(if slowest { usize::MAX } else { count })
+            .collect();
+        if slowest {
+            attempts.retain(|it| it.started.elapsed() < SLOW_AGE_MAX);
+            attempts.sort_by_cached_key(|it| Reverse(it.silence()));
+        }
+        attempts
+            .iter()
+            .take(count)
+            .map(|it| RequestRow::of(gateway, it))
+            .collect()
+    }
+
+    fn newest_first(&self) -> impl Iterator<Item = Arc<Attempt>> {
         let (end, capacity) = (self.count.load(Ordering::Relaxed), self.slots.len() as u64);
-        let newest_first = (end.saturating_sub(capacity)..end).rev();
-        let attempts =
-            newest_first.filter_map(|nth| self.slots[(nth % capacity) as usize].load_full());
-        let mut views: Vec<_> = attempts
+        (end.saturating_sub(capacity)..end)
+            .rev()
+            .filter_map(move |nth| self.slots[(nth % capacity) as usize].load_full())
+    }
+
+    fn latest(&self, count: usize, is_included: impl Fn(&Attempt) -> bool) -> Vec<DecisionView> {
+        let mut views: Vec<_> = self
+            .newest_first()
             .filter(|attempt| is_included(attempt))
             .take(count)
             .map(|attempt| view::of(&attempt))

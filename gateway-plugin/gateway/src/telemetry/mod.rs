@@ -1,7 +1,7 @@
 //! Records of requests for operators.
 //!
 //! ```text
-//! front end ─▶ RequestRecord ── at its end ──▶ Summary ─▶ counters, results of pools, span, access log, `covey trace`
+//! front end ─▶ RequestRecord ── at its end ──▶ Summary ─▶ counters, results, span, access log, `covey trace`
 //!                 └─ Attempt ◀── log of decisions
 //! ```
 //! A new metric of requests is a field in `counters`. One that reads the state of another part is a call in `metrics`.
@@ -16,6 +16,7 @@ pub(crate) mod metrics;
 pub mod otel;
 mod page;
 pub(crate) mod record;
+mod repeats;
 pub(crate) mod spans;
 pub(crate) mod summary;
 

@@ -52,18 +52,20 @@ pub(super) fn written(
 /// Encodes one metric at a time.
 pub(super) struct Page<'a> {
     encoder: DescriptorEncoder<'a>,
-    names: BTreeSet<&'static str>,
+    names: BTreeSet<String>,
 }
 
 impl Page<'_> {
-    fn describe(
-        &mut self,
-        name: &'static str,
+    fn describe<'s>(
+        &'s mut self,
+        name: &'s str,
         help: &str,
         kind: MetricType,
-    ) -> Result<MetricEncoder<'_>, fmt::Error> {
-        let is_new = self.names.insert(name);
-        debug_assert!(is_new && follows_the_rule(name), "{name}");
+    ) -> Result<MetricEncoder<'s>, fmt::Error> {
+        debug_assert!(
+            self.names.insert(name.to_owned()) && follows_the_rule(name),
+            "{name}"
+        );
         self.encoder.encode_descriptor(name, help, None, kind)
     }
 
@@ -174,6 +176,26 @@ impl Page<'_> {
         Ok(())
     }
 
+    /// Writes gauges with any labels. Their values can come from peers.
+    pub(super) fn labelled<'v>(
+        &mut self,
+        name: &str,
+        help: &str,
+        values: impl IntoIterator<Item = (Vec<(&'v str, &'v str)>, f64)>,
+    ) -> fmt::Result {
+        let mut metric = self.describe(name, help, MetricType::Gauge)?;
+        for (labels, number) in values {
+            // The encoder escapes nothing.
+            let escaped = labels
+                .into_iter()
+                .map(|(label, value)| (label, value.replace('\\', "\\\\").replace('"', "\\\"")));
+            metric
+                .encode_family(&escaped.collect::<Vec<_>>())?
+                .encode_gauge(&number)?;
+        }
+        Ok(())
+    }
+
     /// Writes one gauge for each value of a label: 1 for the present value, 0 for the others.
     pub(super) fn one_of(
         &mut self,
@@ -209,7 +231,7 @@ impl Page<'_> {
 fn follows_the_rule(name: &str) -> bool {
     let is_plain = name
         .bytes()
-        .all(|byte| byte.is_ascii_lowercase() || byte == b'_');
+        .all(|byte| byte.is_ascii_lowercase() || byte.is_ascii_digit() || byte == b'_');
     is_plain && name.split('_').count() >= 3 && !name.ends_with("_total")
 }
 

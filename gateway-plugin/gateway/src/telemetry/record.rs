@@ -8,9 +8,10 @@ use std::time::{Duration, Instant};
 
 use axum::http::{HeaderMap, Response};
 use covey::{Api, Lease, Request, Work};
-use covey_router::Decision;
-use covey_router::fleet::{ModelCard, Models};
-use covey_status::own::PoolCounters;
+use covey_prompt::Fingerprints;
+use covey_router::fleet::ModelCard;
+use covey_router::{Decision, Router};
+use covey_status::own::{Ended, Fate, OwnResults};
 use parking_lot::Mutex;
 use tracing::info;
 use xxhash_rust::xxh3::xxh3_64;
@@ -19,6 +20,7 @@ use super::ACCESS_TARGET;
 use super::attempt::Attempt;
 use super::counters::{Counters, CountersByModel};
 use super::decisions::Decisions;
+use super::repeats::Repeats;
 use super::spans::Spans;
 use super::summary::{Facts, Summary, Target};
 use crate::clock::unix_ms;
@@ -37,7 +39,8 @@ pub(crate) struct Telemetry {
     pub(crate) counters: Arc<Counters>,
     pub(super) models: CountersByModel,
     /// For the dashboards of all gateways.
-    pub(crate) pools: Mutex<PoolCounters>,
+    pub(crate) results: Mutex<OwnResults>,
+    repeats: Repeats,
     pub(crate) decisions: Decisions,
     pub(crate) recorders: Arc<Recorders>,
     has_access_log: bool,
@@ -51,7 +54,8 @@ impl Telemetry {
         Self {
             counters: Arc::default(),
             models: CountersByModel::default(),
-            pools: Mutex::default(),
+            results: Mutex::default(),
+            repeats: Repeats::default(),
             decisions: Decisions::new(config.decisions),
             recorders: Arc::default(),
             has_access_log: config.log.access,
@@ -94,12 +98,25 @@ impl RequestRecord {
         })
     }
 
+    /// Hashes the text of some bodies, to find prompts that differ only at their start.
+    pub(crate) fn sample_body(&self, api: Api, body: &[u8], now_us: u64) {
+        if let Some(sample) = self.telemetry.repeats.sample(api, body, now_us) {
+            self.facts.lock().fingerprints = Some(sample);
+        }
+    }
+
     /// Records that the request was read.
-    pub(crate) fn requested(&self, models: &Models, request: &Request) {
+    pub(crate) fn requested(&self, router: &Router, request: &Request) {
+        let roster = router.roster();
+        let models = roster.models();
         let card = (models.find(request.model.as_deref())).map(|model| model.card());
         *self.sample.lock() = Sample::start(&self.telemetry.recorders, card, request);
         let mut facts = self.facts.lock();
         facts.model = card.map(ModelCard::id);
+        facts.sequences = request.sequences.into();
+        facts.slo = card
+            .map(|card| router.config().slo_of(&card.base))
+            .unwrap_or_default();
         facts.target = match card {
             _ if matches!(request.work, Work::Information | Work::Administration) => Target::NoWork,
             Some(card) => Target::Pool(card.base.clone()),
@@ -111,7 +128,11 @@ impl RequestRecord {
 
     /// Records that the request is sent to a worker. The caller adds the result to the attempt.
     pub(crate) fn sent(&self, decision: &Arc<Decision>) -> Arc<Attempt> {
-        let attempt = Arc::new(Attempt::new(self.id.clone(), Arc::clone(decision)));
+        let attempt = Arc::new(Attempt::new(
+            self.id.clone(),
+            self.key.as_ref().map(|key| Arc::clone(&key.name)),
+            Arc::clone(decision),
+        ));
         // At once, so that `covey explain` also finds a request that hangs.
         self.telemetry.decisions.store(&attempt);
         let mut facts = self.facts.lock();
@@ -151,15 +172,39 @@ impl RequestRecord {
         fault.response()
     }
 
-    fn count_for_pool(&self, summary: &Summary<'_>) {
-        let (pools, ended) = (&self.telemetry.pools, summary.for_pool());
+    fn count_results(&self, summary: &Summary<'_>) {
+        let mut ended = Ended {
+            key: self.key.as_ref().map(|key| &*key.name),
+            ..summary.for_client()
+        };
+        // The retry of a failed request repeats it, too.
+        let sample = summary
+            .facts
+            .fingerprints
+            .as_ref()
+            .filter(|_| ended.fate == Fate::Completed);
+        let compare = |it: &Fingerprints| {
+            self.telemetry.repeats.compare(
+                xxh3_64(ended.key.unwrap_or_default().as_bytes()),
+                it,
+                ended.decision?,
+            )
+        };
+        ended.repeated_share = sample.and_then(compare);
+        let is_rejected = matches!(ended.fate, Fate::Broken(_) | Fate::Shed(_) | Fate::Limited);
+        let mut results = self.telemetry.results.lock();
         match &summary.facts.target {
-            Target::Pool(model) => pools.lock().count(Some(model), &ended),
-            Target::NoPools => pools.lock().count(None, &ended),
-            Target::Unread if ended.error.is_some() && self.route != OTHER_ROUTE => {
-                pools.lock().count_unread(&ended);
+            Target::Pool(model) => results.count(Some(model), &ended),
+            Target::NoPools => results.count(None, &ended),
+            Target::Unread if is_rejected && self.route != OTHER_ROUTE => {
+                results.count_unread(&ended)
             }
-            Target::Unread | Target::UnknownModel | Target::NoWork => {}
+            Target::Unread | Target::UnknownModel | Target::NoWork => return,
+        }
+        for attempt in &summary.facts.attempts {
+            if let Some(ended) = summary.for_worker(attempt) {
+                results.count_attempt(&attempt.decision.chosen.worker, &ended);
+            }
         }
     }
 
@@ -170,7 +215,7 @@ impl RequestRecord {
             target: ACCESS_TARGET,
             parent: None,
             id = self.id.as_str(),
-            key = self.key.as_ref().map(|key| key.name.as_str()),
+            key = self.key.as_ref().map(|key| &*key.name),
             route = self.route,
             model = summary.facts.model.as_deref(),
             worker = decision.map(|decision| display(&decision.chosen.worker)),
@@ -198,7 +243,7 @@ impl Drop for RequestRecord {
             counters, models, ..
         } = &*self.telemetry;
         counters.count(&summary, models, self.key.as_ref().map(|key| &key.counters));
-        self.count_for_pool(&summary);
+        self.count_results(&summary);
         self.spans.end(&summary);
         if let Some(sample) = self.sample.get_mut().take() {
             sample.send(&summary);

@@ -5,7 +5,9 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use covey::{ModelName, Role};
-use covey_status::own::Ended;
+use covey_prompt::Fingerprints;
+use covey_router::Slo;
+use covey_status::own::{Ended, Fate};
 use covey_status::trace::CLIENT_CLOSED;
 
 use super::attempt::{Attempt, Ending, Tokens};
@@ -17,6 +19,10 @@ pub(super) struct Facts {
     /// Never a name that only the client has used.
     pub(super) model: Option<String>,
     pub(super) target: Target,
+    pub(super) slo: Slo,
+    pub(super) fingerprints: Option<Fingerprints>,
+    /// They are generated at the same time, so the speed is that of one.
+    pub(super) sequences: u64,
     pub(super) is_stream: bool,
     pub(super) tokenize_us: Option<u64>,
     pub(super) attempts: Vec<Arc<Attempt>>,
@@ -111,18 +117,65 @@ impl<'a> Summary<'a> {
         result.map_or(responded, |result| result.ended.max(responded)) - self.arrived
     }
 
-    /// Returns the part that counts for the results of the pool.
-    pub(super) fn for_pool(&self) -> Ended<'_> {
+    /// Returns the part that counts for the results of the pool and the key.
+    pub(super) fn for_client(&self) -> Ended<'_> {
+        let fate = match (self.error.as_deref(), self.status) {
+            (Some(error), 429) => Fate::Shed(error),
+            (Some(error), _) => Fate::Broken(error),
+            (None, CLIENT_CLOSED) => Fate::Left,
+            (None, ..400) => Fate::Completed,
+            (None, _) if self.fault == Some(Fault::KeyLimit) => Fate::Limited,
+            (None, 429) => Fate::Shed("status 429"),
+            (None, _) => Fate::Invalid,
+        };
+        let duration = self.duration();
         Ended {
             decision: self
                 .prefill
                 .or(self.generating)
                 .map(|attempt| &*attempt.decision),
-            error: self.error.as_deref(),
+            slo: self.facts.slo,
+            fate,
+            waited: self.generating.map_or(duration, |it| it.decision.waited),
             first_token: self.first_token,
+            duration,
             prompt_tokens: self.tokens.prompt,
             cached_tokens: self.tokens.cached,
+            output_tokens: self
+                .tokens
+                .output
+                .map(|it| it / self.facts.sequences.max(1)),
+            ..Ended::default()
         }
+    }
+
+    /// Returns what one attempt adds to the results of its worker; `None` if the gateway has not seen its end.
+    pub(super) fn for_worker(&self, attempt: &'a Attempt) -> Option<Ended<'a>> {
+        let result = attempt.result.get()?;
+        let fate = match result.ending {
+            Ending::Completed | Ending::Unread => Fate::Completed,
+            Ending::Aborted => Fate::Left,
+            Ending::Refused if result.status < Some(500) => Fate::Invalid,
+            Ending::Refused | Ending::Failed(_) => Fate::Broken(""),
+        };
+        Some(Ended {
+            decision: Some(&attempt.decision),
+            slo: self.facts.slo,
+            fate,
+            first_token: attempt
+                .first_token
+                .get()
+                .filter(|_| self.facts.is_stream)
+                .map(|at| *at - attempt.started),
+            duration: result.ended - attempt.started,
+            prompt_tokens: result.tokens.prompt,
+            cached_tokens: result.tokens.cached,
+            output_tokens: result
+                .tokens
+                .output
+                .map(|it| it / self.facts.sequences.max(1)),
+            ..Ended::default()
+        })
     }
 }
 

@@ -6,13 +6,14 @@
 //! | What is its text view, and how does the response continue it? | `view`, `answer` |
 //! | What are its token IDs? | `tokenizer` (feature `tokens`) |
 //! | How is a body edited? | `object` |
-//! | How is a prompt hashed? | `prompt`, `key` |
+//! | How is a prompt hashed? | `prompt`, `key`; independently of its position: `fingerprints` |
 //!
 //! Without a tokenizer, reading a body builds no JSON tree and copies no text. It allocates bitmaps and hashes.
 
 mod answer;
 mod api;
 mod body;
+mod fingerprints;
 pub(crate) mod json;
 mod key;
 mod kind;
@@ -36,6 +37,7 @@ use xxhash_rust::xxh3::xxh3_64;
 pub use self::answer::{ANSWER_BYTES_MAX, Answer, ToolCallDelta};
 pub use self::api::Api;
 use self::body::Body;
+pub use self::fingerprints::Fingerprints;
 use self::json::Document;
 pub use self::key::RequestKey;
 pub use self::kind::RequestKind;

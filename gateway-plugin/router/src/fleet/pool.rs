@@ -174,6 +174,12 @@ impl Pool {
         BYTES_PER_TOKEN as f64 / self.state.density.mean()
     }
 
+    /// Returns the prompt tokens that one of its workers computes per second; `None` until a long prompt has shown it.
+    #[must_use]
+    pub fn prefill_tokens_per_s(&self) -> Option<f64> {
+        self.state.pace.tokens_per_s()
+    }
+
     /// Returns its cache curve at a time of the router's clock; `None` if its capacity is unknown, or there were too
     /// few recent requests.
     #[must_use]
@@ -185,6 +191,12 @@ impl Pool {
     #[must_use]
     pub fn waiting(&self) -> usize {
         self.state.queue.len()
+    }
+
+    /// Returns how many of them have waited for a slot or for room since before a time of the router's clock.
+    #[must_use]
+    pub fn waiting_since(&self, us: u64) -> usize {
+        self.state.queue.joined_before(us)
     }
 
     /// Returns how many of them need room in a cache.

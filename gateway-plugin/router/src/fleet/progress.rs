@@ -25,18 +25,15 @@ const EQUAL: f64 = 1.25;
 /// Time for which first tokens of streams make other measurements unnecessary, in microseconds.
 const STREAMS_US: u64 = 60_000_000;
 
-/// Sum of computed tokens and times. If two threads update it at the same time, one update may be lost.
+/// Sums of computed tokens and of their seconds, as the bits of `f64`. If two threads add at the same time, one update may
+/// be lost.
 #[derive(Debug, Default)]
-pub(crate) struct Pace {
-    /// Tokens, as the bits of an `f64`.
+struct Sums {
     work: AtomicU64,
-    /// Seconds, as the bits of an `f64`.
     time: AtomicU64,
-    /// Time until which only first tokens count.
-    has_streams_until_us: AtomicU64,
 }
 
-impl Pace {
+impl Sums {
     fn add(&self, tokens: f64, seconds: f64) {
         let keep = 0.5_f64.powf(tokens / MEMORY_TOKENS);
         let sum = |old: &AtomicU64, new: f64| {
@@ -47,6 +44,27 @@ impl Pace {
         sum(&self.time, seconds);
     }
 
+    fn has_evidence(&self) -> bool {
+        f64::from_bits(self.work.load(Ordering::Relaxed)) >= EVIDENCE_TOKENS
+    }
+
+    fn tokens_per_s(&self) -> Option<f64> {
+        let time = f64::from_bits(self.time.load(Ordering::Relaxed));
+        (time > 0.0).then(|| f64::from_bits(self.work.load(Ordering::Relaxed)) / time)
+    }
+}
+
+/// The speed of a worker, or of the workers of a pool.
+#[derive(Debug, Default)]
+pub(crate) struct Pace {
+    /// Of prompts with at least [`TOKENS_MIN`], and of the others.
+    long: Sums,
+    short: Sums,
+    /// Time until which only first tokens count.
+    has_streams_until_us: AtomicU64,
+}
+
+impl Pace {
     /// Returns the number of tokens that are computed in this time.
     pub(crate) fn tokens_in(&self, us: u64) -> u64 {
         (self.tokens_per_us() * us as f64) as u64
@@ -56,14 +74,19 @@ impl Pace {
         self.tokens_per_s().unwrap_or(PRIOR_TOKENS_PER_S) / 1e6
     }
 
-    fn has_evidence(&self) -> bool {
-        f64::from_bits(self.work.load(Ordering::Relaxed)) >= EVIDENCE_TOKENS
-    }
-
     /// Returns `None` until a long prompt was computed.
     pub(crate) fn tokens_per_s(&self) -> Option<f64> {
-        let time = f64::from_bits(self.time.load(Ordering::Relaxed));
-        (time > 0.0).then(|| f64::from_bits(self.work.load(Ordering::Relaxed)) / time)
+        self.long.tokens_per_s()
+    }
+
+    /// Returns the speed, or else the lower bound that short prompts show. A lower guess would overstate the cost of a miss.
+    pub(crate) fn least_tokens_per_s(&self) -> f64 {
+        let short = self
+            .short
+            .tokens_per_s()
+            .filter(|_| self.short.has_evidence());
+        self.tokens_per_s()
+            .unwrap_or(short.unwrap_or(0.0).max(PRIOR_TOKENS_PER_S))
     }
 }
 
@@ -167,10 +190,12 @@ impl Progress {
 
     fn measure(&self, tokens: u64, pool: &Pace, now_us: u64) {
         let before_us = self.moved_us.swap(now_us, Ordering::Relaxed);
+        let seconds = now_us.saturating_sub(before_us) as f64 / 1e6;
         if tokens >= TOKENS_MIN {
-            let seconds = now_us.saturating_sub(before_us) as f64 / 1e6;
-            self.own.add(tokens as f64, seconds);
-            pool.add(tokens as f64, seconds);
+            self.own.long.add(tokens as f64, seconds);
+            pool.long.add(tokens as f64, seconds);
+        } else if tokens > 0 && pool.tokens_per_s().is_none() {
+            pool.short.add(tokens as f64, seconds);
         }
     }
 
@@ -198,7 +223,10 @@ impl Progress {
 
     /// Returns the time for a token relative to the average of its pool; 1 if it is similar or unknown.
     pub(crate) fn slowness(&self, pool: &Pace) -> f64 {
-        let own = self.own.tokens_per_s().filter(|_| self.own.has_evidence());
+        let own = self
+            .own
+            .tokens_per_s()
+            .filter(|_| self.own.long.has_evidence());
         let (Some(own), Some(pool)) = (own, pool.tokens_per_s()) else {
             return 1.0;
         };

@@ -106,6 +106,7 @@ struct State {
 #[derive(Debug)]
 struct Waiter {
     ticket: Ticket,
+    joined_us: u64,
     deadline_us: u64,
     fingerprint: u64,
     awaits_worker: bool,
@@ -148,6 +149,16 @@ impl Queue {
     /// Returns the number of requests that wait at this gateway.
     pub(crate) fn len(&self) -> usize {
         self.len.load(Ordering::Relaxed)
+    }
+
+    /// Returns how many of them have joined before a time, and await no cold start.
+    pub(crate) fn joined_before(&self, us: u64) -> usize {
+        self.state
+            .lock()
+            .waiters
+            .values()
+            .filter(|it| it.joined_us < us && !it.awaits_worker)
+            .count()
     }
 
     pub(crate) fn waiting_for_room(&self) -> usize {
@@ -479,6 +490,7 @@ impl State {
             ticket.id,
             Waiter {
                 ticket,
+                joined_us: now.us,
                 deadline_us,
                 fingerprint,
                 awaits_worker: applicant.awaits_worker,

@@ -79,6 +79,7 @@ impl Roster {
     }
 
     /// Returns all workers with a number, also those that only other gateways list.
+    #[cfg(test)]
     pub(crate) fn all(&self) -> impl Iterator<Item = &Arc<Worker>> {
         self.by_no.iter().flatten()
     }

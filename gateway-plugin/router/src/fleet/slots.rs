@@ -166,6 +166,13 @@ impl Slots {
         }
     }
 
+    /// Returns the number, if it is stated or a queue has shown it.
+    pub(crate) fn proven(&self) -> Option<u32> {
+        self.is_proven
+            .load(Ordering::Relaxed)
+            .then(|| self.count.load(Ordering::Relaxed))
+    }
+
     /// Returns whether the last report showed a queue.
     pub(crate) fn has_queue(&self) -> bool {
         self.equal.load(Ordering::Relaxed) > 0

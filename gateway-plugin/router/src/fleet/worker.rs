@@ -61,8 +61,6 @@ pub struct Worker {
     pub(crate) ejection: Ejection,
     pub(crate) load: WorkerLoad,
     pub(crate) feed_lag: FeedLag,
-    /// Whether this gateway is one of those that read its KV events.
-    pub(crate) reads_events: AtomicBool,
     pub(crate) corrections: Corrections,
     /// Counter of its last incarnation, and the time until which pending prompts can be those of the previous one.
     incarnation: AtomicU64,
@@ -110,7 +108,6 @@ impl Worker {
             ejection: Ejection::default(),
             load: WorkerLoad::default(),
             feed_lag: FeedLag::default(),
-            reads_events: AtomicBool::new(false),
             corrections: Corrections::new(id_hash),
             incarnation: AtomicU64::new(0),
             restarted_until_us: AtomicU64::new(0),
@@ -233,6 +230,12 @@ impl Worker {
     #[must_use]
     pub fn own_load(&self) -> Load {
         self.load.own()
+    }
+
+    /// Returns the number of requests that it runs at once, if that is stated or a queue has shown it.
+    #[must_use]
+    pub fn slots(&self) -> Option<u32> {
+        self.load.slots.proven()
     }
 
     /// Returns its last metrics.

@@ -29,9 +29,6 @@ use crate::worker_spec::Role;
 const WARM_SHARE: f64 = 0.25;
 /// Workers from which the mean size of a pool's caches is estimated.
 const SIZE_SAMPLES: usize = 16;
-/// Assumed speed of a worker while all prompts are too short to measure it. A low guess would overstate what a miss
-/// costs, and hold requests that the pool can serve.
-const FAST_TOKENS_PER_S: f64 = 20_000.0;
 
 /// What a selection has to check.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -223,10 +220,7 @@ impl Admission<'_> {
         state
             .working_set
             .conclude(&self.pool.tuning, state.queue.is_room_awaited(), || {
-                Some(
-                    1e6 * self.mean_cache_tokens(&reading)?
-                        / state.pace.tokens_per_s().unwrap_or(FAST_TOKENS_PER_S),
-                )
+                Some(1e6 * self.mean_cache_tokens(&reading)? / state.pace.least_tokens_per_s())
             });
         if self.pool.waiting() > 0 {
             self.offer(&reading, config, now);

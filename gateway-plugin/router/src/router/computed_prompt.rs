@@ -57,7 +57,6 @@ impl ComputedPrompt {
         } else {
             prompt.key.chain().len().min(chain.len()) as u32
         };
-        link.own.record(self.worker.id_hash(), &chain);
         link.place(
             self.worker.id(),
             &self.incarnation,

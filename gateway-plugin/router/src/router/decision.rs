@@ -5,6 +5,7 @@ use std::time::Duration;
 use covey_crdt::id::{ModelName, WorkerId};
 use covey_prompt::RequestKind;
 
+use super::origins::Origin;
 use crate::fleet::CheckState;
 use crate::index::{Reuse, Version};
 use crate::policy::Policy;
@@ -31,9 +32,8 @@ pub struct Decision {
     pub prompt_tokens: u64,
     /// How the cached tokens of the selected worker were predicted.
     pub prediction: Prediction,
-    /// The part of the predicted tokens that this gateway knows of only through other gateways: from their placements,
-    /// their pending prompts, or KV events that they read. It is 0 with a single gateway.
-    pub through_mesh_tokens: u64,
+    /// Where its prompt was computed before; `None` without a lookup.
+    pub origin: Option<Origin>,
     /// Class of the request.
     pub kind: RequestKind,
     /// Result of the self-check for this class; `None` if the engine's tokens of this request are unknown.

@@ -6,7 +6,6 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use covey_crdt::change::Change;
@@ -70,10 +69,6 @@ impl MeshHost {
         router.link.registers.restart();
         router.accounts.forget_peers();
         router.owners.forget_peers();
-        // A new node has no roles.
-        for worker in router.fleet.peek().all() {
-            worker.reads_events.store(false, Ordering::Relaxed);
-        }
         Self {
             writer,
             index: Arc::clone(&router.link.index),
@@ -100,6 +95,14 @@ impl MeshHost {
         if let Change::Touched(touched) = &change {
             if touched.keyspace.is_kv_cache() {
                 self.prefixes.record(touched, self.clock.now_us());
+                if let Some(worker) = self.fleet.find(&touched.worker) {
+                    self.prefixes.holders.record(
+                        touched,
+                        &worker,
+                        &self.index.load(),
+                        self.clock.now_us(),
+                    );
+                }
             }
             return curves::record(
                 touched,
@@ -260,11 +263,6 @@ impl MeshHost {
 
     /// Passes a command to the subscribers of KV events.
     pub(super) fn command(&self, command: FeedCommand) {
-        if let FeedCommand::Role { worker, role } = &command
-            && let Some(worker) = self.fleet.find(worker)
-        {
-            worker.reads_events.store(role.ingests(), Ordering::Relaxed);
-        }
         if let Some(subscriptions) = &self.subscriptions {
             subscriptions.command(command);
         }

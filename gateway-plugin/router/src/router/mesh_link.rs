@@ -13,7 +13,6 @@ use covey_crdt::id::{Incarnation, WorkerId};
 use covey_crdt::keyspace::Keyspace;
 use covey_mesh::input::{Load, Local};
 
-use super::own_placements::OwnPlacements;
 use super::sink::Sink;
 use super::view::{VIEW_AGE_MAX, View};
 use crate::fleet::{Drain, Fleet, Worker};
@@ -26,7 +25,6 @@ pub struct MeshLink {
     pub(super) index: Arc<Index>,
     pub(super) view: Arc<View>,
     pub(super) registers: Arc<Registers>,
-    pub(super) own: OwnPlacements,
     sink: OnceLock<Box<dyn Sink>>,
     placements: AtomicU64,
     dropped: AtomicU64,
@@ -39,7 +37,6 @@ impl MeshLink {
             index: Arc::new(Index::new(Arc::clone(fleet))),
             view: Arc::default(),
             registers: Arc::default(),
-            own: OwnPlacements::default(),
             sink: OnceLock::new(),
             placements: AtomicU64::new(0),
             dropped: AtomicU64::new(0),

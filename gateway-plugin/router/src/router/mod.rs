@@ -17,7 +17,7 @@
 //! | How does its response become load and coverage? | `lease` decides when, `computed_prompt` how much |
 //! | How does reported usage correct the estimates? | `feedback`, `predictions` |
 //! | How do health checks and metrics change a worker, and who reads them? | `probes`, `owners` |
-//! | What does the mesh gain, and what would a pooled cache? | `own_placements`, `curves` |
+//! | Why is a prompt computed, and what would a pooled cache gain? | `origins`, `curves` |
 //! | How does the router talk to the mesh? | `mesh_link`, `sink`, `mesh_host`, `view` |
 //!
 //! Upholds I11: no call waits for the mesh or fails because of it.
@@ -36,7 +36,7 @@ mod lease;
 mod mesh_events;
 mod mesh_host;
 mod mesh_link;
-mod own_placements;
+mod origins;
 mod owners;
 mod pending;
 mod permit;
@@ -82,6 +82,7 @@ pub use self::lease::{End, Lease};
 pub use self::mesh_events::{DELAY_BOUNDS_MS, MeshEventCounters, MeshEventCounts};
 pub use self::mesh_host::MeshHost;
 pub use self::mesh_link::MeshLink;
+pub use self::origins::{Causes, Origin};
 use self::owners::Owners;
 pub use self::pending::PendingCounts;
 use self::pending::PendingPrompts;
@@ -486,6 +487,21 @@ impl Router {
     pub fn working_set_share(&self, pool: &Pool) -> Option<f64> {
         self.admission(pool, &self.fleet.peek())
             .working_set_share(self.clock.now_us())
+    }
+
+    /// Returns the tokens of the requests in flight as a share of a pool's caches; `None` if their sizes are unknown.
+    #[must_use]
+    pub fn pinned_share(&self, pool: &Pool) -> Option<f64> {
+        let (roster, reading, mut pinned, mut size) =
+            (self.roster(), self.link.reading(), 0.0, 0.0);
+        for worker in roster
+            .of(pool.workers())
+            .filter(|it| self.eligibility(it).is_ok())
+        {
+            size += reading.worker(worker.no())?.capacity_tokens? as f64;
+            pinned += self.link.accounted(worker).pinned_tokens as f64;
+        }
+        (size > 0.0).then(|| pinned / size)
     }
 
     /// Returns the number of requests that wait for a cold start, by model. Models without such requests are missing.

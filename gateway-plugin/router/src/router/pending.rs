@@ -108,17 +108,6 @@ impl Table {
         overlap
     }
 
-    /// Returns the number of leading blocks of `chain` that this gateway has pending at a worker.
-    pub(super) fn own_blocks(&self, worker: WorkerNo, chain: &[BlockHash]) -> u32 {
-        let is_own = |hash| {
-            self.by_hash
-                .get(&hash)
-                .is_some_and(|at| at.contains(&worker))
-        };
-        let deepest = points(chain).find(|(_, hash)| is_own(*hash));
-        deepest.map_or(0, |(depth, _)| depth)
-    }
-
     /// Announces a prompt at the depths that `is_new` accepts, because the worker is not known to have them. Returns
     /// `None` if there are none, or if the client has used its share.
     pub(super) fn add(

@@ -13,6 +13,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use covey_crdt::change::Touched;
 use covey_crdt::hash::BlockHash;
 
+use super::origins::{LastHolders, grid};
+
 const BRANCHES: usize = 1 << 13;
 const ENDS: usize = 1 << 16;
 /// Unit of the times in entries.
@@ -41,13 +43,14 @@ pub(super) struct History {
     pub(super) pause_us: u64,
 }
 
-/// The two tables. Only the mesh thread writes them.
+/// The tables. Only the mesh thread writes them.
 #[derive(Debug)]
 pub(super) struct Prefixes {
     /// The value is the count.
     branches: Entries<BRANCHES>,
     /// The value is the length of the chain's shared prefix.
     ends: Entries<ENDS>,
+    pub(super) holders: LastHolders,
 }
 
 impl Prefixes {
@@ -55,6 +58,7 @@ impl Prefixes {
         Self {
             branches: Entries::new(),
             ends: Entries::new(),
+            holders: LastHolders::new(),
         }
     }
 
@@ -72,7 +76,7 @@ impl Prefixes {
         let shared_blocks = self
             .history(|depth| touched.hash(depth), touched.blocks(), held, now_us)
             .shared_blocks;
-        for hash in grid(touched.blocks())
+        for hash in grid(touched.blocks(), GRID_BITS)
             .take(ENDS_PER_CHAIN)
             .filter_map(|depth| touched.hash(depth))
         {
@@ -94,7 +98,7 @@ impl Prefixes {
         now_us: u64,
     ) -> History {
         let uses = |depth| Some(self.branches.find(hash(depth)?)?.count(now_us) / REPEATS_PER_USE);
-        let end = grid(blocks)
+        let end = grid(blocks, GRID_BITS)
             .take(PROBES_MAX)
             .find_map(|depth| Some((depth, self.ends.find(hash(depth)?)?)));
         let shared_blocks = if uses(held_blocks) >= Some(SHARED_USES_MIN) {
@@ -120,15 +124,6 @@ impl Prefixes {
         };
         self.branches.set(hash, new);
     }
-}
-
-/// Returns the depths of the grid up to `blocks`, deepest first. Only their highest bits are set.
-fn grid(blocks: u32) -> impl Iterator<Item = u32> {
-    let floor = |depth: u32| {
-        let unset = depth.checked_ilog2()?.saturating_sub(GRID_BITS);
-        Some(depth >> unset << unset)
-    };
-    std::iter::successors(floor(blocks), move |depth| floor(depth - 1))
 }
 
 #[derive(Debug)]

@@ -19,7 +19,7 @@ use super::candidates::{Attempt, Candidates, Moment};
 use super::decision::{Decision, Outcome, Reason, Shadow};
 use super::feedback::ExpectedHit;
 use super::lease::Lease;
-use super::own_placements::through_mesh_tokens;
+use super::origins::Origin;
 use super::prefixes::History;
 use super::rejection::Rejection;
 use super::score::{Fallback, Query, Ranking, Scored, Workers, rank};
@@ -419,6 +419,53 @@ impl<'a> Selection<'a> {
         ranking.prefer(fits, Reason::Room)
     }
 
+    /// Returns where the prompt was computed before.
+    fn origin(&self, chosen: &Scored) -> Origin {
+        let (workers, sources) = (self.workers, &self.query.sources);
+        let tokens = |blocks| sources.length().reusable_tokens(blocks);
+        let mut origin = Origin {
+            elsewhere_tokens: self.elsewhere_tokens(chosen),
+            is_first_turn: self.request.prompt.is_first_turn,
+            ..Origin::default()
+        };
+        let held = origin.elsewhere_tokens.max(chosen.cached.claimed_tokens);
+        origin.known_tokens = held
+            .max(sources.placed.deepest_tokens())
+            .max(tokens(self.history.known_blocks));
+        let chain = self.request.prompt.key.chain();
+        let held_blocks = (chain.len() as u64 * held).div_ceil(sources.tokens()) as u32;
+        if let Some((depth, holder)) = self.router.prefixes.holders.deepest(chain, held_blocks) {
+            let worker = workers.roster.worker(holder.worker());
+            origin.known_tokens = origin.known_tokens.max(tokens(depth));
+            origin.is_lost = worker
+                .is_none_or(|it| !holder.is(it, workers.reading) || !workers.is_eligible(it.no()));
+            origin.unused_for = holder.age(workers.needs.now_us);
+        }
+        origin
+    }
+
+    /// Returns the most tokens of the prompt that an eligible worker has, if these are more than the selected one has.
+    fn elsewhere_tokens(&self, chosen: &Scored) -> u64 {
+        let (workers, sources) = (self.workers, &self.query.sources);
+        let holders = [sources.placed, sources.stored]
+            .into_iter()
+            .filter_map(|source| {
+                let is_deeper = |step: &&Step| {
+                    source.length.reusable_tokens(step.depth) > chosen.cached.claimed_tokens
+                };
+                let mut holders = source
+                    .steps
+                    .iter()
+                    .take_while(is_deeper)
+                    .flat_map(Step::iter);
+                holders.find(|no| *no != chosen.worker && workers.is_eligible(*no))
+            });
+        holders
+            .map(|no| sources.at(no, workers.trust(no)).tokens)
+            .max()
+            .unwrap_or(0)
+    }
+
     fn decision(&self, ranking: &Ranking, shadow: Option<Scored>) -> Decision {
         let Self {
             router,
@@ -431,16 +478,6 @@ impl<'a> Selection<'a> {
         if let Some(unknown) = chosen.cached.stored.unknown {
             router.predictions.count_unknown(unknown);
         }
-        let (chain, length) = (request.prompt.key.chain(), query.sources.length());
-        let through_mesh_tokens = through_mesh_tokens(
-            &router.link.own,
-            router.link.view(),
-            &router.pending.lock(),
-            chain,
-            length,
-            worker,
-            &chosen.cached,
-        );
         let took_us = router.clock.now_us().saturating_sub(workers.needs.now_us);
         Decision {
             chosen: workers.candidate(chosen),
@@ -461,7 +498,7 @@ impl<'a> Selection<'a> {
             prompt_tokens: query.sources.tokens(),
             shared_tokens: query.shared_tokens,
             prediction: chosen.cached,
-            through_mesh_tokens,
+            origin: self.looked_up.is_ok().then(|| self.origin(chosen)),
             kind: request.prompt.kind,
             check: workers.check,
             shadow: shadow.map(|shadow| Shadow {

@@ -251,7 +251,7 @@ impl<'a> Sources<'a> {
 }
 
 /// Returns the error of a number of tokens that is estimated from text.
-pub(super) fn estimate_error(tokens: u64) -> u64 {
+fn estimate_error(tokens: u64) -> u64 {
     share(tokens, ESTIMATE_ERROR_SHARE) + ESTIMATE_ERROR_TOKENS
 }
 

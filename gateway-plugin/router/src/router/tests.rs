@@ -36,7 +36,6 @@ mod rig;
 mod routing_mode;
 mod self_check;
 mod shared_probes;
-mod through_mesh;
 
 use self::rig::Rig;
 

@@ -343,11 +343,12 @@ fn a_search_finds_a_worker_that_the_snapshot_does_not_list() {
     let index = WorkerIndex {
         view,
         local,
+        results: WorkerResults::default(),
         overdue: Vec::new(),
         silent_ms: 0,
     };
     let search = |text| {
-        let found = index.search(&snapshot.gateways, text);
+        let found = index.search(&snapshot.gateways, text, None);
         (found.workers[0].clone(), found.matches)
     };
     for (text, id, matches) in [

@@ -1,8 +1,11 @@
 //! [`Finding`]: a problem that one snapshot shows. [`super::tracker`] decides when it is an incident.
 //!
 //! [`links`] finds the problems of the network, [`replicas`] those of single gateways, [`settings`] differences between
-//! gateways, and [`reported`] merges what each gateway has found by itself.
+//! gateways, and [`reported`] merges what each gateway has found by itself. [`failures`] and [`latency`] judge what
+//! clients experience.
 
+pub(super) mod failures;
+pub(super) mod latency;
 pub(super) mod links;
 pub(super) mod replicas;
 pub(super) mod reported;
@@ -11,8 +14,7 @@ pub(super) mod settings;
 use super::incident::{Incident, SEPARATE, Text};
 use super::incident_kind::IncidentKind;
 use super::reports::Reporter;
-use super::results::Failing;
-use super::text::{list, model, plural};
+use super::text::{list, plural};
 
 /// Time after which the other gateways read the KV events that a silent one has read, in milliseconds.
 const TAKEN_OVER_MS: u64 = 30_000;
@@ -52,17 +54,19 @@ impl Finding {
     pub(super) fn explains(&self, other: &Self) -> bool {
         use IncidentKind::{
             DiscoveryFailed, EventsUnread, GatewaySilent, Lagging, MeshFull, NoSeed, NoWorker,
-            PairCut, Partition, PredictionsWrong, Refused, RequestsFailing, SelfCheckFailed,
-            SettingsDiffer, WorkerDown, WorkerStalled,
+            Overload, PairCut, Partition, PredictionsWrong, PromptsMiss, Refused, RequestsFailing,
+            SelfCheckFailed, SettingsDiffer, WorkerDown, WorkerStalled,
         };
         let is_same_pool = self.subject == other.subject || self.subject.is_empty();
         match (self.kind, other.kind) {
-            (NoWorker, RequestsFailing | WorkerDown | WorkerStalled) => is_same_pool,
+            (NoWorker, RequestsFailing | Overload | WorkerDown | WorkerStalled) => is_same_pool,
             // The text of a gateway without any worker names the failed lookup.
             (NoWorker, DiscoveryFailed) => self.subject.is_empty(),
             (Refused, NoSeed) | (MeshFull, NoSeed | Partition | GatewaySilent | PairCut) => true,
             // A gateway can notice wrong predictions before its own check has failed.
             (SelfCheckFailed, PredictionsWrong) => self.subject == other.subject,
+            // A prompt can be evicted while its request waits in the engine.
+            (Overload | PromptsMiss, PredictionsWrong) => is_same_pool,
             // These can last for days, while the linked gateways replicate and read events as usual.
             (SettingsDiffer, _) | (Refused, EventsUnread) => false,
             (GatewaySilent, EventsUnread) => self.for_ms < TAKEN_OVER_MS,
@@ -89,37 +93,6 @@ impl Finding {
             effect,
             action,
         }
-    }
-
-    /// Describes requests that keep failing. `ejected` are the workers that the viewer has ejected.
-    pub(super) fn of_failing(failing: &Failing, ejected: &[String]) -> Self {
-        let (percent, error) = (100.0 * failing.share, &failing.last_error);
-        // The name of a fault. The gateway's crate defines their list.
-        let action = if error == "no_worker" {
-            // A worker that has failed is another incident.
-            "No worker takes these requests: `covey workers list` shows why. If one has never answered, check its address and whether it still starts. Add or wake those that are drained or asleep.".to_owned()
-        } else if ejected.is_empty() {
-            "Read the errors in the logs of the gateways and of the workers. `covey workers list` shows which workers get requests.".to_owned()
-        } else {
-            let has = plural(ejected.len(), "it has", "they have");
-            format!(
-                "Read the errors in the logs of {}: {has} failed several requests in a row. `covey workers drain` stops further attempts.",
-                list(ejected)
-            )
-        };
-        let text = Text::new(
-            format!("{percent:.0} % of the requests fail; the last error was `{error}`"),
-            "Their clients receive errors. Attempts that succeeded on another worker do not count.",
-            action,
-        );
-        let location = model(&failing.model);
-        Self::new(
-            IncidentKind::RequestsFailing,
-            &failing.model,
-            location,
-            text,
-        )
-        .lasting(failing.for_ms)
     }
 
     /// Describes workers whose events no gateway receives; `None` if there are none.

@@ -13,6 +13,10 @@ pub fn shared_settings(config: &Config) -> Vec<(&'static str, String)> {
     vec![
         ("admission", admission(config)),
         ("block_bytes", config.mesh.block_bytes.to_string()),
+        (
+            "goodput",
+            short_hash(&format!("{:?} {:?}", config.slo, config.slo_by_model)),
+        ),
         ("policy", config.policy.to_string()),
         ("routing_mode", routing_mode(config)),
         ("tokenizer", tokenizers(config)),

@@ -1,7 +1,7 @@
 //! Hazards of the data for operators: missing, outdated or unbounded reports about other gateways (I12).
 
 use super::*;
-use crate::input::RoutingStats;
+use crate::input::{Batch, RoutingStats};
 use crate::limits::SUMMARY_WORKERS;
 use crate::observe::summary::{Counters, GatewayReport, MeshView, PeerSeen, Summary, WorkerSeen};
 
@@ -253,4 +253,23 @@ fn reports_of_earlier_replica_ids_are_discarded_i9() {
         (2, net.replica_id(last))
     );
     assert_eq!(net.nodes[0].observer.received.len(), 1);
+}
+
+#[test]
+fn each_batch_of_results_arrives_once_and_only_the_last_ones_stay() {
+    let (mut net, mut routing) = (Net::mesh(&["a", "b"]), RoutingStats::default());
+    for seq in 1..=20 {
+        routing.batches.push(Batch {
+            seq,
+            bytes: "results".into(),
+        });
+        net.input(
+            1,
+            Input::Local(Local::RoutingStats(Box::new(routing.clone()))),
+        );
+        net.run(700);
+    }
+    net.run(2_000);
+    let received = report(&view(&net, 0), "b").summary.routing.clone();
+    assert_eq!(received.expect("a report").batches, routing.batches[14..]);
 }

@@ -133,7 +133,7 @@ async fn a_dead_worker_is_an_incident_and_a_starting_or_drained_one_is_none() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn cached_tokens_that_another_gateway_has_placed_count_as_found_through_the_mesh() {
+async fn results_and_the_causes_of_misses_cover_the_requests_of_both_gateways() {
     let worker = FakeWorker::start(|_| vec![chat_json_for(640, "hi")]).await;
     let mesh = Mesh::new().unwrap();
     let one = gateway(&[&worker], &[&mesh.member("one")]).await;
@@ -150,12 +150,20 @@ async fn cached_tokens_that_another_gateway_has_placed_count_as_found_through_th
     two.until_placed().await;
     two.chat(&body).await.bytes().await.expect("a body");
     // The worker reports 64 cached tokens, which is less than the prediction.
-    let (name, labels) = ("covey_model_through_mesh_tokens_total", [("model", MODEL)]);
-    until_metric(&two, name, &labels, 64.0).await;
+    let labels = [("model", MODEL)];
     until_metric(&one, "covey_model_cached_tokens_total", &labels, 64.0).await;
-    until_metric(&one, name, &labels, 0.0).await;
-    let is_found = |it: &MeshSnapshot| it.results.through_mesh_share > Some(0.0);
-    let snapshot = until_snapshot(&two, "tokens are found through the mesh", is_found).await;
+    until_metric(&one, "covey_fleet_model_cached_ratio", &labels, 0.1).await;
+    let has_both = |it: &MeshSnapshot| {
+        it.results
+            .computed
+            .is_some_and(|it| it.new > 0.4 && it.evicted > 0.4)
+    };
+    let snapshot = until_snapshot(
+        &two,
+        "the first prompt is new, and the second evicted",
+        has_both,
+    )
+    .await;
     let [model] = &snapshot.models[..] else {
         panic!("{:?}", snapshot.models)
     };

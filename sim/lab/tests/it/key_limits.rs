@@ -8,16 +8,16 @@ use serde_json::json;
 use crate::kit::*;
 
 /// Keys that are named by their numbers.
-struct Keys {
-    setting: String,
+pub(crate) struct Keys {
+    pub(crate) setting: String,
     dir: tempfile::TempDir,
 }
 
-fn secret_text(nth: usize) -> String {
+pub(crate) fn secret_text(nth: usize) -> String {
     format!("key-of-team-{nth}-0123456789")
 }
 
-fn keys(settings: &[&str]) -> Keys {
+pub(crate) fn keys(settings: &[&str]) -> Keys {
     let dir = tempfile::tempdir().unwrap();
     let entry = |(nth, settings)| {
         let file = dir.path().join(format!("{nth}"));

@@ -7,6 +7,7 @@ mod accounting;
 mod attention;
 mod binary;
 mod captures;
+mod client_view;
 mod commit_point;
 mod dashboard;
 mod decisions;

@@ -22,6 +22,7 @@ const DASHBOARD: &str = include_str!("../../../../gateway-plugin/ops/covey.grafa
 /// Names of labels. Their values are closed enums, or names of peers, workers and known models.
 const LABELS: &[&str] = &[
     "at",
+    "cause",
     "class",
     "direction",
     "key",
@@ -32,9 +33,11 @@ const LABELS: &[&str] = &[
     "part",
     "peer",
     "phase",
+    "place",
     "probe",
     "queue",
     "reason",
+    "resource",
     "result",
     "role",
     "severity",
@@ -128,8 +131,15 @@ const WITHOUT_SAMPLE: [&str; 4] = [
     "covey_feed_lag_seconds",
     "covey_incident_start_timestamp_seconds",
     "covey_pool_cache_curve_hit_ratio",
-    "covey_pool_hit_ratio",
+    "covey_fleet_model_cheapest_worker",
 ];
+
+/// Returns whether a metric is one of those, or needs keys or streams.
+fn can_lack_samples(name: &str) -> bool {
+    WITHOUT_SAMPLE.contains(&name)
+        || name.starts_with("covey_fleet_key_")
+        || name.contains("_first_token_p")
+}
 
 /// Returns the metrics that occur in queries or descriptions.
 fn named(text: &str) -> BTreeSet<&str> {
@@ -151,10 +161,12 @@ fn alerts(text: &str) -> BTreeSet<&str> {
 #[tokio::test(flavor = "multi_thread")]
 async fn all_metrics_in_rules_and_dashboard_exist() {
     let mut wanted = Vec::from_iter([RULES, RULE_TESTS, DASHBOARD].into_iter().flat_map(named));
-    wanted.retain(|name| !WITHOUT_SAMPLE.contains(name));
+    let optional: Vec<_> = wanted
+        .extract_if(.., |name| can_lack_samples(name))
+        .collect();
     let metrics = metrics_with(&wanted).await;
     let mut served = served(&metrics);
-    for name in WITHOUT_SAMPLE {
+    for name in optional {
         assert!(metrics.contains(&format!("# TYPE {name} ")), "{name}");
         served.insert(name);
     }
@@ -191,6 +203,11 @@ async fn series_are_unique_and_have_bounded_labels() {
             assert!(!is_hash && value.len() < 40, "a hash as label: {line}");
         }
     }
+    // A pool has 21 series of the whole mesh, and a worker has 8.
+    let fleet = seen
+        .extract_if(.., |it| it.starts_with("covey_fleet_"))
+        .count();
+    assert!(fleet <= 29, "{fleet}");
     assert!(
         seen.len() > 250 && seen.len() < 590,
         "{} series with one peer and one worker",
@@ -259,13 +276,10 @@ fn the_first_row_has_the_answers_and_all_other_rows_are_collapsed() {
         "covey_serving_verdict",
         "covey_mesh_verdict",
         "covey_incident_start_timestamp_seconds",
-        "covey_model_requests_total",
-        "covey_model_time_to_first_token_seconds_bucket",
-        "covey_model_cached_tokens_total",
-        "covey_model_through_mesh_tokens_total",
-        "covey_gateway_shadow_tokens_total",
-        "covey_pool_cache_curve_hit_ratio",
-        "covey_pool_hit_ratio",
+        "covey_fleet_model_requests_per_second",
+        "covey_fleet_model_first_token_p99_seconds",
+        "covey_fleet_model_cached_ratio",
+        "covey_fleet_model_waiting_requests",
     ] {
         assert!(named(&all).contains(metric), "{metric} is missing");
     }

@@ -42,6 +42,7 @@ impl Plan {
             method: Method::Mesh,
             assumed_cache_tokens: None,
             // These short requests gain nothing from waiting for room, but faults must meet requests that do.
+            slo: None,
             tuning: self.random("admission").chance(0.3).then_some(Tuning {
                 gain_min: -1e6,
                 ..Tuning::DEFAULT

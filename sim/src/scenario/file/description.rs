@@ -279,6 +279,7 @@ impl Description {
             gateway_waiting_max: None,
             assumed_cache_tokens: self.keys.assumed_cache_tokens.map(Into::into),
             tuning: self.keys.tuning,
+            slo: Some(self.keys.goodput.into()),
         }
     }
 }

@@ -204,6 +204,17 @@ pub struct GoodputLimits {
     pub share: Share,
 }
 
+impl From<GoodputLimits> for covey_router::Slo {
+    fn from(it: GoodputLimits) -> Self {
+        Self {
+            ttft_ms: it.ttft.us as f64 / 1e3,
+            ttft_per_1000_tokens_ms: it.ttft_per_1000_tokens.us as f64 / 1e3,
+            time_per_output_token_ms: it.time_per_output_token.us as f64 / 1e3,
+            share: it.share.0,
+        }
+    }
+}
+
 impl Default for GoodputLimits {
     fn default() -> Self {
         Self {

@@ -24,6 +24,8 @@ pub(super) struct Exchange {
     lease: Option<Lease>,
     /// The lease of the worker that computes the prompt for a decode worker.
     prefill: Option<Lease>,
+    /// Its decision, once it has done that.
+    pub(super) prefill_decision: Option<Arc<Decision>>,
     waiter: Arc<Waiter>,
     is_first_attempt: bool,
     response: Response,
@@ -101,6 +103,7 @@ impl Exchange {
             waiter: Arc::new(waiter),
             is_first_attempt: true,
             prefill: None,
+            prefill_decision: None,
             response,
         }
     }
@@ -169,6 +172,7 @@ impl Exchange {
     /// Passes the response of the prefill worker to the router.
     pub(super) fn complete_prefill(&mut self, served: &Served) {
         if let Some(lease) = self.prefill.take() {
+            self.prefill_decision = Some(Arc::clone(lease.decision()));
             complete(
                 lease,
                 r#""text":"x""#,

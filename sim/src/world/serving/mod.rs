@@ -17,6 +17,7 @@ mod clients;
 mod engines;
 mod exchange;
 mod gateway;
+mod origins;
 mod prober;
 mod probes;
 mod requests;
@@ -67,6 +68,7 @@ pub(super) struct Service {
     clock: Arc<AtomicU64>,
     balancer: Random,
     audit: Audit,
+    origins: Option<origins::Origins>,
 }
 
 impl Service {
@@ -77,6 +79,7 @@ impl Service {
         config.policy = serving.method.policy().unwrap_or_default();
         config.waiting_max = serving.gateway_waiting_max.unwrap_or(config.waiting_max);
         config.worker_capacity_tokens = serving.assumed_cache_tokens;
+        config.slo = serving.slo.unwrap_or_default();
         config.tuning = serving.tuning.unwrap_or_default();
         if !matches!(serving.method, Method::Mesh | Method::MeshEvents) {
             let any = covey_router::ANY_MODEL;
@@ -108,6 +111,7 @@ impl Service {
             rival: Rival::of(plan, serving, block_tokens),
             clock: Arc::default(),
             balancer: Random::new(plan.seed, "load balancer"),
+            origins: None,
             audit: Audit::default(),
         }
     }
@@ -141,6 +145,12 @@ impl Service {
 }
 
 impl World {
+    /// Records the origin of each prompt from now on. It needs memory for every block of the run.
+    pub fn record_origins(&mut self) {
+        let service = self.service();
+        service.origins = Some(origins::Origins::new(service.clients.block_tokens));
+    }
+
     /// Returns the state of each workload.
     pub(crate) fn workload_gauges(&self) -> Vec<WorkloadGauges> {
         self.service

@@ -1,9 +1,11 @@
 //! The course of a request: its arrival at a gateway, the selection of a worker, retries, and the response.
 
 use std::task::Poll;
+use std::time::Duration;
 
 use covey_engine::Job;
-use covey_router::Failure;
+use covey_router::{Failure, Rejection};
+use covey_status::own::{Ended, Fate};
 
 use super::super::{Process, World};
 use super::Signal;
@@ -27,6 +29,7 @@ pub(super) struct InFlight {
     /// Its gateway; `None` if that has left and only completes its requests.
     pub(super) node: Option<usize>,
     pub(super) job: Job,
+    arrived_us: u64,
     /// The worker whose engine has it.
     worker: Option<usize>,
     stage: Stage,
@@ -63,9 +66,12 @@ pub(super) enum Reply {
 enum Ending {
     Completed,
     /// It has found no worker, or its client has given up.
-    Unserved,
+    Unserved(Fate<'static>),
     Broken(Process),
 }
+
+/// The error has the name that a real gateway has for it.
+const NO_WORKER: Ending = Ending::Unserved(Fate::Broken("no_worker"));
 
 impl World {
     /// Returns whether clients still send new requests.
@@ -165,6 +171,7 @@ impl World {
             job: sent.request.job(sent.served as u64, clients.block_tokens),
             sent,
             node,
+            arrived_us: now_us,
             worker: None,
             stage: Stage::Whole,
             tried: Vec::new(),
@@ -174,7 +181,7 @@ impl World {
             self.signal_at(now_us + timeout_ms * 1_000, Signal::Timeout { nth });
         }
         match node {
-            None => self.end_request(nth, Ending::Unserved),
+            None => self.end_request(nth, NO_WORKER),
             Some(_) => self.route(nth),
         }
     }
@@ -187,7 +194,7 @@ impl World {
             if let Some(gateway) = node.and_then(|node| self.slots[node].gateway.as_mut()) {
                 gateway.keeps_pending_until_us = self.now_us + PENDING_AFTER_ABORT_US;
             }
-            self.end_request(nth, Ending::Unserved);
+            self.end_request(nth, Ending::Unserved(Fate::Left));
         }
     }
 
@@ -222,13 +229,21 @@ impl World {
                     Poll::Pending => return self.audit_waiting(nth, node),
                     Poll::Ready(Err(why)) => {
                         self.audit_unrouted(nth, node, &why);
-                        return self.end_request(nth, Ending::Unserved);
+                        let is_overload = !matches!(why, Rejection::NoWorker(_));
+                        return self.end_request(
+                            nth,
+                            if is_overload {
+                                Ending::Unserved(Fate::Shed("overloaded"))
+                            } else {
+                                NO_WORKER
+                            },
+                        );
                     }
                     // A worker that a deployment has replaced has no number.
                     Poll::Ready(Ok(id)) => self.worker_ids.number(&id),
                 },
                 None => match self.select_by_rival(nth, false) {
-                    None => return self.end_request(nth, Ending::Unserved),
+                    None => return self.end_request(nth, NO_WORKER),
                     worker => worker,
                 },
             };
@@ -242,7 +257,7 @@ impl World {
             node.into_iter().for_each(|node| self.flush_router(node));
             match is_retried {
                 None => return,
-                Some(false) => return self.end_request(nth, Ending::Unserved),
+                Some(false) => return self.end_request(nth, NO_WORKER),
                 Some(true) => {}
             }
         }
@@ -344,6 +359,18 @@ impl World {
         if let Some(rival) = &mut service.rival {
             rival.record_start(worker, &request.sent.request);
         }
+        if let Some(origins) = service.origins.as_ref().filter(|_| stage != Stage::Decode) {
+            let usable = service
+                .servers
+                .iter()
+                .enumerate()
+                .filter(|(other, it)| *other != worker && it.drained_us.is_none());
+            let elsewhere = usable
+                .filter_map(|(_, it)| Some(it.engine.as_ref()?.hit(&request.job).tokens()))
+                .max();
+            let is_drained = |worker: usize| service.servers[worker].drained_us.is_some();
+            served.origin = origins.of(&request.sent.request, elsewhere.unwrap_or(0), is_drained);
+        }
         let node = request.node;
         self.audit_sent(nth, node, worker);
         Ok(())
@@ -390,6 +417,14 @@ impl World {
             return service.postponed.push((nth, reply));
         }
         let served = &mut service.clients.served[request.sent.served];
+        if let Some((origins, worker)) = service
+            .origins
+            .as_mut()
+            .zip(served.worker)
+            .filter(|_| matches!(reply, Reply::FirstToken))
+        {
+            origins.record(&request.sent.request, worker);
+        }
         match (reply, request.stage) {
             (Reply::FirstToken, Stage::Prefill { .. }) => {}
             (Reply::FirstToken, _) => {
@@ -446,7 +481,55 @@ impl World {
         }
     }
 
+    /// Adds a request that ends to the results of its gateway.
+    fn count_request(&mut self, nth: usize, ending: Ending) -> Option<()> {
+        let service = self.service.as_ref()?;
+        let (request, clients) = (service.in_flight.get(&nth)?, &service.clients);
+        let (gateway, exchange) = (
+            self.slots[request.node?].gateway.as_mut()?,
+            request.exchange.as_ref()?,
+        );
+        let (served, key) = (
+            &clients.served[request.sent.served],
+            format!("key-{}", request.sent.request.client),
+        );
+        let since = |us: u64| Duration::from_micros(us.saturating_sub(request.arrived_us));
+        // Only a complete response has a usage.
+        let reported = |tokens: u32| (ending == Ending::Completed).then_some(u64::from(tokens));
+        let has_stream = request.sent.is_stream && !exchange.is_waiting();
+        let ended = Ended {
+            decision: exchange.prefill_decision.as_deref().or(exchange.decision()),
+            key: clients.has_several_keys.then_some(&key),
+            fate: match ending {
+                Ending::Completed => Fate::Completed,
+                Ending::Unserved(fate) => fate,
+                Ending::Broken(_) => Fate::Broken("broken"),
+            },
+            waited: exchange
+                .decision()
+                .map_or(since(self.now_us), |it| it.waited),
+            first_token: served
+                .first_token_us
+                .filter(|_| has_stream)
+                .map(|us| since(served.arrived_us + us)),
+            duration: since(self.now_us),
+            prompt_tokens: reported(served.prompt_tokens),
+            cached_tokens: reported(served.cached_tokens),
+            output_tokens: reported(served.output_tokens),
+            ..Ended::default()
+        };
+        let worker = exchange.decision().map(|it| &it.chosen.worker);
+        gateway.stats.count(
+            &gateway.router,
+            &clients.plan(&request.sent).model,
+            worker,
+            ended,
+        );
+        Some(())
+    }
+
     fn end_request(&mut self, nth: usize, ending: Ending) {
+        self.count_request(nth, ending);
         if let Some(worker) = self.leave_worker(nth) {
             self.cancel_job(nth, worker);
         }
@@ -459,23 +542,16 @@ impl World {
         let served = &mut service.clients.served[request.sent.served];
         match ending {
             Ending::Completed => served.completed_us = Some(now_us - served.arrived_us),
-            Ending::Unserved => served.failed_at_us = Some(now_us),
+            Ending::Unserved(_) => served.failed_at_us = Some(now_us),
             Ending::Broken(process) => {
                 (served.failed_at_us, served.broken_by) = (Some(now_us), Some(process))
             }
-        }
-        let gateway = request
-            .node
-            .and_then(|node| self.slots[node].gateway.as_mut());
-        let decision = request.exchange.as_ref().and_then(Exchange::decision);
-        if let Some(gateway) = gateway {
-            gateway.stats.count(&gateway.router, decision, served);
         }
         if let Some(exchange) = request.exchange {
             match (ending, request.stage) {
                 (Ending::Completed, _) => exchange.complete(served),
                 // The selected worker is not at fault.
-                (Ending::Unserved, _) | (_, Stage::Prefill { .. }) => drop(exchange),
+                (Ending::Unserved(_), _) | (_, Stage::Prefill { .. }) => drop(exchange),
                 (Ending::Broken(_), _) => exchange.fail(),
             }
         }
@@ -508,6 +584,10 @@ impl World {
 
     /// Breaks the connections to an engine that has stopped.
     pub(super) fn break_requests_at(&mut self, worker: usize) {
+        self.service()
+            .origins
+            .iter_mut()
+            .for_each(|it| it.lose(worker));
         for nth in self.requests_where(|request| request.worker == Some(worker)) {
             self.reply(nth, Reply::Broken(worker));
         }

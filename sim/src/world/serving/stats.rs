@@ -3,38 +3,44 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use covey_crdt::id::{ModelName, WorkerId};
 use covey_mesh::input::{RoutingStats, short_text};
-use covey_router::{Decision, Router};
-use covey_status::own::{Ended, OwnProblems, PoolCounters, shared_settings};
+use covey_router::Router;
+use covey_status::own::{Ended, OwnProblems, OwnResults, shared_settings};
 
-use super::super::{Served, World};
+use super::super::World;
 
 /// The counters and problems of one gateway.
 #[derive(Default)]
 pub(super) struct Stats {
     /// The sums over all pools.
     sums: RoutingStats,
-    pools: PoolCounters,
+    results: OwnResults,
     problems: OwnProblems,
 }
 
 impl Stats {
-    /// Counts a request that has ended. `decision` is `None` if it has found no worker.
-    pub(super) fn count(&mut self, router: &Router, decision: Option<&Decision>, served: &Served) {
-        // These are the names that a real gateway has for the two faults.
-        let fault = decision.map_or("no_worker", |_| "broken");
-        let ended = Ended {
-            decision,
-            error: served.has_failed().then_some(fault),
-            first_token: served.first_token_us.map(Duration::from_micros),
-            prompt_tokens: Some(u64::from(served.prompt_tokens)),
-            // Only a complete response reports its cached tokens.
-            cached_tokens: (!served.has_failed()).then_some(u64::from(served.cached_tokens)),
+    /// Counts a request that has ended. `worker` has generated its response.
+    pub(super) fn count(
+        &mut self,
+        router: &Router,
+        model: &str,
+        worker: Option<&WorkerId>,
+        mut ended: Ended<'_>,
+    ) {
+        let model = ModelName::new(model).expect("the plan is checked");
+        ended.slo = router.config().slo_of(&model);
+        self.results.count(Some(&model), &ended);
+        let Some((decision, worker)) = ended.decision.zip(worker) else {
+            return;
         };
-        let Some(decision) = decision else {
-            return self.pools.count(router.config().models.first(), &ended);
+        let attempt = Ended {
+            waited: Duration::ZERO,
+            first_token: ended.first_token.map(|it| it.saturating_sub(ended.waited)),
+            duration: ended.duration.saturating_sub(ended.waited),
+            ..ended
         };
-        self.pools.count(Some(&decision.model), &ended);
+        self.results.count_attempt(worker, &attempt);
         let (sums, name) = (&mut self.sums, decision.outcome.name());
         match sums.outcomes.iter_mut().find(|(known, _)| known == name) {
             Some((_, count)) => *count += 1,
@@ -42,7 +48,7 @@ impl Stats {
         }
         if let Some(cached_tokens) = ended.cached_tokens {
             sums.measured += 1;
-            sums.prompt_tokens += u64::from(served.prompt_tokens);
+            sums.prompt_tokens += ended.prompt_tokens.unwrap_or(0);
             sums.predicted_tokens += decision.chosen.predicted_tokens;
             sums.cached_tokens += cached_tokens;
         }
@@ -58,7 +64,7 @@ impl World {
         let settings = shared_settings(&router.config()).into_iter();
         Some(RoutingStats {
             in_flight,
-            models: stats.pools.stats(),
+            batches: stats.results.batches(router),
             settings: settings
                 .map(|(name, value)| (name.into(), short_text(&value)))
                 .collect(),

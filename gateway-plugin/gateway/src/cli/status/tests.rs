@@ -81,12 +81,12 @@ fn the_verdicts_come_first_and_then_incidents_results_gateways_and_workers() {
             requests_per_s: 4.0,
             failed_share: Some(1.0),
             cached_share: Some(0.8),
-            through_mesh_share: Some(0.6),
+            goodput_share: Some(0.6),
             ..ResultsView::default()
         },
         curve: Some(CurveView {
             points: vec![(0.5, 0.7), (1.0, 0.9)],
-            actual: Some(0.8),
+
             ..CurveView::default()
         }),
         ..ModelView::default()
@@ -95,8 +95,8 @@ fn the_verdicts_come_first_and_then_incidents_results_gateways_and_workers() {
         "requests: outage no worker\nmesh: converged 2 gateways agree (for 60 s)\n\n",
         "critical: No worker is left\nwhere: w0\nsince: 42 s ago\n",
         "effect: Every request fails.\nto do: Start the engines.\n",
-        "\nm 4.0 100.0 % - 80.0 % 60.0 %\n",
-        "hit ratio of m: 80.0 %; with one pooled cache of this size: 0.5x: 70.0 %, 1x: 90.0 %\n",
+        "\nm 4.0 100.0 % 60.0 % - - 80.0 %\n",
+        "cached share of m with one pooled cache of this size (last 20 min): 0.5x: 70.0 %, 1x: 90.0 %\n",
         "\ngw-1 clean equal 0.42 ms 90 ms ago\n",
         "\nw0 up ",
         "\nfeeds: 3 exact, 0 gap, 0 bootstrapping, 0 stale\n",

@@ -50,7 +50,7 @@ fn store(ring: &Decisions, id: &str, to: &str) -> Arc<Attempt> {
         model: ModelName::new("m").expect("a name"),
         attempt: 1,
         prediction: covey_router::Prediction::default(),
-        through_mesh_tokens: 0,
+        origin: None,
         kind: covey_prompt::RequestKind::Chat,
         check: None,
         policy: Policy::CacheAware,
@@ -71,6 +71,7 @@ fn store(ring: &Decisions, id: &str, to: &str) -> Arc<Attempt> {
     };
     let attempt = Arc::new(Attempt::new(
         RequestIds::new(1).of(&client),
+        None,
         Arc::new(decision),
     ));
     ring.store(&attempt);

@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use covey_router::Candidate;
-use covey_router::fleet::CheckState;
+use covey_router::fleet::{CheckState, ModelCard};
 use covey_router::index::Version;
 use serde::{Deserialize, Serialize};
 
@@ -110,6 +110,9 @@ pub struct AnswerView {
 pub struct DecisionView {
     /// ID of the request.
     pub request_id: String,
+    /// Name of the gateway that has decided. Only reports of several gateways have it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub gateway: Option<String>,
     /// Number of the attempt, from 1. Each attempt uses another worker.
     pub attempt: usize,
     /// Time of the decision in milliseconds since 1970, by the gateway's clock.
@@ -153,6 +156,59 @@ pub struct DecisionView {
     pub answer: AnswerView,
 }
 
+/// Response of `/decisions` and `/decisions/ID`.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DecisionsReport {
+    /// Name of the gateway.
+    pub gateway: String,
+    /// Decisions, oldest first. A request has one for each worker that was tried.
+    pub decisions: Vec<DecisionView>,
+}
+
+/// A line in the list of requests.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(crate) struct RequestRow {
+    pub(crate) gateway: String,
+    id: String,
+    pub(crate) unix_ms: u64,
+    model: String,
+    key: Option<String>,
+    worker: String,
+    /// `None` while it is in flight.
+    ending: Option<String>,
+    prompt_tokens: u64,
+    cached_tokens: Option<u64>,
+    waited_ms: u64,
+    /// From the end of that wait.
+    first_token_ms: Option<u64>,
+    /// Time for which its client has seen nothing.
+    pub(crate) silence_ms: u64,
+    reason: String,
+}
+
+impl RequestRow {
+    pub(super) fn of(gateway: &str, attempt: &Attempt) -> Self {
+        let (decision, answer) = (&attempt.decision, answer(attempt));
+        Self {
+            gateway: gateway.to_owned(),
+            id: attempt.request_id.to_string(),
+            unix_ms: attempt.unix_ms,
+            model: ModelCard::base(&decision.model).id(),
+            key: attempt.key.as_deref().map(str::to_owned),
+            worker: decision.chosen.worker.to_string(),
+            ending: attempt.ending().map(|it| it.name().to_owned()),
+            prompt_tokens: answer
+                .reported_prompt_tokens
+                .unwrap_or(decision.prompt_tokens),
+            cached_tokens: answer.reported_cached_tokens,
+            waited_ms: millis(decision.waited),
+            first_token_ms: answer.ttft_ms,
+            silence_ms: millis(attempt.silence()),
+            reason: decision.reason.name().to_owned(),
+        }
+    }
+}
+
 /// Returns the present state of an attempt.
 pub(super) fn of(attempt: &Attempt) -> DecisionView {
     let decided = &attempt.decision;
@@ -172,6 +228,7 @@ pub(super) fn of(attempt: &Attempt) -> DecisionView {
     } = decided.version;
     DecisionView {
         request_id: attempt.request_id.to_string(),
+        gateway: None,
         attempt: decided.attempt as usize,
         unix_ms: attempt.unix_ms,
         age_ms: millis(attempt.started.elapsed()),

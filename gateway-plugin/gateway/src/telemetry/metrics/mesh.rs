@@ -106,6 +106,7 @@ pub(super) fn write(
     let silent_ms = u64::try_from(silent.as_millis()).unwrap_or(u64::MAX);
     let recent = snapshot.filter(|snapshot| is_recent(snapshot));
     // The incidents do not need the mesh thread: its silence is one of them.
+    recent.map_or(Ok(()), |it| super::fleet::write(page, it))?;
     incidents::write(page, recent)?;
     let verdict = recent
         .filter(|_| silent_ms <= SILENT_MS_MAX)

@@ -5,6 +5,7 @@
 
 mod driver;
 mod feeds;
+mod fleet;
 mod gateway;
 mod incidents;
 mod mesh;

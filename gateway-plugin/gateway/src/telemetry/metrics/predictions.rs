@@ -137,15 +137,6 @@ fn write_curves(page: &mut Page<'_>, router: &Router) -> Result<(), Error> {
     let (roster, now_us) = (router.roster(), router.clock().now_us());
     let named = |pool: &Arc<Pool>| Some((ModelCard::base(pool.name()).id(), pool.curve(now_us)?));
     let curves: Vec<_> = roster.models().pools().filter_map(named).collect();
-    let actual = curves
-        .iter()
-        .map(|(model, curve)| (model.as_str(), curve.actual));
-    page.gauges(
-        "covey_pool_hit_ratio",
-        "Share of the recent prompts of all gateways that their workers had, by the placements",
-        "model",
-        actual,
-    )?;
     let sizes = CURVE_SIZES.map(|size| size.to_string());
     let points = curves.iter().flat_map(|(model, curve)| {
         let points = sizes.iter().zip(curve.hit_ratios);
@@ -153,7 +144,7 @@ fn write_curves(page: &mut Page<'_>, router: &Router) -> Result<(), Error> {
     });
     page.gauges_by_two(
         "covey_pool_cache_curve_hit_ratio",
-        "Hit ratio of the same prompts with one pooled LRU cache; the size is a \
+        "Hit ratio of the recent prompts with one pooled LRU cache; the size is a \
          multiple of the pool's capacity",
         ["model", "size"],
         points,

@@ -1,13 +1,18 @@
 //! Incidents, verdicts and results of a constructed mesh of five gateways, second by second.
 
+mod clients;
+
+use std::time::Duration;
+
 use covey_crdt::id::ModelName;
+use covey_mesh::input::Problem;
 use covey_mesh::input::RoutingStats;
-use covey_mesh::input::{ModelStats, Problem};
 use covey_router::fleet::Check;
 use covey_router::{Clock, Config, Router, WorkerSpec};
 
 use super::*;
-use crate::own::OwnProblems;
+use crate::own::{Ended, Fate, OwnProblems, OwnResults};
+use crate::results::counts::{QueueView, Row};
 use crate::{IncidentKind, Serving};
 
 const NAMES: [&str; 5] = ["gw-0", "gw-1", "gw-2", "gw-3", "gw-4"];
@@ -18,6 +23,9 @@ struct Rig {
     builder: SnapshotBuilder,
     snapshots: Vec<MeshSnapshot>,
     stats: [RoutingStats; 5],
+    results: [OwnResults; 5],
+    /// That of each gateway.
+    queue: Option<QueueView>,
     /// The second since which the packets between two gateways are lost.
     cuts: BTreeMap<(usize, usize), u64>,
     /// Requests and failed requests that each gateway has in a second.
@@ -92,23 +100,35 @@ impl Rig {
 
     fn count_requests(&mut self) {
         let (requests, failed) = self.traffic;
-        let mut more = ModelStats {
-            requests,
-            failed,
-            last_error: "broken".into(),
-            prompt_tokens: 1_000 * requests,
-            cached_tokens: 800 * requests,
-            through_mesh_tokens: 600 * requests,
-            ..ModelStats::default()
+        let served = Ended {
+            first_token: Some(Duration::from_millis(90)),
+            prompt_tokens: Some(1_000),
+            cached_tokens: Some(800),
+            ..Ended::default()
         };
-        more.first_token[6] = requests;
-        for stats in &mut self.stats {
-            if stats.models.is_empty() {
-                stats.models.push(ModelStats::default());
-            }
-            stats.models[0].model = "m".into();
-            stats.models[0].add(&more);
+        for nth in 0..NAMES.len() {
+            self.count(nth, requests - failed, &served);
+            self.count(
+                nth,
+                failed,
+                &Ended {
+                    fate: Fate::Broken("broken"),
+                    ..Ended::default()
+                },
+            );
+            self.results[nth].pack(
+                self.queue
+                    .map(|it| Row::Queue("m".into(), it))
+                    .into_iter()
+                    .collect(),
+            );
+            self.stats[nth].batches = self.results[nth].last_batches();
         }
+    }
+
+    fn count(&mut self, gateway: usize, requests: u64, ended: &Ended<'_>) {
+        (0..requests)
+            .for_each(|_| self.results[gateway].count(ModelName::new("m").ok().as_ref(), ended));
     }
 
     fn run(&mut self, seconds: u64) -> &MeshSnapshot {
@@ -137,6 +157,8 @@ impl Rig {
 
     fn set_worker(&mut self, id: &str, state: WorkerState) {
         let local = WorkerView {
+            id: id.to_owned(),
+            role: "both".to_owned(),
             state: Some(state),
             pool: (state != WorkerState::Starting).then(|| "m".to_owned()),
             ..WorkerView::default()
@@ -264,14 +286,19 @@ fn failing_requests_name_the_ejected_worker() {
 
 #[test]
 fn requests_without_a_worker_are_not_blamed_on_the_logs() {
-    use crate::{findings::Finding, results::Failing};
-    let failing = Failing {
-        model: "m".to_owned(),
-        share: 1.0,
-        last_error: "no_worker".to_owned(),
-        for_ms: 0,
-    };
-    let action = Finding::of_failing(&failing, &[]).text.action;
+    let mut rig = Rig::running();
+    for _ in 0..10 {
+        rig.count(
+            1,
+            50,
+            &Ended {
+                fate: Fate::Broken("no_worker"),
+                ..Ended::default()
+            },
+        );
+        rig.run(1);
+    }
+    let action = &rig.run(1).incidents[0].action;
     assert!(action.contains("check its address"), "{action}");
 }
 
@@ -387,14 +414,10 @@ fn results_are_those_of_all_gateways() {
         (50.0, Some(0.0))
     );
     assert_eq!(
-        (results.cached_share, results.through_mesh_share),
-        (Some(0.8), Some(0.6))
+        (results.cached_share, results.shadow_mesh_share),
+        (Some(0.8), None)
     );
-    assert_eq!(results.through_mesh_tokens_per_s, Some(30_000.0));
-    assert_eq!(
-        (results.first_token_p50_ms, results.shadow_mesh_share),
-        (Some(87.5), None)
-    );
+    assert_eq!(results.computed_tokens_per_s, 10_000.0);
 }
 
 #[test]
@@ -455,11 +478,15 @@ fn successes_that_are_reported_late_do_not_delay_an_outage() {
 /// Runs one second in which `gw-1` has these requests and failed requests. Returns whether there is an incident.
 fn has_incident_after(rig: &mut Rig, requests: u64, failed: u64) -> bool {
     rig.traffic = (0, 0);
-    rig.stats[1].models[0].add(&ModelStats {
-        requests,
+    rig.count(1, requests - failed, &Ended::default());
+    rig.count(
+        1,
         failed,
-        ..ModelStats::default()
-    });
+        &Ended {
+            fate: Fate::Broken("broken"),
+            ..Ended::default()
+        },
+    );
     !rig.run(1).incidents.is_empty()
 }
 
@@ -481,13 +508,12 @@ fn failures_under_light_traffic_or_near_the_threshold_do_not_flap() {
 fn a_peer_that_keeps_inventing_models_causes_a_bounded_number_of_rows() {
     let mut rig = Rig::running();
     for second in 0..20 {
-        let invented = |nth: u64| ModelStats {
-            model: format!("{second}-{nth}").into(),
-            requests: 1,
-            ..ModelStats::default()
-        };
-        rig.stats[1].models.truncate(1);
-        rig.stats[1].models.extend((1..32).map(invented));
+        for nth in 1..32 {
+            rig.results[1].count(
+                ModelName::new(&format!("{second}-{nth}")).ok().as_ref(),
+                &Ended::default(),
+            );
+        }
         rig.run(1);
     }
     assert_eq!(rig.run(1).models.len(), 257);

@@ -1,5 +1,6 @@
 //! Tests that take long or need other tools. `make test` skips them, and `make check` runs them.
 
+mod answers;
 mod docs;
 mod events;
 #[cfg(target_os = "linux")]

@@ -45,6 +45,12 @@ async fn traffic(gateways: &[Process]) {
         for (at, gateway) in gateways.iter().enumerate() {
             let prompt = format!("conversation {} ", (at + turn) % 3).repeat(40 * turn);
             gateway.ask(&prompt).await;
+            gateway
+                .chat(&chat_body(&prompt, true))
+                .await
+                .bytes()
+                .await
+                .expect("a stream");
         }
         tokio::time::sleep(Duration::from_millis(150)).await;
     }
@@ -96,8 +102,12 @@ async fn every_panel_has_data(prometheus: &Prometheus) {
             assert!(prometheus.query(expr).await.is_empty(), "{title}");
             continue;
         }
-        // A gateway reports a cache curve only after a minute of traffic, so this query must only be valid.
-        if title != "Cache curve" {
+        // A gateway reports a cache curve only after a minute of traffic, and this mesh has no keys and one worker.
+        // So these queries must only be valid.
+        if !["cache_curve", "covey_fleet_key_", "cheapest_worker"]
+            .iter()
+            .any(|it| expr.contains(it))
+        {
             prometheus.until_some(title, expr).await;
         }
         for Sample { labels, .. } in prometheus.query(expr).await {

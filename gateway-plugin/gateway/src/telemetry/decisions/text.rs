@@ -4,14 +4,13 @@ use std::fmt::Write as _;
 
 use covey_router::index::with_commas as number;
 
-use crate::admin::decisions::DecisionsReport;
-use crate::telemetry::{AnswerView, CandidateView, DecisionView, SourcesView};
+use super::view::{AnswerView, CandidateView, DecisionView, DecisionsReport, SourcesView};
 
-pub(super) fn text(report: &DecisionsReport) -> String {
+pub(crate) fn text(report: &DecisionsReport) -> String {
     let decisions: Vec<String> = report
         .decisions
         .iter()
-        .map(|of| decision(&report.gateway, of))
+        .map(|of| decision(of.gateway.as_ref().unwrap_or(&report.gateway), of))
         .collect();
     decisions.join("\n")
 }

@@ -21,6 +21,7 @@ fn candidate(worker: &str, predicted_tokens: u64, queued_tokens: u64) -> Candida
 fn hit() -> DecisionView {
     DecisionView {
         role: "both".to_owned(),
+        gateway: None,
         request_id: "r-17".to_owned(),
         attempt: 1,
         unix_ms: 1_764_500_000_000,

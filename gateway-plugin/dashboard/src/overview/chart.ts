@@ -1,0 +1,129 @@
+// The charts of the overview, over all models. Each shows its values at the cursor, and marks the events.
+import { font } from '../canvas';
+import { attr, el, fact, setFact, type Fact } from '../dom';
+import { count, duration, percent, rate, wholePercent } from '../format';
+import { TERMS } from '../glossary';
+import { LinePlot, type LineSpec, type PlotSpec } from '../lineplot';
+import type { Scene } from '../panel';
+import { SYMBOLS, worstLevel } from '../panels/events';
+import { key } from '../panels/matrix';
+import { pick, points } from '../series';
+import type { EventView } from '../snapshot';
+import type { Entry } from '../store';
+import { theme } from '../theme';
+import { TimePanel, scale, type Seek } from '../timepanel';
+
+const HEIGHT = 124;
+/** Events within this distance share one mark. */
+const MARK_PX = 10;
+const DASH = [4, 3];
+
+interface Line extends LineSpec {
+  value(entry: Entry): number | null;
+  /** Replaces the formatted value at the cursor. */
+  text?(entry: Entry): string;
+}
+
+interface ChartSpec extends Pick<PlotSpec, 'value' | 'max' | 'least'> {
+  id: string;
+  title: string;
+  hint: string;
+  window: string;
+  format(value: number | null): string;
+  lines: Line[];
+}
+
+export const CHARTS: ChartSpec[] = [
+  {
+    id: 'rate', title: 'Requests', hint: TERMS.requests, window: 'last 10 s', format: rate, value: rate, least: 1,
+    lines: [
+      { label: 'all', colour: 0, fill: true, value: ({ snapshot }) => snapshot.results.requests_per_s },
+      {
+        label: 'failed', colour: 4, dash: DASH,
+        value: ({ snapshot: { results } }) => results.failed_share && results.failed_share * results.requests_per_s,
+        text: ({ snapshot }) => percent(snapshot.results.failed_share),
+      },
+    ],
+  },
+  {
+    id: 'ttft', title: 'Time to first token', hint: TERMS['first token'], window: 'last minute', format: duration, least: 10,
+    value: (ms) => (ms < 1000 ? duration(ms) : `${count(ms / 1000)} s`),
+    lines: [
+      { label: 'p50', colour: 0, fill: true, value: ({ snapshot }) => snapshot.results.first_token_p50_ms },
+      { label: 'p99', colour: 3, dash: DASH, value: ({ snapshot }) => snapshot.results.first_token_p99_ms },
+    ],
+  },
+  {
+    id: 'cached', title: 'Cached share', hint: TERMS['cached share'], window: 'last minute', format: percent, value: wholePercent, max: 1,
+    lines: [{ label: 'of prompt tokens', colour: 0, fill: true, value: ({ snapshot }) => snapshot.results.cached_share }],
+  },
+  {
+    id: 'queue', title: 'Waiting requests', hint: TERMS.queue, window: 'now', format: count, value: count, least: 4,
+    lines: [
+      { label: 'in gateways', colour: 0, fill: true, value: ({ derived }) => derived.queue?.gateways ?? null },
+      { label: 'in engines', colour: 3, dash: DASH, value: ({ derived }) => derived.queue?.engines ?? null },
+    ],
+  },
+];
+
+interface Mark {
+  x: number;
+  events: EventView[];
+}
+
+export class Chart extends TimePanel {
+  private readonly lines: LinePlot;
+  private readonly facts: [Line, Fact][];
+  private marks: Mark[] = [];
+
+  constructor(private readonly spec: ChartSpec, seek: Seek) {
+    super(spec.id, spec.title, spec.hint, seek);
+    this.lines = new LinePlot({ ...spec, height: HEIGHT, axis: true, overlay: (context) => drawMarks(context, this.marks) });
+    this.facts = spec.lines.map((line) => [line, fact(key(`series-${line.colour + 1}${line.dash ? '-dashed' : ''}`, line.label))]);
+    this.legend.append(spec.window);
+    this.plot.prepend(this.lines.root);
+    this.body.prepend(el('dl', { class: 'facts' }, ...this.facts.map(([, { root }]) => root)));
+    this.plot.addEventListener('pointermove', ({ clientX }) => {
+      const pointer = clientX - this.plot.getBoundingClientRect().left;
+      const near = this.marks.find(({ x }) => Math.abs(x - pointer) <= MARK_PX / 2);
+      attr(this.plot, 'title', near?.events.map(({ text }) => text).join('\n') ?? null);
+    });
+  }
+
+  protected paint(scene: Scene): null {
+    const { store, window, entry } = scene;
+    const width = this.plot.clientWidth;
+    if (width === 0) return null;
+    const list = points(store, window.from_ms, window.to_ms);
+    this.marks = marks(scene, width);
+    this.lines.draw(scene, width, list.map(({ t_ms }) => t_ms), this.spec.lines.map(({ value }) => pick(list, value)));
+    for (const [line, shown] of this.facts) setFact(shown, line.text?.(entry) ?? this.spec.format(line.value(entry)));
+    return null;
+  }
+}
+
+function marks(scene: Scene, width: number): Mark[] {
+  const { from_ms, to_ms, x } = scale(scene, width);
+  const found: Mark[] = [];
+  for (const { t_ms, snapshot: { events } } of scene.store.entries) {
+    if (events.length === 0 || t_ms < from_ms || t_ms > to_ms) continue;
+    const last = found.at(-1);
+    if (last && x(t_ms) - last.x < MARK_PX) last.events.push(...events);
+    else found.push({ x: Math.round(x(t_ms)), events: [...events] });
+  }
+  return found;
+}
+
+function drawMarks(context: CanvasRenderingContext2D, all: Mark[]): void {
+  context.font = font(10);
+  context.textAlign = 'center';
+  context.textBaseline = 'top';
+  for (const { x, events } of all) {
+    const level = worstLevel(events);
+    context.fillStyle = theme()[level === 'info' ? 'faint' : level];
+    context.globalAlpha = 1;
+    context.fillText(SYMBOLS[level], x + 0.5, 1);
+    context.globalAlpha = 0.25;
+    context.fillRect(x, MARK_PX, 1, HEIGHT - MARK_PX);
+  }
+}

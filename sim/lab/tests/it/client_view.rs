@@ -1,0 +1,137 @@
+//! What the clients of one gateway experience is visible at the others.
+
+use std::time::Duration;
+
+use covey_router::mix;
+use covey_status::{MeshSnapshot, Serving};
+use serde_json::Value;
+
+use crate::incidents::{only_incident, until_snapshot};
+use crate::kit::*;
+
+async fn pair(worker: &FakeWorker, mesh: &Mesh, settings: &str) -> [TestGateway; 2] {
+    let pair = [
+        gateway(&[worker], &[&mesh.member("one"), settings]).await,
+        gateway(&[worker], &[&mesh.member("two"), settings]).await,
+    ];
+    for gateway in &pair {
+        gateway.ready().await;
+        until_snapshot(gateway, "both report", |it| {
+            it.gateways.iter().filter(|it| it.effect.is_some()).count() == 2
+        })
+        .await;
+    }
+    pair
+}
+
+/// Sends requests without waiting for their responses, until the future is dropped.
+async fn load(request: impl Fn(u64) -> reqwest::RequestBuilder) {
+    let mut pace = tokio::time::interval(Duration::from_millis(100));
+    for nth in 0.. {
+        pace.tick().await;
+        let sent = request(nth).send();
+        tokio::spawn(async { sent.await?.bytes().await });
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn any_gateway_finds_and_lists_the_requests_of_the_others() {
+    let (worker, mesh) = (
+        FakeWorker::start(|_| vec![chat_json("hi")]).await,
+        Mesh::new().unwrap(),
+    );
+    let [one, two] = pair(&worker, &mesh, "").await;
+    for (gateway, id) in [(&one, "first"), (&two, "second")] {
+        status_of(
+            gateway
+                .post(CHAT)
+                .header("x-request-id", id)
+                .body(chat_body("x", false).to_string()),
+        )
+        .await;
+    }
+    // On a busy machine, an answer can come too late.
+    until_read(
+        "the explanation",
+        async || two.get("/api/requests/first").await.1,
+        |it| it.contains("decided by one"),
+    )
+    .await;
+    until_read(
+        "the decision",
+        async || one.get("/decisions/second").await.1,
+        |it| it.contains(r#""gateway":"two""#),
+    )
+    .await;
+    for order in ["recent", "slow"] {
+        let list = async || {
+            serde_json::from_str::<Value>(&one.page(&format!("/api/requests?order={order}")).await)
+                .unwrap()
+        };
+        until_read("both requests", list, |it| {
+            it["requests"].as_array().unwrap().len() == 2
+        })
+        .await;
+    }
+    assert_eq!(one.get("/decisions/third").await.0, 404);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_key_with_a_timestamp_in_its_prompts_is_named_with_the_position() {
+    let words = |range: std::ops::Range<u64>| {
+        range
+            .map(|nth| format!("{:03} ", mix(nth) % 1_000))
+            .collect::<String>()
+    };
+    let usage = r#"{"choices":[{"message":{"content":"hi"}}],"usage":{"prompt_tokens":3000,"completion_tokens":1}}"#;
+    let (worker, mesh) = (
+        FakeWorker::start(|_| vec![reply("200 OK", "application/json", usage)]).await,
+        Mesh::new().unwrap(),
+    );
+    let keys = crate::key_limits::keys(&["weight = 1", "weight = 1"]);
+    let [one, two] = pair(&worker, &mesh, &keys.setting).await;
+    let request = |nth: u64| {
+        // The prompts of the other key miss, too, but share nothing.
+        let prompts = [
+            words(nth * 9_000..nth * 9_000 + 3_000),
+            format!("{} at {} {}", words(0..600), nth * nth, words(600..3_000)),
+        ];
+        let key = nth as usize % 2;
+        one.post(CHAT)
+            .bearer_auth(crate::key_limits::secret_text(key))
+            .body(chat_body(&prompts[key], false).to_string())
+    };
+    let incident = tokio::select! {
+        incident = only_incident(&two, "prompts_miss") => incident,
+        () = load(request) => unreachable!(),
+    };
+    assert_eq!(incident.location, format!("key k1 of model {MODEL}"));
+    let snapshot = until_snapshot(&two, "a snapshot", |_| true).await;
+    let start = snapshot
+        .keys
+        .iter()
+        .find_map(|it| it.results.changed_start)
+        .expect("that of k1");
+    assert!((400..=620).contains(&start.position_tokens), "{start:?}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn clients_that_time_out_are_failures() {
+    let (worker, mesh) = (
+        FakeWorker::start(|_| vec![Step::Await]).await,
+        Mesh::new().unwrap(),
+    );
+    let [one, two] = pair(&worker, &mesh, "").await;
+    let request = |_| {
+        one.post(CHAT)
+            .timeout(Duration::from_secs(3))
+            .body(chat_body("x", true).to_string())
+    };
+    let is_named = |it: &MeshSnapshot| {
+        it.serving.word == Serving::Outage && it.serving.why.contains("time out")
+    };
+    tokio::select! {
+        snapshot = until_snapshot(&two, "the timeouts", is_named) => assert!(snapshot.results.abandoned_share > Some(0.5)),
+        () = load(request) => unreachable!(),
+    }
+}
