@@ -154,9 +154,10 @@ impl<'a> Diff<'a> {
         if old.age_ms.is_some() && row.age_ms.is_none() {
             add("replica_id", Warn, format!("{name} stopped"));
         }
-        if let Some(phase) = row.phase.filter(|_| old.phase != row.phase) {
-            let level = if phase == Phase::Dirty { Warn } else { Info };
-            add("phase", level, format!("{name} is {}", phase_name(phase)));
+        // A replica is dirty for a moment in each repair session. If that lasts, the verdict changes.
+        let is_joining = |it: &GatewayView| it.phase == Some(Phase::Joining);
+        if let Some(phase) = row.phase.filter(|_| is_joining(old) != is_joining(row)) {
+            add("phase", Info, format!("{name} is {}", phase_name(phase)));
         }
         if let (Some(was), Some(clock)) = (&old.clock, &row.clock)
             && was != clock

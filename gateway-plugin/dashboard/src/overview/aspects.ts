@@ -33,8 +33,8 @@ export interface AspectSpec {
 }
 
 export const ASPECTS: AspectSpec[] = [
-  { term: 'goodput', title: 'Goodput', window: 'last minute', of: goodput },
-  { term: 'phases', title: 'Where the time goes', window: 'mean, last minute', of: phases },
+  { term: 'goodput', title: 'Goodput', window: 'ended requests, last minute', of: goodput },
+  { term: 'phases', title: 'Where the time goes', window: 'mean of ended requests, last minute', of: phases },
   { term: 'computed', title: 'Why tokens were computed', window: 'last minute', of: computed },
   { term: 'headroom', title: 'Headroom', window: 'at the present traffic', of: headroom },
   { term: 'cache curve', title: 'What if caches were resized', window: 'cached share, about the last 20 min', of: whatIf },

@@ -83,3 +83,27 @@ fn many_changes_at_once_are_bounded() {
     assert!(events.iter().all(|event| event.kind == "feed"));
     assert_eq!(events[FEED_EVENTS_MAX].text, "52 other changes of feeds");
 }
+
+#[test]
+fn a_repair_session_is_an_event_only_if_it_changes_the_replica() {
+    let with = |phase, done, segments_new| {
+        let repair = crate::RepairView {
+            started: done,
+            done,
+            segments_new,
+            ..Default::default()
+        };
+        let gateway = GatewayView {
+            phase: Some(phase),
+            repair: Some(repair),
+            ..GatewayView::default()
+        };
+        MeshSnapshot {
+            gateways: vec![gateway],
+            ..MeshSnapshot::default()
+        }
+    };
+    let before = with(Phase::Clean, 0, 0);
+    assert_eq!(between(&before, &with(Phase::Dirty, 1, 0)), []);
+    assert_eq!(between(&before, &with(Phase::Clean, 1, 7)).len(), 1);
+}

@@ -6,7 +6,7 @@ use covey_router::mix;
 use covey_status::{MeshSnapshot, Serving};
 use serde_json::Value;
 
-use crate::incidents::{only_incident, until_snapshot};
+use crate::incidents::{only_incident, until_both_report, until_snapshot};
 use crate::kit::*;
 
 async fn pair(worker: &FakeWorker, mesh: &Mesh, settings: &str) -> [TestGateway; 2] {
@@ -16,10 +16,7 @@ async fn pair(worker: &FakeWorker, mesh: &Mesh, settings: &str) -> [TestGateway;
     ];
     for gateway in &pair {
         gateway.ready().await;
-        until_snapshot(gateway, "both report", |it| {
-            it.gateways.iter().filter(|it| it.effect.is_some()).count() == 2
-        })
-        .await;
+        until_both_report(gateway).await;
     }
     pair
 }

@@ -25,6 +25,11 @@ pub(crate) async fn only_incident(gateway: &TestGateway, kind: &str) -> Incident
     snapshot.incidents.remove(0)
 }
 
+pub(crate) async fn until_both_report(gateway: &TestGateway) {
+    let reports = |it: &MeshSnapshot| it.gateways.iter().filter(|it| it.effect.is_some()).count();
+    until_snapshot(gateway, "both gateways report", |it| reports(it) == 2).await;
+}
+
 /// Waits until there is no incident.
 pub(crate) async fn until_no_incident(gateway: &TestGateway) {
     until_snapshot(gateway, "no incident", |it| it.incidents.is_empty()).await;
@@ -141,8 +146,10 @@ async fn results_and_the_causes_of_misses_cover_the_requests_of_both_gateways() 
     let two = gateway(&[&worker], &extra).await;
     one.ready().await;
     two.ready().await;
-    // Results are the increases since the first snapshot.
-    until_no_incident(&two).await;
+    // Results start with the first report of each gateway.
+    for gateway in [&one, &two] {
+        until_both_report(gateway).await;
+    }
     let body = chat_body(&"x".repeat(2_560), false);
     one.chat(&body).await.bytes().await.expect("a body");
     let mesh = two.mesh();
