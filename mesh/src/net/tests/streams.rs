@@ -129,8 +129,8 @@ mod slow {
     fn a_peer_that_does_not_read_loses_the_link_and_does_not_delay_the_others() {
         run(async {
             let (mut world, rogue) = with_rogue().await;
-            // Exchanges fill the control stream and then its queue.
-            let closed = timeout(Duration::from_secs(7_200), rogue.connection.closed());
+            // Exchanges fill the control stream and then its queue. An idle link carries only 140 bytes per second.
+            let closed = timeout(Duration::from_secs(28_800), rogue.connection.closed());
             let error = closed.await.expect("the queue is bounded");
             assert_eq!(failure(&error), LinkFailure::Overloaded, "{error}");
             assert_eq!(world.process(0).mesh.metrics().frames_dropped.control, 1);

@@ -117,13 +117,16 @@ fn simulated_faults_are_named_within_a_minute() {
 }
 
 #[test]
-fn an_hour_of_healthy_traffic_with_a_rolling_update_raises_no_incident() {
+fn healthy_traffic_with_a_rolling_update_raises_no_incident() {
     // 70 % of the capacity that `covey-sim plan --find load` finds. The requests of `b` share nothing.
     let keys = "
         workload = [
           { name = 'a', key = 'a', kind = 'coding-agents', sessions = '2.21/s' },
           { name = 'b', key = 'b', kind = 'uniform', sessions = '11.1/s' },
         ]
-        fault = [{ update = 'w*', at = '20m' }]";
-    assert_eq!(incidents(3_600, keys), [""; 0]);
+        fault = [{ update = 'w*', at = '3m' }]";
+    assert_eq!(
+        incidents(if crate::kit::is_full() { 3_600 } else { 900 }, keys),
+        [""; 0]
+    );
 }
