@@ -1,4 +1,4 @@
-//! Benchmarks of the index. `gateway-plugin/docs/index.md` explains each row.
+//! Benchmarks of the index. `gateway-plugin/docs/index-cost.md` explains each row.
 //!
 //! All changes pass through a real node and both copies of the read index (`gateway`). A rival implements
 //! [`subject::Subject`] and runs the same workload in alternating rounds. Times are reported and never fail a run.

@@ -1,6 +1,6 @@
 //! Measures the cost of the dashboard for a gateway in a mesh of 64 gateways, 2,000 workers and 5,000 keys.
 //!
-//! `docs/index.md` has its command. It builds the snapshots of 25 minutes, with one reader and
+//! `docs/index-cost.md` has its command. It builds the snapshots of 25 minutes, with one reader and
 //! one search each second. The report of the gateway itself comes from a real node. Those of its peers are generated,
 //! with differences in flight, and the mesh is partitioned for one minute of every five. Sockets are not included.
 
