@@ -2,7 +2,7 @@
 # The guide is gateway-plugin/docs/kubernetes.md.
 
 mode: gateway            # gateway: clients send requests to it; picker: Envoy asks it for a worker
-replicas: 3
+replicas: 3              # at most 256
 
 workers:
   service: ""            # name of the workers' Service
@@ -20,6 +20,9 @@ imagePullSecrets: []
 
 # Further settings, with the names and the structure of docs/covey.toml. A change restarts the pods one at a time.
 config: {}
+#   goodput: {ttft: 2s, time_per_output_token: 50ms}   # the SLO of the dashboard and the alerts
+#   limits: {queue_timeout: 50s}                       # longest wait in an overload; default: 10m
+#   admission: {"*": false}                            # conversations do not wait for room in the caches
 extraArgs: []            # further flags, for example --endpoints-max=1 for a picker behind agentgateway
 
 secret:
@@ -29,7 +32,8 @@ secret:
   rotation: none         # step of a rotation of the generated mesh.secret: accept, then present, then none
 
 # API keys of clients. `secret` names a Secret with the entry `key`; the other fields are those of [[keys]] in docs/covey.toml.
-# Without keys, every client has access. Example: [{name: team-a, secret: team-a, max_requests: 100}]
+# Without keys, every client has access. Limits and weights hold for all pods together.
+# Example: [{name: team-a, secret: team-a, tokens_per_minute: 2000000, weight: 2}]
 apiKeys: []
 tlsSecret: ""            # Secret of the type kubernetes.io/tls; default: plain HTTP, or a self-signed certificate for a picker
 
@@ -41,7 +45,7 @@ ipv6: false              # true if the first address of a pod is an IPv6 address
 
 shutdown:
   delaySeconds: 10       # a stopping pod accepts connections for this time, while the Service forgets it
-  timeoutSeconds: 3600   # then its requests in flight have this time to end
+  timeoutSeconds: 3600   # then its requests in flight have this time to end, including those that still wait
 
 # The saved replica. Without persistence, it is in an emptyDir, and survives only a restart of the container.
 persistence:
