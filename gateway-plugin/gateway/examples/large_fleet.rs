@@ -34,6 +34,9 @@ const REQUESTS_PER_S: u64 = 100;
 const SECONDS: u64 = 25 * 60;
 const START_MS: u64 = 1_800_000_000_000;
 
+/// The allocator of the gateway.
+#[global_allocator]
+static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 static NOW_US: AtomicU64 = AtomicU64::new(0);
 
 fn main() {
@@ -43,11 +46,15 @@ fn main() {
     let (node, history) = (node(), History::default());
     let mut builder = SnapshotBuilder::default();
     let mut reports: Vec<GatewayReport> = (0..GATEWAYS).map(report).collect();
-    let mut times = [Duration::ZERO; 5];
+    let mut times = [Duration::ZERO; 6];
     for second in 0..SECONDS {
+        if second % 60 == 0 {
+            eprintln!("minute {} of {}", second / 60 + 1, SECONDS / 60);
+        }
         NOW_US.store(second * 1_000_000, Ordering::Relaxed);
         for ((nth, report), results) in (0..).zip(&mut reports).zip(&mut results) {
-            let routing = Some(traffic(results, &router, second * GATEWAYS + nth));
+            let seed = second * GATEWAYS + nth;
+            let routing = Some(timed(&mut times[5], || traffic(results, &router, seed)));
             report.summary = Arc::new(Summary {
                 routing,
                 ..summary(nth, second)
@@ -84,6 +91,8 @@ fn main() {
             serde_json::to_vec(&history.search("worker-1", None)).expect("plain data serializes")
         });
     }
+    // Each gateway counts only its own requests.
+    times[5] /= GATEWAYS as u32;
     print(&times, &history);
 }
 
@@ -109,9 +118,11 @@ fn traffic(results: &mut OwnResults, router: &Router, seed: u64) -> RoutingStats
     }
 }
 
-fn print(times: &[Duration; 5], history: &History) {
+fn print(times: &[Duration; 6], history: &History) {
     let ms_per_s = |time: &Duration| time.as_secs_f64() * 1e3 / SECONDS as f64;
-    let names = ["view", "snapshot", "history", "reader", "search"];
+    let names = [
+        "view", "snapshot", "history", "reader", "search", "counting",
+    ];
     for (name, time) in names.iter().zip(times) {
         println!("{name:10}{:6.2} ms per second", ms_per_s(time));
     }

@@ -108,24 +108,22 @@ impl OwnResults {
         }
         self.seq += 1;
         // Pools go first. Then busy subjects are sent often, and the others when they have waited long enough.
-        let urgency = |(subject, (seq, it)): (&Subject, &(u64, Counts))| {
-            let age = self.seq - seq;
-            (
-                Reverse((matches!(subject, Subject::Pool(_)), age * age * it.requests)),
-                subject.clone(),
-            )
-        };
-        let mut order: Vec<_> = self.unsent.iter().map(urgency).collect();
-        order.sort_unstable_by_key(|(urgency, _)| *urgency);
+        let urgencies = self.unsent.iter().map(|(subject, (seq, it))| {
+            let (is_pool, age) = (matches!(subject, Subject::Pool(_)), self.seq - seq);
+            (Reverse((is_pool, age * age * it.requests)), subject, it)
+        });
+        let mut order: Vec<_> = urgencies.collect();
+        order.sort_unstable_by_key(|(urgency, ..)| *urgency);
         let mut bytes = Vec::new();
         queues
             .iter()
             .for_each(|row| _ = append(&mut bytes, row, BATCH_BYTES_MAX / 4));
-        for (_, subject) in order {
-            let row = Row::Ended(subject.clone(), Box::new(self.unsent[&subject].1.clone()));
-            if !append(&mut bytes, &row, BATCH_BYTES_MAX) {
-                break;
-            }
+        // Thousands of subjects can wait, so only those that fit are copied.
+        let sent = order.into_iter().map_while(|(_, subject, counts)| {
+            let row = Row::Ended(subject.clone(), Box::new(counts.clone()));
+            append(&mut bytes, &row, BATCH_BYTES_MAX).then(|| subject.clone())
+        });
+        for subject in sent.collect::<Vec<_>>() {
             self.unsent.remove(&subject);
         }
         self.batches.drain(..self.batches.len() / KEPT);
