@@ -2,7 +2,7 @@
 # The recipes work with GNU make 3.81 and a POSIX shell, as on macOS.
 
 .DEFAULT_GOAL := help
-.PHONY: help demo dashboard test check slow-tests page-tests check-costs checks lint verify fix mutants coverage fuzz soak \
+.PHONY: help demo dashboard docs reference test check slow-tests page-tests check-costs checks lint verify fix mutants coverage fuzz soak \
   race cpu suite goodput bench bench-rivals dist image cargo release
 
 TARGET := $(or $(CARGO_TARGET_DIR),target)
@@ -28,7 +28,7 @@ release: cargo
 
 # A debug build, because it takes a fraction of the time of a release build.
 demo: export COVEY_DEMO_STARTED := $(shell date +%s)
-demo: cargo ## Compare gateways with and without the mesh on this machine
+demo: cargo ## Compare Covey with a stick table, in calm traffic and in overload
 	@$(MAKE) dashboard > /dev/null 2>&1 || echo "the dashboard will be a plain page: \`make dashboard\` shows why"
 	@cargo build --profile demo $(PROGRAMS)
 	@exec "$(TARGET)/demo/covey-sim" demo $(ARGS)
@@ -44,10 +44,18 @@ $(PAGE)/node_modules/.package-lock.json: $(PAGE)/package-lock.json
 $(PAGE)/dist/index.html.gz: $(PAGE)/node_modules/.package-lock.json $(shell find $(PAGE)/src $(PAGE)/test $(PAGE)/tools $(PAGE)/*.*)
 	cd $(PAGE) && npm run build --silent
 
+docs: ## Build the documentation site into target/site (needs Python 3.11)
+	@python3 gateway-plugin/docs/site/stage.py
+	@.ci/install mkdocs -- mkdocs build --config-file gateway-plugin/docs/site/mkdocs.yml
+	@echo "To read it: python3 -m http.server --bind 127.0.0.1 --directory target/site 4000"
+
+reference: cargo ## Write the reference of settings, commands, metrics and scenario keys
+	@COVEY_WRITE_GOLDEN=1 $(TEST) --tests -- reference::
+
 test: cargo ## Run the tests that need only Rust and a C compiler
 	@$(MORE_FILES) $(TEST) -- --skip slow:: $(ARGS)
 
-check: slow-tests page-tests check-costs ## Run the other tests of CI: long ones, and those with tools
+check: docs slow-tests page-tests check-costs ## Run the other tests of CI: long ones, and those with tools
 
 slow-tests: cargo
 	@$(MORE_FILES) .ci/install prometheus pyzmq -- $(TEST) --tests -- $(or $(ARGS),slow::)
@@ -88,7 +96,7 @@ mutants: cargo ## Show the seed and the invariant that find each known bug
 fuzz: cargo ## Fuzz each decoder of outside input (MINUTES=5; needs C++)
 	@.ci/install cargo-fuzz -- sim/fuzz/run.sh $(or $(MINUTES),5) $(ARGS)
 
-soak: release ## Run gateways under load and restarts (MINUTES=90)
+soak: release ## Run gateways under load, overload and restarts (MINUTES=90)
 	@exec $(SIM) live soak --minutes $(or $(MINUTES),90) $(ARGS)
 
 # If the other routers cannot be installed, `race` and `cpu` say so and measure the rest.

@@ -45,8 +45,9 @@ const SCENARIO: &str = "fleet.toml";
 /// Languages of blocks. Commands in any other one, such as `bash`, would not be run.
 const LANGUAGES: [&str; 8] = ["sh", "toml", "text", "yaml", "json", "ini", "nginx", "rust"];
 /// Commands that start an engine.
-const ENGINES: [&str; 4] = [
+const ENGINES: [&str; 5] = [
     "covey-sim worker ",
+    "llama-server ",
     "vllm serve ",
     "sglang.launch_server ",
     "trtllm-serve ",
@@ -270,10 +271,13 @@ fn run(page: &str) -> Result<(), String> {
     ))
 }
 
-/// Runs the pages whose names, in lower case and without `.md`, are selected.
+/// Runs the pages whose names, in snake case and without `.md`, are selected.
 fn run_pages(is_selected: impl Fn(&str) -> bool) {
     let mut pages = pages();
-    pages.retain(|path| is_selected(name_of(path).to_lowercase().trim_end_matches(".md")));
+    pages.retain(|path| {
+        let name = name_of(path).trim_end_matches(".md");
+        is_selected(&name.to_lowercase().replace('-', "_"))
+    });
     assert!(!pages.is_empty(), "there is no such page");
     for path in pages {
         if let Err(output) = run(&fs::read_to_string(&path).unwrap()) {
@@ -297,7 +301,10 @@ macro_rules! pages {
     };
 }
 
-pages!(readme embedding engines envoy gateways models operations restart runbook simulator sizing upgrade);
+pages!(
+    readme aiperf embedding engines envoy gateways models operations restart runbook simulator size_a_fleet sizing
+    start_llama_cpp start_vllm teams update_engines upgrade
+);
 
 #[test]
 fn a_command_that_fails_is_not_repeated() {

@@ -38,9 +38,11 @@ compare() {
   rm printed.txt
 }
 
+# Models are not downloaded.
 # An error status is a failure. Only if the page itself waits with `--retry`, it gets more time than a reader needs.
 curl() {
   if [[ $1 = --retry ]]; then set -- "$@" --retry 120 --retry-delay 1; fi
+  if [[ $* = *" --output model.gguf https://"* ]]; then ln -s "${COVEY_GGUF:-/dev/null}" model.gguf; return; fi
   command curl --silent --show-error --fail-with-body "$@"
 }
 
@@ -53,7 +55,7 @@ covey-sim() {
       ;;
     --completions* | play* | "run --example" | "run --seed"* | "run seed-"*) command covey-sim "$@" ;;
     *)
-      if [[ -n ${COVEY_FULL:-} && $* = "run fleet.toml"* ]]; then
+      if [[ -n ${COVEY_FULL:-} && $* =~ ^(run|plan)\ fleet.toml ]]; then
         command covey-sim "$@"
       else
         command covey-sim "$@" --help > /dev/null
@@ -89,7 +91,7 @@ proxy() {
 vllm() {
   [ "$1" = serve ]
   engine 8000 "--port --served-model-name --enable-prompt-tokens-details --kv-events-config --data-parallel-size --enable-lora
-    --lora-modules --kv-transfer-config" "${@:2}"
+    --lora-modules --kv-transfer-config --shutdown-timeout" "${@:2}"
 }
 
 python3() {
@@ -101,6 +103,24 @@ trtllm-serve() {
   engine 8000 "--host --port --config" "$@"
 }
 
+# `make check-llama-cpp` has the real program, and its model in COVEY_GGUF.
+llama-server() {
+  [ "$1 $3 $5 ${*:7}" = "--model --alias --port --metrics" ]
+  echo "127.0.0.1:$6" > engine.txt
+  if [[ -n ${COVEY_GGUF:-} ]]; then
+    # By default, the idle threads of one server would take the cores of the others.
+    OMP_WAIT_POLICY=passive command llama-server "$@"
+  else
+    command covey-sim worker --model "$4" --listen "127.0.0.1:$6"
+  fi
+}
+
+# `make check-aiperf` has the real programs.
+if [[ -z ${COVEY_AIPERF:-} ]]; then
+  aiperf() { echo "NOT RUN: aiperf $*"; }
+  haproxy() { sleep 900; }
+fi
+
 # Starts the engine model with the options of an engine: default port, supported options, model, options.
 engine() {
   local port=$1 supported=$2 arguments=(--model "$3") events hosts host
@@ -111,7 +131,7 @@ engine() {
       --enable-*) shift; continue ;;
       --port) port=$2 ;;
       --served-model-name) arguments+=(--model "$2") ;;
-      --data-parallel-size) arguments+=(--data-parallel-size "$2") ;;
+      --data-parallel-size | --shutdown-timeout) arguments+=("$1" "$2") ;;
       --kv-events-config | --config)
         events=$(if [[ $1 = --config ]]; then cat "$2"; else echo "$2"; fi)
         arguments+=(--kv-events "$(endpoint endpoint "$events")" --replay "$(endpoint replay_endpoint "$events")")

@@ -1,0 +1,86 @@
+# `make docs` builds the site from the pages that stage.py has prepared.
+site_name: Covey
+site_description: A cache-aware gateway for fleets of LLM workers
+site_url: !ENV [SITE_URL, ""]
+docs_dir: ../../../target/site-pages
+site_dir: ../../../target/site
+strict: true
+validation: {omitted_files: warn, absolute_links: warn, unrecognized_links: warn, anchors: warn}
+not_in_nav: source/
+extra_css: [style.css]
+
+theme:
+  name: material
+  font: false                     # The site makes no requests to other hosts.
+  icon: {logo: material/bird}
+  features: [navigation.footer, content.code.copy, search.highlight]
+  palette:
+    - media: "(prefers-color-scheme: light)"
+      scheme: default
+      primary: black
+      toggle: {icon: material/weather-night, name: Switch to dark mode}
+    - media: "(prefers-color-scheme: dark)"
+      scheme: slate
+      primary: black
+      toggle: {icon: material/weather-sunny, name: Switch to light mode}
+
+plugins:
+  # A dot separates words, so that `queue_timeout` finds `limits.queue_timeout`.
+  - search: {separator: '[\s\-.,:=/(){}\[\]"]+'}
+
+markdown_extensions:
+  - pymdownx.highlight
+  - pymdownx.superfences
+  - toc:
+      permalink: true
+      slugify: !!python/object/apply:pymdownx.slugs.slugify {kwds: {case: lower}}   # GitHub's anchors
+
+nav:
+  - Overview: index.md
+  - Start:
+      - Demo and quick start: readme.md
+      - Install: install.md
+      - A laptop with llama.cpp: start-llama-cpp.md
+      - vLLM: start-vllm.md
+      - Kubernetes: kubernetes.md
+  - Concepts:
+      - request.md
+      - Coverage and convergence: coverage.md
+      - overload.md
+      - models.md
+      - policy.md
+  - Tasks:
+      - size-a-fleet.md
+      - update-engines.md
+      - latency.md
+      - teams.md
+      - Benchmark with AIPerf: aiperf.md
+  - Operate:
+      - Gateways: gateways.md
+      - Engines and KV events: engines.md
+      - Status and monitoring: operations.md
+      - Retries and timeouts: failures.md
+      - sizing.md
+      - Upgrades and secrets: upgrade.md
+      - Restarts: restart.md
+      - runbook.md
+  - Integrate:
+      - Sidecar: sidecar.md
+      - Envoy: envoy.md
+      - Rust library: embedding.md
+  - Evaluate:
+      - benchmarks.md
+      - simulator.md
+      - Presets and calibration: calibrate.md
+      - Cost of the index: index-cost.md
+      - Limits: limits.md
+      - Security: security.md
+  - Reference:
+      - Settings: settings.md
+      - Commands: commands.md
+      - Metrics: metrics.md
+      - Scenario keys: scenario-keys.md
+  - Project:
+      - architecture.md
+      - contributing.md
+      - changelog.md
