@@ -16,9 +16,9 @@ use crate::kit::*;
 /// The settings that are compared.
 #[derive(Clone, Copy, PartialEq, Eq, strum::Display)]
 pub(crate) enum Arm {
-    /// Ignores the caches. It shows the result of chance.
-    #[strum(to_string = "routing off")]
-    Off,
+    /// Ignores the caches. It shows the result of chance. The routing mode `off` would not, because it hashes prompts.
+    #[strum(to_string = "round robin")]
+    RoundRobin,
     /// Has no tokenizer and no events.
     #[strum(to_string = "text only")]
     Text,
@@ -34,7 +34,7 @@ pub(crate) enum Arm {
 
 impl Arm {
     const ALL: [Self; 5] = [
-        Self::Off,
+        Self::RoundRobin,
         Self::Text,
         Self::Events,
         Self::WrongTemplate,
@@ -44,7 +44,7 @@ impl Arm {
     /// Returns the tokenizer if it differs from the engines' one.
     fn wrong_tokenizer(self, model: &Model) -> Option<Model> {
         let edit: fn(&str) -> String = match self {
-            Self::Off | Self::Text | Self::Events => return None,
+            Self::RoundRobin | Self::Text | Self::Events => return None,
             Self::WrongTemplate => |template| format!("Today is Monday.{template}"),
             Self::WrongReplies => |template| {
                 template
@@ -77,7 +77,7 @@ impl Run {
             engine.reset().await;
         }
         let wrong = arm.wrong_tokenizer(model);
-        let has_events = !matches!(arm, Arm::Off | Arm::Text);
+        let has_events = !matches!(arm, Arm::RoundRobin | Arm::Text);
         let setup = Setup {
             gateways: 2,
             tokenizer: has_events.then(|| wrong.as_ref().unwrap_or(model)),
@@ -86,8 +86,8 @@ impl Run {
             } else {
                 Endpoints::None
             },
-            extra: if arm == Arm::Off {
-                &["routing_mode = { '*' = 'off' }"]
+            extra: if arm == Arm::RoundRobin {
+                &["policy = 'round-robin'"]
             } else {
                 &[]
             },
@@ -196,14 +196,14 @@ impl<'a> Comparison<'a> {
             text.follow_ups().count(),
             &failures(text.follow_ups(), Sample::is_full_hit),
         );
-        let off = self.arm(Arm::Off);
-        let hits = off.follow_ups().filter(|one| one.is_full_hit()).count();
+        let chance = self.arm(Arm::RoundRobin);
+        let hits = chance.follow_ups().filter(|one| one.is_full_hit()).count();
         let mut weak = Vec::new();
-        if hits * 10 > off.follow_ups().count() * 8 {
-            weak.push(format!("{hits} follow-ups hit without routing"));
+        if hits * 10 > chance.follow_ups().count() * 8 {
+            weak.push(format!("{hits} follow-ups hit with round robin"));
         }
         // A gateway that sent everything to one worker would find every cache.
-        for arm in Arm::ALL.into_iter().filter(|&arm| arm != Arm::Off) {
+        for arm in Arm::ALL.into_iter().filter(|&arm| arm != Arm::RoundRobin) {
             let samples = &self.arm(arm).samples;
             let first = samples.iter().filter(|one| one.worker == "w0").count();
             if first.min(samples.len() - first) * 8 < samples.len() {

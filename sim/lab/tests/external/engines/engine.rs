@@ -29,6 +29,8 @@ impl Engine {
         let start = |(nth, options)| Self::start(installation, options, nth);
         let mut engines: Vec<Self> = all.iter().enumerate().map(start).collect();
         for engine in &mut engines {
+            let dir = engine.child.path("");
+            eprintln!("waiting for an engine, whose log is in {}", dir.display());
             engine.ready().await;
         }
         engines

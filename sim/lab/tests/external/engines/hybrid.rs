@@ -81,12 +81,16 @@ pub(crate) async fn check(report: &mut Report, installation: &Installation, cach
     // First, because the event of a reset does not say whether the host tier was cleared, too.
     let events = run(Arm::Events, WITH_ROOM).await;
     let text = run(Arm::Text, WITH_ROOM).await;
-    let off = run(Arm::Off, WITH_ROOM).await;
-    print(&[(Arm::Off, &off), (Arm::Text, &text), (Arm::Events, &events)]);
+    let chance = run(Arm::RoundRobin, WITH_ROOM).await;
+    print(&[
+        (Arm::RoundRobin, &chance),
+        (Arm::Text, &text),
+        (Arm::Events, &events),
+    ]);
     let what = format!("{cache}: exact predictions with room in the cache");
     let wrong = failures(&events.samples, Sample::is_exact);
     report.add(&what, 0.99, events.samples.len(), &wrong);
-    check_i13(report, cache, [&off, &text, &events]);
+    check_i13(report, cache, [&chance, &text, &events]);
 
     report.progress(&format!("{cache}: conversations that outgrow the caches"));
     let events = run(Arm::Events, UNDER_EVICTION).await;
@@ -128,7 +132,7 @@ fn since_first_loss(run: &Run) -> &[Sample] {
     &run.samples[first.unwrap_or(run.samples.len())..]
 }
 
-fn check_i13(report: &mut Report, cache: Cache, [off, text, events]: [&Run; 3]) {
+fn check_i13(report: &mut Report, cache: Cache, [chance, text, events]: [&Run; 3]) {
     let loss = |shape: Shape| {
         let [with, without] = [events, text].map(|run| run.cached_tokens(shape));
         let misses = || {
@@ -151,7 +155,7 @@ fn check_i13(report: &mut Report, cache: Cache, [off, text, events]: [&Run; 3]) 
     };
     let lost = failures(appended(), |one| !is_loss(one));
     report.add(&what, 0.99, appended().count(), &lost);
-    let [by_chance, routed] = [off, text].map(|run| sums(&run.samples).1);
+    let [by_chance, routed] = [chance, text].map(|run| sums(&run.samples).1);
     let weak = (by_chance * 10 > routed * 9).then(|| format!("{by_chance} of {routed} tokens"));
     let what = format!("{cache}: runs whose result chance cannot explain");
     report.add(&what, 1.0, 1, weak.as_slice());

@@ -66,8 +66,6 @@ async fn gateways_and_real_engines_agree() {
     let installation = Installation::of(engine);
     let parts = selected_parts(installation.kind, args);
     let mut report = Report::new();
-    let log = installation.dir.join("w0.log");
-    report.progress(&format!("the first engine logs to {}", log.display()));
 
     // These two parts share their engines, because a start takes a minute.
     if parts.contains(&Part::Shapes) || parts.contains(&Part::Eviction) {
