@@ -20,7 +20,8 @@ const PAUSE_MS: u64 = 20;
 /// Time after the last frame. The node then uses what it has learned in pulls, repairs and summaries.
 const END_MS: u64 = 1_500;
 /// The kinds of frames that the recorded run does not contain, without the wire version.
-const RARE: [&[u8]; 3] = [
+const RARE: [&[u8]; 4] = [
+    b"\x81\xa8MeshFull\x91\x02",
     b"\x81\xacOtherCluster\x91\xa1o",
     b"\x81\xaeContentRequest\x92\xc4\x0c\x0a\0\0\0\0\0\0\0\x02\0\0\0\xc3",
     b"\x81\xaeRepairDeferred\x93\x01\x0a\xc2",

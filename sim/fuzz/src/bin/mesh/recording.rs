@@ -12,7 +12,7 @@ use covey_crdt::stored::{Added, Generation, Removed, StoredKey, StoredLane, Stor
 use covey_crdt::timestamp::WallMs;
 use covey_mesh::feed::{FeedHealth, FeedReport};
 use covey_mesh::frame_kind;
-use covey_mesh::input::{Input, Link, Load, Local, MonoTime};
+use covey_mesh::input::{Input, Link, Load, Local, MonoTime, Register};
 use covey_mesh::limits::{SETTLE_MS, Sizes};
 use covey_mesh::node::{Node, NodeConfig};
 use covey_mesh::output::Output;
@@ -116,7 +116,7 @@ impl Run {
         self.wait(SETTLE_MS + 1_000);
     }
 
-    /// Writes a placement, load, a pending prompt and a batch of KV events.
+    /// Writes a placement, load, a pending prompt, a register and a batch of KV events.
     fn write(&mut self, position: u64) {
         let record = self.nodes[0].replica().record(&worker());
         let incarnation = record.expect("it was probed").incarnation.clone();
@@ -130,7 +130,9 @@ impl Run {
         };
         let load = Load {
             requests: 1,
-            queued_tokens: position, ..Load::default() };
+            queued_tokens: position,
+            ..Load::default()
+        };
         self.local(0, place);
         self.local(
             0,
@@ -140,6 +142,8 @@ impl Run {
             },
         );
         self.local(0, Local::Pending(vec![(worker(), chain)]));
+        let (name, value) = ("shared".into(), position.to_le_bytes().into());
+        self.local(0, Local::Register(Register { name, value }));
         for nth in 0..2 {
             if self.nodes[nth].feed_role(&worker()).ingests() {
                 let op = stored(incarnation.clone(), position);
