@@ -3,7 +3,7 @@
 
 .DEFAULT_GOAL := help
 .PHONY: help demo dashboard docs reference test check slow-tests page-tests check-costs checks lint verify fix mutants coverage fuzz soak \
-  race cpu suite goodput bench bench-rivals dist image cargo release
+  race cpu chart suite goodput bench bench-rivals dist image cargo release
 
 TARGET := $(or $(CARGO_TARGET_DIR),target)
 PROGRAMS := -p covey-gateway --bin covey -p covey-lab --bin covey-sim
@@ -23,7 +23,7 @@ help:
 cargo:
 	@command -v cargo > /dev/null || { echo "cargo is missing. Install Rust 1.95 or newer from https://rustup.rs" >&2; exit 1; }
 
-release: cargo
+release: cargo ## Build optimized programs into target/release
 	@cargo build --release $(PROGRAMS)
 
 # A debug build, because it takes a fraction of the time of a release build.
@@ -110,6 +110,10 @@ cpu: release ## Compare the CPU time per request with nginx and other routers
 	-@.ci/install nginx
 	-@.ci/install routers
 	@PATH="$$PATH:$(CURDIR)/target/tools/nginx/bin" $(SIM) live cpu --routers "$(CURDIR)/target/tools/routers/bin" $(ARGS)
+
+chart: release ## Simulate throughput over load, and draw the chart of the README
+	@$(SIM) run sim/scenarios/benchmarks/throughput.toml --set workload.clients=10,20,40,60,80,100,120,160,240,320 --json | \
+	  .ci/install matplotlib -- python3 sim/scenarios/benchmarks/throughput.py gateway-plugin/docs/img/throughput.svg
 
 suite: release ## Simulate large fleets
 	@$(SIM) run sim/scenarios/benchmarks/published.toml $(ARGS)

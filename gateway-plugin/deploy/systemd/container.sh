@@ -21,8 +21,7 @@ request() { curl --silent --show-error --fail http://10.0.0.1:8080/v1/completion
 
 ip address add 10.0.0.1/24 dev lo
 covey-sim worker --listen 0.0.0.0:8000 --decode-step-ms 20 > /dev/null 2>&1 &
-eval "$(blocks 'One gateway on each host' sh | grep '^(umask')"
-blocks 'One gateway on each host' toml > covey.toml
+eval "$(blocks 'One gateway on each host' sh | grep '^covey init')"
 eval "$(blocks systemd sh)"
 eventually request '"max_tokens": 1'
 first=$(pid)

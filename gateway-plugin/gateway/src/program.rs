@@ -1,11 +1,11 @@
 //! The `covey` binary: `covey gateway`, `covey picker`, `covey indexer`, and the commands for operators: `status`,
-//! `diff`, `doctor`, `explain`, `trace`, `workers` and `hash-key`.
+//! `diff`, `doctor`, `explain`, `trace`, `workers`, `init` and `hash-key`.
 //!
 //! Exit codes follow [`command_line`]. A gateway that is stopped by a signal exits with 0.
 
 use std::fmt::Display;
 use std::io::Write;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
 use crate::cli::args::{Cli, Command, WorkersCommand};
@@ -43,6 +43,10 @@ pub fn main() -> ExitCode {
         let _ = rustix::thread::disable_transparent_huge_pages(true);
     }
     match command_line::parse::<Cli>().command {
+        Command::Init(args) => {
+            let init = async { cli::init::init(&args).map(|text| (true, text)) };
+            query("init", init, |error| json_error(args.json, error))
+        }
         Command::Gateway(args) => {
             serve("gateway", args.check.clone(), Box::new(move || args.load()))
         }
@@ -139,7 +143,9 @@ fn serve(name: &str, checked: Option<PathBuf>, load: ConfigSource) -> ExitCode {
         Err(error) => return fail(&error),
     };
     if let Some(path) = checked {
-        for warning in config.warnings() {
+        let state = config.covey.mesh.state.as_ref();
+        let unwritable = state.and_then(|state| state_dir_warning(&state.dir));
+        for warning in config.warnings().into_iter().chain(unwritable) {
             eprintln!("covey {name}: warning: {warning}");
         }
         print(&format!(
@@ -167,6 +173,20 @@ fn serve(name: &str, checked: Option<PathBuf>, load: ConfigSource) -> ExitCode {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => fail(&error),
     }
+}
+
+/// Returns a warning if a file cannot be created in the directory. It is no error, because another user can run the
+/// check, and because systemd runs it before each reload, which a failed disk must not prevent.
+fn state_dir_warning(dir: &Path) -> Option<String> {
+    // A directory that the check creates could have the wrong owner.
+    let existing = dir
+        .ancestors()
+        .find(|it| it.exists())
+        .unwrap_or(Path::new("."));
+    let probe = existing.join(format!(".covey-check-{}", std::process::id()));
+    let result = std::fs::File::create_new(&probe).and_then(|_| std::fs::remove_file(&probe));
+    let (dir, error) = (dir.to_owned(), result.err()?);
+    Some(covey_mesh::net::StartError::StateDir { dir, error }.to_string())
 }
 
 /// Receives log events and spans.

@@ -91,9 +91,12 @@ fn without_workers(config: &Config, models: &Models) -> BTreeSet<String> {
             .find(Some(id))
             .is_none_or(|model| model.workers().is_empty())
     };
+    let allowed = config.keys.iter().flat_map(|key| &key.models).flatten();
+    let allowed = allowed.filter(|name| !config.aliases.contains_key(*name));
     names
         .filter(|name| name.as_str() != ANY_MODEL)
         .map(|name| ModelCard::base(name).id())
+        .chain(allowed.cloned())
         .filter(has_none)
         .collect()
 }

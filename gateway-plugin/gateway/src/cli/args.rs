@@ -12,6 +12,7 @@ pub use self::tools::{
 };
 use super::gateway::GatewayArgs;
 use super::indexer::IndexerArgs;
+use super::init::InitArgs;
 use super::picker::PickerArgs;
 
 /// Covey: a coverage mesh for LLM gateways.
@@ -26,6 +27,8 @@ pub struct Cli {
 /// A command.
 #[derive(Debug, Subcommand)]
 pub enum Command {
+    /// Create the secret, the hash key and the configuration of a new mesh. It never overwrites a file.
+    Init(InitArgs),
     /// Run an OpenAI-compatible gateway. It sends each request to the worker that has most of its prompt cached.
     Gateway(Box<GatewayArgs>),
     /// Run an endpoint picker for Envoy. It has the same mesh and settings as a gateway.
@@ -64,7 +67,7 @@ mod tests {
     fn all_commands_follow_the_convention() {
         let covey = command::<Cli>();
         assert_eq!(violations(&covey, &[]), [""; 0]);
-        let ask_no_gateway = ["gateway", "picker", "indexer", "hash-key"];
+        let ask_no_gateway = ["init", "gateway", "picker", "indexer", "hash-key"];
         for tool in covey.get_subcommands() {
             let has_admin = tool.get_arguments().any(|it| it.get_id() == "admin");
             assert_ne!(

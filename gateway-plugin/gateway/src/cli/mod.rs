@@ -9,6 +9,7 @@ mod fleet;
 pub mod gateway;
 mod incidents;
 pub mod indexer;
+pub mod init;
 pub mod picker;
 pub mod status;
 pub mod trace;

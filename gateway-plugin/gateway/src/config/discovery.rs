@@ -53,7 +53,7 @@ pub struct WorkerList {
 }
 
 impl WorkerList {
-    pub(super) fn new(settings: &Settings, has_remote_peers: bool) -> Result<Self, ConfigError> {
+    pub(crate) fn new(settings: &Settings, has_remote_peers: bool) -> Result<Self, ConfigError> {
         let (found, listed): (Vec<_>, Vec<_>) = settings
             .workers
             .iter()

@@ -74,7 +74,8 @@ impl ConfigError {
 }
 
 /// Returns the name of a setting's flag, without dashes.
-pub(crate) fn flag_of(setting: &str) -> String {
+#[must_use]
+pub fn flag_of(setting: &str) -> String {
     match setting {
         "models" => "model".to_owned(),
         "workers" => "worker".to_owned(),

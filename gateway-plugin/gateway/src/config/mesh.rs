@@ -59,7 +59,7 @@ pub(super) fn parse(settings: &MeshSettings) -> Result<(Mesh, bool), ConfigError
     mesh.cluster.clone_from(&settings.cluster);
     let Some(files) = secret_files(settings) else {
         if !settings.seeds.is_empty() {
-            let problem = "a mesh needs a secret that all gateways share: (umask 077; head -c 32 /dev/urandom | base64 > mesh.secret)";
+            let problem = "a mesh needs a secret that all gateways share; copy mesh.secret from another gateway, or create a new mesh with `covey init DIR`";
             return Err(ConfigError::new("mesh.secret_file", problem));
         }
         return Ok((mesh, false));
@@ -114,7 +114,7 @@ fn advertised(settings: &MeshSettings) -> Result<SocketAddr, ConfigError> {
 }
 
 /// Returns host and port of a seed.
-fn split_seed(seed: &str) -> Option<(&str, u16)> {
+pub(crate) fn split_seed(seed: &str) -> Option<(&str, u16)> {
     let (host, port) = seed.rsplit_once(':')?;
     let port = port.parse().ok().filter(|port| *port != 0)?;
     let bare = host
@@ -127,7 +127,7 @@ fn split_seed(seed: &str) -> Option<(&str, u16)> {
     is_valid.then_some((bare.unwrap_or(host), port))
 }
 
-fn is_remote(seed: &str) -> bool {
+pub(crate) fn is_remote(seed: &str) -> bool {
     split_seed(seed).is_some_and(|(host, _)| match host.parse::<IpAddr>() {
         Ok(ip) => !ip.is_loopback(),
         Err(_) => !is_localhost(host),

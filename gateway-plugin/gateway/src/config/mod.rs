@@ -42,8 +42,9 @@ use tracing_subscriber::EnvFilter;
 
 pub use self::discovery::{AddressState, Addresses, Found, Service, WorkerList};
 pub(crate) use self::endpoint::endpoint;
-pub use self::error::ConfigError;
-pub(crate) use self::error::{NO_ADDRESS, flag_of};
+pub(crate) use self::error::NO_ADDRESS;
+pub use self::error::{ConfigError, flag_of};
+pub(crate) use self::mesh::{is_remote, split_seed};
 pub(crate) use self::secret_files::MeshKeys;
 pub use self::secret_files::SecretFiles;
 pub use self::secrets::{ApiKey, Secret};

@@ -72,14 +72,15 @@ fn read_accepted(path: &Path) -> Result<Option<Arc<[u8]>>, ConfigError> {
 
 fn read_hash_key(path: &Path) -> Result<HashKey, ConfigError> {
     let error = |problem: String| {
-        let advice = "copy the key of the other gateways, or create the first one: (umask 077; head -c 32 /dev/urandom > FILE)";
+        let advice =
+            "copy the key of the other gateways, or create a new mesh with `covey init DIR`";
         ConfigError::new("mesh.hash_key_file", format!("{problem}; {advice}"))
     };
     let bytes =
         std::fs::read(path).map_err(|cause| error(format!("cannot read {path:?}: {cause}")))?;
     covey::parse_hash_key(&bytes).ok_or_else(|| {
         error(format!(
-            "{path:?} must contain 64 hexadecimal digits or 32 bytes, not all zero"
+            "{path:?} must contain 64 hexadecimal digits or 32 raw bytes, not all zero"
         ))
     })
 }

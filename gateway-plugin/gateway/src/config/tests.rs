@@ -126,8 +126,8 @@ fn without_a_secret_the_gateway_is_alone() {
         "mesh.seeds = ['a:1']",
         &[
             "mesh.secret_file (--mesh-secret-file)",
-            "umask 077",
-            "urandom",
+            "copy mesh.secret",
+            "covey init",
         ],
     );
 }

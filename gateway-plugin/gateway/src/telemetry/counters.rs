@@ -96,10 +96,10 @@ metric_set! {
         /// Prompt tokens of the measured requests
         #[name = "covey_cache_prompt_tokens"]
         prompt_tokens: Counter,
-        /// Of these, tokens that were predicted to be cached
+        /// Tokens of the measured requests that were predicted to be cached
         #[name = "covey_cache_predicted_tokens"]
         predicted_tokens: Counter,
-        /// Of these, tokens that the worker reported as cached
+        /// Tokens of the measured requests that the worker reported as cached
         #[name = "covey_cache_reported_tokens"]
         cached_tokens: Counter,
     }

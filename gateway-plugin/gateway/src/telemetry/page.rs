@@ -97,6 +97,8 @@ impl Page<'_> {
         label: &str,
         values: impl IntoIterator<Item = (&'v str, u64)>,
     ) -> fmt::Result {
+        #[cfg(test)]
+        declare(name, &[label]);
         let mut metric = self.describe(name, help, MetricType::Counter)?;
         for (value, count) in values {
             metric
@@ -113,6 +115,8 @@ impl Page<'_> {
         labels: [&str; 2],
         values: impl IntoIterator<Item = (&'v str, &'v str, u64)>,
     ) -> fmt::Result {
+        #[cfg(test)]
+        declare(name, &labels);
         let mut metric = self.describe(name, help, MetricType::Counter)?;
         for (first, second, count) in values {
             let labels = [(labels[0], first), (labels[1], second)];
@@ -135,6 +139,8 @@ impl Page<'_> {
         label: &str,
         values: impl IntoIterator<Item = (&'v str, f64)>,
     ) -> fmt::Result {
+        #[cfg(test)]
+        declare(name, &[label]);
         let mut metric = self.describe(name, help, MetricType::Gauge)?;
         for (value, number) in values {
             metric
@@ -168,6 +174,8 @@ impl Page<'_> {
         labels: [&str; N],
         values: impl IntoIterator<Item = ([&'v str; N], f64)>,
     ) -> fmt::Result {
+        #[cfg(test)]
+        declare(name, &labels);
         let mut metric = self.describe(name, help, MetricType::Gauge)?;
         for (values, number) in values {
             let pairs: [_; N] = std::array::from_fn(|at| (labels[at], values[at]));
@@ -226,6 +234,18 @@ impl Page<'_> {
         let mut metric = self.describe(name, help, MetricType::Histogram)?;
         metric.encode_histogram::<NoLabelSet>(sum, count, buckets, None)
     }
+}
+
+#[cfg(test)]
+thread_local! {
+    /// Labels by metric, for the reference. A scrape does not show those of a metric without samples.
+    pub(super) static LABELS: std::cell::RefCell<std::collections::BTreeMap<&'static str, Vec<String>>> = Default::default();
+}
+
+#[cfg(test)]
+fn declare(name: &'static str, labels: &[&str]) {
+    let labels = labels.iter().map(ToString::to_string).collect();
+    LABELS.with_borrow_mut(|all| all.insert(name, labels));
 }
 
 fn follows_the_rule(name: &str) -> bool {

@@ -83,6 +83,19 @@ async fn doctor_names_stalled_workers_and_models_without_workers() {
 }
 
 #[tokio::test]
+async fn doctor_names_the_models_of_a_key_that_no_worker_serves() {
+    let (engines, key) = (FakeWorker::fleet(&["a"]).await, secret());
+    let keys = format!(
+        "keys = [{{ name = 'k', file = {:?}, models = ['a', 'gpt', 'typo'] }}]",
+        key.path
+    );
+    let gateway = gateway_for(&engines, &[&keys, "aliases.gpt = 'a'"]).await;
+    let (_, doctor) = run(&gateway, &["doctor"]).await;
+    contains(&doctor, &["model typo: the settings name it"]);
+    assert_eq!(doctor.matches("the settings name it").count(), 1);
+}
+
+#[tokio::test]
 async fn doctor_names_workers_that_report_no_model() {
     let engines = FakeWorker::fleet(&["a"]).await;
     engines[0].state().lists_models = false;

@@ -23,20 +23,38 @@ const OPERATORS: [(&str, &[Ordering]); 5] = [
 #[derive(Debug, Default, Deserialize)]
 #[serde(deny_unknown_fields, expecting = "a table: [expect]")]
 pub(super) struct ExpectKeys {
+    /// Cached share: `">= 75%"`.
     cached: Option<Value>,
+    /// The same without the first request of each session.
     cached_followups: Option<Value>,
+    /// Median time to first token: `"<= 200ms"`.
     ttft: Option<Value>,
+    /// Its mean.
     ttft_mean: Option<Value>,
+    /// Its 99th percentile.
     ttft_p99: Option<Value>,
+    /// Requests that failed or never finished: `"== 0"` or `"<= 0.1%"`.
     errors: Option<Value>,
+    /// Longest time to converge after a fault: `"<= 5s"`.
     converge: Option<Value>,
+    /// Requests within the limits: `">= 99%"` or `">= 500/s"`. `--quick` scales a rate.
     goodput: Option<Value>,
+    /// Responses per second: `">= 500/s"`.
     throughput: Option<Value>,
+    /// Its median: `"<= 30ms"`.
     time_per_output_token: Option<Value>,
+    /// Requests of the busiest worker, divided by the mean: `"<= 1.2"`.
     balance: Option<Value>,
+    /// Longest time until a starting gateway is ready: `"<= 3s"`. It needs `check = true`.
     ready: Option<Value>,
+    /// 99th percentile of the time until another gateway applies an op, without `network.delay`: `"<= 15ms"`. It needs
+    /// `check = true`.
     propagation_p99: Option<Value>,
+    /// Sum of the ops that a limit rejected, and of the missing ops and diverged holders at the end: `"== 0"`. It needs
+    /// `check = true`.
     losses: Option<Value>,
+    /// How often replicas are checked block by block: `"full"` (one per second), `"at-end"`, or `"digests"` (never; for
+    /// large fleets). It needs `check = true`. Default: full.
     invariants: Option<Checks>,
 }
 

@@ -2,7 +2,7 @@
 //!
 //! Times in a file count from the end of an automatic warm-up, or else from the first request.
 //! Times in a [`Scenario`] are those of its [`Plan`], in which the
-//! gateways start [`START_MS`] earlier. `gateway-plugin/docs/simulator.md` documents each key, and a test compares that
+//! gateways start [`START_MS`] earlier. `gateway-plugin/docs/scenario-keys.md` documents each key, and a test compares that
 //! page with this module.
 
 mod advanced;

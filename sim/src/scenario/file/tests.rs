@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use super::decode::keys_of;
 use super::expect::ExpectKeys;
-use super::keys::{EngineKeys, FaultKeys, GroupKeys, Keys, NetworkKeys, WorkloadKeys};
+use super::keys::{EngineKeys, FaultKeys, GroupKeys, Keys, LoadKeys, NetworkKeys, WorkloadKeys};
 use super::*;
 use crate::scenario::{Cut, Fault, presets};
 use crate::workload::{Arrivals, Distribution, Law, Sessions};
@@ -512,11 +512,11 @@ fn each_plan_is_the_same_after_it_was_written_and_read() {
 
 #[test]
 fn the_documentation_has_each_key_with_its_default() {
-    let section = PAGE
-        .split("\n## ")
-        .find(|it| it.starts_with("Keys"))
-        .expect("a valid test");
-    let rows = section
+    let page = std::fs::read_to_string("../gateway-plugin/docs/scenario-keys.md");
+    let page = page.expect("the page exists");
+    let methods = PAGE.split("\n## ").find(|it| it.starts_with("Methods"));
+    let methods = methods.expect("a valid test");
+    let rows = page
         .lines()
         .filter_map(|row| row.strip_prefix("| `")?.split_once("` | "));
     let mut documented = BTreeSet::new();
@@ -528,6 +528,8 @@ fn the_documentation_has_each_key_with_its_default() {
     }
     let tables = [
         ("workload", keys_of::<WorkloadKeys>()),
+        ("workload.load", keys_of::<LoadKeys>()),
+        ("tuning", keys_of::<covey_router::Tuning>()),
         ("engine", keys_of::<EngineKeys>()),
         ("group", keys_of::<GroupKeys>()),
         ("network", keys_of::<NetworkKeys>()),
@@ -537,12 +539,12 @@ fn the_documentation_has_each_key_with_its_default() {
     ];
     let mut known: BTreeSet<String> = keys_of::<Keys>().into_iter().collect();
     for (table, keys) in tables {
-        assert!(known.remove(table));
+        assert!(known.contains(table));
         known.extend(keys.iter().map(|key| format!("{table}.{key}")));
     }
     assert_eq!(documented, known);
     // The error for a value without a near match lists all valid ones.
-    for text in ["compare = ['?']", "workload.kind = '?'"] {
+    for (text, section) in [("compare = ['?']", methods), ("workload.kind = '?'", &page)] {
         let error = parse(text).expect_err("an invalid file").to_string();
         for value in error
             .split_once("one of: ")

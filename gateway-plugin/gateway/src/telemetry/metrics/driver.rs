@@ -11,7 +11,7 @@ pub(super) fn write(page: &mut Page<'_>, net: &NetSnapshot) -> Result<(), Error>
     quantiles(
         page,
         "covey_mesh_propagation_quantile_seconds",
-        "Quantiles of the same since the process started",
+        "Quantiles of the propagation time of ops since the process started",
         &net.propagation_ms,
         |ms| ms as f64 / 1e3,
     )?;
@@ -99,6 +99,11 @@ fn traffic(page: &mut Page<'_>, net: &NetSnapshot) -> Result<(), Error> {
         "covey_mesh_handshakes_ignored",
         "Incoming handshakes ignored because too many were in progress",
         net.handshakes_ignored,
+    )?;
+    page.counter(
+        "covey_mesh_packets_undecryptable",
+        "QUIC packets that could not be decrypted. A peer that restarts causes a few",
+        net.packets_undecryptable,
     )?;
     membership(page, net)
 }

@@ -276,7 +276,7 @@ pub(super) fn events(page: &mut Page<'_>, mesh_events: &MeshEventCounts) -> Resu
     let done = [("done", of("repair_done"))];
     page.counters(
         "covey_mesh_repairs_ended",
-        "Results of these sessions: done, or the reason for the abort",
+        "Results of repair sessions: done, or the reason for the abort",
         "outcome",
         done.into_iter().chain(by_reason("repair_aborted")),
     )?;

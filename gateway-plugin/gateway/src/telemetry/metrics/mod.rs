@@ -1,7 +1,7 @@
 //! All metrics of a gateway as text. Unknown values are absent, not 0 (I12).
 //!
 //! To add a metric of some state, write it with its name and description in the file of its subject. Metrics that
-//! requests update are declared in [`super::counters`].
+//! requests update are declared in [`super::counters`]. Then run `make reference`.
 
 mod driver;
 mod feeds;
@@ -13,6 +13,9 @@ mod models;
 mod peers;
 mod predictions;
 mod process;
+// Other builds lack some metrics. The tests of the workspace have this feature.
+#[cfg(all(test, feature = "otel", target_os = "linux"))]
+mod reference;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

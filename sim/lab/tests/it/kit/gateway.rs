@@ -80,6 +80,7 @@ async fn start_with(settings: Settings, extra: &[&str]) -> TestGateway {
         Command::Picker(args) => Box::new(move || args.load()),
         Command::Indexer(args) => Box::new(move || args.load()),
         Command::Status(_)
+        | Command::Init(_)
         | Command::Diff(_)
         | Command::Doctor(_)
         | Command::Explain(_)

@@ -1,0 +1,153 @@
+//! Generates `docs/metrics.md` from a scrape in which all conditions hold. `make reference` writes the page.
+
+#[path = "../../../../../sim/lab/tests/it/reference/page.rs"]
+mod markdown;
+
+use std::collections::BTreeMap;
+use std::path::Path;
+
+use covey_status::{GatewayView, Headroom, KeyView, ListedWorker, ModelView, ResultsView, Verdict};
+
+use super::*;
+use crate::config::{Config, Settings};
+
+fn snapshot() -> MeshSnapshot {
+    let known = Some(1.0);
+    let results = ResultsView {
+        failed_share: known,
+        goodput_share: known,
+        cached_share: known,
+        first_token_p50_ms: known,
+        first_token_p99_ms: known,
+        output_token_ms: known,
+        computed: Some(Default::default()),
+        time_ms: Some(Default::default()),
+        ..Default::default()
+    };
+    let headroom = Some(Headroom {
+        cheapest_worker: Some("w".to_owned()),
+        ..Default::default()
+    });
+    let mut snapshot = MeshSnapshot {
+        // It never becomes old.
+        t_ms: u64::MAX,
+        gateways: vec![GatewayView {
+            group: Some(0),
+            ..Default::default()
+        }],
+        models: vec![ModelView {
+            results: results.clone(),
+            headroom,
+            ..Default::default()
+        }],
+        keys: vec![KeyView {
+            results: results.clone(),
+            ..Default::default()
+        }],
+        workers: vec![ListedWorker {
+            results: Some(results),
+            ..Default::default()
+        }],
+        ..Default::default()
+    };
+    (snapshot.verdict.word, snapshot.verdict.converged_ms) = (Verdict::Converged, Some(1));
+    snapshot
+}
+
+async fn scrape(state_dir: &Path) -> String {
+    let file = format!(
+        "state_dir = {state_dir:?}\nworkers = [{{ url = 'http://127.0.0.1:1', models = ['m'] }}]"
+    );
+    let config = Config::new(&Settings::parse(&file).expect("TOML")).expect("valid");
+    let covey = Arc::new(Covey::start(config.covey.clone()).expect("it starts"));
+    let mut status = Status::clone(&*covey.mesh().fresh_status().await);
+    (status.clock, status.clock_ahead_ms) = ("good".to_owned(), Some(0));
+    classic(&text(Scrape {
+        telemetry: Arc::new(Telemetry::new(&config)),
+        lifecycle: Arc::new(Lifecycle::new(Arc::clone(&covey))),
+        budgets: Arc::new(Budgets::new(&config)),
+        keys: vec![Arc::new(KeyUsage {
+            name: "k".into(),
+            counters: KeyCounters::default(),
+        })],
+        status: Arc::new(status),
+        snapshot: Some(Arc::new(snapshot())),
+        exports_spans: true,
+        covey,
+    }))
+}
+
+fn labels(scrape: &str, name: &str) -> Vec<String> {
+    let declared =
+        page::LABELS.with_borrow(|all| all.get(name.trim_end_matches("_total")).cloned());
+    declared.unwrap_or_else(|| {
+        let mut samples = scrape
+            .lines()
+            .filter_map(|line| Some(line.strip_prefix(name)?.trim_start_matches("_sum")));
+        let sample = samples.find(|rest| rest.starts_with(['{', ' ']));
+        let pairs = sample
+            .unwrap_or_else(|| panic!("the scrape needs a sample of {name}"))
+            .split(['{', ',']);
+        pairs
+            .filter_map(|pair| Some(pair.split_once('=')?.0.to_owned()))
+            .collect()
+    })
+}
+
+/// Checks that the scrape has each name that the code in a directory contains, so that no condition hides one.
+fn assert_complete(scrape: &str, dir: &Path) {
+    for entry in dir.read_dir().expect("a directory") {
+        let path = entry.expect("an entry").path();
+        if path.is_dir() {
+            assert_complete(scrape, &path);
+            continue;
+        }
+        let source = std::fs::read_to_string(&path).expect("text");
+        let code = source.split("mod tests {").next().unwrap_or_default();
+        for name in code
+            .split('"')
+            .filter(|it| matches!(it.split_once('_'), Some(("covey" | "process", _))))
+        {
+            let name = name
+                .replace("{subject}", "model")
+                .replace("{name}", "failed_ratio");
+            let has = |end| scrape.contains(&format!("# TYPE {name}{end} "));
+            assert!(
+                has("") || has("_total"),
+                "the scrape lacks {name} of {path:?}"
+            );
+        }
+    }
+}
+
+#[tokio::test]
+async fn metrics() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let scrape = scrape(dir.path()).await;
+    assert_complete(
+        &scrape,
+        &Path::new(env!("CARGO_MANIFEST_DIR")).join("src/telemetry"),
+    );
+    let comments = |start| {
+        scrape
+            .lines()
+            .filter_map(move |line| line.strip_prefix(start)?.split_once(' '))
+    };
+    let mut helps: BTreeMap<_, _> = comments("# HELP ").collect();
+    let types: BTreeMap<_, _> = comments("# TYPE ").collect();
+    markdown::check("metrics.md", |prefixes| {
+        let own = helps.extract_if(.., |name, _| {
+            prefixes.split(' ').any(|it| name.starts_with(it))
+        });
+        let rows = own.map(|(name, help)| {
+            [
+                format!("`{name}`"),
+                types[name].to_owned(),
+                labels(&scrape, name).join(", "),
+                help.to_owned(),
+            ]
+        });
+        markdown::table(["metric", "type", "labels", "meaning"], rows)
+    });
+    assert!(helps.is_empty(), "metrics.md has no section for {helps:?}");
+}
