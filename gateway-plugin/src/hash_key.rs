@@ -2,12 +2,15 @@
 
 use covey_crdt::hash::HashKey;
 
-/// Reads the content of a key file: 64 hexadecimal digits or 32 bytes. `None` for anything else, and if all are zero.
+/// Reads the content of a key file: 64 hexadecimal digits or 32 raw bytes. `None` for anything else, and if all are zero.
 #[must_use]
 pub fn parse_hash_key(bytes: &[u8]) -> Option<HashKey> {
+    // 32 digits, as from `openssl rand -hex 16`, have the length of a raw key but only half of its bits.
+    let is_hex = bytes.trim_ascii().iter().all(u8::is_ascii_hexdigit);
     let key = bytes
         .try_into()
         .ok()
+        .filter(|_| !is_hex)
         .or_else(|| from_hex(bytes.trim_ascii()));
     key.map(HashKey::new).filter(|key| *key != HashKey::ZERO)
 }

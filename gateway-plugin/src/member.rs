@@ -74,6 +74,7 @@ impl Member {
 
 impl Drop for Member {
     fn drop(&mut self) {
+        self.router.close();
         // The router has a handle of the mesh, and leases keep the router alive.
         self.mesh.shutdown();
     }

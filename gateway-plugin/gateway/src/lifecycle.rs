@@ -9,8 +9,13 @@ use covey::internal::NOT_ALLOWED;
 use covey_mesh::status::Phase;
 use covey_router::Router;
 use covey_router::fleet::{Ineligible, Worker};
+use tokio::sync::watch;
+use tokio::time::timeout;
 
 use crate::clock::unix_ms;
+
+/// Time in which a WebSocket session that the gateway ends can complete its frame and close.
+pub(crate) const SESSION_END_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Whether clients can use this gateway.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -50,6 +55,8 @@ impl Readiness {
 pub(crate) struct Lifecycle {
     covey: Arc<Covey>,
     draining: AtomicBool,
+    /// Each WebSocket session has a receiver.
+    pub(crate) sessions: watch::Sender<()>,
     was_ready: AtomicBool,
     started: Instant,
     /// In seconds since 1970.
@@ -61,6 +68,7 @@ impl Lifecycle {
         Self {
             covey,
             draining: AtomicBool::new(false),
+            sessions: watch::Sender::new(()),
             was_ready: AtomicBool::new(false),
             started: Instant::now(),
             started_unix: unix_ms() / 1_000,
@@ -74,6 +82,12 @@ impl Lifecycle {
     /// Starts the shutdown: clients should use another gateway.
     pub(crate) fn drain(&self) {
         self.draining.store(true, Ordering::Release);
+    }
+
+    /// Closes the WebSocket sessions.
+    pub(crate) async fn end_sessions(&self) {
+        self.sessions.send_replace(());
+        let _ = timeout(SESSION_END_TIMEOUT, self.sessions.closed()).await;
     }
 
     /// Returns whether the gateway is shutting down.

@@ -30,7 +30,7 @@ use crate::start_error::StartError;
 /// A running gateway without its HTTP server. No method blocks.
 ///
 /// Dropping it stops its tasks and the mesh thread, without notifying the peers. This blocks for at
-/// most half a second. Leases stay valid, but nothing wakes requests that wait for a worker.
+/// most half a second. Leases stay valid. Requests that wait get [`Rejection::NoWorker`].
 pub struct Covey {
     registry: Arc<Registry>,
     feeds: Arc<FeedBoard>,

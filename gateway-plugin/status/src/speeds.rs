@@ -5,7 +5,7 @@ use crate::results::{Results, Window};
 
 /// Factor from which a worker is slow. Generations of GPUs in one pool differ by less.
 const FACTOR_MIN: f64 = 4.0;
-/// Completed requests from which a worker is compared. A slow one gets few.
+/// Requests from which a worker is compared. A slow one gets few.
 const REQUESTS_MIN: u64 = 3;
 /// Shortest time of a slow phase, in microseconds. Less can be the network or a busy gateway.
 const REQUEST_US_MIN: f64 = 250_000.0;
@@ -31,7 +31,7 @@ pub(crate) fn slow<'a>(workers: &[(&'a str, &Window)], results: &Results) -> Vec
         let mut sums = [20_000, 40_000, 60_000]
             .into_iter()
             .map(|ms| (window.last(results.now_ms, ms), results.stepped_seconds(ms)));
-        let (sum, seconds) = sums.find(|(it, _)| it.good + it.slow >= REQUESTS_MIN)?;
+        let (sum, seconds) = sums.find(|(it, _)| is_comparable(it))?;
         Some(Speed::of(name, &sum, seconds))
     };
     let all: Vec<_> = workers.iter().filter_map(recent).collect();
@@ -42,8 +42,10 @@ pub(crate) fn slow<'a>(workers: &[(&'a str, &Window)], results: &Results) -> Vec
             continue;
         };
         let factor = |it: &Speed<'_>| it.phases[nth].token_us.map_or(1.0, |us| us / usual_us);
-        let (suspects, others): (Vec<_>, Vec<_>) =
-            all.iter().partition(|it| factor(it) >= FACTOR_MIN);
+        let (suspects, others): (Vec<_>, Vec<_>) = all
+            .iter()
+            .filter(|it| it.has_answered)
+            .partition(|it| factor(it) >= FACTOR_MIN);
         let usual_work =
             [0, 1].map(|nth| median(others.iter().map(|it| it.phases[nth].tokens_per_s)));
         for it in suspects {
@@ -61,15 +63,47 @@ pub(crate) fn slow<'a>(workers: &[(&'a str, &Window)], results: &Results) -> Vec
             }
         }
     }
+    slow.extend(unanswering(&all));
     slow.sort_by_key(|it| it.worker);
     slow.dedup_by_key(|it| it.worker);
     slow
+}
+
+fn is_comparable(it: &Counts) -> bool {
+    let requests = match it.good + it.slow {
+        // If all clients time out, their waits and the tokens until then show the speed.
+        0 if it.output_tokens > 0 => it.requests.saturating_sub(it.broken),
+        0 => it.abandoned,
+        completed => completed,
+    };
+    requests >= REQUESTS_MIN
+}
+
+/// Returns the workers whose clients all leave without a token, long after the other workers would have sent one.
+fn unanswering<'a>(all: &[Speed<'a>]) -> Vec<Slow<'a>> {
+    let (others, suspects): (Vec<_>, Vec<_>) = all.iter().partition(|it| it.has_answered);
+    let usual_ms = median(others.iter().map(|it| it.wait_ms));
+    let usual_work = median(others.iter().map(|it| it.requests_per_s));
+    let slow = |it: &Speed<'a>| {
+        let factor = it.wait_ms / usual_ms?.max(1.0);
+        let is_slow = factor >= FACTOR_MIN && it.requests_per_s / BUSY <= usual_work?;
+        is_slow.then_some(Slow {
+            worker: it.worker,
+            factor,
+            missed: it.missed,
+        })
+    };
+    suspects.into_iter().filter_map(slow).collect()
 }
 
 struct Speed<'a> {
     worker: &'a str,
     /// Prefill and decoding.
     phases: [Phase; 2],
+    has_answered: bool,
+    /// Time until the first token of its slowest streams. Without streams, the mean duration of its requests.
+    wait_ms: f64,
+    requests_per_s: f64,
     missed: u64,
 }
 
@@ -91,9 +125,13 @@ impl<'a> Speed<'a> {
             it.computed_tokens
                 .saturating_add(it.requests.saturating_mul(LATENCY_TOKENS)),
         );
+        let mean_ms = ratio(it.duration_us(), it.requests).unwrap_or(0.0) / 1e3;
         Self {
             worker,
             phases: [prefill, phase(it.decoding_us, it.output_tokens)],
+            has_answered: it.good + it.slow + it.output_tokens > 0,
+            wait_ms: it.first_token.quantile_ms(0.99).unwrap_or(mean_ms),
+            requests_per_s: it.requests as f64 / seconds,
             missed: it.slow,
         }
     }

@@ -43,6 +43,7 @@ mod throttle;
 mod tls;
 mod transport;
 mod udp_port;
+mod undecryptable;
 mod watchdog;
 mod wire_versions;
 

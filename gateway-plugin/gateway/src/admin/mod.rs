@@ -18,7 +18,7 @@ mod state;
 #[cfg(debug_assertions)]
 mod test_hooks;
 mod traffic;
-mod workers;
+pub(crate) mod workers;
 
 use std::sync::Arc;
 

@@ -25,6 +25,9 @@ const APPLIED_MAX: Duration = Duration::from_secs(1);
 const SAVED_MAX: Duration = Duration::from_millis(1_500);
 const POLL: Duration = Duration::from_millis(10);
 
+/// Part of the reply to a drain that has nothing to wait for.
+pub(crate) const NEVER_UP: &str = "has never been up, and has no requests";
+
 /// Body of the requests.
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -150,6 +153,15 @@ pub(super) async fn serve_drain(
     let (router, ids) = (gateway.router(), find(&gateway, &worker));
     if ids.is_empty() {
         return unknown(&worker);
+    }
+    // Such a worker has no record that could contain the drain. Its start would end the drain anyway.
+    let was_never_up = |id: &WorkerId| {
+        let is_down = |it: Arc<Worker>| it.health().is_down() && !it.health().was_up();
+        router.link().incarnation(id).counter == 0 && router.worker(id).is_some_and(is_down)
+    };
+    if gateway.covey().has_joined() && ids.iter().all(was_never_up) {
+        let warning = "warning: it is not drained, and gets requests when it starts";
+        return (StatusCode::OK, format!("{worker} {NEVER_UP}\n{warning}\n"));
     }
     let grace = Duration::from_millis(grace_ms);
     let text = || {

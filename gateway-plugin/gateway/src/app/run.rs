@@ -266,6 +266,7 @@ impl Running {
                 requests = left,
                 "the drain timeout has passed: closing the remaining connections"
             );
+            self.gateway.lifecycle.end_sessions().await;
             self.clients.abort();
             let _ = (&mut self.clients).await;
         }

@@ -9,6 +9,7 @@ use covey::internal::{check_ca_bundle, http_client};
 use reqwest::{RequestBuilder, Response, StatusCode};
 use serde::de::DeserializeOwned;
 use serde_json::Value;
+use tokio::time::{Instant, sleep};
 
 use crate::admin::decisions::NO_DECISION;
 use crate::admin::printable::printable;
@@ -17,6 +18,7 @@ use crate::admin::printable::printable;
 const JSON_BYTES_MAX: usize = 64 << 20;
 /// Largest part in bytes that is read of a response without success.
 const REASON_BYTES_MAX: usize = 64 << 10;
+const RETRY_PAUSE: Duration = Duration::from_millis(500);
 /// Time limit of a stream. A request can only replace the limit of its client, and not remove it.
 const STREAM_TIMEOUT: Duration = Duration::from_secs(365 * 24 * 3_600);
 
@@ -67,7 +69,28 @@ impl AdminClient {
         self.text(response).await
     }
 
-    /// Does the same for a response without an end. Only its head has a time limit.
+    /// Does the same, but repeats the request for the time `patience` while the gateway does not reply or is busy.
+    pub(crate) async fn post_patiently(
+        &self,
+        path: &str,
+        token: Option<&str>,
+        body: &Value,
+        patience: Duration,
+    ) -> Result<String, ToolError> {
+        let start = Instant::now();
+        while start.elapsed() < patience {
+            match self.posting(path, token, body).send().await {
+                // 409: a gateway that has just started has no record of the worker yet.
+                Ok(response) if !matches!(response.status().as_u16(), 409 | 502..=504) => {
+                    return self.text(self.successful(response).await?).await;
+                }
+                Ok(_) | Err(_) => sleep(RETRY_PAUSE).await,
+            }
+        }
+        self.post(path, token, body).await
+    }
+
+    /// Does the same as [`Self::post`] for a response without an end. Only its head has a time limit.
     pub(crate) async fn stream(
         &self,
         path: &str,
@@ -91,6 +114,10 @@ impl AdminClient {
     async fn send(&self, request: RequestBuilder) -> Result<Response, ToolError> {
         let response = request.send().await;
         let response = response.map_err(|error| no_response(&self.admin, &error))?;
+        self.successful(response).await
+    }
+
+    async fn successful(&self, response: Response) -> Result<Response, ToolError> {
         if response.status().is_success() {
             return Ok(response);
         }

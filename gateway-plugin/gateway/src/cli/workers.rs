@@ -10,6 +10,7 @@ use super::client::{AdminClient, ToolError, read_token};
 use super::fleet::worker_table;
 use crate::admin::MeshReport;
 use crate::admin::printable::{json_line, printable_report};
+use crate::admin::workers::NEVER_UP;
 
 /// Pause between two looks at a draining worker.
 const POLL: Duration = Duration::from_millis(500);
@@ -44,7 +45,11 @@ pub async fn workers(args: &WorkersArgs) -> Result<String, ToolError> {
         read_token(args.token_file.as_deref())?,
         format!("/workers/{action}"),
     );
-    let reply = client.post(&path, token.as_deref(), &body).await?;
+    let waits = matches!(args.command, WorkersCommand::Drain { wait: true, .. });
+    let patience = if waits { OUTAGE_MAX } else { Duration::ZERO };
+    let reply = client
+        .post_patiently(&path, token.as_deref(), &body, patience)
+        .await?;
     // Control characters, and so the end of a line, have become spaces.
     let reply = reply.replace(" warning: ", "\nwarning: ");
     let WorkersCommand::Drain {
@@ -56,7 +61,9 @@ pub async fn workers(args: &WorkersArgs) -> Result<String, ToolError> {
         return Ok(reply + "\n");
     };
     eprintln!("{reply}");
-    until_idle(&client, worker, *grace).await?;
+    if !reply.contains(NEVER_UP) {
+        until_idle(&client, worker, *grace).await?;
+    }
     Ok(format!("{worker} is idle\n"))
 }
 

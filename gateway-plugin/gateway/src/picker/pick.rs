@@ -23,7 +23,7 @@ use crate::proxy::frontend::Frontend;
 use crate::proxy::observer::Observer;
 use crate::proxy::request::{self, Head, Prepared};
 use crate::proxy::rules::{Rules, transfer_headers};
-use crate::proxy::{commands, models};
+use crate::proxy::{commands, models, websocket};
 use crate::telemetry::record::RequestRecord;
 use crate::telemetry::spans;
 
@@ -71,6 +71,9 @@ pub(super) async fn pick(
     }
     let read = read(&context, &mut received).await;
     let (mut request, mut body) = read.map_err(|fault| context.record.refuse(fault))?;
+    if websocket::is_handshake(&received.method, &received.headers) {
+        request.model = websocket::resolve_model(&mut received.target, &config.aliases);
+    }
     let given = received
         .headers
         .get(TEST_SUBSET)

@@ -69,6 +69,7 @@ pub(crate) async fn broadcast<B: From<String>>(
         has_clients_key: false,
         is_administrative: true,
         upgrade: None,
+        isolation: None,
     };
     // One request reaches all data-parallel ranks of an engine.
     let mut urls = BTreeSet::new();

@@ -9,7 +9,8 @@ use std::time::Duration;
 use axum::http::StatusCode;
 use axum::http::response::Parts;
 use bytes::Bytes;
-use covey::{Dispatch, Failure};
+use covey::{Api, Dispatch, Failure};
+use covey_prompt::Output;
 use http_body::Body as _;
 use http_body_util::BodyExt as _;
 use hyper::upgrade::{OnUpgrade, Upgraded};
@@ -32,6 +33,10 @@ const HELD_BYTES_MAX: usize = 1 << 20;
 
 /// Time in which the message of a server error must follow its head.
 const MESSAGE_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Time for which a chunk with only the role waits for the next one, and the size up to which it does.
+const ROLE_TIMEOUT: Duration = Duration::from_millis(50);
+const ROLE_BYTES_MAX: usize = 4 << 10;
 
 /// The result of an attempt.
 pub(super) struct Exchanged {
@@ -203,7 +208,15 @@ async fn hold(
     let holds_events =
         (is_events && request.is_repeatable) || dispatch.first_token_timeout().is_some();
     let (mut held, mut memory) = (Vec::new(), observer.memory());
-    while let Some(data) = &next {
+    let refusals = observer.worker().description().engine.refusals;
+    let may_refuse = is_events && request.api == Some(Api::Chat) && refusals.can_be_empty;
+    while let Some(data) = &mut next {
+        if may_refuse && !data.is_empty() {
+            // Boxed, so that other requests do not have its size.
+            let reading = Box::pin(timeout(ROLE_TIMEOUT, read_past_role(data, &mut body)));
+            // If time runs out, a parser of the engine withholds the first tokens.
+            reading.await.unwrap_or(Ok(()))?;
+        }
         let is_last = body.is_end_stream();
         observer.data(data, is_last);
         held.extend_from_slice(data);
@@ -225,6 +238,26 @@ async fn hold(
     }
     observer.end();
     Ok(Rest::Ended(held.into()))
+}
+
+/// Appends the following parts of a stream while `data` has only the role, which counts as the first token.
+///
+/// A vLLM that shuts down also sends the role, and then ends the stream. That happens with gpt-oss, whose prompts do not
+/// need the threads of the tokenizer. See `chat_completion_stream_generator` in
+/// <https://github.com/vllm-project/vllm/blob/v0.32.0/vllm/entrypoints/openai/chat_completion/serving.py>.
+async fn read_past_role(data: &mut Bytes, body: &mut ResponseBody) -> Result<(), Failed> {
+    let (mut output, mut seen) = (Output::of(Api::Chat), 0);
+    while data.len() <= ROLE_BYTES_MAX {
+        output.read(&data[seen..], false);
+        seen = data.len();
+        let has_more = output.output_events() > 0 || output.is_done() || output.has_error();
+        if !output.has_begun() || has_more {
+            break;
+        }
+        let Some(next) = read(body).await? else { break };
+        *data = [&data[..], &next[..]].concat().into();
+    }
+    Ok(())
 }
 
 /// Takes the connection of a worker that has switched protocols.

@@ -4,6 +4,7 @@
 //! except for aliases, [`Rules`] and the fields of a prefill.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use axum::http::header::USER_AGENT;
 use axum::http::request::Parts;
@@ -11,8 +12,10 @@ use axum::http::{HeaderMap, HeaderValue, Method, Request, StatusCode, Version};
 use bytes::Bytes;
 use covey::{Client, Dispatch, Failure, LimitReached, Rejection, Work};
 use covey_router::Decision;
+use covey_router::engine::EngineKind;
+use covey_router::fleet::Worker;
 use hyper::body::Incoming;
-use tokio::time::timeout;
+use tokio::time::{Instant, sleep, timeout};
 use tracing::{Instrument as _, debug};
 
 use super::body::{ClientBody, Response, Waiting};
@@ -36,6 +39,10 @@ use crate::http::upload::{self, Buffer, Upload};
 use crate::lifecycle::{Lifecycle, Readiness};
 use crate::telemetry::record::RequestRecord;
 use crate::telemetry::spans;
+
+/// Time for which the request of an isolated key waits for the description of its worker.
+const DESCRIPTION_TIMEOUT: Duration = Duration::from_secs(5);
+const DESCRIPTION_POLL: Duration = Duration::from_millis(20);
 
 /// Handles any request of a client on the connection that has `slot`.
 pub(crate) async fn handle(
@@ -319,6 +326,7 @@ async fn prepare(
         path,
         body,
         upgrade,
+        isolation: rules.salt().is_some().then_some(rules),
     };
     Ok((request, outgoing))
 }
@@ -433,6 +441,17 @@ async fn attempt(
     let mut decision = Decision::clone(lease.decision());
     spans::record_decision(&span, &decision);
     drop(span);
+    if let Some(rules) = &outgoing.isolation {
+        // At the arrival of the request, this worker may have been unknown.
+        let Some(engine) = engine_of(lease.worker()).await else {
+            let (result, failure) = (Err(Fault::NoWorker), Some(Failure::Unreachable));
+            return Ok((Exchanged { result, failure }, decision));
+        };
+        if rules.ignores_salt(|| Some(engine)) {
+            context.record.rejected(Fault::NotIsolated);
+            return Ok((ended(Fault::NotIsolated), decision));
+        }
+    }
     let mut prefilled = match prefill::start(context, dispatch, outgoing, &mut lease).await {
         Ok(prefilled) => prefilled,
         Err(Stopped::Rejected(rejection)) => return Err(rejection),
@@ -465,6 +484,18 @@ async fn attempt(
     )
     .await;
     Ok((exchanged, decision))
+}
+
+/// Waits until a worker has described itself. One with models in its settings gets requests before that.
+async fn engine_of(worker: &Worker) -> Option<&'static EngineKind> {
+    let start = Instant::now();
+    loop {
+        let engine = worker.reported_description().map(|it| it.engine);
+        if engine.is_some() || worker.health().is_down() || start.elapsed() >= DESCRIPTION_TIMEOUT {
+            return engine;
+        }
+        sleep(DESCRIPTION_POLL).await;
+    }
 }
 
 fn label(response: &mut Response, decision: &Decision) {

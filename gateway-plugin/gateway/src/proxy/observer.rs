@@ -14,6 +14,7 @@ use covey::{End, Failure, Lease, Role};
 use covey_prompt::TrailingUsage;
 use covey_router::Router;
 use covey_router::fleet::Worker;
+use tokio::sync::watch;
 use tracing::{Span, warn};
 
 use super::context::RequestContext;
@@ -241,6 +242,11 @@ impl Observer {
             self.context.in_flight.key().cloned(),
         );
         async move { frontend.keys.revoked(key.as_deref()).await }
+    }
+
+    /// Returns a receiver that changes when a WebSocket session must end. The shutdown waits until it is dropped.
+    pub(super) fn shutdown(&self) -> watch::Receiver<()> {
+        self.context.frontend.lifecycle.sessions.subscribe()
     }
 
     /// Observes bytes of a WebSocket session. They only show that the worker is alive.

@@ -6,6 +6,7 @@ use bytes::Bytes;
 use covey::WorkerSpec;
 use hyper::upgrade::OnUpgrade;
 
+use super::rules::Rules;
 use super::websocket;
 use super::worker_body::WorkerBody;
 use crate::http::fault::Fault;
@@ -25,6 +26,8 @@ pub(super) struct Outgoing {
     pub(super) is_administrative: bool,
     /// The future connection of a client that opens a WebSocket.
     pub(super) upgrade: Option<OnUpgrade>,
+    /// The rules of the request, if its worker must read its cache salt.
+    pub(super) isolation: Option<Rules>,
 }
 
 impl Outgoing {

@@ -226,7 +226,7 @@ impl Rules {
     }
 
     /// Returns the key if the request needs its salt.
-    fn salt(&self) -> Option<&ApiKey> {
+    pub(super) fn salt(&self) -> Option<&ApiKey> {
         let uses_cache = matches!(self.endpoint.work, Work::Generation | Work::Computation);
         self.key
             .as_deref()

@@ -1,9 +1,9 @@
 //! [`Tunnel`]: a WebSocket session between a client and a worker, after the
 //! [handshake](super::websocket).
 //!
-//! Bytes are copied unchanged and frames are not parsed. A session can be silent for any time
+//! Bytes are copied unchanged and messages are not read. A session can be silent for any time
 //! while its worker answers probes. It counts as a request in flight until it closes, but takes no slot of
-//! its worker. It ends when its API key is revoked.
+//! its worker. If its API key is revoked or the drain timeout has passed, the client gets a Close frame.
 
 use std::io;
 use std::pin::pin;
@@ -11,12 +11,15 @@ use std::time::Duration;
 
 use hyper::upgrade::{OnUpgrade, Upgraded};
 use hyper_util::rt::TokioIo;
-use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, copy, split};
+use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, copy, sink, split};
+use tokio::sync::oneshot;
 use tokio::time::timeout;
 
+use super::frames::{CloseStatus, Frames};
 use super::observer::Observer;
 use super::silence::SilenceTimeout;
 use crate::http::fault::Fault;
+use crate::lifecycle::SESSION_END_TIMEOUT;
 
 /// Time for the closing handshake after one side has closed its connection. WebSocket has no
 /// half-closed state, so the session does not wait longer for the other side.
@@ -40,45 +43,67 @@ impl Tunnel {
         };
         let (mut from_client, mut to_client) = split(TokioIo::new(client));
         let (mut from_worker, mut to_worker) = split(TokioIo::new(self.worker));
+        let (revoked, mut shutdown) = (self.observer.revoked(), self.observer.shutdown());
+        let (close, closing) = oneshot::channel();
         {
-            let revoked = self.observer.revoked();
             // An error in one direction ends the session as the end of its bytes does.
-            let mut upstream = pin!(async {
-                let _ = copy(&mut from_client, &mut to_worker).await;
-                let _ = to_worker.shutdown().await;
-            });
             let mut downstream = pin!(async {
-                let _ = copy_observed(
-                    &mut from_worker,
-                    &mut to_client,
-                    &mut self.observer,
-                    &mut self.silence,
-                )
-                .await;
+                let (observer, silence) = (&mut self.observer, &mut self.silence);
+                let _ = copy_observed(&mut from_worker, &mut to_client, observer, silence, closing)
+                    .await;
                 let _ = to_client.shutdown().await;
             });
-            let _ = tokio::select! {
-                () = &mut upstream => timeout(CLOSE_TIMEOUT, downstream).await,
-                () = &mut downstream => timeout(CLOSE_TIMEOUT, upstream).await,
-                () = revoked => Ok(()),
+            let status = {
+                let mut upstream = pin!(async {
+                    let _ = copy(&mut from_client, &mut to_worker).await;
+                    let _ = to_worker.shutdown().await;
+                });
+                tokio::select! {
+                    () = &mut upstream => timeout(CLOSE_TIMEOUT, &mut downstream).await.ok().and(None),
+                    () = &mut downstream => timeout(CLOSE_TIMEOUT, upstream).await.ok().and(None),
+                    () = revoked => Some(CloseStatus::PolicyViolation),
+                    _ = shutdown.changed() => Some(CloseStatus::GoingAway),
+                }
             };
+            if let Some(status) = status {
+                let _ = close.send(status);
+                // Unread bytes would reset the connection, and the client could lose the Close frame.
+                let discarded = async { copy(&mut from_client, &mut sink()).await };
+                let closed = async { tokio::join!(downstream, discarded) };
+                let _ = timeout(SESSION_END_TIMEOUT, closed).await;
+            }
         }
         self.observer.tunnel_closed();
     }
 }
 
-/// Copies the bytes of the worker until it closes the connection or counts as dead.
+/// Copies the bytes of the worker until it closes the connection or counts as dead. After `closing`, it completes
+/// the current frame and adds a Close frame.
 async fn copy_observed(
     worker: &mut (impl AsyncRead + Unpin),
     client: &mut (impl AsyncWrite + Unpin),
     observer: &mut Observer,
     silence: &mut SilenceTimeout,
+    mut closing: oneshot::Receiver<CloseStatus>,
 ) -> io::Result<()> {
     let mut buffer = vec![0; BUFFER_BYTES];
+    let (mut frames, mut status) = (Frames::default(), None);
     loop {
+        let wanted = match (status, frames.missing()) {
+            (None, _) => BUFFER_BYTES,
+            (Some(status), 0) => {
+                let frame = frames.close(status);
+                return client.write_all(frame.as_slice().as_flattened()).await;
+            }
+            (Some(_), missing) => missing.min(BUFFER_BYTES as u64) as usize,
+        };
         let len = tokio::select! {
             biased;
-            len = worker.read(&mut buffer) => len?,
+            sent = &mut closing, if status.is_none() => {
+                status = Some(sent.map_err(io::Error::other)?);
+                continue;
+            }
+            len = worker.read(&mut buffer[..wanted]) => len?,
             () = silence.expired() => {
                 observer.failed(Fault::Silent, &"it sent nothing and answered no probe");
                 0
@@ -87,6 +112,7 @@ async fn copy_observed(
         if len == 0 {
             return Ok(());
         }
+        frames.advance(&buffer[..len]);
         observer.tunnel_data(&buffer[..len]);
         client.write_all(&buffer[..len]).await?;
         // TLS buffers what the socket does not take at once.

@@ -21,10 +21,13 @@ use url::form_urlencoded;
 pub(super) fn upgrade(request: &mut Parts) -> Option<OnUpgrade> {
     // hyper adds the extension only to requests that can be upgraded.
     let upgrade = request.extensions.remove::<OnUpgrade>()?;
-    let is_websocket = request.method == Method::GET
-        && has_token(&request.headers, UPGRADE, "websocket")
-        && has_token(&request.headers, CONNECTION, "upgrade");
-    is_websocket.then_some(upgrade)
+    is_handshake(&request.method, &request.headers).then_some(upgrade)
+}
+
+pub(crate) fn is_handshake(method: &Method, headers: &HeaderMap) -> bool {
+    method == Method::GET
+        && has_token(headers, UPGRADE, "websocket")
+        && has_token(headers, CONNECTION, "upgrade")
 }
 
 /// Adds the hop-by-hop headers that request or confirm the upgrade.
@@ -35,7 +38,7 @@ pub(super) fn add_headers(headers: &mut HeaderMap) {
 
 /// Returns the model that a path with its query names, and replaces an alias in `path`. All other
 /// bytes stay.
-pub(super) fn resolve_model(
+pub(crate) fn resolve_model(
     path: &mut String,
     aliases: &BTreeMap<String, ModelName>,
 ) -> Option<String> {

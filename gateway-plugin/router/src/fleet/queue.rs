@@ -348,8 +348,8 @@ impl Queue {
         released.into_iter().for_each(|waiter| waiter.waker.wake());
     }
 
-    /// Admits all requests, because the pool no longer exists.
-    pub(super) fn admit_all(&self) {
+    /// Admits all requests, because the pool no longer exists or the router is closed.
+    pub(crate) fn admit_all(&self) {
         self.state.lock().is_closed = true;
         self.expire(u64::MAX);
     }

@@ -67,6 +67,8 @@ pub struct Worker {
     restarted_until_us: AtomicU64,
     reported: Mutex<Reported>,
     detector: Mutex<Detector>,
+    /// Time of the last request in `detector`.
+    observed_us: AtomicU64,
     pub(crate) probing: Mutex<Probing>,
     /// Raised if the schedule of its probes has to be computed again.
     pub(crate) probing_changed: Arc<Signal>,
@@ -113,6 +115,7 @@ impl Worker {
             restarted_until_us: AtomicU64::new(0),
             reported: Mutex::default(),
             detector: Mutex::default(),
+            observed_us: AtomicU64::new(0),
             probing: Mutex::default(),
             probing_changed: Arc::default(),
             is_first_owner: AtomicBool::new(false),
@@ -270,11 +273,21 @@ impl Worker {
     }
 
     /// Records the prediction and the report of a request.
-    pub(crate) fn observe(&self, seen: Observation) {
+    pub(crate) fn observe(&self, seen: Observation, now_us: u64) {
+        self.observed_us.store(now_us, Ordering::Relaxed);
         let block_tokens = self.reported_block_tokens().unwrap_or_default();
         let mut window = self.detector();
         window.observe(seen);
         self.corrections.update(&seen, &mut window, block_tokens);
+    }
+
+    /// Returns [`Self::mismatch`] if the worker has had a request recently. Only requests can show that the cause is gone.
+    #[must_use]
+    pub fn recent_mismatch(&self, now_us: u64) -> Option<Mismatch> {
+        /// It outlasts the pauses of light traffic, and is shorter than the delay of the alert.
+        const AGE_US_MAX: u64 = 300_000_000;
+        let age_us = now_us.saturating_sub(self.observed_us.load(Ordering::Relaxed));
+        self.mismatch().filter(|_| age_us < AGE_US_MAX)
     }
 
     /// Returns why its predictions are wrong, if they are. It logs a change of that.

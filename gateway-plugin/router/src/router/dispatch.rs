@@ -7,6 +7,7 @@
 
 use std::future::poll_fn;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
@@ -114,6 +115,10 @@ impl Dispatch {
     /// [`Rejection`], as for [`Self::lease`].
     pub fn poll_lease(&mut self, cx: &mut Context<'_>) -> Poll<Result<Lease, Rejection>> {
         loop {
+            if self.place.is_some() && self.router.is_closed.load(Ordering::Acquire) {
+                self.place = None;
+                return Poll::Ready(Err(Rejection::NoWorker(Default::default())));
+            }
             let admitted = match &self.place {
                 Some(place) => ready!(place.poll(cx)),
                 None => None,

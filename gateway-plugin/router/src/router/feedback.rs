@@ -69,7 +69,7 @@ impl Feedback<'_> {
             client: self.request.client.id,
         };
         predictions.record(observation);
-        self.worker.observe(observation);
+        self.worker.observe(observation, self.now_us);
         if let Some(reported_tokens) = reported_tokens {
             self.record_reuse(reported_tokens);
             if self.had_exact_events {

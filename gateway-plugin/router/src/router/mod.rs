@@ -61,7 +61,7 @@ use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
@@ -136,6 +136,7 @@ pub struct Router {
     link: Arc<MeshLink>,
     /// The queue of the requests that do not know their pool or worker yet. Nothing is offered to it.
     unassigned: Arc<Queue>,
+    is_closed: AtomicBool,
     demands: Arc<Demands>,
     accounts: Arc<Accounts>,
     owners: Arc<Owners>,
@@ -182,6 +183,7 @@ impl Router {
             link,
             fleet,
             unassigned: Arc::default(),
+            is_closed: AtomicBool::new(false),
             demands: Arc::default(),
             responses: Arc::new(responses.expect("a valid size")),
             prefixes: Arc::new(Prefixes::new()),
@@ -344,6 +346,15 @@ impl Router {
             self.want_tick();
         }
         has_changed
+    }
+
+    /// Rejects all requests that wait, now or later. Call it when [`Self::tick`] is no longer called.
+    pub fn close(&self) {
+        self.is_closed.store(true, Ordering::Release);
+        self.unassigned.admit_all();
+        for pool in self.roster().models().pools() {
+            pool.state.queue.admit_all();
+        }
     }
 
     /// Completes if the next tick should come as soon as [`TICK`] allows, for example because requests wait.

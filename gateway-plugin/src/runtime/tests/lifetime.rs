@@ -53,3 +53,30 @@ async fn dropping_the_gateway_stops_everything_although_a_lease_exists() {
     drop(lease);
     assert_eq!(router.strong_count(), 0);
 }
+
+#[tokio::test]
+async fn dropping_the_gateway_rejects_the_requests_that_wait() {
+    // A known model waits in the queue of its pool, and an unknown one outside of it.
+    for models in [&["a"][..], &[]] {
+        let mut worker = WorkerSpec::parse("http://127.0.0.1:1").expect("a URL");
+        let name = |name: &&str| covey_crdt::id::ModelName::new(name).expect("a name");
+        worker.models = models.iter().map(name).collect();
+        let mut config = Config::new(vec![worker]);
+        config.cold_start_timeout = Duration::from_secs(3_600);
+        let (covey, worker) = start(config).await;
+        until("it is down", || worker.health().is_down()).await;
+        let router = Arc::clone(covey.router());
+        let send = || {
+            let request = router.read(Some(Api::Chat), br#"{"model":"a","messages":[]}"#);
+            let mut dispatch = router.dispatch(request);
+            tokio::spawn(async move { dispatch.lease().await.err().map(|it| it.status()) })
+        };
+        let early = send();
+        until("it waits", || !router.cold_start_demand().is_empty()).await;
+        drop(covey);
+        for request in [early, send()] {
+            until("it has ended", || request.is_finished()).await;
+            assert_eq!(request.await.expect("no panic"), Some(503));
+        }
+    }
+}

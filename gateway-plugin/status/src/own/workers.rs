@@ -97,7 +97,7 @@ impl WorkerProblems {
                 Ok(()) => {
                     // Prefill workers cannot answer alone.
                     group.is_usable = group.is_usable || worker.spec().role.generates();
-                    if let Some(cause) = worker.mismatch() {
+                    if let Some(cause) = worker.recent_mismatch(router.clock().now_us()) {
                         group.mispredicted.push(name());
                         group.mismatch.get_or_insert(cause);
                     }

@@ -262,6 +262,29 @@ async fn the_shutdown_of_vllm_is_a_refusal_and_an_abort_of_sglang_is_none() {
 }
 
 #[tokio::test]
+async fn the_role_is_no_output_if_vllm_ends_the_stream_after_it() {
+    const ROLE: &str =
+        "data: {\"choices\":[{\"delta\":{\"role\":\"assistant\",\"content\":\"\"}}]}\n\n";
+    let workers = FakeWorker::fleet(&[MODEL; 2]).await;
+    let settings = [
+        "limits.retry_started = false",
+        "limits.keep_alive_interval = '0s'",
+    ];
+    let gateway = gateway_for(&workers, &settings).await;
+    let fleet = Fleet { workers, gateway };
+    // Two chunks in one write: the gateway reads them separately, however busy the machine is.
+    let shutdown = |_: &str| {
+        let chunks = [ROLE, DONE, ""].map(|it| format!("{:x}\r\n{it}\r\n", it.len()));
+        vec![sse_head_chunked(), raw(&chunks.concat())]
+    };
+    let (response, reached) = fleet.send(CHAT, &stream_of(0), shutdown, 1).await;
+    assert_eq!((response.text().await.unwrap(), reached), (served(CHAT), 2));
+    let tool_call = |_: &str| vec![sse_head_chunked(), chunk(ROLE), Step::Await];
+    let (mut response, _) = fleet.send(CHAT, &stream_of(1), tool_call, 1).await;
+    assert_eq!(response.chunk().await.unwrap().unwrap(), ROLE);
+}
+
+#[tokio::test]
 async fn a_decode_worker_of_vllm_that_fails_costs_no_request() {
     for failure in [SHUTDOWNS[0], FAILURES[2]] {
         let blocks = r#"{"choices": [], "kv_transfer_params": {"remote_port": 1}}"#;

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
 
 use serde_json::{Value, json};
 
@@ -169,6 +170,41 @@ async fn an_isolated_key_cannot_use_an_engine_that_ignores_salts() {
         error_of(response_of(request).await).await.1["code"],
         "not_isolated"
     );
+}
+
+#[tokio::test]
+async fn an_isolated_key_does_not_reach_such_an_engine_after_a_cold_start() {
+    let key = secret();
+    let keys = format!(
+        "keys = [{{ name = 'a', file = {:?}, isolate = true }}]",
+        key.path
+    );
+    for models in [NO_MODELS, "w0.models = ['smol.gguf']"] {
+        let worker = FakeWorker::for_all_paths(|_| missing("503 Loading model")).await;
+        let gateway = gateway(
+            &[&worker],
+            &[models, &keys, "limits.cold_start_timeout = '1h'"],
+        )
+        .await;
+        until("it is down", || gateway.workers()[0].health().is_down()).await;
+        let request = gateway.post(CHAT).bearer_auth("s".repeat(48));
+        let response = tokio::spawn(status_of(request.json(&chat("smol.gguf", 0, 200))));
+        until("it waits", || {
+            !gateway.router().cold_start_demand().is_empty()
+        })
+        .await;
+        worker.answer(|request| match request.path() {
+            "/health" | CHAT => json_page(&json!({})),
+            "/v1/models" => {
+                let page =
+                    json_page(&json!({"data": [{"id": "smol.gguf", "owned_by": "llamacpp"}]}));
+                [vec![Step::Pause(Duration::from_millis(300))], page].concat()
+            }
+            _ => missing("404 Not Found"),
+        });
+        assert_eq!(response.await.unwrap(), 403, "{models}");
+        assert!(worker.requests().iter().all(|it| it.path() != CHAT));
+    }
 }
 
 #[tokio::test]

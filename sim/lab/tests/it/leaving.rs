@@ -5,6 +5,8 @@ use std::time::Duration;
 use covey_lab::launch::Engine;
 use futures_util::future::join_all;
 use serde_json::{Value, json};
+use tokio::io::copy_bidirectional;
+use tokio::net::{TcpListener, TcpStream};
 
 use crate::kit::*;
 
@@ -249,4 +251,34 @@ async fn a_killed_worker_fails_only_the_streams_that_had_output() {
     .await;
     eprintln!("{tally:?}, retries: {retries:?}");
     assert!(tally.failures.is_empty() && tally.cut_off < 24, "{tally:?}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_drain_of_a_worker_that_was_never_up_has_nothing_to_wait_for() {
+    let gateway = gateway_at(&["http://127.0.0.1:1".to_owned()], &[]).await;
+    until("it is down", || gateway.workers()[0].health().is_down()).await;
+    let (out, err) = drain(&gateway, &["w0", "--wait", "--grace=1m"]).await;
+    assert_eq!(out, "w0 is idle\n");
+    assert!(
+        err.contains("\nwarning: it is not drained") && !err.contains("grace"),
+        "{err}"
+    );
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_drain_that_waits_repeats_its_first_request() {
+    let worker = FakeWorker::serving(MODEL).await;
+    let gateway = gateway(&[&worker], &[]).await;
+    let relay = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let api = Api::new(gateway.running.listen(), relay.local_addr().unwrap());
+    let admin = gateway.running.admin_listen();
+    tokio::spawn(async move {
+        drop(relay.accept().await);
+        while let Ok((mut client, _)) = relay.accept().await {
+            let mut server = TcpStream::connect(admin).await.unwrap();
+            tokio::spawn(async move { copy_bidirectional(&mut client, &mut server).await });
+        }
+    });
+    assert_eq!(drain(&api, &["w0", "--wait"]).await.0, "w0 is idle\n");
+    assert!(gateway.router().eligibility(&gateway.workers()[0]).is_err());
 }

@@ -480,3 +480,28 @@ async fn each_request_counts_once_by_its_model_however_it_ends() {
         until_metric(&picker, "covey_model_requests_total", &labels, 1.0).await;
     }
 }
+
+#[tokio::test]
+async fn the_query_of_a_websocket_selects_the_pool() {
+    let workers = workers(2).await;
+    let picker = picker(
+        &workers,
+        &[NO_MODELS, "w0.models = ['a']", "w1.models = ['org/b']"],
+    )
+    .await;
+    let [a, b] = [0, 1].map(|nth: usize| Ok(vec![workers[nth].address.to_string()]));
+    for (model, expected) in [("a", a), ("org%2Fb", b), ("c", Err(404))] {
+        let path = format!("/v1/realtime?model={model}");
+        let pairs = [
+            (":method", "GET"),
+            (":path", &path),
+            ("connection", "Upgrade"),
+            ("upgrade", "websocket"),
+        ];
+        let mut envoy = Envoy::new(&picker).await;
+        envoy
+            .send(Part::RequestHeaders(headers(&pairs, true)))
+            .await;
+        assert_eq!(selected(&envoy.reply().await), expected);
+    }
+}

@@ -151,6 +151,20 @@ fn a_state_dir_that_cannot_be_created_stops_the_start() {
     );
 }
 
+#[test]
+fn a_check_warns_of_an_unwritable_state_dir_and_creates_nothing() {
+    let dir = tempfile::tempdir().unwrap();
+    std::fs::write(dir.path().join("covey.toml"), "").unwrap();
+    for (state, is_unwritable) in [("new/state", false), ("/dev/null/state", true)] {
+        let mut command = covey(&["gateway", "--check=covey.toml", "--state-dir", state]);
+        command.arg("--worker=http://127.0.0.1:1");
+        let (code, _, err) = output_of(command.current_dir(dir.path()));
+        let warns = err.contains("warning: cannot write to state_dir");
+        assert_eq!((code, warns), (Some(0), is_unwritable), "{err}");
+    }
+    assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 1);
+}
+
 /// Blocks of each worker in a large replica, and of each of its prompts. No block is shared, which gives the largest
 /// file.
 const WORKER_BLOCKS: u64 = 30_000;

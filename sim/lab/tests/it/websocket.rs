@@ -1,4 +1,4 @@
-//! WebSocket sessions. The gateway does not parse frames, so the tests send plain bytes.
+//! WebSocket sessions. The gateway does not read messages, so most tests send plain bytes.
 
 use std::time::Duration;
 
@@ -281,6 +281,42 @@ async fn a_reload_closes_exactly_the_sessions_that_it_would_refuse() {
     }
     until("the worker sees their ends", || worker.hangups() == 4).await;
     assert_echoes(&mut kept, 10).await;
+}
+
+#[tokio::test]
+async fn a_session_that_the_gateway_ends_gets_a_close_frame_after_a_whole_frame() {
+    // The worker is in the middle of a text frame, and has another one after it.
+    let worker = FakeWorker::start(|_| {
+        let start = [ACCEPTED.trim_end_matches("hello").as_bytes(), b"\x81\x02h"].concat();
+        vec![
+            Step::Send(start.into()),
+            Step::Await,
+            Step::Send(b"i\x81\x01x"[..].into()),
+            Step::Echo,
+        ]
+    })
+    .await;
+    let gateway = gateway(&[&worker], &["limits.drain_timeout = '50ms'"]).await;
+    let rest = async |mut stream: TcpStream| {
+        let mut bytes = Vec::new();
+        stream.read_to_end(&mut bytes).await.expect("no reset");
+        bytes
+    };
+    let (mut revoked, _) = open(&gateway, "/v1/realtime", "").await;
+    revoked.read_exact(&mut [0; 3]).await.expect("a start");
+    let (key, file) = (secret(), gateway.dir.path().join("covey.toml"));
+    let keys = format!("[[keys]]\nname = 'a'\nfile = {:?}\n", key.path);
+    std::fs::write(&file, std::fs::read_to_string(&file).unwrap() + &keys).unwrap();
+    assert_eq!(status_of(gateway.admin_post("/reload")).await, 200);
+    worker.release(1);
+    assert_eq!(rest(revoked).await, b"i\x88\x02\x03\xf0");
+
+    let header = format!("x-api-key: {}\r\n", "s".repeat(48));
+    let (mut stream, _) = open(&gateway, "/v1/realtime", &header).await;
+    worker.release(1);
+    stream.read_exact(&mut [0; 7]).await.expect("two frames");
+    let (_, bytes) = tokio::join!(gateway.running.stop(Duration::ZERO), rest(stream));
+    assert_eq!(bytes, b"\x88\x02\x03\xe9");
 }
 
 /// Starlette answers 403 to a handshake for a path without a WebSocket.

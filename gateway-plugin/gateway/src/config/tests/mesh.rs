@@ -38,7 +38,7 @@ fn the_hash_key_comes_from_the_secret_or_a_file() {
         key(&format!("hash_key_file = '{}'", file.path())),
         Ok(expected)
     );
-    for bad in [&b"xyz"[..], &[0; 32], b"", &[b'g'; 64]] {
+    for bad in [&b"xyz"[..], &[0; 32], b"", &[b'g'; 64], &[b'a'; 32]] {
         let file = File::new(bad, 0o600);
         contains(
             &key(&format!("hash_key_file = '{}'", file.path())).expect_err("rejected"),

@@ -70,6 +70,17 @@ fn predictions_follow_a_worker_that_keeps_reporting_no_cached_tokens() {
     assert_eq!(a.mismatch(), None);
 }
 
+#[test]
+fn wrong_predictions_are_no_incident_after_the_traffic_has_stopped() {
+    let mut rig = Rig::with_workers(Policy::CacheAware, &["a"]);
+    for _ in 0..6 {
+        serve(&mut rig, &text(1, 4_000), 1_000, 0);
+    }
+    let (a, now_us) = (worker(&rig.router, "a"), rig.router.clock().now_us());
+    let after = |seconds: u64| a.recent_mismatch(now_us + seconds * 1_000_000);
+    assert_eq!((after(299), after(300)), (Some(Mismatch::NotCached), None));
+}
+
 /// I14: a client can make an engine skip its cache, for example with `prompt_logprobs`.
 #[test]
 fn the_misses_of_one_key_change_nothing_for_most_other_keys() {

@@ -180,6 +180,34 @@ fn a_slow_worker_is_named_unless_it_has_more_work() {
 }
 
 #[test]
+fn a_worker_at_which_all_clients_time_out_is_slow_unless_load_explains_it() {
+    let is_named = |requests, ended: Ended<'_>, others: Ended<'_>| {
+        let snapshot = after(None, |rig| {
+            for (id, requests, ended) in [
+                ("w0", 5, others),
+                ("w1", 5, others),
+                ("w2", requests, ended),
+            ] {
+                (0..requests).for_each(|_| rig.results[1].count_attempt(&worker(id), &ended));
+            }
+        });
+        state(&snapshot).1 == ["worker_slow"] && snapshot.incidents[0].location == "w2"
+    };
+    let (fast, unanswered) = (stream(None, 100, 10), left_after(None, 10_000));
+    let cut_off = Ended {
+        fate: Fate::Left,
+        ..stream(None, 100, 100)
+    };
+    for ended in [unanswered, cut_off] {
+        assert!(is_named(1, ended, fast));
+        assert!(!is_named(20, ended, fast));
+        assert!(!is_named(1, ended, ended));
+    }
+    assert!(!is_named(1, unanswered, stream(None, 8_000, 10)));
+    assert!(!is_named(1, left_after(None, 1_000), fast));
+}
+
+#[test]
 fn percentiles_are_within_5_percent_and_the_phases_add_up() {
     for ms in [7, 430, 50_000, 590_000] {
         let results = after(None, |rig| {
