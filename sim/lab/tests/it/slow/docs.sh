@@ -71,7 +71,7 @@ make() {
   recipe=$(env -u ARGS -u MAKEFLAGS -u MAKELEVEL make --dry-run --directory "$REPOSITORY" "$@")
   [[ $recipe != *".ci/check "* ]] || grep -q "^${1//-/_}()" "$REPOSITORY/.ci/check"
   while read -r arguments; do
-    eval "covey-sim $arguments"
+    eval "covey-sim ${arguments%% | *}"
   done < <(sed -n '/report.py/!s/.*covey-sim" //p' <<< "$recipe")
 }
 
