@@ -1,6 +1,5 @@
 //! Counters and histograms of the driver. All threads can update them.
 
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use hdrhistogram::Histogram;
@@ -113,7 +112,6 @@ pub(super) struct NetCounters {
     pub(super) dials_failed: FailureCounter,
     pub(super) handshakes_refused: FailureCounter,
     pub(super) handshakes_ignored: Counter,
-    pub(super) packets_undecryptable: Arc<Counter>,
     pub(super) new_replica_ids: Counter,
     pub(super) restarts_panicked: Counter,
     pub(super) restarts_stalled: Counter,
@@ -142,7 +140,6 @@ impl NetCounters {
             dials_failed: self.dials_failed.read(),
             handshakes_refused: self.handshakes_refused.read(),
             handshakes_ignored: self.handshakes_ignored.read(),
-            packets_undecryptable: self.packets_undecryptable.read(),
             new_replica_ids: self.new_replica_ids.read(),
             restarts_panicked: self.restarts_panicked.read(),
             restarts_stalled: self.restarts_stalled.read(),

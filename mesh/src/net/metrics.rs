@@ -150,8 +150,6 @@ pub struct NetSnapshot {
     pub handshakes_refused: Vec<(LinkFailure, u64)>,
     /// Incoming handshakes ignored because too many were in progress.
     pub handshakes_ignored: u64,
-    /// QUIC packets that could not be decrypted: damaged or forged ones, and the resets of a peer that has restarted.
-    pub packets_undecryptable: u64,
     /// Replica IDs that the node requested. Replica and host were kept.
     pub new_replica_ids: u64,
     /// Restarts of the mesh thread after a panic.

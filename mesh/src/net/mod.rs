@@ -43,7 +43,6 @@ mod throttle;
 mod tls;
 mod transport;
 mod udp_port;
-mod undecryptable;
 mod watchdog;
 mod wire_versions;
 

@@ -18,7 +18,7 @@ use super::dial;
 use super::dial_plan::Plan;
 use super::identity::{Identity, LocalPeer, REISSUE_AFTER};
 use super::membership::{CHANGES_MAX, MakeMembership, MemberChange, MembershipConfig};
-use super::platform::random_seed;
+use super::platform::{Platform, random_seed};
 use super::secrets::Secrets;
 use super::shared::Shared;
 use super::tls::Tls;
@@ -76,7 +76,7 @@ impl Network {
         });
         let issued_at = (platform.mono(), platform.wall());
         let mut secrets = shared.secrets.subscribe();
-        let tls = issue_tls(base, shared, &mut secrets, &local, issued_at.1)?;
+        let tls = issue_tls(base, &shared.platform, &mut secrets, &local, issued_at.1)?;
         let socket = base.port.open().map_err(|error| error.to_string())?;
         let endpoint = endpoint(
             socket,
@@ -145,7 +145,7 @@ impl Network {
             self.issued_at = (now, wall);
             match issue_tls(
                 &self.base,
-                &self.context.shared,
+                &self.context.shared.platform,
                 &mut self.secrets,
                 &self.context.local,
                 wall,
@@ -192,19 +192,12 @@ fn dial_and_accept(context: &Arc<NetContext>, endpoint: &Endpoint) -> JoinSet<&'
 
 fn issue_tls(
     base: &Base,
-    shared: &Shared,
+    platform: &Arc<dyn Platform>,
     secrets: &mut watch::Receiver<Option<Secrets>>,
     local: &LocalPeer,
     wall: WallMs,
 ) -> Result<Tls, String> {
     let replaced = secrets.borrow_and_update().clone();
     let secrets = replaced.as_ref().unwrap_or(&base.secrets);
-    Tls::new(
-        secrets,
-        &local.identity,
-        local.key_id,
-        wall,
-        &shared.platform,
-        &shared.counters.packets_undecryptable,
-    )
+    Tls::new(secrets, &local.identity, local.key_id, wall, platform)
 }

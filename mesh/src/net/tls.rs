@@ -17,11 +17,9 @@ use rustls::server::WebPkiClientVerifier;
 use rustls::time_provider::TimeProvider;
 use rustls::{ClientConfig, RootCertStore, ServerConfig};
 
-use super::counters::Counter;
 use super::identity::{Identity, LocalPeer};
 use super::platform::{Platform, random};
 use super::secrets::Secrets;
-use super::undecryptable::Counting;
 
 /// Protocol of two members that differ in wire version or hash key.
 const DIFFERS: &[u8] = b"covey/differs";
@@ -45,8 +43,8 @@ impl TimeProvider for Wall {
 
 /// Settings of both sides for one certificate.
 pub(super) struct Tls {
-    pub(super) server: Arc<Counting<Arc<QuicServerConfig>>>,
-    pub(super) client: Arc<Counting<Arc<QuicClientConfig>>>,
+    pub(super) server: Arc<QuicServerConfig>,
+    pub(super) client: Arc<QuicClientConfig>,
 }
 
 impl Tls {
@@ -58,7 +56,6 @@ impl Tls {
         key_id: HashKeyId,
         now: WallMs,
         platform: &Arc<dyn Platform>,
-        undecryptable: &Arc<Counter>,
     ) -> Result<Self, String> {
         let leaf = (secrets.presented().ca)
             .issue(identity, now, random(&**platform))
@@ -100,11 +97,9 @@ impl Tls {
             .collect();
         server.alpn_protocols.clone_from(&protocols);
         client.alpn_protocols = protocols;
-        let server = QuicServerConfig::try_from(server).map_err(|e| e.to_string())?;
-        let client = QuicClientConfig::try_from(client).map_err(|e| e.to_string())?;
         Ok(Self {
-            server: Arc::new(Counting::new(Arc::new(server), undecryptable)),
-            client: Arc::new(Counting::new(Arc::new(client), undecryptable)),
+            server: Arc::new(QuicServerConfig::try_from(server).map_err(|e| e.to_string())?),
+            client: Arc::new(QuicClientConfig::try_from(client).map_err(|e| e.to_string())?),
         })
     }
 }

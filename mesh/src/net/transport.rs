@@ -105,8 +105,7 @@ pub(super) fn endpoint(
         &[name.as_str().as_bytes()],
     );
     let ids = u64::from_le_bytes(ids[..8].try_into().expect("8 of 32 bytes"));
-    let counting = Arc::clone(&tls.server);
-    config.cid_generator(move || counting.wrap(HashedConnectionIdGenerator::from_key(ids)));
+    config.cid_generator(move || Box::new(HashedConnectionIdGenerator::from_key(ids)));
     config.rng_seed(Some(random(platform)));
     let server = Some(server_config(tls));
     Endpoint::new_with_abstract_socket(config, server, socket, platform.quic())

@@ -174,25 +174,3 @@ fn many_half_open_handshakes_do_not_prevent_a_member_from_joining() {
         a.linked() == ["b"] && b.linked() == ["a"]
     });
 }
-
-#[test]
-fn packets_that_cannot_be_decrypted_are_counted() {
-    let a = gateway("a", &[]);
-    let stranger = UdpSocket::bind("127.0.0.1:0").expect("a socket");
-    let count = || a.mesh.metrics().packets_undecryptable;
-    assert_eq!(count(), 0);
-    // A packet of an unknown connection, and the start of a handshake without a token and with 1,100 bytes.
-    let initial = b"\xc3\0\0\0\x01\x08any-id-8\0\0\x44\x4c";
-    let mut noise = Noise(4);
-    for header in [&[0x40][..], initial] {
-        let before = count();
-        // Three of four such handshakes are dropped earlier, because of their reserved bits.
-        for _ in 0..40 {
-            let mut datagram = [0; 1_200];
-            noise.fill(&mut datagram);
-            datagram[..header.len()].copy_from_slice(header);
-            stranger.send_to(&datagram, a.address()).expect("sends");
-        }
-        wait_for("they are counted", || count() > before.max(39));
-    }
-}

@@ -76,7 +76,7 @@ async fn dial_with(
         versions,
     };
     let platform: Arc<dyn Platform> = Arc::new(System::new());
-    let tls = Tls::new(&secrets, &me, KEY, wall, &platform, &Arc::default()).expect("configures");
+    let tls = Tls::new(&secrets, &me, KEY, wall, &platform).expect("configures");
     let socket = UdpSocket::bind("127.0.0.1:0").expect("a port");
     socket.set_nonblocking(true).expect("sets");
     let socket = socket.open().expect("a socket");

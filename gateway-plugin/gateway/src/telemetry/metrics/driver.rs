@@ -100,11 +100,6 @@ fn traffic(page: &mut Page<'_>, net: &NetSnapshot) -> Result<(), Error> {
         "Incoming handshakes ignored because too many were in progress",
         net.handshakes_ignored,
     )?;
-    page.counter(
-        "covey_mesh_packets_undecryptable",
-        "QUIC packets that could not be decrypted. A peer that restarts causes a few",
-        net.packets_undecryptable,
-    )?;
     membership(page, net)
 }
 
