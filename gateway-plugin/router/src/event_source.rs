@@ -13,6 +13,22 @@ pub struct Source {
     pub topic: String,
 }
 
+impl Source {
+    /// Returns the source with the same ports at the host of `url`.
+    pub(crate) fn at_host_of(&self, url: &str) -> Option<Self> {
+        let url = url::Url::parse(url).ok()?;
+        let moved = |endpoint: &Endpoint| {
+            let (_, port) = endpoint.authority.rsplit_once(':')?;
+            Endpoint::parse(&format!("tcp://{}:{port}", url.host_str()?)).ok()
+        };
+        Some(Self {
+            events: moved(&self.events)?,
+            replay: self.replay.as_ref().and_then(moved),
+            topic: self.topic.clone(),
+        })
+    }
+}
+
 /// Address of an engine's socket: `tcp://HOST:PORT`.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Endpoint {

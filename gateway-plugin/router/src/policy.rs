@@ -74,7 +74,7 @@ pub enum RoutingMode {
     /// Workers are selected by coverage and by the load of all gateways.
     #[default]
     On,
-    /// Workers are selected by the load of this gateway alone.
+    /// Workers are selected without the coverage: by a hash of the session or the prompt, and by load.
     Off,
     /// As [`Self::Off`]. The decision also contains the worker that [`Self::On`] would select.
     Shadow,

@@ -84,10 +84,12 @@ fn unanswering<'a>(all: &[Speed<'a>]) -> Vec<Slow<'a>> {
     let (others, suspects): (Vec<_>, Vec<_>) = all.iter().partition(|it| it.has_answered);
     let usual_ms = median(others.iter().map(|it| it.wait_ms));
     let usual_work = median(others.iter().map(|it| it.requests_per_s));
+    let usual_duration_ms = median(others.iter().map(|it| it.duration_ms));
     let slow = |it: &Speed<'a>| {
         let factor = it.wait_ms / usual_ms?.max(1.0);
         let is_slow = factor >= FACTOR_MIN && it.requests_per_s / BUSY <= usual_work?;
-        is_slow.then_some(Slow {
+        // A non-streaming request gets its first token only at its end.
+        (is_slow && it.wait_ms > usual_duration_ms?).then_some(Slow {
             worker: it.worker,
             factor,
             missed: it.missed,
@@ -103,6 +105,7 @@ struct Speed<'a> {
     has_answered: bool,
     /// Time until the first token of its slowest streams. Without streams, the mean duration of its requests.
     wait_ms: f64,
+    duration_ms: f64,
     requests_per_s: f64,
     missed: u64,
 }
@@ -131,6 +134,7 @@ impl<'a> Speed<'a> {
             phases: [prefill, phase(it.decoding_us, it.output_tokens)],
             has_answered: it.good + it.slow + it.output_tokens > 0,
             wait_ms: it.first_token.quantile_ms(0.99).unwrap_or(mean_ms),
+            duration_ms: mean_ms,
             requests_per_s: it.requests as f64 / seconds,
             missed: it.slow,
         }

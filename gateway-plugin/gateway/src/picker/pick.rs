@@ -72,7 +72,8 @@ pub(super) async fn pick(
     let read = read(&context, &mut received).await;
     let (mut request, mut body) = read.map_err(|fault| context.record.refuse(fault))?;
     if websocket::is_handshake(&received.method, &received.headers) {
-        request.model = websocket::resolve_model(&mut received.target, &config.aliases);
+        let named = websocket::resolve_model(&mut received.target, &config.aliases);
+        request.model = named.or(request.model.take());
     }
     let given = received
         .headers

@@ -91,7 +91,8 @@ impl Description {
 
     /// Returns the description that routing uses. `reported` is `None` until the worker has answered.
     pub(super) fn effective(spec: &WorkerSpec, reported: Option<&Self>, config: &Config) -> Self {
-        let reported_events = reported.and_then(|reported| reported.events.clone());
+        // The report can come from a peer, which must not make this gateway connect to other hosts.
+        let reported_events = reported.and_then(|it| it.events.as_ref()?.at_host_of(&spec.url));
         Self {
             models: models(spec, reported.map(|reported| &reported.models[..]), config),
             context_tokens: spec
@@ -141,4 +142,26 @@ fn models(spec: &WorkerSpec, reported: Option<&[ModelCard]>, config: &Config) ->
         );
     }
     cards
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::event_source::Endpoint;
+
+    #[test]
+    fn a_reported_endpoint_of_events_stays_at_the_host_of_the_worker() {
+        let source = |host: &str| Source {
+            events: Endpoint::parse(&format!("tcp://{host}:5557")).expect("an endpoint"),
+            replay: Endpoint::parse(&format!("tcp://{host}:6557")).ok(),
+            topic: "kv".to_owned(),
+        };
+        let reported = Description {
+            events: Some(source("169.254.169.254")),
+            ..Description::default()
+        };
+        let spec = WorkerSpec::parse("http://[::1]:8000").expect("a URL");
+        let effective = Description::effective(&spec, Some(&reported), &Config::new(Vec::new()));
+        assert_eq!(effective.events, Some(source("[::1]")));
+    }
 }

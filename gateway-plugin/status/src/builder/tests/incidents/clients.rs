@@ -205,6 +205,7 @@ fn a_worker_at_which_all_clients_time_out_is_slow_unless_load_explains_it() {
     }
     assert!(!is_named(1, unanswered, stream(None, 8_000, 10)));
     assert!(!is_named(1, left_after(None, 1_000), fast));
+    assert!(!is_named(1, left_after(None, 2_000), stream(None, 100, 50)));
 }
 
 #[test]
