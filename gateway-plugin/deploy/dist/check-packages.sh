@@ -97,22 +97,23 @@ write_tools() {
   local tool path
   mkdir -p tools/{usr/bin,tmp}
   chmod 1777 tools/tmp
-  for tool in bash base64 cat curl grep head seq sleep; do
+  for tool in bash cat curl grep seq sleep; do
     path=$(type -P "$tool")
     cp "$path" tools/usr/bin
     ldd "$path" | grep -o '/[^ ]*' | xargs cp --parents --dereference --target-directory tools
   done
 }
 
-# Runs the README's three gateways with the programs of a folder.
+# Runs the README's mesh with the programs of a folder.
 check_readme() {
   {
     declare -f fail until_output
     # A reader waits until the gateways have converged.
     cat << 'EOF'
-covey() { [ "$1" != status ] || until_output 'converged  3 gateways agree' command covey status; command covey "$@"; }
+covey() { [ "$1" != status ] || until_output 'converged  2 gateways agree' command covey status; command covey "$@"; }
 EOF
-    section README.md "Three gateways in front of two workers" | grep -vE '^(cargo build|export PATH=)'
+    section README.md "One gateway" | grep '^covey-sim worker'
+    section README.md "Enable mesh mode"
     echo "until_output assets/ curl --silent http://127.0.0.1:9080/"
   } > readme.sh
   timeout 180 podman run --rm --user 1000 --read-only --tmpfs /tmp --workdir /tmp --env PATH=/opt/bin:/usr/bin \
@@ -120,7 +121,7 @@ EOF
     --rootfs "$work/tools" bash -euo pipefail /readme.sh > readme.log 2>&1 || fail "the README's gateways from the $1"
   grep -q '"cached_tokens":960' readme.log || fail "the second request of the README was no cache hit"
   rm readme.log
-  echo "ok: the README's three gateways from the $1, with the dashboard, without Rust, npm or CA certificates"
+  echo "ok: the README's mesh from the $1, with the dashboard, without Rust, npm or CA certificates"
 }
 
 check_image() {

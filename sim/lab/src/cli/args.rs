@@ -38,7 +38,7 @@ pub enum Command {
     Play(PlayArgs),
     /// Measure an idle engine, and print its `[engine]` table for scenario files
     Calibrate(CalibrateArgs),
-    /// Compare gateways with and without the mesh, with real processes on this machine
+    /// Compare Covey with a stick table in calm traffic and in overload, with real gateways on this machine
     Demo(Box<DemoArgs>),
     /// Serve a simulated engine over HTTP, like a vLLM worker
     Worker(Box<WorkerArgs>),
@@ -70,7 +70,7 @@ pub enum Live {
     Envoy(Box<EnvoyArgs>),
     /// Send conversations of agents to running gateways of any kind, in front of `covey-sim worker`
     Send(Box<SendArgs>),
-    /// Run for a long time with evictions and restarts, and check that a gateway does not leak
+    /// Run for a long time with overloads and restarts, and check that a gateway does not leak
     Soak(Box<SoakArgs>),
 }
 

@@ -9,6 +9,7 @@ use std::process::Command;
 use clap::ValueEnum;
 
 use super::Options;
+use super::load::Balance;
 use crate::launch::{Child, Gateway, directory, free_address, write_private};
 
 /// Directories of nginx and HAProxy that are often not on the `PATH`.
@@ -27,6 +28,9 @@ pub(super) enum Arm {
     Sticky,
     /// Covey's gateways without the mesh. Each one sends requests to the engines in turn
     RoundRobin,
+    /// Least connections for a new conversation, which then stays at its engine. Like `haproxy`, but the clients apply
+    /// the rule themselves, so it needs no program and adds no delay
+    StickTable,
     /// One vllm-router with its cache-aware policy
     VllmRouter,
     /// Several of vllm-router, which hash a session header
@@ -56,6 +60,7 @@ impl Arm {
             Self::One => "one gateway",
             Self::Sticky => "sticky",
             Self::RoundRobin => "round-robin",
+            Self::StickTable => "stick table",
             Self::VllmRouter => "vllm-router",
             Self::SglangRouter => "sglang-router",
             Self::VllmSessions => "vllm-sessions",
@@ -104,6 +109,17 @@ impl Arm {
         self.is_sglang() || matches!(self, Self::One | Self::VllmRouter)
     }
 
+    /// Returns how clients select their target.
+    pub(super) fn balance(self) -> Balance {
+        if self == Self::StickTable {
+            Balance::StickTable
+        } else if self == Self::Sticky {
+            Balance::RandomForSession
+        } else {
+            Balance::Random
+        }
+    }
+
     /// Returns the header in which clients must name their conversations.
     pub(super) const fn session_header(self) -> Option<&'static str> {
         match self {
@@ -114,6 +130,7 @@ impl Arm {
             | Self::One
             | Self::Sticky
             | Self::RoundRobin
+            | Self::StickTable
             | Self::VllmRouter
             | Self::SglangRouter
             | Self::Smg
@@ -147,6 +164,7 @@ impl Arm {
             Self::Haproxy | Self::HaproxyHash => {
                 on_path("haproxy").ok_or("HAProxy is not installed; `make race` installs it")
             }
+            Self::StickTable => Err("the stick table has no program"),
             Self::Nginx => on_path("nginx").ok_or("nginx is not installed; `make cpu` installs it"),
             Self::Mesh | Self::Off | Self::One | Self::Sticky | Self::RoundRobin => {
                 return covey(options.covey.as_deref());
@@ -206,7 +224,7 @@ impl Arm {
 pub(super) fn installed(arms: &[Arm], options: &Options) -> Vec<Arm> {
     let mut installed = arms.to_vec();
     installed.retain(|arm| match arm.program(options) {
-        Err(why) if !arm.is_covey() => {
+        Err(why) if !arm.is_covey() && *arm != Arm::StickTable => {
             eprintln!("SKIPPED: {why}");
             false
         }

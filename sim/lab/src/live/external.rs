@@ -10,7 +10,7 @@ use clap::Args;
 use tokio::time::Instant;
 
 use super::client::{Client, Form};
-use super::load::{Load, Pace, Player, Targets};
+use super::load::{Balance, Load, Pace, Player, Targets};
 use super::progress::Progress;
 use super::report::{Run, finish, table};
 use super::run::ERRORS_QUOTED;
@@ -84,7 +84,7 @@ pub async fn run(args: &SendArgs) -> Result<ExitCode, String> {
             model: args.model.clone(),
             ..Targets::new(urls.collect())
         },
-        is_sticky: false,
+        balance: Balance::Random,
         session_header: args.session_header.as_deref(),
         progress: &Progress::new(TITLE, load.workload.requests()),
     };

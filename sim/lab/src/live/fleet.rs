@@ -135,7 +135,9 @@ impl Fleet {
         }
         let gateways: Vec<_> = fleet.gateways.iter().map(|it| it.listen).collect();
         let mut targets = gateways.iter().map(|at| format!("http://{at}")).collect();
-        if let Some(envoys) = setup.envoys {
+        if setup.arm == Arm::StickTable {
+            targets = listed.to_vec();
+        } else if let Some(envoys) = setup.envoys {
             let workers: Vec<_> = fleet.engines.iter().map(Engine::address).collect();
             let text = Envoy::configuration(&workers, &gateways);
             for _ in 0..envoys.count {

@@ -1,6 +1,6 @@
 //! The load driver: plays conversations against gateways, in a closed or an open loop.
 //!
-//! Upholds: the gateway of each request depends on the seed alone, except while a fault has stopped it.
+//! Upholds: a random gateway depends on the seed alone, except while a fault has stopped it.
 
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::time::Duration;
@@ -48,6 +48,15 @@ impl Pace {
     }
 }
 
+/// How clients select the target of a request.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Balance {
+    Random,
+    RandomForSession,
+    /// A conversation stays at the target that had the fewest requests in flight at its start.
+    StickTable,
+}
+
 /// What clients send. It is the same for all gateways that are compared.
 #[derive(Clone, Debug)]
 pub(super) struct Load {
@@ -80,6 +89,7 @@ pub(super) struct Targets {
     pub(super) stopped: Vec<AtomicBool>,
     /// Counts the kills of each gateway. A slow client can notice one only after the restart.
     pub(super) kills: Vec<AtomicU32>,
+    pub(super) in_flight: Vec<AtomicU32>,
     /// Counts the starts and ends of restarts of an engine. Clients repeat the requests that a restart breaks off.
     pub(super) restart_steps: AtomicU32,
 }
@@ -89,6 +99,7 @@ impl Targets {
         let stopped = urls.iter().map(|_| AtomicBool::new(false)).collect();
         Self {
             kills: urls.iter().map(|_| AtomicU32::new(0)).collect(),
+            in_flight: urls.iter().map(|_| AtomicU32::new(0)).collect(),
             urls,
             model: MODEL.to_owned(),
             stopped,
@@ -98,6 +109,15 @@ impl Targets {
 
     pub(super) fn is_stopped(&self, gateway: usize) -> bool {
         self.stopped[gateway].load(Ordering::SeqCst)
+    }
+
+    /// Returns the target with the fewest requests in flight. Equal ones take turns, as with HAProxy's `leastconn`.
+    fn least_connections(&self, session: usize) -> usize {
+        let all = self.urls.len();
+        (session..session + all)
+            .map(|next| next % all)
+            .min_by_key(|next| self.in_flight[*next].load(Ordering::SeqCst))
+            .unwrap_or_default()
     }
 
     /// Returns the gateway, or the next one that runs.
@@ -115,8 +135,7 @@ pub(super) struct Player<'a> {
     pub(super) load: &'a Load,
     pub(super) client: &'a Client,
     pub(super) targets: &'a Targets,
-    /// Whether each conversation uses one gateway.
-    pub(super) is_sticky: bool,
+    pub(super) balance: Balance,
     /// Header in which each request names its conversation.
     pub(super) session_header: Option<&'a str>,
     pub(super) progress: &'a Progress,
@@ -144,7 +163,7 @@ impl Player<'_> {
     }
 
     async fn session(&self, session: &Session, started: Instant) -> Vec<Result<Sample, String>> {
-        let (mut due, mut results) = (started, Vec::new());
+        let (mut due, mut gateway, mut results) = (started, 0, Vec::new());
         for (number, turn) in session.turns.iter().enumerate() {
             due = match &self.load.pace {
                 Pace::Closed { live, ramp } if number == 0 && session.index < *live => {
@@ -161,22 +180,39 @@ impl Player<'_> {
                 break;
             }
             sleep_until(due).await;
-            results.push(self.request(session, number).await);
+            if number == 0 || self.balance == Balance::Random {
+                gateway = self.select(session.index, number);
+            }
+            self.targets.in_flight[gateway].fetch_add(1, Ordering::SeqCst);
+            results.push(self.request(session, number, gateway).await);
+            self.targets.in_flight[gateway].fetch_sub(1, Ordering::SeqCst);
             self.progress.count();
         }
         results
     }
 
-    async fn request(&self, session: &Session, turn: usize) -> Result<Sample, String> {
+    fn select(&self, session: usize, turn: usize) -> usize {
+        match self.balance {
+            Balance::StickTable => self.targets.least_connections(session),
+            Balance::Random | Balance::RandomForSession => {
+                Random::new(self.load.seed, &format!("gateway {session} {turn}"))
+                    .index(self.targets.urls.len())
+            }
+        }
+    }
+
+    async fn request(
+        &self,
+        session: &Session,
+        turn: usize,
+        mut gateway: usize,
+    ) -> Result<Sample, String> {
         let messages = session.messages(turn);
         let chat = Chat {
             model: &self.targets.model,
             messages: &messages,
             answer: &session.turns[turn].answer,
         };
-        let number = if self.is_sticky { 0 } else { turn };
-        let concern = format!("gateway {} {number}", session.index);
-        let mut gateway = Random::new(self.load.seed, &concern).index(self.targets.urls.len());
         let client = self.client.in_session(self.session_header, session.index);
         let mut retries = 0;
         loop {
@@ -248,6 +284,13 @@ mod tests {
             (0.85..1.15).contains(&(deviation / mean)),
             "the gaps of a Poisson process"
         );
+    }
+
+    #[test]
+    fn new_conversations_take_turns_at_the_least_busy_targets() {
+        let targets = Targets::new(vec![String::new(); 3]);
+        targets.in_flight[0].store(1, Ordering::SeqCst);
+        assert_eq!([0, 1, 2].map(|it| targets.least_connections(it)), [1, 1, 2]);
     }
 
     #[test]

@@ -204,8 +204,8 @@ pub async fn run(args: &RaceArgs) -> Result<ExitCode, String> {
 
 /// Compares Covey with the best of the others.
 fn summary(runs: &[Run]) -> String {
-    if let Some((covey, turns, title)) = with_best(runs, |run| run.turns_per_minute) {
-        return format!("Covey completed {covey:.0} turns per minute, {title} {turns:.0}.\n");
+    if let Some((covey, turns, title)) = with_best(runs, |run| run.requests_per_minute) {
+        return format!("Covey completed {covey:.0} requests per minute, {title} {turns:.0}.\n");
     }
     with_best(runs, |run| run.followup_cached_share).map_or_else(String::new, |(covey, share, title)| {
         format!(

@@ -31,8 +31,8 @@ pub(super) struct Run {
     /// Requests without a correct response.
     pub(super) errors: Option<usize>,
     pub(super) seconds: Option<f64>,
-    /// Throughput of a closed loop with a fixed duration.
-    pub(super) turns_per_minute: Option<f64>,
+    /// Throughput of a closed loop.
+    pub(super) requests_per_minute: Option<f64>,
     /// Share of the prompt tokens that were in the engine's cache.
     pub(super) cached_share: Option<f64>,
     /// The same without the first request of each conversation.
@@ -70,8 +70,8 @@ const LINES: [Line; 20] = [
     ("duration", |run| {
         run.seconds.map(|seconds| format!("{seconds:.0} s"))
     }),
-    ("turns per minute", |run| {
-        run.turns_per_minute.map(|turns| format!("{turns:.0}"))
+    ("requests per minute", |run| {
+        run.requests_per_minute.map(|rate| format!("{rate:.0}"))
     }),
     ("prompt tokens found in the engine's cache", |run| {
         run.cached_share.map(percent)
@@ -97,10 +97,9 @@ const LINES: [Line; 20] = [
     ("  to nginx", |run| {
         run.cpu_to_nginx.map(|ratio| format!("{ratio:.2}"))
     }),
-    (
-        "time until a request is known to another gateway, median",
-        |run| run.propagation_ms.map(|of| format!("{:.0} ms", of.p50)),
-    ),
+    ("propagation in the mesh, median", |run| {
+        run.propagation_ms.map(|of| format!("{:.0} ms", of.p50))
+    }),
     ("  99th percentile", |run| {
         run.propagation_ms.map(|of| format!("{:.0} ms", of.p99))
     }),

@@ -27,30 +27,38 @@ impl Setup<'_> {
     /// # Errors
     /// If a process cannot start or ends, or if the fleet does not recover from the fault.
     pub(super) async fn measure(&self, load: &Load) -> Result<Run, String> {
-        let client = Client::new()?;
-        let mut fleet = Fleet::start(self, &client).await?;
+        let mut fleet = Fleet::start(self, &Client::new()?).await?;
+        self.measure_on(&mut fleet, load).await
+    }
+
+    /// Like [`Self::measure`], with a fleet that runs already.
+    pub(super) async fn measure_on(&self, fleet: &mut Fleet, load: &Load) -> Result<Run, String> {
+        if self.arm == Arm::Mesh && !self.is_pinned {
+            eprintln!("Dashboard during this run: {}/", fleet.admin(0));
+        }
         let Some(file) = self.trace_file else {
-            return self.play(load, &mut fleet, &client).await;
+            return self.play(load, fleet).await;
         };
-        let tracer = Tracer::start(self, &fleet, file).await?;
-        let run = self.play(load, &mut fleet, &client).await?;
+        let tracer = Tracer::start(self, fleet, file).await?;
+        let run = self.play(load, fleet).await?;
         tracer.finish().await?;
         Ok(run)
     }
 
-    async fn play(&self, load: &Load, fleet: &mut Fleet, client: &Client) -> Result<Run, String> {
+    async fn play(&self, load: &Load, fleet: &mut Fleet) -> Result<Run, String> {
         let title = self.fault.map_or_else(|| self.arm.title(), Fault::title);
-        let progress = Progress::new(title, load.workload.requests());
-        if self.arm == Arm::Mesh && !self.is_pinned {
-            progress.print(&format!("Dashboard during this run: {}/", fleet.admin(0)));
-        }
+        let progress = match load.pace.duration() {
+            Some(duration) => Progress::timed(title, duration),
+            None => Progress::new(title, load.workload.requests()),
+        };
+        let client = &fleet.client.clone();
         let recorder = self.replay_steps.map(|_| Recorder::start(fleet));
         let (cpu_s, started, targets) = (fleet.cpu_s(), Instant::now(), fleet.targets.clone());
         let player = Player {
             load,
             client,
             targets: &targets,
-            is_sticky: self.arm == Arm::Sticky,
+            balance: self.arm.balance(),
             session_header: self.arm.session_header(),
             progress: &progress,
         };
@@ -79,7 +87,7 @@ impl Setup<'_> {
             title: title.to_owned(),
             name: self.arm.name(),
             recovery,
-            turns_per_minute: load
+            requests_per_minute: load
                 .pace
                 .duration()
                 .map(|it| per_minute(&samples, started, it)),

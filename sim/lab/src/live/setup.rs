@@ -58,7 +58,9 @@ impl<'a> Setup<'a> {
 
     /// Returns the number of gateways.
     pub(super) const fn gateways(&self) -> usize {
-        if self.arm.is_single() {
+        if matches!(self.arm, Arm::StickTable) {
+            0
+        } else if self.arm.is_single() {
             1
         } else {
             self.options.gateways

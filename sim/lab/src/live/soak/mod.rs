@@ -1,5 +1,5 @@
-//! `covey-sim live soak`: a long run with full caches, changing workers and restarts. It finds leaks of memory and of
-//! open files.
+//! `covey-sim live soak`: a long run with full caches, periods of overload, changing workers and restarts. It finds
+//! leaks of memory and of open files.
 //!
 //! The first gateway is never restarted, so it is the one that is measured. Upholds: the memory of this program does
 //! not depend on the number of requests.
@@ -15,13 +15,13 @@ use std::time::Duration;
 
 use clap::Args;
 use futures_util::stream::{self, StreamExt as _};
-use tokio::time::{Instant, sleep_until};
+use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use self::churn::Churn;
 use self::usage::{Growth, Usage};
 use super::arm::Arm;
 use super::client::{Client, Form};
-use super::load::{Load, Pace, Player, Targets, arrivals};
+use super::load::{Balance, Load, Pace, Player, Targets, arrivals};
 use super::progress::Progress;
 use super::report::{percent, print, print_json};
 use super::setup::Setup;
@@ -47,6 +47,18 @@ const SHAPE: Shape = Shape {
     output: Distribution::uniform(3, 6),
     turns: Distribution::constant(TURNS as u64),
     ..Kind::ShortChat.shape().with_think_s(1.0)
+};
+/// Rounds from one overload to the next. A third of 90 minutes has whole periods, so its ends are comparable.
+const OVERLOAD_EVERY: usize = 5 * ROUNDS_PER_MINUTE;
+/// Time in which agents send requests in addition to the steady load.
+const OVERLOAD: Duration = Duration::from_secs(30);
+/// Tokens of an agent's conversation, on average.
+const AGENT_TOKENS: u64 = 2_000;
+const AGENT: Shape = Shape {
+    first: Distribution::uniform(1_200, 1_800),
+    output: Distribution::uniform(20, 40),
+    turns: Distribution::uniform(4, 10),
+    ..SHAPE.with_think_s(0.3)
 };
 /// Batches of KV events that engines keep for replays.
 const REPLAY_STEPS: u32 = 1_000;
@@ -81,6 +93,9 @@ struct Totals {
     errors: usize,
     prompt_tokens: u64,
     cached_tokens: u64,
+    overloads: usize,
+    /// Those in which requests have waited at the measured gateway.
+    overloads_with_queue: usize,
 }
 
 /// Runs the scenario and prints a line each minute. Exit code 1 if a request has failed or the gateway has grown.
@@ -94,17 +109,28 @@ pub async fn run(args: &SoakArgs) -> Result<ExitCode, String> {
     let totals = RefCell::new(Totals::default());
     let usages = interruptible(soak(args, &totals)).await?;
     let Totals {
-        requests, errors, ..
+        requests,
+        errors,
+        overloads,
+        overloads_with_queue,
+        ..
     } = totals.into_inner();
     let is_json = args.options.json;
     if is_json {
-        print_json(&serde_json::json!({"requests": requests, "errors": errors, "usage": usages}))?;
+        print_json(
+            &serde_json::json!({"requests": requests, "errors": errors, "overloads": overloads_with_queue, "usage": usages}),
+        )?;
     }
     let growth = Growth::in_last_third(&usages);
     let mut problems = growth.problems();
     problems.extend((errors > 0).then(|| format!("{errors} requests have failed")));
+    if 2 * overloads_with_queue < overloads {
+        problems.push("most overloads have not filled the queue, so it was not tested".to_owned());
+    }
     print(
-        &format!("\n{requests} requests, {errors} errors\n{growth}"),
+        &format!(
+            "\n{requests} requests, {errors} errors. Requests waited in {overloads_with_queue} of {overloads} overloads.\n{growth}"
+        ),
         is_json,
     )?;
     for problem in &problems {
@@ -141,8 +167,25 @@ async fn soak(args: &SoakArgs, totals: &RefCell<Totals>) -> Result<Vec<Usage>, S
         sleep_until(started + ROUND * round as u32).await;
         play(&load(args, round), &client, &targets, totals).await;
     });
+    let metrics = format!("{}/metrics", churn.fleet.admin(MEASURED));
+    let overloading = async {
+        // Only whole periods: the idle connections after a late overload would look like a leak.
+        for period in 0..(rounds / OVERLOAD_EVERY).max(1) {
+            let round = period * OVERLOAD_EVERY;
+            sleep_until(started + ROUND * round as u32).await;
+            let [patient, impatient] = [0, 1].map(|nth| agents(args, rounds + round + nth));
+            let ((), _, waiting) = tokio::join!(
+                play(&patient, &client, &targets, totals),
+                // These clients disconnect while their requests wait or run.
+                timeout(OVERLOAD / 2, play(&impatient, &client, &targets, totals)),
+                timeout(OVERLOAD, until_requests_wait(&client, &metrics)),
+            );
+            totals.borrow_mut().overloads += 1;
+            totals.borrow_mut().overloads_with_queue += usize::from(waiting.is_ok());
+        }
+    };
     tokio::select! {
-        (usages, ()) = async { tokio::join!(measuring, playing) } => usages,
+        (usages, (), ()) = async { tokio::join!(measuring, playing, overloading) } => usages,
         why = churn.run() => Err(why),
     }
 }
@@ -162,13 +205,43 @@ fn load(args: &SoakArgs, round: usize) -> Load {
     }
 }
 
+/// Returns agents whose conversations alone fill all caches. `number` makes them differ from all others.
+fn agents(args: &SoakArgs, number: usize) -> Load {
+    let seed = (args.options.seed << 32) ^ number as u64;
+    let live = args.options.workers * args.options.cache_tokens.div_ceil(AGENT_TOKENS) as usize;
+    Load {
+        // A conversation takes some four seconds.
+        workload: Workload::new(&AGENT, 10 * live, seed),
+        pace: Pace::Timed {
+            live,
+            duration: OVERLOAD,
+        },
+        form: Form::Streamed,
+        seed,
+    }
+}
+
+async fn until_requests_wait(client: &Client, metrics: &str) {
+    let shows_queue = |line: &str| {
+        let count = line.strip_prefix("covey_model_waiting_for_room_requests");
+        count.and_then(|it| it.rsplit(' ').next()?.parse().ok()) > Some(0.0)
+    };
+    while !client
+        .page(metrics, OVERLOAD)
+        .await
+        .is_ok_and(|page| page.lines().any(shows_queue))
+    {
+        sleep(Duration::from_secs(1)).await;
+    }
+}
+
 /// Plays a round and adds its results to the totals.
 async fn play(load: &Load, client: &Client, targets: &Targets, totals: &RefCell<Totals>) {
     let player = Player {
         load,
         client,
         targets,
-        is_sticky: false,
+        balance: Balance::Random,
         session_header: None,
         progress: &Progress::hidden(),
     };

@@ -40,9 +40,9 @@ fn demo(args: &[&str]) -> (Option<i32>, String, Value) {
 
 #[test]
 fn gateways_with_the_mesh_find_nearly_all_that_is_cached_and_agree_at_the_end() {
-    let (code, text, runs) = demo(&["--think-ms", "50"]);
+    let (code, text, runs) = demo(&["--think-ms", "50", "--overload-seconds", "0"]);
     assert_eq!(code, Some(0), "{text}");
-    let [mesh, off, optimum] = [0, 1, 2].map(|run| &runs[run]);
+    let [mesh, table, off, optimum] = [0, 1, 2, 3].map(|run| &runs[run]);
     assert_eq!(
         (mesh["name"].as_str(), mesh["differing_gateways"].as_u64()),
         (Some("mesh"), Some(0)),
@@ -58,8 +58,30 @@ fn gateways_with_the_mesh_find_nearly_all_that_is_cached_and_agree_at_the_end() 
         share(mesh) > share(off) + 0.05 && share(optimum) >= share(mesh),
         "{text}"
     );
+    assert!((share(table) - share(optimum)).abs() < 0.005, "{text}");
     assert!(mesh["propagation_ms"]["p50"].is_number() && off["propagation_ms"].is_null());
     assert!(mesh["lookup_us"]["p99"].as_f64().unwrap() > 0.0);
+}
+
+mod slow {
+    /// Throughput depends on the machine, so this compares its cause.
+    #[test]
+    fn in_overload_a_stick_table_loses_the_caches_and_the_mesh_keeps_them() {
+        let flags =
+            "demo --json --arms=mesh,stick-table --gateways=2 --workers=2 --sessions=6 --live=6";
+        let flags: Vec<_> = flags.split(' ').collect();
+        let (_, json, text) = super::output_of(&mut super::covey_sim(&flags));
+        let json: super::Value = serde_json::from_str(&json).expect(&text);
+        let share = |nth: usize, name: &str| {
+            let run = &json["runs"][nth];
+            assert!(run["name"] == name && run["errors"] == 0, "{text}");
+            run["followup_cached_share"].as_f64().expect(&text)
+        };
+        assert!(
+            share(3, "mesh-overload") > share(4, "stick-table-overload") + 0.3,
+            "{text}"
+        );
+    }
 }
 
 /// The times of real processes depend on the machine. `make check-simulator` compares them.
@@ -126,7 +148,13 @@ fn no_request_fails_if_a_mesh_thread_panics_or_stalls() {
 
 /// Starts a small demo. Returns it with the URL of its dashboard, which follows `label` in its output.
 async fn start(flags: &[&str], label: &str) -> (Child, String) {
-    let mut command = covey_sim(&["demo", "--gateways=2", "--workers=2", "--arms=mesh"]);
+    let mut command = covey_sim(&[
+        "demo",
+        "--gateways=2",
+        "--workers=2",
+        "--arms=mesh",
+        "--overload-seconds=0",
+    ]);
     command.args(flags);
     let demo = Child::start("demo", command, tempfile::tempdir().unwrap()).unwrap();
     let url = served_url(&demo, label).await;
