@@ -63,7 +63,7 @@ fn verdicts(report: &MeshReport) -> String {
         let why = match since_ms {
             0 => why.to_owned(),
             _ => format!(
-                "{why} (for {})",
+                "{why} ({word} for {})",
                 duration(mesh.t_ms.saturating_sub(since_ms))
             ),
         };

@@ -182,14 +182,6 @@ async fn compare(args: &DemoArgs, load: &Load) -> Result<(Vec<Run>, Option<Fleet
         json,
         ..
     } = args.options;
-    print(
-        &format!(
-            "Agents talk to {workers} simulated LLM engines. Each method has its own engines.\n\
-             Covey has {gateways} real gateways, and each request goes to a random one.\n\
-             A stick table is the best simple balancer: it keeps each conversation at one engine.\n\n"
-        ),
-        json,
-    )?;
     let (client, mut fleets) = (Client::new()?, Vec::new());
     for arm in installed(&args.arms, &args.options) {
         let setup = Setup::new(&args.options, arm);
@@ -199,6 +191,14 @@ async fn compare(args: &DemoArgs, load: &Load) -> Result<(Vec<Run>, Option<Fleet
         };
         fleets.push((setup, Fleet::start(&setup, &client).await?));
     }
+    print(
+        &format!(
+            "Agents talk to {workers} simulated LLM engines. Each method has its own engines.\n\
+             Covey has {gateways} real gateways, and each request goes to a random one.\n\
+             A stick table is the best simple balancer: it keeps each conversation at one engine.\n\n"
+        ),
+        json,
+    )?;
     let show = |title: String, runs: &[Run]| {
         print(
             &format!("\n{title}\n{}\n{}\n", table(runs), verdicts(runs)),

@@ -20,7 +20,7 @@ use covey_sim::workload::{Kind, Workload};
 /// Time between the starts of the first conversations.
 const RAMP: Duration = Duration::from_millis(200);
 /// Heading and name of the results.
-const TITLE: &str = "gateways";
+const TITLE: &str = "your gateways";
 
 /// Arguments of `covey-sim live send`.
 #[derive(Args, Clone, Debug)]
@@ -92,7 +92,7 @@ pub async fn run(args: &SendArgs) -> Result<ExitCode, String> {
     let (samples, errors) = interruptible(async { Ok(player.play().await) }).await?;
     let runs = [Run {
         title: TITLE.to_owned(),
-        name: TITLE.to_owned(),
+        name: "gateways".to_owned(),
         problems: errors.iter().take(ERRORS_QUOTED).cloned().collect(),
         ..Run::of(&samples, errors.len(), started.elapsed().as_secs_f64())
     }];

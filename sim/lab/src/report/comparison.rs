@@ -57,6 +57,8 @@ fn gain(methods: &[MethodResults]) -> Vec<String> {
     };
     let cached = |period: &Period| or_dash(period.cached, percent);
     let ttft = |period: &Period| or_dash(period.ttft_median_s, time);
+    let p99 = |period: &Period| or_dash(period.ttft_p99_s, time);
+    let throughput = |period: &Period| or_dash(period.throughput_per_s, |it| format!("{it:.2}"));
     let goodput = |period: &Period| or_dash(period.goodput_share, percent);
     vec![
         format!(
@@ -74,6 +76,12 @@ fn gain(methods: &[MethodResults]) -> Vec<String> {
             ttft(whole),
             others(&ttft)
         ),
+        format!("Its 99th percentile is {}{}.", p99(whole), others(&p99)),
+        format!(
+            "The throughput is {} requests/s{}.",
+            throughput(whole),
+            others(&throughput)
+        ),
         errors(&methods[0].mean),
     ]
 }
@@ -90,7 +98,7 @@ pub(super) fn missed_slo(scenario: &Scenario, method: &MethodResults) -> Option<
         .iter()
         .filter(|_| results.workloads.len() > 1)
         .map(|it| (format!("for {}", it.name), it.whole));
-    let parts = [("in calm time".to_owned(), results.before_faults)]
+    let parts = [("without a fault".to_owned(), results.before_faults)]
         .into_iter()
         .chain(faults)
         .chain(

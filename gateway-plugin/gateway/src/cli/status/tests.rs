@@ -92,7 +92,7 @@ fn the_verdicts_come_first_and_then_incidents_results_gateways_and_workers() {
         ..ModelView::default()
     });
     let parts = [
-        "requests: outage no worker\nmesh: converged 2 gateways agree (for 60 s)\n\n",
+        "requests: outage no worker\nmesh: converged 2 gateways agree (converged for 60 s)\n\n",
         "critical: No worker is left\nwhere: w0\nsince: 42 s ago\n",
         "effect: Every request fails.\nto do: Start the engines.\n",
         "\nm 4.0 100.0 % 60.0 % - - 80.0 %\n",

@@ -63,22 +63,23 @@ fn gateways_with_the_mesh_find_nearly_all_that_is_cached_and_agree_at_the_end() 
     assert!(mesh["lookup_us"]["p99"].as_f64().unwrap() > 0.0);
 }
 
-mod slow {
-    /// Throughput depends on the machine, so this compares its cause.
-    #[test]
-    fn in_overload_a_stick_table_loses_the_caches_and_the_mesh_keeps_them() {
-        let flags =
-            "demo --json --arms=mesh,stick-table --gateways=2 --workers=2 --sessions=6 --live=6";
-        let flags: Vec<_> = flags.split(' ').collect();
-        let (_, json, text) = super::output_of(&mut super::covey_sim(&flags));
-        let json: super::Value = serde_json::from_str(&json).expect(&text);
-        let share = |nth: usize, name: &str| {
-            let run = &json["runs"][nth];
-            assert!(run["name"] == name && run["errors"] == 0, "{text}");
-            run["followup_cached_share"].as_f64().expect(&text)
-        };
+/// On a busy machine, the cores saturate before the engines do. So only `make check-times` compares the results.
+#[test]
+fn the_demo_ties_in_calm_traffic_and_wins_in_overload() {
+    if is_full() {
+        let (code, text, log) = output_of(&mut covey_sim(&["demo"]));
+        assert_eq!(code, Some(0), "{text}{log}");
+        let (calm, overload) = text.split_once("OVERLOAD").expect(&text);
+        contains(calm, &[r#""stick table": a tie"#]);
+        contains(overload, &[r#""stick table": Covey wins"#, "wait longer"]);
+        return;
+    }
+    let flags = "--arms=mesh,stick-table --gateways=2 --sessions=1 --live=1 --think-ms=50 --overload-seconds=2";
+    let (_, text, runs) = play("demo", &flags.split(' ').collect::<Vec<_>>());
+    for (nth, name) in [(3, "mesh-overload"), (4, "stick-table-overload")] {
+        let run = &runs[nth];
         assert!(
-            share(3, "mesh-overload") > share(4, "stick-table-overload") + 0.3,
+            run["name"] == name && run["errors"] == 0 && run["requests"] != 0,
             "{text}"
         );
     }
