@@ -53,7 +53,7 @@ pub fn init(args: &InitArgs) -> Result<String, String> {
     ];
     create_all(Path::new(&args.dir), &paths, &contents)?;
 
-    let [config, secret, key] = paths.each_ref().map(|path| quoted(path));
+    let [config, secret, key] = paths.each_ref().map(quoted);
     let start = format!("covey gateway --config {config}");
     let (commands, advice) = match local {
         Some(first) => on_this_machine(&start, first, &args.seed),

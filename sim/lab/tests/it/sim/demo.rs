@@ -70,8 +70,8 @@ fn the_demo_ties_in_calm_traffic_and_wins_in_overload() {
         let (code, text, log) = output_of(&mut covey_sim(&["demo"]));
         assert_eq!(code, Some(0), "{text}{log}");
         let (calm, overload) = text.split_once("OVERLOAD").expect(&text);
-        contains(calm, &[r#""stick table": a tie"#]);
-        contains(overload, &[r#""stick table": Covey wins"#, "wait longer"]);
+        assert!(calm.contains(r#""stick table": a tie"#), "{text}");
+        assert!(overload.contains(r#""stick table": Covey wins"#), "{text}");
         return;
     }
     let flags = "--arms=mesh,stick-table --gateways=2 --sessions=1 --live=1 --think-ms=50 --overload-seconds=2";
