@@ -67,7 +67,7 @@ pub struct DemoArgs {
     #[arg(long, default_value_t = 12, value_parser = up_to(10_000))]
     live: usize,
     /// Duration of the overload; 0 skips it. So do --fault, --conversations and --simulate
-    #[arg(long, default_value_t = 35, value_parser = clap::value_parser!(u64).range(..=3_600), conflicts_with_all = ["fault", "conversations", "simulate"])]
+    #[arg(long, default_value_t = 30, value_parser = clap::value_parser!(u64).range(..=3_600), conflicts_with_all = ["fault", "conversations", "simulate"])]
     overload_seconds: u64,
     /// Mean pause between a response and the next request, in milliseconds
     #[arg(long, default_value_t = 300, conflicts_with = "conversations")]
