@@ -8,6 +8,9 @@ use super::format::{count, or_dash, percent, time};
 use super::table::{COLUMNS, Table, row};
 use super::{Report, scenario};
 
+/// Ratio of two results from which the conclusion mentions them.
+const NOTABLE_RATIO: f64 = 1.25;
+
 /// Returns the report of `covey-sim run`.
 pub(crate) fn of_comparison(scenario: &Scenario, comparison: &Comparison) -> Report {
     let methods: Vec<_> = comparison.methods.iter().collect();
@@ -60,7 +63,7 @@ fn gain(methods: &[MethodResults]) -> Vec<String> {
     let p99 = |period: &Period| or_dash(period.ttft_p99_s, time);
     let throughput = |period: &Period| or_dash(period.throughput_per_s, |it| format!("{it:.2}"));
     let goodput = |period: &Period| or_dash(period.goodput_share, percent);
-    vec![
+    let mut sentences = vec![
         format!(
             "With {first}, {} of the requests are within the limits{}.",
             goodput(whole),
@@ -76,14 +79,30 @@ fn gain(methods: &[MethodResults]) -> Vec<String> {
             ttft(whole),
             others(&ttft)
         ),
-        format!("Its 99th percentile is {}{}.", p99(whole), others(&p99)),
-        format!(
+    ];
+    // The conclusion must stay short, so it has these two only if they add to the picture.
+    let rivals = || methods[1..].iter().map(|it| &it.mean.whole);
+    let exceeds = |one: Option<f64>, other: Option<f64>| {
+        one.zip(other)
+            .is_some_and(|(one, other)| one > NOTABLE_RATIO * other)
+    };
+    if rivals().any(|it| exceeds(whole.ttft_p99_s, it.ttft_p99_s)) {
+        sentences.push(format!(
+            "Its 99th percentile is {}{}.",
+            p99(whole),
+            others(&p99)
+        ));
+    }
+    let own = whole.throughput_per_s;
+    if rivals().any(|it| exceeds(own, it.throughput_per_s) || exceeds(it.throughput_per_s, own)) {
+        sentences.push(format!(
             "The throughput is {} requests/s{}.",
             throughput(whole),
             others(&throughput)
-        ),
-        errors(&methods[0].mean),
-    ]
+        ));
+    }
+    sentences.push(errors(&methods[0].mean));
+    sentences
 }
 
 /// Names the faults and workloads that miss the SLO, which the whole run can hide.

@@ -70,6 +70,19 @@ fn the_report_starts_with_a_conclusion_fits_a_screen_and_repeats_exactly() {
 }
 
 #[test]
+fn the_conclusion_about_an_overload_has_the_gain_and_its_price() {
+    let text = "gateways = 1\nworkers = 2\nseeds = 1\nwarmup = '60s'\nduration = '120s'
+        engine.cache_tokens = 100_000
+        workload = { kind = 'coding-agents', clients = 48 }
+        compare = ['mesh', 'stick-table']";
+    let (_, report) = run(text, &[]);
+    assert!(
+        report.contains("The throughput is") && report.contains("Its 99th percentile is"),
+        "{report}"
+    );
+}
+
+#[test]
 fn the_json_has_each_seed_and_blames_errors_on_their_fault() {
     let (code, text) = run(
         &format!("{FLEET}compare = ['mesh', 'no-mesh']\nseeds = 2\nexpect.converge = '<= 5s'"),
