@@ -8,7 +8,7 @@ use super::format::{count, or_dash, percent, time};
 use super::table::{COLUMNS, Table, row};
 use super::{Report, scenario};
 
-/// Ratio of two results from which the conclusion mentions them.
+/// Ratio of two throughputs from which the conclusion mentions them.
 const NOTABLE_RATIO: f64 = 1.25;
 
 /// Returns the report of `covey-sim run`.
@@ -80,26 +80,22 @@ fn gain(methods: &[MethodResults]) -> Vec<String> {
             others(&ttft)
         ),
     ];
-    // The conclusion must stay short, so it has these two only if they add to the picture.
-    let rivals = || methods[1..].iter().map(|it| &it.mean.whole);
-    let exceeds = |one: Option<f64>, other: Option<f64>| {
-        one.zip(other)
-            .is_some_and(|(one, other)| one > NOTABLE_RATIO * other)
+    // In an overload, methods trade throughput against the longest waits.
+    let differs = |other: &MethodResults| {
+        let both = whole
+            .throughput_per_s
+            .zip(other.mean.whole.throughput_per_s);
+        both.is_some_and(|(one, other)| one.max(other) > NOTABLE_RATIO * one.min(other))
     };
-    if rivals().any(|it| exceeds(whole.ttft_p99_s, it.ttft_p99_s)) {
-        sentences.push(format!(
-            "Its 99th percentile is {}{}.",
-            p99(whole),
-            others(&p99)
-        ));
-    }
-    let own = whole.throughput_per_s;
-    if rivals().any(|it| exceeds(own, it.throughput_per_s) || exceeds(it.throughput_per_s, own)) {
-        sentences.push(format!(
-            "The throughput is {} requests/s{}.",
-            throughput(whole),
-            others(&throughput)
-        ));
+    if methods[1..].iter().any(differs) {
+        sentences.extend([
+            format!("Its 99th percentile is {}{}.", p99(whole), others(&p99)),
+            format!(
+                "The throughput is {} requests/s{}.",
+                throughput(whole),
+                others(&throughput)
+            ),
+        ]);
     }
     sentences.push(errors(&methods[0].mean));
     sentences
