@@ -2,11 +2,14 @@
 //! published during a replay.
 
 use std::collections::VecDeque;
+use std::sync::LazyLock;
 use std::time::Duration;
 
 use bytes::Bytes;
 use serde_json::{Value, json};
+use tokio::runtime::{Builder, Runtime};
 use tokio::sync::mpsc;
+use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 use zeromq::{PubSocket, RouterSocket, Socket, SocketRecv, SocketSend, ZmqMessage};
 
@@ -66,6 +69,11 @@ impl Publisher {
         events: &str,
         replay: Option<&str>,
     ) -> Result<Self, String> {
+        let (events, replay) = (events.to_owned(), replay.map(str::to_owned));
+        on_socket_thread(async move { Self::open(config, &events, replay.as_deref()).await }).await
+    }
+
+    async fn open(config: Config, events: &str, replay: Option<&str>) -> Result<Self, String> {
         let (mut publish, mut router) = (PubSocket::new(), None);
         let events = bind(&mut publish, events).await?;
         let replay = match replay {
@@ -94,10 +102,13 @@ impl Publisher {
     /// # Errors
     /// If an address cannot be bound again after a restart.
     pub(in crate::http) async fn run(mut self, mut orders: Orders) -> Result<(), String> {
-        while self.run_until_restart(&mut orders).await {
-            self = self.rebind().await?;
-        }
-        Ok(())
+        on_socket_thread(async move {
+            while self.run_until_restart(&mut orders).await {
+                self = self.rebind().await?;
+            }
+            Ok(())
+        })
+        .await
     }
 
     /// Binds the same addresses with new sockets, so that subscribers have to reconnect.
@@ -115,7 +126,7 @@ impl Publisher {
         }
         let deadline = Instant::now() + REBIND_TIMEOUT;
         loop {
-            match Self::bind(config, &events, replay.as_deref()).await {
+            match Self::open(config, &events, replay.as_deref()).await {
                 Err(_) if Instant::now() < deadline => sleep(REBIND_EVERY).await,
                 bound => return bound,
             }
@@ -179,6 +190,23 @@ impl Publisher {
     }
 }
 
+/// Runs a task on the one thread of all sockets, until it ends or the future is dropped.
+///
+/// zeromq 0.7 waits for the locks of its peers both by blocking and asynchronously (`refresh_single_peer_cache`). With
+/// several threads, a lock can pass to a task whose thread is blocked on it. With one, the locks are not contended.
+async fn on_socket_thread<T: Send + 'static>(task: impl Future<Output = T> + Send + 'static) -> T {
+    static RUNTIME: LazyLock<Runtime> = LazyLock::new(|| {
+        let runtime = Builder::new_multi_thread()
+            .worker_threads(1)
+            .enable_all()
+            .build();
+        runtime.expect("a thread can start")
+    });
+    let mut tasks = JoinSet::new();
+    tasks.spawn_on(task, RUNTIME.handle());
+    tasks.join_all().await.remove(0)
+}
+
 /// Binds a socket. Returns the address with the selected port.
 async fn bind(socket: &mut impl Socket, address: &str) -> Result<String, String> {
     let bound = socket.bind(&address.replace("//*:", "//0.0.0.0:")).await;
@@ -207,4 +235,37 @@ fn message(client: Option<&Bytes>, seq: u64, payload: &Bytes) -> ZmqMessage {
         payload.clone(),
     ];
     ZmqMessage::try_from(head.chain(batch).collect::<Vec<_>>()).expect("the message has frames")
+}
+
+#[cfg(test)]
+mod tests {
+    use std::io::Read as _;
+    use std::net::TcpStream;
+
+    use super::*;
+
+    /// Hazard: gateways that ask for replays at the same time deadlock all threads of the engine.
+    #[tokio::test]
+    async fn sockets_do_not_use_the_threads_of_the_engine() {
+        let config = Config {
+            rank: 0,
+            block_tokens: 16,
+            delay: Duration::ZERO,
+            replay_steps: 1,
+        };
+        let any = "tcp://127.0.0.1:0";
+        let publisher = Publisher::bind(config, any, Some(any))
+            .await
+            .expect("it binds");
+        let address = publisher
+            .replay
+            .as_deref()
+            .expect("an address")
+            .trim_start_matches("tcp://");
+        // This blocks the only thread of the test's runtime.
+        let mut peer = TcpStream::connect(address).expect("it connects");
+        peer.set_read_timeout(Some(Duration::from_secs(60)))
+            .expect("a timeout");
+        peer.read_exact(&mut [0; 1]).expect("a greeting");
+    }
 }
