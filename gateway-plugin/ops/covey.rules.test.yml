@@ -252,6 +252,13 @@ tests:
       - {series: 'covey_incident_active{job="covey", instance="a", kind="worker_down", severity="warning"}', values: '1x5'}
     promql_expr_test:
       - {expr: *firing, eval_time: 5m, exp_samples: [{labels: '{alertname="CoveyWorkerDown", severity="warning"}', value: 1}, {labels: '{alertname="CoveyWrongClock", severity="warning"}', value: 1}]}
+  - name: the outage of one model does not hide a dead worker of another
+    interval: 1m
+    input_series:
+      - {series: 'covey_incident_active{job="covey", instance="a", kind="no_worker", severity="critical"}', values: '1x5'}
+      - {series: 'covey_incident_active{job="covey", instance="a", kind="worker_down", severity="warning"}', values: '1x5'}
+    promql_expr_test:
+      - {expr: *firing, eval_time: 5m, exp_samples: [{labels: '{alertname="CoveyNoWorker", severity="critical"}', value: 1}, {labels: '{alertname="CoveyWorkerDown", severity="warning"}', value: 1}]}
   - name: an incident of another mesh explains nothing
     interval: 1m
     input_series:

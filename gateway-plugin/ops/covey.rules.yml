@@ -74,6 +74,9 @@ groups:
       # Incidents that separate replicas. They explain lag, repair traffic and wrong predictions.
       - record: covey:mesh_incidents:max
         expr: max by (job) (covey:incidents:max{kind=~"partition|refused|mesh_thread_stalled|gateway_silent|pair_cut|mesh_full|no_seed|wrong_clock|settings_differ"})
+      # A gateway omits the failed workers of a model that has none left. So those that it still reports serve another model.
+      - record: covey:incidents_beside_outage:max
+        expr: max by (job, kind) (covey_incident_active > 0 and on (job, instance) covey_incident_active{kind="no_worker"} > 0)
       - alert: CoveyNoWorker
         expr: covey:incidents:max{kind="no_worker"}
         for: 15s
@@ -301,6 +304,7 @@ groups:
         expr: >-
           covey:incidents:max{kind="worker_down"}
           unless on (job) covey:incidents:max{kind=~"no_worker|requests_failing"}
+          or covey:incidents_beside_outage:max{kind="worker_down"}
         for: 2m
         labels: {severity: warning}
         annotations:
@@ -314,6 +318,7 @@ groups:
         expr: >-
           covey:incidents:max{kind="worker_stalled"}
           unless on (job) covey:incidents:max{kind=~"no_worker|requests_failing"}
+          or covey:incidents_beside_outage:max{kind="worker_stalled"}
         for: 2m
         labels: {severity: warning}
         annotations:
