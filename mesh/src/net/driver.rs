@@ -195,7 +195,7 @@ impl<'a> Driver<'a> {
     /// Runs one replica ID. After [`End::NewReplicaId`], the new replica ID has begun and this method must be called
     /// again.
     pub(super) async fn run_with_replica_id(&mut self) -> End {
-        info!(name = %self.setup.config.node.name, replica_id = %self.node.replica_id(), "the mesh starts");
+        info!(name = %self.setup.config.node.name, replica_id = %self.node.replica_id(), "the replica starts");
         loop {
             self.open_network();
             let wake = self.wait().await;

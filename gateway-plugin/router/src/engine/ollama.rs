@@ -18,7 +18,7 @@ pub static OLLAMA: EngineKind = EngineKind {
         read: version,
     }],
     advice: Advice {
-        metrics: "Ollama has none",
+        metrics: "Ollama has no metrics",
         cached_tokens: "Ollama does not report them, so predictions cannot be checked",
         caveat: Some(
             "Ollama keeps one conversation for each parallel request, and by default has one: raise \

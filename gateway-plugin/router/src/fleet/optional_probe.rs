@@ -42,7 +42,8 @@ impl OptionalProbe {
             Self::Metrics => (
                 "/metrics".to_owned(),
                 format!(
-                    "routing continues, but does not see its restarts, its sleep or the load of other clients; {}",
+                    "routing continues, but does not see its restarts, its sleep or the load of other clients; \
+                     if this lasts while the worker is up: {}",
                     engine.advice.metrics
                 ),
             ),
