@@ -126,7 +126,8 @@ async fn a_conversation_stays_at_its_rank_with_exact_predictions() {
         {
             break;
         }
-        let prompt = ids(number, 3 + number % 3);
+        // For a few blocks, the policy can prefer the rank that has been faster on a busy machine.
+        let prompt = ids(number, 60 + number % 3);
         let answered = post(&gateway, "/v1/completions", &body(&prompt)).await;
         let mut talk = Talk {
             prompt,
@@ -153,7 +154,7 @@ async fn a_conversation_stays_at_its_rank_with_exact_predictions() {
                 talk.worker
             );
             assert!(
-                answered.reported >= 48 * turn,
+                answered.reported >= 960 + 48 * (turn - 1),
                 "turn {turn} of {}: {}",
                 talk.worker,
                 answered.reported
