@@ -11,7 +11,7 @@ SIM := "$(TARGET)/release/covey-sim"
 PAGE := gateway-plugin/dashboard
 
 # One build for all tests: `-p` would select other features, and build many libraries again.
-TEST := cargo test --workspace --no-fail-fast
+TEST := env RUSTC_WRAPPER="$(or $(RUSTC_WRAPPER),$(CURDIR)/.ci/rustc)" cargo test --workspace --no-fail-fast
 # Tests with processes mostly wait, so many run at once. They need more than the 256 open files that macOS allows by default.
 export RUST_TEST_THREADS ?= 12
 MORE_FILES := ulimit -Sn "$$(ulimit -Hn)" 2> /dev/null || ulimit -Sn 10240;
