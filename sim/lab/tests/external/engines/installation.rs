@@ -118,8 +118,9 @@ impl Installation {
                 options.cache_blocks
             ))
             .args(["--enforce-eager", "--enable-prompt-tokens-details"])
-            // Saves one process, and its imports.
+            // Saves one process, and its imports. On a CPU, vLLM ignores the option without the variable.
             .args(["--distributed-executor-backend", "uni"])
+            .env("VLLM_ENABLE_V1_MULTIPROCESSING", "0")
             .arg("--trust-request-chat-template")
             .arg("--shutdown-timeout=60")
             // Provides `/render` and `/inference/v1/generate`.

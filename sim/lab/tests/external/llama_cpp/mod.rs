@@ -65,7 +65,10 @@ async fn follow_ups_stay_at_real_llama_servers() {
         .iter()
         .map(|(_, url)| format!("--worker={url}"))
         .collect();
-    let settings = Process::settings("gateway", &[]).with(&[NO_MODELS, &flags.join("\n")]);
+    // On a busy machine, a stream would get an early head, which names no worker.
+    let late_head = "limits.keep_alive_interval = '0s'";
+    let settings =
+        Process::settings("gateway", &[]).with(&[NO_MODELS, late_head, &flags.join("\n")]);
     let mesh = Mesh::new().unwrap();
     let gateways = Process::members(&mesh, 3, &settings).await;
     let all =
