@@ -8,15 +8,19 @@ use serde_json::Value;
 
 use crate::kit::*;
 
-/// Engines that take seconds, not minutes. Their speed changes times, not the content of caches.
+/// Engines that take seconds, not minutes.
 const FAST: [&str; 4] = ["--decode-step-ms", "1", "--prefill-tokens-per-s", "200000"];
 
 /// Runs a scenario with fast engines. Returns the exit code, the text, and the runs of the JSON.
 pub(crate) fn play(scenario: &str, args: &[&str]) -> (Option<i32>, String, Value) {
+    play_with(FAST, scenario, args)
+}
+
+fn play_with(engines: [&str; 4], scenario: &str, args: &[&str]) -> (Option<i32>, String, Value) {
     let (code, json, text) = output_of(
         covey_sim(&[])
             .args(scenario.split(' '))
-            .args(FAST)
+            .args(engines)
             .args(args)
             .arg("--json"),
     );
@@ -90,7 +94,9 @@ fn the_demo_ties_in_calm_traffic_and_wins_in_overload() {
 fn the_simulator_finds_the_cached_share_of_real_processes_also_from_their_trace() {
     // With a worker for each conversation, no queue moves one, however slow the machine is.
     let args = "--gateways 3 --workers 8 --sessions 8 --live 8 --arms mesh --simulate";
-    let (_, text, runs) = play("demo", &args.split(' ').collect::<Vec<_>>());
+    // Routers move more conversations if they measure a fast prefill. Only simulated engines reach that of `FAST`.
+    let engines = ["--decode-step-ms", "1", "--prefill-tokens-per-s", "20000"];
+    let (_, text, runs) = play_with(engines, "demo", &args.split(' ').collect::<Vec<_>>());
     let share = |run: &Value| run["cached_share"].as_f64().expect(&text);
     for (nth, name) in [(1, "simulated"), (2, "replayed")] {
         let (real, run) = (&runs[0], &runs[nth]);
