@@ -1,5 +1,6 @@
 //! `covey workers`: operators add, drain and remove workers on all gateways.
 
+use std::cell::Cell;
 use std::time::Duration;
 
 use covey::WorkerSpec;
@@ -42,6 +43,16 @@ async fn share(process: &Process, worker: &FakeWorker, letter: &str) -> usize {
     worker.requests().len() - before
 }
 
+/// Sends new prompts until the worker gets one. The choice is random, so any fixed number of them can miss it.
+async fn until_used(process: &Process, worker: &FakeWorker, letter: &str) {
+    let round = Cell::new(0);
+    let send = async || {
+        let text = format!("{letter}{}", round.replace(round.get() + 1));
+        share(process, worker, &text).await
+    };
+    until_read("the worker gets a request", send, |count| *count > 0).await;
+}
+
 /// Hazard: an operator changes a worker on one gateway, and the others do not know it.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_worker_is_added_drained_and_removed_on_all_gateways() {
@@ -71,7 +82,7 @@ async fn a_worker_is_added_drained_and_removed_on_all_gateways() {
         all(&[&one, &two], Some("up"))
     })
     .await;
-    assert!(share(&two, &added, "a").await > 0);
+    until_used(&two, &added, "a").await;
     let (code, text) = workers(&two, &["drain", "new"]);
     assert_eq!(
         (code, text.as_str()),
@@ -90,9 +101,14 @@ async fn a_worker_is_added_drained_and_removed_on_all_gateways() {
         all(&[&one, &two, &three], Some("up"))
     })
     .await;
-    assert!(share(&one, &added, "c").await > 0);
+    until_used(&one, &added, "c").await;
     // A restart ends the drained state, and the worker is still known.
     assert_eq!(workers(&one, &["drain", "new"]).0, Some(0));
+    // Otherwise, "up" could also mean that a gateway knows neither the drain nor the restart.
+    until("it is drained again", || {
+        all(&[&one, &two, &three], Some("drained"))
+    })
+    .await;
     added.state().start_time = "1764400099.5";
     until("the new engine gets requests", || {
         all(&[&one, &two, &three], Some("up"))
