@@ -207,11 +207,9 @@ impl Shared {
         if router.link().is_stale() {
             return None;
         }
-        let index = router.link().reading();
-        let record = router
-            .worker(worker)
-            .and_then(|known| index.worker(known.no()));
-        let current = record.map_or_else(Incarnation::unknown, |record| record.incarnation.clone());
+        let record = router.link().record(worker);
+        let current = record.as_ref().map(|record| record.incarnation.clone());
+        let current = current.unwrap_or_else(Incarnation::unknown);
         let incarnation = if current.counter == 0 || current.is_removed() {
             current.next(BootId::new(UNTRACKED).expect("a valid name"))
         } else if record?

@@ -26,6 +26,8 @@ pub(crate) enum Topic {
     Probe(u64),
     /// What that worker serves.
     Description(u64),
+    /// The number of open WebSocket sessions at a worker. They are no load, but engines report them as requests.
+    WebSockets(u64),
     /// It exists while the gateway's mesh thread runs, but its other tasks do not.
     Stalled,
 }
@@ -37,6 +39,7 @@ impl Topic {
             Self::Account(id) => format!("key/{id:x}"),
             Self::Probe(id) => format!("probe/{id:x}"),
             Self::Description(id) => format!("models/{id:x}"),
+            Self::WebSockets(id) => format!("websockets/{id:x}"),
             Self::Stalled => "stalled/0".to_owned(),
         }
     }
@@ -50,6 +53,7 @@ impl Topic {
             "key" => Some(Self::Account(id)),
             "probe" => Some(Self::Probe(id)),
             "models" => Some(Self::Description(id)),
+            "websockets" => Some(Self::WebSockets(id)),
             "stalled" => Some(Self::Stalled),
             _ => None,
         }

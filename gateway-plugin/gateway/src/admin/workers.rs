@@ -197,7 +197,7 @@ pub(super) async fn serve_requests(
     }
     let router = gateway.router();
     let requests = |worker: Arc<Worker>| {
-        // Only the engine knows the requests of unreachable gateways, and the WebSockets of the others.
+        // Only the engine knows the requests of unreachable gateways.
         let report = worker.last_report().filter(|_| !worker.health().is_down());
         let reported = report.and_then(|it| it.requests).map_or(0, |it| it.all());
         worker.want_report();

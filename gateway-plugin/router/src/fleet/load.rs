@@ -29,7 +29,7 @@ pub(crate) struct WorkerLoad {
     contradictions: AtomicU32,
     pending: Mutex<PendingHashes>,
     /// Number of open WebSocket sessions. They are not among the requests.
-    pub(crate) websockets: AtomicU32,
+    pub(crate) websockets: Mutex<u32>,
     pub(crate) progress: Progress,
     pub(crate) slots: Slots,
     pub(crate) decoding: Mutex<Decoding>,

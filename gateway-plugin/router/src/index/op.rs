@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use covey_crdt::chain::Hashes;
 use covey_crdt::change::{AgeProfile, Change, Coverage, FeedView, HolderSlot, RunId, WorkerView};
-use covey_crdt::id::ReplicaId;
+use covey_crdt::id::{ReplicaId, WorkerId};
 use covey_crdt::keyspace::Keyspace;
 use covey_crdt::lane::{LaneId, Layout};
 use covey_mesh::input::{Load, PendingHashes, Register};
@@ -64,8 +64,12 @@ pub(super) enum Op {
         worker: Arc<Worker>,
         view: Arc<WorkerView>,
     },
-    WorkerFreed {
-        worker: Arc<Worker>,
+    /// A worker is removed, or its record is dropped. Neither needs a number.
+    WorkerGone {
+        id: WorkerId,
+        /// `None` if it has no number, so that no copy of the index refers to it.
+        worker: Option<Arc<Worker>>,
+        tombstone: Option<Arc<WorkerView>>,
     },
     Load {
         replica_id: ReplicaId,
@@ -134,12 +138,19 @@ impl Op {
                 worker: workers.intern(&worker),
                 layout,
             },
+            Change::Worker(view) if view.incarnation.is_removed() => Self::WorkerGone {
+                id: view.worker.clone(),
+                worker: workers.find(&view.worker),
+                tombstone: Some(view),
+            },
             Change::Worker(view) => Self::Worker {
                 worker: workers.intern(&view.worker),
                 view,
             },
-            Change::WorkerFreed { worker } => Self::WorkerFreed {
-                worker: workers.intern(&worker),
+            Change::WorkerFreed { worker } => Self::WorkerGone {
+                worker: workers.find(&worker),
+                id: worker,
+                tombstone: None,
             },
             Change::Feed { worker, feed } => Self::Feed {
                 worker: workers.intern(&worker),

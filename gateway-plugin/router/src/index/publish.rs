@@ -22,7 +22,7 @@ use super::overlap::{Overlap, Version};
 use super::reuse::{ReuseLookup, ReuseSettings};
 use super::reuse_ages::ReuseAges;
 use super::tables::Tables;
-use crate::fleet::{Fleet, WorkerNo};
+use crate::fleet::{Fleet, Worker, WorkerNo};
 
 /// Delay before publishing is tried again, if readers use the old copy.
 pub const PUBLISH_RETRY: Duration = Duration::from_millis(2);
@@ -129,13 +129,25 @@ impl Reading {
         self.0.id(worker)
     }
 
-    /// Returns the record of a worker.
+    /// Returns the record of a worker, unless it is removed.
     #[must_use]
     pub fn worker(&self, worker: WorkerNo) -> Option<&WorkerView> {
         self.0.view(worker)
     }
 
-    /// Returns the records of all workers.
+    /// Returns the record of a worker, also if it is removed.
+    #[must_use]
+    pub fn record(&self, worker: &Worker) -> Option<&WorkerView> {
+        self.worker(worker.no())
+            .or_else(|| self.tombstone(worker.id()))
+    }
+
+    /// Returns the record of a removed worker, which can have lost its number.
+    pub(crate) fn tombstone(&self, worker: &WorkerId) -> Option<&WorkerView> {
+        self.0.tombstone(worker)
+    }
+
+    /// Returns the records of all workers, including removed ones.
     pub fn records(&self) -> impl Iterator<Item = &WorkerView> {
         self.0.views()
     }

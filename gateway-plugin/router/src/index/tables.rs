@@ -36,6 +36,8 @@ pub(super) struct Tables {
     spaces: Vec<Option<Space>>,
     holders: Vec<Option<Holder>>,
     workers: Vec<Option<Known>>,
+    /// The records of removed workers. The replica keeps thousands, so they must not keep a [`Worker`] alive (I9).
+    tombstones: BTreeMap<WorkerId, Arc<WorkerView>>,
     lanes: Lanes,
     pub(super) pending: Pending,
     /// The named registers of the other live gateways. Entries are never empty.
@@ -163,13 +165,17 @@ impl Tables {
 
     /// Returns all records, also tombstones.
     pub(super) fn views(&self) -> impl Iterator<Item = &WorkerView> {
-        self.workers
-            .iter()
-            .flatten()
-            .filter_map(|known| known.view.as_deref())
+        let known = self.workers.iter().flatten();
+        let views = known.filter_map(|known| known.view.as_ref());
+        views.chain(self.tombstones.values()).map(Arc::as_ref)
     }
 
-    /// Returns the record of a worker, also a tombstone.
+    /// Returns the record of a removed worker.
+    pub(super) fn tombstone(&self, worker: &WorkerId) -> Option<&WorkerView> {
+        self.tombstones.get(worker).map(Arc::as_ref)
+    }
+
+    /// Returns the record of a worker, unless it is removed.
     pub(super) fn view(&self, worker: WorkerNo) -> Option<&WorkerView> {
         self.known(worker)?.view.as_deref()
     }
@@ -256,14 +262,15 @@ impl Tables {
             }
             Op::Layout { worker, layout } => self.lanes.set_layout(worker.no(), layout),
             Op::Worker { worker, view } => {
-                self.set_hidden(worker.no(), view.incarnation.is_removed());
+                self.tombstones.remove(worker.id());
+                self.set_hidden(worker.no(), false);
                 self.known_mut(&worker).view = Some(view);
             }
-            Op::WorkerFreed { worker } => {
-                self.known_mut(&worker).view = None;
-                self.set_hidden(worker.no(), true);
-                self.forget_unused(worker.no());
-            }
+            Op::WorkerGone {
+                id,
+                worker,
+                tombstone,
+            } => self.worker_gone(id, worker.as_ref(), tombstone),
             Op::Load {
                 replica_id,
                 worker,
@@ -278,6 +285,23 @@ impl Tables {
                 replica_id,
                 register,
             } => self.set_register(replica_id, register),
+        }
+    }
+
+    fn worker_gone(
+        &mut self,
+        id: WorkerId,
+        worker: Option<&Arc<Worker>>,
+        tombstone: Option<Arc<WorkerView>>,
+    ) {
+        match tombstone {
+            Some(tombstone) => self.tombstones.insert(id, tombstone),
+            None => self.tombstones.remove(&id),
+        };
+        if let Some(worker) = worker {
+            self.known_mut(worker).view = None;
+            self.set_hidden(worker.no(), true);
+            self.forget_unused(worker.no());
         }
     }
 
@@ -306,9 +330,7 @@ impl Tables {
         lane: LaneId,
         coverage: Coverage,
     ) {
-        let is_hidden = self
-            .view(worker.no())
-            .is_none_or(|view| view.incarnation.is_removed());
+        let is_hidden = self.view(worker.no()).is_none();
         let (members_at, members) = find_or_insert(
             &mut self.members,
             |members| members.keyspace == *keyspace,

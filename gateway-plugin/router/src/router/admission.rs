@@ -403,10 +403,7 @@ impl Admission<'_> {
             if worker.role() == Role::Decode {
                 return None;
             }
-            if let Some(record) = reading
-                .worker(worker.no())
-                .filter(|it| !it.incarnation.is_removed())
-            {
+            if let Some(record) = reading.worker(worker.no()) {
                 (sum, count) = (sum + record.capacity_tokens? as f64, count + 1.0);
             }
         }
@@ -454,5 +451,5 @@ fn is_eligible(worker: &Worker, role: Role, reading: &Reading, now_us: u64) -> b
         random: now_us,
         ..Needs::default()
     };
-    eligibility(worker, reading.worker(worker.no()), &needs).is_ok()
+    eligibility(worker, reading.record(worker), &needs).is_ok()
 }

@@ -104,7 +104,7 @@ impl<'a> Candidates<'a> {
     }
 
     fn check(&self, worker: &Worker) -> Result<(), Ineligible> {
-        eligibility(worker, self.reading.worker(worker.no()), &self.needs)
+        eligibility(worker, self.reading.record(worker), &self.needs)
     }
 
     fn checks(&self) -> impl Iterator<Item = Result<(), Ineligible>> {

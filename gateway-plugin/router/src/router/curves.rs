@@ -23,8 +23,7 @@ fn capacity_tokens(pool: &Pool, roster: &Roster, reading: &Reading) -> Option<u6
     let records = roster
         .of(pool.workers())
         .filter(|worker| matches!(worker.role(), Role::Both | Role::Prefill))
-        .filter_map(|worker| reading.worker(worker.no()))
-        .filter(|record| !record.incarnation.is_removed());
+        .filter_map(|worker| reading.worker(worker.no()));
     let (mut workers, mut known, mut tokens) = (0, 0, 0_u64);
     for record in records {
         workers += 1;

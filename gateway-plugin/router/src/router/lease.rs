@@ -377,7 +377,7 @@ impl Lease {
     /// lease when the session closes, and do not finish it: its duration is not the service time of a request.
     pub fn upgraded(&mut self) {
         if !std::mem::replace(&mut self.is_websocket, true) {
-            self.worker.load.websockets.fetch_add(1, Ordering::Relaxed);
+            self.router.link.add_websockets(&self.worker, 1);
         }
         self.responded(200);
         self.first_token();
@@ -663,7 +663,7 @@ impl Drop for Lease {
             }
         }
         if self.is_websocket {
-            self.worker.load.websockets.fetch_sub(1, Ordering::Relaxed);
+            self.router.link.add_websockets(&self.worker, -1);
         }
         self.release();
     }

@@ -226,6 +226,7 @@ impl MeshHost {
             }
             Some(Topic::Probe(id)) => self.owners.receive_findings(id, peer, value),
             Some(Topic::Description(id)) => self.owners.receive_description(id, peer, value),
+            Some(Topic::WebSockets(_)) => self.writer.register(peer, register),
             Some(Topic::Stalled) => {
                 self.registers.set_stalled(peer, !value.is_empty());
                 self.owners.notify_all();

@@ -17,7 +17,7 @@ use super::sink::Sink;
 use super::view::{VIEW_AGE_MAX, View};
 use crate::fleet::{Drain, Fleet, Worker};
 use crate::index::{Index, Reading, Step};
-use crate::registers::{Registers, Topic};
+use crate::registers::{Registers, Topic, encode};
 
 /// The router's side of the mesh.
 pub struct MeshLink {
@@ -150,9 +150,19 @@ impl MeshLink {
         self.submit(Local::Labelled { worker, labels })
     }
 
+    /// Returns the record of a worker, also if it is removed.
+    #[must_use]
+    pub fn record(&self, worker: &WorkerId) -> Option<WorkerView> {
+        self.with_record(worker, WorkerView::clone)
+    }
+
     fn with_record<T>(&self, worker: &WorkerId, read: impl FnOnce(&WorkerView) -> T) -> Option<T> {
         let reading = self.reading();
-        reading.worker(self.fleet.find(worker)?.no()).map(read)
+        let record = match self.fleet.find(worker) {
+            Some(worker) => reading.record(&worker),
+            None => reading.tombstone(worker),
+        };
+        record.map(read)
     }
 
     /// Returns the state of the worker's feed in the replica; `None` without events of the current incarnation.
@@ -168,12 +178,30 @@ impl MeshLink {
         worker.own_load().plus(self.reading().others(worker.no()))
     }
 
-    /// Returns what a stop of the worker would interrupt: the requests of all connected gateways, and the WebSocket
-    /// sessions of this one.
+    /// Returns what a stop of the worker would interrupt: the requests and WebSocket sessions of all connected
+    /// gateways.
     #[must_use]
     pub fn in_flight(&self, worker: &Worker) -> u32 {
-        let sessions = worker.load.websockets.load(Ordering::Relaxed);
-        self.accounted(worker).requests.saturating_add(sessions)
+        let requests = self.accounted(worker).requests;
+        requests.saturating_add(self.websockets(worker))
+    }
+
+    /// Returns the WebSocket sessions of all connected gateways at the worker.
+    pub(super) fn websockets(&self, worker: &Worker) -> u32 {
+        let (reading, own) = (self.reading(), *worker.load.websockets.lock());
+        let others = reading.registers(&Topic::WebSockets(worker.id_hash()).name());
+        (others.into_iter().flat_map(|it| it.values()))
+            .filter_map(|value| rmp_serde::from_slice(value).ok())
+            .fold(own, u32::saturating_add)
+    }
+
+    /// Changes the number of this gateway's WebSocket sessions at the worker, and publishes it.
+    pub(super) fn add_websockets(&self, worker: &Worker, change: i32) {
+        // The lock is held while publishing, so that the register ends with the last count.
+        let count = &mut *worker.load.websockets.lock();
+        *count = count.saturating_add_signed(change);
+        let value = (*count > 0).then(|| encode(count));
+        self.publish(Topic::WebSockets(worker.id_hash()), value);
     }
 
     /// Reports all listed workers again, for a node that started with an empty replica.

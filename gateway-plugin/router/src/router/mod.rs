@@ -377,7 +377,7 @@ impl Router {
         self.owners.retain(&ids);
         self.link.registers.retain(|topic| match topic {
             Topic::Queue(id) | Topic::Probe(id) | Topic::Description(id) => ids.contains(&id),
-            Topic::Account(_) | Topic::Stalled => true,
+            Topic::Account(_) | Topic::WebSockets(_) | Topic::Stalled => true,
         });
     }
 
@@ -462,7 +462,7 @@ impl Router {
             now_us: self.clock.now_us(),
             ..Needs::default()
         };
-        eligibility(worker, self.link.reading().worker(worker.no()), &needs)
+        eligibility(worker, self.link.reading().record(worker), &needs)
     }
 
     /// Returns the number of listed workers whose first health check and probe have not been applied yet.

@@ -348,7 +348,7 @@ impl Probes<'_> {
             .device_tokens
             .store(device_tokens.unwrap_or(u64::MAX), Ordering::Relaxed);
         // vLLM reports an idle WebSocket session as a waiting request. It shows neither work nor a lack of slots.
-        let websockets = worker.load.websockets.load(Ordering::Relaxed);
+        let websockets = router.link.websockets(worker);
         if let Some(requests) = report.requests {
             // Sessions that the engine does not report must not hide the requests of the gateways that wait there.
 

@@ -123,7 +123,7 @@ pub(super) fn select_or_hold(
     let expected_hit = selection.pass_gate(&mut ranking)?;
     let (worker, pool) = (workers.worker(ranking.chosen.worker), model.pool());
     let decision = selection.decision(&ranking, shadow);
-    let record = reading.worker(worker.no());
+    let record = reading.record(worker);
     let incarnation = record.map_or_else(Incarnation::unknown, |record| record.incarnation.clone());
     let mut lease = Lease::new(
         router,

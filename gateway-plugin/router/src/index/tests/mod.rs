@@ -219,6 +219,36 @@ fn numbers_of_removed_workers_are_reused() {
     }
 }
 
+/// Hazard: each replaced pod keeps the state of its worker in memory, until thousands of others have followed.
+#[test]
+fn tombstones_keep_no_workers() {
+    let workers: Arc<Fleet> = Arc::default();
+    let index = Arc::new(Index::new(Arc::clone(&workers)));
+    let mut writer = index.writer(REPLICA_ID);
+    for no in 0..500 {
+        for change in [record(no, 1, "boot"), record(no, 2, "")] {
+            writer.changed(change);
+            assert_eq!(writer.publish(), None);
+        }
+    }
+    assert!(workers.roster().all().count() < 8);
+    assert_eq!(index.load().records().count(), 500);
+
+    // A worker that is listed again stays removed until it has a new incarnation.
+    let listed = workers.intern(&worker(0));
+    let mut counter_after = |change| {
+        writer.changed(change);
+        assert_eq!(writer.publish(), None);
+        let reading = index.load();
+        let counter = reading.record(&listed).map(|it| it.incarnation.counter);
+        (counter, reading.records().count())
+    };
+    let freed = |no| Change::WorkerFreed { worker: worker(no) };
+    assert_eq!(counter_after(freed(1)), (Some(2), 499));
+    assert_eq!(counter_after(record(0, 3, "boot")), (Some(3), 499));
+    assert_eq!(counter_after(freed(0)), (None, 498));
+}
+
 #[test]
 fn a_hash_is_pending_at_a_worker_until_the_last_gateway_withdraws_it() {
     let (index, mut writer) = index();

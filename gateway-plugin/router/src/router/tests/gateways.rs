@@ -76,6 +76,7 @@ impl Gateways {
                 replica_id,
                 register: register.clone(),
             });
+            assert_eq!(peer.host.publish(), None);
         }
     }
 

@@ -241,3 +241,28 @@ fn a_new_gateway_knows_a_worker_without_a_probe() {
         (Some(777), Some(probed.report))
     );
 }
+
+/// Hazard: vLLM reports an idle session as a waiting request, and its counters stand still.
+#[test]
+fn an_idle_websocket_of_one_gateway_is_no_stall_for_the_others() {
+    let mut probed = Probed::new(3, 5_000);
+    let mut session = route(&probed.mesh.all[0].router, &long_prompt(1));
+    session.upgraded();
+    probed.report.progress = Some(1);
+    probed.report.requests = Some(Requests {
+        running: 0,
+        waiting: 1,
+    });
+    let mut assert_after_a_minute = |is_stalled, sessions| {
+        probed.counts_in(60_000);
+        for router in probed.mesh.all.iter().map(|it| &it.router) {
+            let a = worker(router, "a");
+            assert_eq!(a.health().is_stalled(), is_stalled);
+            assert_eq!(router.link().in_flight(&a), sessions);
+        }
+    };
+    assert_after_a_minute(false, 1);
+    // No session explains the waiting request now.
+    drop(session);
+    assert_after_a_minute(true, 0);
+}
