@@ -1,7 +1,8 @@
 //! [`ObservedLanes`]: the lanes of an engine, learned from its events.
 //!
-//! vLLM reports a store for every group at the same time, even an empty one, so the first batch lists all groups. What
-//! is learned stays when the cache is cleared. It depends on the events only (P3).
+//! vLLM reports a store for every group at the same time, even an empty one, so the first batch lists all groups. Only
+//! the blocks that a decode worker has received can come alone. What is learned stays when the cache is cleared. It
+//! depends on the events only (P3).
 
 use std::collections::BTreeMap;
 

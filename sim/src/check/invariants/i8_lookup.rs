@@ -208,7 +208,9 @@ fn brute_force(
             .get(worker)
             // One lane says nothing about a worker that has several.
             .filter(|feed| feed.layout.is_none())
-            .and_then(|feed| feed.lanes.get(&(Arc::clone(keyspace), LaneId::PLAIN)));
+            // The only group that events have named need not be the first one.
+            .and_then(|feed| feed.lanes.iter().find(|((of, _), _)| of == keyspace))
+            .map(|(_, blocks)| blocks);
         let stored = chain
             .iter()
             .take_while(|block| set.is_some_and(|set| set.contains(block)));

@@ -9,6 +9,7 @@ use std::collections::BTreeSet;
 use covey_crdt::id::WorkerId;
 use covey_crdt::lane::Tier;
 use covey_crdt::replica::ExpandedFeed;
+use covey_crdt::stored::Generation;
 use covey_engine::Hit;
 use covey_router::fleet::WorkerNo;
 use covey_router::index::{Reading, ReuseSettings};
@@ -59,8 +60,19 @@ pub(super) fn check(
         (reuse.tokens, reuse.host_tokens)
     };
     let predicted: Vec<_> = prompts.iter().map(predict).collect();
+    let known_groups = feed.layout.as_ref().map_or(1, |layout| {
+        let lanes = layout.lanes().iter();
+        lanes.filter(|it| it.lane.tier() == Tier::Device).count()
+    });
+    let has_all_batches = feed.is_complete && feed.key.generation == Generation::default();
     let mut wrong = None;
     for cache in engines.matching(worker, &feed.key, &blocks, feed.is_complete) {
+        // No gateway can know a group that no event has named.
+        if known_groups < cache.groups().len()
+            && cache.can_hide_groups(feed.key.position, has_all_batches)
+        {
+            return Ok(Vec::new());
+        }
         let hits: Vec<_> = prompts
             .iter()
             .map(|prompt| hit(cache, &blocks, prompt))
@@ -104,7 +116,7 @@ mod tests {
     use std::collections::BTreeMap;
 
     use covey_crdt::id::{BootId, Incarnation, ReplicaId};
-    use covey_crdt::stored::{Generation, StoredKey};
+    use covey_crdt::stored::StoredKey;
     use covey_engine::Group;
 
     use super::*;

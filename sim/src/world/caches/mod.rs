@@ -94,6 +94,9 @@ pub struct Cache {
     states: Vec<Vec<LaneBlock>>,
     /// Numbers of the batches that have cleared the device.
     resets: Vec<u64>,
+    /// Numbers of the first batches that have stored on the device for only some groups, and for all.
+    first_partial: Option<u64>,
+    first_whole: Option<u64>,
 }
 
 impl Cache {
@@ -124,6 +127,8 @@ impl Cache {
             kept_max,
             states: vec![Vec::new()],
             resets: Vec::new(),
+            first_partial: None,
+            first_whole: None,
         }
     }
 
@@ -149,6 +154,15 @@ impl Cache {
                 let states = &self.states[*seq as usize..=position as usize];
                 states.iter().all(|copies| copies.contains(block))
             })
+    }
+
+    /// Returns whether the stores that a subscriber has received before a position can have omitted a group.
+    ///
+    /// That happens at a decode worker: vLLM reports nothing for a window or a state that has skipped all received blocks.
+    #[must_use]
+    pub fn can_hide_groups(&self, position: u64, has_all_batches: bool) -> bool {
+        let is_before = |seq: Option<u64>| seq.is_some_and(|seq| seq < position);
+        is_before(self.first_partial) && !(has_all_batches && is_before(self.first_whole))
     }
 
     /// Returns the attention groups.
@@ -192,6 +206,20 @@ impl Cache {
         self.states.push(blocks);
         if events.contains(&Event::Cleared) {
             self.resets.push(seq);
+        }
+        let group = |event: &Event| match event {
+            Event::Stored(stored) => (stored.medium == Tier::Device).then_some(stored.group),
+            Event::Removed(_) | Event::Cleared | Event::Unknown => None,
+        };
+        match events
+            .iter()
+            .filter_map(group)
+            .collect::<BTreeSet<_>>()
+            .len()
+        {
+            0 => {}
+            listed if listed < self.groups.len() => _ = self.first_partial.get_or_insert(seq),
+            _ => _ = self.first_whole.get_or_insert(seq),
         }
         let events = Arc::new(events);
         self.kept.push_back((seq, Arc::clone(&events)));

@@ -57,7 +57,7 @@ enum Course {
 /// A kind of waiting places.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Wait {
-    /// The queue for full engines. A request leaves it when it is woken.
+    /// The queue for full engines. A request leaves it when it is admitted.
     Queue,
     /// The list of requests that have no worker to wait for.
     Workers,
@@ -93,7 +93,7 @@ impl World {
         let model = roster.models().find(Some(self.requested_model(nth)));
         let queued = model.map_or(0, |it| it.pool().waiting());
         let needs_room = model.is_some_and(|it| it.pool().waiting_for_room() > 0);
-        let [queue, workers] = self.places(nth, node, router);
+        let [queue, workers] = self.places(nth, node, router, false);
         let (kind, places) = if queued > queue.taken {
             (Wait::Queue, queue)
         } else {
@@ -126,7 +126,8 @@ impl World {
             return;
         };
         if *why == Rejection::QueueFull {
-            let places = self.places(nth, node, router);
+            // A request that waits for a cold start keeps its place when it is woken, until its turn in this instant.
+            let places = self.places(nth, node, router, true);
             let found = Places::check_refused(&places, self.slots[node].name.as_str());
             self.outcome.violations.extend(found);
             self.increment_counter("queue-full");
@@ -231,7 +232,7 @@ impl World {
     }
 
     /// Returns the places of both kinds at a gateway, without the request that asks for one.
-    fn places(&self, nth: usize, node: usize, router: &Router) -> [Places; 2] {
+    fn places(&self, nth: usize, node: usize, router: &Router, with_woken: bool) -> [Places; 2] {
         let (service, config) = (self.service.as_ref().expect("a service"), router.config());
         // With several pools, each has half of the places.
         let parts = router.roster().models().pools().len().clamp(1, 2);
@@ -250,8 +251,8 @@ impl World {
             let is_woken = request.exchange.as_ref().is_some_and(Exchange::is_woken);
             // After a graceful restart, the request waits at the previous router.
             let is_here = at == node && request.node == Some(node);
-            let is_in_same_queue =
-                !is_woken && self.requested_model(other) == self.requested_model(nth);
+            let is_in_same_queue = (with_woken || !is_woken)
+                && self.requested_model(other) == self.requested_model(nth);
             if other != nth && is_here && (kind == Wait::Workers || is_in_same_queue) {
                 places[kind as usize].taken += 1;
                 places[kind as usize].own += usize::from(key(other) == key(nth));
