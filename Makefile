@@ -2,7 +2,7 @@
 # The recipes work with GNU make 3.81 and a POSIX shell, as on macOS.
 
 .DEFAULT_GOAL := help
-.PHONY: help demo dashboard docs reference test check slow-tests page-tests check-costs checks lint verify fix mutants coverage fuzz soak \
+.PHONY: help demo dashboard docs reference test test-build check slow-tests page-tests check-costs checks lint verify fix mutants coverage fuzz soak \
   race cpu chart suite goodput bench bench-rivals dist image cargo release
 
 TARGET := $(or $(CARGO_TARGET_DIR),target)
@@ -15,6 +15,11 @@ TEST := env RUSTC_WRAPPER="$(or $(RUSTC_WRAPPER),$(CURDIR)/.ci/rustc)" cargo tes
 # Tests with processes mostly wait, so many run at once. They need more than the 256 open files that macOS allows by default.
 export RUST_TEST_THREADS ?= 12
 MORE_FILES := ulimit -Sn "$$(ulimit -Hn)" 2> /dev/null || ulimit -Sn 10240;
+
+# rustc's allocator is jemalloc, and huge pages make it up to a tenth faster. Not for targets that measure other programs.
+ifneq ($(wildcard /sys/kernel/mm/transparent_hugepage),)
+release demo test test-build slow-tests lint check-costs: export MALLOC_CONF ?= thp:always
+endif
 
 help:
 	@awk -F ':.*## ' '/^[a-z%-]+:.*## / { sub("%", "NAME", $$1); printf "  make %-13s %s\n", $$1, $$2 }' Makefile
@@ -54,6 +59,9 @@ reference: cargo ## Write the reference of settings, commands, metrics and scena
 
 test: cargo ## Run the tests that need only Rust and a C compiler
 	@$(MORE_FILES) $(TEST) -- --skip slow:: $(ARGS)
+
+test-build: cargo
+	@$(TEST) --no-run
 
 check: docs slow-tests page-tests check-costs ## Run the other tests of CI: long ones, and those with tools
 

@@ -138,7 +138,7 @@ async fn a_decision_is_stored_with_its_result() {
     );
     let (status, why) = gateway.get("/decisions/r-99").await;
     assert!(
-        status == 404 && why.starts_with("no decision about request r-99 among the last 4096"),
+        status == 404 && why.starts_with("no decision about request r-99 among the last 256"),
         "{why}"
     );
 }

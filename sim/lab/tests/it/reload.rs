@@ -23,7 +23,7 @@ async fn reload(
     };
     let workers: String = workers.iter().map(entry).collect();
     let text = format!(
-        "listen = '127.0.0.1:0'\nadmin_listen = '127.0.0.1:0'\nmodels = ['{MODEL}']\nexpose_decisions = true\n\
+        "listen = '127.0.0.1:0'\nadmin_listen = '127.0.0.1:0'\nmodels = ['{MODEL}']\n{DECISIONS}\n\
          limits.health_interval = '50ms'\nlimits.probe_interval = '100ms'\n{more}\n{workers}"
     );
     std::fs::write(gateway.dir.path().join("covey.toml"), text).expect("written");

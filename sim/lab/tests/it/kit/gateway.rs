@@ -25,6 +25,9 @@ pub(crate) const NO_MODELS: &str = "models = []";
 pub(crate) const FAST_PROBES: &str =
     "limits.health_interval = '50ms'\nlimits.probe_interval = '100ms'";
 
+/// Settings that show decisions. Freeing each slot of their buffer visits all threads, and this process has hundreds.
+pub(crate) const DECISIONS: &str = "expose_decisions = true\ndecisions = 256";
+
 /// A setting with which a stream soon gets its head, although its worker has sent no token.
 pub(crate) const EARLY_HEAD: &str = "limits.keep_alive_interval = '50ms'";
 
@@ -51,11 +54,7 @@ pub(crate) async fn gateway(workers: &[&FakeWorker], extra: &[&str]) -> TestGate
 }
 
 pub(crate) async fn gateway_at(urls: &[String], extra: &[&str]) -> TestGateway {
-    start_with(
-        settings("gateway", urls).with(&["expose_decisions = true"]),
-        extra,
-    )
-    .await
+    start_with(settings("gateway", urls).with(&[DECISIONS]), extra).await
 }
 
 /// Starts an endpoint picker on free ports.
