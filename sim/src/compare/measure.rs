@@ -35,7 +35,7 @@ const COOLDOWN_MS: u64 = 60_000;
 /// This and [`BYTES_PER_LOG_BYTE`] are fitted to two real gateways. With 70,000 to 200,000 blocks and 0.7 to 2.5 MB of
 /// retained ops, they had 40 to 53 MiB, and the estimate was within 2 MiB of that.
 const BASE_BYTES: u64 = 35 << 20;
-/// Bytes of the replica and the index for each block of each worker (`bytes_per_pair_churned` in `docs/index-cost.md`).
+/// Bytes of the replica and the index for each block of each worker (the rows `fleet_rss*` in `docs/index-cost.md`).
 const BYTES_PER_BLOCK: u64 = 12;
 /// Memory of retained ops for each of their encoded bytes.
 const BYTES_PER_LOG_BYTE: u64 = 6;
