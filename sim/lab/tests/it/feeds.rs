@@ -27,6 +27,16 @@ async fn predicted(process: &Process, tokens: impl IntoIterator<Item = u32>) -> 
     header(&response, "x-covey-predicted-tokens").parse().ok()
 }
 
+/// Waits until KV events predict these tokens of a prompt. `/feeds` can show a change before the index has it.
+async fn until_events_predict(process: &Process, prompt: std::ops::Range<u32>, tokens: u64) {
+    let read = async || {
+        predicted(process, prompt.clone()).await;
+        // The whole prediction would include the placement of the previous try.
+        process.json("/decisions?last=1").await["decisions"][0]["sources"]["event_tokens"].take()
+    };
+    until_read("the events are used", read, |it| *it == tokens).await;
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn the_standby_publishes_events_after_the_publisher_has_died() {
     let mesh = Mesh::new().unwrap();
@@ -102,9 +112,7 @@ async fn the_standby_publishes_events_after_the_publisher_has_died() {
                 .all(|feed| feed["generation"].as_u64() > before)
     };
     until_feeds("both replicas have the blocks again", &[&one, &two], again).await;
-    // The earlier prompts can still be pending, so this one has another fourth block.
-    let other = (100..112).chain(900..905);
-    assert_eq!(predicted(&two, other).await, Some(12));
+    until_events_predict(&two, 100..117, 12).await;
     // After the publisher has died, the standby publishes the next events.
     let (dead, left) = if feeds[0]["role"] == "publisher" {
         (one, two)
@@ -117,7 +125,7 @@ async fn the_standby_publishes_events_after_the_publisher_has_died() {
         .await;
     engine.stored(200, 2).await;
     until_feeds("the standby published", &[&left], at(3, 4)).await;
-    assert_eq!(predicted(&left, 200..209).await, Some(8));
+    until_events_predict(&left, 200..209, 8).await;
 }
 
 /// Publishes batches to a mesh of three gateways. Returns the prediction of the gateway that does not subscribe. This
