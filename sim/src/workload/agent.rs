@@ -5,7 +5,7 @@
 use covey_prompt::Api;
 use serde_json::{Value, json};
 
-use super::{FILES, SYSTEM_PROMPT};
+use super::corpus::{FILES, SYSTEM_PROMPT};
 use crate::kernel::Random;
 
 /// Number of tools. Codex and Claude Code declare between 10 and 30.
@@ -83,7 +83,7 @@ impl AgentRequests {
 
 /// Returns about `bytes` bytes of source code.
 fn quote(random: &mut Random, bytes: usize) -> &'static str {
-    let (_, text) = FILES[random.index(FILES.len())];
+    let text = &FILES[random.index(FILES.len())].text;
     let start = text.floor_char_boundary(random.index(text.len().saturating_sub(bytes) + 1));
     &text[start..text.floor_char_boundary(start + bytes)]
 }

@@ -1,38 +1,26 @@
-//! The text that generated sessions quote.
+//! The text that generated conversations quote.
 //!
-//! The files are part of the binary, so that workloads depend only on the seed and on these sources.
+//! The corpus is frozen, because benchmark results depend on its exact bytes. It is a snapshot of 22 of this project's
+//! source files, compressed so that a search and replace cannot change it. Read it with `zstdcat corpus.json.zst`.
 
-macro_rules! files {
-    ($($path:literal),* $(,)?) => {
-        &[$(($path, include_str!(concat!("../../../", $path)))),*]
-    };
+use std::sync::LazyLock;
+
+use serde::Deserialize;
+
+/// One file of the corpus.
+#[derive(Deserialize)]
+pub(super) struct SourceFile {
+    pub(super) path: String,
+    pub(super) text: String,
 }
 
-/// Paths from the root of the repository, and texts.
-pub const FILES: &[(&str, &str)] = files![
-    "crdt/src/change.rs",
-    "crdt/src/hash.rs",
-    "crdt/src/id.rs",
-    "crdt/src/keyspace.rs",
-    "crdt/src/lane.rs",
-    "crdt/src/limits.rs",
-    "crdt/src/timestamp.rs",
-    "mesh/src/input.rs",
-    "mesh/src/observe/mesh_event.rs",
-    "mesh/src/output.rs",
-    "mesh/src/observe/status.rs",
-    "sim/engine/src/batch.rs",
-    "sim/engine/src/content.rs",
-    "sim/engine/src/event.rs",
-    "sim/engine/src/kv.rs",
-    "sim/engine/src/pool.rs",
-    "sim/engine/src/request.rs",
-    "sim/engine/src/tests.rs",
-    "sim/engine/src/http/completion.rs",
-    "sim/engine/src/http/host.rs",
-    "sim/engine/src/http/mod.rs",
-    "sim/engine/src/http/reply.rs",
-];
+/// The files that simulated coding agents read.
+pub(super) static FILES: LazyLock<Vec<SourceFile>> = LazyLock::new(|| {
+    let compressed = include_bytes!("corpus.json.zst").as_slice();
+    let json = zstd::decode_all(compressed).expect("the embedded corpus is valid zstd");
+
+    serde_json::from_slice(&json).expect("the embedded corpus is a list of files")
+});
 
 /// The system prompt of all agent sessions, with about 500 tokens.
 pub const SYSTEM_PROMPT: &str = "\

@@ -20,7 +20,7 @@ pub mod trace;
 mod traffic;
 
 pub use agent::AgentRequests;
-pub use corpus::{FILES, SYSTEM_PROMPT};
+pub use corpus::SYSTEM_PROMPT;
 pub use distribution::{Distribution, Law};
 pub use generate::{Kind, Shape};
 pub use recording::{Recording, RecordingConfig};

@@ -231,6 +231,7 @@ impl TextGenerator {
     }
 
     fn pick_file(&mut self) -> (&'static str, &'static str) {
-        FILES[self.random.index(FILES.len())]
+        let file = &FILES[self.random.index(FILES.len())];
+        (&file.path, &file.text)
     }
 }

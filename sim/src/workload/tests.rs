@@ -125,7 +125,7 @@ fn a_prompt_starts_with_the_previous_one_and_its_response() {
 
 #[test]
 fn the_quoted_text_is_varied() {
-    assert!(FILES.len() >= 12);
+    assert!(corpus::FILES.len() >= 12);
     let shown: usize = workload(1, 50)
         .sessions
         .iter()
