@@ -4,12 +4,17 @@
 //! peer's register grow. So no request waits for a peer (I11), and it does not matter where requests arrive (I16).
 //! Gateways can exceed a limit together while a register travels. The excess stays in the account, and delays later requests.
 //!
-//! A limit per minute is a token bucket in the form of the [GCRA](https://en.wikipedia.org/wiki/Generic_cell_rate_algorithm):
-//! use is measured in the seconds that the limit needs to restore it. A gateway therefore need not know a key to count it.
+//! A limit per minute is a [token bucket](https://en.wikipedia.org/wiki/Token_bucket). An account's *level* is the
+//! number of requests and tokens that have been taken out and not yet refilled. A level above the limit is a debt.
+//!
+//! Each register names its writer's limits, so a gateway need not know a key to count it. Gateways do not reload at the
+//! same moment. While their limits differ, all of them use the highest one, so that their levels stay equal.
 //!
 //! A register also has the level of its account. A gateway that starts, or returns from a partition, continues the highest one.
 
 use std::collections::BTreeMap;
+use std::convert::Infallible;
+use std::num::NonZeroU64;
 use std::sync::Arc;
 
 use covey_crdt::id::ReplicaId;
@@ -19,21 +24,25 @@ use serde::{Deserialize, Serialize};
 use crate::clock::Now;
 use crate::registers::{Registers, Topic, encode};
 
+/// The time in which an empty bucket refills, in seconds.
+pub(crate) const WINDOW_S: f64 = 60.0;
 /// Time in which past work falls to 1/e, in seconds. A key that starts to flood can be preferred for about that long.
 pub(crate) const WORK_DECAY_S: f64 = 30.0;
 /// Age of a register up to which no other one includes its use yet, in milliseconds. It covers the error of clocks.
 const NEW_MS_MAX: u64 = 1_000;
-/// Error from which the level in a register is written again, in seconds.
-const OUTDATED_S: f64 = 6.0;
+/// A register is written again when its level is too high by this share of the bucket.
+const OUTDATED_SHARE: f64 = 0.1;
+/// A peer's limits count for this long after its last register, in microseconds. An idle peer may have missed a change.
+const PEER_RATES_US_MAX: u64 = 60_000_000;
 /// Pause between two searches for unused accounts, in microseconds.
 const SWEEP_US: u64 = 10_000_000;
 
 /// Amounts of use. They are negative if they correct an estimate.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub(crate) struct Use {
-    /// Requests and tokens, each in the seconds that its limit needs to restore them.
-    pub(crate) requests_s: f64,
-    pub(crate) tokens_s: f64,
+    pub(crate) requests: f64,
+    /// Prompt and output tokens.
+    pub(crate) tokens: f64,
     /// Uncached and output tokens, divided by the key's weight.
     pub(crate) work: f64,
 }
@@ -41,24 +50,78 @@ pub(crate) struct Use {
 impl Use {
     fn zip(self, other: Self, join: impl Fn(f64, f64) -> f64) -> Self {
         Self {
-            requests_s: join(self.requests_s, other.requests_s),
-            tokens_s: join(self.tokens_s, other.tokens_s),
+            requests: join(self.requests, other.requests),
+            tokens: join(self.tokens, other.tokens),
             work: join(self.work, other.work),
         }
     }
 
     /// Returns what is left of a level after some time.
-    fn after(self, seconds: f64) -> Self {
+    fn after(self, seconds: f64, rates: Rates) -> Self {
         Self {
-            requests_s: (self.requests_s - seconds).max(0.0),
-            tokens_s: (self.tokens_s - seconds).max(0.0),
+            requests: refill(self.requests, rates.requests, seconds),
+            tokens: refill(self.tokens, rates.tokens, seconds),
             work: self.work * (-seconds / WORK_DECAY_S).exp(),
         }
     }
 
     fn is_negligible(self) -> bool {
-        self.requests_s + self.tokens_s == 0.0 && self.work < 1.0
+        self.requests + self.tokens == 0.0 && self.work < 1.0
     }
+}
+
+/// Returns a bucket's level after some time. A bucket without a limit is always full.
+fn refill(level: f64, limit: Option<NonZeroU64>, seconds: f64) -> f64 {
+    match limit {
+        Some(limit) => (level - limit.get() as f64 * seconds / WINDOW_S).max(0.0),
+        None => 0.0,
+    }
+}
+
+/// Returns a bucket's level after its limit has changed. A debt stays, but what the old limit allowed does not become one.
+fn resize(level: f64, old: Option<NonZeroU64>, new: Option<NonZeroU64>) -> f64 {
+    let (Some(old), Some(new)) = (old, new) else {
+        return 0.0;
+    };
+
+    let debt = (level - old.get() as f64).max(0.0);
+    level.min(new.get() as f64 + debt)
+}
+
+/// A tenant's limits per minute. Each is both the size of a bucket and its refill rate.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Rates {
+    pub(crate) requests: Option<NonZeroU64>,
+    pub(crate) tokens: Option<NonZeroU64>,
+}
+
+impl Rates {
+    /// Replaces each of these limits by the one that the account uses now, which a reload or a peer may have changed.
+    pub(crate) fn in_effect(self, account: &Account) -> Self {
+        Self {
+            requests: self
+                .requests
+                .map(|own| account.rates.requests.unwrap_or(own)),
+            tokens: self.tokens.map(|own| account.rates.tokens.unwrap_or(own)),
+        }
+    }
+
+    /// Returns the higher of each limit. A missing limit loses, because the gateway that has one needs the bucket.
+    fn highest(self, other: Self) -> Self {
+        Self {
+            requests: self.requests.max(other.requests),
+            tokens: self.tokens.max(other.tokens),
+        }
+    }
+}
+
+/// A change that this gateway makes to an account.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Charge {
+    pub(crate) used: Use,
+    pub(crate) in_flight: i32,
+    /// The limits for an account that has none yet. A long request must not bring back the limits from its start.
+    pub(crate) rates: Rates,
 }
 
 /// The register of one gateway for one account. Times are milliseconds since 1970.
@@ -73,12 +136,17 @@ struct Statement {
     level: Use,
     /// Grows when the gateway repeats the level for a writer that has gone.
     repeats: u32,
+    /// The writer's limits.
+    rates: Rates,
+    /// When the register arrived, on the receiver's monotonic clock.
+    #[serde(skip)]
+    received_us: u64,
 }
 
 impl Statement {
-    fn level_at(&self, now: Now) -> Use {
-        self.level
-            .after(now.unix_ms.saturating_sub(self.written_ms) as f64 / 1e3)
+    fn level_at(&self, now: Now, rates: Rates) -> Use {
+        let age_ms = now.unix_ms.saturating_sub(self.written_ms);
+        self.level.after(age_ms as f64 / 1e3, rates)
     }
 }
 
@@ -87,6 +155,10 @@ impl Statement {
 pub(crate) struct Account {
     level: Use,
     level_us: u64,
+    /// The limits in this gateway's settings, if it has seen them.
+    own_rates: Option<Rates>,
+    /// The limits in effect: the highest ones of this gateway and of the peers that use the account.
+    rates: Rates,
     own: Option<Statement>,
     peers: BTreeMap<ReplicaId, Statement>,
     /// The peer whose register has the newest level; `None` for this gateway.
@@ -112,10 +184,37 @@ impl Account {
     }
 
     fn advance(&mut self, now_us: u64) {
-        self.level = self
-            .level
-            .after(now_us.saturating_sub(self.level_us) as f64 / 1e6);
+        let elapsed_us = now_us.saturating_sub(self.level_us);
+        self.level = self.level.after(elapsed_us as f64 / 1e6, self.rates);
         self.level_us = self.level_us.max(now_us);
+    }
+
+    /// Determines the limits in effect. If no gateway names any, the last ones stay, so that the buckets still refill.
+    fn update_rates(&mut self) {
+        let highest = self
+            .peers
+            .values()
+            .filter(|peer| self.level_us <= peer.received_us + PEER_RATES_US_MAX)
+            .map(|peer| peer.rates)
+            .chain(self.own_rates)
+            .reduce(Rates::highest);
+        let Some(rates) = highest else {
+            return;
+        };
+
+        self.level.requests = resize(self.level.requests, self.rates.requests, rates.requests);
+        self.level.tokens = resize(self.level.tokens, self.rates.tokens, rates.tokens);
+        self.rates = rates;
+    }
+
+    /// Returns whether this gateway's register has a much higher level than the account, as after a peer's refund.
+    fn is_register_outdated(&self, now: Now) -> bool {
+        let (Some(own), Some(limit)) = (self.own, self.rates.tokens) else {
+            return false;
+        };
+
+        let excess = own.level_at(now, self.rates).tokens - self.level.tokens;
+        excess > OUTDATED_SHARE * limit.get() as f64
     }
 
     fn add(&mut self, used: Use) {
@@ -129,11 +228,14 @@ impl Account {
             ..Statement::default()
         });
         (own.written_ms, own.level, self.last_writer) = (now.unix_ms, self.level, None);
+        own.rates = self.own_rates.unwrap_or(self.rates);
         change(own);
         encode(own)
     }
 
-    fn read(&mut self, peer: ReplicaId, new: Statement, now: Now) {
+    fn read(&mut self, peer: ReplicaId, mut new: Statement, now: Now) {
+        new.received_us = now.us;
+
         // Otherwise, gateways that get the first requests of a key at the same time would each count only their own.
         let is_concurrent =
             !self.level.is_negligible() && now.unix_ms.abs_diff(new.opened_ms) <= NEW_MS_MAX;
@@ -141,6 +243,10 @@ impl Account {
             .peers
             .insert(peer, new)
             .filter(|old| old.opened_ms == new.opened_ms);
+        if new.rates != self.rates {
+            self.update_rates();
+        }
+
         let old = old.or(is_concurrent.then(Statement::default));
         if let Some(old) = old {
             self.add(new.total.zip(old.total, |new, old| new - old));
@@ -148,7 +254,7 @@ impl Account {
 
         let before = self.level;
         if old.is_none_or(|old| old.repeats != new.repeats) {
-            self.level = before.zip(new.level_at(now), f64::max);
+            self.level = before.zip(new.level_at(now, self.rates), f64::max);
         }
         if old.is_some() || self.level != before {
             self.last_writer = Some(peer);
@@ -185,50 +291,71 @@ impl Accounts {
         }
     }
 
-    pub(crate) fn level(&self, id: u64, now_us: u64) -> Use {
-        self.state.lock().account(id, now_us).level
+    /// Reads the current state of an account.
+    pub(crate) fn inspect<T>(&self, id: u64, now_us: u64, read: impl FnOnce(&Account) -> T) -> T {
+        read(self.state.lock().account(id, now_us))
     }
 
-    /// Adds use and requests in flight at this gateway, unless `refusal` returns a reason against that.
+    /// Records the limits that this gateway's settings have for an account.
+    pub(crate) fn set_rates(&self, id: u64, rates: Rates, now: Now) {
+        let mut state = self.state.lock();
+        let account = state.account(id, now.us);
+
+        account.own_rates = Some(rates);
+        if rates != account.rates {
+            account.update_rates();
+        }
+
+        let published = account.own.map(|own| own.rates);
+        if published.is_some_and(|published| published != rates) {
+            self.registers
+                .set(Topic::Account(id), Some(account.write(now, |_| {})));
+        }
+    }
+
+    /// Applies a charge, unless `check` returns an error.
     pub(crate) fn try_add<E>(
         &self,
         id: u64,
-        used: Use,
-        in_flight: i32,
+        charge: Charge,
         now: Now,
-        refusal: impl FnOnce(&Account) -> Option<E>,
+        check: impl FnOnce(&Account) -> Result<(), E>,
     ) -> Result<(), E> {
         let mut state = self.state.lock();
         let account = state.account(id, now.us);
-        refusal(account).map_or(Ok(()), Err)?;
-        if used != Use::default() || in_flight != 0 {
-            account.add(used);
+        if account.own_rates.is_none() {
+            account.own_rates = Some(charge.rates);
+            account.update_rates();
+        }
+
+        check(account)?;
+
+        if charge.used != Use::default() || charge.in_flight != 0 {
+            account.add(charge.used);
             let register = account.write(now, |own| {
-                own.total = own.total.zip(used, |total, used| total + used);
-                own.in_flight = own.in_flight.saturating_add_signed(in_flight);
+                own.total = own.total.zip(charge.used, |total, used| total + used);
+                own.in_flight = own.in_flight.saturating_add_signed(charge.in_flight);
             });
             self.registers.set(Topic::Account(id), Some(register));
         }
         Ok(())
     }
 
-    pub(crate) fn add(&self, id: u64, used: Use, in_flight: i32, now: Now) {
-        let Ok(()) = self.try_add::<std::convert::Infallible>(id, used, in_flight, now, |_| None);
+    /// Applies a charge, even if it puts the account into debt.
+    pub(crate) fn add(&self, id: u64, charge: Charge, now: Now) {
+        let Ok(()) = self.try_add::<Infallible>(id, charge, now, |_| Ok(()));
     }
 
     /// Applies the register of a peer. If it is withdrawn, its requests no longer count, but its past use does.
     pub(crate) fn receive(&self, id: u64, peer: ReplicaId, register: &[u8], now: Now) {
-        let is_finite = |it: Use| (it.requests_s + it.tokens_s + it.work).is_finite();
+        let is_finite = |it: Use| (it.requests + it.tokens + it.work).is_finite();
         let statement = rmp_serde::from_slice::<Statement>(register).ok();
         let mut state = self.state.lock();
         let account = state.account(id, now.us);
         if let Some(new) = statement.filter(|it| is_finite(it.total) && is_finite(it.level)) {
             account.read(peer, new, now);
             // After a peer has returned an estimate, a new gateway must not continue the old level.
-            if account
-                .own
-                .is_some_and(|own| own.level_at(now).tokens_s > account.level.tokens_s + OUTDATED_S)
-            {
+            if account.is_register_outdated(now) {
                 self.registers
                     .set(Topic::Account(id), Some(account.write(now, |_| {})));
             }

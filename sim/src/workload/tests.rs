@@ -133,3 +133,15 @@ fn the_quoted_text_is_varied() {
         .sum();
     assert!(shown > 200_000, "{shown} bytes of first messages");
 }
+
+/// Every published benchmark result depends on this text. If you change it, measure them all again.
+#[test]
+fn the_corpus_is_frozen() {
+    let mut text = SYSTEM_PROMPT.to_owned();
+    for file in corpus::FILES.iter() {
+        text += &file.path;
+        text += &file.text;
+    }
+
+    assert_eq!(xxhash_rust::xxh3::xxh3_64(text.as_bytes()), 12345);
+}

@@ -365,7 +365,7 @@ pub struct LimitSettings {
     /// Time after one token of a stream in which the next one must arrive.
     #[serde(deserialize_with = "optional_duration")]
     pub inter_token_timeout: Option<Duration>,
-    /// Time after which a stream without output gets its head, and between its keep-alives. Zero turns both off.
+    /// A stream that has been silent for this long gets a keep-alive, and its head if it has none yet. Zero turns both off.
     #[serde(deserialize_with = "duration_or_zero")]
     pub keep_alive_interval: Duration,
     /// Time after which a client connection without a request is closed.

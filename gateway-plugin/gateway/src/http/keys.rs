@@ -165,23 +165,38 @@ impl Keys {
         all
     }
 
+    /// Completes at the first reload after this call.
+    pub(crate) fn replaced(&self) -> impl Future<Output = ()> {
+        self.replaced.notified()
+    }
+
+    /// Returns the current settings of the key that a request arrived with, or `None` if it still needs no key.
+    ///
+    /// # Errors
+    /// [`Fault::InvalidKey`] if the key has been revoked, or if the request has none and keys are now required.
+    pub(crate) fn current(&self, original: Option<&ApiKey>) -> Result<Option<Arc<ApiKey>>, Fault> {
+        let keys = self.by_secret.load();
+        if original.is_none() && keys.is_empty() {
+            return Ok(None);
+        }
+
+        match original.and_then(|original| keys.get(&original.secret)) {
+            Some(key) => Ok(Some(Arc::clone(&key.settings))),
+            None => Err(Fault::InvalidKey),
+        }
+    }
+
     /// Completes when a WebSocket session that was opened with this key, or without one, would be refused.
     pub(crate) async fn revoked(&self, opened_with: Option<&ApiKey>) {
-        let is_valid = || {
-            let keys = self.by_secret.load();
-            let is_usable = |old: &ApiKey| {
-                keys.get(&old.secret)
-                    .is_some_and(|key| key.settings.allows_websockets())
-            };
-            opened_with.map_or(keys.is_empty(), is_usable)
-        };
         loop {
-            // Before the check, so that it misses no reload.
-            let replaced = self.replaced.notified();
-            if !is_valid() {
-                return;
+            // Subscribing before the check ensures that no reload is missed.
+            let replaced = self.replaced();
+
+            match self.current(opened_with) {
+                Ok(Some(key)) if !key.allows_websockets() => return,
+                Ok(_) => replaced.await,
+                Err(_) => return,
             }
-            replaced.await;
         }
     }
 

@@ -1,13 +1,12 @@
-//! [`Events`]: the server-sent events that the gateway itself writes into a stream, in the form of its API.
+//! [`Events`]: writes an error into a stream whose head has already been sent, in the form of the stream's API.
 //!
-//! Each form is one that the official SDKs and agents treat as intended: they skip a keep-alive, and raise an error.
+//! Each form is one that the official SDKs and agents raise as an error.
 
 use axum::http::StatusCode;
 use bytes::Bytes;
 use covey::Api;
 use serde_json::{Value, json};
 
-use crate::clock::unix_ms;
 use crate::http::request_id::RequestId;
 
 /// Parts of the messages with which vLLM, SGLang and llama.cpp reject a prompt that is too long.
@@ -17,8 +16,6 @@ const TOO_LONG: [&str; 4] = [
     "maximum model length",
     "max_model_len",
 ];
-/// Maximum length of the name of a model in a keep-alive. The client chooses it.
-const MODEL_CHARS_MAX: usize = 256;
 
 /// The form of one stream.
 #[derive(Clone)]
@@ -30,29 +27,6 @@ pub(super) struct Events {
 }
 
 impl Events {
-    /// Returns an event without content.
-    pub(super) fn keep_alive(&self, model: &str) -> Bytes {
-        match self.api {
-            // Some clients, such as Qwen Code, measure the time between chunks, and do not see comments.
-            Api::Chat => {
-                let chunk = json!({
-                    // vLLM derives the same ID from the header `x-request-id`.
-                    "id": format!("chatcmpl-{}", self.id),
-                    "object": "chat.completion.chunk",
-                    "created": unix_ms() / 1_000,
-                    "model": format!("{model:.MODEL_CHARS_MAX$}"),
-                    "choices": [{"index": 0, "delta": {}, "finish_reason": null}],
-                });
-                format!("data: {chunk}\n\n").into()
-            }
-            Api::Messages => Bytes::from_static(b"event: ping\ndata: {\"type\": \"ping\"}\n\n"),
-            // OpenAI's SDKs accept no event of the responses API before `response.created`.
-            Api::Responses | Api::Completions | Api::SglangGenerate | Api::VllmGenerate => {
-                Bytes::from_static(b": keep-alive\n\n")
-            }
-        }
-    }
-
     /// Returns the end of the stream for an error response. The message is kept, because agents recognize errors by it.
     pub(super) fn error(&self, status: StatusCode, body: &[u8]) -> Bytes {
         let json: Value = serde_json::from_slice(body).unwrap_or_default();

@@ -18,6 +18,7 @@ use tokio::time::{sleep, timeout};
 
 use super::body::{ClientBody, Response};
 use super::connection::ResponseBody;
+use super::keep_alive::KeepAlive;
 use super::observer::Observer;
 use super::outgoing::Outgoing;
 use super::prefill::{Cause, Prefilled};
@@ -117,7 +118,14 @@ pub(super) async fn exchange(
     let mut headers = headers::downstream(&head.headers);
     let mut response = Response::new(match rest {
         Rest::Ended(held) => ClientBody::whole(held),
-        Rest::Body(held, body) => ClientBody::Relay(Relay::new(held, body, observer, silence)),
+        Rest::Body(held, body) => {
+            // Nothing can be added to a body whose length the client has been told.
+            let is_open_stream =
+                headers::is_event_stream(&headers) && body.size_hint().exact().is_none();
+            let keep_alive = is_open_stream
+                .then(|| KeepAlive::for_request(dispatch.request().api, &outgoing.headers));
+            ClientBody::Relay(Relay::new(held, body, observer, silence, keep_alive))
+        }
         Rest::Upgraded { client, worker } => {
             websocket::add_headers(&mut headers);
             ClientBody::Tunnel(Box::new(Tunnel {

@@ -6,11 +6,11 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use axum::http::header::USER_AGENT;
+use axum::http::header::{ACCEPT_ENCODING, USER_AGENT};
 use axum::http::request::Parts;
 use axum::http::{HeaderMap, HeaderValue, Method, Request, StatusCode, Version};
 use bytes::Bytes;
-use covey::{Client, Dispatch, Failure, LimitReached, Rejection, Work};
+use covey::{Client, Dispatch, Failure, Lease, LimitReached, Rejection, Work};
 use covey_router::Decision;
 use covey_router::engine::EngineKind;
 use covey_router::fleet::Worker;
@@ -23,6 +23,7 @@ use super::context::RequestContext;
 use super::events::Events;
 use super::exchange::{Exchanged, exchange};
 use super::frontend::Frontend;
+use super::keep_alive::KeepAlive;
 use super::observer::Observer;
 use super::outgoing::Outgoing;
 use super::prefill::{Prefilled, Stopped};
@@ -241,7 +242,7 @@ async fn answer(
         )
         .await;
     };
-    let model = request.model.clone().unwrap_or_default();
+    let keep_alive = KeepAlive::for_request(Some(api), &outgoing.headers);
     let agent = outgoing.headers.get(USER_AGENT);
     let is_opencode = agent.is_some_and(|it| it.as_bytes().starts_with(b"opencode"));
     let mut response = Box::pin(send(
@@ -260,7 +261,7 @@ async fn answer(
                     id,
                     is_opencode,
                 },
-                &model,
+                keep_alive,
                 response,
             )
         }
@@ -311,6 +312,14 @@ async fn prepare(
         ),
     };
     let mut headers = upstream_headers(config, &parts.headers, route);
+    // A tenant must not be able to hide its usage by asking for a compressed response.
+    if rules
+        .key
+        .as_ref()
+        .is_some_and(|key| key.limits.tokens_per_minute.is_some())
+    {
+        headers.insert(ACCEPT_ENCODING, HeaderValue::from_static("identity"));
+    }
     // The rules can have removed the client's ID, which must not return.
     if !has_id {
         headers.insert(
@@ -399,7 +408,8 @@ async fn send(context: RequestContext, mut dispatch: Dispatch, outgoing: Outgoin
         let (Exchanged { result, failure }, decision) =
             match attempt(&context, &mut dispatch, &outgoing).await {
                 Ok(attempted) => attempted,
-                Err(rejection) => {
+                Err(NotSent::Revoked(fault)) => break context.record.refuse(fault),
+                Err(NotSent::Rejected(rejection)) => {
                     break last.unwrap_or_else(|| context.reject(&rejection, &dispatch));
                 }
             };
@@ -426,18 +436,46 @@ async fn send(context: RequestContext, mut dispatch: Dispatch, outgoing: Outgoin
     response
 }
 
+/// The reason why an attempt has reached no worker.
+enum NotSent {
+    Rejected(Rejection),
+    /// A reload has taken away the client's access since the request arrived.
+    Revoked(Fault),
+}
+
+/// Waits for a worker. The wait can take minutes, so the client's access is checked again after every reload.
+async fn authorized_lease(
+    context: &RequestContext,
+    dispatch: &mut Dispatch,
+) -> Result<Lease, NotSent> {
+    loop {
+        // Subscribing before the check ensures that no reload is missed.
+        let keys_replaced = context.frontend.keys.replaced();
+        request::check_access_again(context, dispatch.request()).map_err(NotSent::Revoked)?;
+
+        // The request's place in the queue belongs to `dispatch`, so it survives the interruption.
+        tokio::select! {
+            biased;
+            () = keys_replaced => {}
+            lease = dispatch.lease() => return lease.map_err(NotSent::Rejected),
+        }
+    }
+}
+
 /// Sends the request to the next worker.
 async fn attempt(
     context: &RequestContext,
     dispatch: &mut Dispatch,
     outgoing: &Outgoing,
-) -> Result<(Exchanged, Decision), Rejection> {
+) -> Result<(Exchanged, Decision), NotSent> {
     let ended = |fault| Exchanged {
         result: Err(fault),
         failure: None,
     };
     let span = context.record.spans.route();
-    let mut lease = dispatch.lease().instrument(span.clone()).await?;
+    let mut lease = authorized_lease(context, dispatch)
+        .instrument(span.clone())
+        .await?;
     let mut decision = Decision::clone(lease.decision());
     spans::record_decision(&span, &decision);
     drop(span);
@@ -454,7 +492,7 @@ async fn attempt(
     }
     let mut prefilled = match prefill::start(context, dispatch, outgoing, &mut lease).await {
         Ok(prefilled) => prefilled,
-        Err(Stopped::Rejected(rejection)) => return Err(rejection),
+        Err(Stopped::Rejected(rejection)) => return Err(NotSent::Rejected(rejection)),
         Err(Stopped::Broken) => return Ok((ended(Fault::Broken), decision)),
     };
     if let Some(Prefilled {

@@ -6,7 +6,8 @@
 //! ```
 //! Requests and responses pass through byte for byte, except for aliases, `rules` and `prefill`.
 //! Nothing waits for the mesh (I11). The gateway itself answers the
-//! list of models (`models`), and sends `commands` to all workers. A stream that waits gets `events` from it.
+//! list of models (`models`), and sends `commands` to all workers. A silent stream gets a `keep_alive`, and a late error
+//! becomes one of its `events`.
 //!
 //! Workers are reached with HTTP/1.1. A WebSocket handshake (`websocket`) takes the same path, and continues as a
 //! `tunnel`.
@@ -26,6 +27,7 @@ pub(crate) mod forward;
 mod frames;
 pub(crate) mod frontend;
 mod in_flight;
+mod keep_alive;
 pub(crate) mod models;
 pub(crate) mod observer;
 mod outgoing;

@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 use axum::http::StatusCode;
 use axum::http::header::{CONTENT_ENCODING, HeaderMap};
 use covey::{End, Failure, Lease, Role};
-use covey_prompt::TrailingUsage;
+use covey_prompt::TokenMeter;
 use covey_router::Router;
 use covey_router::fleet::Worker;
 use tokio::sync::watch;
@@ -37,8 +37,6 @@ pub(crate) struct Observer {
     failure: Option<Failure>,
     is_compressed: bool,
     last_token: Option<Instant>,
-    /// The end of a response of another API.
-    tail: TrailingUsage,
     /// Span of the current stage: waiting for the response, or receiving it.
     stage: Span,
 }
@@ -53,7 +51,6 @@ impl Observer {
             failure: None,
             is_compressed: false,
             last_token: None,
-            tail: TrailingUsage::default(),
             context: context.clone(),
             worker: Arc::clone(lease.worker()),
             lease: Some(lease),
@@ -101,6 +98,20 @@ impl Observer {
     pub(super) fn inter_token_timeout(&self) -> Option<Duration> {
         let config = self.context.frontend.config.load();
         config.limits.inter_token_timeout
+    }
+
+    pub(super) fn keep_alive_interval(&self) -> Duration {
+        self.context
+            .frontend
+            .config
+            .load()
+            .limits
+            .keep_alive_interval
+    }
+
+    /// Returns the response's token meter, or `None` if the response is compressed or has ended.
+    pub(super) fn meter(&self) -> Option<&TokenMeter> {
+        self.lease.as_ref()?.output().meter()
     }
 
     /// Returns an empty share of the memory of the request's client.
@@ -207,9 +218,6 @@ impl Observer {
         let events = lease.output().output_events();
         lease.read(data, is_last);
         let output = lease.output();
-        if output.is_ignored() && output.usage().is_none() {
-            self.tail.read(data);
-        }
         let (has_error, is_done) = (output.has_error(), output.is_done());
         if lease.has_first_token() && (self.last_token.is_none() || output.output_events() > events)
         {
@@ -354,12 +362,10 @@ impl Observer {
             status: self.status,
             last_token: self.last_token,
             usage: output.usage().filter(|_| has_prompt),
-            tokens: Tokens::of(&lease, &self.tail),
+            tokens: Tokens::of(&lease),
             is_unread: self.is_compressed || (has_prompt && output.is_partial()),
         });
         self.context.record.add_output(&lease);
-        let mut lease = lease;
-        lease.set_total_tokens(self.tail.total_tokens());
         Some(lease)
     }
 }

@@ -1,5 +1,7 @@
 //! [`Relay`]: the body of a worker's response on its way to the client: passed on piece by piece, unchanged, and observed.
 //!
+//! While the worker is silent, the relay inserts keep-alives between complete events.
+//!
 //! Dropping it (the client disconnected) closes the connection to the worker, and the engine stops generating.
 //!
 //! The server does not poll a body while its client does not read. Engines continue anyway, so the request would count
@@ -19,6 +21,7 @@ use parking_lot::Mutex;
 use tokio::time::{Instant, Sleep, sleep, sleep_until};
 
 use super::connection::ResponseBody;
+use super::keep_alive::{KeepAlive, KeepAliveTimer};
 use super::observer::Observer;
 use super::silence::SilenceTimeout;
 use crate::http::budget::Share;
@@ -41,6 +44,8 @@ struct State {
     silence: SilenceTimeout,
     /// `limits.inter_token_timeout`, and its timer.
     token_timeout: Option<(Duration, Pin<Box<Sleep>>)>,
+    /// `None` if this response gets no keep-alives.
+    keep_alive: Option<KeepAliveTimer>,
     source: Source,
     /// The part that was read and observed, and that the client has not taken yet.
     ahead: VecDeque<Vec<u8>>,
@@ -69,11 +74,12 @@ enum Source {
 
 impl Relay {
     /// Creates the body of a response whose `first` part was observed already.
-    pub(crate) fn new(
+    pub(super) fn new(
         first: Vec<u8>,
         incoming: ResponseBody,
         mut observer: Observer,
         silence: SilenceTimeout,
+        keep_alive: Option<KeepAlive>,
     ) -> Self {
         let source = if incoming.is_end_stream() {
             observer.end();
@@ -84,6 +90,8 @@ impl Relay {
         let state = Arc::new(Mutex::new(State {
             memory: observer.memory(),
             token_timeout: (observer.inter_token_timeout()).map(|it| (it, Box::pin(sleep(it)))),
+            keep_alive: keep_alive
+                .and_then(|form| KeepAliveTimer::start(form, observer.keep_alive_interval())),
             incoming,
             observer,
             silence,
@@ -140,7 +148,15 @@ impl State {
             self.count_memory();
             return Poll::Ready(Some(Ok(Frame::data(segment.into()))));
         }
-        if let Some(data) = ready!(self.poll_worker(cx)) {
+
+        let Poll::Ready(data) = self.poll_worker(cx) else {
+            let keep_alive = ready!(self.poll_keep_alive(cx));
+            return Poll::Ready(Some(Ok(Frame::data(keep_alive))));
+        };
+        if let Some(data) = data {
+            if let Some(timer) = &mut self.keep_alive {
+                timer.restart();
+            }
             if !self.count_memory() {
                 self.observer.give_up_output();
             }
@@ -164,6 +180,32 @@ impl State {
                 let error = io::Error::new(io::ErrorKind::ConnectionAborted, fault.name());
                 Poll::Ready(Some(Err(error)))
             }
+        }
+    }
+
+    /// Completes with a keep-alive when one is due. The observer never sees it, so it resets no timeout.
+    fn poll_keep_alive(&mut self, cx: &mut Context<'_>) -> Poll<Bytes> {
+        debug_assert!(
+            self.ahead.is_empty(),
+            "the client has all that the meter has read"
+        );
+        let (Some(timer), Some(meter)) = (&mut self.keep_alive, self.observer.meter()) else {
+            return Poll::Pending;
+        };
+
+        loop {
+            let form = ready!(timer.poll_due(cx));
+
+            // If the worker is down or stalled, the client's own timeout should be allowed to end the request.
+            let health = self.observer.worker().health();
+            if health.is_down() || health.is_stalled() || !meter.is_between_events() {
+                continue;
+            }
+
+            if meter.has_event_ids() {
+                return Poll::Ready(form.bytes_after_event_id());
+            }
+            return Poll::Ready(form.bytes());
         }
     }
 

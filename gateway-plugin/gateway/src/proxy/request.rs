@@ -165,6 +165,24 @@ fn complete(
     Ok(())
 }
 
+/// Checks a request that has already been accepted against the current API keys.
+///
+/// # Errors
+/// [`Fault::InvalidKey`] if its key has been revoked, and [`Fault::ModelNotFound`] if the key has lost the model.
+pub(super) fn check_access_again(context: &RequestContext, request: &Request) -> Result<(), Fault> {
+    let original = context.in_flight.key().map(Arc::as_ref);
+    let current = context.frontend.keys.current(original)?;
+
+    if let (Some(original), Some(current)) = (original, current)
+        && current.models.is_some()
+        && current.models != original.models
+        && !allows_model(&current, context, request)
+    {
+        return Err(Fault::ModelNotFound);
+    }
+    Ok(())
+}
+
 /// Returns whether a key can use the model that a request names, or else the default one.
 fn allows_model(key: &ApiKey, context: &RequestContext, request: &Request) -> bool {
     let (roster, config) = (

@@ -62,7 +62,6 @@ impl Reloader {
         covey.keep_fixed(&old.covey);
         let reconfigured = self.covey.reconfigure(covey.clone());
         reconfigured.map_err(|error| ConfigError::new("configuration", error))?;
-        self.keys.replace(&new.keys);
         self.budgets.configure(&new);
         self.config.store(Arc::new(Config {
             listen: old.listen,
@@ -75,6 +74,14 @@ impl Reloader {
             test_hooks: old.test_hooks,
             ..new
         }));
+
+        // Replacing the keys makes queued requests check their access, which needs the new model aliases.
+        let config = self.config.load();
+        self.keys.replace(&config.keys);
+        for key in &config.keys {
+            key.limits.apply(self.covey.router(), key.client());
+        }
+
         self.services.reloaded.notify_one();
         Ok(fixed)
     }

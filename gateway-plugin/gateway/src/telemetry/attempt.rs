@@ -4,7 +4,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use covey::Lease;
-use covey_prompt::{TrailingUsage, Usage};
+use covey_prompt::Usage;
 use covey_router::Decision;
 
 use crate::clock::unix_ms;
@@ -122,32 +122,26 @@ pub(crate) struct Tokens {
 }
 
 impl Tokens {
-    /// Returns the tokens of the response that a lease has read. `tail` is the end of a response of another API.
-    pub(crate) fn of(lease: &Lease, tail: &TrailingUsage) -> Self {
-        let (usage, events) = (lease.output().usage(), lease.output().output_events());
-        // 0 is a placeholder, because every prompt has a token.
-        let prompt = usage
-            .map(|usage| usage.prompt_tokens)
-            .filter(|tokens| *tokens > 0);
-        let (cached, output) = (
-            usage.and_then(|usage| usage.cached_tokens),
-            lease.output().output_tokens(),
-        );
-        if events == 0 {
+    /// Returns the tokens of the response that a lease has read.
+    pub(crate) fn of(lease: &Lease) -> Self {
+        let counts = lease.output().tokens();
+        let cached = lease.output().usage().and_then(|usage| usage.cached_tokens);
+        if counts.output() == 0 {
             return Self {
-                prompt: prompt.or_else(|| tail.prompt_tokens()),
+                prompt: counts.prompt,
                 cached,
-                output,
+                output: None,
                 is_estimated: false,
             };
         }
+
         // A stream has usage only if the client asks for it and reads to the end. The gateway does not edit the request
         // to get it.
         Self {
-            prompt: prompt.or(Some(lease.decision().prompt_tokens)),
+            prompt: counts.prompt.or(Some(lease.estimated_prompt_tokens())),
             cached,
-            output: output.or(Some(events)),
-            is_estimated: prompt.is_none() || output.is_none(),
+            output: Some(counts.output()),
+            is_estimated: counts.prompt.is_none() || counts.estimated_output > 0,
         }
     }
 }

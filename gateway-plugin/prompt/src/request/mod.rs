@@ -14,6 +14,7 @@ mod answer;
 mod api;
 mod body;
 mod fingerprints;
+mod input_estimate;
 pub(crate) mod json;
 mod key;
 mod kind;
@@ -38,6 +39,7 @@ pub use self::answer::{ANSWER_BYTES_MAX, Answer, ToolCallDelta};
 pub use self::api::Api;
 use self::body::Body;
 pub use self::fingerprints::Fingerprints;
+pub(crate) use self::input_estimate::AUDIO_TOKENS_PER_SECOND;
 use self::json::Document;
 pub use self::key::RequestKey;
 pub use self::kind::RequestKind;
@@ -57,8 +59,6 @@ use self::view::Prompts;
 const TEMPLATE_TOKENS: u64 = 64;
 /// Output tokens that a request is expected to have at most. Agents allow far more than they use.
 const EXPECTED_OUTPUT_TOKENS: u64 = 256;
-/// The same for a prompt that cannot be read. The size of a body says little about the tokens of audio.
-const EXPECTED_UNREAD_TOKENS: u64 = 8_192;
 /// Margin on an estimated length. An underestimate fails the request, and an overestimate only excludes small workers.
 const ESTIMATE_MARGIN: f64 = 1.1;
 
@@ -98,8 +98,10 @@ pub struct Request {
     /// Hash of the field `user`.
     #[doc(hidden)]
     pub user: Option<u64>,
-    /// Estimated tokens of a prompt that could not be read.
+    /// For a prompt that is not hashed: its tokens if the whole body were text, which is safe for context limits.
     unread_tokens: u64,
+    /// For a prompt that is not hashed: the best estimate of its tokens, for quotas.
+    input_estimate: u64,
     /// Maximum number of output tokens; 0 if the client sets none.
     output_tokens: u64,
     /// Length to which the engine shortens the prompt; `None` if it rejects a prompt that is too long.
@@ -132,6 +134,7 @@ impl Request {
             sequences: 1,
             user: None,
             unread_tokens: 0,
+            input_estimate: 0,
             output_tokens: 0,
             truncated_tokens: None,
         }
@@ -153,7 +156,7 @@ impl Request {
                 Self::new(None, model, prompt)
             }
         };
-        request.with_body_size(body.len())
+        request.with_estimates(body)
     }
 
     /// Reads a body whose structure is known already, which saves one pass over it.
@@ -165,12 +168,13 @@ impl Request {
         now_us: &dyn Fn() -> u64,
     ) -> Self {
         Self::read_generation(api, object.body, &object.document, format_of, now_us)
-            .with_body_size(object.body.len())
+            .with_estimates(object.body)
     }
 
-    const fn with_body_size(mut self, bytes: usize) -> Self {
+    fn with_estimates(mut self, body: &[u8]) -> Self {
         if !self.prompt.is_scorable {
-            self.unread_tokens = bytes as u64 / BYTES_PER_TOKEN;
+            self.unread_tokens = body.len() as u64 / BYTES_PER_TOKEN;
+            self.input_estimate = input_estimate::input_tokens(body);
         }
         self
     }
@@ -231,11 +235,8 @@ impl Request {
     /// Returns the estimated tokens of its prompt, also if that could not be read.
     #[doc(hidden)]
     pub fn expected_prompt_tokens(&self) -> u64 {
-        self.prompt.token_count().unwrap_or(
-            self.prompt
-                .tokens()
-                .max(self.unread_tokens.min(EXPECTED_UNREAD_TOKENS)),
-        )
+        let estimate = self.prompt.tokens().max(self.input_estimate);
+        self.prompt.token_count().unwrap_or(estimate)
     }
 
     /// Returns the estimated output tokens of all its sequences.

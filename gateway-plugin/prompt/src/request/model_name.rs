@@ -39,7 +39,7 @@ pub fn may_name_several_models(form: &[u8]) -> bool {
         > usize::from(model_in_form(form).is_some())
 }
 
-fn is_form(body: &[u8]) -> bool {
+pub(super) fn is_form(body: &[u8]) -> bool {
     body.trim_ascii_start().starts_with(b"--")
 }
 

@@ -7,19 +7,20 @@ mod chunks;
 mod error;
 mod generation;
 mod items;
+mod meter;
 mod sse;
+mod sse_splitter;
 #[cfg(test)]
 mod tests;
-mod trailing_usage;
 
 use serde_json::Value;
 
 use self::chunks::{Chunk, UsageOnly};
 use self::generation::Generation;
+pub use self::meter::{TokenCounts, TokenMeter};
 pub use self::sse::{Overlong, SseParser};
-pub use self::trailing_usage::TrailingUsage;
 use crate::request::json::has_small_tree;
-use crate::request::{Answer, Api};
+use crate::request::{Answer, Api, Request, Work};
 
 /// Maximum size of a non-streaming response, in bytes. The text of a larger one is ignored.
 const PIECE_BYTES_MAX: usize = 16 << 20;
@@ -71,7 +72,8 @@ pub struct Output {
     format: Format,
     answer: Answer,
     usage: Option<Usage>,
-    output_tokens: Option<u64>,
+    /// `None` if the tokens cannot be counted. Boxed, because an `Output` is moved often.
+    meter: Option<Box<TokenMeter>>,
     output_events: u64,
     /// ID of a response of the responses API, until it is taken.
     id: Option<String>,
@@ -101,7 +103,22 @@ impl Output {
     pub fn of(api: Api) -> Self {
         Self {
             api: Some(api),
+            meter: Some(Box::default()),
             ..Self::default()
+        }
+    }
+
+    /// Creates a reader for the response to a request. Outside the known APIs, the reader only counts tokens.
+    #[must_use]
+    pub fn for_request(request: &Request) -> Self {
+        match request.api {
+            Some(api) => Self::of(api),
+            // The usage in a stored response was counted when that response was generated.
+            None if request.work == Work::Information => Self::ignored(),
+            None => Self {
+                meter: Some(Box::default()),
+                ..Self::ignored()
+            },
         }
     }
 
@@ -119,7 +136,7 @@ impl Output {
         self.refusals.messages.iter().any(contains)
     }
 
-    /// Creates a reader that ignores the body, for compressed bodies and other APIs.
+    /// Creates a reader that ignores the body, for example because it is compressed.
     #[must_use]
     pub fn ignored() -> Self {
         Self {
@@ -130,6 +147,10 @@ impl Output {
 
     /// Reads a part of the body. `is_last` states that the body ends with it.
     pub fn read(&mut self, data: &[u8], is_last: bool) {
+        if let Some(meter) = &mut self.meter {
+            meter.read(data);
+        }
+
         if let Format::Unknown = self.format {
             // A stream of events never starts with a brace or a bracket, whatever its content type.
             self.format = match data.trim_ascii_start().first() {
@@ -202,7 +223,6 @@ impl Output {
                 } else if part.is_aborted && part.output_tokens == Some(0) {
                     self.refuse_if_empty();
                 }
-                self.output_tokens = part.output_tokens.or(self.output_tokens);
                 if let Some(prompt_tokens) = part.prompt_tokens {
                     // Some engines report usage with every event, and the cached tokens only once.
                     let before = self.usage.and_then(|usage| usage.cached_tokens);
@@ -262,7 +282,7 @@ impl Output {
         unread + self.answer.memory_bytes()
     }
 
-    /// Ignores the rest of the body, and frees the parts that are incomplete.
+    /// Stops collecting the text, and frees the parts that are incomplete. Tokens are still counted.
     pub fn give_up(&mut self) {
         if let Format::Piece(start) = std::mem::replace(&mut self.format, Format::Ignored) {
             self.find_id(&start);
@@ -319,16 +339,19 @@ impl Output {
         self.usage
     }
 
-    /// Returns the last number of generated tokens that the worker reported, over all choices.
+    /// Returns the token meter, or `None` if the body is ignored entirely.
     #[must_use]
-    pub const fn output_tokens(&self) -> Option<u64> {
-        self.output_tokens
+    pub fn meter(&self) -> Option<&TokenMeter> {
+        self.meter.as_deref()
     }
 
-    /// Returns the number of events with generated text.
-    ///
-    /// It estimates the output tokens of a stream without usage. The estimate is too low if the
-    /// engine sends several tokens in one event.
+    /// Returns the tokens of the response so far.
+    #[must_use]
+    pub fn tokens(&self) -> TokenCounts {
+        self.meter().map(TokenMeter::counts).unwrap_or_default()
+    }
+
+    /// Returns the number of events with generated text. An event can hold any number of tokens.
     #[must_use]
     pub const fn output_events(&self) -> u64 {
         self.output_events

@@ -3,6 +3,8 @@
 //! A line or event above [`EVENT_BYTES_MAX`] is an error, so that a stream without line ends cannot fill the memory
 //! (I9).
 
+use super::sse_splitter::{SsePart, SseSplitter};
+
 /// Maximum size of a line, and of the data of an event, in bytes.
 const EVENT_BYTES_MAX: usize = 4 << 20;
 
@@ -13,92 +15,60 @@ pub struct Overlong;
 /// Splits a stream into events. The stream may arrive in pieces of any size.
 #[derive(Debug, Default)]
 pub struct SseParser {
-    /// Received part of an incomplete line.
-    line: Vec<u8>,
-    data: Vec<u8>,
-    has_data: bool,
-    after_return: bool,
+    splitter: SseSplitter,
+    event: EventBuffer,
 }
 
 impl SseParser {
-    /// Returns the memory for incomplete events, in bytes.
+    /// Returns the memory for an incomplete event, in bytes.
     pub(super) const fn memory_bytes(&self) -> usize {
-        self.line.capacity() + self.data.capacity()
+        self.event.data.capacity()
     }
 
     /// Parses the next piece and calls `on_event` with the data of each completed event.
-    pub fn feed(
-        &mut self,
-        mut bytes: &[u8],
-        on_event: &mut dyn FnMut(&[u8]),
-    ) -> Result<(), Overlong> {
-        if self.after_return && !bytes.is_empty() {
-            self.after_return = false;
-            bytes = bytes.strip_prefix(b"\n").unwrap_or(bytes);
-        }
-        while let Some(at) = memchr::memchr2(b'\n', b'\r', bytes) {
-            if self.line.is_empty() {
-                self.end_line(&bytes[..at], on_event)?;
-            } else {
-                self.extend_line(&bytes[..at])?;
-                let mut line = std::mem::take(&mut self.line);
-                self.end_line(&line, on_event)?;
-                line.clear();
-                self.line = line;
-            }
-            let is_return = bytes[at] == b'\r';
-            bytes = &bytes[at + 1..];
-            self.after_return = is_return && bytes.is_empty();
-            if is_return {
-                bytes = bytes.strip_prefix(b"\n").unwrap_or(bytes);
-            }
-        }
-        self.extend_line(bytes)
+    pub fn feed(&mut self, bytes: &[u8], on_event: &mut dyn FnMut(&[u8])) -> Result<(), Overlong> {
+        self.splitter
+            .feed(bytes, &mut |part| self.event.push(part, on_event));
+        self.check_size()
     }
 
     /// Ends the stream. An event without its final empty line counts, because some engines omit that line.
     pub fn finish(&mut self, on_event: &mut dyn FnMut(&[u8])) -> Result<(), Overlong> {
-        let line = std::mem::take(&mut self.line);
-        if !line.is_empty() {
-            self.end_line(&line, on_event)?;
-        }
-        self.end_event(on_event);
-        Ok(())
+        self.splitter
+            .finish(&mut |part| self.event.push(part, on_event));
+        self.check_size()
     }
 
-    fn extend_line(&mut self, bytes: &[u8]) -> Result<(), Overlong> {
-        if self.line.len() + bytes.len() > EVENT_BYTES_MAX {
+    const fn check_size(&self) -> Result<(), Overlong> {
+        if self.event.has_overflowed || self.splitter.line_bytes() > EVENT_BYTES_MAX {
             return Err(Overlong);
         }
-        self.line.extend_from_slice(bytes);
         Ok(())
     }
+}
 
-    fn end_line(&mut self, line: &[u8], on_event: &mut dyn FnMut(&[u8])) -> Result<(), Overlong> {
-        if line.is_empty() {
-            self.end_event(on_event);
-            return Ok(());
-        }
-        let value = match line.strip_prefix(b"data") {
-            Some([b':', b' ', value @ ..] | [b':', value @ ..]) => value,
-            Some([]) => &[],
-            Some(_) | None => return Ok(()),
-        };
-        if self.data.len() + value.len() > EVENT_BYTES_MAX {
-            return Err(Overlong);
-        }
-        if self.has_data {
-            self.data.push(b'\n');
-        }
-        self.data.extend_from_slice(value);
-        self.has_data = true;
-        Ok(())
-    }
+/// The data of the current event.
+#[derive(Debug, Default)]
+struct EventBuffer {
+    data: Vec<u8>,
+    has_overflowed: bool,
+}
 
-    fn end_event(&mut self, on_event: &mut dyn FnMut(&[u8])) {
-        if std::mem::take(&mut self.has_data) {
-            on_event(&self.data);
-            self.data.clear();
+impl EventBuffer {
+    fn push(&mut self, part: SsePart<'_>, on_event: &mut dyn FnMut(&[u8])) {
+        if self.has_overflowed {
+            return;
+        }
+
+        match part {
+            SsePart::Data(bytes) if self.data.len() + bytes.len() > EVENT_BYTES_MAX => {
+                self.has_overflowed = true
+            }
+            SsePart::Data(bytes) => self.data.extend_from_slice(bytes),
+            SsePart::EventEnd => {
+                on_event(&self.data);
+                self.data.clear();
+            }
         }
     }
 }
@@ -146,6 +116,6 @@ mod tests {
         let mut parser = SseParser::default();
         let line = [b"data: ", &piece[..], b"\n"].concat();
         assert!((0..1_000).any(|_| parser.feed(&line, &mut |_| ()).is_err()));
-        assert!(parser.data.len() <= EVENT_BYTES_MAX);
+        assert!(parser.event.data.len() <= EVENT_BYTES_MAX);
     }
 }

@@ -200,8 +200,8 @@ fn all_forms_of_sglangs_native_response_have_the_same_output() {
             .usage()
             .map(|usage| (usage.prompt_tokens, usage.cached_tokens));
         assert_eq!(
-            (usage, output.output_tokens()),
-            (Some((9, Some(4))), Some(3))
+            (usage, output.tokens().reported_output),
+            (Some((9, Some(4))), 3)
         );
         assert!(output.has_begun() && !output.has_error());
         let answer = output.into_answer();
@@ -254,7 +254,7 @@ fn output_tokens_are_read_for_every_api() {
         (Api::Messages, &delta, &message),
     ] {
         for output in [stream(api, std::slice::from_ref(event)), body(api, whole)] {
-            assert_eq!(output.output_tokens(), Some(7), "{api:?}");
+            assert_eq!(output.tokens().reported_output, 7, "{api:?}");
             assert_eq!(output.usage().map(|usage| usage.prompt_tokens), Some(9));
         }
     }
@@ -301,8 +301,8 @@ fn events_before_the_first_token_do_not_count_and_text_does() {
         let output = stream(api, &events);
         assert!(output.has_begun(), "{api:?}");
         assert_eq!(
-            (output.output_tokens(), output.output_events()),
-            (None, 2),
+            (output.tokens().estimated_output, output.output_events()),
+            (2, 2),
             "{api:?}"
         );
     }

@@ -8,7 +8,7 @@ use std::sync::atomic::Ordering;
 
 use covey_crdt::id::Incarnation;
 use covey_mesh::input::Load;
-use covey_prompt::{Answer, Output, Request, RequestKey, Usage, Work};
+use covey_prompt::{Answer, Output, Request, RequestKey, TokenCounts, TokenMeter, Usage, Work};
 
 use super::Router;
 use super::candidates::has_exact_feed;
@@ -59,8 +59,6 @@ pub struct Lease {
     pub(super) permit: Option<Arc<Permit>>,
     /// The estimated work with which its key was charged, in tokens.
     work: Option<u64>,
-    /// Tokens that a response has reported whose content is not read.
-    total_tokens: Option<u64>,
     started_us: u64,
     /// The part of the worker's slots by which its requests exceeded them at the selection.
     excess: f64,
@@ -130,13 +128,11 @@ impl Lease {
             incarnation,
             pool: Arc::clone(pool),
             decision: Arc::new(decision),
-            output: (request.api.map_or_else(Output::ignored, Output::of))
-                .with_refusals(worker.engine().refusals),
+            output: Output::for_request(request).with_refusals(worker.engine().refusals),
             load: added,
             expected_hit: None,
             permit: None,
             work: None,
-            total_tokens: None,
             prefill: Unsent::default(),
             started_us,
             excess: load.slots.excess(requests),
@@ -201,48 +197,78 @@ impl Lease {
         }
     }
 
-    /// Replaces the estimates in the accounts of its key by what the worker has reported.
-    fn settle(&mut self, end: End) {
-        let (request, usage) = (&self.request, self.output.usage().unwrap_or_default());
-        if self.is_withdrawn
-            || !matches!(request.work, Work::Generation | Work::Computation)
-            || (end == End::Failed && !self.has_first_token())
+    /// Charges the tenant's quota for the output so far, so that a long stream counts before it ends.
+    fn charge_progress(&self) {
+        if let Some(permit) = &self.permit
+            && self.uses_tokens()
         {
+            let counts = self.output.tokens();
+            permit.record_progress(self.prompt_tokens(counts).saturating_add(counts.output()));
+        }
+    }
+
+    /// Replaces the estimates in the tenant's quota and fair share by the final token counts.
+    fn settle(&mut self, end: End) {
+        let has_failed_early = end == End::Failed && !self.has_first_token();
+        if self.is_withdrawn || has_failed_early || !self.uses_tokens() {
             return self.charge(0, 0);
         }
-        let estimated = if request.prompt.is_scorable {
-            self.decision.prompt_tokens
-        } else {
-            request.expected_prompt_tokens()
-        };
-        let prompt = Some(usage.prompt_tokens)
-            .filter(|it| *it > 0)
-            .or(self.total_tokens)
-            .unwrap_or(estimated);
-        let output = match (self.output.output_tokens(), self.output.output_events()) {
-            _ if self.total_tokens.is_some() => 0,
-            (Some(reported), _) if end == End::Completed => reported,
-            // Most streams have no usage unless the client asks for it. They have an event for each token.
-            (_, events) if request.is_stream && (events > 0 || end == End::Aborted) => events,
-            // A client must not save by leaving just before the end.
-            _ if request.api.is_some() => request
-                .expected_output_tokens()
-                .max(UNSEEN_TOKENS_PER_S * self.router.clock.since(self.started_us).as_secs()),
-            _ => request.expected_output_tokens(),
-        };
+
+        let counts = self.output.tokens();
+        let prompt = self.prompt_tokens(counts);
+        let output = self.final_output_tokens(counts, end);
         if let Some(permit) = &self.permit {
             permit.record_used(prompt.saturating_add(output));
         }
-        self.charge(
-            prompt.saturating_sub(usage.cached_tokens.unwrap_or(self.predicted_tokens())),
-            output,
-        );
+
+        let reported_cached = self.output.usage().and_then(|usage| usage.cached_tokens);
+        let cached = reported_cached.unwrap_or(self.predicted_tokens());
+        self.charge(prompt.saturating_sub(cached), output);
     }
 
-    /// Records the tokens from the usage of a response whose content is not read, such as embeddings.
+    fn uses_tokens(&self) -> bool {
+        matches!(self.request.work, Work::Generation | Work::Computation)
+    }
+
+    fn prompt_tokens(&self, counts: TokenCounts) -> u64 {
+        counts
+            .prompt
+            .unwrap_or_else(|| self.estimated_prompt_tokens())
+    }
+
+    /// Returns the prompt tokens that count if the worker reports none.
+    #[must_use]
     #[doc(hidden)]
-    pub const fn set_total_tokens(&mut self, tokens: Option<u64>) {
-        self.total_tokens = tokens;
+    pub fn estimated_prompt_tokens(&self) -> u64 {
+        if self.request.prompt.is_scorable {
+            self.decision.prompt_tokens
+        } else {
+            self.request.expected_prompt_tokens()
+        }
+    }
+
+    /// Returns the output tokens that a request pays for when it has ended.
+    fn final_output_tokens(&self, counts: TokenCounts, end: End) -> u64 {
+        let is_stream =
+            self.request.is_stream || self.output.meter().is_some_and(TokenMeter::has_events);
+        let has_counts = counts != TokenCounts::default();
+        let has_seen_all_output = match end {
+            End::Completed => has_counts,
+            End::Aborted => is_stream,
+            End::Failed => is_stream && has_counts,
+        };
+        if has_seen_all_output {
+            return counts.output();
+        }
+
+        let expected = self.request.expected_output_tokens().max(counts.output());
+        if self.request.api.is_none() {
+            return expected;
+        }
+
+        // A client must not save tokens by leaving just before a non-streaming response arrives.
+        let elapsed = self.router.clock.since(self.started_us);
+        expected.max(UNSEEN_TOKENS_PER_S * elapsed.as_secs())
     }
 
     /// Returns the ID, URL and rank of the worker to send the request to.
@@ -322,6 +348,7 @@ impl Lease {
             self.output.has_begun() && !self.output.has_error() && !self.is_rejected();
         if is_generating {
             self.prompt_computed();
+            self.charge_progress();
         }
         // At the end of the response, one placement for the prompt and the output is sufficient.
         if is_generating && self.output.output_events() > 0 && !is_last && !self.output.is_done() {
@@ -336,7 +363,7 @@ impl Lease {
         }
     }
 
-    /// Excludes the response body from reading, because it is compressed.
+    /// Excludes the response body from reading and token counting, for example because it is compressed.
     pub fn ignore_output(&mut self) {
         self.output = Output::ignored();
     }
@@ -379,6 +406,7 @@ impl Lease {
         if !std::mem::replace(&mut self.is_websocket, true) {
             self.router.link.add_websockets(&self.worker, 1);
         }
+        self.ignore_output();
         self.responded(200);
         self.first_token();
         // A session can be idle for hours. As load, it would make requests wait for an engine that has free slots.

@@ -1,4 +1,10 @@
-//! [`Permit`]: a request within the [`KeyLimits`] of its API key. The use is counted in [`crate::accounts`].
+//! [`Permit`]: a request that is within its tenant's rate limits. The token buckets are in [`crate::accounts`].
+//!
+//! A request's tokens are charged in three steps:
+//!
+//! 1. An estimate is reserved before the request starts. Only this step can refuse the request.
+//! 2. While the response streams, the charge grows with the output. The tenant can go into debt.
+//! 3. When the response ends, the charge is corrected up or down, by the engine's usage report if there is one.
 
 use std::num::NonZeroU64;
 use std::sync::Arc;
@@ -8,13 +14,15 @@ use covey_prompt::{Client, Request, Work};
 use parking_lot::Mutex;
 
 use super::Router;
-use crate::accounts::{Account, Use};
+use crate::accounts::{Account, Charge, Rates, Use, WINDOW_S};
 use crate::clock::Now;
 
-/// A key can use the amount of this many seconds at once.
-const WINDOW_S: f64 = 60.0;
-/// Sums of equal parts of the window can exceed it by this much.
-const ROUNDING_S: f64 = 1e-9;
+/// The tolerance for rounding errors in a bucket's level, in requests or tokens.
+const ROUNDING: f64 = 1e-6;
+/// A stream's charge grows by at least this many tokens at a time, because every charge is sent to all gateways.
+const STREAM_STEP_TOKENS: u64 = 32;
+/// One request costs at most this many minutes of the quota, so that an absurd usage report cannot block a tenant for good.
+const CHARGE_MINUTES_MAX: u64 = 60;
 
 /// The limits of an API key, for all connected gateways together. `None` is no limit.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -44,37 +52,115 @@ impl LimitReached {
     }
 }
 
-/// The state of a limit per minute.
+/// The state of a token bucket.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Allowance {
-    /// The amount for a minute.
+    /// The limit per minute, which is also the size of the bucket.
     pub limit: NonZeroU64,
-    /// The amount that the key can use at once now.
+    /// The amount that the tenant can use right now.
     pub remaining: u64,
-    /// Time until that is the whole limit again.
+    /// The time until the bucket is full again.
     pub reset: Duration,
 }
 
-impl KeyLimits {
-    /// Returns the states of the limits of requests and of tokens.
-    #[must_use]
-    pub fn allowances(&self, router: &Router, client: Client) -> [Option<Allowance>; 2] {
-        let level = || router.accounts.level(client.id, router.clock.now_us());
-        let allowance = |limit: NonZeroU64, level_s: f64| Allowance {
+impl Allowance {
+    fn new(limit: NonZeroU64, used: f64) -> Self {
+        Self {
             limit,
-            remaining: ((WINDOW_S + ROUNDING_S - level_s) / cost_s(Some(limit), 1)) as u64,
-            reset: duration(level_s),
-        };
-        [
-            self.requests_per_minute
-                .map(|it| allowance(it, level().requests_s)),
-            self.tokens_per_minute
-                .map(|it| allowance(it, level().tokens_s)),
-        ]
+            remaining: (limit.get() as f64 + ROUNDING - used) as u64,
+            reset: refill_time(limit, used),
+        }
     }
 }
 
-/// Counts a request against the limits of its key until it is dropped.
+impl KeyLimits {
+    /// Returns the state of the tenant's request bucket and of its token bucket. Each is `None` without such a limit.
+    #[must_use]
+    pub fn allowances(&self, router: &Router, client: Client) -> [Option<Allowance>; 2] {
+        if self.rates() == Rates::default() {
+            return [None, None];
+        }
+
+        router
+            .accounts
+            .inspect(client.id, router.clock.now_us(), |account| {
+                let rates = self.rates().in_effect(account);
+                let level = account.level();
+                [
+                    rates
+                        .requests
+                        .map(|limit| Allowance::new(limit, level.requests)),
+                    rates
+                        .tokens
+                        .map(|limit| Allowance::new(limit, level.tokens)),
+                ]
+            })
+    }
+
+    /// Applies changed limits to the tenant's buckets now. Otherwise, they take effect with the tenant's next request.
+    pub fn apply(&self, router: &Router, client: Client) {
+        router
+            .accounts
+            .set_rates(client.id, self.rates(), Now::of(&router.clock));
+        router.link.load_changed();
+    }
+
+    const fn rates(&self) -> Rates {
+        Rates {
+            requests: self.requests_per_minute,
+            tokens: self.tokens_per_minute,
+        }
+    }
+
+    /// Returns the charge for a request that has just arrived. Only what has a limit is counted.
+    fn arrival_charge(&self) -> Charge {
+        Charge {
+            used: Use {
+                requests: self.requests_per_minute.is_some().into(),
+                ..Use::default()
+            },
+            in_flight: self.requests_max.is_some().into(),
+            rates: self.rates(),
+        }
+    }
+
+    /// Returns a charge for tokens, or a refund if `tokens` is negative.
+    fn token_charge(&self, tokens: f64) -> Charge {
+        Charge {
+            used: Use {
+                tokens,
+                ..Use::default()
+            },
+            in_flight: 0,
+            rates: self.rates(),
+        }
+    }
+
+    fn check_arrival(&self, router: &Router, account: &Account) -> Result<(), LimitReached> {
+        let rate = self.rates().in_effect(account).requests;
+        check_bucket(rate, "requests per minute", account.level().requests + 1.0)?;
+
+        let Some(limit) = self.requests_max else {
+            return Ok(());
+        };
+
+        // Requests that may have ended long ago must not cause a rejection (I11).
+        let link = &router.link;
+        let in_flight =
+            account.in_flight(|peer| !link.is_stalled() && link.registers.is_current(peer));
+        if in_flight < limit.get() {
+            return Ok(());
+        }
+
+        Err(LimitReached {
+            limit,
+            unit: "requests in flight",
+            wait: Duration::ZERO,
+        })
+    }
+}
+
+/// Counts a request against its tenant's limits until it is dropped.
 pub struct Permit {
     router: Arc<Router>,
     client: u64,
@@ -84,9 +170,9 @@ pub struct Permit {
 
 #[derive(Default)]
 struct Tokens {
-    /// What the account has been charged with.
+    /// What the account has been charged for this request so far.
     charged: u64,
-    /// What the workers have computed for the request.
+    /// The cost of the most expensive attempt that has ended.
     used: u64,
 }
 
@@ -100,36 +186,16 @@ impl Permit {
         client: Client,
         limits: KeyLimits,
     ) -> Result<Self, LimitReached> {
-        let (link, requests_s) = (&router.link, cost_s(limits.requests_per_minute, 1));
-        let refusal = |account: &Account| {
-            // Requests that may have ended long ago must not cause a rejection (I11).
-            let in_flight =
-                || account.in_flight(|peer| !link.is_stalled() && link.registers.is_current(peer));
-            let full = limits.requests_max.filter(|max| in_flight() >= max.get());
-            let full = full.map(|limit| LimitReached {
-                limit,
-                unit: "requests in flight",
-                wait: Duration::ZERO,
-            });
-            reached(
-                limits.requests_per_minute,
-                "requests per minute",
-                account.level().requests_s + requests_s,
-            )
-            .or(full)
-        };
-        let used = Use {
-            requests_s,
-            ..Use::default()
-        };
-        router.accounts.try_add(
-            client.id,
-            used,
-            limits.requests_max.is_some().into(),
-            Now::of(&router.clock),
-            refusal,
-        )?;
-        link.load_changed();
+        let now = Now::of(&router.clock);
+        router.accounts.set_rates(client.id, limits.rates(), now);
+
+        router
+            .accounts
+            .try_add(client.id, limits.arrival_charge(), now, |account| {
+                limits.check_arrival(router, account)
+            })?;
+        router.link.load_changed();
+
         Ok(Self {
             router: Arc::clone(router),
             client: client.id,
@@ -138,68 +204,94 @@ impl Permit {
         })
     }
 
-    /// Charges the estimated tokens of the request. [`Dispatch::with_permit`](super::Dispatch::with_permit) corrects them.
+    /// Charges the request's estimated tokens. [`Dispatch::with_permit`](super::Dispatch::with_permit) corrects them.
     ///
     /// # Errors
-    /// [`LimitReached`] if they do not fit. More than the whole limit fits if the key has used nothing.
+    /// [`LimitReached`] if the tokens do not fit. A request that exceeds the whole limit fits if the bucket is full.
     pub fn reserve(&self, request: &Request) -> Result<(), LimitReached> {
-        let (limit, accounts) = (self.limits.tokens_per_minute, &self.router.accounts);
-        if limit.is_none() || !matches!(request.work, Work::Generation | Work::Computation) {
+        let Some(limit) = self.limits.tokens_per_minute else {
+            return Ok(());
+        };
+        if !matches!(request.work, Work::Generation | Work::Computation) {
             return Ok(());
         }
+
         let estimate = request.expected_prompt_tokens() + request.expected_output_tokens();
-        let tokens = limit.map_or(0, |limit| estimate.min(limit.get()));
-        let (tokens_s, now) = (cost_s(limit, tokens), Now::of(&self.router.clock));
-        let refusal =
-            |it: &Account| reached(limit, "tokens per minute", it.level().tokens_s + tokens_s);
-        let result = accounts.try_add(
-            self.client,
-            Use {
-                tokens_s,
-                ..Use::default()
-            },
-            0,
-            now,
-            refusal,
-        );
-        match result {
-            Ok(()) => self.tokens.lock().charged += tokens,
-            Err(_) => accounts.add(
-                self.client,
-                Use {
-                    requests_s: -cost_s(self.limits.requests_per_minute, 1),
-                    ..Use::default()
-                },
-                0,
-                now,
-            ),
+        let tokens = estimate.min(limit.get());
+        let charge = self.limits.token_charge(tokens as f64);
+        let now = Now::of(&self.router.clock);
+        let result = self
+            .router
+            .accounts
+            .try_add(self.client, charge, now, |account| {
+                let rate = charge.rates.in_effect(account).tokens;
+                check_bucket(
+                    rate,
+                    "tokens per minute",
+                    account.level().tokens + charge.used.tokens,
+                )
+            });
+
+        if result.is_ok() {
+            self.tokens.lock().charged += tokens;
+            self.router.link.load_changed();
+        } else {
+            // A refused request does not count against the request rate either.
+            let mut refund = self.limits.token_charge(0.0);
+            refund.used.requests = -self.limits.arrival_charge().used.requests;
+            self.add(refund);
         }
-        self.router.link.load_changed();
         result
     }
 
+    /// Raises the charge to the tokens that a running request has used so far.
+    pub(super) fn record_progress(&self, used: u64) {
+        let mut tokens = self.tokens.lock();
+        if used.saturating_sub(tokens.charged) >= STREAM_STEP_TOKENS {
+            self.set_charge(&mut tokens.charged, used);
+        }
+    }
+
     /// Records the tokens of an attempt that has ended. A request pays for one attempt, however many it has needed.
-    pub(super) fn record_used(&self, tokens: u64) {
-        let used = &mut self.tokens.lock().used;
-        *used = tokens.max(*used);
+    pub(super) fn record_used(&self, used: u64) {
+        let tokens = &mut *self.tokens.lock();
+        tokens.used = tokens.used.max(used);
+        self.set_charge(&mut tokens.charged, tokens.used);
+    }
+
+    /// Charges or refunds the difference between `charged` and `total`.
+    fn set_charge(&self, charged: &mut u64, total: u64) {
+        let Some(limit) = self.limits.tokens_per_minute else {
+            return;
+        };
+
+        let total = total.min(limit.get().saturating_mul(CHARGE_MINUTES_MAX));
+        if total != *charged {
+            self.add(self.limits.token_charge(total as f64 - *charged as f64));
+            *charged = total;
+        }
+    }
+
+    fn add(&self, charge: Charge) {
+        self.router
+            .accounts
+            .add(self.client, charge, Now::of(&self.router.clock));
+        self.router.link.load_changed();
     }
 }
 
 impl Drop for Permit {
     fn drop(&mut self) {
-        let (Tokens { charged, used }, limit) =
-            (self.tokens.get_mut(), self.limits.tokens_per_minute);
-        let correction = Use {
-            tokens_s: cost_s(limit, *used) - cost_s(limit, *charged),
-            ..Use::default()
-        };
-        self.router.accounts.add(
-            self.client,
-            correction,
-            -i32::from(self.limits.requests_max.is_some()),
-            Now::of(&self.router.clock),
-        );
-        self.router.link.load_changed();
+        // This refunds the reservation of a request that no worker has served.
+        self.record_used(0);
+
+        if self.limits.requests_max.is_some() {
+            self.add(Charge {
+                used: Use::default(),
+                in_flight: -1,
+                rates: self.limits.rates(),
+            });
+        }
     }
 }
 
@@ -209,24 +301,30 @@ impl std::fmt::Debug for Permit {
     }
 }
 
-/// Returns the seconds in which a limit per minute restores an amount.
-fn cost_s(limit: Option<NonZeroU64>, amount: u64) -> f64 {
-    /// A worker that reports an absurd usage must not block a key for good.
-    const WINDOWS_MAX: f64 = 60.0;
-    limit.map_or(0.0, |limit| {
-        WINDOW_S * (amount as f64 / limit.get() as f64).min(WINDOWS_MAX)
-    })
-}
+/// Checks that a bucket can hold `level` requests or tokens.
+fn check_bucket(
+    limit: Option<NonZeroU64>,
+    unit: &'static str,
+    level: f64,
+) -> Result<(), LimitReached> {
+    let Some(limit) = limit else {
+        return Ok(());
+    };
 
-fn reached(limit: Option<NonZeroU64>, unit: &'static str, level_s: f64) -> Option<LimitReached> {
-    let limit = limit.filter(|_| level_s > WINDOW_S + ROUNDING_S)?;
-    Some(LimitReached {
+    let excess = level - limit.get() as f64;
+    if excess <= ROUNDING {
+        return Ok(());
+    }
+
+    Err(LimitReached {
         limit,
         unit,
-        wait: duration(level_s - WINDOW_S),
+        wait: refill_time(limit, excess),
     })
 }
 
-fn duration(seconds: f64) -> Duration {
+/// Returns the time in which a limit per minute restores an amount.
+fn refill_time(limit: NonZeroU64, amount: f64) -> Duration {
+    let seconds = WINDOW_S * amount / limit.get() as f64;
     Duration::try_from_secs_f64(seconds).unwrap_or(Duration::MAX)
 }

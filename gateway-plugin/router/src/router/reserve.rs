@@ -6,7 +6,7 @@
 
 use covey_prompt::Client;
 
-use crate::accounts::{Accounts, Use};
+use crate::accounts::{Accounts, Charge};
 use crate::clock::Now;
 use crate::fleet::{Pool, Roster, Worker, WorkerNo};
 
@@ -63,19 +63,16 @@ impl<'a> Reserve<'a> {
 
     /// Returns the recent work of a key in the pool.
     pub(super) fn work(self, id: u64, now_us: u64) -> f64 {
-        self.accounts.level(self.pool.account(id), now_us).work
+        self.accounts
+            .inspect(self.pool.account(id), now_us, |account| {
+                account.level().work
+            })
     }
 
     fn add(self, id: u64, work: f64, now: Now) {
-        self.accounts.add(
-            self.pool.account(id),
-            Use {
-                work,
-                ..Use::default()
-            },
-            0,
-            now,
-        );
+        let mut charge = Charge::default();
+        charge.used.work = work;
+        self.accounts.add(self.pool.account(id), charge, now);
     }
 
     /// Returns the workers that are reserved if the pool is slow. All gateways select the same ones.

@@ -1,12 +1,12 @@
-//! Responses of each API, in pieces. The first byte selects the API. The events of a stream must not depend on its
-//! pieces.
+//! Responses of each API, in pieces. The first byte selects the API. The events and the token counts must not
+//! depend on the pieces.
 
 #![no_main]
 
 use covey::Api;
 use covey_fuzz::{MEMORY_BYTES_MAX, join, seed, split, with_case, within};
 use covey_prompt::AnswerForm;
-use covey_prompt::{Output, SseParser, TrailingUsage};
+use covey_prompt::{Output, SseParser};
 use libfuzzer_sys::fuzz_target;
 
 const EVENTS: [&str; 15] = [
@@ -54,15 +54,17 @@ fn check(input: &[u8]) {
     let pieces: Vec<_> = split(rest).collect();
     assert_eq!(events(&pieces), events(&[&pieces.concat()]));
     let mut output = Output::of(Api::ALL[usize::from(*case) % Api::ALL.len()]);
-    let mut usage = TrailingUsage::default();
     for (nth, piece) in pieces.iter().enumerate() {
         output.read(piece, nth + 1 == pieces.len());
-        usage.read(piece);
     }
     output.end();
+
+    let mut unsplit = Output::of(Api::Chat);
+    unsplit.read(&pieces.concat(), true);
+    assert_eq!(output.tokens(), unsplit.tokens());
+
     let answer = output.into_answer();
     std::hint::black_box((
-        usage.prompt_tokens(),
         answer.computed_ids(),
         FORMS.map(|form| form.render(&answer)),
     ));

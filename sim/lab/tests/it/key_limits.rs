@@ -10,7 +10,7 @@ use crate::kit::*;
 /// Keys that are named by their numbers.
 pub(crate) struct Keys {
     pub(crate) setting: String,
-    dir: tempfile::TempDir,
+    pub(crate) dir: tempfile::TempDir,
 }
 
 pub(crate) fn secret_text(nth: usize) -> String {

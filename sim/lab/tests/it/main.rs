@@ -28,6 +28,7 @@ mod identical;
 mod incidents;
 mod indexer;
 mod init;
+mod keep_alives;
 mod key_limits;
 mod kit;
 mod kubernetes;
@@ -48,6 +49,7 @@ mod prefill;
 #[expect(dead_code, reason = "the test calls `run` instead of `main`")]
 mod proxy;
 mod proxying;
+mod quotas;
 mod ranks;
 mod reference;
 mod refusals;

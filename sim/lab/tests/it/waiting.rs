@@ -43,7 +43,6 @@ async fn a_waiting_stream_gets_keep_alives_of_its_api_and_can_still_change_its_w
         let mut response = response_of(gateway.post(path).json(&stream_of(0))).await;
         let keep_alive = keep_alive(&mut response).await;
         match path {
-            CHAT => assert_eq!(data(&keep_alive)["choices"][0]["delta"], json!({})),
             MESSAGES => assert_eq!(data(&keep_alive), json!({"type": "ping"})),
             _ => assert!(keep_alive.starts_with(':')),
         }

@@ -25,6 +25,7 @@ use crate::http::fault::Fault;
 use crate::http::supervisor::{self, Supervised};
 use crate::proxy::context::RequestContext;
 use crate::proxy::events::Events;
+use crate::proxy::keep_alive::KeepAlive;
 use crate::telemetry::record::RequestRecord;
 
 /// Maximum size of an error that becomes an event, and the time in which it must arrive.
@@ -40,7 +41,7 @@ pub(crate) struct Waiting(Arc<Mutex<State>>);
 struct State {
     stage: Stage,
     record: Arc<RequestRecord>,
-    keep_alive: Bytes,
+    keep_alive: KeepAlive,
     ticks: Interval,
     send_timeout: Duration,
     /// Runs while the server waits for the client, and not for this body.
@@ -57,14 +58,14 @@ impl Waiting {
     pub(in crate::proxy) fn response(
         context: &RequestContext,
         events: Events,
-        model: &str,
+        keep_alive: KeepAlive,
         response: Pending<Response>,
     ) -> Response {
         let limits = &context.frontend.config.load().limits;
         // A reload can have turned keep-alives off.
         let mut ticks = interval(limits.keep_alive_interval.max(Duration::from_millis(1)));
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        let (keep_alive, record) = (events.keep_alive(model), Arc::clone(&context.record));
+        let record = Arc::clone(&context.record);
         let rest = async move { as_events(response.await, &events, &record).await };
         let state = State {
             stage: Stage::Waiting(Box::pin(rest)),
@@ -97,7 +98,7 @@ impl Waiting {
         state.advance(cx);
         let frame = match &mut state.stage {
             Stage::Waiting(_) => {
-                let keep_alive = |_: Instant| Some(Ok(Frame::data(state.keep_alive.clone())));
+                let keep_alive = |_: Instant| Some(Ok(Frame::data(state.keep_alive.bytes())));
                 state.ticks.poll_tick(cx).map(keep_alive)
             }
             Stage::Sending(ClientBody::Relay(relay)) => return relay.poll_frame(cx),

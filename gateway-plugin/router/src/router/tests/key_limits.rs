@@ -111,3 +111,95 @@ fn a_first_burst_at_all_gateways_is_repaid() {
     mesh.wait_ms(2_000);
     assert!(enter(&mesh, 0, limits).is_some());
 }
+
+/// Returns the tokens that each gateway counts as taken out of the bucket.
+fn used_tokens(mesh: &Gateways) -> Vec<u64> {
+    mesh.all
+        .iter()
+        .map(|gateway| {
+            let router = &gateway.router;
+            router
+                .accounts
+                .inspect(7, router.clock.now_us(), |account| {
+                    account.level().tokens.round() as u64
+                })
+        })
+        .collect()
+}
+
+#[test]
+fn a_debt_is_repaid_at_the_raised_limit_from_the_moment_of_the_change() {
+    let mut mesh = Gateways::new(3);
+    serve(&mesh, 0, limits([0, 0, 600]), 30_000).expect("the bucket is full");
+    mesh.wait_ms(10);
+
+    // The third gateway never sees the key.
+    for gateway in &mesh.all[..2] {
+        limits([0, 0, 6_000]).apply(&gateway.router, Client::new(7));
+    }
+    mesh.wait_ms(100_000);
+    mesh.start();
+
+    for used in used_tokens(&mesh) {
+        assert!(used.abs_diff(20_000) <= 2, "{used}");
+    }
+}
+
+#[test]
+fn gateways_agree_on_the_usage_while_only_one_has_the_raised_limit() {
+    let mut mesh = Gateways::new(2);
+
+    for _ in 0..120 {
+        serve(&mesh, 0, limits([0, 0, 600_000]), 10_000).expect("within the new limit");
+        mesh.wait_ms(500);
+        serve(&mesh, 1, limits([0, 0, 600]), 20).expect("the higher limit applies");
+        mesh.wait_ms(500);
+    }
+
+    let used = used_tokens(&mesh);
+    assert!(used[0].abs_diff(used[1]) <= 200, "{used:?}");
+}
+
+#[test]
+fn lowering_a_limit_keeps_a_debt_but_creates_none() {
+    for (tokens, expected) in [(50_000, 600), (61_000, 1_600)] {
+        let mut mesh = Gateways::new(2);
+        serve(&mesh, 0, limits([0, 0, 60_000]), tokens).expect("the bucket is full");
+        mesh.wait_ms(10);
+
+        for gateway in &mesh.all {
+            limits([0, 0, 600]).apply(&gateway.router, Client::new(7));
+        }
+        mesh.wait_ms(10);
+
+        for used in used_tokens(&mesh) {
+            assert!(
+                used.abs_diff(expected) <= 20,
+                "{used} instead of {expected}"
+            );
+        }
+    }
+}
+
+#[test]
+fn a_running_stream_is_charged_at_every_gateway() {
+    let mut mesh = Gateways::new(2);
+    let permit = enter(&mesh, 0, limits([0, 0, 600])).expect("the bucket is full");
+    let router = &mesh.all[0].router;
+    let request = router.read(Some(Api::Completions), br#"{"prompt":"hi","stream":true}"#);
+    let mut dispatch = router.dispatch(request).with_permit(Some(permit.into()));
+    let Poll::Ready(Ok(mut lease)) = dispatch.poll_lease(&mut Context::from_waker(Waker::noop()))
+    else {
+        panic!("no worker")
+    };
+
+    lease.responded(200);
+    for _ in 0..1_000 {
+        lease.read(b"data: {\"choices\":[{\"text\":\" a\"}]}\n\n", false);
+    }
+    mesh.wait_ms(10);
+
+    for used in used_tokens(&mesh) {
+        assert!(used.abs_diff(1_000) <= 32, "{used}");
+    }
+}

@@ -1,0 +1,236 @@
+//! [`TokenMeter`]: counts the tokens of a response while it streams, for quotas and metrics.
+//!
+//! A client controls much of a response's form: whether it has usage, how many tokens share an event, and how large an
+//! event is. The meter therefore works for every API, needs no valid JSON, and buffers nothing (I9). It keeps counting
+//! when [`Output`](super::Output) has stopped collecting the text (I14).
+//!
+//! The engine's usage report is trusted for the output up to that report. Output after it is estimated as the larger of
+//! the event count and an estimate from the text.
+
+mod event;
+mod field;
+mod json_scanner;
+#[cfg(test)]
+mod tests;
+mod text_estimate;
+
+use self::event::Event;
+use self::field::Field;
+use self::json_scanner::JsonScanner;
+use super::sse_splitter::{SsePart, SseSplitter};
+
+/// The number of sequences whose usage reports are kept apart. The output of further sequences is estimated.
+const SEQUENCES_MAX: usize = 1024;
+
+/// The tokens of a response so far.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct TokenCounts {
+    /// The prompt tokens that the engine has reported, including cached ones.
+    pub prompt: Option<u64>,
+    /// The output tokens that the engine has reported, over all sequences.
+    pub reported_output: u64,
+    /// The estimated tokens of the output that no report covers.
+    pub estimated_output: u64,
+}
+
+impl TokenCounts {
+    /// Returns all output tokens, whether reported or estimated.
+    #[must_use]
+    pub const fn output(&self) -> u64 {
+        self.reported_output.saturating_add(self.estimated_output)
+    }
+}
+
+/// Counts the tokens of one response, which may arrive in pieces of any size.
+#[derive(Debug)]
+pub struct TokenMeter {
+    framing: Framing,
+    scanner: JsonScanner<Field>,
+    event: Event,
+    totals: Totals,
+    has_events: bool,
+}
+
+#[derive(Debug)]
+enum Framing {
+    /// Only whitespace has arrived so far.
+    Unknown(SseSplitter),
+    Events(SseSplitter),
+    Json,
+}
+
+impl TokenMeter {
+    /// Reads the next piece of the response body.
+    pub(super) fn read(&mut self, data: &[u8]) {
+        if let Framing::Unknown(splitter) = &mut self.framing {
+            match data.trim_ascii_start().first() {
+                Some(b'{' | b'[') => {
+                    self.framing = Framing::Json;
+                    self.scanner = JsonScanner::new(Field::Body);
+                }
+                Some(_) => self.framing = Framing::Events(std::mem::take(splitter)),
+                None => {}
+            }
+        }
+
+        let Self {
+            framing,
+            scanner,
+            event,
+            totals,
+            has_events,
+        } = self;
+        let mut on_part = |part: SsePart<'_>| match part {
+            SsePart::Data(json) => {
+                scanner.feed(json, &mut |field, value| event.record(field, value))
+            }
+            SsePart::EventEnd => {
+                totals.add(event.sequence, event);
+                *has_events = true;
+                *event = event.successor();
+                *scanner = JsonScanner::new(Field::Event);
+            }
+        };
+
+        match framing {
+            Framing::Unknown(splitter) | Framing::Events(splitter) => {
+                splitter.feed(data, &mut on_part)
+            }
+            Framing::Json => on_part(SsePart::Data(data)),
+        }
+    }
+
+    /// Returns the tokens so far. An incomplete event counts too, because the client has received its text.
+    #[must_use]
+    pub fn counts(&self) -> TokenCounts {
+        let pending_sequence = match &self.framing {
+            Framing::Unknown(splitter) | Framing::Events(splitter) => {
+                if splitter.is_between_events() {
+                    return self.totals.counts();
+                }
+                self.event.sequence
+            }
+            // The usage of a non-streaming response covers all of its choices.
+            Framing::Json => None,
+        };
+
+        let mut totals = self.totals.clone();
+        totals.add(pending_sequence, &self.event);
+        totals.counts()
+    }
+
+    /// Returns whether the response is a stream that has had a complete event.
+    #[must_use]
+    pub const fn has_events(&self) -> bool {
+        self.has_events
+    }
+
+    /// Returns whether an SSE comment could be inserted now without splitting an event.
+    #[must_use]
+    pub fn is_between_events(&self) -> bool {
+        self.splitter().is_some_and(SseSplitter::is_between_events)
+    }
+
+    /// Returns whether any event has had the SSE field `id`.
+    #[must_use]
+    pub fn has_event_ids(&self) -> bool {
+        self.splitter().is_some_and(SseSplitter::has_event_ids)
+    }
+
+    const fn splitter(&self) -> Option<&SseSplitter> {
+        match &self.framing {
+            Framing::Unknown(splitter) | Framing::Events(splitter) => Some(splitter),
+            Framing::Json => None,
+        }
+    }
+}
+
+impl Default for TokenMeter {
+    fn default() -> Self {
+        Self {
+            framing: Framing::Unknown(SseSplitter::default()),
+            scanner: JsonScanner::new(Field::Event),
+            event: Event::default(),
+            totals: Totals::default(),
+            has_events: false,
+        }
+    }
+}
+
+/// The tokens of all complete events.
+///
+/// With `continuous_usage_stats`, and in SGLang's native API, the report in an event covers only that event's sequence.
+/// Taking such a report for the total would let a client pay for one of `n` sequences.
+#[derive(Clone, Debug, Default)]
+struct Totals {
+    /// Events that name no sequence. A report among them covers the whole response.
+    response: Tally,
+    sequences: Vec<Tally>,
+}
+
+/// The last usage report of a sequence, and its output since then.
+#[derive(Clone, Copy, Debug, Default)]
+struct Tally {
+    reported_prompt: Option<u64>,
+    reported_output: u64,
+    counted_tokens: u64,
+    text_tokens: f64,
+}
+
+impl Totals {
+    fn add(&mut self, sequence: Option<u64>, event: &Event) {
+        match sequence {
+            None => {
+                if event.reported_output().is_some() {
+                    self.sequences.clear();
+                }
+                self.response.add(event);
+            }
+            Some(index) if index < SEQUENCES_MAX as u64 => {
+                let index = index as usize;
+                if self.sequences.len() <= index {
+                    self.sequences.resize(index + 1, Tally::default());
+                }
+                self.sequences[index].add(event);
+            }
+            Some(_) => self.response.add_unreported(event),
+        }
+    }
+
+    fn counts(&self) -> TokenCounts {
+        // Several sequences may or may not share their prompt, so their reports do not give the total.
+        let sequence_prompt = match &self.sequences[..] {
+            [only] => only.reported_prompt,
+            _ => None,
+        };
+        let mut counts = TokenCounts {
+            prompt: self.response.reported_prompt.or(sequence_prompt),
+            ..TokenCounts::default()
+        };
+
+        for tally in self.sequences.iter().chain([&self.response]) {
+            counts.reported_output = counts.reported_output.saturating_add(tally.reported_output);
+            counts.estimated_output += tally.counted_tokens.max(tally.text_tokens as u64);
+        }
+        counts
+    }
+}
+
+impl Tally {
+    fn add(&mut self, event: &Event) {
+        self.reported_prompt = self.reported_prompt.max(event.reported_prompt());
+
+        if let Some(tokens) = event.reported_output() {
+            self.reported_output = tokens;
+            self.counted_tokens = 0;
+            self.text_tokens = 0.0;
+        } else {
+            self.add_unreported(event);
+        }
+    }
+
+    fn add_unreported(&mut self, event: &Event) {
+        self.counted_tokens += event.counted_tokens();
+        self.text_tokens += event.text_tokens();
+    }
+}
