@@ -8,7 +8,8 @@
 //! number of requests and tokens that have been taken out and not yet refilled. A level above the limit is a debt.
 //!
 //! Each register names its writer's limits, so a gateway need not know a key to count it. Gateways do not reload at the
-//! same moment. While their limits differ, all of them use the highest one, so that their levels stay equal.
+//! same moment. While their limits differ, each uses the highest one that it has recently heard of. Otherwise, a
+//! gateway with an old, low limit would count the traffic at the others as a debt.
 //!
 //! A register also has the level of its account. A gateway that starts, or returns from a partition, continues the highest one.
 
@@ -78,14 +79,17 @@ fn refill(level: f64, limit: Option<NonZeroU64>, seconds: f64) -> f64 {
     }
 }
 
-/// Returns a bucket's level after its limit has changed. A debt stays, but what the old limit allowed does not become one.
+/// Returns a bucket's level after its limit has changed.
+///
+/// A higher limit keeps the level. A lower one must not lock the tenant out: what the old limit allowed does not become
+/// a debt, and an existing debt takes no longer to repay.
 fn resize(level: f64, old: Option<NonZeroU64>, new: Option<NonZeroU64>) -> f64 {
     let (Some(old), Some(new)) = (old, new) else {
         return 0.0;
     };
 
-    let debt = (level - old.get() as f64).max(0.0);
-    level.min(new.get() as f64 + debt)
+    let buckets_used = level / old.get() as f64;
+    level.min(new.get() as f64 * buckets_used.max(1.0))
 }
 
 /// A tenant's limits per minute. Each is both the size of a bucket and its refill rate.
@@ -301,13 +305,18 @@ impl Accounts {
         let mut state = self.state.lock();
         let account = state.account(id, now.us);
 
+        let rates_before = account.rates;
         account.own_rates = Some(rates);
-        if rates != account.rates {
+        if rates != rates_before {
             account.update_rates();
         }
 
-        let published = account.own.map(|own| own.rates);
-        if published.is_some_and(|published| published != rates) {
+        // Peers must refill at the same rate, even if this gateway has not served the tenant itself.
+        let is_news = match account.own {
+            Some(published) => published.rates != rates,
+            None => account.rates != rates_before && !account.level.is_negligible(),
+        };
+        if is_news {
             self.registers
                 .set(Topic::Account(id), Some(account.write(now, |_| {})));
         }

@@ -143,5 +143,8 @@ fn the_corpus_is_frozen() {
         text += &file.text;
     }
 
-    assert_eq!(xxhash_rust::xxh3::xxh3_64(text.as_bytes()), 12345);
+    assert_eq!(
+        xxhash_rust::xxh3::xxh3_64(text.as_bytes()),
+        0x9510_2901_5f4e_d0a2
+    );
 }

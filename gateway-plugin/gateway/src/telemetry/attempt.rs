@@ -125,10 +125,11 @@ impl Tokens {
     /// Returns the tokens of the response that a lease has read.
     pub(crate) fn of(lease: &Lease) -> Self {
         let counts = lease.output().tokens();
+        let reported_prompt = counts.reported_prompt(lease.request());
         let cached = lease.output().usage().and_then(|usage| usage.cached_tokens);
         if counts.output() == 0 {
             return Self {
-                prompt: counts.prompt,
+                prompt: reported_prompt,
                 cached,
                 output: None,
                 is_estimated: false,
@@ -138,10 +139,10 @@ impl Tokens {
         // A stream has usage only if the client asks for it and reads to the end. The gateway does not edit the request
         // to get it.
         Self {
-            prompt: counts.prompt.or(Some(lease.estimated_prompt_tokens())),
+            prompt: Some(counts.prompt_tokens(lease.request(), lease.estimated_prompt_tokens())),
             cached,
             output: Some(counts.output()),
-            is_estimated: counts.prompt.is_none() || counts.estimated_output > 0,
+            is_estimated: reported_prompt.is_none() || counts.estimated_output > 0,
         }
     }
 }

@@ -67,7 +67,7 @@ fields! {
         // The end of the prompt.
         continue_final_message, add_generation_prompt, echo, truncate_prompt_tokens,
         // The size of the output.
-        max_tokens, max_completion_tokens, max_output_tokens, n, best_of, sampling_params,
+        max_tokens, max_completion_tokens, max_output_tokens, n, best_of, sampling_params, stop, include_reasoning,
     }
 }
 
@@ -120,6 +120,11 @@ impl<'a> Body<'a> {
         self.background.flag() != Some(true)
             && self.mcp_servers.is_empty()
             && self.tools.records(["type"]).all(is_run_by_client)
+    }
+
+    /// Returns whether vLLM is asked to leave the model's reasoning out of the response.
+    pub(super) fn hides_reasoning(&self) -> bool {
+        self.include_reasoning.flag() == Some(false)
     }
 
     /// Returns the ID of the user.

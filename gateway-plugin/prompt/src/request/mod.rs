@@ -95,12 +95,15 @@ pub struct Request {
     /// Whether the engine may store its response.
     #[doc(hidden)]
     pub is_stored: bool,
+    /// Whether the client has asked the engine to generate reasoning without sending it.
+    #[doc(hidden)]
+    pub hides_reasoning: bool,
     /// Hash of the field `user`.
     #[doc(hidden)]
     pub user: Option<u64>,
     /// For a prompt that is not hashed: its tokens if the whole body were text, which is safe for context limits.
     unread_tokens: u64,
-    /// For a prompt that is not hashed: the best estimate of its tokens, for quotas.
+    /// The input tokens that count against a quota if the hashed prompt is missing or shorter.
     input_estimate: u64,
     /// Maximum number of output tokens; 0 if the client sets none.
     output_tokens: u64,
@@ -130,6 +133,7 @@ impl Request {
             work: Work::Generation,
             is_repeatable: true,
             is_stored: true,
+            hides_reasoning: false,
             subset: None,
             sequences: 1,
             user: None,
@@ -174,7 +178,15 @@ impl Request {
     fn with_estimates(mut self, body: &[u8]) -> Self {
         if !self.prompt.is_scorable {
             self.unread_tokens = body.len() as u64 / BYTES_PER_TOKEN;
-            self.input_estimate = input_estimate::input_tokens(body);
+
+            if model_name::is_form(body) {
+                self.input_estimate = input_estimate::form_tokens(body.len());
+            } else {
+                let document = Document::of(body);
+                let fields = Body::of(Api::Chat, document.root());
+                self.input_estimate = input_estimate::json_tokens(&fields, body.len());
+                self.hides_reasoning = fields.hides_reasoning();
+            }
         }
         self
     }
@@ -206,6 +218,8 @@ impl Request {
             session: body.prompt_cache_key.string().map(hash),
             is_repeatable: body.is_repeatable(api),
             is_stored: body.store.flag() != Some(false),
+            hides_reasoning: body.hides_reasoning(),
+            input_estimate: input_estimate::chat_tokens_min(api, &body, prompt.media_body_bytes),
             user: body.user(api).map(hash),
             priority: body.priority.number().unwrap_or_default() as i32,
             stored_response: stored_response.map(Cow::into_owned),
@@ -248,6 +262,12 @@ impl Request {
             max => max.min(EXPECTED_OUTPUT_TOKENS),
         };
         each * u64::from(self.sequences)
+    }
+
+    /// Returns the most output tokens that all its sequences can have together, if the client has set a limit.
+    #[doc(hidden)]
+    pub fn output_tokens_max(&self) -> Option<u64> {
+        (self.output_tokens > 0).then(|| self.output_tokens.saturating_mul(self.sequences.into()))
     }
 
     /// Returns the length of the prompt if every engine with a shorter context rejects it.

@@ -69,6 +69,8 @@ pub struct Prompt {
     pub kind: RequestKind,
     /// Bytes of the text view that stand for media, at four bytes for each estimated token.
     pub media_bytes: u64,
+    /// The size of those media in the request body.
+    pub(super) media_body_bytes: u64,
     /// Whether it has messages, and no earlier one of the model. Plain text and token IDs do not show this.
     pub is_first_turn: bool,
     /// Whether the prompt can be compared with coverage. A body without a prompt cannot.
@@ -141,6 +143,7 @@ impl Prompt {
                 let kind = RequestKind::of_text(api, !body.tools.is_empty());
                 Self {
                     media_bytes: written.media_bytes,
+                    media_body_bytes: written.media_body_bytes,
                     is_first_turn: written.is_first_turn,
                     ..Self::new(key.finish(), Form::Text(written.form), kind)
                 }
@@ -232,6 +235,7 @@ impl Prompt {
             form,
             kind,
             media_bytes: 0,
+            media_body_bytes: 0,
             is_first_turn: false,
             is_scorable: true,
             untokenized: None,

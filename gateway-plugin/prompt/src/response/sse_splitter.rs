@@ -41,12 +41,12 @@ enum Position {
     Skipped,
 }
 
-/// What has arrived since the last empty line.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+/// What has arrived since the last empty line, apart from comments.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 enum EventProgress {
     #[default]
     Nothing,
-    OtherLines,
+    OtherFields,
     Data,
 }
 
@@ -99,6 +99,7 @@ impl SseSplitter {
             } else if self.line_bytes < NAME_BYTES_MAX {
                 self.name[self.line_bytes] = byte;
             } else {
+                self.event = self.event.max(EventProgress::OtherFields);
                 self.position = Position::Skipped;
             }
             self.line_bytes += 1;
@@ -118,7 +119,11 @@ impl SseSplitter {
     fn end_field_name(&mut self, emit: &mut impl FnMut(SsePart<'_>)) {
         let name = &self.name[..self.line_bytes];
         if name != b"data" {
+            let is_comment = name.is_empty();
             self.has_event_ids |= name == b"id";
+            if !is_comment {
+                self.event = self.event.max(EventProgress::OtherFields);
+            }
             self.position = Position::Skipped;
             return;
         }
@@ -139,9 +144,6 @@ impl SseSplitter {
         if self.position == Position::FieldName {
             self.end_field_name(emit);
         }
-        if self.event == EventProgress::Nothing {
-            self.event = EventProgress::OtherLines;
-        }
 
         self.position = Position::FieldName;
         self.line_bytes = 0;
@@ -159,10 +161,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_an_empty_line_leaves_the_stream_between_events() {
+    fn the_stream_is_between_events_only_after_a_whole_event_or_comment() {
         let mut splitter = SseSplitter::default();
 
-        for event in ["data: a\n\n", "event: b\r\ndata: c\r\n\r\n", ": ping\n\n"] {
+        for event in ["data: a\n\n", "event: b\r\ndata: c\r\n\r\n", ": ping\n"] {
             for (offset, byte) in event.bytes().enumerate() {
                 splitter.feed(&[byte], &mut |_| ());
 

@@ -24,7 +24,7 @@ use crate::clock::Now;
 use crate::fleet::{ALL_CLIENTS, Pool, Worker};
 use crate::worker_spec::{Role, WorkerSpec};
 
-/// Assumed rate of the output of a response that the gateway has not seen.
+/// The assumed output rate of one sequence whose tokens the gateway cannot see.
 const UNSEEN_TOKENS_PER_S: u64 = 20;
 
 /// End of a request.
@@ -71,6 +71,8 @@ pub struct Lease {
     /// Whether the driver has passed any part of the response body.
     has_read: bool,
     first_token_us: Option<u64>,
+    /// The estimated tokens of hidden reasoning. It is set when the visible output starts.
+    hidden_reasoning_tokens: Option<u64>,
     is_withdrawn: bool,
     is_websocket: bool,
     is_unauthorized: bool,
@@ -141,6 +143,7 @@ impl Lease {
             is_placed: false,
             has_read: false,
             first_token_us: None,
+            hidden_reasoning_tokens: None,
             is_withdrawn: false,
             is_websocket: false,
             is_unauthorized: false,
@@ -203,24 +206,28 @@ impl Lease {
             && self.uses_tokens()
         {
             let counts = self.output.tokens();
-            permit.record_progress(self.prompt_tokens(counts).saturating_add(counts.output()));
+            permit.record_progress(
+                self.quota_prompt_tokens(counts)
+                    .saturating_add(self.output_tokens(counts)),
+            );
         }
     }
 
     /// Replaces the estimates in the tenant's quota and fair share by the final token counts.
     fn settle(&mut self, end: End) {
-        let has_failed_early = end == End::Failed && !self.has_first_token();
-        if self.is_withdrawn || has_failed_early || !self.uses_tokens() {
+        let counts = self.output.tokens();
+        let has_failed = (end == End::Failed && !self.has_first_token())
+            || self.output.meter().is_some_and(TokenMeter::has_error);
+        if self.is_withdrawn || !self.uses_tokens() || (has_failed && counts.output() == 0) {
             return self.charge(0, 0);
         }
 
-        let counts = self.output.tokens();
-        let prompt = self.prompt_tokens(counts);
         let output = self.final_output_tokens(counts, end);
         if let Some(permit) = &self.permit {
-            permit.record_used(prompt.saturating_add(output));
+            permit.record_used(self.quota_prompt_tokens(counts).saturating_add(output));
         }
 
+        let prompt = counts.prompt_tokens(&self.request, self.estimated_prompt_tokens());
         let reported_cached = self.output.usage().and_then(|usage| usage.cached_tokens);
         let cached = reported_cached.unwrap_or(self.predicted_tokens());
         self.charge(prompt.saturating_sub(cached), output);
@@ -230,13 +237,12 @@ impl Lease {
         matches!(self.request.work, Work::Generation | Work::Computation)
     }
 
-    fn prompt_tokens(&self, counts: TokenCounts) -> u64 {
-        counts
-            .prompt
-            .unwrap_or_else(|| self.estimated_prompt_tokens())
+    /// Quotas do not use the tokens per byte that the pool has learned, because other tenants can influence that number.
+    fn quota_prompt_tokens(&self, counts: TokenCounts) -> u64 {
+        counts.prompt_tokens(&self.request, self.request.expected_prompt_tokens())
     }
 
-    /// Returns the prompt tokens that count if the worker reports none.
+    /// Returns the best estimate of the prompt's tokens.
     #[must_use]
     #[doc(hidden)]
     pub fn estimated_prompt_tokens(&self) -> u64 {
@@ -247,18 +253,54 @@ impl Lease {
         }
     }
 
+    /// Returns the output tokens so far, including hidden reasoning that no usage report covers.
+    fn output_tokens(&self, counts: TokenCounts) -> u64 {
+        if !self.request.hides_reasoning || counts.reported_output > 0 {
+            return counts.output();
+        }
+
+        let hidden = self
+            .hidden_reasoning_tokens
+            .unwrap_or_else(|| self.tokens_since_first());
+        counts.output().saturating_add(hidden)
+    }
+
+    /// Hidden reasoning shows only as a pause between the chunk with the role and the first visible output.
+    fn detect_end_of_hidden_reasoning(&mut self) {
+        if self.request.hides_reasoning
+            && self.hidden_reasoning_tokens.is_none()
+            && self.output.tokens().output() > 0
+        {
+            self.hidden_reasoning_tokens = Some(self.tokens_since_first());
+        }
+    }
+
+    /// Estimates the tokens generated since the first one, from the worker's measured time per output token.
+    fn tokens_since_first(&self) -> u64 {
+        let Some(first_token_us) = self.first_token_us else {
+            return 0;
+        };
+
+        let seconds = self.router.clock.since(first_token_us).as_secs_f64();
+        let measured_token_s = self.worker.load.decoding.lock().token_s();
+        let tokens_per_s = measured_token_s.map_or(UNSEEN_TOKENS_PER_S as f64, f64::recip);
+        let tokens = seconds * tokens_per_s * f64::from(self.request.sequences);
+
+        (tokens as u64).min(self.request.output_tokens_max().unwrap_or(u64::MAX))
+    }
+
     /// Returns the output tokens that a request pays for when it has ended.
     fn final_output_tokens(&self, counts: TokenCounts, end: End) -> u64 {
         let is_stream =
             self.request.is_stream || self.output.meter().is_some_and(TokenMeter::has_events);
         let has_counts = counts != TokenCounts::default();
-        let has_seen_all_output = match end {
+        let is_metered = match end {
             End::Completed => has_counts,
             End::Aborted => is_stream,
             End::Failed => is_stream && has_counts,
         };
-        if has_seen_all_output {
-            return counts.output();
+        if is_metered {
+            return self.output_tokens(counts);
         }
 
         let expected = self.request.expected_output_tokens().max(counts.output());
@@ -268,7 +310,7 @@ impl Lease {
 
         // A client must not save tokens by leaving just before a non-streaming response arrives.
         let elapsed = self.router.clock.since(self.started_us);
-        expected.max(UNSEEN_TOKENS_PER_S * elapsed.as_secs())
+        expected.max(UNSEEN_TOKENS_PER_S * elapsed.as_secs() * u64::from(self.request.sequences))
     }
 
     /// Returns the ID, URL and rank of the worker to send the request to.
@@ -348,6 +390,7 @@ impl Lease {
             self.output.has_begun() && !self.output.has_error() && !self.is_rejected();
         if is_generating {
             self.prompt_computed();
+            self.detect_end_of_hidden_reasoning();
             self.charge_progress();
         }
         // At the end of the response, one placement for the prompt and the output is sufficient.

@@ -237,9 +237,16 @@ impl Permit {
             self.router.link.load_changed();
         } else {
             // A refused request does not count against the request rate either.
-            let mut refund = self.limits.token_charge(0.0);
-            refund.used.requests = -self.limits.arrival_charge().used.requests;
-            self.add(refund);
+            let arrival = self.limits.arrival_charge();
+            let refund = Use {
+                requests: -arrival.used.requests,
+                ..Use::default()
+            };
+            self.add(Charge {
+                used: refund,
+                in_flight: 0,
+                ..arrival
+            });
         }
         result
     }
@@ -261,15 +268,29 @@ impl Permit {
 
     /// Charges or refunds the difference between `charged` and `total`.
     fn set_charge(&self, charged: &mut u64, total: u64) {
-        let Some(limit) = self.limits.tokens_per_minute else {
+        if total == *charged {
+            return;
+        }
+        let Some(limit) = self.current_token_limit() else {
             return;
         };
 
-        let total = total.min(limit.get().saturating_mul(CHARGE_MINUTES_MAX));
-        if total != *charged {
-            self.add(self.limits.token_charge(total as f64 - *charged as f64));
-            *charged = total;
-        }
+        let total_max = limit.get().saturating_mul(CHARGE_MINUTES_MAX).max(*charged);
+        let total = total.min(total_max);
+        self.add(self.limits.token_charge(total as f64 - *charged as f64));
+        *charged = total;
+    }
+
+    /// Returns the tenant's token limit, which a reload may have changed since the request arrived.
+    fn current_token_limit(&self) -> Option<NonZeroU64> {
+        self.limits.tokens_per_minute?;
+
+        let now_us = self.router.clock.now_us();
+        self.router
+            .accounts
+            .inspect(self.client, now_us, |account| {
+                self.limits.rates().in_effect(account).tokens
+            })
     }
 
     fn add(&self, charge: Charge) {
@@ -301,17 +322,17 @@ impl std::fmt::Debug for Permit {
     }
 }
 
-/// Checks that a bucket can hold `level` requests or tokens.
+/// Checks that taking `used` requests or tokens out of a full bucket does not overdraw it.
 fn check_bucket(
     limit: Option<NonZeroU64>,
     unit: &'static str,
-    level: f64,
+    used: f64,
 ) -> Result<(), LimitReached> {
     let Some(limit) = limit else {
         return Ok(());
     };
 
-    let excess = level - limit.get() as f64;
+    let excess = used - limit.get() as f64;
     if excess <= ROUNDING {
         return Ok(());
     }

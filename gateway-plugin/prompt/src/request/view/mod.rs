@@ -30,6 +30,8 @@ pub(super) struct Written {
     pub(super) form: AnswerForm,
     /// Bytes that stand for media.
     pub(super) media_bytes: u64,
+    /// The size of those media in the request body.
+    pub(super) media_body_bytes: u64,
     pub(super) is_first_turn: bool,
 }
 
@@ -53,6 +55,7 @@ pub(super) fn write(
                 AnswerForm::Opaque
             },
             media_bytes: writer.media.view_bytes,
+            media_body_bytes: writer.media.body_bytes,
             is_first_turn: writer.answers == 1,
         }
     })

@@ -318,7 +318,7 @@ const EXCESS_BYTES_MAX: u64 = 256 * TOKENS_MIN * BYTES_PER_TOKEN;
 /// Sizes of the media so far.
 #[derive(Debug, Default)]
 pub(super) struct MediaBudget {
-    body_bytes: u64,
+    pub(super) body_bytes: u64,
     pub(super) view_bytes: u64,
 }
 

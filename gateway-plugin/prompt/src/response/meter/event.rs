@@ -12,6 +12,7 @@ use crate::request::AUDIO_TOKENS_PER_SECOND;
 pub(super) struct Event {
     /// The sequence that the event belongs to, if it names one.
     pub(super) sequence: Option<u64>,
+    pub(super) has_error: bool,
     text: TextEstimate,
     reasoning: TextEstimate,
     reasoning_content: TextEstimate,
@@ -38,13 +39,20 @@ impl Event {
     pub(super) fn record(&mut self, field: Field, value: Value<'_>) {
         match (field, value) {
             (
-                Field::Content | Field::Text | Field::Reasoning | Field::ReasoningContent,
+                Field::Content
+                | Field::Delta
+                | Field::Text
+                | Field::Reasoning
+                | Field::ReasoningContent,
                 Value::StringStart,
             ) => self.has_text_field = true,
-            (Field::Content | Field::Text, Value::StringPart(text)) => self.text.add(text),
+            (Field::Content | Field::Delta | Field::Text, Value::StringPart(text)) => {
+                self.text.add(text)
+            }
             (Field::Reasoning, Value::StringPart(text)) => self.reasoning.add(text),
             (Field::ReasoningContent, Value::StringPart(text)) => self.reasoning_content.add(text),
             (Field::Boundary, Value::StringStart) => self.is_boundary = true,
+            (Field::Error, Value::StringPart(_)) => self.has_error = true,
             (Field::TokenId, Value::Integer(_)) => self.token_ids += 1,
             (Field::LogprobToken, Value::StringStart) => self.logprob_tokens += 1,
             (Field::SequenceIndex, Value::Integer(index)) => self.sequence = Some(index),
@@ -81,7 +89,7 @@ impl Event {
             return (prompt > 0).then_some(prompt);
         }
 
-        let seconds = self.first_count(&[Count::AudioSeconds])?;
+        let seconds = self.first_count(&[Count::AudioSeconds, Count::AudioDuration])?;
         Some(seconds.saturating_mul(AUDIO_TOKENS_PER_SECOND))
     }
 

@@ -15,6 +15,8 @@ pub(super) enum Field {
     /// An object that wraps a response. Only its usage counts, because its text repeats earlier events.
     Envelope,
     Choice,
+    /// The `delta` at the root of an event. It is content, but in Cohere's API it can also hold the usage.
+    Delta,
     /// The number of the sequence that an event belongs to.
     SequenceIndex,
     /// Generated text, or an object whose strings are generated text.
@@ -29,6 +31,7 @@ pub(super) enum Field {
     TokenId,
     Logprobs,
     LogprobToken,
+    Error,
     Usage,
     Count(Count),
 }
@@ -47,8 +50,9 @@ pub(super) enum Count {
     TimedOutput,
     /// Rerankers report only a total.
     Total,
-    /// Transcriptions report only a duration.
+    /// Transcriptions report only seconds: in their usage, or as the `duration` of the format `verbose_json`.
     AudioSeconds,
+    AudioDuration,
 }
 
 impl Selector for Field {
@@ -60,7 +64,10 @@ impl Selector for Field {
                 Self::Body | Self::Event | Self::Envelope,
                 b"usage" | b"timings" | b"meta_info" | b"meta",
             ) => Self::Usage,
-            (Self::Body, b"output" | b"content") | (Self::Event, b"delta") => Self::Content,
+            (Self::Body, b"output" | b"content") => Self::Content,
+            (Self::Body, b"duration") => Self::Count(Count::AudioDuration),
+            (Self::Event, b"delta") => Self::Delta,
+            (Self::Body | Self::Event, b"error") | (Self::Error, b"message") => Self::Error,
             (Self::Event | Self::Choice, b"index") => Self::SequenceIndex,
             // In an event, a top-level `text` repeats the output so far.
             (Self::Body | Self::Choice, b"text") => Self::Text,
@@ -71,7 +78,8 @@ impl Selector for Field {
             (Self::Choice, b"logprobs") | (Self::Logprobs, b"content") => Self::Logprobs,
             (Self::Logprobs, b"token" | b"tokens") => Self::LogprobToken,
 
-            (Self::Content, _) => content_member(key)?,
+            (Self::Delta, b"usage") => Self::Usage,
+            (Self::Content | Self::Delta, _) => content_member(key)?,
             (Self::Usage, b"billed_units") => Self::Usage,
             (Self::Usage, _) => Self::Count(usage_member(key)?),
             _ => return None,

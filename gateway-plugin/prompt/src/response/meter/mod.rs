@@ -18,6 +18,7 @@ use self::event::Event;
 use self::field::Field;
 use self::json_scanner::JsonScanner;
 use super::sse_splitter::{SsePart, SseSplitter};
+use crate::request::Request;
 
 /// The number of sequences whose usage reports are kept apart. The output of further sequences is estimated.
 const SEQUENCES_MAX: usize = 1024;
@@ -25,8 +26,10 @@ const SEQUENCES_MAX: usize = 1024;
 /// The tokens of a response so far.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct TokenCounts {
-    /// The prompt tokens that the engine has reported, including cached ones.
+    /// The prompt tokens that the engine has reported for the whole request, including cached ones.
     pub prompt: Option<u64>,
+    /// The longest prompt that the engine has reported for one sequence. A batch can have more prompts.
+    pub sequence_prompt: Option<u64>,
     /// The output tokens that the engine has reported, over all sequences.
     pub reported_output: u64,
     /// The estimated tokens of the output that no report covers.
@@ -34,6 +37,25 @@ pub struct TokenCounts {
 }
 
 impl TokenCounts {
+    /// Returns the reported tokens of all the request's prompts.
+    #[must_use]
+    pub fn reported_prompt(&self, request: &Request) -> Option<u64> {
+        // Outside the known APIs, the number of sequences is unknown.
+        if request.api.is_some() && request.sequences == 1 {
+            self.prompt.or(self.sequence_prompt)
+        } else {
+            self.prompt
+        }
+    }
+
+    /// Returns the reported tokens of all the request's prompts, or else at least `estimate`.
+    #[must_use]
+    pub fn prompt_tokens(&self, request: &Request, estimate: u64) -> u64 {
+        let lower_bound = self.sequence_prompt.unwrap_or(0);
+        self.reported_prompt(request)
+            .unwrap_or(estimate.max(lower_bound))
+    }
+
     /// Returns all output tokens, whether reported or estimated.
     #[must_use]
     pub const fn output(&self) -> u64 {
@@ -48,7 +70,6 @@ pub struct TokenMeter {
     scanner: JsonScanner<Field>,
     event: Event,
     totals: Totals,
-    has_events: bool,
 }
 
 #[derive(Debug)]
@@ -78,7 +99,6 @@ impl TokenMeter {
             scanner,
             event,
             totals,
-            has_events,
         } = self;
         let mut on_part = |part: SsePart<'_>| match part {
             SsePart::Data(json) => {
@@ -86,7 +106,6 @@ impl TokenMeter {
             }
             SsePart::EventEnd => {
                 totals.add(event.sequence, event);
-                *has_events = true;
                 *event = event.successor();
                 *scanner = JsonScanner::new(Field::Event);
             }
@@ -122,7 +141,13 @@ impl TokenMeter {
     /// Returns whether the response is a stream that has had a complete event.
     #[must_use]
     pub const fn has_events(&self) -> bool {
-        self.has_events
+        self.totals.has_events
+    }
+
+    /// Returns whether the response contains an error message.
+    #[must_use]
+    pub const fn has_error(&self) -> bool {
+        self.totals.has_error || self.event.has_error
     }
 
     /// Returns whether an SSE comment could be inserted now without splitting an event.
@@ -152,7 +177,6 @@ impl Default for TokenMeter {
             scanner: JsonScanner::new(Field::Event),
             event: Event::default(),
             totals: Totals::default(),
-            has_events: false,
         }
     }
 }
@@ -166,6 +190,8 @@ struct Totals {
     /// Events that name no sequence. A report among them covers the whole response.
     response: Tally,
     sequences: Vec<Tally>,
+    has_events: bool,
+    has_error: bool,
 }
 
 /// The last usage report of a sequence, and its output since then.
@@ -179,6 +205,9 @@ struct Tally {
 
 impl Totals {
     fn add(&mut self, sequence: Option<u64>, event: &Event) {
+        self.has_events = true;
+        self.has_error |= event.has_error;
+
         match sequence {
             None => {
                 if event.reported_output().is_some() {
@@ -198,13 +227,13 @@ impl Totals {
     }
 
     fn counts(&self) -> TokenCounts {
-        // Several sequences may or may not share their prompt, so their reports do not give the total.
-        let sequence_prompt = match &self.sequences[..] {
-            [only] => only.reported_prompt,
-            _ => None,
-        };
         let mut counts = TokenCounts {
-            prompt: self.response.reported_prompt.or(sequence_prompt),
+            prompt: self.response.reported_prompt,
+            sequence_prompt: self
+                .sequences
+                .iter()
+                .filter_map(|tally| tally.reported_prompt)
+                .max(),
             ..TokenCounts::default()
         };
 

@@ -103,6 +103,16 @@ fn a_usage_report_replaces_the_estimate_only_up_to_that_report() {
 }
 
 #[test]
+fn usage_in_a_delta_counts_but_usage_in_tool_arguments_does_not() {
+    let usage = json!({"usage": {"billed_units": {"output_tokens": 7}}});
+    let cohere_end = json!({"type": "message-end", "delta": usage});
+    let tool_call = chunk(json!({"tool_calls": [{"function": {"arguments": usage}}]}));
+
+    assert_eq!(meter(&stream(&[cohere_end])).reported_output, 7);
+    assert_eq!(meter(&stream(&[tool_call])).reported_output, 0);
+}
+
+#[test]
 fn the_reports_of_parallel_sequences_add_up() {
     let formats: [fn(u64, Value) -> Value; 2] = [
         |index, usage| json!({"choices": [{"index": index, "text": "a"}], "usage": usage}),
@@ -132,6 +142,7 @@ fn usage_is_found_anywhere_in_a_body_but_not_in_echoed_input() {
         json!([{"meta_info": {"prompt_tokens": 300}}, {"meta_info": {"prompt_tokens": 500}}]),
         json!({"usage": {"input_tokens": 300, "cache_read_input_tokens": 500}}),
         json!({"usage": {"prompt_tokens": 800, "cache_read_input_tokens": 500}}),
+        json!({"text": "", "duration": 16.2}),
         json!({"text": "", "usage": {"type": "duration", "seconds": 16}}),
     ] {
         for text in [format!("{body}"), format!("\n{body:#}")] {

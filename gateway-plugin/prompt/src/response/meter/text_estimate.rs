@@ -61,6 +61,8 @@ impl TextEstimate {
             (ByteClass::Digit, _) => 50,
             // Punctuation and line breaks often merge with their neighbours, and a single space always does.
             (ByteClass::Punctuation, 1) => 70,
+            // A long run of punctuation is usually a horizontal rule, for which tokenizers have long tokens.
+            (ByteClass::Punctuation, 9..) => 6,
             (ByteClass::Letter | ByteClass::Punctuation, _) => 25,
             (ByteClass::Whitespace, _) if byte == b'\n' => 30,
             (ByteClass::Whitespace, 1) => 1,

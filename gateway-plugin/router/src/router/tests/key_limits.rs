@@ -161,8 +161,8 @@ fn gateways_agree_on_the_usage_while_only_one_has_the_raised_limit() {
 }
 
 #[test]
-fn lowering_a_limit_keeps_a_debt_but_creates_none() {
-    for (tokens, expected) in [(50_000, 600), (61_000, 1_600)] {
+fn lowering_a_limit_neither_creates_nor_prolongs_a_debt() {
+    for (tokens, expected) in [(300, 290), (50_000, 600), (120_000, 1_200)] {
         let mut mesh = Gateways::new(2);
         serve(&mesh, 0, limits([0, 0, 60_000]), tokens).expect("the bucket is full");
         mesh.wait_ms(10);
@@ -182,24 +182,119 @@ fn lowering_a_limit_keeps_a_debt_but_creates_none() {
 }
 
 #[test]
-fn a_running_stream_is_charged_at_every_gateway() {
+fn a_limit_that_only_an_idle_gateway_had_leaves_no_difference() {
     let mut mesh = Gateways::new(2);
-    let permit = enter(&mesh, 0, limits([0, 0, 600])).expect("the bucket is full");
+    serve(&mesh, 0, limits([0, 0, 600]), 30_000).expect("the bucket is full");
+
+    for limit in [600, 6_000, 600] {
+        limits([0, 0, limit]).apply(&mesh.all[1].router, Client::new(7));
+        mesh.wait_ms(4_000);
+    }
+
+    let used = used_tokens(&mesh);
+    assert!(used[0].abs_diff(used[1]) <= 2, "{used:?}");
+}
+
+const TOKEN_EVENT: &str = "data: {\"choices\":[{\"delta\":{\"content\":\" a\"}}]}\n\n";
+const ERROR_EVENT: &str = "data: {\"error\":{\"message\":\"out of memory\"}}\n\n";
+
+/// Starts a request at the first gateway, with a quota of 600 tokens per minute.
+fn start_stream(mesh: &Gateways, api: Option<Api>, mut body: serde_json::Value) -> Lease {
+    body["stream"] = true.into();
+    let permit = enter(mesh, 0, limits([0, 0, 600])).expect("the bucket is full");
     let router = &mesh.all[0].router;
-    let request = router.read(Some(Api::Completions), br#"{"prompt":"hi","stream":true}"#);
+    let request = router.read(api, body.to_string().as_bytes());
+
     let mut dispatch = router.dispatch(request).with_permit(Some(permit.into()));
     let Poll::Ready(Ok(mut lease)) = dispatch.poll_lease(&mut Context::from_waker(Waker::noop()))
     else {
         panic!("no worker")
     };
-
     lease.responded(200);
-    for _ in 0..1_000 {
-        lease.read(b"data: {\"choices\":[{\"text\":\" a\"}]}\n\n", false);
-    }
+    lease
+}
+
+fn greeting() -> serde_json::Value {
+    serde_json::json!({"messages": [{"role": "user", "content": "Hi"}]})
+}
+
+#[track_caller]
+fn assert_used(mesh: &mut Gateways, expected: u64) {
     mesh.wait_ms(10);
 
-    for used in used_tokens(&mesh) {
-        assert!(used.abs_diff(1_000) <= 32, "{used}");
+    for used in used_tokens(mesh) {
+        assert!(
+            used.abs_diff(expected) <= 32,
+            "{used} instead of {expected}"
+        );
+    }
+}
+
+#[test]
+fn a_running_stream_is_charged_at_every_gateway() {
+    let mut mesh = Gateways::new(2);
+    let mut lease = start_stream(&mesh, Some(Api::Chat), greeting());
+
+    for _ in 0..1_000 {
+        lease.read(TOKEN_EVENT.as_bytes(), false);
+    }
+
+    assert_used(&mut mesh, 1_000);
+}
+
+#[test]
+fn a_pause_is_charged_only_if_the_client_hides_the_reasoning() {
+    for api in [Some(Api::Chat), None] {
+        for (includes_reasoning, expected) in [(true, 0), (false, 1_000)] {
+            let mut mesh = Gateways::new(1);
+            let mut body = greeting();
+            body["include_reasoning"] = includes_reasoning.into();
+            let mut lease = start_stream(&mesh, api, body);
+
+            lease.read(
+                b"data: {\"choices\":[{\"delta\":{\"role\":\"assistant\"}}]}\n\n",
+                false,
+            );
+            mesh.wait_ms(50_000);
+            lease.read(TOKEN_EVENT.as_bytes(), false);
+            lease.finish(End::Completed);
+
+            assert_used(&mut mesh, expected);
+        }
+    }
+}
+
+#[test]
+fn a_failed_stream_costs_the_output_that_it_delivered() {
+    for api in [Some(Api::Chat), None] {
+        for tokens in [0, 500] {
+            let mut mesh = Gateways::new(1);
+            let mut lease = start_stream(&mesh, api, greeting());
+
+            lease.read((TOKEN_EVENT.repeat(tokens) + ERROR_EVENT).as_bytes(), true);
+            lease.finish(End::Completed);
+
+            assert_used(&mut mesh, tokens as u64);
+        }
+    }
+}
+
+#[test]
+fn a_prompt_cannot_hide_behind_a_short_one() {
+    let text = " the".repeat(3_000);
+    let decoy_part = serde_json::json!({"type": "refusal", "text": "a", "refusal": text});
+    let chat = serde_json::json!({"messages": [{"role": "user", "content": [decoy_part]}], "n": 2});
+    let batch = serde_json::json!({"prompt": ["a", text]});
+    let first_report =
+        serde_json::json!({"choices": [{"index": 0, "text": "a"}], "usage": {"prompt_tokens": 1}});
+
+    for (api, body, expected) in [(Api::Chat, chat, 1_000), (Api::Completions, batch, 3_000)] {
+        let mut mesh = Gateways::new(1);
+        let mut lease = start_stream(&mesh, Some(api), body);
+
+        lease.read(format!("data: {first_report}\n\n").as_bytes(), false);
+        drop(lease);
+
+        assert_used(&mut mesh, expected);
     }
 }
