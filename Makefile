@@ -71,8 +71,10 @@ slow-tests: cargo
 page-tests: dashboard
 	cd $(PAGE) && npm test --silent
 
+# One build for both programs, so that they share their libraries.
 check-costs: cargo
-	@.ci/install valgrind -- cargo run --release -p covey-benches -- costs $(ARGS)
+	@cargo build --release -p covey-benches -p covey-gateway
+	@.ci/install valgrind -- "$(TARGET)/release/covey-benches" costs $(ARGS)
 
 check-%: cargo ## Run a check with large downloads; `make checks` lists them
 	@.ci/check $* $(ARGS)

@@ -2,7 +2,10 @@
 //! depend on the load of the machine.
 
 mod baseline;
+mod callgrind;
+mod proxy;
 
+use std::path::Path;
 use std::process::Command;
 
 use covey_crdt::change::Coverage;
@@ -184,33 +187,16 @@ pub(crate) fn run(case: &str) -> Result<(), String> {
 }
 
 /// Returns the instructions of one operation. The profile stays next to the program, for `callgrind_annotate`.
-fn count(case: &str) -> Result<u64, String> {
-    let program =
-        std::env::current_exe().map_err(|error| format!("cannot find this program: {error}"))?;
+fn count(program: &Path, case: &str) -> Result<u64, String> {
     let profile = program.with_file_name(format!("{case}.callgrind"));
-    let mut valgrind = Command::new("valgrind");
-    // Otherwise the C library copies with an instruction that counts once per byte, from a size that depends on the
-    // processor.
-    valgrind.env(
-        "GLIBC_TUNABLES",
-        "glibc.cpu.x86_rep_movsb_threshold=0x1000000:glibc.cpu.x86_rep_stosb_threshold=0x1000000",
-    );
-    valgrind.args([
-        "--quiet",
-        "--tool=callgrind",
-        "--toggle-collect=*costs::counted*",
-    ]);
-    valgrind
-        .arg(format!("--callgrind-out-file={}", profile.display()))
+    let status = callgrind::command(&profile)
+        .arg("--toggle-collect=*costs::counted*")
         .arg(program)
-        .args(["--count", case]);
-    let status = valgrind
+        .args(["--count", case])
         .status()
         .map_err(|error| format!("cannot start valgrind: {error}"))?;
-    let text = std::fs::read_to_string(&profile).unwrap_or_default();
-    let total = text
-        .lines()
-        .find_map(|line| line.strip_prefix("totals: ")?.parse::<u64>().ok());
+
+    let total = callgrind::total_instructions(&profile);
     let total = total.filter(|total| status.success() && *total > 0);
     total
         .map(|total| total / CALLS as u64)
@@ -256,14 +242,26 @@ fn measure() -> Result<(Baseline, Counts), String> {
         "{:<26} {:>9} {:>12} {:>12}",
         "instructions", "now", "to baseline", "to lowest"
     );
+
     let mut counts = Counts::new();
-    for case in CASES {
-        let now = count(case)?;
+    let mut record = |case: &str, now: u64| {
         let change = percent(now, baseline.instructions.get(case));
         let growth = percent(now, baseline.lowest.get(case));
         println!("{case:<26} {now:>9} {change:>+10.1} % {growth:>+10.1} %");
         counts.insert(case.to_owned(), now);
+    };
+
+    let program =
+        std::env::current_exe().map_err(|error| format!("cannot find this program: {error}"))?;
+    for case in CASES {
+        record(case, count(&program, case)?);
     }
+
+    let build_directory = program.parent().expect("a program is in a directory");
+    for (case, instructions) in proxy::count_all(build_directory)? {
+        record(case, instructions);
+    }
+
     check_decisions(&counts)?;
     Ok((baseline, counts))
 }

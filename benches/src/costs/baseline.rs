@@ -8,6 +8,8 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 
 const TOLERANCE_PERCENT: f64 = 3.0;
+/// A whole proxied request includes much more code than the other cases, and several threads.
+const PROXY_TOLERANCE_PERCENT: f64 = 5.0;
 
 /// Instructions of one operation, by case.
 pub(super) type Counts = BTreeMap<String, u64>;
@@ -30,6 +32,14 @@ pub(super) fn percent(now: u64, before: Option<&u64>) -> f64 {
     })
 }
 
+fn tolerance_percent(case: &str) -> f64 {
+    if case.starts_with("proxy_") {
+        PROXY_TOLERANCE_PERCENT
+    } else {
+        TOLERANCE_PERCENT
+    }
+}
+
 impl Baseline {
     /// Fails if the counts differ by more than the tolerance, or cannot be compared.
     pub(super) fn check(&self, platform: &str, counts: &Counts) -> Result<(), String> {
@@ -42,15 +52,15 @@ impl Baseline {
         let changed: Vec<_> = counts
             .iter()
             .filter(|(case, now)| {
-                percent(**now, self.instructions.get(*case)).abs() > TOLERANCE_PERCENT
+                percent(**now, self.instructions.get(*case)).abs() > tolerance_percent(case)
             })
-            .map(|(case, _)| case.as_str())
+            .map(|(case, _)| format!("{case} changed by more than {} %", tolerance_percent(case)))
             .collect();
         if changed.is_empty() {
             return Ok(());
         }
         Err(format!(
-            "{} changed by more than {TOLERANCE_PERCENT} %: `make check-costs ARGS=--write` records lower counts",
+            "{}: `make check-costs ARGS=--write` records lower counts, and ARGS='--write REASON' higher ones",
             changed.join(", ")
         ))
     }
@@ -70,7 +80,7 @@ impl Baseline {
         }
         for (case, &now) in counts {
             let committed = self.instructions.entry(case.clone()).or_insert(now);
-            if percent(now, Some(committed)) > TOLERANCE_PERCENT {
+            if percent(now, Some(committed)) > tolerance_percent(case) {
                 changes.push(format!("{case} from {committed} to {now}"));
                 *committed = now;
             }
@@ -122,6 +132,17 @@ mod tests {
         assert_eq!(baseline.accepted, ["case from 100 to 120: lanes"]);
         assert_eq!(baseline.lowest, counts(100));
         baseline.check("", &counts(120))
+    }
+
+    #[test]
+    fn a_proxied_request_needs_a_reason_above_five_percent() -> Result<(), String> {
+        let proxy_counts = |count| Counts::from([("proxy_5kb".to_owned(), count)]);
+        let baseline = Baseline::default().updated("", &proxy_counts(100), "")?;
+
+        baseline.check("", &proxy_counts(104))?;
+        assert!(baseline.check("", &proxy_counts(106)).is_err());
+        assert!(baseline.updated("", &proxy_counts(106), "").is_err());
+        Ok(())
     }
 
     #[test]
