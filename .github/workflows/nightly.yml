@@ -21,6 +21,28 @@ jobs:
           first=$((GITHUB_RUN_NUMBER * 1000000))
           cargo run --locked --release -p covey-lab -- swarm --seeds "$first..$((first + 1000000))" --jobs "$(nproc)" --time 3600s
 
+  time-bounds:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 120
+    steps:
+      - uses: actions/checkout@v4
+      - uses: ./.github/actions/setup
+      - uses: Swatinem/rust-cache@v2
+      - run: make check-times
+      # Bounds the latency that a hostile client adds for other clients.
+      - if: ${{ !cancelled() }}
+        run: make check-attacks
+
+  scenarios:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 240
+    steps:
+      - uses: actions/checkout@v4
+      - uses: ./.github/actions/setup
+      - uses: Swatinem/rust-cache@v2
+      # The traces have no public download. Each scenario that needs one appears as a warning on the summary page.
+      - run: make check-scenarios ARGS=--allow-missing-traces
+
   fuzz:
     runs-on: ubuntu-24.04
     timeout-minutes: 120

@@ -45,11 +45,35 @@ pub(crate) fn is_full() -> bool {
     std::env::var_os("COVEY_FULL").is_some()
 }
 
-/// Checks a promised duration in a [full](is_full) run. In other runs, it depends on the machine.
+/// Checks a time bound in a [full](is_full) run. Other runs share the machine with many tests, so they only verify
+/// that `make check-times` includes the calling test. Call this on the test's own thread, not in a spawned task.
 #[track_caller]
 pub(crate) fn assert_within(took: Duration, seconds: u64) {
+    // The test harness names each thread after its test.
+    let thread = std::thread::current();
+    let test_name = thread.name().unwrap_or_default();
     assert!(
-        !is_full() || took < Duration::from_secs(seconds),
-        "{took:?}"
+        is_timed_test(test_name),
+        "add {test_name} to kit/timed_tests.txt, or its time bound will never be checked"
     );
+
+    if is_full() {
+        assert!(
+            took < Duration::from_secs(seconds),
+            "took {took:?}, but the bound is {seconds} s"
+        );
+    }
+}
+
+fn is_timed_test(test_name: &str) -> bool {
+    include_str!("timed_tests.txt")
+        .lines()
+        .filter(|line| !line.is_empty() && !line.starts_with('#'))
+        .any(|filter| test_name.contains(filter))
+}
+
+#[test]
+#[should_panic(expected = "to kit/timed_tests.txt")]
+fn a_time_bound_in_an_unlisted_test_is_rejected() {
+    assert_within(Duration::ZERO, 1);
 }
