@@ -11,11 +11,14 @@ use parking_lot::Mutex;
 use serde_json::json;
 
 use super::question::QuestionArgs;
-use super::{exit_code, hint};
+use super::{exit_code, hint, print};
 use crate::report::{Point, of_sizings};
 
 /// Shortest time between two lines of progress in seconds.
 const LINE_EVERY_S: u64 = 5;
+
+/// The engine model has no per-request cost in a decode step, so large batches decode faster than on real GPUs.
+const TPOT_WARNING: &str = "Warning: plan underestimates the workers needed for a tight limit on the time per output token (TPOT).";
 
 /// Arguments of `covey-sim plan`.
 #[derive(Args, Debug)]
@@ -67,6 +70,14 @@ pub fn plan(args: &PlanArgs) -> Result<ExitCode, String> {
         let read = Description::read(&args.file, overrides).and_then(|it| Ok((it.scenario()?, it)));
         read.map_err(|why| why.to_string())
     })?;
+
+    // The warning precedes all progress lines. With --json, standard output must contain only the JSON document.
+    if args.question.json {
+        hint(TPOT_WARNING);
+    } else {
+        print(&format!("{TPOT_WARNING}\n\n"));
+    }
+
     let (started, progress) = (Instant::now(), Mutex::new((0, 0)));
     let on_run = |method: Method, scenario: &Scenario| {
         let ((runs, due_s), now_s) = (&mut *progress.lock(), started.elapsed().as_secs());
@@ -99,7 +110,8 @@ pub fn plan(args: &PlanArgs) -> Result<ExitCode, String> {
         .map(|seed| format!(" --seed {seed}"))
         .collect();
     let command = format!("covey-sim plan {}{options}{seed}", args.file.display());
-    let report = of_sizings(&points, goal);
+    let mut report = of_sizings(&points, goal);
+    report.warning = Some(TPOT_WARNING);
     args.question.answer(
         &report,
         &points,

@@ -107,13 +107,20 @@ impl QuestionArgs {
                 .into();
             json
         };
-        match (self.json, points) {
-            (false, _) => print(&report.text()),
-            (true, [only]) => print_json(&to_json(only)),
-            (true, _) => {
-                print_json(&json!({ "sweep": points.iter().map(with_settings).collect::<Value>() }))
+
+        if self.json {
+            let mut document = match points {
+                [only] => to_json(only),
+                _ => json!({ "sweep": points.iter().map(with_settings).collect::<Value>() }),
+            };
+            if let Some(warning) = report.warning {
+                document["warning"] = warning.into();
             }
+            print_json(&document);
+        } else {
+            print(&report.text());
         }
+
         if let Some(path) = &self.report {
             let mut command = command.to_owned();
             command.extend(

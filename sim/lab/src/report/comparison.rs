@@ -27,6 +27,7 @@ pub(crate) fn of_comparison(scenario: &Scenario, comparison: &Comparison) -> Rep
     remarks.extend(comparison.methods.iter().filter_map(unfinished));
     remarks.extend(scenario::legend(scenario));
     Report {
+        warning: None,
         conclusion,
         setting: vec![
             scenario::fleet(scenario),

@@ -23,6 +23,9 @@ use table::Table;
 /// A conclusion with its evidence. The lists of strings are sentences.
 #[derive(Default, Serialize)]
 pub(crate) struct Report {
+    /// A caveat for the HTML page and the JSON output. [`Self::text`] omits it, because the command prints it before
+    /// the simulation starts.
+    pub(crate) warning: Option<&'static str>,
     conclusion: Vec<String>,
     /// The fleet, its traffic and its times.
     setting: Vec<String>,

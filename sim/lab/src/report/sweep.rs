@@ -67,6 +67,7 @@ pub(crate) fn of_sweep(points: &[Point<Comparison>]) -> Report {
         points.iter().flat_map(|it| &it.results.methods).collect(),
     );
     Report {
+        warning: None,
         conclusion,
         setting: vec![
             format!(

@@ -191,10 +191,48 @@ fn sweeps_and_plans_give_their_answer_first_and_write_equal_pages() {
     assert!(answer(&sweep) == (text, page));
     let (text, page) = answer(&["plan"]);
     assert!(
-        text.starts_with("You need 2 workers with the mesh, 2 with a stick table.\n"),
+        text.contains("\n\nYou need 2 workers with the mesh, 2 with a stick table.\n"),
         "{text}"
     );
     assert!(page.contains("surge × 1.1\n</text>"));
+}
+
+#[test]
+fn plan_warns_about_tight_tpot_limits_first_and_in_every_format() {
+    let folder = tempfile::tempdir().unwrap();
+    let scenario = "gateways = 1\nworkers = 1\nseeds = 1\nduration = '30s'\ncompare = ['mesh']
+        workload = { kind = 'uniform', sessions = '2/s' }";
+    std::fs::write(folder.path().join("f.toml"), scenario).unwrap();
+
+    // Both streams go to one file, which keeps the order that a terminal would show.
+    let terminal_path = folder.path().join("terminal.txt");
+    let terminal = std::fs::File::create(&terminal_path).unwrap();
+    let status = covey_sim(folder.path(), &["plan", "f.toml", "--report", "r.html"])
+        .stdout(terminal.try_clone().unwrap())
+        .stderr(terminal)
+        .status()
+        .unwrap();
+    let text = std::fs::read_to_string(terminal_path).unwrap();
+    assert!(status.success(), "{text}");
+
+    let warning = text.lines().next().unwrap();
+    assert!(warning.contains("underestimates"), "{text}");
+    assert!(warning.contains("TPOT"), "{text}");
+
+    let page = std::fs::read_to_string(folder.path().join("r.html")).unwrap();
+    let (above_answer, _) = page.split_once("<h1>").unwrap();
+    assert!(above_answer.contains(warning), "{above_answer}");
+
+    // A single search and a sweep have different JSON layouts.
+    for setting in ["gateways=1", "gateways=1,2"] {
+        let output = covey_sim(folder.path(), &["plan", "f.toml", "--json"])
+            .args(["--set", setting])
+            .output()
+            .unwrap();
+        let document: Value = serde_json::from_slice(&output.stdout).unwrap();
+        assert_eq!(document["warning"], warning);
+        assert!(output.stderr.starts_with(warning.as_bytes()), "{output:?}");
+    }
 }
 
 #[cfg(target_os = "linux")]
