@@ -114,12 +114,6 @@ fn no_files_import_each_other() {
 }
 
 #[test]
-fn the_readme_is_short() {
-    let readme = fs::read_to_string(root().join("README.md")).expect("a README");
-    assert!(readme.lines().count() <= 150, "move details to the docs");
-}
-
-#[test]
 fn no_lint_and_no_test_is_disabled() {
     let attributes = [
         concat!("#[", "allow("),

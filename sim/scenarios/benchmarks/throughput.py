@@ -31,7 +31,7 @@ figure, axes = pyplot.subplots(figsize=(8, 3.3), layout="constrained")
 figure.get_layout_engine().set(h_pad=0.12, w_pad=0.12)
 for name, style in LINES.items():
     axes.plot(clients, [it[name]["throughput_per_s"] for it in results], **style)
-axes.set_title(f"Coding agents on {points[0]['workers']} workers behind {points[0]['gateways']} gateways (simulated)", loc="left")
+axes.set_title(f"Coding agents on {points[0]['workers']} workers behind {points[0]['gateways']} gateways (simulated best case)", loc="left")
 axes.set(xlabel="agents at a time", ylabel="requests per second", xlim=0, ylim=(0, None))
 axes.locator_params(axis="y", nbins=5, integer=True)
 axes.spines[["top", "right"]].set_visible(False)

@@ -172,6 +172,9 @@ pub async fn run(args: &DemoArgs) -> Result<ExitCode, String> {
     Ok(code)
 }
 
+const OVERLOAD_CAVEAT: &str = "Short pauses and short outputs, the demo's defaults, are the best case for Covey.\n\
+    See gateway-plugin/docs/overload.md for workloads where it gains less or loses.\n\n";
+
 const NEXT: &str = "Next: README.md shows how to enable the mesh. `make demo ARGS='--fault kill'` kills a gateway.";
 
 /// Runs both loads, and prints the results after each. Returns them, and the fleet with the mesh.
@@ -219,6 +222,7 @@ async fn compare(args: &DemoArgs, load: &Load) -> Result<(Vec<Run>, Option<Fleet
             format!("OVERLOAD: {} agents at a time", args.live * OVERLOAD_FACTOR),
             &overloaded,
         )?;
+        print(OVERLOAD_CAVEAT, json)?;
         runs.extend(overloaded.into_iter().map(|run| Run {
             name: format!("{}-overload", run.name),
             ..run
