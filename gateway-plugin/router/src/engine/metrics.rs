@@ -12,6 +12,7 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::EngineKind;
 use super::capacity::{Offload, usable_tokens};
+use super::deferral::{AdapterDemand, Deferral};
 use crate::fleet::{Hits, Report, Requests};
 
 /// Boot ID of an engine whose restarts cannot be detected.
@@ -25,6 +26,8 @@ pub struct Metrics {
     pub(super) block_tokens: Option<u32>,
     /// What applies to all ranks.
     pub(super) offload: Offload,
+    /// `None` unless the page declares vLLM's adapter gauge, which covers all ranks.
+    pub(super) adapter_demand: Option<AdapterDemand>,
     /// `None` is the key of the series that name no rank.
     by_rank: BTreeMap<Option<u16>, Values>,
 }
@@ -37,6 +40,7 @@ pub(super) struct Values {
     pub(super) longest_requests_tokens: Option<u64>,
     pub(super) offload: Offload,
     requests: Option<Requests>,
+    pub(super) deferral: Deferral,
     hits: Hits,
     generated_tokens: u64,
     /// Tensor-parallel and pipeline-parallel rank of the process whose `requests` are counted.
@@ -95,13 +99,28 @@ impl Metrics {
             } else {
                 Offload::Absent
             },
+            // The gauge has no series before the first request.
+            adapter_demand: text
+                .contains("# TYPE vllm:lora_requests_info")
+                .then(AdapterDemand::default),
             by_rank: BTreeMap::new(),
         };
         text.lines()
             .filter_map(Sample::parse)
             .for_each(|sample| metrics.add(&sample));
         metrics.divide_blocks();
+        metrics.count_deferred();
         metrics
+    }
+
+    fn count_deferred(&mut self) {
+        for rank in self.by_rank.values_mut() {
+            if let Some(requests) = &mut rank.requests {
+                requests.deferred = rank
+                    .deferral
+                    .deferred(requests.waiting, self.adapter_demand);
+            }
+        }
     }
 
     /// Gives each rank of vLLM its usable part of `num_gpu_blocks`. Each series has the sum of all ranks, next to the
@@ -202,6 +221,7 @@ impl Metrics {
         let sum = |one: Requests, other: Requests| Requests {
             running: one.running.saturating_add(other.running),
             waiting: one.waiting.saturating_add(other.waiting),
+            deferred: one.deferred.saturating_add(other.deferred),
         };
         let capacities = self.of(rank.filter(|_| !self.is_shared(rank)));
         let is_awake = values.clone().filter_map(|values| values.is_awake).max();
@@ -239,6 +259,13 @@ impl Metrics {
     /// another process, or lacks something.
     #[must_use]
     pub fn completed_by(self, whole: &Self) -> Option<Self> {
+        // The short page omits the adapter gauge, which gains a series for each combination of adapters. Only versions
+        // that do not report deferred requests need it.
+        let reports_deferred = self.of(None).any(|rank| rank.deferral.reported.is_some());
+        if whole.adapter_demand.is_some() && self.adapter_demand.is_none() && !reports_deferred {
+            return None;
+        }
+
         let shape = |it: &Values| {
             (
                 it.capacity_tokens,

@@ -5,6 +5,7 @@
 //! and all probes are tried on it.
 
 mod capacity;
+mod deferral;
 mod llama_cpp;
 mod metrics;
 mod model_list;

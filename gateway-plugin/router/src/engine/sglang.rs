@@ -101,6 +101,13 @@ fn read_sample(metrics: &mut Metrics, sample: &Sample<'_>) {
             if sample.label("priority").is_some_and(|it| !it.is_empty()) => {}
         "sglang:num_running_reqs" => metrics.add_requests(sample, |it| &mut it.running),
         "sglang:num_queue_reqs" => metrics.add_requests(sample, |it| &mut it.waiting),
+        "sglang:lora_pool_slots_used" => {
+            let deferral = &mut metrics.values(sample).deferral;
+            deferral.adapters_running = deferral.adapters_running.max(sample.value as u32);
+        }
+        "sglang:lora_pool_slots_total" if sample.value >= 1.0 => {
+            metrics.values(sample).deferral.adapters_max = Some(sample.value as u32);
+        }
         "sglang:cached_tokens_total" => match sample.label("cache_source") {
             Some(source) if source == "host" || source.starts_with("storage") => {
                 metrics.add_hits(sample, |it| &mut it.loaded_tokens)

@@ -1,9 +1,12 @@
 //! vLLM 0.32.
 
+use std::collections::BTreeSet;
+
 use covey_prompt::Refusals;
 use serde_json::Value;
 
 use super::capacity::Offload;
+use super::deferral::AdapterDemand;
 use super::metrics::{Metrics, Sample};
 use super::server_info::{InfoRoute, Purpose, RANKS_MAX, ServerInfo, source};
 use super::{Advice, EngineKind};
@@ -25,6 +28,8 @@ pub static VLLM: EngineKind = EngineKind {
         "&name[]=vllm:cache_config_info",
         "&name[]=vllm:num_requests_running",
         "&name[]=vllm:num_requests_waiting",
+        "&name[]=vllm:num_requests_waiting_by_reason",
+        "&name[]=vllm:num_requests_kv_fetch_by_stage",
         "&name[]=vllm:prefix_cache_hits_total",
         "&name[]=vllm:external_prefix_cache_hits_total",
         "&name[]=vllm:engine_sleep_state",
@@ -87,6 +92,16 @@ fn read_sample(metrics: &mut Metrics, sample: &Sample<'_>) {
         "vllm:cache_config_info" => read_cache_config(metrics, sample),
         "vllm:num_requests_running" => metrics.add_requests(sample, |it| &mut it.running),
         "vllm:num_requests_waiting" => metrics.add_requests(sample, |it| &mut it.waiting),
+        "vllm:num_requests_waiting_by_reason" if sample.label("reason") == Some("deferred") => {
+            metrics.values(sample).deferral.reported = Some(sample.value as u32);
+        }
+        "vllm:num_requests_kv_fetch_by_stage" => {
+            if let Some("in_progress" | "completed_waiting") = sample.label("stage") {
+                let deferral = &mut metrics.values(sample).deferral;
+                deferral.fetching_kv = deferral.fetching_kv.saturating_add(sample.value as u32);
+            }
+        }
+        "vllm:lora_requests_info" => read_adapter_demand(metrics, sample),
         "vllm:prefix_cache_hits_total" => metrics.add_hits(sample, |it| &mut it.device_tokens),
         "vllm:external_prefix_cache_hits_total" => {
             metrics.add_hits(sample, |it| &mut it.loaded_tokens)
@@ -112,6 +127,27 @@ fn read_sample(metrics: &mut Metrics, sample: &Sample<'_>) {
         }
         _ => {}
     }
+}
+
+fn read_adapter_demand(metrics: &mut Metrics, sample: &Sample<'_>) {
+    let Some(adapters_max) = sample.number::<usize>("max_lora") else {
+        return;
+    };
+    let newest = metrics.adapter_demand.get_or_insert_default();
+    if sample.value < newest.updated_s {
+        return;
+    }
+
+    // vLLM can list an adapter under both labels whatever the state of its requests, so only the union is meaningful.
+    let adapters: BTreeSet<&str> = ["running_lora_adapters", "waiting_lora_adapters"]
+        .into_iter()
+        .filter_map(|label| sample.label(label))
+        .flat_map(|names| names.split_terminator(','))
+        .collect();
+    *newest = AdapterDemand {
+        updated_s: sample.value,
+        exceeds_limit: adapters.len() > adapters_max,
+    };
 }
 
 fn read_cache_config(metrics: &mut Metrics, sample: &Sample<'_>) {

@@ -55,6 +55,10 @@ pub struct Requests {
     pub running: u32,
     /// Requests in the engine's queue.
     pub waiting: u32,
+    /// The waiting requests that the engine skips even if it has a free slot, usually because their LoRA adapter does
+    /// not fit into the batch. This is an upper bound if the engine does not report why requests wait.
+    #[serde(default)]
+    pub deferred: u32,
 }
 
 impl Requests {
@@ -62,5 +66,10 @@ impl Requests {
     #[must_use]
     pub const fn all(self) -> u32 {
         self.running.saturating_add(self.waiting)
+    }
+
+    /// Returns the number of requests that wait for a slot, for memory or for compute.
+    pub(crate) const fn waiting_for_capacity(self) -> u32 {
+        self.waiting.saturating_sub(self.deferred)
     }
 }

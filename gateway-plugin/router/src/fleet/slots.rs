@@ -10,6 +10,8 @@
 //!
 //! An engine can also lack compute long before its slots are used. If several keys share it, a second limit therefore
 //! keeps its queue short, whatever the cause.
+//!
+//! Requests that the engine [defers](super::Requests::deferred) are no evidence of a limit, and count against none.
 
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 
@@ -45,6 +47,8 @@ pub(crate) struct Slots {
     fair_until_us: AtomicU64,
     /// Reports in a row without a longer queue than that.
     calm: AtomicU32,
+    /// Requests of the gateways that the engine deferred in its last report.
+    deferred: AtomicU32,
 }
 
 impl Slots {
@@ -56,7 +60,16 @@ impl Slots {
         }
     }
 
-    /// Records a report of the engine.
+    pub(crate) fn set_deferred(&self, deferred: u32) {
+        self.deferred.store(deferred, Ordering::Relaxed);
+    }
+
+    /// Returns how many of the gateways' `requests` use a slot or wait for one.
+    pub(crate) fn competing(&self, requests: u32) -> u32 {
+        requests.saturating_sub(self.deferred.load(Ordering::Relaxed))
+    }
+
+    /// Records a report of the engine. `waiting` excludes deferred requests.
     pub(crate) fn reported(&self, running: u32, waiting: u32) {
         if self.is_stated.load(Ordering::Relaxed) {
             return;
@@ -162,7 +175,7 @@ impl Slots {
     pub(crate) fn excess(&self, requests: u32) -> f64 {
         match self.count.load(Ordering::Relaxed) {
             0 => 0.0,
-            count => f64::from(requests.saturating_sub(count)) / f64::from(count),
+            count => f64::from(self.competing(requests).saturating_sub(count)) / f64::from(count),
         }
     }
 

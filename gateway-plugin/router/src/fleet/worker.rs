@@ -208,9 +208,22 @@ impl Worker {
 
     /// Asks for a report if only that can show whether the requests of all gateways have to wait.
     pub(crate) fn record_requests(&self, requests: u32, now_us: u64) {
-        if self.load.slots.is_unsure(requests) || self.load.slots.has_fair_limit(now_us) {
+        if self.load.slots.is_unsure(requests)
+            || self.load.slots.has_fair_limit(now_us)
+            || self.may_only_seem_full(requests)
+        {
             self.want_report();
         }
+    }
+
+    /// Returns whether `requests` would fill all slots, unless the engine defers some because of their LoRA adapters.
+    fn may_only_seem_full(&self, requests: u32) -> bool {
+        if self.slots().is_none_or(|slots| requests < slots) {
+            return false;
+        }
+
+        let description = self.description.load();
+        description.models.iter().any(|card| card.is_adapter)
     }
 
     /// Returns what it has said about itself, without the overrides of the settings.

@@ -354,7 +354,8 @@ impl Admission<'_> {
             self.link.view(),
         );
         let is_shared = self.pool.state.is_shared.load(Ordering::Relaxed);
-        let free_with = |requests| {
+        let free_with = |sent| {
+            let requests = slots.competing(sent);
             let free = slots.free(requests, now_us);
             if is_shared {
                 let unreserved = if standing == Standing::Light {

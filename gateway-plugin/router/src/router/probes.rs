@@ -19,8 +19,8 @@ use super::view::unreachable_share;
 use crate::clock::{Now, micros};
 use crate::fleet::{
     ALL_CLIENTS, Check, Description, FeedState, Findings, Hits, Measurement, OptionalProbe, Pool,
-    Probe, Probing, REQUESTED_PAUSE_US, Report, Situation, Transition, Worker, decode_description,
-    encode_description,
+    Probe, Probing, REQUESTED_PAUSE_US, Report, Requests, Situation, Transition, Worker,
+    decode_description, encode_description,
 };
 use crate::random::mix;
 use crate::registers::{Topic, encode};
@@ -282,6 +282,9 @@ impl Probes<'_> {
             let sent = self.0.link.accounted(worker).requests;
             let roster = self.0.fleet.peek();
             let pool = roster.pool_of(worker).filter(|_| sent > 0);
+            let competing = report
+                .requests
+                .map_or(sent, |requests| competing_requests(worker, requests, sent));
             // By Little's law, this many requests start within the time that they should wait.
             let tolerated = pool.map_or(0.0, |pool| {
                 let service_us = pool
@@ -290,7 +293,7 @@ impl Probes<'_> {
                     .estimates()
                     .service_us
                     .unwrap_or(pool.state.service_us());
-                f64::from(sent) * pool.tuning.engine_wait_ms * 1e3 / service_us as f64
+                f64::from(competing) * pool.tuning.engine_wait_ms * 1e3 / service_us as f64
             });
             let is_busy = sent > 0 || report.requests.is_some_and(|it| it.all() > 0);
             let measurement = Measurement {
@@ -351,9 +354,13 @@ impl Probes<'_> {
         let websockets = router.link.websockets(worker);
         if let Some(requests) = report.requests {
             // Sessions that the engine does not report must not hide the requests of the gateways that wait there.
-
             let certain = sent.saturating_sub(requests.running).min(requests.waiting);
             let waiting = requests.waiting.saturating_sub(websockets).max(certain);
+            let waiting = waiting.min(requests.waiting_for_capacity());
+
+            let competing = competing_requests(worker, requests, sent);
+            worker.load.slots.set_deferred(sent - competing);
+
             worker.load.check_others(
                 requests.all(),
                 router.link.reading().others(worker.no()).requests,
@@ -362,14 +369,17 @@ impl Probes<'_> {
             // Requests must be able to wait for a few reports.
             let config = router.config.load();
             if config.queue_timeout > config.stall_timeout() {
-                worker.load.slots.widen(requests.running, waiting, sent);
+                worker
+                    .load
+                    .slots
+                    .widen(requests.running, waiting, competing);
                 let is_awaited = router
                     .fleet
                     .peek()
                     .pool_of(worker)
                     .is_some_and(|it| it.state.queue.is_slot_awaited());
                 // Requests on their way to the engine, and from it, are neither running nor waiting.
-                let started = sent.saturating_sub(waiting).max(requests.running);
+                let started = competing.saturating_sub(waiting).max(requests.running);
                 worker
                     .load
                     .slots
@@ -633,4 +643,18 @@ impl Probes<'_> {
             Transition::Resumed => {}
         }
     }
+}
+
+/// Returns how many of the requests that the gateways have `sent` use a slot or wait for one. The rest is deferred.
+fn competing_requests(worker: &Worker, requests: Requests, sent: u32) -> u32 {
+    // In a full batch, every waiting request also lacks a slot. A learned slot count can be too low to prove that.
+    let stated_slots = worker.description().slots;
+    if stated_slots.is_some_and(|slots| requests.running >= slots) {
+        return sent;
+    }
+
+    // Deferred requests of other clients must not make room for more requests of the gateways.
+    let external = requests.all().saturating_sub(sent);
+    let own_deferred = requests.deferred.saturating_sub(external);
+    sent.saturating_sub(own_deferred)
 }

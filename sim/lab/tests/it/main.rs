@@ -4,6 +4,7 @@
 
 mod access;
 mod accounting;
+mod adapters;
 mod attention;
 mod binary;
 mod captures;

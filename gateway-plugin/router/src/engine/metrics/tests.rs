@@ -16,6 +16,7 @@ fn metrics_of_vllm_contain_start_time_and_capacity() {
         requests: Some(Requests {
             running: 3,
             waiting: 0,
+            deferred: 0,
         }),
         block_tokens: Some(16),
         ..Report::default()
@@ -105,7 +106,8 @@ fn running_and_waiting_requests_are_counted_by_rank() {
         Metrics::parse(&vllm).report(Some(0)).requests,
         Some(Requests {
             running: 3,
-            waiting: 4
+            waiting: 4,
+            deferred: 0,
         })
     );
     let sglang =
@@ -217,4 +219,45 @@ fn a_gauge_with_a_total_and_its_parts_counts_once() {
         |(priority, value)| format!("sglang:num_queue_reqs{{priority=\"{priority}\"}} {value}\n");
     let metrics = Metrics::parse(&[("1", 2), ("", 5), ("7", 3)].map(series).concat());
     assert_eq!(metrics.report(None).requests.map(Requests::all), Some(5));
+}
+
+fn deferred(page: &str, rank: Option<u16>) -> u32 {
+    let report = Metrics::parse(page).report(rank);
+    report.requests.expect("request gauges").deferred
+}
+
+#[test]
+fn deferred_requests_are_counted_by_rank_and_exclude_kv_transfers() {
+    let page = r#"
+vllm:num_requests_waiting{engine="0"} 12
+vllm:num_requests_waiting{engine="1"} 1
+vllm:num_requests_waiting_by_reason{engine="0",reason="deferred"} 7
+vllm:num_requests_waiting_by_reason{engine="0",reason="capacity"} 5
+vllm:num_requests_waiting_by_reason{engine="1",reason="deferred"} 1
+vllm:num_requests_kv_fetch_by_stage{engine="0",stage="waiting_to_start"} 5
+vllm:num_requests_kv_fetch_by_stage{engine="0",stage="in_progress"} 2
+vllm:num_requests_kv_fetch_by_stage{engine="0",stage="completed_waiting"} 1
+vllm:lora_requests_info{max_lora="1",running_lora_adapters="x",waiting_lora_adapters="y"} 100
+"#;
+    assert_eq!(deferred(page, Some(0)), 4);
+    assert_eq!(deferred(page, None), 5);
+}
+
+#[test]
+fn an_adapter_conflict_that_has_ended_defers_nothing() {
+    let page = r#"
+vllm:num_requests_waiting 4
+vllm:lora_requests_info{max_lora="1",running_lora_adapters="x",waiting_lora_adapters=""} 200
+vllm:lora_requests_info{max_lora="1",running_lora_adapters="x",waiting_lora_adapters="y"} 100
+"#;
+    assert_eq!(deferred(page, None), 0);
+    assert_eq!(deferred(&page.replace("100", "300"), None), 4);
+}
+
+#[test]
+fn sglang_defers_nothing_while_it_has_a_free_adapter_slot() {
+    let page =
+        "sglang:num_queue_reqs 4\nsglang:lora_pool_slots_total 8\nsglang:lora_pool_slots_used";
+    assert_eq!(deferred(&format!("{page} 6"), None), 0);
+    assert_eq!(deferred(&format!("{page} 7"), None), 4);
 }

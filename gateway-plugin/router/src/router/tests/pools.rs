@@ -296,6 +296,7 @@ fn fill(router: &Arc<Router>) -> Vec<Lease> {
         requests: Some(Requests {
             running: 4,
             waiting: 4,
+            deferred: 0,
         }),
         ..Report::default()
     };
@@ -482,6 +483,7 @@ fn sessions_that_an_engine_does_not_report_do_not_hide_its_queue() {
         requests: Some(Requests {
             running: 4,
             waiting: 4,
+            deferred: 0,
         }),
         ..Report::default()
     };
