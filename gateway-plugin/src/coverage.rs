@@ -25,6 +25,7 @@ use parking_lot::RwLock;
 
 use crate::member::{Leaving, Member};
 use crate::start_error::StartError;
+use crate::supervisor::supervise_blocking;
 
 /// Time between two reports of added and removed workers to the mesh thread.
 const RECONCILE_INTERVAL: Duration = Duration::from_millis(250);
@@ -62,7 +63,7 @@ impl Coverage {
             workers: RwLock::default(),
         });
         let weak = Arc::downgrade(&shared);
-        thread::spawn(move || reconcile(&weak));
+        thread::spawn(move || supervise_blocking("worker list", || reconcile(&weak)));
         Ok(Self(shared))
     }
 

@@ -59,6 +59,7 @@ mod member;
 #[cfg(feature = "routing")]
 mod runtime;
 mod start_error;
+mod supervisor;
 
 pub use covey_crdt::hash::HashKey;
 pub use covey_crdt::id::{ModelName, WorkerId};
@@ -87,4 +88,5 @@ pub use self::start_error::StartError;
 pub mod internal {
     pub use crate::capture::*;
     pub use crate::runtime::*;
+    pub use crate::supervisor::{supervise, supervise_blocking};
 }

@@ -26,11 +26,14 @@ use super::subscribers::{self, FeedBoard, Inbox, SubscriberView};
 use super::{client, peers, probes};
 use crate::member::{Leaving, Member};
 use crate::start_error::StartError;
+use crate::supervisor::supervise;
 
 /// A running gateway without its HTTP server. No method blocks.
 ///
 /// Dropping it stops its tasks and the mesh thread, without notifying the peers. This blocks for at
 /// most half a second. Leases stay valid. Requests that wait get [`Rejection::NoWorker`].
+///
+/// A background task that panics is logged and restarted.
 pub struct Covey {
     registry: Arc<Registry>,
     feeds: Arc<FeedBoard>,
@@ -68,9 +71,19 @@ impl Covey {
         let subscribing = subscribers::Context::new(&router, mesh, inbox, &feeds);
         tasks.spawn(probes::run(probing, changes.subscribe()));
         tasks.spawn(subscribers::run(subscribing, changes.subscribe()));
-        tasks.spawn(peers::watch(Arc::clone(&router), mesh.clone()));
-        tasks.spawn(Arc::clone(&registry).watch());
-        ticker.spawn(tick(Arc::clone(&router), ticks, changes));
+        tasks.spawn(supervise("peer status", {
+            let router = Arc::clone(&router);
+            let mesh = mesh.clone();
+            move || peers::watch(Arc::clone(&router), mesh.clone())
+        }));
+        tasks.spawn(supervise("worker registry", {
+            let registry = Arc::clone(&registry);
+            move || Arc::clone(&registry).watch()
+        }));
+        ticker.spawn(supervise("ticker", move || {
+            tick(Arc::clone(&router), ticks.clone(), changes.clone())
+        }));
+
         Ok(Self {
             member,
             registry,

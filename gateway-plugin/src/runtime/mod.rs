@@ -10,6 +10,7 @@
 //! | How is a capture of an engine recorded? | `recorder` |
 //!
 //! No task refers to [`Covey`], so dropping it ends all of them. All queues are bounded (I9).
+//! The supervisor restarts a task that panics.
 
 mod client;
 mod covey;

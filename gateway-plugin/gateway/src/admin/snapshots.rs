@@ -1,21 +1,19 @@
 //! Records the snapshots of the dashboard: one each second, and one as soon as a check finds an important change. Also sends
 //! the results of routing to the other gateways, for their dashboards.
 
-use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
 use std::time::Duration;
 
 use covey::WorkerId;
+use covey::internal::supervise;
 use covey_mesh::input::Local;
 use covey_mesh::status::{PeerStatus, Phase, Status};
 use covey_status::{
     LAST_SEEN_MS_MAX, ModelView, SnapshotBuilder, SnapshotInput, Source, Viewer, WorkerIndex,
     WorkerResults, WorkerView,
 };
-use futures_util::FutureExt as _;
 use tokio::task::{JoinError, spawn_blocking};
-use tokio::time::{Instant, sleep, sleep_until};
-use tracing::error;
+use tokio::time::{Instant, sleep_until};
 
 use super::own_report::OwnReport;
 use crate::clock::unix_ms;
@@ -28,21 +26,10 @@ const CHECK_PAUSE: Duration = Duration::from_millis(250);
 const CHECKS_PER_SNAPSHOT: u32 = 4;
 /// Number of cells in the tables of a snapshot up to which building it takes about as long as waking another thread.
 const INLINE_CELLS_MAX: usize = 128;
-/// Pause after a panic. It limits the log if the panic repeats.
-const RESTART_PAUSE: Duration = Duration::from_secs(1);
 
 /// Records snapshots until the task is aborted.
 pub(crate) async fn record(gateway: Arc<Gateway>, history: Arc<History>) {
-    restart_on_panic(|| record_until_panic(&gateway, &history)).await;
-}
-
-/// Runs a task until it returns. Without this one, the gateway would have no verdicts, and would send its last problems
-/// forever.
-async fn restart_on_panic<F: Future<Output = ()>>(mut start: impl FnMut() -> F) {
-    while AssertUnwindSafe(start()).catch_unwind().await.is_err() {
-        error!("building a snapshot has panicked and starts again; this is a defect");
-        sleep(RESTART_PAUSE).await;
-    }
+    supervise("snapshots", || record_until_panic(&gateway, &history)).await;
 }
 
 async fn record_until_panic(gateway: &Arc<Gateway>, history: &Arc<History>) {
@@ -251,17 +238,5 @@ mod tests {
         assert_eq!(pauses(true, 0, covey_status::LAG_MS_MAX - 100), 1);
         assert_eq!(pauses(true, LAST_SEEN_MS_MAX + 1, 0), 1);
         assert_eq!(pauses(false, 0, 0), 1);
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn a_panic_does_not_end_the_snapshots() {
-        let mut starts = 0;
-        restart_on_panic(|| {
-            starts += 1;
-            let is_broken = starts < 3;
-            async move { assert!(!is_broken, "a defect") }
-        })
-        .await;
-        assert_eq!(starts, 3);
     }
 }

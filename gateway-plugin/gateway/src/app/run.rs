@@ -5,6 +5,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use covey::internal::supervise;
 use covey::{Covey, StartError};
 use covey_mesh::net::StartError as MeshError;
 use tokio::net::TcpListener;
@@ -100,16 +101,8 @@ pub async fn start(config: Config, source: ConfigSource) -> Result<Running, RunE
         warn!("{warning}");
     }
     let gateway = Arc::new(Gateway::new(config, source, Arc::new(covey)));
-    let mut watchers = JoinSet::new();
-    let (reloader, services) = (Arc::clone(&gateway.reloader), Arc::clone(&gateway.services));
-    watchers.spawn(Arc::clone(&reloader).watch_secrets());
-    watchers.spawn(discovery::watch(services, move || reloader.use_found()));
-    watchers.spawn(admin::decisions::answer_peers(Arc::clone(&gateway)));
     let history = Arc::new(History::default());
-    watchers.spawn(admin::snapshots::record(
-        Arc::clone(&gateway),
-        Arc::clone(&history),
-    ));
+    let mut watchers = spawn_watchers(&gateway, &history);
     let (stop, stop_admin) = (watch::Sender::new(false), watch::Sender::new(false));
     let clients = serve_clients(&gateway, clients, &stop);
     if let Some(health) = health {
@@ -140,6 +133,26 @@ pub async fn start(config: Config, source: ConfigSource) -> Result<Running, RunE
         admin,
         watchers,
     })
+}
+
+fn spawn_watchers(gateway: &Arc<Gateway>, history: &Arc<History>) -> JoinSet<()> {
+    let mut watchers = JoinSet::new();
+    watchers.spawn(Arc::clone(&gateway.reloader).watch_secrets());
+    watchers.spawn(supervise("discovery", {
+        let services = Arc::clone(&gateway.services);
+        let reloader = Arc::clone(&gateway.reloader);
+        let use_found = move || reloader.use_found();
+        move || discovery::watch(Arc::clone(&services), use_found.clone())
+    }));
+    watchers.spawn(supervise("peer questions", {
+        let gateway = Arc::clone(gateway);
+        move || admin::decisions::answer_peers(Arc::clone(&gateway))
+    }));
+    watchers.spawn(admin::snapshots::record(
+        Arc::clone(gateway),
+        Arc::clone(history),
+    ));
+    watchers
 }
 
 fn serve_clients(

@@ -11,6 +11,7 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
+use covey::internal::supervise;
 use futures_util::{Stream, StreamExt as _};
 use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::api::discovery::v1::EndpointSlice;
@@ -309,13 +310,22 @@ async fn watch_pool(
         }
         pods = JoinSet::new();
         match &pool {
-            Some(pool) => pods.spawn(watch_pods(
-                Arc::clone(&services),
-                service.clone(),
-                client.clone(),
-                namespace.to_owned(),
-                pool.clone(),
-            )),
+            Some(pool) => pods.spawn(supervise("pod watch", {
+                let services = Arc::clone(&services);
+                let service = service.clone();
+                let client = client.clone();
+                let namespace = namespace.to_owned();
+                let pool = pool.clone();
+                move || {
+                    watch_pods(
+                        Arc::clone(&services),
+                        service.clone(),
+                        client.clone(),
+                        namespace.clone(),
+                        pool.clone(),
+                    )
+                }
+            })),
             None => {
                 warn!(name, namespace, "there is no InferencePool with this name");
                 existence.fail(format!(

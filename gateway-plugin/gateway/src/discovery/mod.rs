@@ -18,12 +18,13 @@ pub(crate) use services::Services;
 use std::sync::Arc;
 use std::time::Duration;
 
+use covey::internal::supervise;
 use tokio::sync::Notify;
 use tokio::task::{JoinSet, spawn_blocking};
 use tokio::time::sleep;
 use tracing::warn;
 
-use crate::config::{ConfigError, Discovery};
+use crate::config::{ConfigError, Discovery, Service};
 
 /// Time in which changes are collected. During a deployment, many workers change.
 const COLLECT: Duration = Duration::from_millis(100);
@@ -37,17 +38,9 @@ pub(crate) async fn watch(
         let mut lookups = JoinSet::new();
         for service in services.config.load_full().workers.services().cloned() {
             let services = Arc::clone(&services);
-            match service.discovery {
-                Discovery::Dns | Discovery::Srv => lookups.spawn(dns::watch(services, service)),
-                #[cfg(feature = "kubernetes")]
-                Discovery::Endpoints | Discovery::Pool => {
-                    lookups.spawn(kubernetes::watch(services, service))
-                }
-                #[cfg(not(feature = "kubernetes"))]
-                Discovery::Endpoints | Discovery::Pool => {
-                    unreachable!("the configuration was checked")
-                }
-            };
+            lookups.spawn(supervise("service lookup", move || {
+                watch_service(Arc::clone(&services), service.clone())
+            }));
         }
         // An earlier notification may have been lost with the previous round.
         services.found_changed.notify_one();
@@ -59,6 +52,16 @@ pub(crate) async fn watch(
     }
 }
 
+async fn watch_service(services: Arc<Services>, service: Service) {
+    match service.discovery {
+        Discovery::Dns | Discovery::Srv => dns::watch(services, service).await,
+        #[cfg(feature = "kubernetes")]
+        Discovery::Endpoints | Discovery::Pool => kubernetes::watch(services, service).await,
+        #[cfg(not(feature = "kubernetes"))]
+        Discovery::Endpoints | Discovery::Pool => unreachable!("the configuration was checked"),
+    }
+}
+
 async fn use_changes(
     changed: &Notify,
     use_found: impl Fn() -> Result<(), ConfigError> + Clone + Send + 'static,
@@ -67,8 +70,11 @@ async fn use_changes(
         changed.notified().await;
         sleep(COLLECT).await;
         // It can take seconds.
-        if let Ok(Err(error)) = spawn_blocking(use_found.clone()).await {
-            warn!("the workers that were found cannot be used: {error}");
+        match spawn_blocking(use_found.clone()).await {
+            Ok(Err(error)) => warn!("the workers that were found cannot be used: {error}"),
+            // The supervisor restarts discovery, which applies the addresses again.
+            Err(error) if error.is_panic() => std::panic::resume_unwind(error.into_panic()),
+            Ok(Ok(())) | Err(_) => {}
         }
     }
 }

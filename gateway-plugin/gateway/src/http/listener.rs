@@ -10,6 +10,8 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
+use covey::internal::supervise;
+use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
@@ -107,10 +109,29 @@ impl Listener {
 pub(crate) async fn accept<F: Future<Output = ()> + Send + 'static>(
     listener: TcpListener,
     budget: Budget,
-    mut stopped: watch::Receiver<bool>,
+    stopped: watch::Receiver<bool>,
     serve: impl Fn(TcpStream, Arc<Slot>) -> F,
 ) {
-    let (connections, mut tasks) = (Connections::new(budget), JoinSet::new());
+    // The socket and the open connections survive a restart of the accept loop.
+    let connections = Connections::new(budget);
+    let tasks = Mutex::new(JoinSet::new());
+    supervise("listener", || {
+        accept_until_stopped(&listener, &connections, &tasks, stopped.clone(), &serve)
+    })
+    .await;
+
+    drop(listener);
+    let mut tasks = tasks.into_inner();
+    while tasks.join_next().await.is_some() {}
+}
+
+async fn accept_until_stopped<F: Future<Output = ()> + Send + 'static>(
+    listener: &TcpListener,
+    connections: &Arc<Connections>,
+    tasks: &Mutex<JoinSet<()>>,
+    mut stopped: watch::Receiver<bool>,
+    serve: &impl Fn(TcpStream, Arc<Slot>) -> F,
+) {
     loop {
         let admitted = async {
             let (stream, _) = listener.accept().await?;
@@ -133,13 +154,12 @@ pub(crate) async fn accept<F: Future<Output = ()> + Send + 'static>(
         };
         // Without it, the pieces of a stream wait for acknowledgements. A failure only costs latency.
         let _ = stream.set_nodelay(true);
+        let mut tasks = tasks.lock();
         while tasks.try_join_next().is_some() {}
         // Boxed, because each level of futures that takes it as an argument would have a copy.
         let connection = Box::pin(serve(stream, Arc::clone(&slot)));
         tasks.spawn(async move { slot.run(connection).await });
     }
-    drop(listener);
-    while tasks.join_next().await.is_some() {}
 }
 
 /// Makes the system close a connection whose peer takes no data for this time. That also ends WebSocket sessions, and
@@ -150,4 +170,45 @@ pub(crate) fn set_send_timeout(stream: &TcpStream, timeout: Duration) {
     let _ = socket2::SockRef::from(stream).set_tcp_user_timeout(Some(timeout));
     #[cfg(not(target_os = "linux"))]
     let _ = (stream, timeout);
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::atomic::{AtomicUsize, Ordering};
+
+    use covey_router::Limit;
+    use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+
+    use super::*;
+
+    #[tokio::test]
+    async fn a_panic_of_the_accept_loop_closes_neither_the_port_nor_other_connections()
+    -> io::Result<()> {
+        let accepted = AtomicUsize::new(0);
+        let echo = move |mut stream: TcpStream, _| {
+            assert_ne!(accepted.fetch_add(1, Ordering::Relaxed), 1, "injected");
+            async move {
+                let (mut reader, mut writer) = stream.split();
+                let _ = tokio::io::copy(&mut reader, &mut writer).await;
+            }
+        };
+        let socket = TcpListener::bind("127.0.0.1:0").await?;
+        let address = socket.local_addr()?;
+        let budget = Budget::new(Limit {
+            amount: 4,
+            is_shared: false,
+        });
+        let (_stop, stopped) = watch::channel(false);
+        tokio::spawn(accept(socket, budget, stopped, echo));
+
+        let earlier = TcpStream::connect(address).await?;
+        let _trigger = TcpStream::connect(address).await?;
+        let later = TcpStream::connect(address).await?;
+
+        for mut stream in [later, earlier] {
+            stream.write_u8(7).await?;
+            assert_eq!(stream.read_u8().await?, 7);
+        }
+        Ok(())
+    }
 }

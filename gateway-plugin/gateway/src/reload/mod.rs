@@ -8,6 +8,7 @@ use std::sync::mpsc::{self, RecvTimeoutError};
 use std::time::Duration;
 
 use covey::Covey;
+use covey::internal::supervise_blocking;
 use parking_lot::Mutex;
 use tokio::task::spawn_blocking;
 use tracing::{info, warn};
@@ -131,7 +132,7 @@ impl Reloader {
                 }
             }
         };
-        let _ = spawn_blocking(poll).await;
+        let _ = spawn_blocking(|| supervise_blocking("secret files", poll)).await;
     }
 
     /// Returns `None` if the mesh is off.

@@ -32,11 +32,20 @@ use self::describer::Describer;
 use self::engine::Engine;
 pub(super) use self::engine::{Context, STARTS_MAX};
 use self::reporter::Reporter;
+use crate::supervisor::supervise;
 use covey_router::fleet::Worker;
 
 /// Starts the probes of new URLs and stops those of removed ones, until the task is aborted.
-pub(super) async fn run(context: Context, mut changes: watch::Receiver<()>) {
+pub(super) async fn run(context: Context, changes: watch::Receiver<()>) {
     let context = Arc::new(context);
+    // The original receiver never marks a change as seen, so a restarted task reads the workers at once.
+    supervise("probe scheduler", || {
+        follow_workers(&context, changes.clone())
+    })
+    .await;
+}
+
+async fn follow_workers(context: &Arc<Context>, mut changes: watch::Receiver<()>) {
     let mut tasks = JoinSet::new();
     let mut running: BTreeMap<String, (Vec<Arc<Worker>>, AbortHandle)> = BTreeMap::new();
     while changes.changed().await.is_ok() {
@@ -61,8 +70,19 @@ pub(super) async fn run(context: Context, mut changes: watch::Receiver<()>) {
             false
         });
         for (url, ranks) in engines {
-            let engine = Engine::new(Arc::clone(&context), url.clone(), ranks.clone());
-            running.insert(url, (ranks, tasks.spawn(probe(engine))));
+            let task = tasks.spawn(supervise("probes", {
+                let context = Arc::clone(context);
+                let url = url.clone();
+                let ranks = ranks.clone();
+                move || {
+                    probe(Engine::new(
+                        Arc::clone(&context),
+                        url.clone(),
+                        ranks.clone(),
+                    ))
+                }
+            }));
+            running.insert(url, (ranks, task));
         }
     }
 }

@@ -15,7 +15,7 @@ use covey_events::subscriber::{Batch, Input, ReplayEnd};
 use covey_events::zmtp::ZmtpSocket;
 use covey_router::{Endpoint, Source};
 use tokio::sync::mpsc;
-use tokio::task::JoinHandle;
+use tokio::task::JoinSet;
 use tokio::time::sleep;
 
 /// Maximum number of queued messages.
@@ -36,23 +36,23 @@ pub(super) enum Signal {
 /// The task of a socket. Dropping it closes the socket and discards its messages.
 pub(super) struct Connection {
     signals: mpsc::Receiver<Signal>,
-    task: JoinHandle<()>,
+    task: JoinSet<()>,
 }
 
 impl Connection {
     /// Subscribes to the events of an engine, and reconnects when the connection is lost.
     pub(super) fn subscribe(source: Source) -> Self {
         let (sender, signals) = mpsc::channel(MESSAGES_MAX);
-        Self {
-            signals,
-            task: tokio::spawn(subscribe(source, sender)),
-        }
+        let mut task = JoinSet::new();
+        task.spawn(subscribe(source, sender));
+        Self { signals, task }
     }
 
     /// Requests a replay that starts with batch `from`.
     pub(super) fn replay(endpoint: Endpoint, ask: u64, from: u64) -> Self {
         let (sender, signals) = mpsc::channel(MESSAGES_MAX);
-        let task = tokio::spawn(async move {
+        let mut task = JoinSet::new();
+        task.spawn(async move {
             let how = if replay(&endpoint, ask, from, &sender).await.is_ok() {
                 ReplayEnd::Marked
             } else {
@@ -65,16 +65,17 @@ impl Connection {
 
     /// Returns the next signal. This waits forever if the task has ended.
     pub(super) async fn next(&mut self) -> Signal {
-        match self.signals.recv().await {
-            Some(signal) => signal,
-            None => std::future::pending().await,
+        if let Some(signal) = self.signals.recv().await {
+            return signal;
         }
-    }
-}
 
-impl Drop for Connection {
-    fn drop(&mut self) {
-        self.task.abort();
+        // Propagate a panic to the subscription, whose supervisor restarts both tasks.
+        if let Some(Err(error)) = self.task.join_next().await
+            && let Ok(panic) = error.try_into_panic()
+        {
+            std::panic::resume_unwind(panic);
+        }
+        std::future::pending().await
     }
 }
 
@@ -161,6 +162,17 @@ fn read(frames: &[Bytes]) -> Option<Box<Batch>> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[tokio::test(start_paused = true)]
+    #[should_panic(expected = "injected")]
+    async fn a_panic_of_the_socket_task_reaches_the_subscription() {
+        let (_, signals) = mpsc::channel(1);
+        let mut task = JoinSet::new();
+        task.spawn(async { panic!("injected") });
+
+        let mut connection = Connection { signals, task };
+        let _ = tokio::time::timeout(STABLE, connection.next()).await;
+    }
 
     #[test]
     fn number_and_payload_are_the_last_frames() {

@@ -127,6 +127,18 @@ impl Inbox {
         is_closed
     }
 
+    /// Replaces the unread messages of a worker with those that a new task needs, and wakes its task.
+    pub(super) fn reset(&self, worker: &WorkerId) {
+        let slots = &mut *self.slots.lock();
+        if let Some(slot) = slots.by_worker.get_mut(worker) {
+            slot.unread = Unread {
+                replica_id: slots.replica_id,
+                ..Unread::default()
+            };
+            slot.wake.notify_one();
+        }
+    }
+
     fn post(&self, worker: &WorkerId, write: impl FnOnce(&mut Unread)) {
         if let Some(slot) = self.slots.lock().by_worker.get_mut(worker) {
             write(&mut slot.unread);

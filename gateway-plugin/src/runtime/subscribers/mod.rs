@@ -20,6 +20,7 @@ mod subscription;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
@@ -30,22 +31,40 @@ pub(super) use self::inbox::Inbox;
 use self::inbox::Target;
 pub(super) use self::subscription::Context;
 use self::subscription::Subscription;
+use crate::supervisor::supervise;
 pub(super) use covey_events::zmtp::ZmtpSocket;
 #[cfg(feature = "fuzzing")]
 pub use covey_events::zmtp::read_zmtp;
 use covey_router::fleet::Worker;
 
 /// Keeps the subscriptions in line with the workers' descriptions, until the task is aborted.
-pub(super) async fn run(context: Context, mut changes: watch::Receiver<()>) {
+pub(super) async fn run(context: Context, changes: watch::Receiver<()>) {
     let context = Arc::new(context);
-    let mut tasks = JoinSet::new();
+    // The inbox expects a task for each of its workers, so the subscriptions must survive a restart of their parent.
+    let tasks = Mutex::new(JoinSet::new());
+    supervise("subscription scheduler", || {
+        follow_workers(&context, &tasks, changes.clone())
+    })
+    .await;
+}
+
+async fn follow_workers(
+    context: &Arc<Context>,
+    tasks: &Mutex<JoinSet<()>>,
+    mut changes: watch::Receiver<()>,
+) {
     while changes.changed().await.is_ok() {
+        let mut tasks = tasks.lock();
         while tasks.try_join_next().is_some() {}
         let roster = context.router.roster();
         let with_id = |worker: &Arc<Worker>| Some((worker.id().clone(), target(worker)?));
         let targets: BTreeMap<_, _> = roster.workers().filter_map(with_id).collect();
         for (worker, wake) in context.inbox.set_targets(targets) {
-            tasks.spawn(Subscription::new(Arc::clone(&context), worker).run(wake));
+            tasks.spawn(Subscription::run_supervised(
+                Arc::clone(context),
+                worker,
+                wake,
+            ));
         }
     }
 }

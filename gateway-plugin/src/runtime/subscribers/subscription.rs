@@ -19,6 +19,7 @@ use super::board::FeedBoard;
 use super::inbox::{Inbox, Target, Unread};
 use super::outbox::Outbox;
 use super::runner::{Runner, RunnerReport};
+use crate::supervisor::supervise;
 
 /// What all subscriptions share.
 pub(in crate::runtime) struct Context {
@@ -57,7 +58,7 @@ pub(super) struct Subscription {
 }
 
 impl Subscription {
-    pub(super) const fn new(context: Arc<Context>, worker: WorkerId) -> Self {
+    const fn new(context: Arc<Context>, worker: WorkerId) -> Self {
         Self {
             context,
             worker,
@@ -70,7 +71,37 @@ impl Subscription {
     }
 
     /// Runs until the worker has no target. `wake` signals messages in the inbox.
-    pub(super) async fn run(mut self, wake: Arc<Notify>) {
+    pub(super) async fn run_supervised(context: Arc<Context>, worker: WorkerId, wake: Arc<Notify>) {
+        let mut has_started = false;
+        let start = || {
+            let is_restart = std::mem::replace(&mut has_started, true);
+            let subscription = Self::new(Arc::clone(&context), worker.clone());
+            let wake = Arc::clone(&wake);
+            async move {
+                if is_restart {
+                    subscription.release_feed().await;
+                }
+                subscription.run(wake).await;
+            }
+        };
+        supervise("KV event subscription", start).await;
+    }
+
+    /// Gives up the role of a subscription that panicked. The node sends a role only if it changes, so the new
+    /// subscription would otherwise never get one.
+    async fn release_feed(&self) {
+        self.context.board.remove(&self.worker);
+        self.record_state(FeedState::None, None);
+
+        let withdrawal = Local::CanReadEvents {
+            worker: self.worker.clone(),
+            can: false,
+        };
+        self.context.outbox.submit(withdrawal).await;
+        self.context.inbox.reset(&self.worker);
+    }
+
+    async fn run(mut self, wake: Arc<Notify>) {
         loop {
             let step = async {
                 match &mut self.runner {

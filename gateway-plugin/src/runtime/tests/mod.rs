@@ -4,6 +4,7 @@ mod capacity;
 mod embedding;
 mod engine;
 mod lifetime;
+mod panics;
 mod probes;
 mod subscribers;
 

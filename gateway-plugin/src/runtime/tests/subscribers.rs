@@ -8,14 +8,14 @@ use zeromq::{PubSocket, Socket as _, SocketSend as _, ZmqMessage};
 use super::*;
 
 /// The event socket of an engine.
-struct Publisher {
+pub(super) struct Publisher {
     socket: PubSocket,
     seq: u64,
 }
 
 impl Publisher {
     /// Binds a socket, and lets the engine report it.
-    async fn of(engine: &FakeEngine) -> Self {
+    pub(super) async fn of(engine: &FakeEngine) -> Self {
         let mut socket = PubSocket::new();
         let endpoint = socket.bind("tcp://127.0.0.1:0").await.expect("a port");
         engine.set(
@@ -43,7 +43,7 @@ impl Publisher {
     }
 
     /// Publishes batches until the worker's feed has blocks of a model.
-    async fn publish_until(&mut self, covey: &Covey, worker: &Worker, model: &str) {
+    pub(super) async fn publish_until(&mut self, covey: &Covey, worker: &Worker, model: &str) {
         let keyspace = || covey.router().link().feed(worker.id())?.keyspace;
         let publishing = async {
             while keyspace().is_none_or(|keyspace| keyspace.model.as_str() != model) {

@@ -9,6 +9,7 @@ use std::sync::mpsc::{Receiver, RecvTimeoutError, SyncSender, sync_channel};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
+use covey::internal::supervise_blocking;
 use opentelemetry::Context;
 use opentelemetry_sdk::error::{OTelSdkError, OTelSdkResult};
 use opentelemetry_sdk::trace::{Span, SpanData, SpanExporter, SpanProcessor};
@@ -56,7 +57,7 @@ impl Queue {
         let runtime = tokio::runtime::Builder::new_current_thread()
             .enable_all()
             .build()?;
-        let sender = Sender {
+        let mut sender = Sender {
             exporter,
             queued,
             runtime,
@@ -65,7 +66,7 @@ impl Queue {
         };
         let thread = std::thread::Builder::new()
             .name("covey-otlp".to_owned())
-            .spawn(move || sender.run())?;
+            .spawn(move || supervise_blocking("trace export", || sender.run()))?;
         Ok(Self {
             spans,
             stopping,
@@ -113,7 +114,7 @@ struct Sender<E> {
 }
 
 impl<E: SpanExporter> Sender<E> {
-    fn run(mut self) {
+    fn run(&mut self) {
         loop {
             let is_last = self.stopping.load(Ordering::Acquire);
             let batch = self.gather();
