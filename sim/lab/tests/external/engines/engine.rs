@@ -87,6 +87,12 @@ impl Engine {
         );
     }
 
+    /// Returns the sum of the engine's series with this name.
+    pub(crate) async fn metric(&self, name: &str) -> f64 {
+        let address = ([127, 0, 0, 1], self.ports.http).into();
+        Api::new(address, address).metric(name).await
+    }
+
     /// Starts the engine again at the same address.
     pub(crate) fn restart(&mut self) {
         self.child.restart().unwrap();

@@ -26,6 +26,8 @@ pub(crate) struct Options<'a> {
     pub(crate) has_nixl: bool,
     /// Only for vLLM.
     pub(crate) host_tier: Option<HostTier>,
+    /// Names of the LoRA adapters to create and load. Only for vLLM.
+    pub(crate) adapters: &'a [&'a str],
 }
 
 /// The offloading of blocks to host memory: see `host_tier.py`.
@@ -43,6 +45,7 @@ impl<'a> Options<'a> {
             cache_blocks: 2_048,
             has_nixl: false,
             host_tier: None,
+            adapters: &[],
         }
     }
 }
@@ -139,6 +142,13 @@ impl Installation {
             // Responses can be retrieved and continued.
             .env("VLLM_ENABLE_RESPONSES_API_STORE", "1")
             .env("VLLM_NO_USAGE_STATS", "1");
+        if !options.adapters.is_empty() {
+            command.args(["--enable-lora", "--lora-modules"]);
+            for name in options.adapters {
+                let dir = options.model.write_adapter(name);
+                command.arg(format!("{name}={}", dir.display()));
+            }
+        }
         if options.has_nixl {
             let transfers = json!({"kv_connector": "NixlConnector", "kv_role": "kv_both", "kv_buffer_device": "cpu"});
             command

@@ -3,6 +3,7 @@
 //!
 //! `ARGS` selects [`Part`]s.
 
+mod adapters;
 mod admission;
 mod calibrate;
 mod comparison;
@@ -17,6 +18,7 @@ mod installation;
 mod model;
 mod pools;
 mod prefill;
+mod quota;
 mod relay;
 mod report;
 mod rolling;
@@ -57,6 +59,10 @@ enum Part {
     Calibrate,
     /// [`admission`] of more agents than the cache holds.
     Admission,
+    /// More LoRA [`adapters`] than fit into a batch.
+    Adapters,
+    /// The tokens that streams without usage are charged against a [`quota`].
+    Quota,
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -107,6 +113,12 @@ async fn gateways_and_real_engines_agree() {
     if parts.contains(&Part::Admission) {
         admission::check(&mut report, &installation).await;
     }
+    if parts.contains(&Part::Adapters) {
+        adapters::check(&mut report, &installation).await;
+    }
+    if parts.contains(&Part::Quota) {
+        quota::check(&mut report, &installation).await;
+    }
     assert!(report.finish(), "a target is missed: see the table");
 }
 
@@ -116,6 +128,7 @@ fn selected_parts(kind: Kind, args: &str) -> Vec<Part> {
     if kind == Kind::Vllm {
         all.extend([Part::Prefill, Part::Fleet, Part::Rolling, Part::Admission]);
         all.extend([Part::Window, Part::Recurrent, Part::Host, Part::Calibrate]);
+        all.extend([Part::Adapters, Part::Quota]);
     }
     let names: Vec<String> = all.iter().map(Part::to_string).collect();
     let find = |name: &str| match names.iter().position(|known| known == name) {

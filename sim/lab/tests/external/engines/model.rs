@@ -1,8 +1,10 @@
 //! Tiny models in temporary directories.
 //!
-//! Their tokenizer and chat template are those of the fixture `tests/tokens/cases.json`, so nothing is downloaded.
+//! Their tokenizer and chat template are those of the fixture `tests/tokens/cases.json`. Only [`Model::pretrained`] is
+//! downloaded.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
+use std::process::Command;
 
 use serde_json::{Value, json};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
@@ -189,6 +191,55 @@ impl Model {
         let file = model.path().join("model.safetensors");
         std::fs::write(file, random_safetensors(&tensors)).expect("written");
         model
+    }
+
+    /// Downloads SmolLM2-135M-Instruct, which writes English text. `python` must have `huggingface_hub`, which caches it.
+    pub(crate) fn pretrained(python: &Path) -> Self {
+        const DOWNLOAD: &str = "\
+import shutil, sys
+from huggingface_hub import hf_hub_download
+for name in ['config.json', 'tokenizer.json', 'tokenizer_config.json', 'model.safetensors']:
+    shutil.copyfile(hf_hub_download('HuggingFaceTB/SmolLM2-135M-Instruct', name), f'{sys.argv[1]}/{name}')";
+
+        let model = Self {
+            name: MODEL,
+            dir: tempfile::tempdir().expect("a directory"),
+            fixture: Value::Null,
+        };
+        let download = Command::new(python)
+            .args(["-c", DOWNLOAD])
+            .arg(model.path())
+            .status();
+        assert!(download.expect("Python").success(), "the download failed");
+
+        // Many CPUs have to emulate bfloat16.
+        model.with_dtype("float32")
+    }
+
+    pub(crate) fn with_dtype(self, dtype: &str) -> Self {
+        let mut config = self.read("config.json");
+        config["torch_dtype"] = json!(dtype);
+        self.write("config.json", &config);
+        self
+    }
+
+    /// Writes a LoRA adapter with random weights for [`Self::with_weights`], in PEFT's format. Returns its directory.
+    pub(crate) fn write_adapter(&self, name: &str) -> PathBuf {
+        const LORA_RANK: usize = 8;
+        const MODULE: &str = "base_model.model.model.layers.0.self_attn.q_proj";
+
+        let dir = self.path().join(name);
+        std::fs::create_dir_all(&dir).expect("a directory");
+
+        let config = json!({"peft_type": "LORA", "r": LORA_RANK, "lora_alpha": LORA_RANK, "target_modules": ["q_proj"]});
+        self.write(&format!("{name}/adapter_config.json"), &config);
+
+        let weights = random_safetensors(&[
+            (format!("{MODULE}.lora_A"), vec![LORA_RANK, HIDDEN]),
+            (format!("{MODULE}.lora_B"), vec![HIDDEN, LORA_RANK]),
+        ]);
+        std::fs::write(dir.join("adapter_model.safetensors"), weights).expect("written");
+        dir
     }
 
     /// Returns a copy of the tokenizer with another chat template.
