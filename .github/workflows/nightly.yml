@@ -66,3 +66,17 @@ jobs:
 
   packages:
     uses: ./.github/workflows/packages.yml
+
+  clients:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 45
+    steps:
+      - uses: actions/checkout@v4
+      - uses: ./.github/actions/setup
+      - uses: Swatinem/rust-cache@v2
+      - run: make check-clients
+      - if: failure()
+        uses: actions/upload-artifact@v4
+        with:
+          name: client-logs
+          path: target/clients

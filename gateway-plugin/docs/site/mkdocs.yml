@@ -65,6 +65,7 @@ nav:
       - Restarts: restart.md
       - runbook.md
   - Integrate:
+      - Client compatibility: clients.md
       - Sidecar: sidecar.md
       - Envoy: envoy.md
       - Rust library: embedding.md
