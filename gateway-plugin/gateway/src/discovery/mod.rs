@@ -36,7 +36,8 @@ pub(crate) async fn watch(
 ) {
     loop {
         let mut lookups = JoinSet::new();
-        for service in services.config.load_full().workers.services().cloned() {
+        for service in services.config.load_full().workers.services() {
+            let service = service.clone();
             let services = Arc::clone(&services);
             lookups.spawn(supervise("service lookup", move || {
                 watch_service(Arc::clone(&services), service.clone())

@@ -14,6 +14,7 @@ use axum::http::uri::{Authority, Scheme};
 use axum::http::{Request, Response, StatusCode};
 use bytes::Bytes;
 use covey::internal::POOL_IDLE;
+use covey::internal::supervise;
 use http_body::{Body, Frame, SizeHint};
 use hyper::body::Incoming;
 use hyper::client::conn::TrySendError;
@@ -123,7 +124,10 @@ impl Idle {
     fn keep(self: &Arc<Self>, address: WorkerAddress, connection: Connection) {
         let mut by_worker = self.lock();
         if by_worker.is_empty() {
-            tokio::spawn(Self::expire(Arc::downgrade(self)));
+            let idle = Arc::downgrade(self);
+            tokio::spawn(supervise("idle connections", move || {
+                Self::expire(Weak::clone(&idle))
+            }));
         }
         by_worker
             .entry(address)

@@ -79,6 +79,14 @@ impl<'a> Body<'a> {
         if !matches!(api, Api::Chat | Api::Completions) {
             [body.n, body.best_of] = Default::default();
         }
+        if api != Api::Chat {
+            body.max_completion_tokens = Json::default();
+        }
+        if api == Api::Responses {
+            body.max_tokens = Json::default();
+        } else {
+            body.max_output_tokens = Json::default();
+        }
         if !matches!(api, Api::SglangGenerate | Api::VllmGenerate) {
             [
                 body.image_data,

@@ -3,6 +3,8 @@
 //! A batch holds a limited number of LoRA adapters, by default one in vLLM. Requests for other adapters wait, and later
 //! requests overtake them. Such a queue does not show that the engine is full.
 
+use crate::fleet::Deferred;
+
 /// The metrics of one rank that explain why its requests wait.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Deferral {
@@ -18,20 +20,19 @@ pub(super) struct Deferral {
 }
 
 impl Deferral {
-    /// Returns how many of the `waiting` requests are deferred.
-    ///
-    /// If the engine only shows that it has reached its adapter limit, all of them count. Overestimating moves a queue
-    /// from the gateway into the engine, whereas underestimating blocks requests that the engine could start.
-    pub(super) fn deferred(self, waiting: u32, demand: Option<AdapterDemand>) -> u32 {
+    /// Returns what the metrics say about deferred requests.
+    pub(super) fn deferred(self, demand: Option<AdapterDemand>) -> Deferred {
         if let Some(reported) = self.reported {
-            return reported.saturating_sub(self.fetching_kv).min(waiting);
+            return Deferred::Exactly(reported.saturating_sub(self.fetching_kv));
         }
 
         let exceeds_limit = demand.is_some_and(|demand| demand.exceeds_limit);
         if exceeds_limit || self.may_lack_adapter_slot() {
-            waiting
+            Deferred::AtAdapterLimit
+        } else if demand.is_some() || self.adapters_max.is_some() {
+            Deferred::Exactly(0)
         } else {
-            0
+            Deferred::Unknown
         }
     }
 

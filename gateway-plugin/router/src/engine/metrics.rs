@@ -116,9 +116,7 @@ impl Metrics {
     fn count_deferred(&mut self) {
         for rank in self.by_rank.values_mut() {
             if let Some(requests) = &mut rank.requests {
-                requests.deferred = rank
-                    .deferral
-                    .deferred(requests.waiting, self.adapter_demand);
+                requests.deferred = rank.deferral.deferred(self.adapter_demand);
             }
         }
     }
@@ -221,7 +219,7 @@ impl Metrics {
         let sum = |one: Requests, other: Requests| Requests {
             running: one.running.saturating_add(other.running),
             waiting: one.waiting.saturating_add(other.waiting),
-            deferred: one.deferred.saturating_add(other.deferred),
+            deferred: one.deferred.plus(other.deferred),
         };
         let capacities = self.of(rank.filter(|_| !self.is_shared(rank)));
         let is_awake = values.clone().filter_map(|values| values.is_awake).max();

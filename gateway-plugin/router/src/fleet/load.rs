@@ -8,9 +8,11 @@ use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU32, AtomicU64, Ordering};
 use covey_mesh::input::{Load, PendingHashes};
 use parking_lot::Mutex;
 
+use super::adapter_load::AdapterLoad;
 use super::decoding::Decoding;
 use super::external_load::ExternalLoad;
 use super::progress::{Pace, Progress};
+use super::report::Requests;
 use super::slots::Slots;
 
 /// Counters and estimates of this gateway for one worker.
@@ -32,6 +34,7 @@ pub(crate) struct WorkerLoad {
     pub(crate) websockets: Mutex<u32>,
     pub(crate) progress: Progress,
     pub(crate) slots: Slots,
+    pub(crate) adapters: Mutex<AdapterLoad>,
     pub(crate) decoding: Mutex<Decoding>,
     /// Number of requests up to which heavy keys can fill it; 0 if it is not reserved.
     pub(crate) heavy_limit: AtomicU32,
@@ -55,6 +58,11 @@ impl WorkerLoad {
     pub(crate) fn external(&self, accounted: u64, pool: &Pace, now_us: u64) -> Load {
         self.external
             .remaining(accounted, now_us, |us| self.progress.tokens_in(us, pool))
+    }
+
+    /// Returns how many of the waiting requests in an engine's report are deferred.
+    pub(crate) fn deferred(&self, reported: Requests) -> u32 {
+        self.adapters.lock().deferred(reported, self.own().requests)
     }
 
     pub(crate) fn is_reserved(&self) -> bool {

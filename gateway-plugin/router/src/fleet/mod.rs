@@ -18,6 +18,7 @@
 //! Requests load an immutable [`Roster`] without a lock. Changes copy it under a lock. A worker's number is reused only
 //! if nothing refers to the worker, so that the numbers stay small (I9).
 
+mod adapter_load;
 mod check_results;
 mod correction;
 mod curve;
@@ -78,7 +79,7 @@ pub use self::pool::Pool;
 pub use self::probing::Probe;
 pub(crate) use self::probing::{Probing, REQUESTED_PAUSE_US, Situation};
 pub(crate) use self::queue::{Applicant, Offer, Place, Queue, Room, Turns};
-pub use self::report::{Hits, Report, Requests};
+pub use self::report::{Deferred, Hits, Report, Requests};
 pub use self::roster::Roster;
 pub(crate) use self::signal::Signal;
 pub use self::worker::{Worker, WorkerNo};

@@ -56,9 +56,9 @@ pub struct Requests {
     /// Requests in the engine's queue.
     pub waiting: u32,
     /// The waiting requests that the engine skips even if it has a free slot, usually because their LoRA adapter does
-    /// not fit into the batch. This is an upper bound if the engine does not report why requests wait.
+    /// not fit into the batch.
     #[serde(default)]
-    pub deferred: u32,
+    pub deferred: Deferred,
 }
 
 impl Requests {
@@ -67,9 +67,27 @@ impl Requests {
     pub const fn all(self) -> u32 {
         self.running.saturating_add(self.waiting)
     }
+}
 
-    /// Returns the number of requests that wait for a slot, for memory or for compute.
-    pub(crate) const fn waiting_for_capacity(self) -> u32 {
-        self.waiting.saturating_sub(self.deferred)
+/// What an engine's metrics say about deferred requests.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Deferred {
+    /// The engine has no such metrics.
+    #[default]
+    Unknown,
+    /// This many of the waiting requests are deferred.
+    Exactly(u32),
+    /// The batch has no room for another adapter, so any number of the waiting requests may be deferred.
+    AtAdapterLimit,
+}
+
+impl Deferred {
+    /// Combines the reports of two ranks.
+    pub(crate) const fn plus(self, other: Self) -> Self {
+        match (self, other) {
+            (Self::Exactly(one), Self::Exactly(other)) => Self::Exactly(one.saturating_add(other)),
+            (Self::AtAdapterLimit, _) | (_, Self::AtAdapterLimit) => Self::AtAdapterLimit,
+            (Self::Unknown, known) | (known, Self::Unknown) => known,
+        }
     }
 }

@@ -6,7 +6,7 @@
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use covey_crdt::id::Incarnation;
+use covey_crdt::id::{Incarnation, ModelName};
 use covey_mesh::input::Load;
 use covey_prompt::{Answer, Output, Request, RequestKey, TokenCounts, TokenMeter, Usage, Work};
 
@@ -53,6 +53,8 @@ pub struct Lease {
     output: Output,
     /// What it adds to the load of the worker now. Engines run each of its sequences as a request.
     load: Load,
+    /// The LoRA adapter under which the load is also counted.
+    adapter: Option<ModelName>,
     pub(super) expected_hit: Option<ExpectedHit>,
     /// The prefill worker whose cache has admitted the request, until the driver asks for it.
     pub(super) prefill: Unsent,
@@ -68,11 +70,9 @@ pub struct Lease {
     /// `None` once the end of the pending prompt is set.
     pending: Option<PendingId>,
     is_placed: bool,
-    /// Whether the driver has passed any part of the response body.
-    has_read: bool,
+    /// When the driver passed the first part of the response body.
+    first_read_us: Option<u64>,
     first_token_us: Option<u64>,
-    /// The estimated tokens of hidden reasoning. It is set when the visible output starts.
-    hidden_reasoning_tokens: Option<u64>,
     is_withdrawn: bool,
     is_websocket: bool,
     is_unauthorized: bool,
@@ -132,6 +132,7 @@ impl Lease {
             decision: Arc::new(decision),
             output: Output::for_request(request).with_refusals(worker.engine().refusals),
             load: added,
+            adapter: None,
             expected_hit: None,
             permit: None,
             work: None,
@@ -141,14 +142,25 @@ impl Lease {
             status: None,
             pending: None,
             is_placed: false,
-            has_read: false,
+            first_read_us: None,
             first_token_us: None,
-            hidden_reasoning_tokens: None,
             is_withdrawn: false,
             is_websocket: false,
             is_unauthorized: false,
             suspects: Vec::new(),
             end: End::Aborted,
+        }
+    }
+
+    /// Records that the request uses a LoRA adapter, so that its engine may defer it.
+    pub(super) fn count_for_adapter(&mut self, adapter: &ModelName) {
+        if self.load.requests > 0 {
+            self.worker
+                .load
+                .adapters
+                .lock()
+                .add(adapter, self.load.requests);
+            self.adapter = Some(adapter.clone());
         }
     }
 
@@ -259,29 +271,17 @@ impl Lease {
             return counts.output();
         }
 
-        let hidden = self
-            .hidden_reasoning_tokens
-            .unwrap_or_else(|| self.tokens_since_first());
-        counts.output().saturating_add(hidden)
+        // Hidden reasoning sends no events, so only the duration of the stream shows it.
+        counts.output().max(self.output_tokens_by_time())
     }
 
-    /// Hidden reasoning shows only as a pause between the chunk with the role and the first visible output.
-    fn detect_end_of_hidden_reasoning(&mut self) {
-        if self.request.hides_reasoning
-            && self.hidden_reasoning_tokens.is_none()
-            && self.output.tokens().output() > 0
-        {
-            self.hidden_reasoning_tokens = Some(self.tokens_since_first());
-        }
-    }
-
-    /// Estimates the tokens generated since the first one, from the worker's measured time per output token.
-    fn tokens_since_first(&self) -> u64 {
-        let Some(first_token_us) = self.first_token_us else {
+    /// Estimates the tokens generated since the first event, from the worker's measured time per output token.
+    fn output_tokens_by_time(&self) -> u64 {
+        let Some(first_read_us) = self.first_read_us else {
             return 0;
         };
 
-        let seconds = self.router.clock.since(first_token_us).as_secs_f64();
+        let seconds = self.router.clock.since(first_read_us).as_secs_f64();
         let measured_token_s = self.worker.load.decoding.lock().token_s();
         let tokens_per_s = measured_token_s.map_or(UNSEEN_TOKENS_PER_S as f64, f64::recip);
         let tokens = seconds * tokens_per_s * f64::from(self.request.sequences);
@@ -368,7 +368,8 @@ impl Lease {
     /// has no effect.
     pub fn read(&mut self, data: &[u8], is_last: bool) {
         if !data.is_empty() {
-            self.has_read = true;
+            self.first_read_us
+                .get_or_insert_with(|| self.router.clock.now_us());
             self.output.read(data, is_last);
         }
         if is_last {
@@ -390,7 +391,6 @@ impl Lease {
             self.output.has_begun() && !self.output.has_error() && !self.is_rejected();
         if is_generating {
             self.prompt_computed();
-            self.detect_end_of_hidden_reasoning();
             self.charge_progress();
         }
         // At the end of the response, one placement for the prompt and the output is sufficient.
@@ -420,6 +420,11 @@ impl Lease {
     /// Stops counting the request as load, because its engine has finished it. The response can still be read.
     #[doc(hidden)]
     pub fn release(&mut self) {
+        if let Some(adapter) = self.adapter.take() {
+            let mut adapters = self.worker.load.adapters.lock();
+            adapters.remove(&adapter, self.load.requests, self.has_first_token());
+        }
+
         if self.load.requests > 0 {
             self.worker.load.remove(std::mem::take(&mut self.load));
             self.router.link.load_changed();
@@ -516,6 +521,11 @@ impl Lease {
         }
         let (tokens, now_us) = (self.load.queued_tokens, self.router.clock.now_us());
         self.first_token_us = Some(now_us);
+        if let Some(adapter) = &self.adapter {
+            let mut adapters = self.worker.load.adapters.lock();
+            adapters.mark_started(adapter, self.load.requests);
+        }
+
         for worker in std::mem::take(&mut self.suspects) {
             if let Some(scope) = worker.ejection.confirm(self.ejection_scope(), now_us) {
                 let why = "fails requests that other workers serve";
@@ -576,7 +586,7 @@ impl Lease {
     fn is_computed(&self, end: End) -> bool {
         // A stream can end without an error and without a token, if the engine fails after its first events.
         let is_empty_stream = self.request.is_stream
-            && self.has_read
+            && self.first_read_us.is_some()
             && !self.has_first_token()
             && !self.output.is_partial();
         match end {

@@ -356,7 +356,7 @@ impl Probes<'_> {
             // Sessions that the engine does not report must not hide the requests of the gateways that wait there.
             let certain = sent.saturating_sub(requests.running).min(requests.waiting);
             let waiting = requests.waiting.saturating_sub(websockets).max(certain);
-            let waiting = waiting.min(requests.waiting_for_capacity());
+            let waiting = waiting.min(requests.waiting - worker.load.deferred(requests));
 
             let competing = competing_requests(worker, requests, sent);
             worker.load.slots.set_deferred(sent - competing);
@@ -655,6 +655,6 @@ fn competing_requests(worker: &Worker, requests: Requests, sent: u32) -> u32 {
 
     // Deferred requests of other clients must not make room for more requests of the gateways.
     let external = requests.all().saturating_sub(sent);
-    let own_deferred = requests.deferred.saturating_sub(external);
+    let own_deferred = worker.load.deferred(requests).saturating_sub(external);
     sent.saturating_sub(own_deferred)
 }

@@ -135,6 +135,9 @@ pub(super) fn select_or_hold(
         reading.others(worker.no()),
     );
     lease.expected_hit = expected_hit;
+    if model.card().is_adapter {
+        lease.count_for_adapter(&model.card().name);
+    }
 
     lease.announce(
         &mut router.pending.lock(),

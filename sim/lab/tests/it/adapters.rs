@@ -16,6 +16,7 @@ enum Gauges {
     Vllm,
     OlderVllm,
     Sglang,
+    None,
 }
 
 /// An engine that runs requests for adapter `x` forever, defers those for `y`, and answers those for the base model.
@@ -55,7 +56,7 @@ impl Engine {
 
     fn models(&self) -> Value {
         let owner = match self.gauges {
-            Gauges::Vllm | Gauges::OlderVllm => "vllm",
+            Gauges::Vllm | Gauges::OlderVllm | Gauges::None => "vllm",
             Gauges::Sglang => "sglang",
         };
         json!({"data": [
@@ -76,10 +77,13 @@ impl Engine {
             );
         }
 
-        let mut page = format!(
-            "vllm:num_requests_running {running}\nvllm:num_requests_waiting {deferred}\n\
-             # TYPE vllm:lora_requests_info gauge\n"
-        );
+        let mut page =
+            format!("vllm:num_requests_running {running}\nvllm:num_requests_waiting {deferred}\n");
+        if self.gauges == Gauges::None {
+            return page;
+        }
+
+        page += "# TYPE vllm:lora_requests_info gauge\n";
         if self.gauges == Gauges::Vllm {
             page +=
                 &format!("vllm:num_requests_waiting_by_reason{{reason=\"deferred\"}} {deferred}\n");
@@ -190,6 +194,13 @@ async fn deferred_requests_block_neither_their_own_key_nor_another() {
 #[tokio::test]
 async fn a_vllm_without_waiting_reasons_is_not_full_at_its_adapter_limit() {
     let mut scenario = Scenario::start(Gauges::OlderVllm, 1, &[]).await;
+    scenario.open_streams("y", 4).await;
+    scenario.assert_base_model_is_served(0).await;
+}
+
+#[tokio::test]
+async fn an_engine_without_adapter_metrics_is_not_full_while_an_adapter_waits() {
+    let mut scenario = Scenario::start(Gauges::None, 1, &[]).await;
     scenario.open_streams("y", 4).await;
     scenario.assert_base_model_is_served(0).await;
 }

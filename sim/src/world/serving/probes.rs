@@ -83,7 +83,7 @@ impl World {
         let requests = Requests {
             running: stats.running as u32,
             waiting: stats.waiting as u32,
-            deferred: 0,
+            deferred: Default::default(),
         };
         let report = Report {
             boot_id: boot_id.as_str().to_owned(),

@@ -1,6 +1,7 @@
 //! Metrics in the formats of vLLM and SGLang.
 
 use super::*;
+use crate::fleet::Deferred;
 
 const VLLM: &str = "# HELP process_start_time_seconds Start time.\n\
         # TYPE process_start_time_seconds gauge\n\
@@ -16,7 +17,7 @@ fn metrics_of_vllm_contain_start_time_and_capacity() {
         requests: Some(Requests {
             running: 3,
             waiting: 0,
-            deferred: 0,
+            deferred: Default::default(),
         }),
         block_tokens: Some(16),
         ..Report::default()
@@ -107,7 +108,7 @@ fn running_and_waiting_requests_are_counted_by_rank() {
         Some(Requests {
             running: 3,
             waiting: 4,
-            deferred: 0,
+            deferred: Default::default(),
         })
     );
     let sglang =
@@ -221,7 +222,7 @@ fn a_gauge_with_a_total_and_its_parts_counts_once() {
     assert_eq!(metrics.report(None).requests.map(Requests::all), Some(5));
 }
 
-fn deferred(page: &str, rank: Option<u16>) -> u32 {
+fn deferred(page: &str, rank: Option<u16>) -> Deferred {
     let report = Metrics::parse(page).report(rank);
     report.requests.expect("request gauges").deferred
 }
@@ -239,8 +240,8 @@ vllm:num_requests_kv_fetch_by_stage{engine="0",stage="in_progress"} 2
 vllm:num_requests_kv_fetch_by_stage{engine="0",stage="completed_waiting"} 1
 vllm:lora_requests_info{max_lora="1",running_lora_adapters="x",waiting_lora_adapters="y"} 100
 "#;
-    assert_eq!(deferred(page, Some(0)), 4);
-    assert_eq!(deferred(page, None), 5);
+    assert_eq!(deferred(page, Some(0)), Deferred::Exactly(4));
+    assert_eq!(deferred(page, None), Deferred::Exactly(5));
 }
 
 #[test]
@@ -250,14 +251,20 @@ vllm:num_requests_waiting 4
 vllm:lora_requests_info{max_lora="1",running_lora_adapters="x",waiting_lora_adapters=""} 200
 vllm:lora_requests_info{max_lora="1",running_lora_adapters="x",waiting_lora_adapters="y"} 100
 "#;
-    assert_eq!(deferred(page, None), 0);
-    assert_eq!(deferred(&page.replace("100", "300"), None), 4);
+    assert_eq!(deferred(page, None), Deferred::Exactly(0));
+    assert_eq!(
+        deferred(&page.replace("100", "300"), None),
+        Deferred::AtAdapterLimit
+    );
 }
 
 #[test]
 fn sglang_defers_nothing_while_it_has_a_free_adapter_slot() {
     let page =
         "sglang:num_queue_reqs 4\nsglang:lora_pool_slots_total 8\nsglang:lora_pool_slots_used";
-    assert_eq!(deferred(&format!("{page} 6"), None), 0);
-    assert_eq!(deferred(&format!("{page} 7"), None), 4);
+    assert_eq!(deferred(&format!("{page} 6"), None), Deferred::Exactly(0));
+    assert_eq!(
+        deferred(&format!("{page} 7"), None),
+        Deferred::AtAdapterLimit
+    );
 }

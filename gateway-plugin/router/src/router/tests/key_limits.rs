@@ -249,12 +249,11 @@ fn a_pause_is_charged_only_if_the_client_hides_the_reasoning() {
             let mut mesh = Gateways::new(1);
             let mut body = greeting();
             body["include_reasoning"] = includes_reasoning.into();
+            // Engines ignore this limit in a chat, so it must not cap the charge.
+            body["max_output_tokens"] = 1.into();
             let mut lease = start_stream(&mesh, api, body);
 
-            lease.read(
-                b"data: {\"choices\":[{\"delta\":{\"role\":\"assistant\"}}]}\n\n",
-                false,
-            );
+            lease.read(TOKEN_EVENT.as_bytes(), false);
             mesh.wait_ms(50_000);
             lease.read(TOKEN_EVENT.as_bytes(), false);
             lease.finish(End::Completed);

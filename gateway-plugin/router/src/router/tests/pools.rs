@@ -296,7 +296,7 @@ fn fill(router: &Arc<Router>) -> Vec<Lease> {
         requests: Some(Requests {
             running: 4,
             waiting: 4,
-            deferred: 0,
+            deferred: Default::default(),
         }),
         ..Report::default()
     };
@@ -483,7 +483,7 @@ fn sessions_that_an_engine_does_not_report_do_not_hide_its_queue() {
         requests: Some(Requests {
             running: 4,
             waiting: 4,
-            deferred: 0,
+            deferred: Default::default(),
         }),
         ..Report::default()
     };

@@ -145,7 +145,7 @@ fn an_overloaded_worker_and_unknown_models_cause_a_bounded_number_of_reads() {
         probed.report.requests = Some(Requests {
             running: 8,
             waiting: 8,
-            deferred: 0,
+            deferred: Default::default(),
         });
         probed.counts_in(4_000);
         let mut counts = [0; 3];
@@ -253,7 +253,7 @@ fn an_idle_websocket_of_one_gateway_is_no_stall_for_the_others() {
     probed.report.requests = Some(Requests {
         running: 0,
         waiting: 1,
-        deferred: 0,
+        deferred: Default::default(),
     });
     let mut assert_after_a_minute = |is_stalled, sessions| {
         probed.counts_in(60_000);
