@@ -263,15 +263,18 @@ mod tests {
     async fn old_addresses_are_removed_and_an_empty_pool_has_no_task() {
         let idle = Arc::new(Idle::default());
         let address = |nth| (None, format!("10.0.0.{nth}").parse().ok());
+        // An expiry task holds two weak references: its own, and its supervisor's.
+        let expiry_tasks = || Arc::weak_count(&idle).div_ceil(2);
+
         for _ in 0..2 {
             for nth in 0..10 {
                 idle.keep(address(nth), connected().await.0);
             }
             sleep(POOL_IDLE / 2).await;
-            assert_eq!((idle.lock().len(), Arc::weak_count(&idle)), (10, 1));
+            assert_eq!((idle.lock().len(), expiry_tasks()), (10, 1));
             assert!(idle.take(&address(0)).is_some());
             sleep(POOL_IDLE).await;
-            assert_eq!((idle.lock().len(), Arc::weak_count(&idle)), (0, 0));
+            assert_eq!((idle.lock().len(), expiry_tasks()), (0, 0));
         }
     }
 
