@@ -162,14 +162,18 @@ impl Clients {
             .answered
             .each_ref()
             .map(|answered| answered.load(Ordering::SeqCst));
-        until("the clients continue", || {
-            assert!(self.sending.try_join_next().is_none(), "a request failed");
-            self.answered
-                .iter()
-                .zip(before)
-                .all(|(answered, before)| answered.load(Ordering::SeqCst) >= before + count)
-        })
-        .await;
+
+        // Each response has its own deadline. One deadline for all of them would test the machine's speed.
+        for responses in 1..=count {
+            until("the clients continue", || {
+                assert!(self.sending.try_join_next().is_none(), "a request failed");
+                self.answered
+                    .iter()
+                    .zip(before)
+                    .all(|(answered, before)| answered.load(Ordering::SeqCst) >= before + responses)
+            })
+            .await;
+        }
     }
 
     /// Checks that no prompt is sent to these engines. They answer 422, because the gateway would repeat a refused
