@@ -157,7 +157,7 @@ pub struct Shadow {
 #[strum(serialize_all = "snake_case")]
 pub enum Reason {
     /// A worker with a useful part of the prompt had the best score.
-    Holder,
+    CacheHit,
     /// A sampled worker had a better score than the holders.
     Lighter,
     /// No worker has a useful part of the prompt, so load decided.

@@ -339,7 +339,7 @@ impl<'a, F: Workers> Scorer<'a, F> {
             _ if is_tied && Some(compared[at].worker) == of_session => Reason::Session,
             _ if at >= holders && self.is_chosen_as_fallback(&compared[at]) => Reason::Fallback,
             0 => Reason::Load,
-            _ if at < holders => Reason::Holder,
+            _ if at < holders => Reason::CacheHit,
             _ => Reason::Lighter,
         };
         let chosen = compared.swap_remove(at);

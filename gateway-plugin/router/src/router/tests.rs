@@ -145,7 +145,7 @@ fn a_single_gateway_routes_the_next_turn_to_the_same_worker() {
         let next = lease.decision();
         assert_eq!(
             (next.outcome, &next.chosen.worker, next.reason),
-            (Outcome::Hit, &first, Reason::Holder)
+            (Outcome::Hit, &first, Reason::CacheHit)
         );
         // The chain consists of 1,600 bytes of the prompt and 48 bytes of the response.
         assert_eq!(next.chosen.predicted_tokens, (1_600 + 48) / 4);

@@ -79,7 +79,7 @@ async fn a_decision_is_stored_with_its_result() {
     let one = decisions(&gateway, "/decisions/a%2Fb%3D1").await.remove(0);
     assert_eq!(
         (&one["chosen"]["worker"], &one["reason"], &one["outcome"]),
-        (&json!(chosen), &json!("holder"), &json!("hit"))
+        (&json!(chosen), &json!("cache_hit"), &json!("hit"))
     );
     assert_eq!(
         (&one["policy"], &one["attempt"], &one["looked_up_by"]),

@@ -54,7 +54,7 @@ fn store(ring: &Decisions, id: &str, to: &str) -> Arc<Attempt> {
         kind: covey_prompt::RequestKind::Chat,
         check: None,
         policy: Policy::CacheAware,
-        reason: Reason::Holder,
+        reason: Reason::CacheHit,
         outcome: Outcome::Hit,
         role: Role::Both,
         prompt_tokens: 1_000,

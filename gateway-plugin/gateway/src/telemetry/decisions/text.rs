@@ -201,7 +201,7 @@ fn role_text(role: &str) -> &'static str {
 
 fn reason_text(decision: &DecisionView) -> &'static str {
     match decision.reason.as_str() {
-        "holder" => "it has a useful part of the prompt cached, and the lowest score",
+        "cache_hit" => "it has a useful part of the prompt cached, and the lowest score",
         "lighter" => {
             "other workers have more of the prompt cached, but their load costs more than the cache saves"
         }

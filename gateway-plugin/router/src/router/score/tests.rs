@@ -182,7 +182,7 @@ fn the_deepest_holder_is_selected_unless_its_queue_exceeds_the_saved_tokens() {
             .expect("all are eligible");
         assert_eq!(
             (choice.chosen.worker, choice.reason),
-            (WorkerNo(3), Reason::Holder)
+            (WorkerNo(3), Reason::CacheHit)
         );
         assert_eq!(
             (choice.chosen.score, choice.runners_up.len()),
@@ -380,7 +380,7 @@ fn a_small_part_of_the_prompt_does_not_attract_requests() {
         .expect("all are up");
         assert_ne!(
             choice.reason,
-            Reason::Holder,
+            Reason::CacheHit,
             "9 % of a prompt is not useful"
         );
         fleet.send(&choice, 100 * 64);

@@ -27,7 +27,7 @@ fn hit() -> DecisionView {
         unix_ms: 1_764_500_000_000,
         age_ms: 4_210,
         policy: "cache-aware".to_owned(),
-        reason: "holder".to_owned(),
+        reason: "cache_hit".to_owned(),
         outcome: "hit".to_owned(),
         looked_up_by: "tokens".to_owned(),
         sources: SourcesView {
@@ -75,7 +75,7 @@ fn a_decision_has_worker_reason_comparison_prediction_and_result() {
     let expected = "\
 request    r-17, decided by gw-a 4.2 s ago
 worker     w1, selected by policy cache-aware
-reason     it has a useful part of the prompt cached, and the lowest score (holder)
+reason     it has a useful part of the prompt cached, and the lowest score (cache_hit)
 coverage   it has a prefix of the prompt cached (hit)
 predicted  11,264 of 12,040 prompt tokens cached on w1
 sources    11,900 tokens by placements, 0 by pending prompts, 11,264 by KV events

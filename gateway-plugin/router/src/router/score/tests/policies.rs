@@ -58,7 +58,7 @@ fn the_session_breaks_ties_and_nothing_else() {
     let overlap = Overlap::of(&[(90, &[other])]);
     assert_eq!(
         chosen(&fleet, Some(&overlap), 5, 1),
-        (WorkerNo(other), Reason::Holder),
+        (WorkerNo(other), Reason::CacheHit),
         "coverage comes first"
     );
     fleet.others[fallback.0 as usize] = queued(1);
