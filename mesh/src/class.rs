@@ -1,7 +1,8 @@
 //! Traffic classes of frames.
 
 /// Traffic class of a frame. The frames of one class and peer stay in order. Classes can overtake each other.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, strum::VariantNames)]
+#[strum(serialize_all = "snake_case")]
 pub enum Class {
     /// New ops and load registers. Latency matters.
     Push,
@@ -18,10 +19,6 @@ impl Class {
     /// Returns the name used in metrics and logs.
     #[must_use]
     pub const fn name(self) -> &'static str {
-        match self {
-            Self::Push => "push",
-            Self::Control => "control",
-            Self::Repair => "repair",
-        }
+        <Self as strum::VariantNames>::VARIANTS[self as usize]
     }
 }

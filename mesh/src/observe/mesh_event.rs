@@ -6,7 +6,8 @@ use serde::{Deserialize, Serialize};
 use crate::class::Class;
 
 /// Reason for dropping a local op.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, strum::VariantNames)]
+#[strum(serialize_all = "snake_case")]
 pub enum DropReason {
     /// This gateway's clock is ahead of the mesh (P11).
     Clock,
@@ -220,7 +221,8 @@ pub struct RepairCost {
 }
 
 /// Reason for a repair session.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, strum::VariantNames)]
+#[strum(serialize_all = "snake_case")]
 pub enum RepairReason {
     /// The gateway joins.
     Bootstrap,
@@ -238,18 +240,13 @@ impl RepairReason {
     /// Returns the name used in metrics and logs.
     #[must_use]
     pub const fn name(self) -> &'static str {
-        match self {
-            Self::Bootstrap => "bootstrap",
-            Self::Trimmed => "trimmed",
-            Self::Mismatch => "mismatch",
-            Self::Unresolved => "unresolved",
-            Self::Periodic => "periodic",
-        }
+        <Self as strum::VariantNames>::VARIANTS[self as usize]
     }
 }
 
 /// Reason for aborting a repair session.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, strum::VariantNames)]
+#[strum(serialize_all = "snake_case")]
 pub enum AbortReason {
     /// The donor did not reply in time.
     Timeout,
@@ -267,21 +264,27 @@ impl AbortReason {
     /// Returns the name used in metrics and logs.
     #[must_use]
     pub const fn name(self) -> &'static str {
-        match self {
-            Self::Timeout => "timeout",
-            Self::LinkDown => "link_down",
-            Self::Refused => "refused",
-            Self::FutureTimestamp => "future_timestamp",
-            Self::Malformed => "malformed",
-        }
+        <Self as strum::VariantNames>::VARIANTS[self as usize]
     }
 }
 
 /// State of the local clock compared with the median of the live gateways (P11).
 #[derive(
-    Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
+    Clone,
+    Copy,
+    Debug,
+    Default,
+    PartialEq,
+    Eq,
+    PartialOrd,
+    Ord,
+    Hash,
+    Serialize,
+    Deserialize,
+    strum::VariantNames,
 )]
 #[serde(rename_all = "lowercase")]
+#[strum(serialize_all = "snake_case")]
 pub enum ClockState {
     /// Within tolerance, or there is no other clock.
     #[default]
@@ -296,10 +299,6 @@ impl ClockState {
     /// Returns the name used in status lines and metrics.
     #[must_use]
     pub const fn name(self) -> &'static str {
-        match self {
-            Self::Good => "good",
-            Self::Ahead => "ahead",
-            Self::Behind => "behind",
-        }
+        <Self as strum::VariantNames>::VARIANTS[self as usize]
     }
 }

@@ -1,223 +1,230 @@
-//! Counters of a node's observations by kind. All kinds and their names in metrics are listed here.
+//! Counts the [`MeshEvent`]s of this gateway's mesh node, for metrics.
 //!
-//! A kind is a name and a reason. The reason is empty if there is only one.
+//! Each counter has two labels: a kind, and a reason that subdivides some kinds. The label values are the variant names
+//! of `Kind` and of the mesh's reason enums in snake case, so renaming a variant changes the metrics.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use covey_mesh::mesh_event::{DropReason, MeshEvent, RepairCost};
-
-/// All kinds, in the order of the counters. A kind is found by a search, so those of each op and frame come first.
-const KINDS: [(&str, &str); 58] = [
-    ("applied", ""),
-    ("feed_ops", ""),
-    ("feed_hashes", ""),
-    ("sent_frames", "push"),
-    ("sent_frames", "control"),
-    ("sent_frames", "repair"),
-    ("sent_bytes", "push"),
-    ("sent_bytes", "control"),
-    ("sent_bytes", "repair"),
-    ("duplicate_ops", ""),
-    ("dropped", "clock"),
-    ("dropped", "incarnation"),
-    ("dropped", "limit"),
-    ("dropped", "unknown_worker"),
-    ("other_cluster", ""),
-    ("refused_by", ""),
-    ("same_name", ""),
-    ("other_block_size", ""),
-    ("malformed", ""),
-    ("newer_version", ""),
-    ("pulled_logs", ""),
-    ("content_requested", ""),
-    ("held_ops_dropped", ""),
-    ("repair_started", "bootstrap"),
-    ("repair_started", "trimmed"),
-    ("repair_started", "mismatch"),
-    ("repair_started", "unresolved"),
-    ("repair_started", "periodic"),
-    ("repair_done", ""),
-    ("repair_requests", ""),
-    ("repair_replies", ""),
-    ("repair_request_bytes", ""),
-    ("repair_reply_bytes", ""),
-    ("repair_content_bytes", ""),
-    ("repair_segments", ""),
-    ("repair_segments_new", ""),
-    ("repair_deferred", ""),
-    ("repair_aborted", "timeout"),
-    ("repair_aborted", "link_down"),
-    ("repair_aborted", "refused"),
-    ("repair_aborted", "future_timestamp"),
-    ("repair_aborted", "malformed"),
-    ("digest_mismatch", ""),
-    ("targets_dropped", ""),
-    ("vector_cut", ""),
-    ("joined", ""),
-    ("clean", ""),
-    ("dirty", ""),
-    ("clock", "good"),
-    ("clock", "ahead"),
-    ("clock", "behind"),
-    ("boot_id_flaps", ""),
-    ("removed_again", ""),
-    ("feed_ops_dropped", ""),
-    ("generations", ""),
-    ("feed_conflicts", ""),
-    ("taken_over", ""),
-    ("fetched_feed_bytes", ""),
-];
-
+use covey_mesh::class::Class;
+use covey_mesh::mesh_event::{
+    AbortReason, ClockState, DropReason, MeshEvent, RepairCost, RepairReason,
+};
 pub use covey_mesh::summary::DELAY_BOUNDS_MS;
+use strum::{VariantArray, VariantNames};
 
-/// Counters of one process, over all its replica IDs.
+/// What a counter measures. [`MeshEventCounters::count`] maps each event to one or more kinds.
+#[derive(Clone, Copy, Debug, strum::IntoStaticStr, VariantArray)]
+#[strum(serialize_all = "snake_case")]
+enum Kind {
+    Applied,
+    FeedOps,
+    FeedHashes,
+    SentFrames,
+    SentBytes,
+    DuplicateOps,
+    Dropped,
+    OtherCluster,
+    RefusedBy,
+    SameName,
+    OtherBlockSize,
+    Malformed,
+    NewerVersion,
+    PulledLogs,
+    ContentRequested,
+    HeldOpsDropped,
+    RepairStarted,
+    RepairDone,
+    RepairRequests,
+    RepairReplies,
+    RepairRequestBytes,
+    RepairReplyBytes,
+    RepairContentBytes,
+    RepairSegments,
+    RepairSegmentsNew,
+    RepairDeferred,
+    RepairAborted,
+    DigestMismatch,
+    TargetsDropped,
+    VectorCut,
+    Joined,
+    Clean,
+    Dirty,
+    Clock,
+    BootIdFlaps,
+    RemovedAgain,
+    FeedOpsDropped,
+    Generations,
+    FeedConflicts,
+    TakenOver,
+    FetchedFeedBytes,
+}
+
+impl Kind {
+    /// Returns the values of the reason label, in variant order. A kind without reasons has a single empty value.
+    fn reasons(self) -> &'static [&'static str] {
+        match self {
+            Self::SentFrames | Self::SentBytes => Class::VARIANTS,
+            Self::Dropped => DropReason::VARIANTS,
+            Self::RepairStarted => RepairReason::VARIANTS,
+            Self::RepairAborted => AbortReason::VARIANTS,
+            Self::Clock => ClockState::VARIANTS,
+            _ => &[""],
+        }
+    }
+}
+
+/// The mesh event counters of one process. They keep counting when the gateway takes a new replica ID.
 #[derive(Debug)]
 pub struct MeshEventCounters {
-    counts: [AtomicU64; KINDS.len()],
+    /// Indexed by kind, then by reason.
+    counts: Vec<Vec<AtomicU64>>,
     delays: [AtomicU64; DELAY_BOUNDS_MS.len() + 1],
     delay_ms_sum: AtomicU64,
 }
 
 impl Default for MeshEventCounters {
     fn default() -> Self {
-        let zero = |_| AtomicU64::new(0);
+        let counts = Kind::VARIANTS
+            .iter()
+            .map(|kind| kind.reasons().iter().map(|_| AtomicU64::new(0)).collect())
+            .collect();
+
         Self {
-            counts: std::array::from_fn(zero),
-            delays: std::array::from_fn(zero),
+            counts,
+            delays: std::array::from_fn(|_| AtomicU64::new(0)),
             delay_ms_sum: AtomicU64::new(0),
         }
     }
 }
 
-/// Values of the counters.
+/// A snapshot of the [`MeshEventCounters`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct MeshEventCounts {
-    /// Name, reason and count of each kind, zeros included.
+    /// The kind, reason and value of every counter, including those that are zero.
     pub counts: Vec<(&'static str, &'static str, u64)>,
-    /// Applied ops by age, one count per bucket of [`DELAY_BOUNDS_MS`] and one for the rest.
+    /// A histogram of the propagation delay of applied ops: the buckets of [`DELAY_BOUNDS_MS`] and an overflow bucket.
     pub delays: [u64; DELAY_BOUNDS_MS.len() + 1],
-    /// Sum of those ages in milliseconds.
+    /// The sum of all propagation delays, in milliseconds.
     pub delay_ms_sum: u64,
 }
 
 impl MeshEventCounts {
-    /// Returns the count of a kind, or 0 if there is no such kind.
+    /// Returns the value of the counter with these labels, or 0 if there is none.
     #[must_use]
-    pub fn of(&self, what: &str, why: &str) -> u64 {
+    pub fn of(&self, kind: &str, reason: &str) -> u64 {
         self.counts
             .iter()
-            .find(|(a, b, _)| (*a, *b) == (what, why))
+            .find(|(known_kind, known_reason, _)| *known_kind == kind && *known_reason == reason)
             .map_or(0, |(_, _, count)| *count)
     }
 }
 
 impl MeshEventCounters {
-    /// Counts an observation.
+    /// Updates the counters that `event` affects.
     pub fn count(&self, event: &MeshEvent) {
         match event {
             MeshEvent::Applied { delay_ms } => {
                 let bucket = DELAY_BOUNDS_MS.partition_point(|bound| bound < delay_ms);
                 self.delays[bucket].fetch_add(1, Ordering::Relaxed);
                 self.delay_ms_sum.fetch_add(*delay_ms, Ordering::Relaxed);
-                self.add("applied", "", 1);
+                self.add(Kind::Applied, 1);
             }
             MeshEvent::RepairDone { cost, .. } => self.add_repair(cost),
             MeshEvent::Sent { class, bytes } => {
-                self.add("sent_frames", class.name(), 1);
-                self.add("sent_bytes", class.name(), u64::from(*bytes));
+                self.add_with_reason(Kind::SentFrames, *class as usize, 1);
+                self.add_with_reason(Kind::SentBytes, *class as usize, u64::from(*bytes));
             }
             MeshEvent::FeedApplied { hashes } => {
-                self.add("feed_ops", "", 1);
-                self.add("feed_hashes", "", u64::from(*hashes));
+                self.add(Kind::FeedOps, 1);
+                self.add(Kind::FeedHashes, u64::from(*hashes));
             }
-            MeshEvent::FeedFetched { bytes, .. } => self.add("fetched_feed_bytes", "", *bytes),
-            MeshEvent::Duplicate { ops } => self.add("duplicate_ops", "", u64::from(*ops)),
-            MeshEvent::Pulled { logs } => self.add("pulled_logs", "", u64::from(*logs)),
-            MeshEvent::HeldOpsDropped { ops } => self.add("held_ops_dropped", "", u64::from(*ops)),
+            MeshEvent::FeedFetched { bytes, .. } => self.add(Kind::FetchedFeedBytes, *bytes),
+            MeshEvent::Duplicate { ops } => self.add(Kind::DuplicateOps, u64::from(*ops)),
+            MeshEvent::Pulled { logs } => self.add(Kind::PulledLogs, u64::from(*logs)),
+            MeshEvent::HeldOpsDropped { ops } => self.add(Kind::HeldOpsDropped, u64::from(*ops)),
             MeshEvent::TargetsDropped { replica_ids } => {
-                self.add("targets_dropped", "", u64::from(*replica_ids))
+                self.add(Kind::TargetsDropped, u64::from(*replica_ids))
             }
             MeshEvent::VectorCut { replica_ids } => {
-                self.add("vector_cut", "", u64::from(*replica_ids))
+                self.add(Kind::VectorCut, u64::from(*replica_ids))
             }
-            MeshEvent::Dropped { why } => self.add("dropped", drop_reason(*why), 1),
-            MeshEvent::RepairStarted { why, .. } => self.add("repair_started", why.name(), 1),
-            MeshEvent::RepairAborted { why, .. } => self.add("repair_aborted", why.name(), 1),
-            MeshEvent::Clock { state, .. } => self.add("clock", state.name(), 1),
-            MeshEvent::OtherCluster { .. } => self.add("other_cluster", "", 1),
-            MeshEvent::RefusedBy { .. } => self.add("refused_by", "", 1),
-            MeshEvent::SameName { .. } => self.add("same_name", "", 1),
-            MeshEvent::OtherBlockSize { .. } => self.add("other_block_size", "", 1),
-            MeshEvent::Malformed { .. } => self.add("malformed", "", 1),
-            MeshEvent::NewerVersion { .. } => self.add("newer_version", "", 1),
-            MeshEvent::ContentRequested => self.add("content_requested", "", 1),
-            MeshEvent::RepairDeferred { .. } => self.add("repair_deferred", "", 1),
-            MeshEvent::DigestMismatch { .. } => self.add("digest_mismatch", "", 1),
-            MeshEvent::Joined => self.add("joined", "", 1),
-            MeshEvent::Clean => self.add("clean", "", 1),
-            MeshEvent::Dirty => self.add("dirty", "", 1),
-            MeshEvent::BootIdFlaps { .. } => self.add("boot_id_flaps", "", 1),
-            MeshEvent::RemovedAgain { .. } => self.add("removed_again", "", 1),
-            MeshEvent::FeedOpDropped => self.add("feed_ops_dropped", "", 1),
-            MeshEvent::Generation { .. } => self.add("generations", "", 1),
-            MeshEvent::FeedConflict { .. } => self.add("feed_conflicts", "", 1),
-            MeshEvent::TakenOver { .. } => self.add("taken_over", "", 1),
+            MeshEvent::Dropped { why } => self.add_with_reason(Kind::Dropped, *why as usize, 1),
+            MeshEvent::RepairStarted { why, .. } => {
+                self.add_with_reason(Kind::RepairStarted, *why as usize, 1)
+            }
+            MeshEvent::RepairAborted { why, .. } => {
+                self.add_with_reason(Kind::RepairAborted, *why as usize, 1)
+            }
+            MeshEvent::Clock { state, .. } => self.add_with_reason(Kind::Clock, *state as usize, 1),
+            MeshEvent::OtherCluster { .. } => self.add(Kind::OtherCluster, 1),
+            MeshEvent::RefusedBy { .. } => self.add(Kind::RefusedBy, 1),
+            MeshEvent::SameName { .. } => self.add(Kind::SameName, 1),
+            MeshEvent::OtherBlockSize { .. } => self.add(Kind::OtherBlockSize, 1),
+            MeshEvent::Malformed { .. } => self.add(Kind::Malformed, 1),
+            MeshEvent::NewerVersion { .. } => self.add(Kind::NewerVersion, 1),
+            MeshEvent::ContentRequested => self.add(Kind::ContentRequested, 1),
+            MeshEvent::RepairDeferred { .. } => self.add(Kind::RepairDeferred, 1),
+            MeshEvent::DigestMismatch { .. } => self.add(Kind::DigestMismatch, 1),
+            MeshEvent::Joined => self.add(Kind::Joined, 1),
+            MeshEvent::Clean => self.add(Kind::Clean, 1),
+            MeshEvent::Dirty => self.add(Kind::Dirty, 1),
+            MeshEvent::BootIdFlaps { .. } => self.add(Kind::BootIdFlaps, 1),
+            MeshEvent::RemovedAgain { .. } => self.add(Kind::RemovedAgain, 1),
+            MeshEvent::FeedOpDropped => self.add(Kind::FeedOpsDropped, 1),
+            MeshEvent::Generation { .. } => self.add(Kind::Generations, 1),
+            MeshEvent::FeedConflict { .. } => self.add(Kind::FeedConflicts, 1),
+            MeshEvent::TakenOver { .. } => self.add(Kind::TakenOver, 1),
         }
     }
 
     fn add_repair(&self, cost: &RepairCost) {
-        self.add("repair_done", "", 1);
-        self.add("repair_requests", "", u64::from(cost.requests));
-        self.add("repair_replies", "", u64::from(cost.replies));
-        self.add("repair_request_bytes", "", cost.request_bytes);
-        self.add("repair_reply_bytes", "", cost.reply_bytes);
-        self.add("repair_content_bytes", "", cost.content_bytes);
-        self.add("repair_segments", "", cost.segments);
-        self.add("repair_segments_new", "", cost.segments_new);
+        self.add(Kind::RepairDone, 1);
+        self.add(Kind::RepairRequests, u64::from(cost.requests));
+        self.add(Kind::RepairReplies, u64::from(cost.replies));
+        self.add(Kind::RepairRequestBytes, cost.request_bytes);
+        self.add(Kind::RepairReplyBytes, cost.reply_bytes);
+        self.add(Kind::RepairContentBytes, cost.content_bytes);
+        self.add(Kind::RepairSegments, cost.segments);
+        self.add(Kind::RepairSegmentsNew, cost.segments_new);
     }
 
     /// Returns the current counters.
     #[must_use]
     pub fn snapshot(&self) -> MeshEventCounts {
-        let load = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
+        let mut counts = Vec::new();
+        for (kind, counters) in Kind::VARIANTS.iter().zip(&self.counts) {
+            for (reason, counter) in kind.reasons().iter().zip(counters) {
+                counts.push((kind.into(), *reason, counter.load(Ordering::Relaxed)));
+            }
+        }
+
         MeshEventCounts {
-            counts: KINDS
-                .iter()
-                .zip(&self.counts)
-                .map(|((what, why), n)| (*what, *why, load(n)))
-                .collect(),
-            delays: self.delays.each_ref().map(load),
-            delay_ms_sum: load(&self.delay_ms_sum),
+            counts,
+            delays: self
+                .delays
+                .each_ref()
+                .map(|bucket| bucket.load(Ordering::Relaxed)),
+            delay_ms_sum: self.delay_ms_sum.load(Ordering::Relaxed),
         }
     }
 
-    fn add(&self, what: &str, why: &str, amount: u64) {
-        let kind = KINDS
-            .iter()
-            .position(|kind| *kind == (what, why))
-            .expect("all kinds of mesh events are listed");
-        self.counts[kind].fetch_add(amount, Ordering::Relaxed);
+    fn add(&self, kind: Kind, amount: u64) {
+        self.add_with_reason(kind, 0, amount);
     }
-}
 
-const fn drop_reason(why: DropReason) -> &'static str {
-    match why {
-        DropReason::Clock => "clock",
-        DropReason::Incarnation => "incarnation",
-        DropReason::Limit => "limit",
-        DropReason::UnknownWorker => "unknown_worker",
+    /// Adds `amount` to one counter. `reason` is an index into [`Kind::reasons`].
+    fn add_with_reason(&self, kind: Kind, reason: usize, amount: u64) {
+        self.counts[kind as usize][reason].fetch_add(amount, Ordering::Relaxed);
     }
 }
 
 #[cfg(test)]
 mod tests {
     use covey_crdt::id::{GatewayName, ReplicaId, WorkerId};
-    use covey_mesh::class::Class;
-    use covey_mesh::mesh_event::{AbortReason, ClockState, RepairReason};
 
     use super::*;
 
-    /// One mesh event of each kind. A kind that is missing from the list would panic on the mesh thread.
+    /// One mesh event of each kind. A reason that `Kind::reasons` omits would panic on the mesh thread.
     fn every_event() -> Vec<MeshEvent> {
         let (peer, donor) = (ReplicaId(1), ReplicaId(2));
         let name = GatewayName::new("g").expect("a name");
