@@ -293,22 +293,22 @@ tests:
     promql_expr_test:
       - {expr: *firing, eval_time: 4m, exp_samples: []}
       - {expr: *firing, eval_time: 5m, exp_samples: [{labels: '{alertname="CoveyWorkerSlow", severity="warning"}', value: 1}]}
-  - name: key_dominates
+  - name: noisy_tenant
     interval: 1m
     input_series:
-      - {series: 'covey_incident_active{job="covey", instance="a", kind="key_dominates", severity="warning"}', values: '1x15'}
-      - {series: 'covey_incident_active{job="covey", instance="b", kind="key_dominates", severity="warning"}', values: '1x15'}
+      - {series: 'covey_incident_active{job="covey", instance="a", kind="noisy_tenant", severity="warning"}', values: '1x15'}
+      - {series: 'covey_incident_active{job="covey", instance="b", kind="noisy_tenant", severity="warning"}', values: '1x15'}
     promql_expr_test:
       - {expr: *firing, eval_time: 14m, exp_samples: []}
-      - {expr: *firing, eval_time: 15m, exp_samples: [{labels: '{alertname="CoveyKeyDominates", severity="warning"}', value: 1}]}
-  - name: prompts_miss
+      - {expr: *firing, eval_time: 15m, exp_samples: [{labels: '{alertname="CoveyNoisyTenant", severity="warning"}', value: 1}]}
+  - name: cache_misses
     interval: 1m
     input_series:
-      - {series: 'covey_incident_active{job="covey", instance="a", kind="prompts_miss", severity="warning"}', values: '1x15'}
-      - {series: 'covey_incident_active{job="covey", instance="b", kind="prompts_miss", severity="warning"}', values: '1x15'}
+      - {series: 'covey_incident_active{job="covey", instance="a", kind="cache_misses", severity="warning"}', values: '1x15'}
+      - {series: 'covey_incident_active{job="covey", instance="b", kind="cache_misses", severity="warning"}', values: '1x15'}
     promql_expr_test:
       - {expr: *firing, eval_time: 14m, exp_samples: []}
-      - {expr: *firing, eval_time: 15m, exp_samples: [{labels: '{alertname="CoveyPromptsMiss", severity="warning"}', value: 1}]}
+      - {expr: *firing, eval_time: 15m, exp_samples: [{labels: '{alertname="CoveyCacheMisses", severity="warning"}', value: 1}]}
   - name: pair_cut
     interval: 1m
     input_series:

@@ -133,26 +133,26 @@ groups:
           runbook: "gateway-plugin/docs/runbook.md#worker_slow"
           where: *where
           since: *since
-      - alert: CoveyKeyDominates
-        expr: covey:incidents:max{kind="key_dominates"}
+      - alert: CoveyNoisyTenant
+        expr: covey:incidents:max{kind="noisy_tenant"}
         for: 15m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.job }}: one API key floods the workers of a model"
-          description: "Its requests wait. The other keys go first, but can still miss the SLO."
-          action: "If this load is not intended, set the key's `max_requests` or `tokens_per_minute`. Otherwise, add workers."
-          runbook: "gateway-plugin/docs/runbook.md#key_dominates"
+          summary: "{{ $labels.job }}: one tenant is flooding a model's workers"
+          description: "Its requests are queued. Other tenants are served first, but may still miss the SLO."
+          action: "If this load is unintended, rate-limit the tenant with `max_requests` or `tokens_per_minute`. Otherwise, add workers."
+          runbook: "gateway-plugin/docs/runbook.md#noisy_tenant"
           where: *where
           since: *since
-      - alert: CoveyPromptsMiss
-        expr: covey:incidents:max{kind="prompts_miss"}
+      - alert: CoveyCacheMisses
+        expr: covey:incidents:max{kind="cache_misses"}
         for: 15m
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.job }}: repeated prompts miss the cache"
-          description: "At least 30 % of the prompt tokens of a model or a key are computed again."
-          action: "`covey status` names the cause. If conversations are evicted, add workers or cache memory. If prompts differ early, move the timestamp or ID to their end."
-          runbook: "gateway-plugin/docs/runbook.md#prompts_miss"
+          description: "At least 30 % of a model's or a tenant's prompt tokens are being recomputed."
+          action: "`covey status` names the cause. If conversations are evicted, add workers or cache memory. If prompts have an unstable prefix, move the timestamp or ID to their end."
+          runbook: "gateway-plugin/docs/runbook.md#cache_misses"
           where: *where
           since: *since
       - alert: CoveyDiverged

@@ -39,7 +39,7 @@ impl Readiness {
         match self {
             Self::Ready => "ready".to_owned(),
             Self::Joining(phase) => {
-                let phase = covey_status::phase_name(phase);
+                let phase = covey_status::sync_state(phase);
                 format!(
                     "the replica is {phase}: waiting until it has all coverage of the mesh, or is alone"
                 )

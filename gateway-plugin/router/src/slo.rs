@@ -10,8 +10,10 @@ pub struct Slo {
     /// Additional time for each 1,000 prompt tokens.
     pub ttft_per_1000_tokens_ms: f64,
     /// Longest mean time between the tokens of a response.
+    #[serde(rename = "tpot_ms", alias = "time_per_output_token_ms")]
     pub time_per_output_token_ms: f64,
     /// Share of the requests that must be within these limits, 0 to 1.
+    #[serde(rename = "target", alias = "share")]
     pub share: f64,
 }
 

@@ -317,13 +317,13 @@ mod tests {
             incarnation: 1,
         };
         let gateway = |nth| GatewayView {
-            sees: (0..gateways)
+            links: (0..gateways)
                 .map(|to| Some(link(random(nth, to))))
                 .collect(),
             ..GatewayView::default()
         };
         let worker = |nth| ListedWorker {
-            by: (0..gateways)
+            coverage: (0..gateways)
                 .map(|of| Some(coverage(random(nth, of))))
                 .collect(),
             ..ListedWorker::default()

@@ -134,7 +134,7 @@ impl SnapshotBuilder {
             ..
         } = &self.assessor;
         self.seq += 1;
-        let (keys, keys_hidden) = traffic.keys();
+        let (tenants, tenants_hidden) = traffic.keys();
         MeshSnapshot {
             schema: SCHEMA.to_owned(),
             version: VERSION,
@@ -150,8 +150,8 @@ impl SnapshotBuilder {
             incidents: self.assessor.incidents(input.t_ms),
             results: traffic.results.pool_view(None),
             models: traffic.models.clone(),
-            keys,
-            keys_hidden,
+            tenants,
+            tenants_hidden,
             gateways,
             workers: workers.shown,
             workers_hidden: workers.hidden,
@@ -170,11 +170,11 @@ impl SnapshotBuilder {
         let coverage = snapshot
             .workers
             .iter_mut()
-            .map(|row| std::mem::take(&mut row.by));
+            .map(|row| std::mem::take(&mut row.coverage));
         let coverage: Vec<_> = coverage.collect();
         self.last = Some(snapshot.clone());
         for (row, by) in snapshot.workers.iter_mut().zip(coverage) {
-            row.by = by;
+            row.coverage = by;
         }
         snapshot
     }
@@ -290,8 +290,9 @@ fn compare(rows: &[GatewayView], one: usize, other: usize, status: Option<&Statu
             ..LinkView::default()
         })
     };
-    let link =
-        |from: usize, to: usize| of_viewer(from, to).or(rows[from].sees.get(to).copied().flatten());
+    let link = |from: usize, to: usize| {
+        of_viewer(from, to).or(rows[from].links.get(to).copied().flatten())
+    };
     let (there, back) = (link(one, other), link(other, one));
     groups::compare(&rows[one], &rows[other], [there.as_ref(), back.as_ref()])
 }
@@ -306,7 +307,7 @@ fn largest_lag(
         .iter()
         .zip(recent)
         .filter(|(_, recent)| **recent)
-        .flat_map(|(row, _)| row.sees.iter().flatten());
+        .flat_map(|(row, _)| row.links.iter().flatten());
     let theirs = status
         .into_iter()
         .flat_map(|status| &status.peers)

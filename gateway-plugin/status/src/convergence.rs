@@ -3,7 +3,7 @@
 use covey_mesh::status::{LAST_SEEN_MS_MAX, PeerStatus, Phase, Status};
 
 use crate::GatewayView;
-use crate::text::{duration, phase_name};
+use crate::text::{duration, sync_state};
 
 /// Replicas count as equal if no op has been missing for this many milliseconds: traffic is always in flight.
 pub const LAG_MS_MAX: u64 = 1_000;
@@ -12,7 +12,7 @@ pub const LAG_MS_MAX: u64 = 1_000;
 #[must_use]
 pub fn difference(status: &Status) -> Option<String> {
     if status.phase != Phase::Clean {
-        return Some(format!("{} is {}", status.name, phase_name(status.phase)));
+        return Some(format!("{} is {}", status.name, sync_state(status.phase)));
     }
     let mut present = status.peers.iter().filter(|peer| !peer.left);
     let peer = present.find(|peer| is_silent(peer) || !is_equal(status, peer))?;
@@ -23,7 +23,7 @@ pub fn difference(status: &Status) -> Option<String> {
 pub(super) fn difference_of_all(gateways: &[GatewayView]) -> Option<String> {
     let present = || gateways.iter().filter(|row| !row.left);
     if let Some(row) = present().find(|row| row.phase != Some(Phase::Clean)) {
-        let phase = row.phase.map_or("not running", phase_name);
+        let phase = row.phase.map_or("not running", sync_state);
         return Some(format!("{} is {phase}", row.name));
     }
     let row = present().find(|row| row.group != Some(0))?;
@@ -42,7 +42,7 @@ fn reason(peer: &PeerStatus) -> String {
             format!("has not replied for {}", duration(ms))
         }
         (true, Some(phase @ (Phase::Joining | Phase::Dirty))) => {
-            format!("is {}", phase_name(phase))
+            format!("is {}", sync_state(phase))
         }
         (true, _) => match (peer.their_lag_ops, peer.lag_ops) {
             (Some(ops), _) if ops > 0 => format!("is missing {ops} updates"),

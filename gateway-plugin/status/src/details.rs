@@ -186,7 +186,7 @@ pub struct PoolDetails {
     pub waiting_requests: usize,
     /// Those of them that need room in a cache. The others need only a slot.
     #[serde(default)]
-    pub waiting_for_room: usize,
+    pub waiting_for_kv_cache: usize,
     /// Tokens of its live conversations in percent of its caches; `None` if admission does not measure them.
     #[serde(default)]
     pub working_set_percent: Option<u64>,
@@ -218,7 +218,7 @@ impl PoolDetails {
                 workers: pool.workers().len(),
                 eligible_workers: eligible.count(),
                 waiting_requests: pool.waiting(),
-                waiting_for_room: pool.waiting_for_room(),
+                waiting_for_kv_cache: pool.waiting_for_room(),
                 working_set_percent: router
                     .working_set_share(pool)
                     .map(|share| (share * 100.0).round() as u64),

@@ -7,7 +7,7 @@ use covey_mesh::feed::FeedHealth;
 use covey_mesh::status::Phase;
 
 use self::Level::{Bad, Info, Warn};
-use crate::text::{list, phase_name, plural};
+use crate::text::{list, plural, sync_state};
 use crate::{
     EventView, GatewayView, Incident, ListedWorker, MeshSnapshot, Serving, Severity, Verdict,
     WorkerView,
@@ -157,7 +157,7 @@ impl<'a> Diff<'a> {
         // A replica is dirty for a moment in each repair session. If that lasts, the verdict changes.
         let is_joining = |it: &GatewayView| it.phase == Some(Phase::Joining);
         if let Some(phase) = row.phase.filter(|_| is_joining(old) != is_joining(row)) {
-            add("phase", Info, format!("{name} is {}", phase_name(phase)));
+            add("phase", Info, format!("{name} is {}", sync_state(phase)));
         }
         if let (Some(was), Some(clock)) = (&old.clock, &row.clock)
             && was != clock
@@ -204,7 +204,7 @@ impl<'a> Diff<'a> {
             Some((before.iter().position(is_same)?, nth))
         };
         let both: Vec<_> = now.iter().enumerate().filter_map(positions).collect();
-        let is_up = |row: &GatewayView, to: usize| Some((*row.sees.get(to)?)?.is_up());
+        let is_up = |row: &GatewayView, to: usize| Some((*row.links.get(to)?)?.is_up());
         for &(old_from, from) in &both {
             for &(old_to, to) in &both {
                 let (row, other) = (&now[from], &now[to]);

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use covey_mesh::status::{PeerStatus, Status};
 use covey_mesh::summary::{Counters, GatewayReport, MeshView, PeerSeen};
 
-use super::{EffectView, GatewayView, LinkView, RepairView, ReplicaView, Sent, TrafficView};
+use super::{GatewayView, LinkView, RepairView, ReplicaView, RoutingView, Sent, TrafficView};
 
 /// Returns a sort key that orders `gw-2` before `gw-10`.
 pub(super) fn natural(name: &str) -> (String, u64, String) {
@@ -72,13 +72,13 @@ fn apply_report(row: &mut GatewayView, report: &GatewayReport) {
     row.traffic = Some(traffic(&summary.counters));
     row.repair = Some(repair(&summary.counters));
     row.propagation = Some(summary.counters.delays.to_vec());
-    row.effect = summary.routing.as_ref().map(|effect| EffectView {
-        measured: effect.measured,
-        prompt_tokens: effect.prompt_tokens,
-        predicted_tokens: effect.predicted_tokens,
-        cached_tokens: effect.cached_tokens,
-        in_flight: effect.in_flight,
-        outcomes: effect.outcomes.iter().cloned().collect(),
+    row.routing = summary.routing.as_ref().map(|routing| RoutingView {
+        measured: routing.measured,
+        prompt_tokens: routing.prompt_tokens,
+        predicted_tokens: routing.predicted_tokens,
+        cached_tokens: routing.cached_tokens,
+        in_flight: routing.in_flight,
+        outcomes: routing.outcomes.iter().cloned().collect(),
     });
 }
 
@@ -146,7 +146,7 @@ pub(super) fn set_links(rows: &mut [GatewayView], view: &MeshView, viewer: Optio
             }
             links
         };
-        row.sees = match viewer.filter(|status| status.name == row.name) {
+        row.links = match viewer.filter(|status| status.name == row.name) {
             Some(status) => links(
                 &status
                     .peers
@@ -158,13 +158,13 @@ pub(super) fn set_links(rows: &mut [GatewayView], view: &MeshView, viewer: Optio
         };
         if let Some(omitted) = report.and_then(|report| report.summary.omitted) {
             let is_omitted =
-                |nth: &usize| *nth != own && !have_left[*nth] && row.sees[*nth].is_none();
+                |nth: &usize| *nth != own && !have_left[*nth] && row.links[*nth].is_none();
             let others: Vec<usize> = (0..have_left.len()).filter(is_omitted).collect();
             // Otherwise, the report is about other gateways than those of the snapshot, and the links are unknown (I12).
             if others.len() == usize::from(omitted.count) {
                 let shared = link(&omitted.row());
                 for nth in others {
-                    row.sees[nth] = Some(shared);
+                    row.links[nth] = Some(shared);
                 }
             }
         }

@@ -33,9 +33,9 @@ const DEMAND_MAX: f64 = 4.0;
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct Headroom {
     /// Share of the workers' time that prompts and contexts take, or of their slots if that is higher: 0 to 1.
-    pub compute_share: f64,
+    pub compute_utilization: f64,
     /// Share of the caches that live conversations occupy; `None` if their sizes are unknown.
-    pub cache_share: Option<f64>,
+    pub cache_utilization: Option<f64>,
     /// Workers with which the offered traffic would just meet the SLO. It includes no margin for failures.
     pub needed_workers: f64,
     /// The resource that decides this number: `compute` or `cache`.
@@ -47,7 +47,7 @@ pub struct Headroom {
 /// What a router knows about the load of a pool now.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub struct Usage {
-    pub(crate) cache_share: Option<f64>,
+    pub(crate) cache_utilization: Option<f64>,
     pub(crate) prefill_tokens_per_s: Option<f64>,
     /// Requests that one of its engines can run at once.
     pub(crate) slots: Option<u32>,
@@ -83,17 +83,14 @@ impl Estimator {
         let running = (it.engine_us + it.decoding_us) as f64 / 1e6 / seconds;
         let active = running.min(workers);
         let used = used_share(it, seconds * active, now.usage);
-        let (busy, step_ms) = (
-            used * active,
-            (1.0 - used) * it.output_token_ms().unwrap_or(0.0),
-        );
+        let (busy, step_ms) = (used * active, (1.0 - used) * it.tpot_ms().unwrap_or(0.0));
         let slots = now
             .usage
             .slots
             .map_or(0.0, |slots| workers.min(running / f64::from(slots.max(1))));
         let allowed =
             (1.0 - SPREAD * step_ms / slo.time_per_output_token_ms).clamp(0.25, COMPUTE_MAX);
-        let caches = self.mean(|it| Some(it.usage.cache_share? * it.workers));
+        let caches = self.mean(|it| Some(it.usage.cache_utilization? * it.workers));
         // Conversations that were evicted would need room, too.
         let thrashed =
             share(it.thrashed_tokens, it.explained_tokens).filter(|it| *it >= WASTED_SHARE_MIN);
@@ -104,8 +101,8 @@ impl Estimator {
         );
         let least = self.least_workers(it, slo, workers, running);
         Some(Headroom {
-            compute_share: rounded(busy.max(slots) / workers),
-            cache_share: caches.map(|it| rounded(it / workers)),
+            compute_utilization: rounded(busy.max(slots) / workers),
+            cache_utilization: caches.map(|it| rounded(it / workers)),
             needed_workers: rounded(for_compute.max(for_caches).max(least)),
             limit: if for_caches > for_compute {
                 "cache"
@@ -188,7 +185,7 @@ fn used_share(it: &Counts, active_s: f64, usage: Usage) -> f64 {
     // Only first tokens show how long prompts take.
     match (
         usage.prefill_tokens_per_s.filter(|_| it.engine_us > 0),
-        it.output_token_ms(),
+        it.tpot_ms(),
     ) {
         (Some(rate), _) => 1.0 - (1.0 - computed_per_s / rate).max(0.0) / stretch,
         (None, Some(ms)) => {

@@ -62,10 +62,10 @@ incident_kinds! {
     WorkerSlow = warning(TRANSIENT_MS);
 
     /// Requests wait, and most of them belong to one of several keys.
-    KeyDominates = warning(LASTING_MS);
+    NoisyTenant = warning(LASTING_MS);
 
     /// Many tokens are computed again, because conversations are evicted or their prompts differ early.
-    PromptsMiss = warning(LASTING_MS);
+    CacheMisses = warning(LASTING_MS);
 
     /// Clean replicas have applied the same ops and differ.
     // Delay: one observation is proof, and the repair that follows hides it for a while.
@@ -209,7 +209,7 @@ impl IncidentKind {
     }
 
     pub(crate) fn is_of_traffic(self) -> bool {
-        (Self::Overload..=Self::PromptsMiss).contains(&self)
+        (Self::Overload..=Self::CacheMisses).contains(&self)
     }
 
     pub(crate) const fn delay_ms(self) -> u64 {

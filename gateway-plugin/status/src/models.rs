@@ -85,7 +85,7 @@ impl ModelView {
                 },
                 headroom: None,
                 usage: Usage {
-                    cache_share: router
+                    cache_utilization: router
                         .working_set_share(pool)
                         .or_else(|| router.pinned_share(pool)),
                     prefill_tokens_per_s: pool.prefill_tokens_per_s(),
@@ -102,7 +102,7 @@ impl ModelView {
 
 /// The requests of one API key for one pool.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-pub struct KeyView {
+pub struct TenantView {
     /// Name of the key.
     pub name: String,
     /// The base model.

@@ -13,7 +13,7 @@ use covey_mesh::status::{LAST_SEEN_MS_MAX, Phase};
 use serde::{Deserialize, Serialize};
 
 use crate::incident::Incident;
-use crate::models::{KeyView, ModelView};
+use crate::models::{ModelView, TenantView};
 use crate::results::view::ResultsView;
 use crate::verdict::{ServingView, Verdict};
 use crate::worker::WorkerView;
@@ -21,7 +21,7 @@ use crate::worker::WorkerView;
 /// Name of the schema in each snapshot.
 pub const SCHEMA: &str = "covey-mesh-snapshot";
 /// Version of the schema. It increases if a field is removed or changes its meaning, but not for new fields.
-pub const VERSION: u32 = 4;
+pub const VERSION: u32 = 5;
 /// Largest number of workers in a snapshot.
 pub const WORKERS_MAX: usize = 64;
 /// Largest age of a usable report in milliseconds. Gateways send one each second.
@@ -51,9 +51,9 @@ pub struct MeshSnapshot {
     /// Pools in the order of their names.
     pub models: Vec<ModelView>,
     /// Up to 64 keys, each with one pool: those with the most requests in flight, then those with the most problems.
-    pub keys: Vec<KeyView>,
+    pub tenants: Vec<TenantView>,
     /// Number of other such pairs that had requests in the last minute.
-    pub keys_hidden: u64,
+    pub tenants_hidden: u64,
     /// Gateways in the order of their names.
     pub gateways: Vec<GatewayView>,
     /// Up to [`WORKERS_MAX`] workers: first those that fail or are slow, then those on which replicas differ, then those that get
@@ -146,9 +146,9 @@ pub struct GatewayView {
     /// Ops of peers that it applied in its replica ID, by their age at that time: one count per bucket.
     pub propagation: Option<Vec<u64>>,
     /// Results of routing since its process started; `None` without routing.
-    pub effect: Option<EffectView>,
+    pub routing: Option<RoutingView>,
     /// State of its link to each gateway, in the order of `gateways`; `None` for itself and for unknown gateways.
-    pub sees: Vec<Option<LinkView>>,
+    pub links: Vec<Option<LinkView>>,
 }
 
 /// Link from one gateway to another. In JSON: `[linked, last_seen_ms, lag_ops, lag_ms, rtt_us, offset_ms]`.
@@ -259,7 +259,7 @@ pub struct RepairView {
 
 /// Results of routing. Token counts refer to measured requests.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct EffectView {
+pub struct RoutingView {
     /// Requests with reported cached tokens.
     pub measured: u64,
     /// Prompt tokens.
@@ -289,7 +289,7 @@ pub struct ListedWorker {
     /// Its feed; `None` if there are no events of it.
     pub feed: Option<FeedView>,
     /// Its coverage in each replica, in the order of `gateways`.
-    pub by: Vec<Option<CoverageView>>,
+    pub coverage: Vec<Option<CoverageView>>,
 }
 
 /// Feed of a worker: its subscribers and its state.

@@ -51,3 +51,12 @@ pub const fn phase_name(phase: Phase) -> &'static str {
         Phase::Dirty => "dirty",
     }
 }
+
+/// Describes a replica's phase to users, who need not know the protocol terms "clean" and "dirty".
+pub const fn sync_state(phase: Phase) -> &'static str {
+    match phase {
+        Phase::Joining => "joining",
+        Phase::Clean => "in sync",
+        Phase::Dirty => "syncing",
+    }
+}

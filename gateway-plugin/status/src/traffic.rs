@@ -9,7 +9,7 @@ use covey_crdt::id::WorkerId;
 use crate::findings::failures::ABANDONED_MIN;
 use crate::findings::{Finding, latency};
 use crate::headroom::{Estimator, Headroom, Sample};
-use crate::models::{KeyView, ModelView};
+use crate::models::{ModelView, TenantView};
 use crate::reports::Reporter;
 use crate::results::view::{ResultsView, rounded};
 use crate::results::{MINUTE_MS, Results};
@@ -76,9 +76,9 @@ impl Traffic {
                 .map_or(&[][..], Vec::as_slice);
             pool.results = results.pool_view(Some(name));
             pool.queue = pool.queue.plus(results.queue(name));
-            if pool.usage.cache_share < Some(FULL_CACHES) {
+            if pool.usage.cache_utilization < Some(FULL_CACHES) {
                 // Each new conversation needs room, but these wait only for a slot.
-                pool.queue.for_room = 0;
+                pool.queue.for_kv_cache = 0;
             }
             pool.headroom = headroom(
                 self.estimators.entry(name.clone()).or_default(),
@@ -114,7 +114,7 @@ impl Traffic {
     }
 
     /// Returns the keys with the most requests in flight, and the number of the others.
-    pub(crate) fn keys(&self) -> (Vec<KeyView>, u64) {
+    pub(crate) fn keys(&self) -> (Vec<TenantView>, u64) {
         let mut all: Vec<_> = self.results.keys.iter().collect();
         all.sort_by_cached_key(|(_, it)| Reverse(it.minute.duration_us()));
         if let Some(rest) = all.get_mut(BUSY_KEYS..) {
@@ -125,7 +125,7 @@ impl Traffic {
         let shown = all
             .iter()
             .take(KEYS_MAX)
-            .map(|((model, name), it)| KeyView {
+            .map(|((model, name), it)| TenantView {
                 name: name.to_string(),
                 model: model.to_string(),
                 results: self.results.view(it),

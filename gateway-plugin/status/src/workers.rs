@@ -32,7 +32,7 @@ pub(super) struct Rows {
 /// Result of a search for workers.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct FoundWorkers {
-    /// Names of the gateways, in the order of [`ListedWorker::by`].
+    /// Names of the gateways, in the order of [`ListedWorker::coverage`].
     pub gateways: Vec<String>,
     /// Up to [`WORKERS_MAX`] workers: first the one with exactly this ID, then as in a snapshot.
     pub workers: Vec<ListedWorker>,
@@ -60,10 +60,10 @@ impl WorkerOrder {
     fn value(self, results: &ResultsView) -> Option<f64> {
         match self {
             Self::Rate => Some(results.requests_per_s),
-            Self::Errors => results.failed_share,
-            Self::Ttft => results.first_token_p50_ms,
-            Self::Tpot => results.output_token_ms,
-            Self::Cached => results.cached_share.map(|it| 1.0 - it),
+            Self::Errors => results.failed_ratio,
+            Self::Ttft => results.ttft_p50_ms,
+            Self::Tpot => results.tpot_ms,
+            Self::Cached => results.cache_hit_ratio.map(|it| 1.0 - it),
         }
     }
 }
@@ -196,7 +196,7 @@ fn first_rows(
         (std::cmp::Reverse(value), rank, natural(&row.view.id))
     });
     let complete = |Candidate { row, reports, .. }| ListedWorker {
-        by: (reports.coverage.iter())
+        coverage: (reports.coverage.iter())
             .map(|seen| seen.map(coverage))
             .collect(),
         results: of(&row).map(|it| it.0.clone()),

@@ -6,8 +6,8 @@ use std::collections::BTreeMap;
 
 use covey_status::text::duration;
 use covey_status::{
-    FeedCounts, GatewayView, Incident, KeyView, MeshSnapshot, ModelView, ResultsView,
-    SILENT_MS_MAX, Serving, ServingView, Verdict,
+    FeedCounts, GatewayView, Incident, MeshSnapshot, ModelView, ResultsView, SILENT_MS_MAX,
+    Serving, ServingView, TenantView, Verdict,
 };
 use serde::{Deserialize, Serialize};
 
@@ -31,8 +31,8 @@ pub struct Assessment {
     pub results: ResultsView,
     /// Pools with their results and cache curves.
     pub models: Vec<ModelView>,
-    /// The keys with the most requests in flight.
-    pub keys: Vec<KeyView>,
+    /// The tenants with the most requests in flight.
+    pub tenants: Vec<TenantView>,
     /// The results of the workers of the snapshot, by ID: first those that fail or are slow.
     pub worker_results: Vec<(String, ResultsView)>,
     /// State group of each gateway for which it is known. The replicas of a group are equal, except for ops in flight.
@@ -62,7 +62,7 @@ impl Assessment {
             incidents: snapshot.incidents.clone(),
             results: snapshot.results.clone(),
             models: snapshot.models.clone(),
-            keys: snapshot.keys.clone(),
+            tenants: snapshot.tenants.clone(),
             worker_results: snapshot
                 .workers
                 .iter()

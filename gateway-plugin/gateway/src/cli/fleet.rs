@@ -69,10 +69,12 @@ pub(super) fn pool_line(pool: &PoolDetails) -> String {
     if let Some(percent) = pool.working_set_percent {
         let _ = write!(line, ", live conversations fill {percent} % of the caches");
     }
-    let for_slots = pool.waiting_requests.saturating_sub(pool.waiting_for_room);
+    let for_slots = pool
+        .waiting_requests
+        .saturating_sub(pool.waiting_for_kv_cache);
     for (requests, what) in [
         (for_slots, "a slot"),
-        (pool.waiting_for_room, "room in a cache"),
+        (pool.waiting_for_kv_cache, "room in a cache"),
     ] {
         if requests > 0 {
             let _ = write!(line, ", {requests} requests wait for {what}");

@@ -7,7 +7,7 @@ use std::fmt::Write as _;
 
 use covey_mesh::status::{PeerStatus, Phase};
 use covey_status::text::{duration, list};
-use covey_status::{FeedCounts, Verdict, difference, phase_name};
+use covey_status::{FeedCounts, Verdict, difference, sync_state};
 
 use super::client::{AdminClient, ToolError};
 use super::fleet::{pool_line, worker_table};
@@ -41,7 +41,10 @@ fn render(report: &MeshReport) -> String {
         verdicts(report),
         incidents::text(&assessment.incidents, assessment.t_ms),
         results(assessment),
-        results_of("key", assessment.keys.iter().map(results_text::key_row)),
+        results_of(
+            "tenant",
+            assessment.tenants.iter().map(results_text::key_row),
+        ),
         results_of(
             "worker",
             assessment
@@ -125,8 +128,8 @@ fn results_of(subject: &str, rows: impl ExactSizeIterator<Item = [String; 7]>) -
 fn gateways(report: &MeshReport) -> String {
     let status = &report.status;
     let own_state = match status.clock.as_str() {
-        "good" | "" => phase_name(status.phase).to_owned(),
-        clock => format!("{}, clock {clock}", phase_name(status.phase)),
+        "good" | "" => sync_state(status.phase).to_owned(),
+        clock => format!("{}, clock {clock}", sync_state(status.phase)),
     };
     let head = ["GATEWAY", "STATE", "REPLICA", "ROUND TRIP", "LAST REPLY"];
     let own = [&status.name, &own_state, "this one", "-", "-"];
@@ -138,7 +141,7 @@ fn gateways(report: &MeshReport) -> String {
     rows.extend(shown.iter().map(|peer| {
         [
             peer.name.clone(),
-            peer_state(peer).to_owned(),
+            peer_state(report, peer).to_owned(),
             replica(report, peer).to_owned(),
             or_dash(peer.rtt_us, |us| format!("{:.2} ms", us as f64 / 1e3)),
             or_dash(peer.last_seen_ms, |ms| duration(ms) + " ago"),
@@ -195,10 +198,12 @@ fn replica(report: &MeshReport, peer: &PeerStatus) -> &'static str {
     }
 }
 
-fn peer_state(peer: &PeerStatus) -> &'static str {
+fn peer_state(report: &MeshReport, peer: &PeerStatus) -> &'static str {
     match (peer.left, peer.is_reachable(), peer.phase) {
         (true, _, _) => "left",
-        (false, true, Some(phase)) => phase_name(phase),
+        // A clean replica can still be missing ops, and "in sync" would contradict the next column.
+        (false, true, Some(Phase::Clean)) if replica(report, peer) == "behind" => "syncing",
+        (false, true, Some(phase)) => sync_state(phase),
         (false, false, _) if peer.last_seen_ms.is_some() => "unreachable",
         (false, _, _) => "connecting",
     }

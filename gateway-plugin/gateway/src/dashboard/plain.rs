@@ -98,12 +98,12 @@ fn results(html: &mut String, snapshot: &MeshSnapshot) {
     for note in snapshot.models.iter().flat_map(results_text::notes) {
         let _ = write!(html, "<p>{}</p>", escape(&note));
     }
-    if !snapshot.keys.is_empty() {
+    if !snapshot.tenants.is_empty() {
         table(
             html,
             "Keys",
             results_text::head("key"),
-            snapshot.keys.iter().map(results_text::key_row),
+            snapshot.tenants.iter().map(results_text::key_row),
         );
     }
 }
@@ -184,7 +184,7 @@ fn events(html: &mut String, snapshot: &MeshSnapshot) {
 fn gateway_cells(row: &GatewayView, all: &[GatewayView]) -> [String; 8] {
     let unknown = || "unknown".to_owned();
     let links = || {
-        row.sees
+        row.links
             .iter()
             .zip(all)
             .filter_map(|(cell, other)| Some((cell.as_ref()?, other)))
@@ -271,7 +271,7 @@ mod tests {
             name: name.to_owned(),
             phase: Some(Phase::Clean),
             group: Some(1),
-            sees,
+            links: sees,
             ..GatewayView::default()
         };
         let feed = FeedView {

@@ -1,7 +1,7 @@
 //! Results of requests, headroom and cache curves as text, for `/plain` and `covey status`.
 
 use covey_status::text::{duration, plural};
-use covey_status::{Headroom, KeyView, ModelView, ResultsView};
+use covey_status::{Headroom, ModelView, ResultsView, TenantView};
 
 /// Explanation of the columns.
 pub(crate) const LEGEND: &str = "All gateways, last minute; requests/s and failed of models: last 10 s. Cached: share of the prompt tokens.";
@@ -26,23 +26,23 @@ pub(crate) fn rows(all: &ResultsView, models: &[ModelView]) -> Vec<[String; 7]> 
     total.into_iter().chain(each).collect()
 }
 
-pub(crate) fn key_row(key: &KeyView) -> [String; 7] {
+pub(crate) fn key_row(key: &TenantView) -> [String; 7] {
     row(&format!("{} ({})", key.name, key.model), &key.results)
 }
 
 pub(crate) fn row(name: &str, results: &ResultsView) -> [String; 7] {
-    let first_token = results.first_token_p50_ms.zip(results.first_token_p99_ms);
+    let first_token = results.ttft_p50_ms.zip(results.ttft_p99_ms);
     [
         name.to_owned(),
         format!("{:.1}", results.requests_per_s),
-        percent(results.failed_share),
-        percent(results.goodput_share),
+        percent(results.failed_ratio),
+        percent(results.goodput_ratio),
         first_token.map_or_else(
             || "-".to_owned(),
             |(p50, p99)| format!("{}, {}", time(p50), time(p99)),
         ),
-        results.output_token_ms.map_or_else(|| "-".to_owned(), time),
-        percent(results.cached_share),
+        results.tpot_ms.map_or_else(|| "-".to_owned(), time),
+        percent(results.cache_hit_ratio),
     ]
 }
 
@@ -59,21 +59,21 @@ pub(crate) fn notes(model: &ModelView) -> impl Iterator<Item = String> {
         let [queue, first, rest] = [it.queue, it.first_token, it.decoding].map(time);
         format!("a mean request for {name}: {queue} in the queue, {first} to the engine's first token, {rest} decoding")
     });
-    let causes = results.computed.map(|it| {
+    let causes = results.miss_causes.map(|it| {
         let [new, evicted, elsewhere, lost] = [it.new, it.evicted, it.elsewhere, it.lost].map(Some).map(percent);
         format!("computed tokens of {name}: {new} new, {evicted} evicted, {elsewhere} cached at another worker, {lost} lost with a worker")
     });
-    let unreported = (results.cached_share.is_none() && results.computed.is_some())
+    let unreported = (results.cache_hit_ratio.is_none() && results.miss_causes.is_some())
         .then(|| format!("the responses of {name} report no cached tokens, as in streams without `include_usage`; see `covey doctor`"));
     let headroom = model
         .headroom
         .as_ref()
         .filter(|it| it.needed_workers > 0.0)
         .map(|it| headroom(model, it));
-    let shadow = results.shadow_mesh_share.map(|share| {
+    let shadow = results.shadow_covey_hit_ratio.map(|share| {
         format!(
             "{name} in shadow mode: {} predicted as cached now, {} with routing by the mesh",
-            percent(results.shadow_selected_share),
+            percent(results.shadow_selected_hit_ratio),
             percent(Some(share))
         )
     });
@@ -93,7 +93,7 @@ pub(crate) fn notes(model: &ModelView) -> impl Iterator<Item = String> {
 fn headroom(model: &ModelView, it: &Headroom) -> String {
     let (needed, [compute, caches]) = (
         it.needed_workers.ceil() as usize,
-        [Some(it.compute_share), it.cache_share].map(percent),
+        [Some(it.compute_utilization), it.cache_utilization].map(percent),
     );
     let cheapest = it
         .cheapest_worker

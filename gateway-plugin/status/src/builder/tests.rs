@@ -138,7 +138,7 @@ fn a_snapshot_survives_json_and_unknown_values_stay_unknown() {
         snapshot
     );
     assert!(
-        json.contains(r#""effect":null"#) && json.contains("[true,100,0,0,700,null]"),
+        json.contains(r#""routing":null"#) && json.contains("[true,100,0,0,700,null]"),
         "{json}"
     );
 }
@@ -168,15 +168,15 @@ fn a_gateway_and_the_simulator_have_equal_snapshots_of_a_quiet_mesh() {
             (3, 0, Some(0))
         );
         let worker = &snapshot.workers[0];
-        assert!(!worker.differs && worker.by.iter().flatten().count() == 3);
+        assert!(!worker.differs && worker.coverage.iter().flatten().count() == 3);
     }
     assert_eq!(
-        live.gateways[0].sees[2].and_then(|link| link.last_seen_ms),
+        live.gateways[0].links[2].and_then(|link| link.last_seen_ms),
         Some(80),
         "the row of the viewer has its status"
     );
     assert_eq!(
-        live.gateways[1].sees[2].and_then(|link| link.last_seen_ms),
+        live.gateways[1].links[2].and_then(|link| link.last_seen_ms),
         Some(100),
         "other rows have reports"
     );
@@ -283,7 +283,7 @@ fn reports_of_an_older_replica_id_are_ignored() {
         (row.phase, &row.digest, row.age_ms, row.group),
         (None, &None, None, None)
     );
-    assert!(snapshot.workers[0].by[1].is_none() && row.sees.iter().all(Option::is_none));
+    assert!(snapshot.workers[0].coverage[1].is_none() && row.links.iter().all(Option::is_none));
     assert!(
         snapshot
             .events
@@ -360,7 +360,7 @@ fn a_search_finds_a_worker_that_the_snapshot_does_not_list() {
         let (first, count) = search(text);
         assert_eq!((first.view.id.as_str(), count), (id, matches));
     }
-    assert_eq!(search("w").0.by.iter().flatten().count(), 3);
+    assert_eq!(search("w").0.coverage.iter().flatten().count(), 3);
 }
 
 const WORKERS_TOO_MANY: usize = super::super::WORKERS_MAX + 6;
@@ -378,7 +378,7 @@ fn links_that_a_summary_omits_are_up_only_if_their_number_is_right() {
         });
         let snapshot = SnapshotBuilder::default().snapshot(input(0, &view, Some(&status()), &none));
         assert_eq!(
-            snapshot.gateways[1].sees[2].map(|link| link.is_up()),
+            snapshot.gateways[1].links[2].map(|link| link.is_up()),
             expected
         );
     }

@@ -86,5 +86,5 @@ fn a_difference_names_the_gateway_and_the_reason() {
         phase: Phase::Dirty,
         ..status(vec![peer("a")])
     };
-    assert_eq!(difference(&dirty).as_deref(), Some("me is dirty"));
+    assert_eq!(difference(&dirty).as_deref(), Some("me is syncing"));
 }

@@ -8,7 +8,7 @@ use crate::incident_kind::IncidentKind;
 use crate::models::ModelView;
 use crate::results::Results;
 use crate::results::counts::{Counts, share};
-use crate::results::view::ChangedStart;
+use crate::results::view::UnstablePrefix;
 use crate::speeds::Slow;
 use crate::text::{duration, list, model, plural};
 
@@ -54,7 +54,7 @@ pub(crate) fn findings(results: &Results, pool: &ModelView, slow: &[Slow<'_>]) -
     let findings = [
         (is_overloaded && !is_contained).then(|| overload(pool, missed_share)),
         slow_workers(name, slow),
-        dominant.map(|(key, share)| key_dominates(name, key, share, is_contained)),
+        dominant.map(|(key, share)| noisy_tenant(name, key, share, is_contained)),
         evictions(name, &recent),
         changed_starts(results, name),
     ];
@@ -62,7 +62,10 @@ pub(crate) fn findings(results: &Results, pool: &ModelView, slow: &[Slow<'_>]) -
 }
 
 fn overload(pool: &ModelView, missed_share: Option<f64>) -> Finding {
-    let (waiting, lacks_room) = (pool.queue.all(), pool.queue.for_room > pool.queue.all() / 2);
+    let (waiting, lacks_room) = (
+        pool.queue.all(),
+        pool.queue.for_kv_cache > pool.queue.all() / 2,
+    );
     let what = match waiting {
         _ if lacks_room => format!(
             "Overload: the caches are too small for all conversations, and {waiting} requests wait"
@@ -140,7 +143,7 @@ fn dominant_key<'a>(results: &'a Results, pool: &'a str) -> Option<(&'a str, f64
     (share > 0.5 && us >= DOMINANCE * next_us).then_some((key, share))
 }
 
-fn key_dominates(pool: &str, key: &str, share: f64, is_contained: bool) -> Finding {
+fn noisy_tenant(pool: &str, key: &str, share: f64, is_contained: bool) -> Finding {
     let text = Text::new(
         format!(
             "Key {key} floods the workers: it has {:.0} % of the requests that wait or run",
@@ -154,7 +157,7 @@ fn key_dominates(pool: &str, key: &str, share: f64, is_contained: bool) -> Findi
         "If this load is not intended, set the key's `max_requests` or `tokens_per_minute`. Otherwise, add workers.",
     );
     Finding::new(
-        IncidentKind::KeyDominates,
+        IncidentKind::NoisyTenant,
         pool,
         format!("key {key} of {}", model(pool)),
         text,
@@ -173,7 +176,7 @@ fn evictions(pool: &str, recent: &Counts) -> Option<Finding> {
         "Add workers, or give the engines larger caches, for example in host memory. Check that `admission` is on.",
     );
     Some(Finding::new(
-        IncidentKind::PromptsMiss,
+        IncidentKind::CacheMisses,
         pool,
         model(pool),
         text,
@@ -193,7 +196,7 @@ fn changed_starts(results: &Results, pool: &str) -> Option<Finding> {
         .chain(unnamed)
         .filter_map(|(key, it)| {
             // A key with light traffic needs the whole minute.
-            let of = |it: &Counts| ChangedStart::of(it).filter(|start| is_waste(start.share, it));
+            let of = |it: &Counts| UnstablePrefix::of(it).filter(|start| is_waste(start.ratio, it));
             let start = of(&it.minute).or_else(|| of(&it.last(results.now_ms, RECENT_MS)))?;
             Some((it.minute.repeated_tokens, key, start))
         });
@@ -223,13 +226,13 @@ fn changed_starts(results: &Results, pool: &str) -> Option<Finding> {
         format!("{whose} miss the cache: they differ {position}, and then repeat"),
         format!(
             "{:.0} % of their tokens repeat earlier prompts, but a cache ends at the first difference.",
-            100.0 * start.share
+            100.0 * start.ratio
         ),
         "Look for a timestamp or an ID at that position. Remove it, or move it to the end of the prompt.",
     );
     // Its subject differs from that of the evictions, because a pool can have both.
     Some(Finding::new(
-        IncidentKind::PromptsMiss,
+        IncidentKind::CacheMisses,
         &format!("keys of {pool}"),
         location,
         text,

@@ -52,7 +52,7 @@ impl<'a> Links<'a> {
 
     fn link(&self, from: usize, to: usize) -> Option<&LinkView> {
         let is_known = self.reports[from] && from != to && !self.rows[to].left;
-        self.rows[from].sees.get(to)?.as_ref().filter(|_| is_known)
+        self.rows[from].links.get(to)?.as_ref().filter(|_| is_known)
     }
 
     /// Returns whether `from` has recently received something from `to`; `None` if it reports nothing about it.

@@ -53,8 +53,8 @@ impl Finding {
     /// Returns whether `other` is only a consequence of this finding.
     pub(super) fn explains(&self, other: &Self) -> bool {
         use IncidentKind::{
-            DiscoveryFailed, EventsUnread, GatewaySilent, Lagging, MeshFull, NoSeed, NoWorker,
-            Overload, PairCut, Partition, PredictionsWrong, PromptsMiss, Refused, RequestsFailing,
+            CacheMisses, DiscoveryFailed, EventsUnread, GatewaySilent, Lagging, MeshFull, NoSeed,
+            NoWorker, Overload, PairCut, Partition, PredictionsWrong, Refused, RequestsFailing,
             SelfCheckFailed, SettingsDiffer, WorkerDown, WorkerStalled,
         };
         let is_same_pool = self.subject == other.subject || self.subject.is_empty();
@@ -66,7 +66,7 @@ impl Finding {
             // A gateway can notice wrong predictions before its own check has failed.
             (SelfCheckFailed, PredictionsWrong) => self.subject == other.subject,
             // A prompt can be evicted while its request waits in the engine.
-            (Overload | PromptsMiss, PredictionsWrong) => is_same_pool,
+            (Overload | CacheMisses, PredictionsWrong) => is_same_pool,
             // These can last for days, while the linked gateways replicate and read events as usual.
             (SettingsDiffer, _) | (Refused, EventsUnread) => false,
             (GatewaySilent, EventsUnread) => self.for_ms < TAKEN_OVER_MS,

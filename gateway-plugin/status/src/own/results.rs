@@ -156,7 +156,7 @@ fn queues(router: &Router) -> Vec<Row> {
         let limit_us = (config.slo_of(pool.name()).ttft_ms * 1e3) as u64;
         let queue = QueueView {
             gateways: pool.waiting() as u32,
-            for_room: pool.waiting_for_room() as u32,
+            for_kv_cache: pool.waiting_for_room() as u32,
             overdue: pool.waiting_since(now_us.saturating_sub(limit_us)) as u32,
             // Each reader has the reports of the engines.
             engines: 0,

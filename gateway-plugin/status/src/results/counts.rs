@@ -34,7 +34,7 @@ pub struct QueueView {
     /// In the queues of the gateways.
     pub gateways: u32,
     /// Those of them that need room in a cache.
-    pub for_room: u32,
+    pub for_kv_cache: u32,
     /// Those of them that have waited longer than the `ttft` of the SLO.
     pub overdue: u32,
     /// Inside the engines, by their last reports.
@@ -49,7 +49,7 @@ impl QueueView {
     pub(crate) const fn plus(self, other: Self) -> Self {
         Self {
             gateways: self.gateways.saturating_add(other.gateways),
-            for_room: self.for_room.saturating_add(other.for_room),
+            for_kv_cache: self.for_kv_cache.saturating_add(other.for_kv_cache),
             overdue: self.overdue.saturating_add(other.overdue),
             engines: self.engines.saturating_add(other.engines),
         }
@@ -153,7 +153,7 @@ impl Counts {
         self.queue_us + self.engine_us + self.decoding_us
     }
 
-    pub(crate) fn output_token_ms(&self) -> Option<f64> {
+    pub(crate) fn tpot_ms(&self) -> Option<f64> {
         ratio(self.decoding_us, self.output_tokens).map(|us| us / 1e3)
     }
 }

@@ -202,7 +202,7 @@ impl Results {
             [RATE_MS, MINUTE_MS].map(|ms| ResultsView::of(&self.sum(pool, ms), self.seconds(ms)));
         ResultsView {
             requests_per_s: short.requests_per_s,
-            failed_share: short.failed_share,
+            failed_ratio: short.failed_ratio,
             ..long
         }
     }

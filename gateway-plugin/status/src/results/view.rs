@@ -9,24 +9,24 @@ use super::counts::{self, Counts, ratio};
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct ResultsView {
-    /// For pools and their sum, this and `failed_share` cover only the last 10 s.
+    /// For pools and their sum, this and `failed_ratio` cover only the last 10 s.
     pub requests_per_s: f64,
     /// Requests that have failed without a fault of their client, or were abandoned.
-    pub failed_share: Option<f64>,
+    pub failed_ratio: Option<f64>,
     /// Requests whose client has left after waiting 2 s or more for the first token.
-    pub abandoned_share: Option<f64>,
+    pub abandoned_ratio: Option<f64>,
     /// Requests that the limits of their key have rejected. They are no failures.
-    pub limited_share: Option<f64>,
+    pub rate_limited_ratio: Option<f64>,
     /// Requests within the SLO, of those that have completed or failed.
-    pub goodput_share: Option<f64>,
+    pub goodput_ratio: Option<f64>,
     /// Median time to first token of the streams, within 5 %.
-    pub first_token_p50_ms: Option<f64>,
+    pub ttft_p50_ms: Option<f64>,
     /// Its 99th percentile.
-    pub first_token_p99_ms: Option<f64>,
+    pub ttft_p99_ms: Option<f64>,
     /// Mean time per output token.
-    pub output_token_ms: Option<f64>,
+    pub tpot_ms: Option<f64>,
     /// Prompt tokens that workers have reported as cached.
-    pub cached_share: Option<f64>,
+    pub cache_hit_ratio: Option<f64>,
     /// Mean number of requests that wait or run.
     pub concurrency: f64,
     /// Prompt tokens that were not cached.
@@ -34,20 +34,20 @@ pub struct ResultsView {
     /// Tokens of responses. Of several sequences, one counts.
     pub output_tokens_per_s: f64,
     /// Why prompt tokens were computed.
-    pub computed: Option<CausesView>,
+    pub miss_causes: Option<MissCauses>,
     /// Where the time of a mean request goes.
     pub time_ms: Option<PhasesView>,
     /// Prompts that differ early, and then repeat earlier ones.
-    pub changed_start: Option<ChangedStart>,
+    pub unstable_prefix: Option<UnstablePrefix>,
     /// In the mode `shadow`: predicted cached share at the workers that were selected.
-    pub shadow_selected_share: Option<f64>,
+    pub shadow_selected_hit_ratio: Option<f64>,
     /// In the mode `shadow`: predicted cached share at the workers that the mesh would have selected.
-    pub shadow_mesh_share: Option<f64>,
+    pub shadow_covey_hit_ratio: Option<f64>,
 }
 
 /// Shares of the computed prompt tokens. Their sum is 1.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize)]
-pub struct CausesView {
+pub struct MissCauses {
     /// No earlier request had them.
     pub new: f64,
     /// A cache has dropped them.
@@ -71,9 +71,9 @@ pub struct PhasesView {
 
 /// Text that would be cached if the prompts did not differ before it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize)]
-pub struct ChangedStart {
+pub struct UnstablePrefix {
     /// Its share of the prompt tokens.
-    pub share: f64,
+    pub ratio: f64,
     /// Mean position of the difference, rounded down to blocks.
     pub position_tokens: u64,
 }
@@ -90,19 +90,19 @@ impl ResultsView {
         let cause = |tokens| share(tokens, explained).unwrap_or(0.0);
         Self {
             requests_per_s: per_s(it.requests),
-            failed_share: share(it.failed(), it.requests),
-            abandoned_share: share(it.abandoned, it.requests),
-            limited_share: share(it.limited, it.requests),
-            goodput_share: share(it.good, it.judged()),
-            first_token_p50_ms: it.first_token.quantile_ms(0.5).map(rounded),
-            first_token_p99_ms: it.first_token.quantile_ms(0.99).map(rounded),
-            output_token_ms: it.output_token_ms().map(rounded),
-            cached_share: share(it.cached_tokens, it.prompt_tokens),
+            failed_ratio: share(it.failed(), it.requests),
+            abandoned_ratio: share(it.abandoned, it.requests),
+            rate_limited_ratio: share(it.limited, it.requests),
+            goodput_ratio: share(it.good, it.judged()),
+            ttft_p50_ms: it.first_token.quantile_ms(0.5).map(rounded),
+            ttft_p99_ms: it.first_token.quantile_ms(0.99).map(rounded),
+            tpot_ms: it.tpot_ms().map(rounded),
+            cache_hit_ratio: share(it.cached_tokens, it.prompt_tokens),
             // Little's law.
             concurrency: rounded(it.duration_us() as f64 / 1e6 / seconds),
             computed_tokens_per_s: per_s(it.computed_tokens),
             output_tokens_per_s: per_s(it.output_tokens),
-            computed: (explained > 0).then(|| CausesView {
+            miss_causes: (explained > 0).then(|| MissCauses {
                 new: cause(it.new_tokens),
                 evicted: cause(it.evicted_tokens),
                 elsewhere: cause(it.elsewhere_tokens),
@@ -113,21 +113,21 @@ impl ResultsView {
                 first_token: mean_ms(it.engine_us).unwrap_or(0.0),
                 decoding: mean_ms(it.decoding_us).unwrap_or(0.0),
             }),
-            changed_start: ChangedStart::of(it),
-            shadow_selected_share: share(it.shadow_selected_tokens, it.shadow_prompt_tokens),
-            shadow_mesh_share: share(it.shadow_mesh_tokens, it.shadow_prompt_tokens),
+            unstable_prefix: UnstablePrefix::of(it),
+            shadow_selected_hit_ratio: share(it.shadow_selected_tokens, it.shadow_prompt_tokens),
+            shadow_covey_hit_ratio: share(it.shadow_mesh_tokens, it.shadow_prompt_tokens),
         }
     }
 }
 
-impl ChangedStart {
+impl UnstablePrefix {
     /// Number of such prompts that is no longer chance.
     const PROMPTS_MIN: u64 = 5;
 
     pub(crate) fn of(it: &Counts) -> Option<Self> {
         let share = share(it.repeated_tokens, it.sampled_tokens)?;
         (it.changed >= Self::PROMPTS_MIN).then(|| Self {
-            share,
+            ratio: share,
             position_tokens: it.changed_at_tokens / it.changed,
         })
     }

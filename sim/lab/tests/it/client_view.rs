@@ -99,15 +99,15 @@ async fn a_key_with_a_timestamp_in_its_prompts_is_named_with_the_position() {
             .body(chat_body(&prompts[key], false).to_string())
     };
     let incident = tokio::select! {
-        incident = only_incident(&two, "prompts_miss") => incident,
+        incident = only_incident(&two, "cache_misses") => incident,
         () = load(request) => unreachable!(),
     };
     assert_eq!(incident.location, format!("key k1 of model {MODEL}"));
     let snapshot = until_snapshot(&two, "a snapshot", |_| true).await;
     let start = snapshot
-        .keys
+        .tenants
         .iter()
-        .find_map(|it| it.results.changed_start)
+        .find_map(|it| it.results.unstable_prefix)
         .expect("that of k1");
     assert!((400..=620).contains(&start.position_tokens), "{start:?}");
 }
@@ -128,7 +128,7 @@ async fn clients_that_time_out_are_failures() {
         it.serving.word == Serving::Outage && it.serving.why.contains("time out")
     };
     tokio::select! {
-        snapshot = until_snapshot(&two, "the timeouts", is_named) => assert!(snapshot.results.abandoned_share > Some(0.5)),
+        snapshot = until_snapshot(&two, "the timeouts", is_named) => assert!(snapshot.results.abandoned_ratio > Some(0.5)),
         () = load(request) => unreachable!(),
     }
 }

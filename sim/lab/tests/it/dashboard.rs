@@ -43,9 +43,9 @@ async fn a_snapshot_contains_the_reports_of_other_gateways() {
             && snapshot
                 .workers
                 .first()
-                .is_some_and(|worker| worker.by.iter().flatten().count() == 2)
+                .is_some_and(|worker| worker.coverage.iter().flatten().count() == 2)
             && snapshot.gateways[0]
-                .effect
+                .routing
                 .as_ref()
                 .is_some_and(|effect| effect.outcomes.values().sum::<u64>() == 3)
     };
@@ -58,13 +58,13 @@ async fn a_snapshot_contains_the_reports_of_other_gateways() {
     assert_eq!(names, [("one", false), ("two", true)]);
     let worker = &snapshot.workers[0];
     assert_eq!(
-        worker.by[0].as_ref().map(|by| &by.digest),
-        worker.by[1].as_ref().map(|by| &by.digest)
+        worker.coverage[0].as_ref().map(|by| &by.digest),
+        worker.coverage[1].as_ref().map(|by| &by.digest)
     );
     assert!(worker.view.url.is_some() && worker.view.up == Some(true) && !worker.differs);
     assert!(
-        snapshot.gateways[0].sees[1].is_some_and(|cell| cell.linked)
-            && snapshot.gateways[0].sees[0].is_none()
+        snapshot.gateways[0].links[1].is_some_and(|cell| cell.linked)
+            && snapshot.gateways[0].links[0].is_none()
     );
     let applied: u64 = snapshot.gateways[1].propagation.iter().flatten().sum();
     assert!(applied > 0, "two applied ops of one");

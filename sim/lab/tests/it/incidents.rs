@@ -26,7 +26,7 @@ pub(crate) async fn only_incident(gateway: &TestGateway, kind: &str) -> Incident
 }
 
 pub(crate) async fn until_both_report(gateway: &TestGateway) {
-    let reports = |it: &MeshSnapshot| it.gateways.iter().filter(|it| it.effect.is_some()).count();
+    let reports = |it: &MeshSnapshot| it.gateways.iter().filter(|it| it.routing.is_some()).count();
     until_snapshot(gateway, "both gateways report", |it| reports(it) == 2).await;
 }
 
@@ -162,7 +162,7 @@ async fn results_and_the_causes_of_misses_cover_the_requests_of_both_gateways() 
     until_metric(&one, "covey_fleet_model_cached_ratio", &labels, 0.1).await;
     let has_both = |it: &MeshSnapshot| {
         it.results
-            .computed
+            .miss_causes
             .is_some_and(|it| it.new > 0.4 && it.evicted > 0.4)
     };
     let snapshot = until_snapshot(
@@ -175,7 +175,7 @@ async fn results_and_the_causes_of_misses_cover_the_requests_of_both_gateways() 
         panic!("{:?}", snapshot.models)
     };
     assert_eq!(
-        (&*model.name, model.results.cached_share),
+        (&*model.name, model.results.cache_hit_ratio),
         (MODEL, Some(0.1))
     );
 }
@@ -195,7 +195,7 @@ async fn only_errors_of_the_fleet_count_as_failed_requests() {
     let information = information.body(json!({"model": MODEL, "prompt": "a"}).to_string());
     information.send().await.expect("answered");
     assert_eq!(gateway.chat(&chat_body("b", false)).await.status(), 500);
-    let is_half = |it: &MeshSnapshot| it.results.failed_share == Some(0.5);
+    let is_half = |it: &MeshSnapshot| it.results.failed_ratio == Some(0.5);
     let snapshot = until_snapshot(&gateway, "one of two requests has failed", is_half).await;
     assert_eq!(snapshot.models.len(), 1);
 }

@@ -55,7 +55,7 @@ async fn status_distinguishes_gateways_that_shut_down_from_killed_ones() {
     assert!(
         lines
             .lines()
-            .any(|line| line.starts_with("three ") && line.contains(" clean ")),
+            .any(|line| line.starts_with("three ") && line.contains(" in sync ")),
         "{lines}"
     );
     assert_eq!(reason(&one, "a").await, "load", "no gateway is unreachable");

@@ -4,7 +4,7 @@ use std::fmt::Write as _;
 
 use covey_mesh::inspection::{Difference, Hex128};
 use covey_mesh::status::Phase;
-use covey_status::phase_name;
+use covey_status::sync_state;
 use serde::{Deserialize, Serialize};
 
 use crate::admin::printable::printable_report;
@@ -108,7 +108,7 @@ impl DiffReport {
             ..
         } in &report.gateways
         {
-            let phase = phase_name(*phase);
+            let phase = sync_state(*phase);
             let _ = writeln!(
                 out,
                 "{name} at {admin}: {phase}, {ops} ops, {holders} holders, {blocks} blocks"
@@ -179,7 +179,7 @@ const fn conclusion(class: Option<Difference>) -> &'static str {
             "different: ops have arrived, but wait for earlier ones or are ahead of the clock. If this persists, see covey status"
         }
         Some(Difference::Dirty) => {
-            "different: a replica is joining or being repaired. Repeat the command when covey status shows it as clean"
+            "different: a replica is joining or being repaired. Repeat the command when covey status shows it as in sync"
         }
         Some(Difference::Cut) => {
             "different: one gateway has removed old blocks, the other one has not applied this op yet"

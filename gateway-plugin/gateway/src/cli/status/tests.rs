@@ -79,9 +79,9 @@ fn the_verdicts_come_first_and_then_incidents_results_gateways_and_workers() {
         name: "m".to_owned(),
         results: ResultsView {
             requests_per_s: 4.0,
-            failed_share: Some(1.0),
-            cached_share: Some(0.8),
-            goodput_share: Some(0.6),
+            failed_ratio: Some(1.0),
+            cache_hit_ratio: Some(0.8),
+            goodput_ratio: Some(0.6),
             ..ResultsView::default()
         },
         curve: Some(CurveView {
@@ -97,7 +97,7 @@ fn the_verdicts_come_first_and_then_incidents_results_gateways_and_workers() {
         "effect: Every request fails.\nto do: Start the engines.\n",
         "\nm 4.0 100.0 % 60.0 % - - 80.0 %\n",
         "cached share of m with one pooled cache of this size (last 20 min): 0.5x: 70.0 %, 1x: 90.0 %\n",
-        "\ngw-1 clean equal 0.42 ms 90 ms ago\n",
+        "\ngw-1 in sync equal 0.42 ms 90 ms ago\n",
         "\nw0 up ",
         "\nfeeds: 3 exact, 0 gap, 0 bootstrapping, 0 stale\n",
     ];
@@ -107,7 +107,7 @@ fn the_verdicts_come_first_and_then_incidents_results_gateways_and_workers() {
 #[test]
 fn gateways_that_agree_are_shown_as_equal_although_their_digests_differ() {
     let text = text(&mesh(5, 1));
-    assert_eq!(text.matches(" clean equal ").count(), 4, "{text}");
+    assert_eq!(text.matches(" in sync equal ").count(), 4, "{text}");
     for contradiction in ["abcdef", "behind", "At this moment", "feeds"] {
         assert!(!text.contains(contradiction), "{text}");
     }
@@ -123,8 +123,8 @@ fn a_large_fleet_fits_on_a_screen_and_its_unusual_members_come_first() {
     let text = text(&report);
     let parts = [
         "At this moment, gw-51 is not connected.",
-        "\ngw-0 clean this one - -\ngw-51 unreachable - ",
-        "\ngw-60 clean behind ",
+        "\ngw-0 in sync this one - -\ngw-51 unreachable - ",
+        "\ngw-60 syncing behind ",
         "and 53 more gateways, 52 of them equal",
         "MODELS\nw1999 down ",
         "and 1990 more workers, 1990 of them eligible",

@@ -21,13 +21,13 @@ const RESULTS: [(&str, &str, Value); 8] = [
     (
         "failed_ratio",
         "Requests that have failed or were abandoned (models: in the last 10 s)",
-        |it| it.failed_share,
+        |it| it.failed_ratio,
     ),
     ("goodput_ratio", "Requests within the SLO", |it| {
-        it.goodput_share
+        it.goodput_ratio
     }),
     ("cached_ratio", "Prompt tokens that were cached", |it| {
-        it.cached_share
+        it.cache_hit_ratio
     }),
     (
         "concurrent_requests",
@@ -37,15 +37,15 @@ const RESULTS: [(&str, &str, Value); 8] = [
     (
         "first_token_p50_seconds",
         "Median time to first token",
-        |it| Some(it.first_token_p50_ms? / 1e3),
+        |it| Some(it.ttft_p50_ms? / 1e3),
     ),
     (
         "first_token_p99_seconds",
         "99th percentile of the time to first token",
-        |it| Some(it.first_token_p99_ms? / 1e3),
+        |it| Some(it.ttft_p99_ms? / 1e3),
     ),
     ("output_token_seconds", "Mean time per output token", |it| {
-        Some(it.output_token_ms? / 1e3)
+        Some(it.tpot_ms? / 1e3)
     }),
 ];
 
@@ -55,7 +55,7 @@ pub(super) fn write(page: &mut Page<'_>, snapshot: &MeshSnapshot) -> Result<(), 
         .iter()
         .map(|it| (vec![("model", &*it.name)], &it.results));
     let keys = snapshot
-        .keys
+        .tenants
         .iter()
         .map(|it| (vec![("key", &*it.name), ("model", &*it.model)], &it.results));
     let workers = snapshot
@@ -90,7 +90,7 @@ fn parts(page: &mut Page<'_>, subject: &str, rows: &[Row<'_>]) -> Result<(), Err
     let (mut causes, mut phases) = (Vec::new(), Vec::new());
     for (labels, results) in rows {
         let with = |label| [&labels[..], &[label]].concat();
-        if let Some(it) = results.computed {
+        if let Some(it) = results.miss_causes {
             let all = [
                 ("new", it.new),
                 ("evicted", it.evicted),
@@ -130,9 +130,9 @@ fn pools(page: &mut Page<'_>, pools: &[ModelView]) -> Result<(), Error> {
         ));
         waiting.push((vec![model, ("place", "engines")], pool.queue.engines.into()));
         let Some(it) = &pool.headroom else { continue };
-        used.push((vec![model, ("resource", "compute")], it.compute_share));
+        used.push((vec![model, ("resource", "compute")], it.compute_utilization));
         used.extend(
-            it.cache_share
+            it.cache_utilization
                 .map(|share| (vec![model, ("resource", "cache")], share)),
         );
         needed.push((vec![model], it.needed_workers));

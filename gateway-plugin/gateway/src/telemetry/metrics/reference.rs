@@ -6,7 +6,9 @@ mod markdown;
 use std::collections::BTreeMap;
 use std::path::Path;
 
-use covey_status::{GatewayView, Headroom, KeyView, ListedWorker, ModelView, ResultsView, Verdict};
+use covey_status::{
+    GatewayView, Headroom, ListedWorker, ModelView, ResultsView, TenantView, Verdict,
+};
 
 use super::*;
 use crate::config::{Config, Settings};
@@ -14,13 +16,13 @@ use crate::config::{Config, Settings};
 fn snapshot() -> MeshSnapshot {
     let known = Some(1.0);
     let results = ResultsView {
-        failed_share: known,
-        goodput_share: known,
-        cached_share: known,
-        first_token_p50_ms: known,
-        first_token_p99_ms: known,
-        output_token_ms: known,
-        computed: Some(Default::default()),
+        failed_ratio: known,
+        goodput_ratio: known,
+        cache_hit_ratio: known,
+        ttft_p50_ms: known,
+        ttft_p99_ms: known,
+        tpot_ms: known,
+        miss_causes: Some(Default::default()),
         time_ms: Some(Default::default()),
         ..Default::default()
     };
@@ -40,7 +42,7 @@ fn snapshot() -> MeshSnapshot {
             headroom,
             ..Default::default()
         }],
-        keys: vec![KeyView {
+        tenants: vec![TenantView {
             results: results.clone(),
             ..Default::default()
         }],

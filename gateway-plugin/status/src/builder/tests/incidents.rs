@@ -247,7 +247,7 @@ fn with_a_dead_gateway_and_no_workers_the_outage_is_first() {
         listed(snapshot),
         [("no_worker", workers), ("gateway_silent", "gw-4")]
     );
-    assert_eq!(snapshot.results.failed_share, Some(1.0));
+    assert_eq!(snapshot.results.failed_ratio, Some(1.0));
     let (serving, mesh) = rig.heal();
     assert_eq!(serving, [Serving::Served, Serving::Outage, Serving::Served]);
     assert_eq!(
@@ -410,11 +410,11 @@ fn results_are_those_of_all_gateways() {
     let results = &snapshot.results;
     assert_eq!(results, &snapshot.models[0].results);
     assert_eq!(
-        (results.requests_per_s, results.failed_share),
+        (results.requests_per_s, results.failed_ratio),
         (50.0, Some(0.0))
     );
     assert_eq!(
-        (results.cached_share, results.shadow_mesh_share),
+        (results.cache_hit_ratio, results.shadow_covey_hit_ratio),
         (Some(0.8), None)
     );
     assert_eq!(results.computed_tokens_per_s, 10_000.0);

@@ -216,7 +216,7 @@ async fn the_dashboard_stays_open_until_the_demo_is_interrupted() {
     until_read("load on the dashboard", read, |snapshot| {
         let mut rows = snapshot["gateways"].as_array().into_iter().flatten();
         snapshot["verdict"]["word"] == "converged"
-            && rows.any(|row| row["effect"]["measured"].as_u64() > Some(0))
+            && rows.any(|row| row["routing"]["measured"].as_u64() > Some(0))
     })
     .await;
     demo.check().unwrap();

@@ -285,7 +285,7 @@ async fn the_playback_shows_requests_and_killed_workers_and_can_be_played_again(
     let effects = last
         .gateways
         .iter()
-        .map(|gateway| gateway.effect.as_ref().unwrap());
+        .map(|gateway| gateway.routing.as_ref().unwrap());
     assert!(
         effects
             .map(|it| it.cached_tokens.min(it.predicted_tokens))

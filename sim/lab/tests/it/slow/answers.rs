@@ -71,7 +71,7 @@ fn the_causes_of_computed_tokens_are_within_5_points_of_the_truth() {
             let truth = [0, 1, 2, 3].map(|nth| sum(nth) / (0..4).map(sum).sum::<f64>());
             let shown = snapshot
                 .results
-                .computed
+                .miss_causes
                 .map(|it| [it.new, it.evicted, it.elsewhere, it.lost])
                 .unwrap();
             eprintln!("{keys}\n  shown {shown:.3?}\n  truth {truth:.3?}");

@@ -83,7 +83,7 @@ fn requests_whose_clients_time_out_have_failed() {
         state(&snapshot),
         (Serving::Failing, vec!["requests_failing"])
     );
-    assert_eq!(snapshot.results.failed_share, Some(0.95));
+    assert_eq!(snapshot.results.failed_ratio, Some(0.95));
     assert!(snapshot.serving.why.contains("time out"));
 }
 
@@ -117,9 +117,9 @@ fn the_aborts_and_limits_of_one_key_are_an_alarm_only_if_the_others_suffer_too()
     let snapshot = with(stream(Some("b"), 100, 20));
     assert_eq!(state(&snapshot), (Serving::Served, vec![]));
     assert!(snapshot.serving.why.contains("of key a time out"));
-    let own = &snapshot.keys[0].results;
+    let own = &snapshot.tenants[0].results;
     assert_eq!(
-        (own.requests_per_s, own.failed_share, own.limited_share),
+        (own.requests_per_s, own.failed_ratio, own.rate_limited_ratio),
         (40.0, Some(0.5), Some(0.5))
     );
     assert_eq!(
@@ -141,11 +141,11 @@ fn a_key_is_named_only_if_it_has_most_requests_and_they_wait() {
         stream(Some("chat"), 30_000, 20),
     );
     let snapshot = with(queue(100, 50), 30_000, fast, 2);
-    assert_eq!(state(&snapshot), (Serving::Served, vec!["key_dominates"]));
+    assert_eq!(state(&snapshot), (Serving::Served, vec!["noisy_tenant"]));
     assert_eq!(snapshot.incidents[0].location, "key batch of model m");
     assert_eq!(
         state(&with(queue(100, 50), 30_000, slow, 2)).1,
-        ["overload", "key_dominates"]
+        ["overload", "noisy_tenant"]
     );
     assert_eq!(
         state(&with(queue(100, 50), 30_000, slow, 15)).1,
@@ -224,7 +224,7 @@ fn percentiles_are_within_5_percent_and_the_phases_add_up() {
         })
         .results;
         assert!(
-            (results.first_token_p99_ms.expect("streams") / ms as f64 - 1.0).abs() < 0.05,
+            (results.ttft_p99_ms.expect("streams") / ms as f64 - 1.0).abs() < 0.05,
             "{results:?}"
         );
         let time = results.time_ms.expect("requests");
@@ -244,7 +244,7 @@ fn thousands_of_keys_and_workers_give_bounded_reports_that_lose_no_request() {
         rig.results[1].count_attempt(&worker(&format!("x{nth}")), &stream(None, 100, 20))
     });
     rig.count(1, 100, &stream(Some("the busiest"), 100, 20));
-    assert_eq!(rig.run(1).keys[0].name, "the busiest");
+    assert_eq!(rig.run(1).tenants[0].name, "the busiest");
     rig.count(
         2,
         1,
@@ -255,9 +255,9 @@ fn thousands_of_keys_and_workers_give_bounded_reports_that_lose_no_request() {
         },
     );
     let snapshot = rig.run(50);
-    assert!(snapshot.keys.iter().any(|it| it.name == "limited"));
+    assert!(snapshot.tenants.iter().any(|it| it.name == "limited"));
     assert_eq!(
-        (snapshot.keys.len(), snapshot.keys_hidden),
+        (snapshot.tenants.len(), snapshot.tenants_hidden),
         (64, 5_002 - 64)
     );
     assert_eq!(rig.builder.worker_results().0.len(), 2_000);
