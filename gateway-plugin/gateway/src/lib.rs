@@ -3,7 +3,7 @@
 //! - [`app`] connects the parts of a [`gateway`], and starts and stops them. No other module imports it.
 //! - [`config`], `reload`, `discovery` and [`lifecycle`]: settings and their changes; DNS and Kubernetes; readiness.
 //! - [`http`]: listeners, TLS, API keys and limits.
-//! - `proxy`, [`picker`] and [`indexer`]: three front ends of the router in the library [`covey`].
+//! - `proxy` and [`picker`]: two front ends of the router in the library [`covey`].
 //! - [`admin`] and [`cli`]: the admin server; the command line and the clients of that server.
 //! - [`dashboard`] and [`telemetry`]: pages for the snapshots of [`covey_status`]; metrics, traces and logs.
 //! - `traffic`: recordings of requests for the simulator.
@@ -32,8 +32,6 @@ pub mod fuzzing;
 pub mod gateway;
 #[cfg(feature = "server")]
 pub mod http;
-#[cfg(feature = "server")]
-pub mod indexer;
 #[cfg(feature = "server")]
 pub mod lifecycle;
 #[cfg(feature = "server")]

@@ -1,4 +1,4 @@
-//! The `covey` binary: `covey gateway`, `covey picker`, `covey indexer`, and the commands for operators: `status`,
+//! The `covey` binary: `covey gateway`, `covey picker`, and the commands for operators: `status`,
 //! `diff`, `doctor`, `explain`, `trace`, `workers`, `init` and `hash-key`.
 //!
 //! Exit codes follow [`command_line`]. A gateway that is stopped by a signal exits with 0.
@@ -52,11 +52,6 @@ pub fn main() -> ExitCode {
         }
         Command::Picker(args) => serve(
             "picker",
-            args.gateway.check.clone(),
-            Box::new(move || args.load()),
-        ),
-        Command::Indexer(args) => serve(
-            "indexer",
             args.gateway.check.clone(),
             Box::new(move || args.load()),
         ),

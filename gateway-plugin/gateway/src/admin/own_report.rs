@@ -104,14 +104,13 @@ fn settings(gateway: &Gateway) -> Vec<(&'static str, String)> {
     settings
 }
 
-/// Returns whether a lack of workers is a problem. It is none while the first lookups run, or for an indexer, which
-/// serves no requests.
+/// Returns whether a lack of workers is a problem. It is not while the first lookups are still running.
 fn expects_workers(gateway: &Gateway, failed: &BTreeMap<Service, String>) -> bool {
     let (config, found) = (gateway.config(), gateway.services.found.lock());
     let has_none = |service: &Service| {
         failed.contains_key(service) || found.get(service).is_some_and(BTreeMap::is_empty)
     };
-    config.protocol != ClientProtocol::Indexer && config.workers.services().all(has_none)
+    config.workers.services().all(has_none)
 }
 
 /// Returns the problems between this gateway and the others.

@@ -13,16 +13,11 @@ use axum::http::header::CONTENT_TYPE;
 use axum::response::{IntoResponse, Response};
 use futures_util::{StreamExt as _, stream};
 
-use crate::config::ClientProtocol;
 use crate::gateway::Gateway;
 use crate::traffic::recorders::{Message, RECORDERS_MAX};
 
-/// Streams the requests that arrive from now on. 409: this is an indexer. 503: there are too many recorders.
+/// Streams the requests that arrive from now on. 503: there are too many recorders.
 pub(super) async fn serve_start(State(gateway): State<Arc<Gateway>>) -> Response {
-    if matches!(gateway.config().protocol, ClientProtocol::Indexer) {
-        let reason = "an indexer sees no requests: record gateways or pickers\n";
-        return (StatusCode::CONFLICT, reason).into_response();
-    }
     let Some(recorder) = gateway.telemetry.recorders.start() else {
         let reason = format!("{RECORDERS_MAX} recordings are running already: stop one of them\n");
         return (StatusCode::SERVICE_UNAVAILABLE, reason).into_response();

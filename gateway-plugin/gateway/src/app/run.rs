@@ -20,7 +20,7 @@ use crate::dashboard::History;
 use crate::discovery;
 use crate::gateway::Gateway;
 use crate::http::listener::Listener;
-use crate::{indexer, picker};
+use crate::picker;
 
 /// Reason why a gateway could not be started. Nothing runs.
 #[derive(Debug, thiserror::Error)]
@@ -86,7 +86,7 @@ pub async fn start(config: Config, source: ConfigSource) -> Result<Running, RunE
         ClientProtocol::Picker { health_listen } => {
             Some(bind("grpc_health_port", health_listen).await?)
         }
-        ClientProtocol::Gateway | ClientProtocol::Indexer => None,
+        ClientProtocol::Gateway => None,
     };
     let admin_listener = bind("admin_listen", config.admin_listen).await?;
     let covey = Covey::start(config.covey.clone()).map_err(RunError::Covey)?;
@@ -164,11 +164,6 @@ fn serve_clients(
     let server = match gateway.config().protocol {
         ClientProtocol::Gateway => return tokio::spawn(listener.serve(socket, frontend)),
         ClientProtocol::Picker { .. } => picker::server(frontend),
-        ClientProtocol::Indexer => indexer::server(
-            Arc::clone(&frontend.config),
-            Arc::clone(gateway.covey()),
-            Arc::clone(&frontend.budgets),
-        ),
     };
     tokio::spawn(listener.serve(socket, server))
 }
@@ -243,7 +238,6 @@ impl Running {
         let (name, clients) = match own.protocol {
             ClientProtocol::Gateway => ("gateway", "clients"),
             ClientProtocol::Picker { .. } => ("picker", "Envoy"),
-            ClientProtocol::Indexer => ("indexer", "routers"),
         };
         let hint = if config.workers.is_empty() && own.workers.services().next().is_none() {
             " (name them with --worker URL, or add them with `covey workers add`)"

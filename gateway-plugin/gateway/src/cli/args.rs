@@ -11,7 +11,6 @@ pub use self::tools::{
     WorkersCommand,
 };
 use super::gateway::GatewayArgs;
-use super::indexer::IndexerArgs;
 use super::init::InitArgs;
 use super::picker::PickerArgs;
 
@@ -33,8 +32,6 @@ pub enum Command {
     Gateway(Box<GatewayArgs>),
     /// Run an endpoint picker for Envoy. It has the same mesh and settings as a gateway.
     Picker(Box<PickerArgs>),
-    /// Run a prefix index for SGLang's router, next to it. It has the settings of a gateway, and a separate mesh.
-    Indexer(Box<IndexerArgs>),
     /// Show whether requests are served and the mesh has converged, all incidents, and what the mesh gains.
     Status(StatusArgs),
     /// Compare the coverage of two gateways, and explain the differences. Name both with --admin.
@@ -67,7 +64,7 @@ mod tests {
     fn all_commands_follow_the_convention() {
         let covey = command::<Cli>();
         assert_eq!(violations(&covey, &[]), [""; 0]);
-        let ask_no_gateway = ["init", "gateway", "picker", "indexer", "hash-key"];
+        let ask_no_gateway = ["init", "gateway", "picker", "hash-key"];
         for tool in covey.get_subcommands() {
             let has_admin = tool.get_arguments().any(|it| it.get_id() == "admin");
             assert_ne!(

@@ -8,7 +8,6 @@ pub mod explain;
 mod fleet;
 pub mod gateway;
 mod incidents;
-pub mod indexer;
 pub mod init;
 pub mod picker;
 pub mod status;

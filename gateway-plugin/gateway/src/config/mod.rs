@@ -32,7 +32,6 @@ use std::time::Duration;
 use arc_swap::ArcSwap;
 use axum::http::{HeaderName, HeaderValue};
 use covey::Transfer;
-use covey_crdt::hash::HashKey;
 use covey_crdt::id::ModelName;
 use covey_crdt::limits::BLOCK_UNITS_MAX;
 use covey_mesh::net::StateConfig;
@@ -130,8 +129,6 @@ pub enum ClientProtocol {
         /// Address for health checks over gRPC.
         health_listen: SocketAddr,
     },
-    /// SGLang's router requests the workers that have a prompt.
-    Indexer,
 }
 
 impl Config {
@@ -233,31 +230,6 @@ impl Config {
             Some(tls) => Some(secrets::grpc(&tls)),
         };
         self.protocol = ClientProtocol::Picker { health_listen };
-        Ok(self)
-    }
-
-    /// Turns the configuration of a gateway into that of an index for SGLang's router.
-    ///
-    /// # Errors
-    /// [`ConfigError`] if other hosts can reach the port, or no events are read.
-    pub fn into_indexer(mut self) -> Result<Self, ConfigError> {
-        if !self.listen.ip().is_loopback() {
-            let problem = "must be a loopback address: SGLang's router does not authenticate; run an indexer next to each router";
-            return Err(ConfigError::new("listen", problem));
-        }
-        let has_events = self.covey.discovers_events
-            || self
-                .covey
-                .workers
-                .iter()
-                .any(|worker| worker.events.is_some());
-        if !has_events && self.workers.services().next().is_none() {
-            let problem = "an indexer needs the KV events of the workers; set the port that their --kv-events-config contains";
-            return Err(ConfigError::new("engines.events_port", problem));
-        }
-        self.tls = None;
-        self.covey.mesh.hash_key = HashKey::OF_ENGINES;
-        self.protocol = ClientProtocol::Indexer;
         Ok(self)
     }
 

@@ -1,4 +1,4 @@
-//! [`GrpcServer`]: serves the connections of Envoy, of health checks and of SGLang's router.
+//! [`GrpcServer`]: serves the connections of Envoy and of health checks.
 
 use std::convert::Infallible;
 use std::pin::pin;

@@ -10,14 +10,14 @@ use covey_status::own::problem;
 use covey_status::{IncidentKind, SecretProblem};
 use tracing::{info, warn};
 
-use crate::config::{ClientProtocol, Config, MeshKeys};
+use crate::config::{Config, MeshKeys};
 
 /// The secrets that the mesh uses, and what is wrong with their files.
 pub(crate) struct Rotation {
     /// `None` if the mesh is off.
     secrets: Option<Secrets>,
-    /// The key in use; `None` for an indexer, whose key is in no file.
-    hash_key: Option<HashKey>,
+    /// The key in use.
+    hash_key: HashKey,
     /// The result of the last poll.
     last_read: Option<Result<MeshKeys, String>>,
     is_last_read_applied: bool,
@@ -32,7 +32,7 @@ impl Rotation {
         let net = mesh.net.as_ref();
         Self {
             secrets: net.and_then(|net| Secrets::new(&net.secret, &net.accepted_secrets).ok()),
-            hash_key: (config.protocol != ClientProtocol::Indexer).then_some(mesh.hash_key),
+            hash_key: mesh.hash_key,
             last_read: None,
             is_last_read_applied: false,
             problem: None,
@@ -99,7 +99,7 @@ impl Rotation {
 
     /// Detects that a restart would change the hash key, now or after the next step of a rotation.
     fn check_hash_key(&self, keys: &MeshKeys, is_rotating: bool) -> Option<SecretProblem> {
-        let is_changed = *self.hash_key.as_ref()? != keys.hash_key;
+        let is_changed = self.hash_key != keys.hash_key;
         match (keys.is_hash_key_derived, is_changed) {
             (true, true) => Some(SecretProblem::DerivedKeyChanged),
             (true, false) => is_rotating.then_some(SecretProblem::DerivedKey),

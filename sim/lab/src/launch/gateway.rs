@@ -1,4 +1,4 @@
-//! [`Gateway`]: a gateway, a picker or an indexer as a process.
+//! [`Gateway`]: a gateway or a picker as a process.
 
 use std::net::SocketAddr;
 use std::process::Command;

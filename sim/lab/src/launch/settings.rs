@@ -16,7 +16,7 @@ impl Settings {
     /// Name of the file.
     pub const FILE: &str = "covey.toml";
 
-    /// Creates the settings of a `gateway`, a `picker` or an `indexer` for the workers w0, w1, …
+    /// Creates the settings of a `gateway` or a `picker` for the workers w0, w1, …
     #[must_use]
     pub fn new(command: &'static str, urls: &[String]) -> Self {
         let flags = (command == "picker").then(|| "--grpc-health-port=0".to_owned());

@@ -283,25 +283,16 @@ async fn unread_responses_at_the_grpc_ports_are_reset_after_the_send_timeout() {
     let worker = FakeWorker::start(|_| Vec::new()).await;
     let (urls, limit) = ([worker.url()], "limits.send_timeout = '1s'");
     let picker = picker_at(&urls, &[limit, "--secure-serving=false"]).await;
-    let indexer = indexer_at(&urls, &[limit]).await;
-    let (check, mut responses) = ("grpc.health.v1.Health/Check", Vec::new());
-    for (address, method) in [
-        (picker.running.listen(), check),
-        (picker.running.health_listen().expect("a port"), check),
-        (
-            indexer.running.listen(),
-            "kv_indexer.v1.KVIndexer/MatchExternalKvPrefix",
-        ),
-    ] {
+    let health = picker.running.health_listen().expect("a port");
+    let mut responses = Vec::new();
+    for address in [picker.running.listen(), health] {
         for window in [0, 1] {
-            let call = Request::post(format!("http://covey/{method}")).body(vec![0_u8; 5].into());
+            let call = Request::post("http://covey/grpc.health.v1.Health/Check")
+                .body(vec![0_u8; 5].into());
             responses.push(send(&stalled(address, window).await, call.expect("a call")).await);
         }
     }
-    until("all are reset", || {
-        [&picker, &indexer].map(|it| it.faults(Fault::SlowClient)) == [4, 2]
-    })
-    .await;
+    until("all are reset", || picker.faults(Fault::SlowClient) == 4).await;
 }
 
 #[tokio::test]

@@ -27,7 +27,6 @@ mod hostile_servers;
 mod http2;
 mod identical;
 mod incidents;
-mod indexer;
 mod init;
 mod keep_alives;
 mod key_limits;

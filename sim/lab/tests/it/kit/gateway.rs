@@ -62,11 +62,6 @@ pub(crate) async fn picker_at(urls: &[String], extra: &[&str]) -> TestGateway {
     start_with(settings("picker", urls), extra).await
 }
 
-/// Starts a prefix index for SGLang's router on free ports.
-pub(crate) async fn indexer_at(urls: &[String], extra: &[&str]) -> TestGateway {
-    start_with(settings("indexer", urls), extra).await
-}
-
 /// Starts a gateway, and waits until it has checked its workers. Without seeds, it also has their records then.
 async fn start_with(settings: Settings, extra: &[&str]) -> TestGateway {
     let dir = tempfile::tempdir().unwrap();
@@ -77,7 +72,6 @@ async fn start_with(settings: Settings, extra: &[&str]) -> TestGateway {
     let source: ConfigSource = match cli.command {
         Command::Gateway(args) => Box::new(move || args.load()),
         Command::Picker(args) => Box::new(move || args.load()),
-        Command::Indexer(args) => Box::new(move || args.load()),
         Command::Status(_)
         | Command::Init(_)
         | Command::Diff(_)

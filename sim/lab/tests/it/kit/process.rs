@@ -99,10 +99,6 @@ impl Process {
         Self::launch(covey(&[]), &Self::settings("gateway", urls).with(extra)).await
     }
 
-    pub(crate) async fn indexer(urls: &[String], extra: &[&str]) -> Self {
-        Self::launch(covey(&[]), &Self::settings("indexer", urls).with(extra)).await
-    }
-
     /// Starts a gateway after a command of the shell, such as `ulimit -n 256`.
     pub(crate) async fn after(script: &str, worker: &FakeWorker, extra: &[&str]) -> Self {
         let mut shell = Command::new("/bin/sh");

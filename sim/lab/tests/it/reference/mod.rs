@@ -158,7 +158,7 @@ fn sections(command: &Command, level: &str, gateway: &[[String; 2]]) -> String {
         about.trim_end_matches('.')
     );
     let mut rows = arguments(command);
-    if ["covey picker", "covey indexer"].contains(&name) {
+    if name == "covey picker" {
         rows.retain(|row| !gateway.contains(row));
         text += "\nIt also has the other flags of [`covey gateway`](#covey-gateway).\n";
     }
