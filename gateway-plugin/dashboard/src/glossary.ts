@@ -8,7 +8,7 @@ export const TERMS = {
   'first token': 'TTFT: the time from the arrival of a streaming request to its first token. Half of the requests are faster than p50, 99 % faster than p99.',
   'cached share': 'Share of the prompt tokens that workers found in their KV cache, and did not compute again.',
   queue: 'Requests that wait in a gateway for a slot or for room in a cache, and requests that wait inside an engine.',
-  goodput: 'Share of the requests that completed within the service level objective (SLO) of their model. The table [goodput] of the configuration sets it.',
+  goodput: 'Share of the requests that completed within the service level objective (SLO) of their model. The table [slo] of the configuration sets it.',
   phases: 'Mean time of a request in the queue of its gateway, then until the engine sends the first token, then until the last token.',
   computed: 'Why prompt tokens were not cached. New: no worker had them. Evicted: a full cache dropped them. Elsewhere: another worker had them. Lost: their worker restarted or left.',
   'changed start': 'Prompt tokens that repeat earlier prompts, but miss because the prompts differ before them, for example in a timestamp. Move the changing part to the end.',

@@ -20,9 +20,9 @@ imagePullSecrets: []
 
 # Further settings, with the names and the structure of docs/covey.toml. A change restarts the pods one at a time.
 config: {}
-#   goodput: {ttft: 2s, time_per_output_token: 50ms}   # the SLO of the dashboard and the alerts
+#   slo: {ttft: 2s, tpot: 50ms}                        # the SLO of the dashboard and the alerts
 #   limits: {queue_timeout: 50s}                       # longest wait in an overload; default: 10m
-#   admission: {"*": false}                            # conversations do not wait for room in the caches
+#   admission_control: {"*": false}                    # conversations do not wait for room in the caches
 extraArgs: []            # further flags, for example --endpoints-max=1 for a picker behind agentgateway
 
 secret:

@@ -54,15 +54,19 @@ impl ConfigError {
         error: &toml::de::Error,
         is_top_level: impl Fn(&str) -> bool,
     ) -> Self {
-        let before = error
-            .span()
-            .and_then(|span| text.get(..span.start))
-            .unwrap_or_default();
-        let place = format!("line {}", before.matches('\n').count() + 1);
+        let offset = error.span().map_or(0, |span| span.start);
         let message = error.message().trim_end().replace('\n', ", ");
         let problem = unknown_key(&message, is_top_level)
             .unwrap_or_else(|| message.replace("invalid socket address syntax", NO_ADDRESS));
-        Self { place, problem }
+        Self::at_line(line_number(text, offset), problem)
+    }
+
+    /// Creates an error for a line of the configuration file.
+    pub(super) fn at_line(line: usize, problem: String) -> Self {
+        Self {
+            place: format!("line {line}"),
+            problem,
+        }
     }
 
     pub(super) fn in_file(self, path: &Path) -> Self {
@@ -71,6 +75,12 @@ impl ConfigError {
             ..self
         }
     }
+}
+
+/// Returns the 1-based number of the line that contains the byte at `offset`.
+pub(super) fn line_number(text: &str, offset: usize) -> usize {
+    let before = text.get(..offset).unwrap_or_default();
+    before.matches('\n').count() + 1
 }
 
 /// Returns the name of a setting's flag, without dashes.

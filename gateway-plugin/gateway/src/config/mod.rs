@@ -8,15 +8,16 @@
 mod discovery;
 mod endpoint;
 mod error;
-mod goodput;
 mod key_path;
 mod mesh;
 mod models;
 mod paths;
 pub(crate) mod quantity;
+mod renamed;
 mod secret_files;
 mod secrets;
 mod settings;
+mod slo;
 #[cfg(test)]
 mod tests;
 mod tokens;
@@ -116,6 +117,8 @@ pub struct Config {
     /// Whether the clients of a picker can use any path and select their workers. For the extension's conformance
     /// tests.
     pub conformance_testing: bool,
+    /// Warnings about deprecated keys in the configuration file.
+    pub deprecations: Vec<String>,
 }
 
 /// Protocol of the port for clients.
@@ -188,6 +191,7 @@ impl Config {
             endpoints_max: endpoints_max(settings)?,
             test_hooks: false,
             conformance_testing: false,
+            deprecations: settings.deprecations.clone(),
         })
     }
 
@@ -233,10 +237,10 @@ impl Config {
         Ok(self)
     }
 
-    /// Returns the problems of the tokenizer files that do not stop the gateway.
+    /// Returns the problems that do not stop the gateway: deprecated settings and tokenizer warnings.
     #[must_use]
     pub fn warnings(&self) -> Vec<String> {
-        let mut warnings = Vec::new();
+        let mut warnings = self.deprecations.clone();
         for (model, tokenizer) in &self.covey.tokens.tokenizers {
             let named = |warning| format!("the tokenizer of {model}: {warning}");
             warnings.extend(tokenizer.warnings().iter().map(named));
@@ -386,8 +390,8 @@ fn library(settings: &Settings, list: &WorkerList) -> Result<covey::Config, Conf
     config.host_cost = engines.host_cost;
     config.storage_cost = engines.storage_cost;
     config.policy = settings.policy;
-    settings.goodput.apply(&mut config)?;
-    config.admission = models::admission(&settings.admission)?;
+    settings.slo.apply(&mut config)?;
+    config.admission = models::admission_control(&settings.admission_control)?;
     config.routing_mode = models::routing_modes(&settings.routing_mode)?;
     config.transfer = engines.transfer;
     // A decode worker of SGLang cannot compute a prompt.

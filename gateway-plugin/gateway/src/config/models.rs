@@ -96,11 +96,11 @@ pub(super) fn routing_modes(
     given.iter().map(parse).collect()
 }
 
-pub(super) fn admission(
+pub(super) fn admission_control(
     given: &BTreeMap<String, bool>,
 ) -> Result<BTreeMap<ModelName, bool>, ConfigError> {
     given
         .iter()
-        .map(|(model, is_on)| Ok((key("admission", model)?, *is_on)))
+        .map(|(model, is_on)| Ok((key("admission_control", model)?, *is_on)))
         .collect()
 }

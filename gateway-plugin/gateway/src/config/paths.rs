@@ -6,8 +6,7 @@
 
 use std::path::Path;
 
-use serde::de::DeserializeOwned;
-use toml::de::{DeTable, DeValue, Deserializer};
+use toml::de::{DeTable, DeValue};
 
 use super::error::ConfigError;
 
@@ -15,29 +14,22 @@ use super::error::ConfigError;
 const OTHER_PATHS: [&str; 2] = ["kubeconfig", "tokenizers"];
 /// Tables whose keys are names of models. A model can have any name.
 const BY_MODEL: [&str; 5] = [
-    "admission",
+    "admission_control",
     "by_model",
     "aliases",
     "routing_mode",
     "attention_chunks",
 ];
 
-/// Reads a document whose relative paths start at `directory`.
+/// Prepends `directory` to every relative path in `document`.
 ///
 /// Symbolic links are not resolved. Kubernetes mounts a file as a link into a directory that it deletes at the next
 /// update.
 ///
 /// # Errors
-/// [`ConfigError`] with the line and the key.
-pub(super) fn parse<T: DeserializeOwned>(text: &str, directory: &Path) -> Result<T, ConfigError> {
-    let is_top_level = |key: &str| {
-        let error = toml::from_str::<T>(&format!("{key:?} = 0")).err();
-        error.is_none_or(|error| !error.message().starts_with("unknown field"))
-    };
-    let syntax = |error| ConfigError::syntax(text, &error, is_top_level);
-    let mut document = DeTable::parse(text).map_err(syntax)?;
-    resolve_table(document.get_mut(), None, directory)?;
-    T::deserialize(Deserializer::from(document)).map_err(syntax)
+/// [`ConfigError`] if a resulting path is not valid UTF-8.
+pub(super) fn resolve_all(document: &mut DeTable<'_>, directory: &Path) -> Result<(), ConfigError> {
+    resolve_table(document, None, directory)
 }
 
 fn is_path(key: &str) -> bool {
@@ -90,7 +82,7 @@ mod tests {
     use crate::config::Settings;
 
     fn read(text: &str) -> Result<Settings, ConfigError> {
-        parse(text, Path::new("etc/covey"))
+        Settings::parse_in(text, Path::new("etc/covey"))
     }
 
     /// Returns the names and types of the fields of all structs that are read from a configuration file.

@@ -8,13 +8,14 @@ use std::time::Duration;
 use covey::{Policy, Role, Transfer};
 use covey_router::index::ReuseSettings;
 use serde::{Deserialize, Deserializer};
+use toml::de::DeTable;
 
 use super::error::ConfigError;
-use super::goodput::GoodputSettings;
 use super::key_path::KeyPath;
 use super::mesh::MeshSettings;
-use super::paths;
 use super::quantity::{bytes, duration, duration_or_zero, optional_duration};
+use super::slo::SloSettings;
+use super::{paths, renamed};
 
 /// All settings of a gateway.
 #[derive(Clone, Debug, Deserialize)]
@@ -45,9 +46,9 @@ pub struct Settings {
     /// Routing mode by model: `on`, `off` or `shadow`. `*` stands for all models.
     pub routing_mode: BTreeMap<String, String>,
     /// Whether new conversations wait while live ones fill the caches, by model. `*` stands for all models.
-    pub admission: BTreeMap<String, bool>,
+    pub admission_control: BTreeMap<String, bool>,
     /// The SLO.
-    pub goodput: GoodputSettings,
+    pub slo: SloSettings,
     /// Header that names the session of a request.
     pub session_header: Option<String>,
     /// Additional paths that clients can use.
@@ -86,6 +87,9 @@ pub struct Settings {
     pub log: LogSettings,
     /// Traces of decisions.
     pub traces: TraceSettings,
+    /// Warnings about deprecated keys in the file. Filled in by the parser; not a setting.
+    #[serde(skip)]
+    pub deprecations: Vec<String>,
 }
 
 impl Default for Settings {
@@ -102,8 +106,8 @@ impl Default for Settings {
             engines: EngineSettings::default(),
             policy: Policy::default(),
             routing_mode: BTreeMap::new(),
-            admission: BTreeMap::new(),
-            goodput: GoodputSettings::default(),
+            admission_control: BTreeMap::new(),
+            slo: SloSettings::default(),
             session_header: None,
             allow_paths: Vec::new(),
             expose_decisions: false,
@@ -122,6 +126,7 @@ impl Default for Settings {
             limits: LimitSettings::default(),
             log: LogSettings::default(),
             traces: TraceSettings::default(),
+            deprecations: Vec::new(),
         }
     }
 }
@@ -468,33 +473,59 @@ impl Default for TraceSettings {
 }
 
 impl Settings {
-    /// Reads a file. Its paths are relative to the directory in which `path` names it.
+    /// Reads a configuration file. Relative paths in it are resolved against the file's directory.
     ///
     /// # Errors
-    /// [`ConfigError`] with the line and the key.
+    /// [`ConfigError`] if the file is unreadable or invalid.
     pub fn read(path: &Path) -> Result<Self, ConfigError> {
-        let text = std::fs::read_to_string(path);
-        let text = text.map_err(|error| {
+        let text = std::fs::read_to_string(path).map_err(|error| {
             ConfigError::new("--config", format!("cannot read {path:?}: {error}"))
         })?;
+
         let directory = path.parent().unwrap_or(Path::new(""));
-        paths::parse(&text, directory).map_err(|error| error.in_file(path))
+        let mut settings = Self::parse_in(&text, directory).map_err(|error| error.in_file(path))?;
+        for warning in &mut settings.deprecations {
+            *warning = format!("{}, {warning}", path.display());
+        }
+        Ok(settings)
     }
 
-    /// Returns whether a file sets a top-level key.
+    /// Returns whether the file at `path` sets the top-level `key`. An unreadable or invalid file sets nothing.
     #[must_use]
     pub fn contains(path: &Path, key: &str) -> bool {
         let text = std::fs::read_to_string(path).unwrap_or_default();
         toml::from_str::<toml::Table>(&text).is_ok_and(|table| table.contains_key(key))
     }
 
-    /// Reads the text of a file in the working directory.
+    /// Parses TOML text. Relative paths stay relative to the working directory.
     ///
     /// # Errors
-    /// [`ConfigError`] with the line and the key.
+    /// [`ConfigError`] with the offending line.
     pub fn parse(text: &str) -> Result<Self, ConfigError> {
-        paths::parse(text, Path::new(""))
+        Self::parse_in(text, Path::new(""))
     }
+
+    /// Parses TOML text, accepting renamed keys and resolving relative paths against `directory`.
+    pub(super) fn parse_in(text: &str, directory: &Path) -> Result<Self, ConfigError> {
+        let syntax_error = |error| ConfigError::syntax(text, &error, is_top_level_key);
+        let mut document = DeTable::parse(text).map_err(syntax_error)?;
+
+        let deprecations = renamed::migrate(document.get_mut(), text)?;
+        paths::resolve_all(document.get_mut(), directory)?;
+
+        let settings =
+            Self::deserialize(toml::de::Deserializer::from(document)).map_err(syntax_error)?;
+        Ok(Self {
+            deprecations,
+            ..settings
+        })
+    }
+}
+
+/// Returns whether `key` is a top-level setting, by trying to deserialize a document that contains only that key.
+fn is_top_level_key(key: &str) -> bool {
+    let error = toml::from_str::<Settings>(&format!("{key:?} = 0")).err();
+    error.is_none_or(|error| !error.message().starts_with("unknown field"))
 }
 
 fn policy<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Policy, D::Error> {

@@ -54,6 +54,10 @@ impl Reloader {
     }
 
     fn apply(&self, new: Config) -> Result<Vec<&'static str>, ConfigError> {
+        for warning in &new.deprecations {
+            warn!("{warning}");
+        }
+
         let old = self.config.load_full();
         let fixed = old.fixed_differences(&new);
         let found = self.services.found.lock().clone();

@@ -86,9 +86,7 @@ fn overload(pool: &ModelView, missed_share: Option<f64>) -> Finding {
     };
     let other = match waiting {
         _ if lacks_room => "Or give the engines larger caches, for example in host memory.",
-        0 | 1 => {
-            "If the engines are this slow without load, raise the limits in `[goodput]` instead."
-        }
+        0 | 1 => "If the engines are this slow without load, raise the limits in `[slo]` instead.",
         _ => "Or lower the load, for example with limits of keys.",
     };
     let needed = pool
@@ -173,7 +171,7 @@ fn evictions(pool: &str, recent: &Counts) -> Option<Finding> {
             "{:.0} % of the prompt tokens of the last 30 s were computed again after a pause of under a minute.",
             100.0 * share
         ),
-        "Add workers, or give the engines larger caches, for example in host memory. Check that `admission` is on.",
+        "Add workers, or give the engines larger caches, for example in host memory. Check that `admission_control` is on.",
     );
     Some(Finding::new(
         IncidentKind::CacheMisses,

@@ -26,7 +26,10 @@ pub(crate) async fn check(report: &mut Report, installation: &Installation) {
         2 * CACHE_BLOCKS * BLOCK_TOKENS / tokens as usize,
         Vec::new(),
     );
-    for setting in ["admission.'*' = false", "admission.'*' = true"] {
+    for setting in [
+        "admission_control.'*' = false",
+        "admission_control.'*' = true",
+    ] {
         let setup = Setup {
             gateways: 2,
             tokenizer: None,

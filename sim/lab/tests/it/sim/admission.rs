@@ -9,7 +9,7 @@ async fn gateways_keep_the_cache_from_thrashing_and_show_who_waits() {
     })
     .await;
     let (mesh, settings) = (Mesh::new().unwrap(), Served::settings("gateway", &workers));
-    let settings = settings.with(&["admission.'*' = false\nadmission.a = true"]);
+    let settings = settings.with(&["admission_control.'*' = false\nadmission_control.a = true"]);
     let gateways = Process::members(&mesh, 2, &settings).await;
     let mut agents = Agents::start(
         &Vec::from_iter(gateways.iter().map(|it| it.url(""))),
