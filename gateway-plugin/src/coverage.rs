@@ -15,7 +15,7 @@ use covey_crdt::id::{BootId, Incarnation, WorkerId};
 use covey_crdt::keyspace::{Keyspace, Unit};
 use covey_crdt::scope::Scope;
 use covey_mesh::input::Local;
-use covey_mesh::net::Secrets;
+use covey_mesh_net::Secrets;
 use covey_prompt::RequestKey;
 use covey_router::engine::UNTRACKED;
 use covey_router::fleet::ModelCard;

@@ -64,7 +64,7 @@ mod supervisor;
 pub use covey_crdt::hash::HashKey;
 pub use covey_crdt::id::{ModelName, WorkerId};
 pub use covey_crdt::scope::Scope;
-pub use covey_mesh::net::{NetConfig, Secrets, StateConfig, derive_hash_key, load_secret};
+pub use covey_mesh_net::{NetConfig, Secrets, StateConfig, derive_hash_key, load_secret};
 pub use covey_prompt::{Api, Client, Request, Subset, Work};
 #[cfg(feature = "tokens")]
 pub use covey_prompt::{Tokenizer, TokenizerOptions};

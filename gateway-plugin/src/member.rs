@@ -9,9 +9,9 @@ use std::time::Duration;
 
 use covey_crdt::id::WorkerId;
 use covey_mesh::input::Local;
-use covey_mesh::net::{MakeHost, Mesh, MeshConfig, NoHost};
 use covey_mesh::node::NodeConfig;
 use covey_mesh::status::Phase;
+use covey_mesh_net::{MakeHost, Mesh, MeshConfig, NoHost};
 use covey_router::{Clock, Config, Router, Sink, Subscriptions};
 use tokio::runtime::Handle;
 use tokio::sync::{Semaphore, oneshot};
@@ -47,7 +47,7 @@ impl Member {
             // A unit test pauses the thread until its queue is half full, however long that takes.
             config.stall_after = Duration::from_secs(3_600);
         }
-        let mesh = covey_mesh::net::start(config).map_err(StartError::Mesh)?;
+        let mesh = covey_mesh_net::start(config).map_err(StartError::Mesh)?;
         router.link().connect(MeshSink {
             mesh: mesh.clone(),
             runtime: Handle::try_current().ok(),

@@ -22,7 +22,7 @@ pub enum StartError {
     },
     /// The member of the mesh cannot be started, for example because its address is in use.
     #[error("cannot start the mesh: {0}")]
-    Mesh(covey_mesh::net::StartError),
+    Mesh(covey_mesh_net::StartError),
     /// The HTTP client for probes cannot be created. Fault: the TLS configuration of the system.
     #[error("cannot create the HTTP client: {0}")]
     Client(Box<dyn Error + Send + Sync>),

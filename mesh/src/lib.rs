@@ -1,7 +1,7 @@
 //! The coverage mesh: replication of coverage between gateways.
 //!
 //! [`node::Node`] is the protocol as a value: inputs in, outputs queued, time as an argument. It never blocks, spawns,
-//! logs, reads a clock or draws ambient randomness. `net` (feature `net`) drives it with tokio, quinn and chitchat. The
+//! logs, reads a clock or draws ambient randomness. `covey-mesh-net` drives it with tokio, quinn and chitchat. The
 //! simulator drives it in virtual time.
 //!
 //! Links are reliable and ordered for each traffic class (push, control, repair). A host never
@@ -29,8 +29,6 @@ mod load;
 pub mod load_sample;
 mod log;
 mod members;
-#[cfg(feature = "net")]
-pub mod net;
 pub mod node;
 mod node_config;
 mod observe;

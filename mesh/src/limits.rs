@@ -51,7 +51,7 @@ pub(crate) const EXCHANGE_PEERS: usize = 64;
 /// Exchanges contain the positions of feeds that this gateway does not read only once in this time, in milliseconds.
 pub(crate) const OTHER_FEEDS_MS: u64 = 10_000;
 /// For each further group of this many peers, information that several peers send is sent less often.
-pub(crate) const GROUP_PEERS: usize = 16;
+pub const GROUP_PEERS: usize = 16;
 /// Period of maintenance, in milliseconds.
 pub const MAINTENANCE_MS: u64 = 100;
 /// Period of summaries, in milliseconds (jittered by an eighth).

@@ -522,6 +522,12 @@ impl Node {
         self.clock.state()
     }
 
+    /// Returns the node's configuration.
+    #[must_use]
+    pub const fn config(&self) -> &NodeConfig {
+        &self.config
+    }
+
     /// Returns the replica.
     #[must_use]
     pub const fn replica(&self) -> &Replica {

@@ -16,7 +16,7 @@ pub struct NetConfig {
     pub advertise: Option<SocketAddr>,
     /// Peers to dial: `host:port` or `address:port`. Names are resolved again before each dial.
     pub seeds: Vec<String>,
-    /// Shared secret of the mesh, at least `net::SECRET_BYTES_MIN` random bytes. Every process
+    /// Shared secret of the mesh, at least `covey_mesh_net::SECRET_BYTES_MIN` random bytes. Every process
     /// that has it can join.
     pub secret: Arc<[u8]>,
     /// Secrets that peers can present instead of `secret`, during a rotation. `Mesh::set_secrets`
@@ -60,11 +60,4 @@ pub struct StateConfig {
 impl StateConfig {
     /// Default of [`Self::interval`].
     pub const INTERVAL: Duration = Duration::from_secs(30);
-
-    #[cfg(feature = "net")]
-    pub(crate) fn interval_ms(&self) -> u64 {
-        u32::try_from(self.interval.as_millis())
-            .unwrap_or(u32::MAX)
-            .into()
-    }
 }

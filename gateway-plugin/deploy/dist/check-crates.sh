@@ -3,14 +3,14 @@
 # shellcheck source-path=SCRIPTDIR
 source "$(dirname "$0")/common.sh"
 
-CRATES=(covey-{crdt,mesh,prompt,events,router} covey)
+CRATES=(covey-{crdt,mesh,mesh-net,prompt,events,router} covey)
 CRATE_BYTES_MAX=1000000
 target=${CARGO_TARGET_DIR:-target}
 
 # Cargo passes these crates through a temporary registry, and assumes that a version in a registry never changes. It would verify
 # against the sources and libraries of the previous run.
-rm -rf "${CARGO_HOME:-$HOME/.cargo}"/registry/src/-*/covey-{crdt,mesh,prompt,events,router}-"$version"
-for sources in "$target"/debug/deps/covey_{crdt,mesh,prompt,events,router}-*.d; do
+rm -rf "${CARGO_HOME:-$HOME/.cargo}"/registry/src/-*/covey-{crdt,mesh,mesh-net,prompt,events,router}-"$version"
+for sources in "$target"/debug/deps/covey_{crdt,mesh,mesh_net,prompt,events,router}-*.d; do
   if grep -qs /registry/src/- "$sources"; then rm -f "$target/debug/deps/lib$(basename "$sources" .d)".{rlib,rmeta}; fi
 done
 

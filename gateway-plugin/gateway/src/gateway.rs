@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use arc_swap::ArcSwap;
 use covey::Covey;
-use covey_mesh::net::Mesh;
 use covey_mesh::status::Status;
+use covey_mesh_net::Mesh;
 use covey_router::Router;
 use parking_lot::Mutex;
 use tokio::time::timeout;

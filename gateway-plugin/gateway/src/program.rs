@@ -15,7 +15,7 @@ use crate::telemetry::ACCESS_TARGET;
 #[cfg(feature = "otel")]
 use crate::telemetry::otel;
 use crate::{app, cli};
-use covey_mesh::net::{hash_key_text, load_secret};
+use covey_mesh_net::{hash_key_text, load_secret};
 use serde_json::json;
 use tracing_appender::non_blocking::{NonBlocking, WorkerGuard};
 use tracing_subscriber::fmt::format::FmtSpan;
@@ -181,7 +181,7 @@ fn state_dir_warning(dir: &Path) -> Option<String> {
     let probe = existing.join(format!(".covey-check-{}", std::process::id()));
     let result = std::fs::File::create_new(&probe).and_then(|_| std::fs::remove_file(&probe));
     let (dir, error) = (dir.to_owned(), result.err()?);
-    Some(covey_mesh::net::StartError::StateDir { dir, error }.to_string())
+    Some(covey_mesh_net::StartError::StateDir { dir, error }.to_string())
 }
 
 /// Receives log events and spans.

@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use covey_crdt::id::WorkerId;
-use covey_mesh::net::{Mesh, Secrets};
 use covey_mesh::status::Phase;
+use covey_mesh_net::{Mesh, Secrets};
 use covey_prompt::{Api, Client, Request, Work};
 use covey_router::fleet::Drain;
 use covey_router::{

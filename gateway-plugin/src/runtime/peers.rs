@@ -3,8 +3,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use covey_mesh::net::Mesh;
 use covey_mesh::status::PeerStatus;
+use covey_mesh_net::Mesh;
 use covey_router::Router;
 use tokio::time::{MissedTickBehavior, interval, timeout};
 

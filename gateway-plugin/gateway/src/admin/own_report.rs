@@ -7,8 +7,8 @@ use std::collections::BTreeMap;
 
 use covey_mesh::input::{Problem, RoutingStats, short_text};
 use covey_mesh::limits::SEQ_MAX;
-use covey_mesh::net::{LinkFailure, NetSnapshot, RefusalCause, SavedState, WireVersions};
 use covey_mesh::status::Status;
+use covey_mesh_net::{LinkFailure, NetSnapshot, RefusalCause, SavedState, WireVersions};
 use covey_router::Outcome;
 use covey_status::own::{OwnProblems, RecentIncrease, problem, shared_settings, short_hash};
 use covey_status::text::plural;

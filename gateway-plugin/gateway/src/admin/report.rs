@@ -42,8 +42,8 @@ impl Quantiles {
     }
 }
 
-impl From<covey_mesh::net::Quantiles> for Quantiles {
-    fn from(q: covey_mesh::net::Quantiles) -> Self {
+impl From<covey_mesh_net::Quantiles> for Quantiles {
+    fn from(q: covey_mesh_net::Quantiles) -> Self {
         Self {
             count: q.count,
             p50: q.p50,

@@ -8,8 +8,8 @@ use axum::Router;
 use axum::extract::State;
 use axum::http::StatusCode;
 use axum::routing::{MethodRouter, post};
-use covey_mesh::net::Mesh;
 use covey_mesh::node::Node;
+use covey_mesh_net::Mesh;
 use tracing::warn;
 
 /// Duration of a stall. The watchdog waits less, so the stalled thread still exists when its successor runs.

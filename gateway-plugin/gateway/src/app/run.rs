@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use covey::internal::supervise;
 use covey::{Covey, StartError};
-use covey_mesh::net::StartError as MeshError;
+use covey_mesh_net::StartError as MeshError;
 use tokio::net::TcpListener;
 use tokio::sync::watch;
 use tokio::task::{JoinHandle, JoinSet, spawn_blocking};

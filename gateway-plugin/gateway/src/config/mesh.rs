@@ -5,7 +5,7 @@ use std::path::PathBuf;
 
 use covey::MeshSettings as Mesh;
 use covey_crdt::id::GatewayName;
-use covey_mesh::net::NetConfig;
+use covey_mesh_net::NetConfig;
 use covey_router::is_localhost;
 use serde::Deserialize;
 

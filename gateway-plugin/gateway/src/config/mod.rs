@@ -35,7 +35,7 @@ use axum::http::{HeaderName, HeaderValue};
 use covey::Transfer;
 use covey_crdt::id::ModelName;
 use covey_crdt::limits::BLOCK_UNITS_MAX;
-use covey_mesh::net::StateConfig;
+use covey_mesh_net::StateConfig;
 use ipnet::IpNet;
 use rustls::ServerConfig;
 use tracing_subscriber::EnvFilter;

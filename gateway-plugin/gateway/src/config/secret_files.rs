@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use covey_crdt::hash::HashKey;
-use covey_mesh::net::{ACCEPTED_SECRETS_MAX, SecretError, derive_hash_key, load_secret};
+use covey_mesh_net::{ACCEPTED_SECRETS_MAX, SecretError, derive_hash_key, load_secret};
 
 use super::error::ConfigError;
 

@@ -115,7 +115,7 @@ impl Default for Settings {
             block_bytes: 256,
             placement_ttl: Duration::from_secs(3_600),
             state_dir: None,
-            save_interval: covey_mesh::net::StateConfig::INTERVAL,
+            save_interval: covey_mesh_net::StateConfig::INTERVAL,
             tokens: TokenSettings::default(),
             mesh: MeshSettings::default(),
             keys: Vec::new(),

@@ -5,7 +5,7 @@
 
 use covey_crdt::hash::HashKey;
 use covey_mesh::input::Problem;
-use covey_mesh::net::{Mesh, Secrets};
+use covey_mesh_net::{Mesh, Secrets};
 use covey_status::own::problem;
 use covey_status::{IncidentKind, SecretProblem};
 use tracing::{info, warn};

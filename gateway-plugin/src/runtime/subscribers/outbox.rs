@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use covey_mesh::input::Local;
-use covey_mesh::net::{COMMANDS_MAX, Mesh};
+use covey_mesh_net::{COMMANDS_MAX, Mesh};
 use tokio::sync::Mutex;
 use tokio::time::sleep;
 

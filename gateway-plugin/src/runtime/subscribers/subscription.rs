@@ -9,7 +9,7 @@ use covey_crdt::id::{Incarnation, ReplicaId, WorkerId};
 use covey_events::subscriber::{Input, Output, SubscriberConfig, SubscriberEvent, Why};
 use covey_mesh::feed::{FeedHealth, FeedReport, Role};
 use covey_mesh::input::Local;
-use covey_mesh::net::Mesh;
+use covey_mesh_net::Mesh;
 use covey_router::Router;
 use covey_router::fleet::FeedState;
 use tokio::sync::Notify;

@@ -2,7 +2,7 @@
 
 use std::net::UdpSocket;
 
-use covey_mesh::net::NetConfig;
+use covey_mesh_net::NetConfig;
 use covey_prompt::Api;
 use covey_router::MeshSettings;
 use serde_json::json;

@@ -1,7 +1,7 @@
 //! KV events, from the engine's socket to the replica.
 
 use bytes::Bytes;
-use covey_mesh::net::COMMANDS_MAX;
+use covey_mesh_net::COMMANDS_MAX;
 use serde_json::json;
 use zeromq::{PubSocket, Socket as _, SocketSend as _, ZmqMessage};
 

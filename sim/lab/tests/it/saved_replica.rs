@@ -8,8 +8,8 @@ use covey_crdt::hash::{BlockHash, HashKey};
 use covey_crdt::id::{BootId, GatewayName, Incarnation, ModelName, WorkerId};
 use covey_crdt::keyspace::{Keyspace, Unit};
 use covey_mesh::input::Local;
-use covey_mesh::net::{MeshConfig, NoHost, StateConfig};
 use covey_mesh::node::NodeConfig;
+use covey_mesh_net::{MeshConfig, NoHost, StateConfig};
 use covey_status::IncidentKind;
 use xxhash_rust::xxh3::xxh3_64;
 
@@ -183,7 +183,7 @@ fn write_replica(dir: &Path, workers: u64) {
         interval: Duration::from_secs(3_600),
     });
     config.stall_after = Duration::from_secs(600);
-    let mesh = covey_mesh::net::start(config).expect("it starts");
+    let mesh = covey_mesh_net::start(config).expect("it starts");
     let model = ModelName::new("large").expect("a name");
     let keyspace = Arc::new(Keyspace::new(model, Unit::Tokens, 16, key_id).expect("a keyspace"));
     let boot_id = BootId::new("boot").expect("a boot ID");

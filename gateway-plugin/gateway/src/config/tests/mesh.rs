@@ -28,7 +28,7 @@ fn the_hash_key_comes_from_the_secret_or_a_file() {
     let base = format!("[mesh]\nname = 'a'\nsecret_file = '{}'\n", secret.path());
     let key =
         |extra: &str| parse(&format!("{base}{extra}")).map(|config| config.covey.mesh.hash_key);
-    assert_eq!(key(""), Ok(covey_mesh::net::derive_hash_key(&[b'k'; 40])));
+    assert_eq!(key(""), Ok(covey_mesh_net::derive_hash_key(&[b'k'; 40])));
     let file = File::new(
         b"000102030405060708090a0b0c0d0e0f101112131415161718191a1b1c1d1e1f\n",
         0o600,

@@ -3,7 +3,7 @@
 use std::fmt::Error;
 
 use covey_mesh::class::Class;
-use covey_mesh::net::{ByClass, NetSnapshot, Quantiles, SavedState};
+use covey_mesh_net::{ByClass, NetSnapshot, Quantiles, SavedState};
 
 use crate::telemetry::page::{Page, seconds};
 

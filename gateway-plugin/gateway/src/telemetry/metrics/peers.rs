@@ -6,8 +6,8 @@
 use std::fmt::Error;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use covey_mesh::net::LinkSnapshot;
 use covey_mesh::status::{PeerStatus, Status};
+use covey_mesh_net::LinkSnapshot;
 use covey_status::SILENT_MS_MAX;
 
 use crate::telemetry::page::{Page, flag, seconds};

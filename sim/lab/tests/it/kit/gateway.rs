@@ -130,7 +130,7 @@ impl Deref for TestGateway {
 }
 
 impl TestGateway {
-    pub(crate) fn mesh(&self) -> &covey_mesh::net::Mesh {
+    pub(crate) fn mesh(&self) -> &covey_mesh_net::Mesh {
         self.running.gateway().mesh()
     }
 

@@ -1,0 +1,181 @@
+//! Format of the streams: one byte for the traffic class, then frames with a little-endian u32 length prefix. The
+//! control stream starts with a hello, which proves that the sender has accepted the peer's certificate.
+//!
+//! Upholds I9: each length is checked before allocation.
+
+use std::net::SocketAddr;
+
+use bytes::Bytes;
+use covey_crdt::id::ReplicaId;
+use covey_mesh::limits::{FRAME_BYTES_MAX, WIRE_VERSION};
+use quinn::{ConnectionError, ReadError, ReadExactError, RecvStream, WriteError};
+
+const HELLO_BYTES_MAX: u32 = 128;
+const _: () = assert!(FRAME_BYTES_MAX <= u32::MAX as usize);
+const HELLO_MAGIC: &[u8; 6] = b"covey\x01";
+
+/// Reason for the end of a stream.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub(crate) enum FrameError {
+    /// A length prefix exceeds the limit. Fault: peer. Close the link.
+    #[error("a frame of {bytes} bytes exceeds the limit")]
+    TooLong {
+        /// The length.
+        bytes: u32,
+    },
+    /// The connection has ended.
+    #[error("the connection ended")]
+    Ended,
+    /// The stream ended within a frame, or was reset or refused, while the connection is still open. Its frames are
+    /// lost. Fault: peer. Close the link.
+    #[error("a stream ended within a frame, or was reset or refused")]
+    Cut,
+    /// The sender finished the stream between two frames: it shuts down.
+    #[error("the stream ended")]
+    Finished,
+}
+
+impl From<ReadExactError> for FrameError {
+    fn from(error: ReadExactError) -> Self {
+        match error {
+            ReadExactError::ReadError(ReadError::ConnectionLost(_)) => Self::Ended,
+            ReadExactError::ReadError(_) | ReadExactError::FinishedEarly(_) => Self::Cut,
+        }
+    }
+}
+
+impl From<WriteError> for FrameError {
+    fn from(error: WriteError) -> Self {
+        match error {
+            WriteError::ConnectionLost(_) => Self::Ended,
+            WriteError::Stopped(_) | WriteError::ClosedStream | WriteError::ZeroRttRejected => {
+                Self::Cut
+            }
+        }
+    }
+}
+
+impl From<ConnectionError> for FrameError {
+    fn from(_: ConnectionError) -> Self {
+        Self::Ended
+    }
+}
+
+/// Reads the first byte of a stream. It is the number of a traffic class, or marks the proofs of `reauthentication`.
+pub(crate) async fn read_kind(stream: &mut RecvStream) -> Result<u8, FrameError> {
+    let mut byte = [0];
+    stream.read_exact(&mut byte).await?;
+    Ok(byte[0])
+}
+
+/// Reads a frame of the node.
+pub(crate) async fn read_frame(stream: &mut RecvStream) -> Result<Bytes, FrameError> {
+    read_bounded(stream, FRAME_BYTES_MAX as u32).await
+}
+
+/// Reads a frame of at most `bytes_max` bytes.
+pub(crate) async fn read_bounded(
+    stream: &mut RecvStream,
+    bytes_max: u32,
+) -> Result<Bytes, FrameError> {
+    let mut length = [0; 4];
+    match stream.read_exact(&mut length).await {
+        Ok(()) => {}
+        Err(ReadExactError::FinishedEarly(0)) => return Err(FrameError::Finished),
+        Err(error) => return Err(error.into()),
+    }
+    let bytes = u32::from_le_bytes(length);
+    if bytes > bytes_max {
+        return Err(FrameError::TooLong { bytes });
+    }
+    let mut frame = vec![0; bytes as usize];
+    stream.read_exact(&mut frame).await?;
+    Ok(frame.into())
+}
+
+/// Returns the length prefix of a frame.
+pub(crate) fn prefix(frame: &[u8]) -> Bytes {
+    let bytes = u32::try_from(frame.len()).expect("frames are much smaller than 4 GiB");
+    Bytes::copy_from_slice(&bytes.to_le_bytes())
+}
+
+/// Returns the bytes to write for a frame of the node, on a link with this wire version. The first two bytes of a frame
+/// are its version.
+pub(crate) fn with_header(frame: Bytes, version: u16) -> [Bytes; 2] {
+    if version == WIRE_VERSION {
+        return [prefix(&frame), frame];
+    }
+    let header = [&prefix(&frame)[..], &version.to_le_bytes()].concat();
+    [header.into(), frame.slice(2..)]
+}
+
+/// The first frame of the control stream. A later version can append a zero byte and more fields.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Hello {
+    /// Replica ID of the sender. It must equal the replica ID in its certificate.
+    pub(crate) replica_id: ReplicaId,
+    /// The dialler's number of this connection; later dials have larger numbers. 0 from the accepting side.
+    pub(crate) dial: u64,
+    /// Address at which the sender accepts connections.
+    pub(crate) advertised: SocketAddr,
+}
+
+impl Hello {
+    pub(crate) fn encode(&self) -> Vec<u8> {
+        let mut bytes = HELLO_MAGIC.to_vec();
+        bytes.extend_from_slice(&self.replica_id.0.to_le_bytes());
+        bytes.extend_from_slice(&self.dial.to_le_bytes());
+        bytes.extend_from_slice(self.advertised.to_string().as_bytes());
+        bytes
+    }
+
+    fn decode(bytes: &[u8]) -> Option<Self> {
+        let rest = bytes.strip_prefix(HELLO_MAGIC)?;
+        let (replica_id, rest) = rest.split_first_chunk::<16>()?;
+        let (dial, rest) = rest.split_first_chunk::<8>()?;
+        let address = rest.split(|byte| *byte == 0).next()?;
+        Some(Self {
+            replica_id: ReplicaId(u128::from_le_bytes(*replica_id)),
+            dial: u64::from_le_bytes(*dial),
+            advertised: std::str::from_utf8(address).ok()?.parse().ok()?,
+        })
+    }
+
+    /// Reads a hello. Returns `Ok(None)` if the frame does not parse.
+    pub(crate) async fn read(stream: &mut RecvStream) -> Result<Option<Self>, FrameError> {
+        Ok(Self::decode(&read_bounded(stream, HELLO_BYTES_MAX).await?))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_frame_has_the_version_of_its_link() {
+        let frame = Bytes::from([&WIRE_VERSION.to_le_bytes()[..], b"abc"].concat());
+        for version in [WIRE_VERSION, WIRE_VERSION - 1] {
+            let expected = [&[5, 0, 0, 0], &version.to_le_bytes()[..], b"abc"].concat();
+            assert_eq!(with_header(frame.clone(), version).concat(), expected);
+        }
+    }
+
+    #[test]
+    fn a_hello_round_trips_and_a_truncated_one_does_not_parse() {
+        for advertised in ["10.1.2.3:7946", "[2001:db8::1]:65535"] {
+            let hello = Hello {
+                replica_id: ReplicaId(5),
+                dial: 9,
+                advertised: advertised.parse().expect("an address"),
+            };
+            let bytes = hello.encode();
+            assert!(bytes.len() <= HELLO_BYTES_MAX as usize);
+            assert_eq!(Hello::decode(&bytes), Some(hello.clone()));
+            let later = [&bytes[..], b"\0\xffadded"].concat();
+            assert_eq!(Hello::decode(&later), Some(hello));
+            for cut in 0..bytes.len() - 5 {
+                assert_eq!(Hello::decode(&bytes[..cut]), None, "cut at {cut}");
+            }
+        }
+    }
+}

@@ -1,0 +1,290 @@
+//! Certificates of the mesh. The certificate authority is derived from the secret, so that all gateways have the same
+//! one and need no files. Each gateway issues a short-lived certificate to itself.
+//!
+//! A process that has the secret can create any identity: certificates protect against mistakes, not against malicious
+//! members.
+
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use covey_crdt::id::{GatewayName, ReplicaId};
+use covey_crdt::keyspace::HashKeyId;
+use covey_crdt::timestamp::WallMs;
+use rcgen::{
+    BasicConstraints, CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose, IsCa,
+    Issuer, KeyPair, KeyUsagePurpose, PKCS_ED25519, SanType, SerialNumber, date_time_ymd,
+};
+use ring::signature::{ED25519, UnparsedPublicKey};
+use rustls::pki_types::{CertificateDer, PrivateKeyDer, PrivatePkcs8KeyDer};
+use x509_parser::prelude::{FromDer, GeneralName, ParsedExtension, X509Certificate};
+
+use crate::secret::derive;
+use crate::wire_versions::WireVersions;
+
+/// DNS name in all certificates. The URI identifies the gateway.
+pub(crate) const SERVER_NAME: &str = "covey.mesh";
+/// Validity of a certificate.
+const VALID_FOR: Duration = Duration::from_secs(24 * 3_600);
+/// Time by which certificates are back-dated, so that peers with a slow clock accept them.
+const BACK_DATED: Duration = Duration::from_secs(3_600);
+/// Age at which a certificate is replaced.
+pub(crate) const REISSUE_AFTER: Duration = Duration::from_secs(8 * 3_600);
+
+const URI_PREFIX: &str = "spiffe://covey/gateway/";
+/// Prefix of an Ed25519 seed of 32 bytes in PKCS#8 version 1.
+const PKCS8_ED25519: [u8; 16] = [
+    0x30, 0x2e, 0x02, 0x01, 0x00, 0x30, 0x05, 0x06, 0x03, 0x2b, 0x65, 0x70, 0x04, 0x22, 0x04, 0x20,
+];
+
+/// Name, replica ID and wire versions of a gateway, as stated in its certificate.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Identity {
+    pub(crate) name: GatewayName,
+    pub(crate) replica_id: ReplicaId,
+    pub(crate) versions: WireVersions,
+}
+
+/// This gateway as its peers see it.
+#[derive(Clone, Debug)]
+pub(crate) struct LocalPeer {
+    pub(crate) identity: Identity,
+    /// Address of the local socket.
+    pub(crate) bound: SocketAddr,
+    /// Address that peers dial.
+    pub(crate) advertised: SocketAddr,
+    pub(crate) key_id: HashKeyId,
+}
+
+impl Identity {
+    fn uri(&self) -> String {
+        let mut uri = String::from(URI_PREFIX);
+        for byte in self.name.as_str().bytes() {
+            if byte.is_ascii_alphanumeric() || b"-._~".contains(&byte) {
+                uri.push(byte.into());
+            } else {
+                uri.push_str(&format!("%{byte:02X}"));
+            }
+        }
+        uri.push_str(&format!("/{}", self.replica_id));
+        uri
+    }
+
+    fn from_uri(uri: &str, versions: WireVersions) -> Option<Self> {
+        let (name, replica_id) = uri.strip_prefix(URI_PREFIX)?.split_once('/')?;
+        if replica_id.len() != 32
+            || !replica_id
+                .bytes()
+                .all(|b| b.is_ascii_digit() || (b'a'..=b'f').contains(&b))
+        {
+            return None;
+        }
+        let name = String::from_utf8(unescape(name)?).ok()?;
+        Some(Self {
+            name: GatewayName::new(&name).ok()?,
+            replica_id: ReplicaId(u128::from_str_radix(replica_id, 16).ok()?),
+            versions,
+        })
+    }
+
+    /// Reads the identity from a certificate that TLS has verified. Returns `None` if it contains no covey URI.
+    pub(crate) fn from_certificate(certificate: &CertificateDer<'_>) -> Option<Self> {
+        let (_, certificate) = X509Certificate::from_der(certificate).ok()?;
+        let names = certificate.extensions().iter().find_map(|extension| {
+            if let ParsedExtension::SubjectAlternativeName(names) = extension.parsed_extension() {
+                Some(&names.general_names)
+            } else {
+                None
+            }
+        })?;
+        let mut uris = names.iter().filter_map(|name| {
+            if let GeneralName::URI(uri) = name {
+                Some(*uri)
+            } else {
+                None
+            }
+        });
+        let versions = uris.clone().find_map(WireVersions::from_uri);
+        let versions = versions.unwrap_or(WireVersions::UNRELEASED);
+        uris.find_map(|uri| Self::from_uri(uri, versions))
+    }
+}
+
+fn unescape(text: &str) -> Option<Vec<u8>> {
+    let mut out = Vec::with_capacity(text.len());
+    let mut bytes = text.bytes();
+    while let Some(byte) = bytes.next() {
+        if byte == b'%' {
+            let digits = [bytes.next()?, bytes.next()?];
+            out.push(u8::from_str_radix(std::str::from_utf8(&digits).ok()?, 16).ok()?);
+        } else {
+            out.push(byte);
+        }
+    }
+    Some(out)
+}
+
+/// The certificate authority of a mesh. Equal secrets give bit-identical authorities.
+pub(crate) struct MeshCa {
+    issuer: Issuer<'static, KeyPair>,
+    certificate: CertificateDer<'static>,
+}
+
+impl std::fmt::Debug for MeshCa {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("MeshCa").finish_non_exhaustive()
+    }
+}
+
+/// A certificate with its private key.
+#[derive(Debug)]
+pub(crate) struct Leaf {
+    pub(crate) chain: Vec<CertificateDer<'static>>,
+    pub(crate) key: PrivateKeyDer<'static>,
+}
+
+impl MeshCa {
+    /// Derives the authority. An error indicates a bug or a limit of the certificate library.
+    pub(crate) fn derive(secret: &[u8]) -> Result<Self, rcgen::Error> {
+        let key = key_pair(&derive(secret, b"covey/ca/v1", &[]))?;
+        let mut params = CertificateParams::default();
+        params.distinguished_name = DistinguishedName::new();
+        params
+            .distinguished_name
+            .push(DnType::CommonName, "covey mesh");
+        params.serial_number = Some(SerialNumber::from_slice(&[1]));
+        params.not_before = date_time_ymd(2020, 1, 1);
+        params.not_after = date_time_ymd(2120, 1, 1);
+        params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
+        params.key_usages = vec![KeyUsagePurpose::KeyCertSign];
+        let certificate = params.self_signed(&key)?.der().clone();
+        Ok(Self {
+            issuer: Issuer::new(params, key),
+            certificate,
+        })
+    }
+
+    pub(crate) fn certificate(&self) -> CertificateDer<'static> {
+        self.certificate.clone()
+    }
+
+    /// Returns whether this authority has signed a certificate. Its dates are not checked, because a link can outlive
+    /// it.
+    pub(crate) fn has_signed(&self, leaf: &CertificateDer<'_>) -> bool {
+        let key = UnparsedPublicKey::new(&ED25519, self.issuer.key().public_key_raw());
+        X509Certificate::from_der(leaf).is_ok_and(|(_, leaf)| {
+            key.verify(leaf.tbs_certificate.as_ref(), &leaf.signature_value.data)
+                .is_ok()
+        })
+    }
+
+    /// Issues a certificate for `identity`, valid from one hour before `now` until one day after.
+    pub(crate) fn issue(
+        &self,
+        identity: &Identity,
+        now: WallMs,
+        key_seed: [u8; 32],
+    ) -> Result<Leaf, rcgen::Error> {
+        let key = key_pair(&key_seed)?;
+        let mut params = CertificateParams::new([SERVER_NAME.to_owned()])?;
+        for uri in [identity.uri(), identity.versions.uri()] {
+            let name = SanType::URI(uri.as_str().try_into()?);
+            params.subject_alt_names.push(name);
+        }
+        params.distinguished_name = DistinguishedName::new();
+        params
+            .distinguished_name
+            .push(DnType::CommonName, "covey gateway");
+        let now = date_time_ymd(1970, 1, 1) + Duration::from_millis(now.0.min(FAR_FUTURE_MS));
+        params.not_before = now - BACK_DATED;
+        params.not_after = now + VALID_FOR;
+        params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
+        params.extended_key_usages = vec![
+            ExtendedKeyUsagePurpose::ServerAuth,
+            ExtendedKeyUsagePurpose::ClientAuth,
+        ];
+        params.use_authority_key_identifier_extension = true;
+        let certificate = params.signed_by(&key, &self.issuer)?.der().clone();
+        let key = PrivateKeyDer::Pkcs8(PrivatePkcs8KeyDer::from(key.serialize_der()));
+        Ok(Leaf {
+            chain: vec![certificate],
+            key,
+        })
+    }
+}
+
+/// The year 2100. Later times are replaced by it, so that date arithmetic cannot overflow.
+const FAR_FUTURE_MS: u64 = 4_102_444_800_000;
+
+fn key_pair(seed: &[u8; 32]) -> Result<KeyPair, rcgen::Error> {
+    let pkcs8 = [&PKCS8_ED25519[..], seed].concat();
+    KeyPair::from_pkcs8_der_and_sign_algo(&PrivatePkcs8KeyDer::from(pkcs8), &PKCS_ED25519)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn identity(name: &str) -> Identity {
+        Identity {
+            name: GatewayName::new(name).expect("a name"),
+            replica_id: ReplicaId(0xabc << 96 | 7),
+            versions: WireVersions { min: 6, max: 7 },
+        }
+    }
+
+    #[test]
+    fn equal_secrets_give_equal_authorities() {
+        let ca = |secret: [u8; 32]| MeshCa::derive(&secret).expect("derives").certificate();
+        assert_eq!(ca([1; 32]), ca([1; 32]));
+        assert_ne!(ca([1; 32]), ca([2; 32]));
+    }
+
+    #[test]
+    fn a_certificate_identifies_a_peer_by_name_and_replica_id() {
+        let ca = MeshCa::derive(&[1; 32]).expect("derives");
+        for name in ["g1", "eu-west/gw_1", "Zürich%20", "a.b~c"] {
+            let leaf = ca
+                .issue(&identity(name), WallMs(1_700_000_000_000), [9; 32])
+                .expect("issues");
+            assert_eq!(
+                Identity::from_certificate(&leaf.chain[0]),
+                Some(identity(name))
+            );
+        }
+    }
+
+    #[test]
+    fn a_wrong_clock_does_not_prevent_issuing() {
+        let ca = MeshCa::derive(&[1; 32]).expect("derives");
+        for now in [WallMs(0), WallMs(u64::MAX)] {
+            assert!(ca.issue(&identity("g"), now, [9; 32]).is_ok());
+        }
+    }
+
+    #[test]
+    fn foreign_uris_and_certificates_identify_no_gateway() {
+        let replica_id = "0".repeat(32);
+        for bad in [
+            "spiffe://other/gateway/g/".to_owned() + &replica_id,
+            format!("{URI_PREFIX}g"),
+            format!("{URI_PREFIX}/{replica_id}"),
+            format!("{URI_PREFIX}g/{}", &replica_id[1..]),
+            format!("{URI_PREFIX}g/+{}", &replica_id[1..]),
+            format!("{URI_PREFIX}g%2/{replica_id}"),
+            format!("{URI_PREFIX}g%0A/{replica_id}"),
+            format!("{URI_PREFIX}g/{replica_id}/x"),
+        ] {
+            assert_eq!(
+                Identity::from_uri(&bad, WireVersions::local()),
+                None,
+                "{bad}"
+            );
+        }
+        let ca = MeshCa::derive(&[1; 32]).expect("derives");
+        assert_eq!(Identity::from_certificate(&ca.certificate()), None);
+        assert_eq!(
+            Identity::from_certificate(&CertificateDer::from(vec![0x30, 0x03, 1, 2, 3])),
+            None
+        );
+    }
+}

@@ -1,0 +1,65 @@
+//! The driver: one loop on its own thread that passes events to a [`Node`](covey_mesh::node::Node) and carries out the
+//! node's outputs. It makes no protocol decisions.
+//!
+//! Upholds I11: request threads never wait for the mesh thread, even if it panics or stalls.
+
+mod clock;
+mod config;
+mod context;
+mod counters;
+mod dial;
+mod dial_plan;
+mod driver;
+mod event_log;
+mod failure_detector;
+mod framing;
+mod handshake;
+mod identity;
+mod link;
+mod links;
+mod membership;
+mod mesh;
+mod metrics;
+mod network;
+mod on_request;
+mod platform;
+mod queries;
+mod questions;
+mod queue;
+mod reauthentication;
+mod refusals;
+mod sampling;
+mod saver;
+mod secret;
+mod secrets;
+mod shared;
+mod start;
+mod start_error;
+mod state_file;
+mod streams;
+#[cfg(test)]
+mod tests;
+mod throttle;
+mod tls;
+mod transport;
+mod udp_port;
+mod watchdog;
+mod wire_versions;
+
+pub use config::{MeshConfig, NetConfig, StateConfig};
+pub use mesh::Mesh;
+pub use metrics::{ByClass, LinkFailure, LinkSnapshot, NetSnapshot, Quantiles, SavedState};
+pub use queries::{QUERY_TIMEOUT, QueryError};
+pub use questions::Question;
+pub use refusals::RefusalCause;
+pub use secret::{
+    ACCEPTED_SECRETS_MAX, SECRET_BYTES_MAX, SECRET_BYTES_MIN, SecretError, derive_hash_key,
+    hash_key_text, load_secret,
+};
+pub use secrets::Secrets;
+pub use shared::{COMMANDS_MAX, Condition};
+pub use start::start;
+pub use start_error::StartError;
+pub use wire_versions::WireVersions;
+
+pub use covey_mesh::host::{Host, MakeHost, NoHost};

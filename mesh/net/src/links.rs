@@ -1,0 +1,308 @@
+//! The links of one replica ID: at most one per peer. Both sides keep the same connection.
+//!
+//! All code here runs on the loop. Upholds the transport contract: a frame is delivered in order, or the link goes
+//! down.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::Arc;
+
+use bytes::Bytes;
+use covey_crdt::id::ReplicaId;
+use covey_mesh::class::Class;
+use covey_mesh::input::{Input, Link as LinkInput, Member, MonoTime};
+use covey_mesh::limits::PEERS_MAX;
+use tokio::sync::oneshot;
+use tracing::{info, warn};
+
+use crate::context::{Event, NetContext};
+use crate::failure_detector::FailureDetector;
+use crate::link::{Link, LinkId, Preferred};
+use crate::membership::MemberChange;
+use crate::metrics::{LinkFailure, LinkSnapshot};
+use crate::queue::Queued;
+use crate::refusals::RefusalCause;
+use crate::transport::CloseCode;
+
+/// Number of links. The node closes links above [`PEERS_MAX`] itself and reports them.
+const LINKS_MAX: usize = PEERS_MAX + 44;
+/// Time for which an undecided connection waits. A live peer sends something on its existing link in this time, because
+/// it acknowledges the exchange that the node sends as a probe.
+const DECISION_MS: u64 = 400;
+
+/// The links of one replica ID, and the inputs for the node that result from their events.
+pub(crate) struct Links {
+    context: Arc<NetContext>,
+    links: BTreeMap<ReplicaId, Link>,
+    undecided: BTreeMap<ReplicaId, Undecided>,
+    detector: FailureDetector,
+    inputs: VecDeque<Input>,
+}
+
+/// A connection of a peer that already has a settled link. If the existing link still carries traffic, two processes
+/// use the peer's replica ID (P16). Otherwise, the peer has lost that link.
+struct Undecided {
+    link: Link,
+    is_kept: oneshot::Sender<bool>,
+    /// Frames received on the existing link before this connection was established.
+    received: u64,
+    until: MonoTime,
+}
+
+impl Links {
+    pub(crate) fn new(context: Arc<NetContext>) -> Self {
+        Self {
+            context,
+            links: BTreeMap::new(),
+            undecided: BTreeMap::new(),
+            detector: FailureDetector::default(),
+            inputs: VecDeque::new(),
+        }
+    }
+
+    /// Returns the next input for the node. Must be called until it returns `None` after each other call.
+    pub(crate) fn poll_input(&mut self) -> Option<Input> {
+        self.inputs.pop_front()
+    }
+
+    /// Handles an event of a connection.
+    pub(crate) fn on_event(&mut self, event: Event) {
+        match event {
+            Event::Established { link, is_kept } => self.on_established(*link, is_kept),
+            Event::Frame { link, from, bytes } => {
+                if self.is_current(from, link) {
+                    if self.detector.on_frame(from, self.context.now()) {
+                        self.inputs.push_back(Input::Member(Member::Up(from)));
+                    }
+                    self.inputs.push_back(Input::Received { from, bytes });
+                }
+            }
+            Event::Writable { link, to } => {
+                if self.is_current(to, link) {
+                    self.inputs.push_back(Input::Link(LinkInput::Writable(to)));
+                }
+            }
+            Event::Closed {
+                link,
+                replica_id,
+                why,
+                is_refused,
+            } => {
+                if self.is_current(replica_id, link) {
+                    self.on_closed(replica_id, why, is_refused);
+                }
+            }
+        }
+    }
+
+    /// Handles a report of the membership service.
+    pub(crate) fn on_member(&self, change: MemberChange) {
+        let (mut plan, now) = (self.context.plan(), self.context.now());
+        match change {
+            MemberChange::Discovered(replica_id, address) => {
+                plan.on_discovered(replica_id, address, now)
+            }
+            MemberChange::Up(replica_id, address) => plan.on_member_up(replica_id, address, now),
+            MemberChange::Down(replica_id) => plan.on_member_down(replica_id, now),
+        }
+        self.context.plan_changed.notify_one();
+    }
+
+    /// Records that a linked peer belongs to the cluster `theirs`. The node closes the link next.
+    pub(crate) fn on_other_cluster(&self, peer: ReplicaId, theirs: &str) {
+        if let Some(link) = self.links.get(&peer) {
+            let cause = RefusalCause::Cluster(theirs.to_owned());
+            let refusals = &self.context.shared.refusals;
+            refusals.record(link.remote(), cause, self.context.now());
+        }
+    }
+
+    fn is_current(&self, replica_id: ReplicaId, id: LinkId) -> bool {
+        self.links
+            .get(&replica_id)
+            .is_some_and(|link| link.id == id)
+    }
+
+    fn on_established(&mut self, link: Link, is_kept: oneshot::Sender<bool>) {
+        let replica_id = link.peer.replica_id;
+        match self
+            .links
+            .get(&replica_id)
+            .filter(|existing| !existing.has_ended())
+        {
+            None if self.links.len() >= LINKS_MAX => link.close(CloseCode::Refused),
+            None => self.accept(link, is_kept),
+            Some(existing) => match link.compare(existing) {
+                Preferred::New => self.accept(link, is_kept),
+                Preferred::Existing => link.close(CloseCode::Duplicate),
+                Preferred::Undecided => {
+                    let (received, until) =
+                        (existing.received(), self.context.now().plus_ms(DECISION_MS));
+                    let undecided = Undecided {
+                        link,
+                        is_kept,
+                        received,
+                        until,
+                    };
+                    self.inputs
+                        .push_back(Input::Link(LinkInput::Probe(replica_id)));
+                    if let Some(earlier) = self.undecided.insert(replica_id, undecided) {
+                        earlier.link.close(CloseCode::Duplicate);
+                    }
+                }
+            },
+        }
+    }
+
+    fn accept(&mut self, link: Link, is_kept: oneshot::Sender<bool>) {
+        let replica_id = link.peer.replica_id;
+        if let Some(existing) = self.remove(replica_id, LinkFailure::Duplicate, false) {
+            existing.close(CloseCode::Duplicate);
+        }
+        let (now, addresses) = (self.context.now(), [link.remote(), link.advertised]);
+        self.context
+            .plan()
+            .on_link_up(replica_id, link.dialer, &addresses, now);
+        info!(peer = %link.peer.name, %replica_id, address = %link.remote(), "link up");
+        // If the task has ended, the next tick removes the link.
+        let _ = is_kept.send(true);
+        self.links.insert(replica_id, link);
+        self.inputs
+            .push_back(Input::Link(LinkInput::Up(replica_id)));
+    }
+
+    /// Returns the time of the next [`Self::decide`].
+    pub(crate) fn next_decision(&self) -> Option<MonoTime> {
+        self.undecided
+            .values()
+            .map(|undecided| undecided.until)
+            .chain(self.detector.next_check())
+            .min()
+    }
+
+    /// Suspects silent peers, and accepts or closes the undecided connections that are due.
+    pub(crate) fn decide(&mut self, now: MonoTime) {
+        for peer in self.detector.check(now) {
+            self.inputs.push_back(Input::Member(Member::Down(peer)));
+        }
+        self.context
+            .counters()
+            .members_live
+            .set(self.detector.live_count() as u64);
+        let due: Vec<ReplicaId> = self
+            .undecided
+            .iter()
+            .filter(|(_, undecided)| undecided.until <= now)
+            .map(|(replica_id, _)| *replica_id)
+            .collect();
+        for replica_id in due {
+            let Some(undecided) = self.undecided.remove(&replica_id) else {
+                continue;
+            };
+            let is_alive = |link: &Link| !link.has_ended() && link.received() > undecided.received;
+            if self.links.get(&replica_id).is_some_and(is_alive) {
+                let peer = &undecided.link.peer;
+                warn!(
+                    peer = %peer.name, %replica_id, address = %undecided.link.remote(),
+                    "two processes use the same replica ID, for example after a machine was cloned; refusing the second one"
+                );
+                undecided.link.close(CloseCode::ReplicaIdTaken);
+            } else {
+                self.accept(undecided.link, undecided.is_kept);
+            }
+        }
+    }
+
+    fn on_closed(&mut self, replica_id: ReplicaId, why: LinkFailure, is_refused: bool) {
+        self.remove(replica_id, why, is_refused);
+        if why == LinkFailure::ReplicaIdTaken {
+            self.inputs.push_back(Input::ReplicaIdTaken);
+        }
+        if let Some(undecided) = self.undecided.remove(&replica_id) {
+            self.accept(undecided.link, undecided.is_kept);
+        }
+    }
+
+    fn remove(
+        &mut self,
+        replica_id: ReplicaId,
+        why: LinkFailure,
+        is_refused: bool,
+    ) -> Option<Link> {
+        let link = self.links.remove(&replica_id)?;
+        self.detector.remove(replica_id);
+        info!(peer = %link.peer.name, %replica_id, address = %link.remote(), why = why.name(), "link down");
+        self.context
+            .plan()
+            .on_link_down(replica_id, is_refused, self.context.now());
+        self.context.plan_changed.notify_one();
+        self.inputs
+            .push_back(Input::Link(LinkInput::Down(replica_id)));
+        Some(link)
+    }
+
+    /// Queues a frame. If the queue is full, the link is closed.
+    pub(crate) fn send(&mut self, to: ReplicaId, class: Class, frame: Bytes) {
+        let result = self
+            .links
+            .get(&to)
+            .map(|link| link.queues.of(class).push(frame));
+        match result {
+            Some(Queued::Ok) => {}
+            Some(Queued::Blocked) => {
+                if class == Class::Push {
+                    self.inputs.push_back(Input::Link(LinkInput::Blocked(to)));
+                }
+            }
+            Some(Queued::Overflow) => {
+                self.context.counters().frames_dropped.add(class, 1);
+                if let Some(link) = self.remove(to, LinkFailure::Overloaded, false) {
+                    link.close(CloseCode::Overloaded);
+                }
+            }
+            Some(Queued::Closed) | None => self.context.counters().frames_dropped.add(class, 1),
+        }
+    }
+
+    /// Closes the link with a peer that the node has refused, after the queued frames have been sent.
+    pub(crate) fn close(&mut self, peer: ReplicaId) {
+        if let Some(link) = self.remove(peer, LinkFailure::Closed, true) {
+            self.context
+                .spawn(link.close_after_flush(CloseCode::Refused));
+        }
+    }
+
+    /// Removes links after their task has ended without an event, and samples round trip times.
+    pub(crate) fn tick(&mut self, now: MonoTime) -> Vec<LinkSnapshot> {
+        let over: Vec<ReplicaId> = self
+            .links
+            .iter()
+            .filter(|(_, link)| link.task.is_finished())
+            .map(|(replica_id, _)| *replica_id)
+            .collect();
+        for replica_id in over {
+            if let Some(link) = self.remove(replica_id, LinkFailure::Closed, false) {
+                link.close(CloseCode::Protocol);
+            }
+        }
+        let snapshots: Vec<LinkSnapshot> =
+            self.links.values().map(|link| link.snapshot(now)).collect();
+        for snapshot in &snapshots {
+            self.context.counters().quic_rtt_us.record(snapshot.rtt_us);
+        }
+        snapshots
+    }
+
+    /// Rejects further frames. Queued frames are still sent.
+    pub(crate) fn close_queues(&self) {
+        for link in self.links.values() {
+            link.queues.close();
+        }
+    }
+
+    /// Returns whether all peers have received all frames, or their links have ended.
+    pub(crate) fn are_drained(&self) -> bool {
+        self.links
+            .values()
+            .all(|link| link.has_ended() || link.queues.are_drained())
+    }
+}

@@ -1,0 +1,233 @@
+//! Forwards chitchat's datagrams through the connections of the mesh.
+//!
+//! Chitchat sends and receives messages only through a UDP socket. It therefore has a socket on the loopback interface,
+//! and each connection has a proxy socket that exchanges datagrams with it. A peer is identified by the address that it
+//! advertises on its connection, never by a UDP source address.
+
+use std::collections::BTreeMap;
+use std::net::{Ipv4Addr, SocketAddr};
+use std::sync::Arc;
+
+use async_trait::async_trait;
+use chitchat::ChitchatEnvelope;
+use chitchat::transport::{
+    RecvOutcome, SendOutcome, Socket, Transport, UdpSocket as ChitchatSocket,
+};
+use parking_lot::Mutex;
+use quinn::{Connection, RecvStream, SendStream};
+use tokio::net::UdpSocket;
+use tokio::sync::{Notify, watch};
+
+use super::scan::{MESSAGE_BYTES_MAX, scan};
+use crate::counters::NetCounters;
+use crate::framing::{FrameError, prefix, read_bounded};
+
+/// A free port on the loopback interface.
+const LOOPBACK: SocketAddr = SocketAddr::new(std::net::IpAddr::V4(Ipv4Addr::LOCALHOST), 0);
+
+#[derive(Debug, Default)]
+struct Routes {
+    proxy_of_peer: BTreeMap<SocketAddr, SocketAddr>,
+    peer_of_proxy: BTreeMap<SocketAddr, SocketAddr>,
+}
+
+/// The proxy sockets of the peers, and the address of chitchat's socket.
+#[derive(Clone, Debug)]
+pub(super) struct Tunnel {
+    routes: Arc<Mutex<Routes>>,
+    /// Notified for each new connection.
+    pub(super) connected: Arc<Notify>,
+    chitchat: Arc<watch::Sender<Option<SocketAddr>>>,
+}
+
+impl Default for Tunnel {
+    fn default() -> Self {
+        Self {
+            routes: Arc::default(),
+            connected: Arc::default(),
+            chitchat: Arc::new(watch::Sender::new(None)),
+        }
+    }
+}
+
+impl Tunnel {
+    /// Returns the peers with a connection.
+    pub(super) fn peers(&self) -> Vec<SocketAddr> {
+        self.routes.lock().proxy_of_peer.keys().copied().collect()
+    }
+
+    fn add_route(&self, peer: SocketAddr, proxy: SocketAddr) -> Route {
+        let mut routes = self.routes.lock();
+        routes.proxy_of_peer.insert(peer, proxy);
+        routes.peer_of_proxy.insert(proxy, peer);
+        self.connected.notify_one();
+        Route {
+            tunnel: self.clone(),
+            peer,
+            proxy,
+        }
+    }
+}
+
+/// Removes a route at the end of its connection, unless a newer connection has replaced it.
+struct Route {
+    tunnel: Tunnel,
+    peer: SocketAddr,
+    proxy: SocketAddr,
+}
+
+impl Drop for Route {
+    fn drop(&mut self) {
+        let mut routes = self.tunnel.routes.lock();
+        routes.peer_of_proxy.remove(&self.proxy);
+        if routes.proxy_of_peer.get(&self.peer) == Some(&self.proxy) {
+            routes.proxy_of_peer.remove(&self.peer);
+        }
+    }
+}
+
+#[async_trait]
+impl Transport for Tunnel {
+    async fn open(&self, _: SocketAddr) -> anyhow::Result<Box<dyn Socket>> {
+        let socket = ChitchatSocket::open(LOOPBACK).await?;
+        self.chitchat.send_replace(Some(socket.local_addr()?));
+        Ok(Box::new(Translated {
+            socket,
+            tunnel: self.clone(),
+        }))
+    }
+}
+
+/// Chitchat's socket. It translates between the addresses of peers and proxies.
+struct Translated {
+    socket: ChitchatSocket,
+    tunnel: Tunnel,
+}
+
+#[async_trait]
+impl Socket for Translated {
+    fn local_addr(&self) -> anyhow::Result<SocketAddr> {
+        self.socket.local_addr()
+    }
+
+    async fn send(
+        &mut self,
+        to: SocketAddr,
+        envelope: ChitchatEnvelope,
+    ) -> anyhow::Result<SendOutcome> {
+        let proxy = self.tunnel.routes.lock().proxy_of_peer.get(&to).copied();
+        let Some(proxy) = proxy else {
+            return Ok(SendOutcome { num_bytes_sent: 0 });
+        };
+        // If the proxy has just been closed, the datagram is lost. An error would stop chitchat.
+        Ok(self
+            .socket
+            .send(proxy, envelope)
+            .await
+            .unwrap_or(SendOutcome { num_bytes_sent: 0 }))
+    }
+
+    async fn recv(&mut self) -> anyhow::Result<RecvOutcome> {
+        loop {
+            let outcome = self.socket.recv().await?;
+            let peer = self
+                .tunnel
+                .routes
+                .lock()
+                .peer_of_proxy
+                .get(&outcome.from_addr)
+                .copied();
+            if let Some(peer) = peer {
+                return Ok(RecvOutcome {
+                    from_addr: peer,
+                    ..outcome
+                });
+            }
+        }
+    }
+}
+
+/// Forwards messages between the membership stream of a connection and chitchat, until either ends. The dialler opens
+/// the stream with an empty message, so that the peer can accept it.
+pub(super) async fn forward(
+    tunnel: &Tunnel,
+    counters: &NetCounters,
+    connection: &Connection,
+    is_dialler: bool,
+    peer: SocketAddr,
+) -> Result<(), FrameError> {
+    let (mut send, mut recv) = if is_dialler {
+        connection.open_bi().await?
+    } else {
+        connection.accept_bi().await?
+    };
+    if is_dialler {
+        send.write_all(&0u32.to_le_bytes()).await?;
+    }
+    let ended = |_: std::io::Error| FrameError::Ended;
+    let proxy = UdpSocket::bind(LOOPBACK).await.map_err(ended)?;
+    let mut chitchat = tunnel.chitchat.subscribe();
+    let address = *chitchat
+        .wait_for(Option::is_some)
+        .await
+        .map_err(|_| FrameError::Ended)?;
+    // The kernel drops datagrams from other local processes, because the socket is connected.
+    proxy
+        .connect(address.ok_or(FrameError::Ended)?)
+        .await
+        .map_err(ended)?;
+    let _route = tunnel.add_route(peer, proxy.local_addr().map_err(ended)?);
+    tokio::select! {
+        result = send_messages(counters, &proxy, &mut chitchat, &mut send) => result,
+        result = receive_messages(counters, &proxy, &mut recv) => result,
+    }
+}
+
+async fn send_messages(
+    counters: &NetCounters,
+    proxy: &UdpSocket,
+    chitchat: &mut watch::Receiver<Option<SocketAddr>>,
+    send: &mut SendStream,
+) -> Result<(), FrameError> {
+    let mut buffer = vec![0; MESSAGE_BYTES_MAX as usize];
+    loop {
+        tokio::select! {
+            received = proxy.recv(&mut buffer) => {
+                // An error means that chitchat's socket was closed. It is reopened soon.
+                let Ok(bytes) = received else { tokio::task::yield_now().await; continue };
+                let message = &buffer[..bytes];
+                send.write_all(&prefix(message)).await?;
+                send.write_all(message).await?;
+                counters.membership_messages_out.add(1);
+                counters.membership_bytes_out.add(bytes as u64);
+            }
+            changed = chitchat.changed() => {
+                changed.map_err(|_| FrameError::Ended)?;
+                let address = *chitchat.borrow_and_update();
+                if let Some(address) = address {
+                    let _ = proxy.connect(address).await;
+                }
+            }
+        }
+    }
+}
+
+async fn receive_messages(
+    counters: &NetCounters,
+    proxy: &UdpSocket,
+    recv: &mut RecvStream,
+) -> Result<(), FrameError> {
+    loop {
+        let message = read_bounded(recv, MESSAGE_BYTES_MAX).await?;
+        if message.is_empty() {
+            continue;
+        }
+        if scan(&message).is_err() {
+            counters.membership_refused.add(1);
+            continue;
+        }
+        counters.membership_messages_in.add(1);
+        // The datagram is lost if the socket buffer is full or chitchat is restarting. Gossip tolerates this.
+        let _ = proxy.send(&message).await;
+    }
+}

@@ -1,0 +1,102 @@
+//! OS services that the driver uses: clocks, randomness, UDP ports, timers and tasks of QUIC, name resolution.
+//!
+//! Tests replace them with a simulated network in virtual time and run the rest of the driver unchanged.
+
+use std::fmt;
+use std::io;
+use std::net::SocketAddr;
+use std::pin::Pin;
+use std::sync::Arc;
+
+use covey_crdt::id::ReplicaId;
+use covey_crdt::timestamp::WallMs;
+use covey_mesh::input::MonoTime;
+use quinn::{Runtime, TokioRuntime};
+
+use crate::clock::{self, SystemClock};
+use crate::udp_port::{self, Port};
+
+/// An asynchronous task.
+pub(crate) type Task<T> = Pin<Box<dyn Future<Output = T> + Send>>;
+
+/// Services for one process.
+pub(crate) trait Platform: fmt::Debug + Send + Sync {
+    /// Returns the monotonic time since the process started.
+    fn mono(&self) -> MonoTime;
+    /// Returns the wall clock of the host.
+    fn wall(&self) -> WallMs;
+    /// Converts a time for the runtime's timers.
+    fn instant(&self, at: MonoTime) -> tokio::time::Instant;
+    /// Fills `bytes` with random numbers.
+    fn fill(&self, bytes: &mut [u8]);
+    /// Binds a UDP port until the result is dropped.
+    fn bind(&self, listen: SocketAddr) -> io::Result<Box<dyn Port>>;
+    /// Returns the timers and tasks for QUIC.
+    fn quic(&self) -> Arc<dyn Runtime>;
+    /// Resolves `host:port`.
+    fn resolve(&self, seed: String) -> Task<io::Result<Vec<SocketAddr>>>;
+}
+
+/// Returns random bytes.
+pub(crate) fn random<const N: usize>(platform: &dyn Platform) -> [u8; N] {
+    let mut bytes = [0; N];
+    platform.fill(&mut bytes);
+    bytes
+}
+
+/// Creates a replica ID. Its start time is the wall clock, but later than `after_ms`.
+pub(crate) fn new_replica_id(platform: &dyn Platform, after_ms: u64) -> ReplicaId {
+    ReplicaId::new(
+        platform.wall().0.max(after_ms.saturating_add(1)),
+        u128::from_le_bytes(random(platform)),
+    )
+}
+
+/// Returns a seed for jitter.
+pub(crate) fn random_seed(platform: &dyn Platform) -> u64 {
+    u64::from_le_bytes(random(platform))
+}
+
+/// The operating system and tokio.
+#[derive(Debug)]
+pub(crate) struct System {
+    clock: SystemClock,
+}
+
+impl System {
+    pub(crate) fn new() -> Self {
+        Self {
+            clock: SystemClock::start(),
+        }
+    }
+}
+
+impl Platform for System {
+    fn mono(&self) -> MonoTime {
+        self.clock.mono()
+    }
+
+    fn wall(&self) -> WallMs {
+        self.clock.wall()
+    }
+
+    fn instant(&self, at: MonoTime) -> tokio::time::Instant {
+        self.clock.instant(at)
+    }
+
+    fn fill(&self, bytes: &mut [u8]) {
+        clock::fill_random(bytes);
+    }
+
+    fn bind(&self, listen: SocketAddr) -> io::Result<Box<dyn Port>> {
+        Ok(Box::new(udp_port::bind(listen)?))
+    }
+
+    fn quic(&self) -> Arc<dyn Runtime> {
+        Arc::new(TokioRuntime)
+    }
+
+    fn resolve(&self, seed: String) -> Task<io::Result<Vec<SocketAddr>>> {
+        Box::pin(async move { Ok(tokio::net::lookup_host(seed).await?.collect()) })
+    }
+}

@@ -1,0 +1,190 @@
+//! The shared secret of the mesh: reading it from a file, and keys derived from it.
+//!
+//! Keys are not stretched, so short secrets are rejected.
+
+use std::fs::File;
+use std::io::{self, Read};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use covey_crdt::hash::HashKey;
+use ring::hkdf::{HKDF_SHA256, Salt};
+
+/// Smallest size of a secret.
+pub const SECRET_BYTES_MIN: usize = 32;
+/// Largest size of a secret file. A larger file is probably a different one.
+pub const SECRET_BYTES_MAX: usize = 4_096;
+/// Largest number of secrets that a gateway accepts in addition to its own. Each costs a signature check in a
+/// handshake.
+pub const ACCEPTED_SECRETS_MAX: usize = 4;
+
+const HASH_KEY_PURPOSE: &[u8] = b"covey/hash-key/v1";
+pub(crate) const MAKE_ONE: &str =
+    "create one with: (umask 077; head -c 32 /dev/urandom | base64 > FILE)";
+
+/// Reason for rejecting a secret file. Fault: operator. Nothing has changed.
+#[derive(Debug, thiserror::Error)]
+pub enum SecretError {
+    /// The file cannot be read.
+    #[error("{}", if error.kind() == io::ErrorKind::NotFound {
+        format!("secret file {} does not exist; {MAKE_ONE}, and copy it to every gateway", path.display())
+    } else {
+        format!("cannot read secret file {}: {error}", path.display())
+    })]
+    Unreadable {
+        /// The file.
+        path: PathBuf,
+        /// Error of the operating system.
+        #[source]
+        error: io::Error,
+    },
+    /// The file is empty or contains only white space.
+    #[error("secret file {path} is empty; {MAKE_ONE}")]
+    Empty {
+        /// The file.
+        path: PathBuf,
+    },
+    /// The secret is shorter than [`SECRET_BYTES_MIN`].
+    #[error(
+        "the secret in {path} has {bytes} bytes; at least {SECRET_BYTES_MIN} random bytes are required; {MAKE_ONE}"
+    )]
+    TooShort {
+        /// The file.
+        path: PathBuf,
+        /// Its size.
+        bytes: usize,
+    },
+    /// The file is larger than [`SECRET_BYTES_MAX`].
+    #[error(
+        "{path} has more than {SECRET_BYTES_MAX} bytes; check that it is the right file; {MAKE_ONE}"
+    )]
+    TooLong {
+        /// The file.
+        path: PathBuf,
+    },
+    /// All users can read the file, or its group can write it.
+    #[error(
+        "secret file {path} is accessible to other users (mode {mode:03o}); run: chmod 600 {path}"
+    )]
+    Exposed {
+        /// The file.
+        path: PathBuf,
+        /// Its permission bits.
+        mode: u32,
+    },
+}
+
+/// Reads a secret file. It must have at least [`SECRET_BYTES_MIN`] bytes, and only its owner and group may have access.
+/// White space at the ends of a text secret is ignored, because editors add line ends.
+///
+/// # Errors
+/// [`SecretError`]. Its text contains the solution.
+pub fn load_secret(path: &Path) -> Result<Arc<[u8]>, SecretError> {
+    let unreadable = |error| SecretError::Unreadable {
+        path: path.to_owned(),
+        error,
+    };
+    let file = File::open(path).map_err(unreadable)?;
+    check_exposed(path, &file)?;
+    let mut bytes = Vec::new();
+    file.take(SECRET_BYTES_MAX as u64 + 1)
+        .read_to_end(&mut bytes)
+        .map_err(unreadable)?;
+    if bytes.len() > SECRET_BYTES_MAX {
+        return Err(SecretError::TooLong {
+            path: path.to_owned(),
+        });
+    }
+    let secret =
+        std::str::from_utf8(&bytes).map_or(&bytes[..], |text| text.trim_ascii().as_bytes());
+    match secret.len() {
+        0 => Err(SecretError::Empty {
+            path: path.to_owned(),
+        }),
+        n if n < SECRET_BYTES_MIN => Err(SecretError::TooShort {
+            path: path.to_owned(),
+            bytes: n,
+        }),
+        _ => Ok(Arc::from(secret)),
+    }
+}
+
+#[cfg(unix)]
+fn check_exposed(path: &Path, file: &File) -> Result<(), SecretError> {
+    use std::os::unix::fs::PermissionsExt;
+    let meta = file.metadata().map_err(|error| SecretError::Unreadable {
+        path: path.to_owned(),
+        error,
+    })?;
+    let mode = meta.permissions().mode() & 0o777;
+    // Read access of the group is allowed: orchestrators mount secrets that belong to the group of a service (0440).
+    if mode & 0o027 == 0 {
+        Ok(())
+    } else {
+        Err(SecretError::Exposed {
+            path: path.to_owned(),
+            mode,
+        })
+    }
+}
+
+#[cfg(not(unix))]
+fn check_exposed(_: &Path, _: &File) -> Result<(), SecretError> {
+    Ok(())
+}
+
+/// Derives the key for block hashes from the secret, for meshes without a key file. The secret cannot be derived from
+/// the key.
+#[must_use]
+pub fn derive_hash_key(secret: &[u8]) -> HashKey {
+    HashKey::new(derive(secret, HASH_KEY_PURPOSE, &[]))
+}
+
+/// Returns the key of [`derive_hash_key`] as 64 hex digits. With them in a key file, the secret can change and the key
+/// stays.
+#[must_use]
+pub fn hash_key_text(secret: &[u8]) -> String {
+    let key = derive(secret, HASH_KEY_PURPOSE, &[]);
+    key.iter().map(|byte| format!("{byte:02x}")).collect()
+}
+
+/// Derives 32 bytes from the secret for one purpose (HKDF-SHA256 with the purpose as salt).
+pub(crate) fn derive(secret: &[u8], purpose: &[u8], info: &[&[u8]]) -> [u8; 32] {
+    let mut out = [0; 32];
+    Salt::new(HKDF_SHA256, purpose)
+        .extract(secret)
+        .expand(info, HKDF_SHA256)
+        .and_then(|okm| okm.fill(&mut out))
+        .expect("HKDF-SHA256 can produce 32 bytes");
+    out
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_purpose_has_its_own_key() {
+        let secret = [7; 32];
+        assert_eq!(derive_hash_key(&secret), derive_hash_key(&secret));
+        assert_ne!(derive_hash_key(&secret), derive_hash_key(&[8; 32]));
+        assert_ne!(derive(&secret, b"a", &[]), derive(&secret, b"b", &[]));
+        assert_ne!(
+            derive(&secret, b"a", &[b"x"]),
+            derive(&secret, b"a", &[b"y"])
+        );
+    }
+
+    // Computed with another implementation (Python's hmac). A change of the derivation would split a mesh during a
+    // rollout.
+    #[test]
+    fn the_hash_key_is_pinned() {
+        assert_eq!(derive(&[0x0b; 32], b"covey/hash-key/v1", &[]), PINNED);
+    }
+
+    const PINNED: [u8; 32] = [
+        0xd7, 0x81, 0xd1, 0x26, 0x0b, 0x6c, 0x0c, 0xe9, 0x7b, 0xb5, 0x06, 0x2f, 0x54, 0xf0, 0x4f,
+        0xc3, 0xdb, 0x51, 0x39, 0xb8, 0x4e, 0x6a, 0x82, 0xe3, 0xbc, 0x9e, 0x39, 0x61, 0x05, 0x3e,
+        0x2b, 0x37,
+    ];
+}

@@ -1,0 +1,197 @@
+//! The watchdog thread. It starts the mesh thread and replaces it after a panic or a stall. The new thread starts with
+//! a new replica ID, the saved replica or an empty one, and a new host.
+//!
+//! Upholds I11: a stalled thread is never waited for. It detects that it was replaced and ends without publishing
+//! anything.
+
+use std::any::Any;
+use std::io;
+use std::sync::Arc;
+use std::thread::{self, JoinHandle, Thread};
+use std::time::Duration;
+
+use covey_mesh::input::MonoTime;
+use tracing::{error, warn};
+
+use crate::config::MeshConfig;
+use crate::driver::{Setup, run};
+use crate::network::Base;
+use crate::platform::new_replica_id;
+use crate::shared::{RunState, Shared, Stop};
+
+const BACKOFF_MS_MIN: u64 = 50;
+const BACKOFF_MS_MAX: u64 = 5_000;
+/// A thread that ran for this time resets the backoff.
+const STABLE_MS: u64 = 10_000;
+/// Stalled threads at the same time. At this number, no thread is started until one ends.
+const STALLED_MAX: usize = 4;
+/// Time for which a stop waits for a mesh thread that does not react.
+const STOP_WAIT_MS: u64 = 400;
+
+/// Supervises the mesh thread.
+pub(crate) struct Watchdog {
+    pub(crate) config: Arc<MeshConfig>,
+    pub(crate) base: Option<Arc<Base>>,
+    pub(crate) shared: Arc<Shared>,
+}
+
+type MeshThread = JoinHandle<Result<(), String>>;
+
+/// The current mesh thread.
+struct Running {
+    state: Arc<RunState>,
+    thread: MeshThread,
+    since: MonoTime,
+}
+
+/// Wakes the watchdog when a mesh thread returns or panics.
+struct WakeOnDrop(Thread);
+
+impl Drop for WakeOnDrop {
+    fn drop(&mut self) {
+        self.0.unpark();
+    }
+}
+
+impl Watchdog {
+    /// Starts the watchdog thread.
+    pub(crate) fn start(self) -> io::Result<()> {
+        let shared = Arc::clone(&self.shared);
+        let thread = thread::Builder::new()
+            .name("covey-watchdog".into())
+            .spawn(move || self.watch())?;
+        shared.watchdog.get_or_init(|| thread.thread().clone());
+        Ok(())
+    }
+
+    fn watch(self) {
+        let poll = (self.config.stall_after / 8)
+            .clamp(Duration::from_millis(5), Duration::from_millis(100));
+        let mut running = self.start_thread(self.shared.current.load_full());
+        let mut stalled: Vec<MeshThread> = Vec::new();
+        let mut backoff_ms = BACKOFF_MS_MIN;
+        let mut start_at = MonoTime::default();
+        let mut stop_by = None;
+        let mut was_woken = false;
+        loop {
+            let before = self.shared.platform.mono();
+            // A thread wakes the watchdog shortly before it counts as finished, so a short pause follows each wakeup.
+            let steady = running
+                .as_ref()
+                .filter(|_| !was_woken && self.shared.stop() == Stop::No);
+            let pause = steady.map_or(poll, |run| {
+                self.config
+                    .stall_after
+                    .saturating_sub(run.state.silent_for(before))
+            });
+            thread::park_timeout(pause);
+            let now = self.shared.platform.mono();
+            was_woken = Duration::from_micros(now.us.saturating_sub(before.us)) < pause;
+            stalled.retain(|thread| !thread.is_finished());
+            if let Some(ended) =
+                running.take_if(|run| run.thread.is_finished() || self.has_stalled(run, now))
+            {
+                if now.since_ms(ended.since) >= STABLE_MS {
+                    backoff_ms = BACKOFF_MS_MIN;
+                }
+                self.replace(ended, &mut stalled);
+                start_at = now.plus_ms(backoff_ms);
+                backoff_ms = (backoff_ms * 2).min(BACKOFF_MS_MAX);
+            }
+            if self.shared.stop() == Stop::Now {
+                let stop_by = *stop_by.get_or_insert(now.plus_ms(STOP_WAIT_MS));
+                if let Some(run) = running.take_if(|_| now >= stop_by) {
+                    warn!("the mesh thread does not react; stopping without it");
+                    run.state.replace();
+                }
+            }
+            if running.is_none() && self.shared.stop() != Stop::No {
+                // The port must be free before the waiting thread continues.
+                let shared = Arc::clone(&self.shared);
+                drop(self);
+                shared.set_stopped();
+                return;
+            }
+            if running.is_none() && now >= start_at && stalled.len() < STALLED_MAX {
+                running = self.start_next_thread();
+                start_at = now.plus_ms(backoff_ms);
+            }
+        }
+    }
+
+    fn has_stalled(&self, run: &Running, now: MonoTime) -> bool {
+        run.state.silent_for(now) >= self.config.stall_after
+    }
+
+    fn start_next_thread(&self) -> Option<Running> {
+        let platform = &*self.shared.platform;
+        let after_ms = self.shared.current.load().replica_id().started_ms();
+        let state = RunState::new(
+            new_replica_id(platform, after_ms),
+            self.config.node.name.as_str(),
+            platform.mono(),
+        );
+        let state = Arc::new(state);
+        self.shared.current.store(Arc::clone(&state));
+        self.start_thread(state)
+    }
+
+    fn start_thread(&self, state: Arc<RunState>) -> Option<Running> {
+        let setup = Setup {
+            config: Arc::clone(&self.config),
+            base: self.base.clone(),
+            shared: Arc::clone(&self.shared),
+            state: Arc::clone(&state),
+        };
+        let wake = WakeOnDrop(thread::current());
+        let thread = thread::Builder::new()
+            .name("covey-mesh".into())
+            .spawn(move || {
+                let _wake = wake;
+                run(&setup)
+            });
+        match thread {
+            Ok(thread) => Some(Running {
+                state,
+                thread,
+                since: self.shared.platform.mono(),
+            }),
+            Err(error) => {
+                self.shared.counters.restarts_failed.add(1);
+                error!(%error, "cannot start the mesh thread; retrying");
+                None
+            }
+        }
+    }
+
+    /// Marks a thread that has ended or stalled as replaced, and reports the reason.
+    fn replace(&self, run: Running, stalled: &mut Vec<MeshThread>) {
+        run.state.replace();
+        let counters = &self.shared.counters;
+        let replica_id = run.state.replica_id();
+        if !run.thread.is_finished() {
+            counters.restarts_stalled.add(1);
+            let stall_ms = self.config.stall_after.as_millis();
+            error!(%replica_id, stall_ms, "the mesh thread stalled; starting another one");
+            stalled.push(run.thread);
+            return;
+        }
+        match run.thread.join() {
+            Ok(Ok(())) => {}
+            Ok(Err(error)) => {
+                counters.restarts_failed.add(1);
+                error!(%replica_id, error, "the mesh thread failed; starting another one");
+            }
+            Err(panic) => {
+                counters.restarts_panicked.add(1);
+                error!(%replica_id, panic = panic_text(&*panic), "the mesh thread panicked; starting another one");
+            }
+        }
+    }
+}
+
+fn panic_text(panic: &(dyn Any + Send)) -> &str {
+    let text = panic.downcast_ref::<String>().map(String::as_str);
+    text.or_else(|| panic.downcast_ref::<&str>().copied())
+        .unwrap_or("no text")
+}

@@ -1,0 +1,78 @@
+//! [`WireVersions`]: the range of wire versions that a gateway can use.
+//!
+//! Each certificate states it, so two gateways without a common version can both report both ranges.
+
+use std::fmt;
+
+use covey_mesh::limits::{WIRE_VERSION, WIRE_VERSION_MIN};
+
+/// Prefix of the range in a certificate. All versions must keep this format.
+const URI_PREFIX: &str = "spiffe://covey/wire/";
+
+/// The wire versions of a gateway.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct WireVersions {
+    /// The oldest one.
+    pub min: u16,
+    /// The newest one.
+    pub max: u16,
+}
+
+impl WireVersions {
+    /// Stands for the versions of a certificate that states none.
+    pub(crate) const UNRELEASED: Self = Self { min: 0, max: 0 };
+
+    /// Returns the versions of this build.
+    #[must_use]
+    pub fn local() -> Self {
+        // Tests get a gateway that is too far ahead without a third build.
+        let is_ahead =
+            cfg!(feature = "next-wire") && std::env::var_os("COVEY_NEXT_WIRE_ONLY").is_some();
+        Self {
+            min: if is_ahead {
+                WIRE_VERSION
+            } else {
+                WIRE_VERSION_MIN
+            },
+            max: WIRE_VERSION,
+        }
+    }
+
+    pub(crate) const fn overlaps(self, other: Self) -> bool {
+        self.min <= other.max && other.min <= self.max
+    }
+
+    pub(crate) fn uri(self) -> String {
+        format!("{URI_PREFIX}{}-{}", self.min, self.max)
+    }
+
+    pub(crate) fn from_uri(uri: &str) -> Option<Self> {
+        let (min, max) = uri.strip_prefix(URI_PREFIX)?.split_once('-')?;
+        Some(Self {
+            min: min.parse().ok()?,
+            max: max.parse().ok()?,
+        })
+    }
+}
+
+impl fmt::Display for WireVersions {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match *self {
+            Self::UNRELEASED => f.write_str("an unreleased wire version"),
+            Self { min, max } if min == max => write!(f, "wire version {max}"),
+            Self { min, max } => write!(f, "wire versions {min} to {max}"),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_format_in_certificates_is_pinned() {
+        let (uri, versions) = ("spiffe://covey/wire/6-7", WireVersions { min: 6, max: 7 });
+        assert_eq!(versions.uri(), uri);
+        assert_eq!(WireVersions::from_uri(uri), Some(versions));
+    }
+}
