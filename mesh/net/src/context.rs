@@ -3,6 +3,7 @@
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
 
 use arc_swap::ArcSwap;
 use bytes::Bytes;
@@ -16,10 +17,18 @@ use crate::counters::NetCounters;
 use crate::dial_plan::Plan;
 use crate::identity::LocalPeer;
 use crate::link::{Link, LinkId};
+use crate::log_limiter::{LogDecision, LogLimiter, LogLimiterConfig};
 use crate::membership::Membership;
 use crate::metrics::LinkFailure;
 use crate::shared::Shared;
-use crate::throttle::Throttle;
+
+/// Logs each connection problem once a minute per address. The number of keys is capped, because an unauthenticated
+/// sender can use any number of addresses.
+const FAILURE_LOG_RATE: LogLimiterConfig = LogLimiterConfig {
+    window: Duration::from_secs(60),
+    lines_max: 1,
+    keys_max: 64,
+};
 
 /// Events that wait for the loop. If the queue is full, readers wait, and QUIC's flow control stops the peers.
 pub(crate) const EVENTS_MAX: usize = 64;
@@ -70,7 +79,7 @@ pub(crate) struct NetContext {
     pub(crate) shared: Arc<Shared>,
     pub(crate) membership: Arc<dyn Membership>,
     pub(crate) events: mpsc::Sender<Event>,
-    pub(crate) throttle: Throttle,
+    log_limiter: Mutex<LogLimiter<(SocketAddr, LinkFailure)>>,
     /// Configuration of the next dial. It changes with each certificate.
     pub(crate) client: ArcSwap<quinn::ClientConfig>,
     /// Wakes the dialling task after a change of the plan.
@@ -94,7 +103,7 @@ impl NetContext {
             shared,
             membership,
             events,
-            throttle: Throttle::default(),
+            log_limiter: Mutex::new(LogLimiter::new(FAILURE_LOG_RATE)),
             client: ArcSwap::from_pointee(client),
             plan_changed: Notify::new(),
             plan: Mutex::new(plan),
@@ -118,7 +127,8 @@ impl NetContext {
 
     /// Returns whether to write a log line about a connection problem now.
     pub(crate) fn may_log(&self, address: SocketAddr, why: LinkFailure) -> bool {
-        self.throttle.allows(address, why, self.now())
+        let now = Duration::from_micros(self.now().us);
+        self.log_limiter.lock().check((address, why), now) == LogDecision::Write
     }
 
     /// Starts a task that ends with this replica ID at the latest.

@@ -2,22 +2,25 @@
 //!
 //! Observations that occur with every op have no line. The host counts all of them.
 
-use std::collections::BTreeMap;
+use std::time::Duration;
 
 use covey_crdt::id::{GatewayName, ReplicaId};
 use covey_mesh::input::MonoTime;
 use covey_mesh::mesh_event::{ClockState, DropReason, MeshEvent, RepairCost, RepairReason};
 use tracing::{debug, error, info, warn};
 
-/// Time within which a line is not repeated.
-const QUIET_MS: u64 = 10_000;
-/// Stored lines. If there are more, all may be repeated.
-const LINES_MAX: usize = 256;
+use crate::log_limiter::{LogDecision, LogLimiter, LogLimiterConfig};
 
-/// The recent lines with their times.
-#[derive(Debug, Default)]
+const LOG_RATE: LogLimiterConfig = LogLimiterConfig {
+    window: Duration::from_secs(10),
+    lines_max: 1,
+    keys_max: 256,
+};
+
+/// Logs mesh events and suppresses repeated lines.
+#[derive(Debug)]
 pub(crate) struct EventLog {
-    logged: BTreeMap<String, MonoTime>,
+    limiter: LogLimiter<String>,
 }
 
 impl EventLog {
@@ -36,18 +39,22 @@ impl EventLog {
     }
 
     fn is_new(&mut self, line: &str, now: MonoTime) -> bool {
-        if self
-            .logged
-            .get(line)
-            .is_some_and(|at| now.since_ms(*at) < QUIET_MS)
-        {
-            return false;
+        let now = Duration::from_micros(now.us);
+        let mut decision = self.limiter.check(line.to_owned(), now);
+        if decision == LogDecision::TooManyKeys {
+            // Start over, because repeating an old line is better than hiding a new error.
+            self.limiter = LogLimiter::new(LOG_RATE);
+            decision = self.limiter.check(line.to_owned(), now);
         }
-        if self.logged.len() >= LINES_MAX {
-            self.logged.clear();
+        decision == LogDecision::Write
+    }
+}
+
+impl Default for EventLog {
+    fn default() -> Self {
+        Self {
+            limiter: LogLimiter::new(LOG_RATE),
         }
-        self.logged.insert(line.to_owned(), now);
-        true
     }
 }
 
@@ -184,8 +191,7 @@ mod tests {
         );
         assert!(log.is_new("one", at(10_000)));
         for i in 0..10_000 {
-            log.is_new(&i.to_string(), at(10_000));
-            assert!(log.logged.len() <= LINES_MAX);
+            assert!(log.is_new(&i.to_string(), at(10_000)));
         }
     }
 

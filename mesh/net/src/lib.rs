@@ -17,6 +17,7 @@ mod handshake;
 mod identity;
 mod link;
 mod links;
+mod log_limiter;
 mod membership;
 mod mesh;
 mod metrics;
@@ -39,7 +40,6 @@ mod state_file;
 mod streams;
 #[cfg(test)]
 mod tests;
-mod throttle;
 mod tls;
 mod transport;
 mod udp_port;
@@ -47,6 +47,7 @@ mod watchdog;
 mod wire_versions;
 
 pub use config::{MeshConfig, NetConfig, StateConfig};
+pub use log_limiter::{LogDecision, LogLimiter, LogLimiterConfig};
 pub use mesh::Mesh;
 pub use metrics::{ByClass, LinkFailure, LinkSnapshot, NetSnapshot, Quantiles, SavedState};
 pub use queries::{QUERY_TIMEOUT, QueryError};

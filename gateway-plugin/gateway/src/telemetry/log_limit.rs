@@ -1,32 +1,36 @@
-//! [`LogLimit`]: bounds the log lines that clients can cause. The metrics still count each event.
+//! Applies a [`LogLimiter`] to log statements that clients can trigger. The metrics still count every event.
 
+use std::sync::LazyLock;
 use std::time::{Duration, Instant};
 
+use covey_mesh_net::{LogDecision, LogLimiter, LogLimiterConfig};
 use parking_lot::Mutex;
 use tracing::warn;
 
-const INTERVAL: Duration = Duration::from_secs(60);
 const LINES_MAX: u32 = 20;
 
-/// The start of the current interval, and the number of events in it, for one kind of line.
-pub(crate) struct LogLimit(Mutex<Option<(Instant, u32)>>);
+/// The rate limit for one log statement. Declare it as a `static` next to that statement.
+pub(crate) struct LogLimit(Mutex<LogLimiter<()>>);
 
 impl LogLimit {
     pub(crate) const fn new() -> Self {
-        Self(Mutex::new(None))
+        Self(Mutex::new(LogLimiter::new(LogLimiterConfig {
+            window: Duration::from_secs(60),
+            lines_max: LINES_MAX,
+            keys_max: 1,
+        })))
     }
 
-    /// Counts an event. Returns whether it gets a line.
+    /// Counts an event and returns whether to log it.
     pub(crate) fn allows(&self) -> bool {
-        let mut interval = self.0.lock();
-        interval.take_if(|(start, _)| start.elapsed() >= INTERVAL);
-        let (_, events) = interval.get_or_insert_with(|| (Instant::now(), 0));
-        *events = events.saturating_add(1);
-        if *events == LINES_MAX + 1 {
+        static START: LazyLock<Instant> = LazyLock::new(Instant::now);
+
+        let decision = self.0.lock().check((), START.elapsed());
+        if decision == LogDecision::StartSuppressing {
             warn!(
                 "{LINES_MAX} similar lines were written within a minute: further ones are only counted in the metrics"
             );
         }
-        *events <= LINES_MAX
+        decision == LogDecision::Write
     }
 }
