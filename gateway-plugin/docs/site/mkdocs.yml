@@ -74,7 +74,7 @@ nav:
       - simulator.md
       - Presets and calibration: calibrate.md
       - Cost of the index: index-cost.md
-      - Limits: limits.md
+      - limitations.md
       - Security: security.md
   - Reference:
       - Settings: settings.md
@@ -83,5 +83,7 @@ nav:
       - Scenario keys: scenario-keys.md
   - Project:
       - architecture.md
+      - protocol.md
+      - design-notes.md
       - contributing.md
       - changelog.md

@@ -43,7 +43,9 @@ const BASE_WORKERS: &str = "workers = [{ id = 'w0', url = 'http://10.0.0.10:8000
 /// Name of the scenario file of a page.
 const SCENARIO: &str = "fleet.toml";
 /// Languages of blocks. Commands in any other one, such as `bash`, would not be run.
-const LANGUAGES: [&str; 8] = ["sh", "toml", "text", "yaml", "json", "ini", "nginx", "rust"];
+const LANGUAGES: [&str; 9] = [
+    "python", "sh", "toml", "text", "yaml", "json", "ini", "nginx", "rust",
+];
 /// Commands that start an engine.
 const ENGINES: [&str; 5] = [
     "covey-sim worker ",

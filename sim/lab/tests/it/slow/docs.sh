@@ -94,7 +94,9 @@ vllm() {
     --lora-modules --kv-transfer-config --shutdown-timeout" "${@:2}"
 }
 
+# Runs a page's script with the real OpenAI SDK, or starts the engine model in place of SGLang.
 python3() {
+  if [[ $1 = *.py ]]; then "$REPOSITORY/.ci/install" openai -- python3 "$@"; return; fi
   [ "$1 $2 $3" = "-m sglang.launch_server --model-path" ]
   engine 9999 "--host --port --enable-cache-report --enable-metrics --kv-events-config" "${@:4}"
 }
