@@ -3,15 +3,19 @@
 
 .DEFAULT_GOAL := help
 .PHONY: help demo dashboard docs reference test test-build check slow-tests page-tests check-costs checks lint verify fix mutants coverage fuzz soak \
-  race cpu chart suite goodput bench bench-rivals dist image cargo release
+  benchmark benchmark-build race cpu chart suite goodput bench bench-rivals dist image cargo release
 
 TARGET := $(or $(CARGO_TARGET_DIR),target)
 PROGRAMS := -p covey-gateway --bin covey -p covey-lab --bin covey-sim
 SIM := "$(TARGET)/release/covey-sim"
 PAGE := gateway-plugin/dashboard
 
-# One build for all tests: `-p` would select other features, and build many libraries again.
-TEST := env RUSTC_WRAPPER="$(or $(RUSTC_WRAPPER),$(CURDIR)/.ci/rustc)" cargo test --workspace --no-fail-fast
+# FEATURES=full adds Kubernetes, OpenTelemetry, the model checker and the developer benchmarks to the tests and lints.
+FEATURES ?=
+slow-tests reference: FEATURES = full
+# Always build the whole workspace: `-p` would select different features, and rebuild many dependencies.
+WORKSPACE = --workspace --features "$(FEATURES)"
+TEST = cargo test $(WORKSPACE) --no-fail-fast
 # Tests with processes mostly wait, so many run at once. They need more than the 256 open files that macOS allows by default.
 export RUST_TEST_THREADS ?= 12
 MORE_FILES := ulimit -Sn "$$(ulimit -Hn)" 2> /dev/null || ulimit -Sn 10240;
@@ -31,12 +35,12 @@ cargo:
 release: cargo ## Build optimized programs into target/release
 	@cargo build --release $(PROGRAMS)
 
-# A debug build, because it takes a fraction of the time of a release build.
+# Building an example makes Cargo resolve features as it does for tests, so `make test` can reuse every library.
 demo: export COVEY_DEMO_STARTED := $(shell date +%s)
-demo: cargo ## Compare Covey with a stick table, in calm traffic and in overload
-	@$(MAKE) dashboard > /dev/null 2>&1 || echo "the dashboard will be a plain page: \`make dashboard\` shows why"
-	@cargo build --profile demo $(PROGRAMS)
-	@exec "$(TARGET)/demo/covey-sim" demo $(ARGS)
+demo: cargo ## Compare Covey with a stick table, under normal load and in overload
+	@$(MAKE) dashboard > /dev/null 2>&1 || echo "the dashboard will be plain text: \`make dashboard\` shows why"
+	@cargo build $(WORKSPACE) --bin covey --bin covey-sim --example mesh_only
+	@exec "$(TARGET)/debug/covey-sim" demo $(ARGS)
 
 dashboard: $(PAGE)/dist/index.html.gz ## Build the dashboard's page (needs npm)
 
@@ -84,19 +88,19 @@ checks:
 
 lint: cargo ## Check formatting and clippy's lints
 	cargo fmt --all --check
-	cargo clippy --workspace --all-targets --quiet -- -D warnings
+	cargo clippy $(WORKSPACE) --all-targets --quiet -- -D warnings
 	@# `--all-targets` leaves out this program.
-	cargo clippy --workspace --test external --quiet -- -D warnings
+	cargo clippy $(WORKSPACE) --test external --quiet -- -D warnings
 
 verify: lint ## Also check features, rustdoc, dependencies and licences
 	@.ci/verify
 
 fix: cargo ## Format, and apply clippy's suggestions
-	cargo clippy --workspace --all-targets --fix --allow-dirty --allow-staged
+	cargo clippy $(WORKSPACE) --all-targets --fix --allow-dirty --allow-staged
 	cargo fmt --all
 
 coverage: cargo ## Measure the line coverage of the product by the tests of CI
-	@.ci/coverage make --keep-going dashboard test slow-tests
+	@.ci/coverage make FEATURES=full --keep-going dashboard test slow-tests
 
 # A separate directory, so that no program that people run is built with mutants.
 mutants: cargo ## Show the seed and the invariant that find each known bug
@@ -106,17 +110,24 @@ mutants: cargo ## Show the seed and the invariant that find each known bug
 fuzz: cargo ## Fuzz each decoder of outside input (MINUTES=5; needs C++)
 	@.ci/install cargo-fuzz -- sim/fuzz/run.sh $(or $(MINUTES),5) $(ARGS)
 
-soak: release ## Run gateways under load, overload and restarts (MINUTES=90)
+# The release programs, with the `covey-sim live` commands that only developers need.
+benchmark-build: cargo
+	@cargo build --release $(PROGRAMS) --features covey-lab/benchmarks
+
+soak: benchmark-build ## Run gateways under load, overload and restarts (MINUTES=90)
 	@exec $(SIM) live soak --minutes $(or $(MINUTES),90) $(ARGS)
 
-# If the other routers cannot be installed, `race` and `cpu` say so and measure the rest.
-race: release ## Compare Covey with HAProxy, SMG, vllm-router and sglang-router
+# If the other routers cannot be installed, `benchmark` and `cpu` say so and measure the rest.
+benchmark: benchmark-build ## Compare Covey with HAProxy, SMG, vllm-router and sglang-router
 	-@.ci/install routers
 	-@.ci/install smg
 	-@.ci/install haproxy
-	@PATH="$(CURDIR)/target/tools/smg/bin:$$PATH:$(CURDIR)/target/tools/haproxy/bin" $(SIM) live race --routers "$(CURDIR)/target/tools/routers/bin" $(ARGS)
+	@PATH="$(CURDIR)/target/tools/smg/bin:$$PATH:$(CURDIR)/target/tools/haproxy/bin" $(SIM) live benchmark --routers "$(CURDIR)/target/tools/routers/bin" $(ARGS)
 
-cpu: release ## Compare the CPU time per request with nginx and other routers
+race: benchmark
+	@echo "warning: \`make race\` has been renamed to \`make benchmark\`" >&2
+
+cpu: benchmark-build ## Compare the CPU time per request with nginx and other routers
 	-@.ci/install nginx
 	-@.ci/install routers
 	@PATH="$$PATH:$(CURDIR)/target/tools/nginx/bin" $(SIM) live cpu --routers "$(CURDIR)/target/tools/routers/bin" $(ARGS)

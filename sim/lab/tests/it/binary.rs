@@ -57,7 +57,11 @@ const NO_CA_BUNDLE: [(&str, &str); 2] = [
 #[tokio::test(flavor = "multi_thread")]
 async fn plain_http_needs_no_ca_bundle() {
     let worker = FakeWorker::start(|_| vec![chat_json("hi")]).await;
-    let traces = &["traces.endpoint = 'http://127.0.0.1:1'"];
+    let traces: &[&str] = if cfg!(feature = "full") {
+        &["traces.endpoint = 'http://127.0.0.1:1'"]
+    } else {
+        &[]
+    };
     let process = Process::with_env(&[&worker], traces, &NO_CA_BUNDLE).await;
     let run = |args: &[&str]| {
         covey(args)
@@ -105,6 +109,7 @@ fn https_without_a_ca_bundle_is_reported_with_its_solution() {
     for settings in [
         "[[workers]]\nurl = 'https://h:1'",
         "[[workers]]\nurl = 'https://h:1'\ndiscover = 'dns'",
+        #[cfg(feature = "full")]
         "traces.endpoint = 'https://h:1'\n[[workers]]\nurl = 'http://h:1'",
     ] {
         let file = tempfile::NamedTempFile::new().expect("a file");

@@ -31,6 +31,7 @@ mod init;
 mod keep_alives;
 mod key_limits;
 mod kit;
+#[cfg(feature = "full")]
 mod kubernetes;
 mod leaving;
 mod mesh;
@@ -39,6 +40,7 @@ mod mesh;
 mod mesh_only;
 mod operator;
 mod ops;
+#[cfg(feature = "full")]
 mod otel;
 mod pass_through;
 mod paths;
