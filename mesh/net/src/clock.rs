@@ -1,4 +1,6 @@
-//! The only file of the mesh that reads clocks and the random numbers of the operating system.
+//! The operating system's clocks and random number generator.
+//!
+//! No other module in this crate accesses them directly, which lets tests run the driver deterministically.
 
 #![expect(
     clippy::disallowed_methods,
@@ -11,7 +13,7 @@ use covey_crdt::timestamp::WallMs;
 use covey_mesh::input::MonoTime;
 use ring::rand::{SecureRandom, SystemRandom};
 
-/// Monotonic clock that starts at its creation, and the wall clock. All threads of a process share one.
+/// Reads monotonic and wall-clock time. All threads share one instance, so their monotonic times are comparable.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct SystemClock {
     start: Instant,
@@ -25,14 +27,14 @@ impl SystemClock {
         }
     }
 
-    /// Returns the time since the start.
+    /// Returns the time elapsed since the clock was created.
     pub(crate) fn mono(self) -> MonoTime {
         MonoTime {
             us: u64::try_from(self.start.elapsed().as_micros()).unwrap_or(u64::MAX),
         }
     }
 
-    /// Returns the wall clock of the host; 0 before 1970.
+    /// Returns the Unix time, or 0 if the system clock is set before 1970.
     pub(crate) fn wall(self) -> WallMs {
         let since = SystemTime::now()
             .duration_since(UNIX_EPOCH)
@@ -40,13 +42,13 @@ impl SystemClock {
         WallMs(u64::try_from(since.as_millis()).unwrap_or(u64::MAX))
     }
 
-    /// Converts a time for the runtime's timers.
+    /// Converts a monotonic time to a tokio deadline.
     pub(crate) fn instant(self, at: MonoTime) -> tokio::time::Instant {
         tokio::time::Instant::from_std(self.start + Duration::from_micros(at.us))
     }
 }
 
-/// Fills `bytes` with random numbers of the operating system.
+/// Fills `bytes` from the operating system's secure random number generator.
 pub(crate) fn fill_random(bytes: &mut [u8]) {
     SystemRandom::new()
         .fill(bytes)

@@ -1,4 +1,4 @@
-//! Configuration of a mesh member.
+//! The settings for starting a mesh member.
 
 use std::time::Duration;
 
@@ -9,23 +9,23 @@ pub use covey_mesh::settings::{NetConfig, StateConfig};
 /// Configuration of a mesh member.
 #[derive(Clone)]
 pub struct MeshConfig {
-    /// Configuration of the node.
+    /// Settings for the protocol state machine.
     pub node: NodeConfig,
-    /// Configuration of the network. `None` turns the mesh off: the gateway is the only replica.
+    /// Network settings. With `None`, the gateway runs standalone and has no peers.
     pub net: Option<NetConfig>,
-    /// Where the replica is saved for the next process. `None`: it is not saved.
+    /// Where to save the replica for warm restarts. `None` disables saving.
     pub state: Option<StateConfig>,
-    /// Creates the host.
+    /// Creates the host, which is the application code that consumes the node's outputs on the mesh thread.
     pub make_host: MakeHost,
-    /// If the mesh thread does not finish a turn within this time, another thread replaces it.
+    /// How long the mesh thread may go without finishing a loop iteration before the watchdog replaces it.
     pub stall_after: Duration,
 }
 
 impl MeshConfig {
-    /// Default of [`Self::stall_after`].
+    /// The default for [`Self::stall_after`].
     pub const STALL_AFTER: Duration = Duration::from_secs(2);
 
-    /// Creates a configuration with the default stall limit, and without a saved replica.
+    /// Creates a configuration that uses the default stall timeout and does not save the replica.
     #[must_use]
     pub fn new(node: NodeConfig, net: Option<NetConfig>, make_host: MakeHost) -> Self {
         Self {

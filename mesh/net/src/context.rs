@@ -1,4 +1,4 @@
-//! State shared by the tasks of one replica ID, and the events that they send to the loop.
+//! State shared by the network tasks, and the events that those tasks send to the driver loop.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -14,7 +14,7 @@ use tokio::sync::{Notify, mpsc, oneshot};
 use tokio::task::{AbortHandle, JoinSet};
 
 use crate::counters::NetCounters;
-use crate::dial_plan::Plan;
+use crate::dial_plan::DialPlan;
 use crate::identity::LocalPeer;
 use crate::link::{Link, LinkId};
 use crate::log_limiter::{LogDecision, LogLimiter, LogLimiterConfig};
@@ -30,17 +30,18 @@ const FAILURE_LOG_RATE: LogLimiterConfig = LogLimiterConfig {
     keys_max: 64,
 };
 
-/// Events that wait for the loop. If the queue is full, readers wait, and QUIC's flow control stops the peers.
+/// Capacity of the event channel. When it is full, stream readers wait, and QUIC flow control applies backpressure to
+/// the peers.
 pub(crate) const EVENTS_MAX: usize = 64;
 
-/// An event of a connection. The events of one connection are in order.
+/// A notification from a connection's tasks. Events from the same connection arrive in order.
 #[derive(Debug)]
 pub(crate) enum Event {
     /// Both sides have accepted each other.
     Established {
         /// The connection.
         link: Box<Link>,
-        /// Receives whether the connection is kept. If the sender is dropped, it is not.
+        /// Tells the connection's task whether the driver keeps the connection. Dropping the sender means no.
         is_kept: oneshot::Sender<bool>,
     },
     /// A frame was received.
@@ -52,7 +53,7 @@ pub(crate) enum Event {
         /// The frame.
         bytes: Bytes,
     },
-    /// The push queue has room again.
+    /// The push queue has drained enough for the node to resume sending.
     Writable {
         /// The connection.
         link: LinkId,
@@ -67,12 +68,12 @@ pub(crate) enum Event {
         replica_id: ReplicaId,
         /// The reason.
         why: LinkFailure,
-        /// The peer refused this gateway or shuts down.
+        /// Whether the peer refused this gateway or is shutting down, which makes a quick redial pointless.
         is_refused: bool,
     },
 }
 
-/// State shared by the tasks of one replica ID.
+/// State shared by the network tasks. A new context is created whenever switching to a new replica ID.
 #[derive(Debug)]
 pub(crate) struct NetContext {
     pub(crate) local: Arc<LocalPeer>,
@@ -80,11 +81,11 @@ pub(crate) struct NetContext {
     pub(crate) membership: Arc<dyn Membership>,
     pub(crate) events: mpsc::Sender<Event>,
     log_limiter: Mutex<LogLimiter<(SocketAddr, LinkFailure)>>,
-    /// Configuration of the next dial. It changes with each certificate.
+    /// Settings for outgoing connections, replaced whenever the certificate is reissued.
     pub(crate) client: ArcSwap<quinn::ClientConfig>,
-    /// Wakes the dialling task after a change of the plan.
+    /// Wakes the dialling task when the dial plan changes.
     pub(crate) plan_changed: Notify,
-    plan: Mutex<Plan>,
+    plan: Mutex<DialPlan>,
     tasks: Mutex<JoinSet<()>>,
     next_number: AtomicU64,
 }
@@ -96,7 +97,7 @@ impl NetContext {
         membership: Arc<dyn Membership>,
         events: mpsc::Sender<Event>,
         client: quinn::ClientConfig,
-        plan: Plan,
+        plan: DialPlan,
     ) -> Self {
         Self {
             local,
@@ -121,29 +122,30 @@ impl NetContext {
     }
 
     /// Locks the plan. The lock must not be held across an await.
-    pub(crate) fn plan(&self) -> MutexGuard<'_, Plan> {
+    pub(crate) fn plan(&self) -> MutexGuard<'_, DialPlan> {
         self.plan.lock()
     }
 
-    /// Returns whether to write a log line about a connection problem now.
+    /// Applies the log rate limit to a connection problem, and returns whether to log it.
     pub(crate) fn may_log(&self, address: SocketAddr, why: LinkFailure) -> bool {
         let now = Duration::from_micros(self.now().us);
         self.log_limiter.lock().check((address, why), now) == LogDecision::Write
     }
 
-    /// Starts a task that ends with this replica ID at the latest.
+    /// Spawns a task that is aborted when the network closes.
     pub(crate) fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) -> AbortHandle {
         let mut tasks = self.tasks.lock();
+        // A `JoinSet` keeps the results of finished tasks until they are collected.
         while tasks.try_join_next().is_some() {}
         tasks.spawn(task)
     }
 
-    /// Ends all tasks.
+    /// Aborts all tasks that were started with [`Self::spawn`].
     pub(crate) fn end_tasks(&self) {
         self.tasks.lock().abort_all();
     }
 
-    /// Returns a number for a dial or link, larger than all previous ones.
+    /// Returns the next sequence number for a dial or a link.
     pub(crate) fn next_number(&self) -> u64 {
         self.next_number.fetch_add(1, Ordering::Relaxed)
     }

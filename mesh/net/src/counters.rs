@@ -1,4 +1,4 @@
-//! Counters and histograms of the driver. All threads can update them.
+//! The driver's live counters and histograms, which any thread can update.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -8,7 +8,7 @@ use parking_lot::Mutex;
 
 use crate::metrics::{ByClass, LinkFailure, LinkSnapshot, NetSnapshot, Quantiles};
 
-/// A counter.
+/// An atomic counter or gauge.
 #[derive(Debug, Default)]
 pub(crate) struct Counter(AtomicU64);
 
@@ -45,7 +45,7 @@ impl ClassCounter {
     }
 }
 
-/// One counter per reason.
+/// One counter per failure reason.
 #[derive(Debug, Default)]
 pub(crate) struct FailureCounter([Counter; LinkFailure::ALL.len()]);
 
@@ -62,10 +62,10 @@ impl FailureCounter {
     }
 }
 
-/// Largest value that a histogram distinguishes: 71 minutes in microseconds. It bounds the memory to 184 KiB.
+/// Histogram values are clamped to this limit (71 minutes in microseconds), which bounds memory use to 184 KiB.
 const VALUE_MAX: u64 = u32::MAX as u64;
 
-/// A histogram with three significant digits. It grows with its largest value.
+/// An HDR histogram with three significant digits, which grows to fit its largest value.
 #[derive(Debug)]
 pub(crate) struct Recorder(Mutex<Histogram<u64>>);
 
@@ -89,6 +89,7 @@ impl Recorder {
         if histogram.is_empty() {
             return Quantiles::default();
         }
+
         Quantiles {
             count: histogram.len(),
             p50: histogram.value_at_quantile(0.5),
@@ -127,6 +128,7 @@ pub(crate) struct NetCounters {
 }
 
 impl NetCounters {
+    /// Copies the current values into a snapshot. Each counter is read separately, so the copy is not atomic.
     pub(crate) fn snapshot(&self, links: Vec<LinkSnapshot>) -> NetSnapshot {
         NetSnapshot {
             frames_out: self.frames_out.read(),

@@ -1,45 +1,50 @@
-//! Tasks that resolve names, dial addresses and accept connections, and log lines for their failures.
+//! The background tasks that make outgoing connections and accept incoming ones.
+//!
+//! [`crate::dial_plan`] decides whom to dial and when. A *seed* is a configured `host:port` through which a gateway
+//! finds its first peers.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
 use covey_crdt::id::ReplicaId;
-use quinn::{Connecting, Endpoint, Incoming};
+use quinn::{Connecting, Endpoint, Incoming, Side};
 use tokio::sync::Semaphore;
 use tokio::time::timeout;
 use tracing::{debug, info, warn};
 
 use crate::context::NetContext;
-use crate::handshake::{Failed, establish};
+use crate::handshake::{ConnectError, establish};
 use crate::identity::SERVER_NAME;
 use crate::metrics::LinkFailure;
 use crate::refusals::RefusalCause;
 use crate::transport::{
-    HANDSHAKE_TIMEOUT, HANDSHAKES_MAX, HANDSHAKES_UNPROVEN_MAX, canonical, failure, reachable,
+    HANDSHAKE_TIMEOUT, HANDSHAKES_MAX, HANDSHAKES_UNVALIDATED_MAX, canonical, classify_error,
+    reachable,
 };
 
-/// Shortest and longest time between two looks at a plan that does not change.
+/// Bounds on how long the dialling task sleeps while the plan is unchanged.
 const PLAN_MS_MIN: u64 = 50;
 const PLAN_MS_MAX: u64 = 10_000;
-/// Addresses used from one name.
+/// The maximum number of addresses taken from one DNS lookup.
 const ADDRESSES_MAX: usize = covey_mesh::limits::GATEWAYS_MAX;
 
-/// Carries out the dialling plan. Never returns.
+/// Starts the plan's DNS lookups and dials as they become due. Never returns.
 pub(crate) async fn dial_all(context: Arc<NetContext>, endpoint: Endpoint) {
     loop {
         let due = context.plan().due(context.now());
         for (index, seed) in due.seeds {
             context.spawn(resolve(Arc::clone(&context), index, seed));
         }
-        for (address, first_reply) in due.dials {
+        for (address, first_reply_timeout) in due.dials {
             context.spawn(dial(
                 Arc::clone(&context),
                 endpoint.clone(),
                 address,
-                first_reply,
+                first_reply_timeout,
             ));
         }
+
         let next_ms = context
             .plan()
             .next_due()
@@ -49,27 +54,23 @@ pub(crate) async fn dial_all(context: Arc<NetContext>, endpoint: Endpoint) {
     }
 }
 
+/// Resolves the seed at position `index` in the configuration, and reports its addresses to the plan.
 async fn resolve(context: Arc<NetContext>, index: usize, seed: String) {
-    let resolved = timeout(
-        HANDSHAKE_TIMEOUT,
-        context.shared.platform.resolve(seed.clone()),
-    )
-    .await;
-    let (addresses, error) = match resolved {
-        Ok(Ok(addresses)) => (
-            addresses
-                .into_iter()
-                .map(canonical)
-                .take(ADDRESSES_MAX)
-                .collect(),
-            None,
-        ),
+    let lookup = context.shared.platform.resolve(seed.clone());
+    let (resolved, error) = match timeout(HANDSHAKE_TIMEOUT, lookup).await {
+        Ok(Ok(addresses)) => (addresses, None),
         Ok(Err(error)) => (Vec::new(), Some(error.to_string())),
         Err(_) => (Vec::new(), Some("timeout".to_owned())),
     };
+    let addresses: Vec<_> = resolved
+        .into_iter()
+        .map(canonical)
+        .take(ADDRESSES_MAX)
+        .collect();
+
     if addresses.is_empty() {
         context.counters().dials_failed.add(LinkFailure::Resolve);
-        // A name has no address. The index of the seed replaces it as the key for limiting log lines.
+        // The log rate limit is keyed by address, so build a placeholder address from the seed's index.
         let key = SocketAddr::from(([0, 0, 0, 0], u16::try_from(index).unwrap_or(u16::MAX)));
         if context.may_log(key, LinkFailure::Resolve) {
             warn!(
@@ -79,72 +80,77 @@ async fn resolve(context: Arc<NetContext>, index: usize, seed: String) {
             );
         }
     }
+
     context.plan().on_resolved(index, &addresses, context.now());
     context.plan_changed.notify_one();
 }
 
+/// Makes one connection attempt and reports the result to the plan, which schedules any retry.
 async fn dial(
     context: Arc<NetContext>,
     endpoint: Endpoint,
     address: SocketAddr,
-    first_reply: Duration,
+    first_reply_timeout: Duration,
 ) {
     context.counters().dials.add(1);
-    let (replica_id, result) = match try_dial(&context, &endpoint, address, first_reply).await {
-        Ok(replica_id) => (Some(replica_id), Ok(())),
-        Err(failed) => (failed.replica_id, Err(failed.why)),
-    };
+    let (replica_id, result) =
+        match try_dial(&context, &endpoint, address, first_reply_timeout).await {
+            Ok(replica_id) => (Some(replica_id), Ok(())),
+            Err(failed) => (failed.replica_id, Err(failed.why)),
+        };
     if let Err(why) = result {
         context.counters().dials_failed.add(why);
         record_refusal(&context, address, why);
-        log_failure(&context, address, why, true);
+        log_failure(&context, address, why, Side::Client);
     }
-    if context
+
+    let is_own_address = context
         .plan()
-        .on_dialled(address, replica_id, result, context.now())
-    {
+        .on_dialled(address, replica_id, result, context.now());
+    if is_own_address {
         info!(%address, "a seed is this gateway's own address; ignoring it");
     }
     context.plan_changed.notify_one();
 }
 
+/// Connects to `address`, completes the TLS and mesh handshakes, and returns the peer's replica ID.
 async fn try_dial(
     context: &Arc<NetContext>,
     endpoint: &Endpoint,
     address: SocketAddr,
-    first_reply: Duration,
-) -> Result<ReplicaId, Failed> {
-    let unidentified = |why| Failed {
-        why,
-        replica_id: None,
-    };
+    first_reply_timeout: Duration,
+) -> Result<ReplicaId, ConnectError> {
     let config = quinn::ClientConfig::clone(&context.client.load());
     let mut connecting = endpoint
         .connect_with(config, reachable(address, context.local.bound), SERVER_NAME)
         .map_err(|error| {
             debug!(%address, %error, "cannot dial");
-            unidentified(LinkFailure::Unreachable)
+            ConnectError::unidentified(LinkFailure::Unreachable)
         })?;
-    // Waits for the first reply. An error is reported by the handshake as well.
-    if timeout(first_reply, connecting.handshake_data())
+
+    // Only a timeout matters here. Any handshake error is reported again by `finish_tls`.
+    if timeout(first_reply_timeout, connecting.handshake_data())
         .await
         .is_err()
     {
-        return Err(unidentified(LinkFailure::TimedOut));
+        return Err(ConnectError::unidentified(LinkFailure::TimedOut));
     }
-    let connection = finish_tls(connecting).await.map_err(unidentified)?;
+
+    let connection = finish_tls(connecting)
+        .await
+        .map_err(ConnectError::unidentified)?;
     establish(context, connection, Some(context.next_number())).await
 }
 
 async fn finish_tls(connecting: Connecting) -> Result<quinn::Connection, LinkFailure> {
     match timeout(HANDSHAKE_TIMEOUT, connecting).await {
         Ok(Ok(connection)) => Ok(connection),
-        Ok(Err(error)) => Err(failure(&error)),
+        Ok(Err(error)) => Err(classify_error(&error)),
         Err(_) => Err(LinkFailure::TimedOut),
     }
 }
 
-/// Accepts connections of peers with a certificate of the mesh, until the endpoint closes.
+/// Accepts incoming connections until the endpoint closes, and limits the number of concurrent handshakes.
 pub(crate) async fn accept_all(context: Arc<NetContext>, endpoint: Endpoint) {
     let permits = Arc::new(Semaphore::new(HANDSHAKES_MAX));
     while let Some(incoming) = endpoint.accept().await {
@@ -153,11 +159,14 @@ pub(crate) async fn accept_all(context: Arc<NetContext>, endpoint: Endpoint) {
             incoming.ignore();
             continue;
         };
-        let is_busy = HANDSHAKES_MAX - permits.available_permits() > HANDSHAKES_UNPROVEN_MAX;
+
+        // Under load, require address validation (a QUIC Retry), so that spoofed packets cannot use up the permits.
+        let is_busy = HANDSHAKES_MAX - permits.available_permits() > HANDSHAKES_UNVALIDATED_MAX;
         if is_busy && !incoming.remote_address_validated() && incoming.may_retry() {
             let _ = incoming.retry();
             continue;
         }
+
         let acceptor = Arc::clone(&context);
         context.spawn(async move {
             accept(&acceptor, incoming).await;
@@ -166,49 +175,56 @@ pub(crate) async fn accept_all(context: Arc<NetContext>, endpoint: Endpoint) {
     }
 }
 
+/// Handles one incoming connection attempt, and records it if it fails.
 async fn accept(context: &Arc<NetContext>, incoming: Incoming) {
     let address = canonical(incoming.remote_address());
-    let accepted = match incoming.accept() {
-        Ok(connecting) => match finish_tls(connecting).await {
-            Ok(connection) => establish(context, connection, None).await,
-            Err(why) => Err(Failed {
-                why,
-                replica_id: None,
-            }),
-        },
-        Err(error) => Err(Failed {
-            why: failure(&error),
-            replica_id: None,
-        }),
-    };
-    if let Err(failed) = accepted {
-        context.counters().handshakes_refused.add(failed.why);
-        record_refusal(context, address, failed.why);
-        log_failure(context, address, failed.why, false);
+    if let Err(error) = try_accept(context, incoming).await {
+        context.counters().handshakes_refused.add(error.why);
+        record_refusal(context, address, error.why);
+        log_failure(context, address, error.why, Side::Server);
     }
 }
 
-/// Records a failed connection attempt if it is a refusal.
+async fn try_accept(
+    context: &Arc<NetContext>,
+    incoming: Incoming,
+) -> Result<ReplicaId, ConnectError> {
+    let connecting = incoming
+        .accept()
+        .map_err(|error| ConnectError::unidentified(classify_error(&error)))?;
+    let connection = finish_tls(connecting)
+        .await
+        .map_err(ConnectError::unidentified)?;
+    establish(context, connection, None).await
+}
+
+/// Records a failure for the status report if it points to a misconfiguration, such as a wrong secret.
 fn record_refusal(context: &NetContext, address: SocketAddr, why: LinkFailure) {
-    if let Some(cause) = RefusalCause::of(why) {
+    if let Some(cause) = RefusalCause::from_failure(why) {
         let refusals = &context.shared.refusals;
         refusals.record(address, cause, context.now());
     }
 }
 
-/// Logs a failed connection attempt, at most once per minute, address and reason. Expected failures are not warnings.
-fn log_failure(context: &NetContext, address: SocketAddr, why: LinkFailure, dialled: bool) {
-    // A stranger can use another port for each attempt.
-    let source = SocketAddr::new(address.ip(), if dialled { address.port() } else { 0 });
-    if matches!(why, LinkFailure::OwnAddress | LinkFailure::Mismatch)
-        || !context.may_log(source, why)
-    {
+/// Logs a failed connection attempt, at most once a minute per address and reason. Only failures that need an
+/// operator's attention are warnings.
+fn log_failure(context: &NetContext, address: SocketAddr, why: LinkFailure, side: Side) {
+    // `dial` and the mesh handshake log these two cases in more detail.
+    if matches!(why, LinkFailure::OwnAddress | LinkFailure::Mismatch) {
         return;
     }
+
+    // Ignore the source port of incoming attempts, because a client could change it to evade the rate limit.
+    let dialled = side.is_client();
+    let source = SocketAddr::new(address.ip(), if dialled { address.port() } else { 0 });
+    if !context.may_log(source, why) {
+        return;
+    }
+
     match why {
         LinkFailure::Secret => warn!(
             %address, dialled,
-            "the peer at {address} has another mesh secret; use the same secret file on every gateway, or list its secret in the accepted ones during a rotation"
+            "the peer at {address} has another mesh secret; use the same secret file on every gateway, or add its secret to the accepted secrets during a rotation"
         ),
         LinkFailure::Clock => warn!(
             %address, dialled,

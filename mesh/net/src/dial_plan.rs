@@ -1,9 +1,14 @@
-//! Dialling plan: which addresses to dial and when. Seeds are dialled forever, other members while the membership
-//! service reports them. The backoff grows from one to five seconds. After the loss of a link, its address is dialled
-//! every half second for some minutes.
+//! Decides which addresses to dial, and when.
 //!
-//! The plan is a plain value: time is an argument, jitter is seeded. Upholds I9: targets and dials in progress are
-//! bounded.
+//! Addresses come from *seeds*, which are configured `host:port` strings, and from the membership service. Seeds are
+//! dialled forever, while members are eventually forgotten after they go down. An address is skipped while there is a
+//! *link* (an established connection) to the gateway behind it.
+//!
+//! Retries use exponential backoff with jitter, from one to five seconds. When a stable link is lost, its address is
+//! retried every half second for a few minutes, so that the mesh recovers quickly from a partition.
+//!
+//! The plan does no I/O and is deterministic. It limits both its targets and its concurrent dials (I9: memory is
+//! bounded).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -18,40 +23,44 @@ use crate::transport::HANDSHAKE_TIMEOUT;
 
 const BACKOFF_MS_MIN: u64 = 1_000;
 pub(crate) const BACKOFF_MS_MAX: u64 = 5_000;
-/// Age at which a link is stable. The peer is dialled immediately after the loss of a stable link.
+/// Delay before the first dial to a new address.
+const FIRST_DIAL_MS: u64 = 60;
+/// Delay before the first redial after a stable link is lost.
+const FIRST_REDIAL_MS: u64 = 100;
+/// A link counts as stable once it has been up for this long.
 const STABLE_LINK_MS: u64 = 5_000;
-/// Time after the loss of a stable link in which its address is redialled quickly. Replicas must agree within two
-/// seconds after a partition, and only a dial detects its end. Longer partitions and removed peers use the normal
-/// backoff.
+/// How long quick redials continue after a stable link is lost. Replicas must agree within two seconds after a
+/// partition heals, and only a dial can detect that it has. After this period, the normal backoff applies.
 const QUICK_REDIAL_FOR_MS: u64 = 300_000;
 /// Delay between quick redials. A dial takes a few packets, so an unreachable peer costs the others about 4 kB/s each.
 const QUICK_REDIAL_MS: u64 = 500;
-/// Limit for the first reply to a quick redial. QUIC repeats the first packet at growing intervals, so a longer attempt
-/// would be silent most of the time. After the first reply, the normal limit applies.
+/// Timeout for the first reply to a quick redial. QUIC retransmits with exponential backoff, so a longer attempt would
+/// spend most of its time sending nothing.
 const QUICK_REPLY: Duration = Duration::from_millis(1_500);
-/// Backoff for this gateway's own address. Addresses can move to another host.
+/// Backoff for an address that turned out to be this gateway's. It is retried because it could move to another host.
 const OWN_ADDRESS_MS: u64 = 600_000;
-/// Time for which a member is dialled after the membership service has reported it as down.
+/// How long to keep dialling a member after the membership service reports it as down.
 const GONE_MS: u64 = 900_000;
-/// Time for which a discovered member is dialled, unless it is reported as live.
+/// How long to keep dialling a newly discovered member that is never confirmed as live.
 const DISCOVERED_MS: u64 = 60_000;
-/// The largest mesh, and the addresses that several rolling updates leave behind.
+/// Enough targets for the largest mesh, plus the stale addresses from several rolling updates.
 const TARGETS_MAX: usize = 6 * GATEWAYS_MAX;
-/// Dials in progress. The addresses that a rolling update has left behind must not delay the dials of the members.
+/// The limit on concurrent dials. It is high enough that stale addresses do not delay dials to live members.
 const DIALS_MAX: usize = 2 * GATEWAYS_MAX;
-/// If a link is younger than this, a dial by this gateway may be simultaneous with the peer's and is completed, so that
-/// both sides select the same connection.
+/// A dial that completes within this time after a link came up may have crossed with the peer's dial. Such a dial is
+/// allowed to finish, so that both sides choose between the same two connections.
 pub(crate) const CONCURRENT_DIAL_MS: u64 = 1_000;
 
 /// Actions that are due.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) struct Due {
-    /// Seeds to resolve: index and text.
+    /// Seeds to resolve, each as its index and its `host:port`.
     pub(crate) seeds: Vec<(usize, String)>,
-    /// Addresses to dial, with the limit for the first reply.
+    /// Addresses to dial, each with the timeout for the first reply.
     pub(crate) dials: Vec<(SocketAddr, Duration)>,
 }
 
+/// A seed and the schedule for resolving it.
 #[derive(Debug)]
 struct Seed {
     text: String,
@@ -60,67 +69,81 @@ struct Seed {
     is_resolving: bool,
 }
 
+/// The dialling state of one address.
 #[derive(Debug)]
 struct Target {
+    /// Indices of the seeds that resolve to this address.
     seeds: BTreeSet<usize>,
     /// The replica ID that replied last, or else the first one that was reported at this address.
     replica_id: Option<ReplicaId>,
     next_at: MonoTime,
     backoff_ms: u64,
-    /// Time at which a stable link with it was lost.
+    /// When a stable link to this address was last lost.
     lost_at: Option<MonoTime>,
     is_dialling: bool,
 }
 
 impl Target {
-    fn is_urgent(&self, now: MonoTime) -> bool {
+    fn is_in_quick_redial(&self, now: MonoTime) -> bool {
         self.lost_at
             .is_some_and(|at| now.since_ms(at) < QUICK_REDIAL_FOR_MS)
+    }
+
+    /// Returns whether the target has neither a link nor a dial in progress.
+    fn needs_dial(&self, linked: &BTreeMap<ReplicaId, ActiveLink>) -> bool {
+        let is_linked = self
+            .replica_id
+            .is_some_and(|replica_id| linked.contains_key(&replica_id));
+        !self.is_dialling && !is_linked
     }
 }
 
 #[derive(Debug)]
-struct Linked {
+struct ActiveLink {
     dialer: ReplicaId,
     since: MonoTime,
 }
 
+/// A gateway that the membership service has reported.
 #[derive(Debug)]
-struct Reported {
+struct Member {
     address: SocketAddr,
-    /// Time at which it is forgotten; `None` while it is live.
-    until: Option<MonoTime>,
+    /// When to forget the member, or `None` while it is live.
+    expires_at: Option<MonoTime>,
 }
 
-/// The plan of one replica ID.
+/// The schedule of DNS lookups and dials.
 #[derive(Debug)]
-pub(crate) struct Plan {
+pub(crate) struct DialPlan {
     own_replica_id: ReplicaId,
     own_addresses: BTreeSet<SocketAddr>,
     seeds: Vec<Seed>,
     targets: BTreeMap<SocketAddr, Target>,
-    linked: BTreeMap<ReplicaId, Linked>,
-    members: BTreeMap<ReplicaId, Reported>,
+    linked: BTreeMap<ReplicaId, ActiveLink>,
+    members: BTreeMap<ReplicaId, Member>,
+    /// State of the random number generator behind [`Self::jittered`].
     jitter: u64,
 }
 
-impl Plan {
+impl DialPlan {
+    /// Creates a plan in which every seed is due for a DNS lookup. `jitter` seeds the random number generator.
     pub(crate) fn new(
         own_replica_id: ReplicaId,
         own_addresses: &[SocketAddr],
         seeds: &[String],
         jitter: u64,
     ) -> Self {
-        let seed = |text: &String| Seed {
+        let seeds = seeds.iter().map(|text| Seed {
             text: text.clone(),
             next_at: MonoTime::default(),
             backoff_ms: BACKOFF_MS_MIN,
             is_resolving: false,
-        };
+        });
+
         Self {
             own_replica_id,
             own_addresses: own_addresses.iter().copied().collect(),
-            seeds: seeds.iter().map(seed).collect(),
+            seeds: seeds.collect(),
             targets: BTreeMap::new(),
             linked: BTreeMap::new(),
             members: BTreeMap::new(),
@@ -137,64 +160,58 @@ impl Plan {
                 due.seeds.push((index, seed.text.clone()));
             }
         }
+
         self.remove_unused(now);
         let in_progress = self
             .targets
             .values()
             .filter(|target| target.is_dialling)
             .count();
-        let linked = &self.linked;
-        let ready = self.targets.iter_mut().filter(|(_, target)| {
-            let is_linked = target
-                .replica_id
-                .is_some_and(|replica_id| linked.contains_key(&replica_id));
-            !target.is_dialling && !is_linked && target.next_at <= now
-        });
-        for (address, target) in ready.take(DIALS_MAX - in_progress.min(DIALS_MAX)) {
+        let available = DIALS_MAX.saturating_sub(in_progress);
+
+        let ready = self
+            .targets
+            .iter_mut()
+            .filter(|(_, target)| target.needs_dial(&self.linked) && target.next_at <= now);
+        for (address, target) in ready.take(available) {
             target.is_dialling = true;
-            due.dials.push((
-                *address,
-                if target.is_urgent(now) {
-                    QUICK_REPLY
-                } else {
-                    HANDSHAKE_TIMEOUT
-                },
-            ));
+            let timeout = if target.is_in_quick_redial(now) {
+                QUICK_REPLY
+            } else {
+                HANDSHAKE_TIMEOUT
+            };
+            due.dials.push((*address, timeout));
         }
         due
     }
 
-    /// Returns the time of the next action if the plan does not change before. It is in the past if too many dials are
-    /// in progress.
+    /// Returns when the next action is due. The time can be in the past while dials wait for the concurrency limit.
     pub(crate) fn next_due(&self) -> Option<MonoTime> {
         let seeds = self
             .seeds
             .iter()
             .filter(|seed| !seed.is_resolving)
             .map(|seed| seed.next_at);
-        let is_linked = |target: &Target| {
-            target
-                .replica_id
-                .is_some_and(|replica_id| self.linked.contains_key(&replica_id))
-        };
         let targets = self
             .targets
             .values()
-            .filter(|target| !target.is_dialling && !is_linked(target));
+            .filter(|target| target.needs_dial(&self.linked));
         seeds.chain(targets.map(|target| target.next_at)).min()
     }
 
-    /// Removes members that have been down for long, and targets without seed and member.
+    /// Removes expired members, and then the targets that no seed or member refers to.
     fn remove_unused(&mut self, now: MonoTime) {
         self.members
-            .retain(|_, reported| reported.until.is_none_or(|until| now < until));
-        let members: BTreeSet<_> = self.members.values().map(|it| it.address).collect();
+            .retain(|_, member| member.expires_at.is_none_or(|expiry| now < expiry));
+
+        let members: BTreeSet<_> = self.members.values().map(|member| member.address).collect();
         self.targets.retain(|address, target| {
             target.is_dialling || !target.seeds.is_empty() || members.contains(address)
         });
     }
 
-    /// Records the addresses of a seed. `addresses` is empty if resolving failed; the previous addresses are kept then.
+    /// Records the result of a seed's DNS lookup and schedules the next one. An empty `addresses` means that the lookup
+    /// failed, in which case the previous addresses are kept.
     pub(crate) fn on_resolved(&mut self, index: usize, addresses: &[SocketAddr], now: MonoTime) {
         let wait_ms = self.jittered(self.seeds[index].backoff_ms);
         let seed = &mut self.seeds[index];
@@ -204,6 +221,7 @@ impl Plan {
         if addresses.is_empty() {
             return;
         }
+
         for (address, target) in &mut self.targets {
             if !addresses.contains(address) {
                 target.seeds.remove(&index);
@@ -229,40 +247,43 @@ impl Plan {
         let Some(target) = self.target(address, now) else {
             return;
         };
-        // A member that has dialled this gateway is linked before it is reported. A dial would replace that link.
+
+        // A member that dialled us is linked before it is reported. Recording its ID prevents a redundant dial.
         target.replica_id.get_or_insert(replica_id);
         self.members.insert(
             replica_id,
-            Reported {
+            Member {
                 address,
-                until: None,
+                expires_at: None,
             },
         );
     }
 
-    /// Records a replica ID that may have ended before this one started.
+    /// Records a member learned through gossip. It may be long gone, so it expires unless it is confirmed as live.
     pub(crate) fn on_discovered(
         &mut self,
         replica_id: ReplicaId,
         address: SocketAddr,
         now: MonoTime,
     ) {
-        if !self.members.contains_key(&replica_id) {
-            self.on_member_up(replica_id, address, now);
-            if let Some(reported) = self.members.get_mut(&replica_id) {
-                reported.until = Some(now.plus_ms(DISCOVERED_MS));
-            }
+        if self.members.contains_key(&replica_id) {
+            return;
+        }
+
+        self.on_member_up(replica_id, address, now);
+        if let Some(member) = self.members.get_mut(&replica_id) {
+            member.expires_at = Some(now.plus_ms(DISCOVERED_MS));
         }
     }
 
     /// Records that the membership service reports a replica ID as down.
     pub(crate) fn on_member_down(&mut self, replica_id: ReplicaId, now: MonoTime) {
-        if let Some(reported) = self.members.get_mut(&replica_id) {
-            reported.until.get_or_insert(now.plus_ms(GONE_MS));
+        if let Some(member) = self.members.get_mut(&replica_id) {
+            member.expires_at.get_or_insert(now.plus_ms(GONE_MS));
         }
     }
 
-    /// Returns the target at an address, or `None` if the address cannot be dialled or there are too many targets.
+    /// Finds or creates the target for an address. Returns `None` if the address is not dialable or the plan is full.
     fn target(&mut self, address: SocketAddr, now: MonoTime) -> Option<&mut Target> {
         if self.own_addresses.contains(&address)
             || address.ip().is_unspecified()
@@ -270,13 +291,13 @@ impl Plan {
         {
             return None;
         }
+
         if !self.targets.contains_key(&address) {
             if self.targets.len() >= TARGETS_MAX {
                 return None;
             }
-            // The first dial has jitter too. Otherwise, gateways that start together would dial each other at the same
-            // time.
-            let next_at = now.plus_ms(self.jittered(60));
+            // Jitter keeps gateways that start together from dialling each other simultaneously.
+            let next_at = now.plus_ms(self.jittered(FIRST_DIAL_MS));
             let target = Target {
                 seeds: BTreeSet::new(),
                 replica_id: None,
@@ -290,8 +311,9 @@ impl Plan {
         self.targets.get_mut(&address)
     }
 
-    /// Records the result of a dial. `replica_id` is the peer, if it was identified. Returns whether the dial has just
-    /// revealed that the address is this gateway's own.
+    /// Records the result of a dial and schedules the next attempt. `replica_id` is the peer's ID, if it is known.
+    ///
+    /// Returns `true` if the address turned out to be this gateway's own.
     pub(crate) fn on_dialled(
         &mut self,
         address: SocketAddr,
@@ -302,19 +324,21 @@ impl Plan {
         let Some(target) = self.targets.get(&address) else {
             return false;
         };
-        // A peer that replied and refused would refuse the next dial too, so only unreachable ones are redialled
-        // quickly.
+
+        // Only unreachable peers get quick redials. A peer that refused this dial would refuse the next one too.
         let is_unreachable = matches!(
             result,
             Err(LinkFailure::TimedOut | LinkFailure::Unreachable | LinkFailure::Closed)
         );
-        let is_quick = is_unreachable && target.is_urgent(now);
-        let wait_ms = self.jittered(if is_quick {
+        let is_quick = is_unreachable && target.is_in_quick_redial(now);
+        let backoff_ms = if is_quick {
             QUICK_REDIAL_MS
         } else {
             target.backoff_ms
-        });
+        };
+        let wait_ms = self.jittered(backoff_ms);
         let is_own = result == Err(LinkFailure::OwnAddress);
+
         let Some(target) = self.targets.get_mut(&address) else {
             return false;
         };
@@ -327,7 +351,7 @@ impl Plan {
         is_own
     }
 
-    /// Records a new link. `addresses` are the peer's.
+    /// Records a new link, which pauses dials to the peer's `addresses`. `dialer` is the side that opened the link.
     pub(crate) fn on_link_up(
         &mut self,
         replica_id: ReplicaId,
@@ -336,7 +360,7 @@ impl Plan {
         now: MonoTime,
     ) {
         self.linked
-            .insert(replica_id, Linked { dialer, since: now });
+            .insert(replica_id, ActiveLink { dialer, since: now });
         for address in addresses {
             if let Some(target) = self.targets.get_mut(address) {
                 target.replica_id = Some(replica_id);
@@ -344,20 +368,20 @@ impl Plan {
         }
     }
 
-    /// Records the loss of a link. The peer is dialled soon if the link was stable, and late if the peer has refused
-    /// this gateway.
+    /// Records a lost link. The peer is redialled almost immediately if the link was stable, or after the maximum
+    /// backoff if it was refused. Otherwise, the current backoff continues.
     pub(crate) fn on_link_down(&mut self, replica_id: ReplicaId, is_refused: bool, now: MonoTime) {
         let Some(link) = self.linked.remove(&replica_id) else {
             return;
         };
         let was_stable = !is_refused && now.since_ms(link.since) >= STABLE_LINK_MS;
-        let soon_ms = self.jittered(100);
+
+        let soon_ms = self.jittered(FIRST_REDIAL_MS);
         let late_ms = self.jittered(BACKOFF_MS_MAX);
-        for target in self
-            .targets
-            .values_mut()
-            .filter(|target| target.replica_id == Some(replica_id))
-        {
+        for target in self.targets.values_mut() {
+            if target.replica_id != Some(replica_id) {
+                continue;
+            }
             if was_stable {
                 target.backoff_ms = BACKOFF_MS_MIN;
                 target.next_at = now.plus_ms(soon_ms);
@@ -368,22 +392,28 @@ impl Plan {
                 target.next_at = now.plus_ms(late_ms);
             }
         }
-        for seed in self.seeds.iter_mut().filter(|_| was_stable) {
-            seed.backoff_ms = BACKOFF_MS_MIN;
-            seed.next_at = seed.next_at.min(now.plus_ms(soon_ms));
+
+        // The peer may have moved to a new address, so resolve the seeds again.
+        if was_stable {
+            for seed in &mut self.seeds {
+                seed.backoff_ms = BACKOFF_MS_MIN;
+                seed.next_at = seed.next_at.min(now.plus_ms(soon_ms));
+            }
         }
     }
 
-    /// Returns whether the existing link with `replica_id` is kept if this gateway dials the same replica ID again. The
-    /// peer relies on it: it treats a later dial as evidence that this gateway has lost the link.
+    /// Returns whether a new outgoing connection to `replica_id` should be dropped in favour of an existing link.
+    ///
+    /// The peer relies on this check: it takes a late second connection as evidence that we lost the first.
     pub(crate) fn keeps_link(&self, replica_id: ReplicaId, now: MonoTime) -> bool {
         self.linked.get(&replica_id).is_some_and(|link| {
             link.dialer <= self.own_replica_id || now.since_ms(link.since) >= CONCURRENT_DIAL_MS
         })
     }
 
-    /// Returns a random number between three and five quarters of `ms`.
+    /// Returns `ms` with ±25 % of random jitter.
     fn jittered(&mut self, ms: u64) -> u64 {
+        // A linear congruential generator with Knuth's MMIX constants. Its high bits are the most random.
         self.jitter = self
             .jitter
             .wrapping_mul(6_364_136_223_846_793_005)
@@ -392,6 +422,7 @@ impl Plan {
     }
 }
 
+/// Multiplies the backoff by 1.6, up to the maximum.
 fn next_backoff(backoff_ms: u64) -> u64 {
     (backoff_ms * 8 / 5).min(BACKOFF_MS_MAX)
 }

@@ -1,5 +1,14 @@
-//! The loop of the mesh thread: it opens the network, waits for events, and starts a new replica ID if the node
-//! requests one.
+//! The mesh thread's event loop, which connects the protocol state machine (the *node*) to the outside world.
+//!
+//! One iteration of the loop is called a *turn*. A turn feeds the node with network events, timeouts and *commands*
+//! (local inputs from request threads). The node's outputs go to the *links*, which are the connections to peers, or to
+//! the *host*, which is the application code that maintains the routing index. The driver makes no protocol decisions.
+//!
+//! Each turn ends with a heartbeat. If the heartbeats stop, the watchdog starts a new thread and marks this one as
+//! *replaced*. A replaced thread can resume at any point, so it checks this flag before it touches shared state.
+//!
+//! A gateway writes under a random *replica ID*. The ID is part of its certificate, so the network is reopened whenever
+//! the node asks for a new one.
 
 use std::future::pending;
 use std::sync::Arc;
@@ -19,67 +28,74 @@ use crate::context::Event;
 use crate::event_log::EventLog;
 use crate::links::Links;
 use crate::membership::MemberChange;
-use crate::network::{Base, Network};
+use crate::network::{NetResources, Network};
 use crate::platform::{new_replica_id, random_seed};
 use crate::sampling::LoadSampler;
 use crate::saver::{Saver, restore};
-use crate::shared::{Condition, RunState, Shared, Stop};
+use crate::shared::{Condition, Shared, Stop, ThreadState};
 use crate::transport::CloseCode;
 
+/// Interval between rounds of link and certificate maintenance.
 const TICK_MS: u64 = 250;
-/// Longest time without a turn while the node is idle. Routers stop using an index that has had none for a second.
+/// The longest time between turns while the node is idle. Routers ignore the index after a second without a turn.
 const IDLE_TURN_MS: u64 = 500;
-/// Limits of one turn, so that timers and the heartbeat are not delayed.
+/// Work limits per turn, which keep timers and the heartbeat on schedule.
 const COMMANDS_PER_TURN: usize = 512;
 const EVENTS_PER_TURN: usize = 128;
-/// Smallest interval between two turns that are caused by commands. A busy gateway submits thousands of them per second
-/// and must not wake this thread for each one.
+/// Commands are batched for this long. A busy gateway submits thousands per second, and waking the thread for each one
+/// would be too expensive.
 const COMMANDS_MS: u64 = 2;
 
-/// Smallest interval between two openings of the network.
+/// The minimum interval between attempts to open the network.
 const REOPEN_MS: u64 = 1_000;
-/// Longest time for sending queued frames at a graceful shutdown.
+/// How long a graceful shutdown waits for queued frames to be delivered.
 const FLUSH_MS: u64 = 1_000;
-/// Number of threads in a row that merge the same file. If all of them fail, the file may be the cause.
+/// How many successive threads may load the same state file. If they all fail, the file may be the cause.
 const RESTORES_MAX: u64 = 3;
 const FLUSH_POLL: Duration = Duration::from_millis(2);
+/// How long to wait for peers to be told that their connections are closing.
 const CLOSE_WAIT: Duration = Duration::from_millis(200);
+/// Bounds the runtime's shutdown, so that a hanging DNS lookup cannot block the thread.
+const RUNTIME_SHUTDOWN_TIMEOUT: Duration = Duration::from_millis(50);
 
-/// Reason for the end of a replica ID.
+/// Why the event loop exited.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum End {
     /// A stop was requested.
     Stopped,
-    /// This thread had stalled and was replaced by another one.
+    /// This thread stalled, and the watchdog replaced it.
     Replaced,
     /// The gateway continues with a new replica ID, and keeps its replica and its host.
     NewReplicaId {
-        /// The start time of the new replica ID is later than this.
+        /// The new replica ID must have a start time later than this Unix time.
         after_ms: u64,
     },
 }
 
-/// Resources of a mesh thread.
+/// Everything that a mesh thread needs to run.
 pub(crate) struct Setup {
     pub(crate) config: Arc<MeshConfig>,
-    pub(crate) base: Option<Arc<Base>>,
+    /// `None` if the gateway runs without a network.
+    pub(crate) resources: Option<Arc<NetResources>>,
     pub(crate) shared: Arc<Shared>,
-    pub(crate) state: Arc<RunState>,
+    pub(crate) state: Arc<ThreadState>,
 }
 
-/// Runs the mesh on the calling thread until it is stopped or replaced. Each replica ID has its own runtime, which ends
-/// all tasks and sockets of the replica ID. The error is for the log.
+/// Runs the mesh on the calling thread until it is stopped or replaced. Fails only if a runtime cannot be created.
+///
+/// Each replica ID gets a fresh tokio runtime, so no task or socket outlives the ID that it was created for.
 pub(crate) fn run(setup: &Setup) -> Result<(), String> {
     let mut driver = Driver::new(setup);
     driver.restore();
+
     loop {
         let runtime = tokio::runtime::Builder::new_current_thread()
             .enable_all()
-            .build();
-        let runtime = runtime.map_err(|error| error.to_string())?;
+            .build()
+            .map_err(|error| error.to_string())?;
         let end = runtime.block_on(driver.run_with_replica_id());
-        // A name resolution that hangs must not block the thread.
-        runtime.shutdown_timeout(Duration::from_millis(50));
+        runtime.shutdown_timeout(RUNTIME_SHUTDOWN_TIMEOUT);
+
         match end {
             End::Stopped => {
                 driver.save_at_shutdown();
@@ -91,7 +107,7 @@ pub(crate) fn run(setup: &Setup) -> Result<(), String> {
     }
 }
 
-/// The node with its host and network.
+/// Owns the node, its host and its network.
 pub(crate) struct Driver<'a> {
     setup: &'a Setup,
     node: Node,
@@ -101,26 +117,29 @@ pub(crate) struct Driver<'a> {
     sampler: LoadSampler,
     saver: Option<Saver>,
     tick_at: MonoTime,
-    /// Commands wait until this time.
+    /// Commands do not wake the loop before this time.
     commands_at: MonoTime,
-    /// Time of the next call of [`Host::publish`] without an event.
+    /// When the host asked for another call to [`Host::publish`].
     publish_at: Option<MonoTime>,
     /// The network is not opened before this time.
     open_at: MonoTime,
+    /// Set when the loop must exit after the current turn.
     end: Option<End>,
 }
 
-/// Reason for a turn.
+/// What woke the loop.
 enum Wake {
     Event(Event),
     Member(MemberChange),
+    /// A timer, a command or another request from a local thread.
     Other,
 }
 
 impl<'a> Driver<'a> {
     /// Creates the host and a node with an empty replica.
     pub(crate) fn new(setup: &'a Setup) -> Self {
-        let (platform, replica_id) = (&*setup.shared.platform, setup.state.replica_id());
+        let platform = &*setup.shared.platform;
+        let replica_id = setup.state.replica_id();
         let now = platform.mono();
         let host = (setup.config.make_host)(replica_id);
         let node = Node::new(
@@ -130,6 +149,7 @@ impl<'a> Driver<'a> {
             now,
             platform.wall(),
         );
+
         Self {
             setup,
             node,
@@ -146,7 +166,8 @@ impl<'a> Driver<'a> {
         }
     }
 
-    /// Merges the saved replica before the network is opened, and starts to save.
+    /// Loads the saved replica and enables periodic saving, if a state directory is configured. This runs before the
+    /// network is opened.
     fn restore(&mut self) {
         let Setup {
             config,
@@ -158,53 +179,70 @@ impl<'a> Driver<'a> {
         let saver = self
             .saver
             .insert(Saver::new(config.clone(), Arc::clone(shared)));
-        if shared.restores.fetch_add(1, Ordering::AcqRel) < RESTORES_MAX {
-            let mut others = Vec::new();
-            restore(config, shared, &mut self.node, |node| {
-                while let Some(output) = node.poll_output().filter(|_| !state.is_replaced()) {
-                    if let Output::Changed(change) = &output {
-                        saver.record_change(change);
-                        self.host.on(output);
-                    } else {
-                        others.push(output);
-                    }
-                }
-                // Otherwise, the changes of the whole replica would wait for the second copy of the index.
-                if !state.is_replaced() {
-                    self.host.publish();
-                }
-                state.beat(shared.platform.mono());
-                !state.is_replaced() && shared.stop() != Stop::Now
-            });
-            others.into_iter().for_each(|output| self.carry_out(output));
-            self.carry_out_outputs();
+        if shared.restores.fetch_add(1, Ordering::AcqRel) >= RESTORES_MAX {
+            return;
         }
+
+        // The callback runs between sections of the file. It passes state changes straight to the host, and defers
+        // other outputs, because applying those needs the whole driver.
+        let mut deferred = Vec::new();
+        restore(config, shared, &mut self.node, |node| {
+            while let Some(output) = node.poll_output()
+                && !state.is_replaced()
+            {
+                if let Output::Changed(change) = &output {
+                    saver.record_change(change);
+                    self.host.on(output);
+                } else {
+                    deferred.push(output);
+                }
+            }
+
+            // The host's index buffers changes until they are published, so publish often to keep that buffer small.
+            if !state.is_replaced() {
+                self.host.publish();
+            }
+            state.heartbeat(shared.platform.mono());
+            !state.is_replaced() && shared.stop() != Stop::Now
+        });
+
+        for output in deferred {
+            self.apply_output(output);
+        }
+        self.drain_outputs();
     }
 
+    /// Saves the replica during a graceful shutdown, sending heartbeats while it waits for the disk.
     fn save_at_shutdown(&mut self) {
         let Setup { shared, state, .. } = self.setup;
         let is_graceful = || {
-            state.beat(shared.platform.mono());
+            state.heartbeat(shared.platform.mono());
             shared.stop() == Stop::Graceful && !state.is_replaced()
         };
-        if let Some(saver) = self.saver.as_mut().filter(|_| is_graceful()) {
+        if let Some(saver) = &mut self.saver
+            && is_graceful()
+        {
             saver.finish(&self.node, is_graceful);
         }
     }
 
-    /// Runs one replica ID. After [`End::NewReplicaId`], the new replica ID has begun and this method must be called
-    /// again.
+    /// Runs the event loop under the current replica ID.
+    ///
+    /// If the result is [`End::NewReplicaId`], the node has already switched to the new ID, and the caller must call
+    /// this method again.
     pub(crate) async fn run_with_replica_id(&mut self) -> End {
-        info!(name = %self.setup.config.node.name, replica_id = %self.node.replica_id(), "the replica starts");
+        info!(name = %self.setup.config.node.name, replica_id = %self.node.replica_id(), "starting the replica");
         loop {
             self.open_network();
             let wake = self.wait().await;
             self.turn(wake);
+
             if self.is_replaced() {
                 self.network = None;
                 return End::Replaced;
             }
-            self.setup.state.beat(self.now());
+            self.setup.state.heartbeat(self.now());
+
             if let Some(end) = self.end.take() {
                 self.close_network(end).await;
                 if let End::NewReplicaId { after_ms } = end {
@@ -212,7 +250,8 @@ impl<'a> Driver<'a> {
                 }
                 return end;
             }
-            // The tasks of the connections run on the same thread.
+
+            // Let the connection tasks run, since they share this thread.
             tokio::task::yield_now().await;
         }
     }
@@ -221,24 +260,24 @@ impl<'a> Driver<'a> {
         self.setup.shared.platform.mono()
     }
 
-    /// Returns whether another thread has replaced this one. Shared queues and the host must not be used then.
+    /// Returns whether the watchdog has replaced this thread. If so, the shared queues and the host are off limits.
     fn is_replaced(&self) -> bool {
         self.setup.state.is_replaced()
     }
 
+    /// Opens the network if it is configured but not open. After a failure, a later turn tries again.
     fn open_network(&mut self) {
         let now = self.now();
-        let Some(base) = self
-            .setup
-            .base
-            .as_ref()
-            .filter(|_| self.network.is_none() && now >= self.open_at)
-        else {
+        let Some(resources) = &self.setup.resources else {
             return;
         };
+        if self.network.is_some() || now < self.open_at {
+            return;
+        }
+
         self.open_at = now.plus_ms(REOPEN_MS);
         match Network::start(
-            base,
+            resources,
             &self.setup.shared,
             &self.setup.config.node,
             self.node.replica_id(),
@@ -254,8 +293,10 @@ impl<'a> Driver<'a> {
         }
     }
 
+    /// Sleeps until there is work for another turn.
     async fn wait(&mut self) -> Wake {
-        let (shared, commands_at) = (&self.setup.shared, self.commands_at);
+        let shared = &self.setup.shared;
+        let commands_at = self.commands_at;
         let wake_at = shared.platform.instant(self.wake_at());
         let commands = async {
             if shared.platform.mono() < commands_at {
@@ -267,64 +308,75 @@ impl<'a> Driver<'a> {
             Some((network, _)) => (Some(&mut network.events), Some(&mut network.members)),
             None => (None, None),
         };
-        // A fixed order cannot starve a source, because each turn also handles commands, events and timers. Simulations
-        // need it for reproducible runs.
+
+        // Polling in a fixed order makes simulations reproducible. No source can starve, because every turn handles
+        // commands, events and timers regardless of what woke it.
         tokio::select! {
             biased;
-            member = next(members) => Wake::Member(member),
-            event = next(events) => Wake::Event(event),
+            member = recv_or_pending(members) => Wake::Member(member),
+            event = recv_or_pending(events) => Wake::Event(event),
             () = commands => Wake::Other,
             () = tokio::time::sleep_until(wake_at) => Wake::Other,
         }
     }
 
+    /// Returns when the next turn must start, even if nothing else wakes the loop.
     fn wake_at(&self) -> MonoTime {
         let shared = &self.setup.shared;
         if !shared.commands.is_empty() || !shared.queries.is_empty() {
             return self.commands_at;
         }
+
         let sample_at = self.sampler.next(&shared.load_signal);
-        let decide_at = self
+        let links_at = self
             .network
             .as_ref()
-            .and_then(|(_, links)| links.next_decision());
+            .and_then(|(_, links)| links.next_timeout());
+        // An idle node is not woken just for maintenance, which can wait for the next turn.
+        let tick_at = if self.node.is_idle() {
+            None
+        } else {
+            Some(self.tick_at)
+        };
         let timers = [
             self.node.next_deadline(),
             self.publish_at,
             self.saver.as_ref().map(Saver::next_at),
-            decide_at,
+            links_at,
             Some(sample_at),
+            tick_at,
         ];
-        // The watchdog must not take an idle thread for a stalled one.
-        let turn_ms = (self.setup.config.stall_after / 4)
+
+        // Wake often enough that the watchdog does not mistake an idle thread for a stalled one.
+        let heartbeat_ms = (self.setup.config.stall_after / 4)
             .as_millis()
             .clamp(1, IDLE_TURN_MS.into());
-        // The tick of an idle node waits for a turn that takes place anyway.
-        let tick_at = (!self.node.is_idle()).then_some(self.tick_at);
+        let heartbeat_at = self.now().plus_ms(heartbeat_ms as u64);
         timers
             .into_iter()
             .flatten()
-            .chain(tick_at)
-            .fold(self.now().plus_ms(turn_ms as u64), MonoTime::min)
+            .fold(heartbeat_at, MonoTime::min)
     }
 
-    /// Closes the network. At a graceful shutdown, queued frames are sent first.
+    /// Closes the network. A graceful shutdown first waits briefly for queued frames to be delivered.
     async fn close_network(&mut self, end: End) {
         let Some((network, links)) = self.network.take() else {
             return;
         };
         let is_graceful = || self.setup.shared.stop() == Stop::Graceful;
+
         if end == End::Stopped {
             links.close_queues();
             let until = self.now().plus_ms(FLUSH_MS);
             while is_graceful() && !links.are_drained() && self.now() < until {
                 tokio::time::sleep(FLUSH_POLL).await;
-                self.setup.state.beat(self.now());
+                self.setup.state.heartbeat(self.now());
             }
             if is_graceful() && !links.are_drained() {
                 warn!("some peers have not received all frames before the shutdown");
             }
         }
+
         let code = if end == End::Stopped {
             CloseCode::Leaving
         } else {
@@ -334,34 +386,61 @@ impl<'a> Driver<'a> {
         self.setup.state.links.store(Arc::default());
     }
 
-    /// Continues with a new replica ID. Replica and host are kept.
+    /// Switches to a new replica ID, keeping the replica and the host.
     fn adopt_replica_id(&mut self, after_ms: u64) {
         let platform = &*self.setup.shared.platform;
         let replica_id = new_replica_id(platform, after_ms);
         self.node
             .adopt_replica_id(replica_id, platform.mono(), platform.wall());
         self.host.replica_id_changed(replica_id);
-        self.carry_out_outputs();
+        self.drain_outputs();
+
+        // Peers track load per replica ID, so report the current load again under the new one.
         for local in self.sampler.last() {
             self.handle(Input::Local(local));
         }
         self.publish_condition();
     }
-}
 
-/// One turn of the mesh thread: it passes waiting events to the node, carries out the node's outputs and publishes the
-/// result. It makes no protocol decisions.
-impl Driver<'_> {
-    /// Handles all waiting events up to the limits of a turn, then publishes the result.
+    /// Runs one turn: handles a bounded amount of pending work, then publishes the result.
     fn turn(&mut self, wake: Wake) {
         match wake {
-            Wake::Event(event) => self.on_links(|links| links.on_event(event)),
-            Wake::Member(change) => self.on_links(|links| links.on_member(change)),
+            Wake::Event(event) => self.update_links(|links| links.on_event(event)),
+            Wake::Member(change) => self.update_links(|links| links.on_member(change)),
             Wake::Other => {}
         }
+        self.drain_commands();
+        self.drain_events();
+
+        if self
+            .node
+            .next_deadline()
+            .is_some_and(|deadline| deadline <= self.now())
+        {
+            self.handle(Input::Elapsed);
+        }
+        self.sample_load();
+        self.tick();
+        self.check_stop();
+
+        self.publish();
+        if !self.is_exiting()
+            && let Some(saver) = &mut self.saver
+        {
+            saver.poll(&self.node);
+        }
+    }
+
+    /// Returns whether the loop will exit after this turn.
+    fn is_exiting(&self) -> bool {
+        self.end.is_some() || self.is_replaced()
+    }
+
+    /// Passes a batch of commands from request threads to the node.
+    fn drain_commands(&mut self) {
         for _ in 0..COMMANDS_PER_TURN {
-            // Remaining commands are left to the next replica ID or thread.
-            if self.end.is_some() || self.is_replaced() {
+            // Leave the remaining commands in the queue for the next replica ID or thread.
+            if self.is_exiting() {
                 break;
             }
             let Some(local) = self.setup.shared.commands.pop() else {
@@ -370,6 +449,10 @@ impl Driver<'_> {
             self.handle(Input::Local(local));
         }
         self.commands_at = self.now().plus_ms(COMMANDS_MS);
+    }
+
+    /// Handles a batch of events from the connection tasks.
+    fn drain_events(&mut self) {
         for _ in 0..EVENTS_PER_TURN {
             let Some((network, _)) = &mut self.network else {
                 break;
@@ -377,23 +460,12 @@ impl Driver<'_> {
             let Ok(event) = network.events.try_recv() else {
                 break;
             };
-            self.on_links(|links| links.on_event(event));
-        }
-        if self.node.next_deadline().is_some_and(|at| at <= self.now()) {
-            self.handle(Input::Elapsed);
-        }
-        self.sample_load();
-        self.tick();
-        self.check_stop();
-        self.publish();
-        let may_save = self.end.is_none() && !self.is_replaced();
-        if let Some(saver) = self.saver.as_mut().filter(|_| may_save) {
-            saver.poll(&self.node);
+            self.update_links(|links| links.on_event(event));
         }
     }
 
     /// Applies a change to the links and handles the resulting inputs.
-    fn on_links(&mut self, change: impl FnOnce(&mut Links)) {
+    fn update_links(&mut self, change: impl FnOnce(&mut Links)) {
         if let Some((_, links)) = &mut self.network {
             change(links);
         }
@@ -410,30 +482,31 @@ impl Driver<'_> {
         }
     }
 
-    /// Passes an input to the node, then the inputs that result from its outputs.
+    /// Passes an input to the node, followed by any link inputs that it causes, such as a full send queue.
     fn handle(&mut self, input: Input) {
         self.handle_one(input);
         self.handle_link_inputs();
     }
 
     fn handle_one(&mut self, input: Input) {
-        if self.end.is_some() || self.is_replaced() {
+        if self.is_exiting() {
             return;
         }
         let platform = &self.setup.shared.platform;
         self.node.handle(platform.mono(), platform.wall(), input);
-        self.carry_out_outputs();
+        self.drain_outputs();
     }
 
-    fn carry_out_outputs(&mut self) {
+    fn drain_outputs(&mut self) {
         while let Some(output) = self.node.poll_output() {
             if !self.is_replaced() {
-                self.carry_out(output);
+                self.apply_output(output);
             }
         }
     }
 
-    fn carry_out(&mut self, output: Output) {
+    /// Routes one of the node's outputs to the links or the host.
+    fn apply_output(&mut self, output: Output) {
         match output {
             Output::Send { to, class, bytes } => {
                 if let Some((_, links)) = &mut self.network {
@@ -461,18 +534,20 @@ impl Driver<'_> {
             | Output::Feed(_) => self.host.on(output),
             Output::NewReplicaId { why, after_ms } => {
                 self.setup.shared.counters.new_replica_ids.add(1);
-                info!(replica_id = %self.node.replica_id(), why = why.name(), "the gateway takes a new replica ID");
+                info!(replica_id = %self.node.replica_id(), why = why.name(), "switching to a new replica ID");
                 self.end = Some(End::NewReplicaId { after_ms });
             }
         }
     }
 
+    /// Records a mesh event in the log, the metrics and the list of refused peers.
     fn observe(&mut self, event: &MeshEvent) {
         let shared = &self.setup.shared;
         self.event_log.write(event, || shared.platform.mono());
         if let MeshEvent::Applied { delay_ms } = event {
             shared.counters.propagation_ms.record(*delay_ms);
         }
+
         if let MeshEvent::OtherCluster { peer, theirs, .. } | MeshEvent::RefusedBy { peer, theirs } =
             event
             && let Some((_, links)) = &self.network
@@ -481,29 +556,38 @@ impl Driver<'_> {
         }
     }
 
+    /// Samples the gateway's load if a sample is due, and passes any changes to the node.
     fn sample_load(&mut self) {
         if self.is_replaced() {
             return;
         }
-        let (now, signal) = (self.now(), &self.setup.shared.load_signal);
+        let now = self.now();
+        let signal = &self.setup.shared.load_signal;
         for local in self.sampler.sample(now, signal, &*self.host) {
             self.handle(Input::Local(local));
         }
     }
 
-    /// Runs periodic work of links and network.
+    /// Handles link timeouts, and runs periodic link and certificate maintenance when it is due.
     fn tick(&mut self) {
         let now = self.now();
-        self.on_links(|links| links.decide(now));
-        let has_new_secrets = |(network, _): &(Network, _)| network.has_new_secrets();
-        if now < self.tick_at && !self.network.as_ref().is_some_and(has_new_secrets) {
+        self.update_links(|links| links.handle_timeouts(now));
+
+        // New secrets need a new certificate, which should not wait for the next tick.
+        let has_new_secrets = self
+            .network
+            .as_ref()
+            .is_some_and(|(network, _)| network.has_new_secrets());
+        if now < self.tick_at && !has_new_secrets {
             return;
         }
         self.tick_at = now.plus_ms(TICK_MS);
+
         let Some((network, links)) = &mut self.network else {
             return;
         };
         self.setup.state.links.store(Arc::new(links.tick(now)));
+
         if let Err(error) = network.tick(now, self.setup.shared.platform.wall()) {
             self.setup.shared.counters.restarts_failed.add(1);
             error!(
@@ -517,6 +601,7 @@ impl Driver<'_> {
         self.handle_link_inputs();
     }
 
+    /// Ends the loop if a stop was requested. For a graceful stop, the node first tells its peers that it is leaving.
     fn check_stop(&mut self) {
         let stop = self.setup.shared.stop();
         if stop == Stop::Graceful {
@@ -527,24 +612,29 @@ impl Driver<'_> {
         }
     }
 
-    /// Publishes the changes of this turn, and builds the values that readers have requested.
+    /// Makes this turn's changes visible to other threads, and serves their status requests and queries.
     fn publish(&mut self) {
         if self.is_replaced() {
             return;
         }
+
         let wait = self.host.publish();
         let now = self.now();
         self.publish_at =
             wait.map(|wait| now.plus_ms(u64::try_from(wait.as_millis()).unwrap_or(TICK_MS)));
+
         self.publish_condition();
-        let (published, is_idle) = (&self.setup.shared.is_idle, self.node.is_idle());
-        if *published.borrow() != is_idle && !self.is_replaced() {
-            published.send_replace(is_idle);
+        let shared = &self.setup.shared;
+        let is_idle = self.node.is_idle();
+        if *shared.is_idle.borrow() != is_idle && !self.is_replaced() {
+            shared.is_idle.send_replace(is_idle);
         }
+
         let state = &self.setup.state;
         state.status.serve(now, || self.node.status(now));
         state.view.serve(now, || self.node.view(now));
-        // The host may have stalled until the thread was replaced.
+
+        // Check again, because the call to the host may have stalled long enough for this thread to be replaced.
         if !self.is_replaced() {
             self.setup.shared.queries.answer_one(&mut self.node);
         }
@@ -563,8 +653,8 @@ impl Driver<'_> {
     }
 }
 
-/// Returns the next item of a source, or waits forever if there is no source.
-async fn next<T>(source: Option<&mut mpsc::Receiver<T>>) -> T {
+/// Receives the next item from a channel, or waits forever if there is no channel.
+async fn recv_or_pending<T>(source: Option<&mut mpsc::Receiver<T>>) -> T {
     match source {
         Some(source) => source
             .recv()

@@ -1,6 +1,7 @@
-//! Log lines for the observations of the mesh node. A line is not repeated within ten seconds.
+//! Turns the protocol's events into log lines, and suppresses repeats within ten seconds.
 //!
-//! Observations that occur with every op have no line. The host counts all of them.
+//! An *op* is one replicated update, and a *repair* is an anti-entropy session that copies missing state from a peer
+//! (the *donor*). Events that occur for every op are only counted in the metrics.
 
 use std::time::Duration;
 
@@ -24,7 +25,7 @@ pub(crate) struct EventLog {
 }
 
 impl EventLog {
-    /// Logs an event. The clock is read only if the event has a line.
+    /// Logs an event. `now` is a closure because most events are not logged and need no clock read.
     pub(crate) fn write(&mut self, event: &MeshEvent, now: impl FnOnce() -> MonoTime) {
         if let Some((level, line)) = line(event)
             && self.is_new(&line, now())
@@ -38,6 +39,7 @@ impl EventLog {
         }
     }
 
+    /// Records a line, and returns `false` if it was already logged recently.
     fn is_new(&mut self, line: &str, now: MonoTime) -> bool {
         let now = Duration::from_micros(now.us);
         let mut decision = self.limiter.check(line.to_owned(), now);
@@ -72,8 +74,8 @@ impl Level {
     }
 }
 
-/// Returns the log line of an observation, or `None` if it is only counted. Lines contain no measured values, so that
-/// repetitions are recognized.
+/// Returns the level and text for an event, or `None` if it is not logged. Warnings leave out measured values, so that
+/// repeats have identical text and can be suppressed.
 fn line(event: &MeshEvent) -> Option<(Level, String)> {
     use Level::{Debug, Error, Info, Warn};
     Some(match event {
@@ -85,8 +87,9 @@ fn line(event: &MeshEvent) -> Option<(Level, String)> {
         | MeshEvent::FeedOpDropped
         | MeshEvent::Sent { .. } => return None,
         MeshEvent::Dropped { why } => dropped(*why)?,
-        MeshEvent::OtherCluster { name, theirs, .. } => Warn.line(format!("refused gateway {name}{}", of_cluster(theirs))),
-        MeshEvent::RefusedBy { peer, theirs } => Warn.line(format!("refused by replica {peer}{}", of_cluster(theirs))),
+
+        MeshEvent::OtherCluster { name, theirs, .. } => Warn.line(format!("refused gateway {name}{}", other_cluster(theirs))),
+        MeshEvent::RefusedBy { peer, theirs } => Warn.line(format!("refused by replica {peer}{}", other_cluster(theirs))),
         MeshEvent::SameName { name, .. } => Warn.line(format!("another live gateway is also called {name} (--mesh-name)")),
         MeshEvent::OtherBlockSize { name, theirs, .. } => Warn.line(other_block_size(name, *theirs)),
         MeshEvent::Malformed { peer, .. } => {
@@ -94,6 +97,7 @@ fn line(event: &MeshEvent) -> Option<(Level, String)> {
         }
         MeshEvent::NewerVersion { peer, got } => Warn.line(format!("replica {peer} uses the newer wire version {got}")),
         MeshEvent::HeldOpsDropped { .. } => Warn.line("the buffer of held ops is full: dropped ops are pulled again"),
+
         MeshEvent::RepairStarted { donor, why } => (
             repair_level(*why),
             format!("repair from replica {donor}: {}", why.name()),
@@ -102,23 +106,25 @@ fn line(event: &MeshEvent) -> Option<(Level, String)> {
         MeshEvent::RepairDeferred { donor, .. } => Debug.line(format!("replica {donor} is busy and deferred a repair")),
         MeshEvent::RepairAborted { donor, why } => Info.line(format!("repair from replica {donor} aborted: {}", why.name())),
         MeshEvent::DigestMismatch { peer } => Error.line(format!(
-                "replica {peer} has applied the same ops and has another digest: please report this"
+                "replica {peer} applied the same ops but has a different digest: please report this"
             )),
+
         MeshEvent::TargetsDropped { .. } => Warn.line("ops were lost with the gateways that wrote them"),
         MeshEvent::VectorCut { .. } => Info.line("the oldest replica IDs were removed from the vector"),
-        MeshEvent::Joined => Info.line("the gateway has merged the state of the mesh, or is alone"),
-        MeshEvent::Clean => Info.line("the replica is clean"),
-        MeshEvent::Dirty => Debug.line("the replica is dirty until all ops of merged state have arrived"),
+        MeshEvent::Joined => Info.line("joined the mesh, or found no peers to sync with"),
+        MeshEvent::Clean => Info.line("the replica is in sync"),
+        MeshEvent::Dirty => Debug.line("the replica is catching up with the state that it merged"),
         MeshEvent::Clock { state, .. } => clock(*state),
+
         MeshEvent::BootIdFlaps { worker } => Warn.line(format!(
-                "worker {worker} restarts too often and this is ignored: do two engines share its URL?"
+                "worker {worker} appears to restart constantly, so its restarts are ignored: do two engines share its URL?"
             )),
         MeshEvent::RemovedAgain { worker } => Info.line(format!("removed worker {worker} again: no gateway lists it")),
         MeshEvent::Generation { worker } => Info.line(format!("the events of worker {worker} start a new generation")),
         MeshEvent::FeedConflict { worker, peer } => Error.line(format!(
-                "replica {peer} has another state for the same event of worker {worker}: please report this"
+                "replica {peer} has a different state for the same event of worker {worker}: please report this"
             )),
-        MeshEvent::TakenOver { worker } => Info.line(format!("published events of worker {worker} that the publisher did not")),
+        MeshEvent::TakenOver { worker } => Info.line(format!("published events of worker {worker} that its publisher missed")),
         MeshEvent::FeedFetched { worker, .. } => Debug.line(format!("fetched all stored coverage of worker {worker}")),
     })
 }
@@ -126,22 +132,26 @@ fn line(event: &MeshEvent) -> Option<(Level, String)> {
 fn dropped(why: DropReason) -> Option<(Level, String)> {
     match why {
         DropReason::UnknownWorker | DropReason::Incarnation => None,
-        DropReason::Clock => Some(Level::Warn.line("nothing is published: the clock is ahead")),
-        DropReason::Limit => Some(Level::Warn.line("an op was not published: a limit is reached")),
+        DropReason::Clock => {
+            Some(Level::Warn.line("not publishing updates, because the local clock is ahead"))
+        }
+        DropReason::Limit => {
+            Some(Level::Warn.line("an op was not published, because a replica limit was reached"))
+        }
     }
 }
 
-fn of_cluster(theirs: &str) -> String {
+fn other_cluster(theirs: &str) -> String {
     format!(": it belongs to cluster {theirs:?} (setting mesh.cluster)")
 }
 
 fn other_block_size(name: &GatewayName, theirs: u32) -> String {
     format!(
-        "coverage of text does not match gateway {name}, whose blocks have {theirs} bytes (setting block_bytes)"
+        "text prompts are hashed differently by gateway {name}, whose blocks have {theirs} bytes (setting block_bytes)"
     )
 }
 
-/// Periodic sessions rarely find a difference.
+/// Periodic repairs are routine and rarely find anything, so they are logged at debug level.
 fn repair_level(why: RepairReason) -> Level {
     if why == RepairReason::Periodic {
         Level::Debug
@@ -150,13 +160,17 @@ fn repair_level(why: RepairReason) -> Level {
     }
 }
 
+/// Describes a finished repair, at debug level if it found nothing new.
 fn repair_done(donor: ReplicaId, cost: &RepairCost) -> (Level, String) {
     let level = if cost.segments_new == 0 {
         Level::Debug
     } else {
         Level::Info
     };
-    let (new, all, replies) = (cost.segments_new, cost.segments, cost.replies);
+
+    let new = cost.segments_new;
+    let all = cost.segments;
+    let replies = cost.replies;
     let bytes = cost.request_bytes + cost.reply_bytes + cost.content_bytes;
     (
         level,

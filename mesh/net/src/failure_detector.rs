@@ -1,6 +1,6 @@
-//! [`FailureDetector`]: suspects a linked peer whose frames have stopped.
+//! A timeout-based failure detector, which suspects a connected peer once its frames stop arriving.
 //!
-//! Each peer sends an exchange at least with each heartbeat, so this needs no messages of its own.
+//! Even idle peers send regular heartbeats, so the detector needs no messages of its own.
 
 use std::collections::BTreeMap;
 
@@ -8,20 +8,21 @@ use covey_crdt::id::ReplicaId;
 use covey_mesh::input::MonoTime;
 use covey_mesh::status::LAST_SEEN_MS_MAX;
 
-/// Time for reading the frames that wait in the socket, before a peer is suspected.
+/// Time allowed for reading frames that are already in the socket buffer, before a peer is suspected.
 const GRACE_MS: u64 = 50;
 
-/// The live peers.
+/// Tracks which peers are live.
 #[derive(Debug, Default)]
 pub(crate) struct FailureDetector {
-    /// Time at which each one is late, unless a frame arrives before.
+    /// When each live peer's next frame is due.
     deadlines: BTreeMap<ReplicaId, MonoTime>,
     check_at: Option<MonoTime>,
+    /// Whether the previous check found an overdue peer and started the grace period.
     is_postponed: bool,
 }
 
 impl FailureDetector {
-    /// Records a frame. Returns whether its sender was not live before.
+    /// Records a frame from a peer. Returns `true` if the peer was new or suspected until now.
     pub(crate) fn on_frame(&mut self, from: ReplicaId, now: MonoTime) -> bool {
         let deadline = now.plus_ms(LAST_SEEN_MS_MAX + 1 - GRACE_MS);
         self.check_at.get_or_insert(deadline);
@@ -40,24 +41,30 @@ impl FailureDetector {
         self.check_at
     }
 
-    /// Returns the peers that are suspected from now on.
+    /// Removes and returns the peers that have been silent for too long.
     pub(crate) fn check(&mut self, now: MonoTime) -> Vec<ReplicaId> {
-        let mut suspected = Vec::new();
-        if self.check_at.is_none_or(|at| at > now) {
-            return suspected;
+        if self.check_at.is_none_or(|check_at| check_at > now) {
+            return Vec::new();
         }
-        // If this thread did not run, the frames may wait in the socket.
-        self.is_postponed = !self.is_postponed && self.deadlines.values().any(|at| *at <= now);
-        if self.is_postponed {
+
+        // A peer can look overdue because this thread was paused. Postpone the check once, to read buffered frames.
+        if !self.is_postponed && self.deadlines.values().any(|deadline| *deadline <= now) {
+            self.is_postponed = true;
             self.check_at = Some(now.plus_ms(GRACE_MS));
-            return suspected;
+            return Vec::new();
         }
-        self.deadlines.retain(|peer, deadline| {
-            let is_silent = deadline.plus_ms(GRACE_MS) <= now;
-            suspected.extend(is_silent.then_some(*peer));
-            !is_silent
-        });
-        self.check_at = self.deadlines.values().min().map(|at| now.max(*at));
+        self.is_postponed = false;
+
+        let suspected = self
+            .deadlines
+            .extract_if(.., |_, deadline| deadline.plus_ms(GRACE_MS) <= now)
+            .map(|(peer, _)| peer)
+            .collect();
+        self.check_at = self
+            .deadlines
+            .values()
+            .min()
+            .map(|earliest| now.max(*earliest));
         suspected
     }
 }

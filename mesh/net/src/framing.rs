@@ -1,7 +1,9 @@
-//! Format of the streams: one byte for the traffic class, then frames with a little-endian u32 length prefix. The
-//! control stream starts with a hello, which proves that the sender has accepted the peer's certificate.
+//! Length-prefixed framing for QUIC streams.
 //!
-//! Upholds I9: each length is checked before allocation.
+//! A stream starts with one byte that identifies its kind, followed by frames with a little-endian `u32` length prefix.
+//! The first frame on the control stream is a [`Hello`], which shows that the sender accepted the peer's certificate.
+//!
+//! Every length is checked before a buffer is allocated (I9: memory is bounded).
 
 use std::net::SocketAddr;
 
@@ -14,10 +16,10 @@ const HELLO_BYTES_MAX: u32 = 128;
 const _: () = assert!(FRAME_BYTES_MAX <= u32::MAX as usize);
 const HELLO_MAGIC: &[u8; 6] = b"covey\x01";
 
-/// Reason for the end of a stream.
+/// Why a stream can no longer be used.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum FrameError {
-    /// A length prefix exceeds the limit. Fault: peer. Close the link.
+    /// The peer sent a length prefix that exceeds the limit. The caller must close the connection.
     #[error("a frame of {bytes} bytes exceeds the limit")]
     TooLong {
         /// The length.
@@ -26,11 +28,11 @@ pub(crate) enum FrameError {
     /// The connection has ended.
     #[error("the connection ended")]
     Ended,
-    /// The stream ended within a frame, or was reset or refused, while the connection is still open. Its frames are
-    /// lost. Fault: peer. Close the link.
+    /// The peer reset, stopped or truncated the stream while the connection was still open. Frames may have been lost,
+    /// so the caller must close the connection.
     #[error("a stream ended within a frame, or was reset or refused")]
     Cut,
-    /// The sender finished the stream between two frames: it shuts down.
+    /// The sender finished the stream cleanly between two frames, as it does when shutting down.
     #[error("the stream ended")]
     Finished,
 }
@@ -61,14 +63,14 @@ impl From<ConnectionError> for FrameError {
     }
 }
 
-/// Reads the first byte of a stream. It is the number of a traffic class, or marks the proofs of `reauthentication`.
+/// Reads a stream's first byte, which identifies a traffic class, the proof stream or the question stream.
 pub(crate) async fn read_kind(stream: &mut RecvStream) -> Result<u8, FrameError> {
     let mut byte = [0];
     stream.read_exact(&mut byte).await?;
     Ok(byte[0])
 }
 
-/// Reads a frame of the node.
+/// Reads a replication protocol frame.
 pub(crate) async fn read_frame(stream: &mut RecvStream) -> Result<Bytes, FrameError> {
     read_bounded(stream, FRAME_BYTES_MAX as u32).await
 }
@@ -84,37 +86,41 @@ pub(crate) async fn read_bounded(
         Err(ReadExactError::FinishedEarly(0)) => return Err(FrameError::Finished),
         Err(error) => return Err(error.into()),
     }
+
     let bytes = u32::from_le_bytes(length);
     if bytes > bytes_max {
         return Err(FrameError::TooLong { bytes });
     }
+
     let mut frame = vec![0; bytes as usize];
     stream.read_exact(&mut frame).await?;
     Ok(frame.into())
 }
 
 /// Returns the length prefix of a frame.
-pub(crate) fn prefix(frame: &[u8]) -> Bytes {
+pub(crate) fn length_prefix(frame: &[u8]) -> Bytes {
     let bytes = u32::try_from(frame.len()).expect("frames are much smaller than 4 GiB");
     Bytes::copy_from_slice(&bytes.to_le_bytes())
 }
 
-/// Returns the bytes to write for a frame of the node, on a link with this wire version. The first two bytes of a frame
-/// are its version.
+/// Returns the chunks to write for a protocol frame, including its length prefix.
+///
+/// A frame's first two bytes hold this build's wire version. They are replaced if the connection negotiated a different
+/// `version`.
 pub(crate) fn with_header(frame: Bytes, version: u16) -> [Bytes; 2] {
     if version == WIRE_VERSION {
-        return [prefix(&frame), frame];
+        return [length_prefix(&frame), frame];
     }
-    let header = [&prefix(&frame)[..], &version.to_le_bytes()].concat();
+    let header = [&length_prefix(&frame)[..], &version.to_le_bytes()].concat();
     [header.into(), frame.slice(2..)]
 }
 
 /// The first frame of the control stream. A later version can append a zero byte and more fields.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Hello {
-    /// Replica ID of the sender. It must equal the replica ID in its certificate.
+    /// The sender's replica ID, which must match its certificate.
     pub(crate) replica_id: ReplicaId,
-    /// The dialler's number of this connection; later dials have larger numbers. 0 from the accepting side.
+    /// The dialler's sequence number for this connection. The accepting side sends 0.
     pub(crate) dial: u64,
     /// Address at which the sender accepts connections.
     pub(crate) advertised: SocketAddr,

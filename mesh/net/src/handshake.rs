@@ -1,7 +1,7 @@
-//! Start of a connection after the TLS handshake: identification of the peer and exchange of hellos.
+//! The mesh handshake, which turns a TLS connection into a *link* that can carry protocol frames.
 //!
-//! A link is established only after both hellos, because with TLS 1.3 a dialler is connected before the peer has
-//! checked the dialler's certificate.
+//! Each side identifies the peer from its certificate and then sends a hello frame. The hellos are needed because a TLS
+//! 1.3 client completes its handshake before the server has checked the client certificate.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,56 +14,67 @@ use tokio::time::timeout;
 use tracing::warn;
 
 use crate::context::{Event, NetContext};
-use crate::framing::{FrameError, Hello, prefix, read_kind};
+use crate::framing::{FrameError, Hello, length_prefix, read_kind};
 use crate::identity::Identity;
 use crate::link::{Link, LinkId, Queues};
 use crate::metrics::LinkFailure;
 use crate::refusals::RefusalCause;
-use crate::streams::{Greeted, close_for_breach, priority, serve};
+use crate::streams::{Greeted, close_for_violation, priority, serve};
 use crate::tls::{peer_identity, wire_version};
-use crate::transport::{CloseCode, HANDSHAKE_TIMEOUT, canonical, failure};
+use crate::transport::{CloseCode, HANDSHAKE_TIMEOUT, canonical, classify_error};
 
-/// Time for which a dialler waits for the peer to close the connection after a mismatch.
+/// How long a dialler waits for an incompatible peer to close the connection.
 const MISMATCH_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// A failed connection attempt.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) struct Failed {
+pub(crate) struct ConnectError {
     pub(crate) why: LinkFailure,
     /// The peer, if it was identified.
     pub(crate) replica_id: Option<ReplicaId>,
 }
 
-/// Identifies the peer, exchanges hellos and passes the link to the loop. Returns the peer's replica ID. `dial` is the
-/// number of the connection if this side dialled.
+impl ConnectError {
+    /// Creates the error for an attempt that failed before the peer was identified.
+    pub(crate) const fn unidentified(why: LinkFailure) -> Self {
+        Self {
+            why,
+            replica_id: None,
+        }
+    }
+}
+
+/// Runs the mesh handshake, hands the new link to the driver loop, and returns the peer's replica ID.
+///
+/// `dial` is the sequence number of an outgoing connection, or `None` for an incoming one.
 pub(crate) async fn establish(
     context: &Arc<NetContext>,
     connection: Connection,
     dial: Option<u64>,
-) -> Result<ReplicaId, Failed> {
+) -> Result<ReplicaId, ConnectError> {
     let (peer, version) = identify(context, &connection).await?;
     let replica_id = peer.replica_id;
-    let failed = |why| Failed {
+    let failed = |why| ConnectError {
         why,
         replica_id: Some(replica_id),
     };
+
+    // Abandon the dial if we already have a link to this peer that takes precedence.
     if dial.is_some() && context.plan().keeps_link(replica_id, context.now()) {
         connection.close(CloseCode::Duplicate.code(), b"");
         return Err(failed(LinkFailure::Duplicate));
     }
-    let greeted = match timeout(
-        HANDSHAKE_TIMEOUT,
-        greet(context, &connection, peer, version, dial),
-    )
-    .await
-    {
-        Ok(greeted) => greeted.map_err(failed)?,
-        Err(_) => {
-            connection.close(CloseCode::Protocol.code(), b"no hello");
-            return Err(failed(LinkFailure::TimedOut));
-        }
+
+    let greeting = greet(context, &connection, peer, version, dial);
+    let Ok(greeted) = timeout(HANDSHAKE_TIMEOUT, greeting).await else {
+        connection.close(CloseCode::Protocol.code(), b"no hello");
+        return Err(failed(LinkFailure::TimedOut));
     };
-    let (id, queues) = (LinkId(context.next_number()), Arc::new(Queues::new()));
+    let greeted = greeted.map_err(failed)?;
+
+    // The task that serves the streams waits on `kept` until the driver loop accepts the link.
+    let id = LinkId(context.next_number());
+    let queues = Arc::new(Queues::new());
     let (is_kept, kept) = oneshot::channel();
     let link = Link {
         id,
@@ -87,6 +98,7 @@ pub(crate) async fn establish(
             kept,
         )),
     };
+
     let event = Event::Established {
         link: Box::new(link),
         is_kept,
@@ -99,39 +111,36 @@ pub(crate) async fn establish(
     Ok(replica_id)
 }
 
-/// Returns the peer's identity and the wire version of the link.
+/// Returns the peer's identity and the negotiated wire version. Closes the connection if the peer is not a gateway, is
+/// this gateway itself, or is incompatible.
 async fn identify(
     context: &NetContext,
     connection: &Connection,
-) -> Result<(Identity, u16), Failed> {
+) -> Result<(Identity, u16), ConnectError> {
     let Some(peer) = peer_identity(connection) else {
-        connection.close(
-            CloseCode::Protocol.code(),
-            b"the certificate identifies no gateway",
-        );
-        return Err(Failed {
-            why: LinkFailure::Protocol,
-            replica_id: None,
-        });
+        connection.close(CloseCode::Protocol.code(), b"not a gateway certificate");
+        return Err(ConnectError::unidentified(LinkFailure::Protocol));
     };
+
     if peer.replica_id == context.local.identity.replica_id {
         connection.close(CloseCode::OwnAddress.code(), b"");
-        return Err(Failed {
+        return Err(ConnectError {
             why: LinkFailure::OwnAddress,
             replica_id: Some(peer.replica_id),
         });
     }
+
     if let Some(version) = wire_version(connection, &context.local) {
         return Ok((peer, version));
     }
     refuse_mismatch(context, connection, &peer).await;
-    Err(Failed {
+    Err(ConnectError {
         why: LinkFailure::Mismatch,
         replica_id: Some(peer.replica_id),
     })
 }
 
-/// Closes a connection without a common protocol, and reports whether wire versions or hash keys are the cause.
+/// Closes a connection to an incompatible peer, and reports whether the wire version or the hash key differs.
 async fn refuse_mismatch(context: &NetContext, connection: &Connection, peer: &Identity) {
     let address = canonical(connection.remote_address());
     // If the dialler closed first, the peer might never complete its handshake, and could not report the cause.
@@ -139,17 +148,22 @@ async fn refuse_mismatch(context: &NetContext, connection: &Connection, peer: &I
         let _ = timeout(MISMATCH_TIMEOUT, connection.closed()).await;
     }
     connection.close(CloseCode::Mismatch.code(), b"");
-    let (name, ours, theirs) = (&peer.name, context.local.identity.versions, peer.versions);
+
+    // Negotiation needs a common version and the same hash key. If the versions overlap, the key must differ.
+    let name = &peer.name;
+    let ours = context.local.identity.versions;
+    let theirs = peer.versions;
     let (cause, problem) = if ours.overlaps(theirs) {
-        let problem = "has an accepted mesh secret but another hash key; use the same hash key file on every gateway";
+        let problem = "has an accepted mesh secret but a different hash key; use the same hash key file on every gateway";
         (RefusalCause::HashKey, problem.to_owned())
     } else {
         let age = if theirs.max < ours.min { "old" } else { "new" };
         let problem = format!(
-            "is too {age}: it has {theirs}, and this gateway has {ours}; upgrade the older one, and skip no wire version"
+            "is too {age}: it has {theirs}, and this gateway has {ours}; upgrade the older one, without skipping a wire version"
         );
         (RefusalCause::Version(theirs), problem)
     };
+
     let refusals = &context.shared.refusals;
     refusals.record(address, cause, context.now());
     if context.may_log(address, LinkFailure::Mismatch) {
@@ -172,34 +186,32 @@ async fn greet(
         advertised: local.advertised,
     }
     .encode();
-    let ended = |_| {
-        connection
-            .close_reason()
-            .map_or(LinkFailure::Closed, |error| failure(&error))
-    };
+
     let mut control_out = connection
         .open_uni()
         .await
-        .map_err(|error| failure(&error))?;
+        .map_err(|error| classify_error(&error))?;
     let _ = control_out.set_priority(priority(Class::Control));
-    let mut first = vec![Class::Control as u8];
-    first.extend_from_slice(&prefix(&hello));
-    first.extend_from_slice(&hello);
+    let preamble = [&[Class::Control as u8], &length_prefix(&hello)[..], &hello].concat();
     control_out
-        .write_all(&first)
+        .write_all(&preamble)
         .await
-        .map_err(|_| ended(FrameError::Ended))?;
+        .map_err(|_| close_reason(connection))?;
+
     // Streams arrive in the order in which they were opened, so the first one is the control stream.
     let mut control_in = connection
         .accept_uni()
         .await
-        .map_err(|error| failure(&error))?;
-    let kind = read_kind(&mut control_in).await.map_err(ended)?;
+        .map_err(|error| classify_error(&error))?;
+    let kind = read_kind(&mut control_in)
+        .await
+        .map_err(|_| close_reason(connection))?;
     let hello = if kind == Class::Control as u8 {
         Hello::read(&mut control_in).await
     } else {
         Ok(None)
     };
+
     match hello {
         Ok(Some(hello)) if hello.replica_id == peer.replica_id => Ok(Greeted {
             peer,
@@ -210,11 +222,18 @@ async fn greet(
             control_in,
         }),
         Ok(_) | Err(FrameError::TooLong { .. }) => {
-            close_for_breach(context, connection, "invalid hello");
+            close_for_violation(context, connection, "invalid hello");
             Err(LinkFailure::Protocol)
         }
-        Err(error @ (FrameError::Ended | FrameError::Cut | FrameError::Finished)) => {
-            Err(ended(error))
+        Err(FrameError::Ended | FrameError::Cut | FrameError::Finished) => {
+            Err(close_reason(connection))
         }
     }
+}
+
+/// Explains a stream error by the reason that its connection closed, if there is one.
+fn close_reason(connection: &Connection) -> LinkFailure {
+    connection
+        .close_reason()
+        .map_or(LinkFailure::Closed, |error| classify_error(&error))
 }

@@ -1,8 +1,10 @@
-//! Certificates of the mesh. The certificate authority is derived from the secret, so that all gateways have the same
-//! one and need no files. Each gateway issues a short-lived certificate to itself.
+//! Certificates for mutual TLS between gateways.
 //!
-//! A process that has the secret can create any identity: certificates protect against mistakes, not against malicious
-//! members.
+//! Every gateway derives the same certificate authority (CA) from the mesh secret, so there are no certificate files to
+//! distribute. A gateway uses the CA to issue itself a short-lived certificate, with its identity in a SPIFFE-style
+//! URI.
+//!
+//! Anyone who knows the secret can claim any identity, so certificates do not protect against malicious members.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -23,15 +25,15 @@ use crate::wire_versions::WireVersions;
 
 /// DNS name in all certificates. The URI identifies the gateway.
 pub(crate) const SERVER_NAME: &str = "covey.mesh";
-/// Validity of a certificate.
+/// The certificate lifetime.
 const VALID_FOR: Duration = Duration::from_secs(24 * 3_600);
-/// Time by which certificates are back-dated, so that peers with a slow clock accept them.
+/// Certificates are backdated by this much, so that peers with a slow clock accept them.
 const BACK_DATED: Duration = Duration::from_secs(3_600);
 /// Age at which a certificate is replaced.
 pub(crate) const REISSUE_AFTER: Duration = Duration::from_secs(8 * 3_600);
 
 const URI_PREFIX: &str = "spiffe://covey/gateway/";
-/// Prefix of an Ed25519 seed of 32 bytes in PKCS#8 version 1.
+/// The PKCS#8 v1 header that precedes a 32-byte Ed25519 seed.
 const PKCS8_ED25519: [u8; 16] = [
     0x30, 0x2e, 0x02, 0x01, 0x00, 0x30, 0x05, 0x06, 0x03, 0x2b, 0x65, 0x70, 0x04, 0x22, 0x04, 0x20,
 ];
@@ -52,10 +54,12 @@ pub(crate) struct LocalPeer {
     pub(crate) bound: SocketAddr,
     /// Address that peers dial.
     pub(crate) advertised: SocketAddr,
+    /// Identifies the key that is used to hash prompts. Peers must use the same key.
     pub(crate) key_id: HashKeyId,
 }
 
 impl Identity {
+    /// Returns `spiffe://covey/gateway/<percent-encoded name>/<replica ID>`.
     fn uri(&self) -> String {
         let mut uri = String::from(URI_PREFIX);
         for byte in self.name.as_str().bytes() {
@@ -69,16 +73,17 @@ impl Identity {
         uri
     }
 
+    /// Parses the format of [`Self::uri`]. The replica ID must be exactly 32 lowercase hex digits.
     fn from_uri(uri: &str, versions: WireVersions) -> Option<Self> {
         let (name, replica_id) = uri.strip_prefix(URI_PREFIX)?.split_once('/')?;
-        if replica_id.len() != 32
-            || !replica_id
-                .bytes()
-                .all(|b| b.is_ascii_digit() || (b'a'..=b'f').contains(&b))
-        {
+        let is_hex = replica_id
+            .bytes()
+            .all(|byte| matches!(byte, b'0'..=b'9' | b'a'..=b'f'));
+        if replica_id.len() != 32 || !is_hex {
             return None;
         }
-        let name = String::from_utf8(unescape(name)?).ok()?;
+
+        let name = String::from_utf8(percent_decode(name)?).ok()?;
         Some(Self {
             name: GatewayName::new(&name).ok()?,
             replica_id: ReplicaId(u128::from_str_radix(replica_id, 16).ok()?),
@@ -103,13 +108,14 @@ impl Identity {
                 None
             }
         });
+
         let versions = uris.clone().find_map(WireVersions::from_uri);
         let versions = versions.unwrap_or(WireVersions::UNRELEASED);
         uris.find_map(|uri| Self::from_uri(uri, versions))
     }
 }
 
-fn unescape(text: &str) -> Option<Vec<u8>> {
+fn percent_decode(text: &str) -> Option<Vec<u8>> {
     let mut out = Vec::with_capacity(text.len());
     let mut bytes = text.bytes();
     while let Some(byte) = bytes.next() {
@@ -123,7 +129,7 @@ fn unescape(text: &str) -> Option<Vec<u8>> {
     Some(out)
 }
 
-/// The certificate authority of a mesh. Equal secrets give bit-identical authorities.
+/// The mesh's certificate authority. The same secret always yields a byte-identical CA certificate.
 pub(crate) struct MeshCa {
     issuer: Issuer<'static, KeyPair>,
     certificate: CertificateDer<'static>,
@@ -143,9 +149,11 @@ pub(crate) struct Leaf {
 }
 
 impl MeshCa {
-    /// Derives the authority. An error indicates a bug or a limit of the certificate library.
+    /// Derives the CA's key from the secret and creates its self-signed certificate. All other fields are constants, so
+    /// that every gateway gets the same result. An error indicates a bug or a library limitation.
     pub(crate) fn derive(secret: &[u8]) -> Result<Self, rcgen::Error> {
         let key = key_pair(&derive(secret, b"covey/ca/v1", &[]))?;
+
         let mut params = CertificateParams::default();
         params.distinguished_name = DistinguishedName::new();
         params
@@ -156,6 +164,7 @@ impl MeshCa {
         params.not_after = date_time_ymd(2120, 1, 1);
         params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
         params.key_usages = vec![KeyUsagePurpose::KeyCertSign];
+
         let certificate = params.self_signed(&key)?.der().clone();
         Ok(Self {
             issuer: Issuer::new(params, key),
@@ -167,8 +176,7 @@ impl MeshCa {
         self.certificate.clone()
     }
 
-    /// Returns whether this authority has signed a certificate. Its dates are not checked, because a link can outlive
-    /// it.
+    /// Returns whether this CA signed `leaf`. Expiry is ignored, because a connection can outlive its certificate.
     pub(crate) fn has_signed(&self, leaf: &CertificateDer<'_>) -> bool {
         let key = UnparsedPublicKey::new(&ED25519, self.issuer.key().public_key_raw());
         X509Certificate::from_der(leaf).is_ok_and(|(_, leaf)| {
@@ -185,6 +193,7 @@ impl MeshCa {
         key_seed: [u8; 32],
     ) -> Result<Leaf, rcgen::Error> {
         let key = key_pair(&key_seed)?;
+
         let mut params = CertificateParams::new([SERVER_NAME.to_owned()])?;
         for uri in [identity.uri(), identity.versions.uri()] {
             let name = SanType::URI(uri.as_str().try_into()?);
@@ -194,6 +203,7 @@ impl MeshCa {
         params
             .distinguished_name
             .push(DnType::CommonName, "covey gateway");
+
         let now = date_time_ymd(1970, 1, 1) + Duration::from_millis(now.0.min(FAR_FUTURE_MS));
         params.not_before = now - BACK_DATED;
         params.not_after = now + VALID_FOR;
@@ -203,6 +213,7 @@ impl MeshCa {
             ExtendedKeyUsagePurpose::ClientAuth,
         ];
         params.use_authority_key_identifier_extension = true;
+
         let certificate = params.signed_by(&key, &self.issuer)?.der().clone();
         let key = PrivateKeyDer::Pkcs8(PrivatePkcs8KeyDer::from(key.serialize_der()));
         Ok(Leaf {
@@ -212,7 +223,7 @@ impl MeshCa {
     }
 }
 
-/// The year 2100. Later times are replaced by it, so that date arithmetic cannot overflow.
+/// The start of the year 2100. Later times are clamped to this value, so that date arithmetic cannot overflow.
 const FAR_FUTURE_MS: u64 = 4_102_444_800_000;
 
 fn key_pair(seed: &[u8; 32]) -> Result<KeyPair, rcgen::Error> {

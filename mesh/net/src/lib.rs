@@ -1,7 +1,11 @@
-//! The driver: one loop on its own thread that passes events to a [`Node`](covey_mesh::node::Node) and carries out the
-//! node's outputs. It makes no protocol decisions.
+//! Runs Covey's replication protocol over QUIC.
 //!
-//! Upholds I11: request threads never wait for the mesh thread, even if it panics or stalls.
+//! The protocol itself is a sans-IO state machine, [`Node`](covey_mesh::node::Node). This crate drives it on a
+//! dedicated *mesh thread*, and supplies connections, peer discovery, timers and persistence. Call [`start()`] with a
+//! [`MeshConfig`], submit local events through the returned [`Mesh`], and implement [`Host`] to receive changes.
+//!
+//! Request threads never wait for the mesh thread, even if it panics or stalls (I11: a mesh fault never fails a
+//! request).
 
 mod clock;
 mod config;

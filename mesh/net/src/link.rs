@@ -1,4 +1,7 @@
-//! An established connection with a peer and its send queues.
+//! A *link*: an authenticated connection to a peer, with one send queue per traffic class.
+//!
+//! Two gateways can dial each other at the same time. This module also has the tie-breaking rule that lets both of them
+//! keep the same connection.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -16,13 +19,13 @@ use crate::metrics::LinkSnapshot;
 use crate::queue::SendQueue;
 use crate::transport::{CloseCode, HANDSHAKE_TIMEOUT, canonical};
 
-/// Age at which a link is settled: a connection that the peer dials later is not a result of simultaneous dials.
+/// Once a link is this old, a second connection from the peer cannot be explained by simultaneous dials.
 pub(crate) const SETTLED_MS: u64 = 4_000;
 const _: () = assert!(SETTLED_MS >= CONCURRENT_DIAL_MS + HANDSHAKE_TIMEOUT.as_millis() as u64);
 const FLUSH_TIMEOUT: Duration = Duration::from_millis(500);
 const FLUSH_POLL: Duration = Duration::from_millis(5);
 
-/// Number of a connection, unique within the process.
+/// Distinguishes successive connections to the same peer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct LinkId(pub(crate) u64);
 
@@ -35,7 +38,7 @@ impl Queues {
         Self(Class::ALL.map(SendQueue::new))
     }
 
-    pub(crate) fn of(&self, class: Class) -> &SendQueue {
+    pub(crate) fn get(&self, class: Class) -> &SendQueue {
         &self.0[class as usize]
     }
 
@@ -59,7 +62,7 @@ pub(crate) struct Link {
     pub(crate) peer: Identity,
     /// The side that dialled.
     pub(crate) dialer: ReplicaId,
-    /// The dialler's number of this connection.
+    /// The dialler's sequence number for this connection.
     pub(crate) dial: u64,
     /// Address at which the peer accepts connections.
     pub(crate) advertised: SocketAddr,
@@ -70,15 +73,15 @@ pub(crate) struct Link {
     pub(crate) task: AbortHandle,
 }
 
-/// Which of two connections with the same peer is kept.
+/// Which of two connections to the same peer to keep.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Preferred {
-    /// The new one.
+    /// Keep the new connection.
     New,
-    /// The existing one.
+    /// Keep the existing connection.
     Existing,
-    /// The peer has lost the existing one, or a second process uses its replica ID (P16). The traffic of the existing
-    /// connection decides.
+    /// Either the peer lost the existing connection, or a cloned process is using its replica ID (P16). The caller must
+    /// check whether the existing connection still carries traffic.
     Undecided,
 }
 
@@ -96,7 +99,7 @@ impl Link {
         }
     }
 
-    /// Closes the connection. The serving task ends without a further event.
+    /// Closes the connection and aborts its task, so no `Closed` event is sent.
     pub(crate) fn close(&self, code: CloseCode) {
         self.connection.close(code.code(), b"");
         self.task.abort();
@@ -119,8 +122,8 @@ impl Link {
         self.task.is_finished() || self.connection.close_reason().is_some()
     }
 
-    /// Returns the number of QUIC frames that the peer has sent on this connection. It grows while the peer is alive,
-    /// because the peer acknowledges each exchange.
+    /// Returns how many QUIC frames the peer has sent. The count includes acknowledgements, so it grows whenever we
+    /// send something to a live peer.
     pub(crate) fn received(&self) -> u64 {
         let frames = self.connection.stats().frame_rx;
         frames.acks + frames.stream + frames.ping
@@ -130,6 +133,7 @@ impl Link {
         canonical(self.connection.remote_address())
     }
 
+    /// Returns the link's statistics for metrics and status reports.
     pub(crate) fn snapshot(&self, now: MonoTime) -> LinkSnapshot {
         let path = self.connection.stats().path;
         LinkSnapshot {
@@ -141,14 +145,14 @@ impl Link {
             congestion_window_bytes: path.cwnd,
             queued_bytes: Class::ALL
                 .iter()
-                .map(|class| self.queues.of(*class).bytes() as u64)
+                .map(|class| self.queues.get(*class).bytes() as u64)
                 .sum(),
             up_ms: now.since_ms(self.since),
         }
     }
 }
 
-/// The properties by which both sides select the same of two connections.
+/// Who opened a connection and when, which is all that tie-breaking needs.
 #[derive(Clone, Copy)]
 struct Origin {
     dialer: ReplicaId,
@@ -156,18 +160,19 @@ struct Origin {
     since: MonoTime,
 }
 
-/// Selects one of two connections with `peer`. If both sides dialled at the same time, both keep the connection of the
-/// smaller replica ID. Of two connections by the same dialler, the newer one is kept.
+/// Chooses between two connections to `peer`. After simultaneous dials, the connection opened by the smaller replica ID
+/// wins. If the same side opened both, the later dial wins.
 fn compare(peer: ReplicaId, new: Origin, existing: Origin) -> Preferred {
     if new.dialer == peer && new.since.since_ms(existing.since) >= SETTLED_MS {
         return Preferred::Undecided;
     }
-    let is_new = if new.dialer == existing.dialer {
+
+    let new_wins = if new.dialer == existing.dialer {
         new.dial > existing.dial
     } else {
         new.dialer < existing.dialer
     };
-    if is_new {
+    if new_wins {
         Preferred::New
     } else {
         Preferred::Existing

@@ -1,7 +1,8 @@
-//! The links of one replica ID: at most one per peer. Both sides keep the same connection.
+//! The table of *links* (authenticated connections), with at most one per peer.
 //!
-//! All code here runs on the loop. Upholds the transport contract: a frame is delivered in order, or the link goes
-//! down.
+//! The table runs on the driver loop, where it turns connection events into inputs for the protocol state machine (the
+//! *node*). The node never retransmits, so it relies on one guarantee: every frame is delivered in order, or else the
+//! link is reported as down.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -23,13 +24,12 @@ use crate::queue::Queued;
 use crate::refusals::RefusalCause;
 use crate::transport::CloseCode;
 
-/// Number of links. The node closes links above [`PEERS_MAX`] itself and reports them.
+/// The hard limit on links. It exceeds [`PEERS_MAX`] so that the node sees surplus peers and can report them.
 const LINKS_MAX: usize = PEERS_MAX + 44;
-/// Time for which an undecided connection waits. A live peer sends something on its existing link in this time, because
-/// it acknowledges the exchange that the node sends as a probe.
+/// How long an [`Undecided`] connection waits for the peer to acknowledge a probe on the existing link.
 const DECISION_MS: u64 = 400;
 
-/// The links of one replica ID, and the inputs for the node that result from their events.
+/// The current links, and the inputs that they have produced for the node.
 pub(crate) struct Links {
     context: Arc<NetContext>,
     links: BTreeMap<ReplicaId, Link>,
@@ -38,8 +38,10 @@ pub(crate) struct Links {
     inputs: VecDeque<Input>,
 }
 
-/// A connection of a peer that already has a settled link. If the existing link still carries traffic, two processes
-/// use the peer's replica ID (P16). Otherwise, the peer has lost that link.
+/// A second connection from a peer that already has a long-standing link.
+///
+/// If the existing link still carries traffic, two processes share a replica ID, and one must take a new ID (P16).
+/// Otherwise, the peer lost the link and is reconnecting.
 struct Undecided {
     link: Link,
     is_kept: oneshot::Sender<bool>,
@@ -59,12 +61,12 @@ impl Links {
         }
     }
 
-    /// Returns the next input for the node. Must be called until it returns `None` after each other call.
+    /// Returns the next input for the node. The caller must drain these after calling any other method.
     pub(crate) fn poll_input(&mut self) -> Option<Input> {
         self.inputs.pop_front()
     }
 
-    /// Handles an event of a connection.
+    /// Handles an event from a connection's tasks. Late events from a connection that was replaced are ignored.
     pub(crate) fn on_event(&mut self, event: Event) {
         match event {
             Event::Established { link, is_kept } => self.on_established(*link, is_kept),
@@ -94,9 +96,10 @@ impl Links {
         }
     }
 
-    /// Handles a report of the membership service.
+    /// Passes a membership change to the dial plan.
     pub(crate) fn on_member(&self, change: MemberChange) {
-        let (mut plan, now) = (self.context.plan(), self.context.now());
+        let mut plan = self.context.plan();
+        let now = self.context.now();
         match change {
             MemberChange::Discovered(replica_id, address) => {
                 plan.on_discovered(replica_id, address, now)
@@ -122,47 +125,56 @@ impl Links {
             .is_some_and(|link| link.id == id)
     }
 
+    /// Decides whether to keep a newly established connection. `is_kept` tells its task to start serving streams.
     fn on_established(&mut self, link: Link, is_kept: oneshot::Sender<bool>) {
         let replica_id = link.peer.replica_id;
-        match self
+        let existing = self
             .links
             .get(&replica_id)
-            .filter(|existing| !existing.has_ended())
-        {
-            None if self.links.len() >= LINKS_MAX => link.close(CloseCode::Refused),
-            None => self.accept(link, is_kept),
-            Some(existing) => match link.compare(existing) {
-                Preferred::New => self.accept(link, is_kept),
-                Preferred::Existing => link.close(CloseCode::Duplicate),
-                Preferred::Undecided => {
-                    let (received, until) =
-                        (existing.received(), self.context.now().plus_ms(DECISION_MS));
-                    let undecided = Undecided {
-                        link,
-                        is_kept,
-                        received,
-                        until,
-                    };
-                    self.inputs
-                        .push_back(Input::Link(LinkInput::Probe(replica_id)));
-                    if let Some(earlier) = self.undecided.insert(replica_id, undecided) {
-                        earlier.link.close(CloseCode::Duplicate);
-                    }
+            .filter(|existing| !existing.has_ended());
+        let Some(existing) = existing else {
+            if self.links.len() >= LINKS_MAX {
+                link.close(CloseCode::Refused);
+            } else {
+                self.accept(link, is_kept);
+            }
+            return;
+        };
+
+        match link.compare(existing) {
+            Preferred::New => self.accept(link, is_kept),
+            Preferred::Existing => link.close(CloseCode::Duplicate),
+            Preferred::Undecided => {
+                // Have the node probe the existing link, and hold the new connection until the result is known.
+                let undecided = Undecided {
+                    link,
+                    is_kept,
+                    received: existing.received(),
+                    until: self.context.now().plus_ms(DECISION_MS),
+                };
+                self.inputs
+                    .push_back(Input::Link(LinkInput::Probe(replica_id)));
+                if let Some(earlier) = self.undecided.insert(replica_id, undecided) {
+                    earlier.link.close(CloseCode::Duplicate);
                 }
-            },
+            }
         }
     }
 
+    /// Makes `link` the peer's current link, and closes any previous one.
     fn accept(&mut self, link: Link, is_kept: oneshot::Sender<bool>) {
         let replica_id = link.peer.replica_id;
         if let Some(existing) = self.remove(replica_id, LinkFailure::Duplicate, false) {
             existing.close(CloseCode::Duplicate);
         }
-        let (now, addresses) = (self.context.now(), [link.remote(), link.advertised]);
+
+        let now = self.context.now();
+        let addresses = [link.remote(), link.advertised];
         self.context
             .plan()
             .on_link_up(replica_id, link.dialer, &addresses, now);
         info!(peer = %link.peer.name, %replica_id, address = %link.remote(), "link up");
+
         // If the task has ended, the next tick removes the link.
         let _ = is_kept.send(true);
         self.links.insert(replica_id, link);
@@ -170,8 +182,8 @@ impl Links {
             .push_back(Input::Link(LinkInput::Up(replica_id)));
     }
 
-    /// Returns the time of the next [`Self::decide`].
-    pub(crate) fn next_decision(&self) -> Option<MonoTime> {
+    /// Returns when [`Self::handle_timeouts`] must next be called.
+    pub(crate) fn next_timeout(&self) -> Option<MonoTime> {
         self.undecided
             .values()
             .map(|undecided| undecided.until)
@@ -179,8 +191,8 @@ impl Links {
             .min()
     }
 
-    /// Suspects silent peers, and accepts or closes the undecided connections that are due.
-    pub(crate) fn decide(&mut self, now: MonoTime) {
+    /// Reports silent peers as down, and resolves the undecided connections whose wait is over.
+    pub(crate) fn handle_timeouts(&mut self, now: MonoTime) {
         for peer in self.detector.check(now) {
             self.inputs.push_back(Input::Member(Member::Down(peer)));
         }
@@ -188,18 +200,17 @@ impl Links {
             .counters()
             .members_live
             .set(self.detector.live_count() as u64);
-        let due: Vec<ReplicaId> = self
+
+        let due: Vec<_> = self
             .undecided
-            .iter()
-            .filter(|(_, undecided)| undecided.until <= now)
-            .map(|(replica_id, _)| *replica_id)
+            .extract_if(.., |_, undecided| undecided.until <= now)
             .collect();
-        for replica_id in due {
-            let Some(undecided) = self.undecided.remove(&replica_id) else {
-                continue;
-            };
-            let is_alive = |link: &Link| !link.has_ended() && link.received() > undecided.received;
-            if self.links.get(&replica_id).is_some_and(is_alive) {
+        for (replica_id, undecided) in due {
+            let existing_is_alive = self
+                .links
+                .get(&replica_id)
+                .is_some_and(|link| !link.has_ended() && link.received() > undecided.received);
+            if existing_is_alive {
                 let peer = &undecided.link.peer;
                 warn!(
                     peer = %peer.name, %replica_id, address = %undecided.link.remote(),
@@ -212,6 +223,7 @@ impl Links {
         }
     }
 
+    /// Removes a closed link. If an undecided connection from the same peer is waiting, it takes over.
     fn on_closed(&mut self, replica_id: ReplicaId, why: LinkFailure, is_refused: bool) {
         self.remove(replica_id, why, is_refused);
         if why == LinkFailure::ReplicaIdTaken {
@@ -222,6 +234,7 @@ impl Links {
         }
     }
 
+    /// Removes a peer's link, and notifies the dial plan and the node. This does not close the connection.
     fn remove(
         &mut self,
         replica_id: ReplicaId,
@@ -231,6 +244,7 @@ impl Links {
         let link = self.links.remove(&replica_id)?;
         self.detector.remove(replica_id);
         info!(peer = %link.peer.name, %replica_id, address = %link.remote(), why = why.name(), "link down");
+
         self.context
             .plan()
             .on_link_down(replica_id, is_refused, self.context.now());
@@ -240,12 +254,13 @@ impl Links {
         Some(link)
     }
 
-    /// Queues a frame. If the queue is full, the link is closed.
+    /// Queues a frame for a peer. A nearly full push queue tells the node to pause. An overflow closes the link,
+    /// because the node must learn that a frame was lost.
     pub(crate) fn send(&mut self, to: ReplicaId, class: Class, frame: Bytes) {
         let result = self
             .links
             .get(&to)
-            .map(|link| link.queues.of(class).push(frame));
+            .map(|link| link.queues.get(class).push(frame));
         match result {
             Some(Queued::Ok) => {}
             Some(Queued::Blocked) => {
@@ -271,19 +286,20 @@ impl Links {
         }
     }
 
-    /// Removes links after their task has ended without an event, and samples round trip times.
+    /// Removes links whose task exited without a `Closed` event, and returns statistics for the remaining ones.
     pub(crate) fn tick(&mut self, now: MonoTime) -> Vec<LinkSnapshot> {
-        let over: Vec<ReplicaId> = self
+        let finished: Vec<ReplicaId> = self
             .links
             .iter()
             .filter(|(_, link)| link.task.is_finished())
             .map(|(replica_id, _)| *replica_id)
             .collect();
-        for replica_id in over {
+        for replica_id in finished {
             if let Some(link) = self.remove(replica_id, LinkFailure::Closed, false) {
                 link.close(CloseCode::Protocol);
             }
         }
+
         let snapshots: Vec<LinkSnapshot> =
             self.links.values().map(|link| link.snapshot(now)).collect();
         for snapshot in &snapshots {

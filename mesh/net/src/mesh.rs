@@ -1,6 +1,6 @@
-//! Handle of a running mesh member, used by request threads.
+//! The handle through which request threads talk to the mesh thread.
 //!
-//! Upholds I11: no method blocks on the mesh thread, except [`Mesh::leave`] and [`Mesh::shutdown`].
+//! Only [`Mesh::leave`] and [`Mesh::shutdown`] block on that thread (I11: a mesh fault never fails a request).
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -21,12 +21,13 @@ use crate::queries::{QUERY_TIMEOUT, QueryError};
 use crate::questions::Question;
 use crate::refusals::RefusalCause;
 use crate::secrets::Secrets;
-use crate::shared::{Condition, RunState, Shared, Stop};
+use crate::shared::{Condition, Shared, Stop, ThreadState};
 
-/// A status of this age is still returned without requesting a new one.
+/// Reading a cached status that is older than this triggers a refresh.
 const STATUS_AGE_MS: u64 = 250;
-/// The same for the view of the mesh, which costs more.
+/// The mesh-wide view costs more to build than the status, so it is cached for longer.
 const VIEW_AGE_MS: u64 = 1_000;
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Stops the mesh when the last handle is dropped.
 struct Owner {
@@ -41,7 +42,7 @@ impl Drop for Owner {
     }
 }
 
-/// A running mesh member. Clones are cheap. Dropping the last clone stops the mesh without announcing it to the peers.
+/// A cheaply cloneable handle to a running mesh member. Dropping the last clone stops it without a graceful shutdown.
 #[derive(Clone)]
 pub struct Mesh {
     owner: Arc<Owner>,
@@ -79,64 +80,64 @@ impl Mesh {
         true
     }
 
-    /// Returns the number of events that wait for the mesh thread, at most
-    /// [`COMMANDS_MAX`](super::COMMANDS_MAX).
+    /// Returns the number of events queued for the mesh thread, at most [`COMMANDS_MAX`](crate::COMMANDS_MAX).
     #[must_use]
     pub fn queued(&self) -> usize {
         self.shared().commands.len()
     }
 
-    /// Returns replica ID, phase and clock state of the node, as of the last turn of the mesh thread.
+    /// Returns the node's replica ID, phase and clock state, as of the mesh thread's last loop iteration.
     #[must_use]
     pub fn condition(&self) -> Condition {
         **self.shared().current.load().condition.load()
     }
 
-    /// Returns the replica ID of the gateway. It can change while the gateway runs.
+    /// Returns the gateway's replica ID, which can change while the gateway runs.
     #[must_use]
     pub fn replica_id(&self) -> ReplicaId {
         self.condition().replica_id
     }
 
-    /// Returns the last status that was built. If it is older than 250 ms, this call requests a new one for later
-    /// calls.
+    /// Returns the cached status, and triggers a background refresh if it is more than 250 ms old.
     #[must_use]
     pub fn status(&self) -> Arc<Status> {
-        self.last(STATUS_AGE_MS, |run| &run.status)
+        self.cached(STATUS_AGE_MS, |thread| &thread.status)
     }
 
-    /// Returns the last view of the mesh that was built. If it is older than 1 s, this call requests a new one for
-    /// later calls. The view is empty until the first one is built.
+    /// Returns the cached view of the whole mesh, and triggers a background refresh if it is more than 1 s old. The
+    /// view is empty until the first refresh completes.
     #[must_use]
     pub fn view(&self) -> Arc<MeshView> {
-        self.last(VIEW_AGE_MS, |run| &run.view)
+        self.cached(VIEW_AGE_MS, |thread| &thread.view)
     }
 
-    /// Builds and returns the current status. If the mesh thread does not reply within [`QUERY_TIMEOUT`], this method
-    /// returns the last status.
+    /// Waits for an up-to-date status. Falls back to the cached status after [`QUERY_TIMEOUT`].
     pub async fn fresh_status(&self) -> Arc<Status> {
         let shared = self.shared();
-        let run = shared.current.load_full();
-        let built = run
+        let thread = shared.current.load_full();
+        let built = thread
             .status
             .newer_than(shared.platform.mono(), || shared.wake.notify_one());
         let _ = timeout(QUERY_TIMEOUT, built).await;
-        // Another thread may have replaced this one in the meantime.
+
+        // Load the state again, because the mesh thread may have been replaced while we waited.
         shared.current.load().status.last()
     }
 
-    /// Waits while the node [is idle](Node::is_idle). A task that polls the status can pause for this time: requests, new
-    /// links and silent peers all end it.
+    /// Waits until the node is no longer [idle](Node::is_idle), so that a task can avoid polling an idle mesh.
+    /// Requests, new connections and silent peers all end the wait.
     pub async fn active(&self) {
         let mut is_idle = self.shared().is_idle.subscribe();
-        // This handle keeps the sender alive.
+        // The wait cannot fail, because `self` keeps the sender alive.
         drop(is_idle.wait_for(|is_idle| !is_idle).await);
     }
 
-    fn last<T>(&self, age_ms_max: u64, field: impl Fn(&RunState) -> &OnRequest<T>) -> Arc<T> {
+    /// Returns a cached value immediately, and asks the mesh thread to rebuild it if it is stale.
+    fn cached<T>(&self, age_ms_max: u64, field: impl Fn(&ThreadState) -> &OnRequest<T>) -> Arc<T> {
         let shared = self.shared();
-        let run = shared.current.load();
-        let value = field(&run);
+        let thread = shared.current.load();
+        let value = field(&thread);
+
         let oldest = MonoTime {
             us: shared.platform.mono().us.saturating_sub(age_ms_max * 1_000),
         };
@@ -153,25 +154,24 @@ impl Mesh {
     pub async fn inspect(&self, query: Query) -> Result<Page, QueryError> {
         let page = self.shared().queries.submit(query)?;
         self.shared().wake.notify_one();
-        timeout(QUERY_TIMEOUT, page)
-            .await
-            .ok()
-            .and_then(Result::ok)
-            .ok_or(QueryError::TimedOut)
+        match timeout(QUERY_TIMEOUT, page).await {
+            Ok(Ok(page)) => Ok(page),
+            Ok(Err(_)) | Err(_) => Err(QueryError::TimedOut),
+        }
     }
 
-    /// Sends a question of less than 128 KiB to the hosts of all connected peers. Returns each peer with its answer, or with
-    /// `None` if that does not arrive within a second.
+    /// Sends an application-defined question, which must be smaller than 128 KiB, to all connected peers. Returns each
+    /// peer's name and response, with `None` for peers that do not respond within a second.
     pub async fn ask(&self, question: &[u8]) -> Vec<(GatewayName, Option<Bytes>)> {
         self.shared().questions.ask(question).await
     }
 
-    /// Waits for the next question of a peer.
+    /// Waits for the next question that a peer sends with [`Self::ask`].
     pub async fn question(&self) -> Question {
         self.shared().questions.next().await
     }
 
-    /// Calls a function on the mesh thread, at the end of a turn. Tests use it to make this thread panic or stall.
+    /// Runs `hook` on the mesh thread. Tests use this to inject panics and stalls.
     ///
     /// # Errors
     /// [`QueryError::Busy`] if the queue is full.
@@ -185,22 +185,24 @@ impl Mesh {
         Ok(())
     }
 
-    /// Reports that this gateway's load has changed. The call takes one atomic load, or wakes the mesh thread if the
-    /// load had not changed for a while. It is optional: without it, the load is sampled ten times per second.
+    /// Reports that this gateway's load has changed, so that peers learn about it promptly.
+    ///
+    /// The call is cheap, and only wakes the mesh thread after a quiet period. Without it, a change can go unnoticed
+    /// for up to a second.
     pub fn load_changed(&self) {
         if self.shared().load_signal.raise() {
             self.shared().wake.notify_one();
         }
     }
 
-    /// Returns the time since the mesh thread finished its last turn.
+    /// Returns the time since the mesh thread's last heartbeat.
     #[must_use]
     pub fn silent_for(&self) -> Duration {
         let shared = self.shared();
         shared.current.load().silent_for(shared.platform.mono())
     }
 
-    /// Returns the counters of the driver and the current links.
+    /// Returns the driver's counters and per-connection statistics.
     #[must_use]
     pub fn metrics(&self) -> NetSnapshot {
         let shared = self.shared();
@@ -209,8 +211,7 @@ impl Mesh {
             .snapshot(shared.current.load().links.load().to_vec())
     }
 
-    /// Returns the addresses of the gateways that keep refusing this one, or that it keeps refusing, each with the
-    /// cause.
+    /// Returns the peers that recently refused this gateway or were refused by it, each with the cause.
     #[must_use]
     pub fn refusals(&self) -> Vec<(SocketAddr, RefusalCause)> {
         let shared = self.shared();
@@ -218,8 +219,8 @@ impl Mesh {
         shared.refusals.current(&links, shared.platform.mono())
     }
 
-    /// Replaces the secrets. New connections use them within 250 ms. A link stays up if its peer presents one of them,
-    /// and ends otherwise. The hash key does not change.
+    /// Replaces the secrets. New connections use them within 250 ms. An existing connection stays open only if its peer
+    /// presents one of the new secrets. The hash key does not change.
     pub fn set_secrets(&self, secrets: Secrets) {
         self.shared().secrets.send_replace(Some(secrets));
         self.shared().wake.notify_one();
@@ -249,15 +250,16 @@ impl Mesh {
     #[must_use]
     pub fn leave(&self, timeout: Duration) -> bool {
         self.shared().request_stop(Stop::Graceful);
-        self.shared().wait_stopped(timeout) || {
+        let has_stopped = self.shared().wait_stopped(timeout);
+        if !has_stopped {
             self.shutdown();
-            false
         }
+        has_stopped
     }
 
-    /// Closes all links and stops the threads without announcing it to the peers. Blocks for at most half a second.
+    /// Closes all connections and stops the threads without flushing or saving. Blocks for at most half a second.
     pub fn shutdown(&self) {
         self.shared().request_stop(Stop::Now);
-        self.shared().wait_stopped(Duration::from_millis(500));
+        self.shared().wait_stopped(SHUTDOWN_TIMEOUT);
     }
 }

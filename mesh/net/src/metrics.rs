@@ -1,4 +1,4 @@
-//! Snapshot of the driver's counters and links as plain data.
+//! Point-in-time copies of the driver's statistics. A *link* is an authenticated connection to a peer.
 
 use covey_mesh::class::Class;
 
@@ -7,14 +7,14 @@ use covey_mesh::class::Class;
 pub struct ByClass {
     /// New ops and load registers.
     pub push: u64,
-    /// Vectors, pulls and their replies.
+    /// Version vectors, requests for missing ops, and their replies.
     pub control: u64,
-    /// Repair sessions.
+    /// Anti-entropy repair sessions.
     pub repair: u64,
 }
 
 impl ByClass {
-    /// Returns the number of one class.
+    /// Returns the value for one traffic class.
     #[must_use]
     pub const fn get(&self, class: Class) -> u64 {
         match class {
@@ -25,7 +25,7 @@ impl ByClass {
     }
 }
 
-/// Reason for a failed connection attempt or the end of a link.
+/// Why a connection attempt failed or a link closed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum LinkFailure {
     /// The name does not resolve.
@@ -34,23 +34,23 @@ pub enum LinkFailure {
     Unreachable,
     /// The peer did not reply in time.
     TimedOut,
-    /// The peer has another mesh secret.
+    /// The peer has a different mesh secret.
     Secret,
     /// A certificate is expired or not valid yet: one of the clocks is wrong.
     Clock,
-    /// The peer has another hash key or wire version.
+    /// The peer has a different hash key or an incompatible wire version.
     Mismatch,
     /// The address is this gateway's own.
     OwnAddress,
     /// Another connection with the same peer was kept.
     Duplicate,
-    /// The peer closed the connection: it shuts down, restarts or has refused this gateway.
+    /// The peer closed the connection because it is shutting down, is restarting or refused this gateway.
     Closed,
-    /// The peer broke the protocol.
+    /// The peer violated the protocol.
     Protocol,
     /// A send queue was full.
     Overloaded,
-    /// Another running process uses the same replica ID (P16).
+    /// Another running process uses the same replica ID, so one of them must take a new ID (P16).
     ReplicaIdTaken,
 }
 
@@ -104,14 +104,14 @@ pub struct Quantiles {
     pub max: u64,
 }
 
-/// State of the connection with a peer.
+/// Statistics for the connection to one peer.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LinkSnapshot {
-    /// Name of the peer, from its certificate.
+    /// The peer's name, from its certificate.
     pub name: String,
-    /// Replica ID of the peer, 32 hex digits.
+    /// The peer's replica ID, as 32 hex digits.
     pub replica_id: String,
-    /// UDP address of the peer.
+    /// The peer's UDP address.
     pub address: std::net::SocketAddr,
     /// Smoothed round trip time in microseconds.
     pub rtt_us: u64,
@@ -125,7 +125,7 @@ pub struct LinkSnapshot {
     pub up_ms: u64,
 }
 
-/// Counters of the driver since [`start`](super::start), over all replica IDs, and the current links.
+/// The driver's current links and cumulative counters. The counters survive restarts of the mesh thread.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct NetSnapshot {
     /// Frames sent.
@@ -150,7 +150,7 @@ pub struct NetSnapshot {
     pub handshakes_refused: Vec<(LinkFailure, u64)>,
     /// Incoming handshakes ignored because too many were in progress.
     pub handshakes_ignored: u64,
-    /// Replica IDs that the node requested. Replica and host were kept.
+    /// How often the node switched to a new replica ID while keeping its state.
     pub new_replica_ids: u64,
     /// Restarts of the mesh thread after a panic.
     pub restarts_panicked: u64,
@@ -158,7 +158,7 @@ pub struct NetSnapshot {
     pub restarts_stalled: u64,
     /// Restarts of the network or the mesh thread after an error.
     pub restarts_failed: u64,
-    /// Restarts of the membership service within a replica ID.
+    /// Restarts of the membership service alone.
     pub membership_restarts: u64,
     /// Membership messages sent.
     pub membership_messages_out: u64,
@@ -170,7 +170,7 @@ pub struct NetSnapshot {
     pub membership_refused: u64,
     /// Linked gateways that the failure detector does not suspect.
     pub members_live: u64,
-    /// Milliseconds between the timestamp of a peer's op and its application.
+    /// Milliseconds from when a peer created an op until this gateway applied it.
     pub propagation_ms: Quantiles,
     /// Round trip times of the connections in microseconds, sampled four times per second.
     pub quic_rtt_us: Quantiles,
@@ -178,7 +178,7 @@ pub struct NetSnapshot {
     pub links: Vec<LinkSnapshot>,
 }
 
-/// What has happened to the saved replica since the start of the process.
+/// The results of loading and saving the state file since the process started.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct SavedState {
     /// Number of files that were written.
@@ -187,8 +187,8 @@ pub struct SavedState {
     pub failures: u64,
     /// Size of the last file that was read or written, in bytes.
     pub bytes: u64,
-    /// Error of the last save; `None` if it succeeded.
+    /// The error from the last save, or `None` if it succeeded.
     pub error: Option<String>,
-    /// Reason why the file was ignored at the start.
+    /// Why the file was ignored at startup, if it was.
     pub ignored: Option<String>,
 }

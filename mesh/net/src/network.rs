@@ -1,4 +1,6 @@
-//! The network of one replica ID: endpoint, background tasks and certificate.
+//! Owns the QUIC endpoint, its certificate and its background tasks.
+//!
+//! The certificate contains the gateway's replica ID, so the driver starts a new [`Network`] whenever that ID changes.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -17,7 +19,7 @@ use tracing::{info, warn};
 use crate::config::NetConfig;
 use crate::context::{EVENTS_MAX, Event, NetContext};
 use crate::dial;
-use crate::dial_plan::Plan;
+use crate::dial_plan::DialPlan;
 use crate::identity::{Identity, LocalPeer, REISSUE_AFTER};
 use crate::membership::{CHANGES_MAX, MakeMembership, MemberChange, MembershipConfig};
 use crate::platform::{Platform, random_seed};
@@ -28,37 +30,40 @@ use crate::transport::{CloseCode, client_config, endpoint, server_config};
 use crate::udp_port::Port;
 use crate::wire_versions::WireVersions;
 
-/// If the wall clock moves by this much against the monotonic clock, a new certificate is issued.
+/// A wall-clock jump larger than this triggers a new certificate, since the old one's dates may be wrong.
 const CLOCK_STEP_MS: u64 = 600_000;
 
-/// Resources shared by all replica IDs of a process.
-pub(crate) struct Base {
+/// The port and settings, which outlive any single [`Network`].
+pub(crate) struct NetResources {
     pub(crate) config: NetConfig,
     pub(crate) port: Box<dyn Port>,
-    /// The secrets at the start of the process.
+    /// The initial secrets, which apply until the first rotation.
     pub(crate) secrets: Secrets,
     pub(crate) bound: SocketAddr,
     pub(crate) advertised: SocketAddr,
     pub(crate) make_membership: MakeMembership,
 }
 
-/// The network of one replica ID.
+/// A running QUIC endpoint, with the channels on which its tasks report to the driver loop.
 pub(crate) struct Network {
     pub(crate) context: Arc<NetContext>,
     pub(crate) events: mpsc::Receiver<Event>,
     pub(crate) members: mpsc::Receiver<MemberChange>,
-    base: Arc<Base>,
+    resources: Arc<NetResources>,
     endpoint: Endpoint,
+    /// Tasks that should run forever. If one returns, its result is its name for the error message.
     tasks: JoinSet<&'static str>,
+    /// When the current certificate was issued, on both clocks.
     issued_at: (MonoTime, WallMs),
     secrets: watch::Receiver<Option<Secrets>>,
 }
 
 impl Network {
-    /// Opens an endpoint and starts to dial and accept peers. Must be called on the mesh runtime. The error is for the
-    /// log.
+    /// Opens an endpoint and spawns the tasks that dial, accept and discover peers.
+    ///
+    /// Must be called on the mesh thread's runtime. On failure, returns a message to log.
     pub(crate) fn start(
-        base: &Arc<Base>,
+        resources: &Arc<NetResources>,
         shared: &Arc<Shared>,
         node: &NodeConfig,
         replica_id: ReplicaId,
@@ -70,33 +75,41 @@ impl Network {
                 replica_id,
                 versions: WireVersions::local(),
             },
-            bound: base.bound,
-            advertised: base.advertised,
+            bound: resources.bound,
+            advertised: resources.advertised,
             key_id: node.key_id,
         });
+
         let issued_at = (platform.mono(), platform.wall());
         let mut secrets = shared.secrets.subscribe();
-        let tls = issue_tls(base, &shared.platform, &mut secrets, &local, issued_at.1)?;
-        let socket = base.port.open().map_err(|error| error.to_string())?;
+        let tls = issue_tls(
+            resources,
+            &shared.platform,
+            &mut secrets,
+            &local,
+            issued_at.1,
+        )?;
+        let socket = resources.port.open().map_err(|error| error.to_string())?;
         let endpoint = endpoint(
             socket,
             platform,
-            &base.config.secret,
+            &resources.config.secret,
             &local.identity.name,
             &tls,
         )
         .map_err(|error| error.to_string())?;
+
         let (event_sender, events) = mpsc::channel(EVENTS_MAX);
         let (change_sender, members) = mpsc::channel(CHANGES_MAX);
-        let membership = (base.make_membership)(MembershipConfig {
+        let membership = (resources.make_membership)(MembershipConfig {
             local: Arc::clone(&local),
             cluster: node.cluster.clone(),
             shared: Arc::clone(shared),
         });
-        let plan = Plan::new(
+        let plan = DialPlan::new(
             replica_id,
-            &[base.bound, base.advertised],
-            &base.config.seeds,
+            &[resources.bound, resources.advertised],
+            &resources.config.seeds,
             random_seed(platform),
         );
         let context = Arc::new(NetContext::new(
@@ -107,16 +120,18 @@ impl Network {
             client_config(&tls),
             plan,
         ));
+
         let mut tasks = dial_and_accept(&context, &endpoint);
         tasks.spawn(async move {
             membership.run(change_sender).await;
             "membership"
         });
+
         Ok(Self {
             context,
             events,
             members,
-            base: Arc::clone(base),
+            resources: Arc::clone(resources),
             endpoint,
             tasks,
             issued_at,
@@ -128,7 +143,9 @@ impl Network {
         self.secrets.has_changed().unwrap_or(false)
     }
 
-    /// Replaces the certificate if necessary. Returns an error if a background task has ended.
+    /// Renews the certificate if it is old, the wall clock has jumped, or the secrets have changed.
+    ///
+    /// Returns an error if a background task has exited, in which case the network must be restarted.
     pub(crate) fn tick(&mut self, now: MonoTime, wall: WallMs) -> Result<(), String> {
         if let Some(ended) = self.tasks.try_join_next() {
             return Err(match ended {
@@ -136,32 +153,40 @@ impl Network {
                 Err(error) => format!("a background task failed: {error}"),
             });
         }
+
         let (issued_mono, issued_wall) = self.issued_at;
         let elapsed_ms = now.since_ms(issued_mono);
         let stepped_ms = wall.0.abs_diff(issued_wall.0.saturating_add(elapsed_ms));
         let is_stale =
             Duration::from_millis(elapsed_ms) >= REISSUE_AFTER || stepped_ms > CLOCK_STEP_MS;
         if is_stale || self.has_new_secrets() {
-            self.issued_at = (now, wall);
-            match issue_tls(
-                &self.base,
-                &self.context.shared.platform,
-                &mut self.secrets,
-                &self.context.local,
-                wall,
-            ) {
-                Ok(tls) => {
-                    info!("issued a new certificate for new connections");
-                    self.endpoint.set_server_config(Some(server_config(&tls)));
-                    self.context.client.store(Arc::new(client_config(&tls)));
-                }
-                Err(error) => warn!(error, "cannot issue a new certificate; keeping the old one"),
-            }
+            self.renew_certificate(now, wall);
         }
         Ok(())
     }
 
-    /// Closes all connections and waits until the peers have been notified, or for `wait`.
+    /// Issues a certificate for future connections. Existing connections are unaffected.
+    fn renew_certificate(&mut self, now: MonoTime, wall: WallMs) {
+        self.issued_at = (now, wall);
+        let issued = issue_tls(
+            &self.resources,
+            &self.context.shared.platform,
+            &mut self.secrets,
+            &self.context.local,
+            wall,
+        );
+
+        match issued {
+            Ok(tls) => {
+                info!("issued a new certificate for new connections");
+                self.endpoint.set_server_config(Some(server_config(&tls)));
+                self.context.client.store(Arc::new(client_config(&tls)));
+            }
+            Err(error) => warn!(error, "cannot issue a new certificate; keeping the old one"),
+        }
+    }
+
+    /// Closes all connections, and waits up to `wait` for the peers to be notified.
     pub(crate) async fn close(mut self, code: CloseCode, wait: Duration) {
         self.tasks.abort_all();
         self.endpoint.close(code.code(), b"");
@@ -175,29 +200,32 @@ impl Drop for Network {
     }
 }
 
+/// Spawns the tasks that handle outgoing and incoming connections.
 fn dial_and_accept(context: &Arc<NetContext>, endpoint: &Endpoint) -> JoinSet<&'static str> {
     let mut tasks = JoinSet::new();
-    let (dialler, acceptor) = (Arc::clone(context), Arc::clone(context));
-    let (dialling, accepting) = (endpoint.clone(), endpoint.clone());
+    let dialling = dial::dial_all(Arc::clone(context), endpoint.clone());
+    let accepting = dial::accept_all(Arc::clone(context), endpoint.clone());
+
     tasks.spawn(async move {
-        dial::dial_all(dialler, dialling).await;
+        dialling.await;
         "dialling"
     });
     tasks.spawn(async move {
-        dial::accept_all(acceptor, accepting).await;
+        accepting.await;
         "accepting"
     });
     tasks
 }
 
+/// Builds TLS settings with a fresh certificate from the latest secrets, and marks those secrets as seen.
 fn issue_tls(
-    base: &Base,
+    resources: &NetResources,
     platform: &Arc<dyn Platform>,
     secrets: &mut watch::Receiver<Option<Secrets>>,
     local: &LocalPeer,
     wall: WallMs,
 ) -> Result<Tls, String> {
     let replaced = secrets.borrow_and_update().clone();
-    let secrets = replaced.as_ref().unwrap_or(&base.secrets);
+    let secrets = replaced.as_ref().unwrap_or(&resources.secrets);
     Tls::new(secrets, &local.identity, local.key_id, wall, platform)
 }

@@ -1,4 +1,4 @@
-//! A value that the mesh thread builds only if a reader has requested it.
+//! A cached value that the mesh thread rebuilds only when a reader asks for it.
 //!
 //! Readers never wait for the mesh thread, except in [`OnRequest::newer_than`].
 
@@ -9,7 +9,7 @@ use arc_swap::ArcSwap;
 use covey_mesh::input::MonoTime;
 use tokio::sync::Notify;
 
-/// The last value and whether a new one is requested.
+/// The most recently built value, and a flag for requesting a new one.
 #[derive(Debug)]
 pub(crate) struct OnRequest<T> {
     last: ArcSwap<Built<T>>,
@@ -55,12 +55,14 @@ impl<T> OnRequest<T> {
     /// Waits for a value that was built at `time` or later. `wake` wakes the mesh thread.
     pub(crate) async fn newer_than(&self, time: MonoTime, wake: impl Fn()) {
         loop {
+            // Register for the notification before checking, so that a concurrent rebuild is not missed.
             let built = self.built.notified();
             tokio::pin!(built);
             built.as_mut().enable();
             if !self.is_older_than(time) {
                 return;
             }
+
             if self.request() {
                 wake();
             }

@@ -1,4 +1,4 @@
-//! OS services that the driver uses: clocks, randomness, UDP ports, timers and tasks of QUIC, name resolution.
+//! Abstracts the services that the driver needs: clocks, randomness, UDP ports, DNS and a runtime for QUIC.
 //!
 //! Tests replace them with a simulated network in virtual time and run the rest of the driver unchanged.
 
@@ -16,22 +16,22 @@ use quinn::{Runtime, TokioRuntime};
 use crate::clock::{self, SystemClock};
 use crate::udp_port::{self, Port};
 
-/// An asynchronous task.
+/// A boxed future.
 pub(crate) type Task<T> = Pin<Box<dyn Future<Output = T> + Send>>;
 
-/// Services for one process.
+/// The environment that the driver runs in.
 pub(crate) trait Platform: fmt::Debug + Send + Sync {
     /// Returns the monotonic time since the process started.
     fn mono(&self) -> MonoTime;
-    /// Returns the wall clock of the host.
+    /// Returns the wall-clock time.
     fn wall(&self) -> WallMs;
-    /// Converts a time for the runtime's timers.
+    /// Converts a monotonic time to a tokio deadline.
     fn instant(&self, at: MonoTime) -> tokio::time::Instant;
     /// Fills `bytes` with random numbers.
     fn fill(&self, bytes: &mut [u8]);
     /// Binds a UDP port until the result is dropped.
     fn bind(&self, listen: SocketAddr) -> io::Result<Box<dyn Port>>;
-    /// Returns the timers and tasks for QUIC.
+    /// Returns the runtime on which quinn creates timers and spawns tasks.
     fn quic(&self) -> Arc<dyn Runtime>;
     /// Resolves `host:port`.
     fn resolve(&self, seed: String) -> Task<io::Result<Vec<SocketAddr>>>;
@@ -44,7 +44,7 @@ pub(crate) fn random<const N: usize>(platform: &dyn Platform) -> [u8; N] {
     bytes
 }
 
-/// Creates a replica ID. Its start time is the wall clock, but later than `after_ms`.
+/// Creates a random replica ID. Its start time is the current Unix time, raised if necessary to exceed `after_ms`.
 pub(crate) fn new_replica_id(platform: &dyn Platform, after_ms: u64) -> ReplicaId {
     ReplicaId::new(
         platform.wall().0.max(after_ms.saturating_add(1)),
@@ -57,7 +57,7 @@ pub(crate) fn random_seed(platform: &dyn Platform) -> u64 {
     u64::from_le_bytes(random(platform))
 }
 
-/// The operating system and tokio.
+/// The real platform, backed by the operating system and tokio.
 #[derive(Debug)]
 pub(crate) struct System {
     clock: SystemClock,

@@ -1,7 +1,7 @@
-//! Queue of queries for the replica. The mesh thread answers one query per turn, so a turn is extended by at most one
-//! page.
+//! The queue through which other threads inspect the replica, one page of results at a time.
 //!
-//! Upholds I9: the queue is bounded.
+//! The mesh thread serves one query per loop iteration, so inspection cannot hold up replication. The queue has a fixed
+//! capacity (I9: memory is bounded).
 
 use std::time::Duration;
 
@@ -10,12 +10,12 @@ use covey_mesh::node::Node;
 use crossbeam::queue::ArrayQueue;
 use tokio::sync::oneshot;
 
-/// Longest time that a reader waits for the mesh thread. Usually, the reply takes a few milliseconds.
+/// How long a caller waits for the mesh thread. A reply usually takes a few milliseconds.
 pub const QUERY_TIMEOUT: Duration = Duration::from_secs(2);
-/// Waiting queries.
+/// The queue capacity.
 const WAITING_MAX: usize = 8;
 
-/// Reason for a query without a reply. The node is unchanged.
+/// Why a query got no reply. The node is unaffected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum QueryError {
     /// Too many queries are waiting. Retry after a moment.
@@ -66,7 +66,7 @@ impl Queries {
         self.0.push(job).map_err(|_| QueryError::Busy)
     }
 
-    /// Answers the next query that still has a waiting reader.
+    /// Runs one job, skipping any queries whose caller has given up.
     pub(crate) fn answer_one(&self, node: &mut Node) {
         while let Some(job) = self.0.pop() {
             match job {

@@ -1,6 +1,8 @@
-//! Questions of one host to the hosts of all its peers, such as for the decisions about a request.
+//! A scatter-gather RPC between gateways. For example, `covey explain` uses it to find out how a request was routed.
 //!
-//! They have their own stream, and never reach the node. Upholds I9: if a queue is full, a question has no answer.
+//! A *question* goes to every connected peer, and each peer's application may send back an *answer*. Both are opaque
+//! bytes on a dedicated stream, separate from replication. Delivery is best effort: frames are dropped when a queue is
+//! full (I9: memory is bounded).
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -12,23 +14,24 @@ use quinn::{Connection, RecvStream};
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{sleep, timeout_at};
 
-use crate::framing::{FrameError, prefix, read_bounded};
+use crate::framing::{FrameError, length_prefix, read_bounded};
 
-/// First byte of the stream.
+/// The first byte of a question stream.
 pub(crate) const QUESTION_STREAM: u8 = 0x40;
-/// Largest size of a frame: its kind, its ID and its content.
+/// The maximum frame size, including the kind and ID.
 const BYTES_MAX: usize = 128 * 1024;
-/// Frames that wait for one link, and questions that wait for the host.
+/// Capacity of each peer's outbox, and of the queue of incoming questions.
 const WAITING_MAX: usize = 16;
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(1);
-/// The kinds of frames.
+
+// Frame kinds.
 const QUESTION: u8 = 0;
 const ANSWER: u8 = 1;
 
-/// The question of a peer's host.
+/// A question received from a peer.
 #[derive(Debug)]
 pub struct Question {
-    /// Its content, in the format of the host.
+    /// The payload, in an application-defined format.
     pub bytes: Bytes,
     id: u64,
     link: Outbox,
@@ -41,11 +44,12 @@ impl Question {
     }
 }
 
-/// The frames for one link.
+/// The queue of outgoing frames for one peer.
 #[derive(Clone, Debug)]
 pub(crate) struct Outbox(mpsc::Sender<Bytes>);
 
 impl Outbox {
+    /// Queues a frame, or drops it if it is too large or the queue is full.
     fn send(&self, kind: u8, id: u64, content: &[u8]) {
         let frame = [&[kind][..], &id.to_le_bytes(), content].concat();
         if frame.len() <= BYTES_MAX {
@@ -54,7 +58,7 @@ impl Outbox {
     }
 }
 
-/// The open questions in both directions.
+/// Tracks incoming and outgoing questions.
 #[derive(Debug)]
 pub(crate) struct Questions {
     asked: Mutex<Asked>,
@@ -62,9 +66,11 @@ pub(crate) struct Questions {
     received: tokio::sync::Mutex<mpsc::Receiver<Question>>,
 }
 
+/// The state needed to send questions and match up their answers.
 #[derive(Debug, Default)]
 struct Asked {
     links: Vec<(GatewayName, Outbox)>,
+    /// The callers that are waiting for an answer, by question ID.
     open: BTreeMap<u64, oneshot::Sender<Bytes>>,
     last_id: u64,
 }
@@ -81,7 +87,7 @@ impl Default for Questions {
 }
 
 impl Questions {
-    /// Adds a link until the receiver of its frames is dropped.
+    /// Registers a connected peer. The peer stays registered until the returned receiver is dropped.
     pub(crate) fn add_link(&self, peer: GatewayName) -> (Outbox, mpsc::Receiver<Bytes>) {
         let (sender, frames) = mpsc::channel(WAITING_MAX);
         let links = &mut self.asked.lock().links;
@@ -90,48 +96,52 @@ impl Questions {
         (Outbox(sender), frames)
     }
 
+    /// Sends a question to all peers, and collects the answers that arrive before a shared deadline.
     pub(crate) async fn ask(&self, question: &[u8]) -> Vec<(GatewayName, Option<Bytes>)> {
-        let (deadline, mut answers) = (sleep(ANSWER_TIMEOUT).deadline(), Vec::new());
-        for (peer, answer) in self.send_to_all(question) {
-            answers.push((
-                peer,
-                timeout_at(deadline, answer).await.ok().and_then(Result::ok),
-            ));
+        let deadline = sleep(ANSWER_TIMEOUT).deadline();
+        let mut answers = Vec::new();
+        for (peer, receiver) in self.send_to_all(question) {
+            let answer = timeout_at(deadline, receiver)
+                .await
+                .ok()
+                .and_then(Result::ok);
+            answers.push((peer, answer));
         }
         answers
     }
 
+    /// Queues a question for each connected peer under a fresh ID, and returns the receivers for the answers.
     fn send_to_all(&self, question: &[u8]) -> Vec<(GatewayName, oneshot::Receiver<Bytes>)> {
         let Asked {
             links,
             open,
             last_id,
         } = &mut *self.asked.lock();
+        // Forget earlier questions whose callers have timed out.
         open.retain(|_, answer| !answer.is_closed());
-        let send = |(peer, link): &(GatewayName, Outbox)| {
-            let (sender, answer) = oneshot::channel();
+
+        let mut receivers = Vec::new();
+        for (peer, link) in links.iter().filter(|(_, link)| !link.0.is_closed()) {
+            let (sender, receiver) = oneshot::channel();
             *last_id += 1;
             open.insert(*last_id, sender);
             link.send(QUESTION, *last_id, question);
-            (peer.clone(), answer)
-        };
-        links
-            .iter()
-            .filter(|(_, link)| !link.0.is_closed())
-            .map(send)
-            .collect()
+            receivers.push((peer.clone(), receiver));
+        }
+        receivers
     }
 
+    /// Waits for the next incoming question.
     pub(crate) async fn next(&self) -> Question {
         self.received
             .lock()
             .await
             .recv()
             .await
-            .expect("it has the sender")
+            .expect("`self` holds the sender")
     }
 
-    /// Reads the questions and answers of a peer.
+    /// Reads a peer's stream, passing questions to the application and answers to the callers waiting for them.
     pub(crate) async fn read(
         &self,
         mut stream: RecvStream,
@@ -158,7 +168,7 @@ impl Questions {
     }
 }
 
-/// Writes the frames for a peer. The first one opens the stream.
+/// Writes a peer's outgoing frames. The stream is not opened until there is a frame to send.
 pub(crate) async fn write(
     connection: Connection,
     mut frames: mpsc::Receiver<Bytes>,
@@ -166,9 +176,10 @@ pub(crate) async fn write(
     let mut frame = frames.recv().await.ok_or(FrameError::Ended)?;
     let mut stream = connection.open_uni().await?;
     stream.write_all(&[QUESTION_STREAM]).await?;
+
     loop {
         stream
-            .write_all_chunks(&mut [prefix(&frame), frame])
+            .write_all_chunks(&mut [length_prefix(&frame), frame])
             .await?;
         frame = frames.recv().await.ok_or(FrameError::Ended)?;
     }

@@ -1,6 +1,7 @@
-//! Bounded queue of frames for one stream of a link.
+//! The send queue between the driver loop and the task that writes to a stream.
 //!
-//! Upholds I9.
+//! The queue is limited in bytes (I9: memory is bounded) and signals backpressure with hysteresis. The sender is told
+//! to pause above three quarters of the limit, and to resume at one quarter.
 
 use std::collections::VecDeque;
 
@@ -29,7 +30,7 @@ pub(crate) enum Queued {
 pub(crate) struct Batch {
     /// The frames in order. Empty only if the queue is closed and has been drained.
     pub(crate) frames: Vec<Bytes>,
-    /// The sender had paused and can continue.
+    /// Whether taking this batch unblocked the sender.
     pub(crate) is_writable: bool,
 }
 
@@ -42,7 +43,7 @@ struct State {
     is_drained: bool,
 }
 
-/// Frames that wait for a stream.
+/// The frames waiting to be written to one stream.
 #[derive(Debug)]
 pub(crate) struct SendQueue {
     state: Mutex<State>,
@@ -52,15 +53,15 @@ pub(crate) struct SendQueue {
 
 /// Added to the size of each frame, so that the number of small frames is bounded too.
 const FRAME_OVERHEAD_BYTES: usize = 64;
-/// Bytes written at a time, so that a slow stream holds few frames outside the queue.
+/// The target batch size. Small batches limit how much data a slow stream holds outside the queue.
 const BATCH_BYTES: usize = 64 * 1024;
 
-/// Limit of the push queue. The node can fill the last quarter before it processes the `Blocked` event.
+/// The push queue's size limit (1.5 MiB). Its last quarter absorbs what the node sends before it reacts to `Blocked`.
 const PUSH_BYTES_MAX: usize = 3 << 19;
 const _: () = assert!(PUSH_BYTES_MAX / 4 > PUSH_BYTES_PER_TURN + PUSH_BYTES_PER_TURN / 4);
 
 impl SendQueue {
-    /// Limit of the queue of a class, in bytes.
+    /// Returns the size limit for a traffic class's queue.
     pub(crate) const fn bytes_max(class: Class) -> usize {
         match class {
             Class::Push => PUSH_BYTES_MAX,
@@ -76,7 +77,7 @@ impl SendQueue {
         }
     }
 
-    /// Queues a frame.
+    /// Queues a frame. [`Queued::Blocked`] is returned only once each time the queue fills up.
     pub(crate) fn push(&self, frame: Bytes) -> Queued {
         let mut state = self.state.lock();
         let bytes = state.bytes + frame.len() + FRAME_OVERHEAD_BYTES;
@@ -86,14 +87,16 @@ impl SendQueue {
         if bytes > self.bytes_max {
             return Queued::Overflow;
         }
+
         state.bytes = bytes;
         state.frames.push_back(frame);
         self.ready.notify_one();
-        if state.is_blocked || bytes <= self.bytes_max / 4 * 3 {
-            return Queued::Ok;
+
+        if !state.is_blocked && bytes > self.bytes_max / 4 * 3 {
+            state.is_blocked = true;
+            return Queued::Blocked;
         }
-        state.is_blocked = true;
-        Queued::Blocked
+        Queued::Ok
     }
 
     /// Waits for frames and takes a batch of them. Cancel-safe.
@@ -106,6 +109,7 @@ impl SendQueue {
         }
     }
 
+    /// Takes about [`BATCH_BYTES`] of frames. Returns `None` if the queue is empty but still open.
     fn try_pop(&self) -> Option<Batch> {
         let mut state = self.state.lock();
         let mut frames = Vec::new();
@@ -116,10 +120,18 @@ impl SendQueue {
             taken += frame.len() + FRAME_OVERHEAD_BYTES;
             frames.push(frame);
         }
+
         state.bytes -= taken;
+        debug_assert_eq!(state.bytes == 0, state.frames.is_empty());
         let is_writable = state.is_blocked && state.bytes <= self.bytes_max / 4;
-        state.is_blocked &= !is_writable;
-        (!frames.is_empty() || state.is_closed).then_some(Batch {
+        if is_writable {
+            state.is_blocked = false;
+        }
+
+        if frames.is_empty() && !state.is_closed {
+            return None;
+        }
+        Some(Batch {
             frames,
             is_writable,
         })

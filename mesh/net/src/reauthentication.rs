@@ -1,10 +1,9 @@
-//! Authenticates an established link again when secrets change, so that a rotation closes no link and a revocation
-//! does.
+//! Reauthenticates open connections when the secrets change, so that they survive a rotation but not a revocation.
 //!
-//! TLS checks certificates only in the handshake. After each change, a gateway therefore sends a proof of its presented
-//! secret on each link: an HMAC of keying material that is exported from this TLS session for this direction (RFC 8446,
-//! section 7.5). A proof is useless on another link, and cannot be reflected. A link ends when its peer has shown no
-//! secret that is still accepted.
+//! TLS checks certificates only during the handshake. After each change, a gateway therefore sends every peer a *proof*
+//! that it knows its current secret. The proof is an HMAC of keying material exported from the TLS session (RFC 8446,
+//! section 7.5). This channel binding includes the direction, so a proof can be neither replayed on another connection
+//! nor reflected back to its sender.
 
 use std::sync::Arc;
 
@@ -15,18 +14,18 @@ use tokio::sync::watch;
 use tracing::warn;
 
 use crate::context::NetContext;
-use crate::framing::{FrameError, prefix, read_bounded};
+use crate::framing::{FrameError, length_prefix, read_bounded};
 use crate::secrets::Secrets;
 use crate::tls::peer_certificate;
 use crate::transport::{CloseCode, canonical};
 
-/// First byte of the stream of proofs. No traffic class has this number.
+/// The first byte of a proof stream, distinct from every traffic class.
 pub(crate) const PROOF_STREAM: u8 = 0x80;
 const PROOF_BYTES_MAX: u32 = 64;
 const EXPORTER_LABEL: &[u8] = b"EXPORTER-covey-proof-v1";
 
-/// Sends a proof after each change of the secrets. A link that starts after a change gets one at once, because its
-/// handshake may have used the earlier secrets.
+/// Sends a proof whenever the secrets change. If they have changed before, one is also sent immediately, because this
+/// connection's handshake may have used the earlier secrets.
 pub(crate) async fn send_proofs(
     context: Arc<NetContext>,
     connection: Connection,
@@ -34,12 +33,15 @@ pub(crate) async fn send_proofs(
     let mut changes = context.shared.secrets.subscribe();
     changes.mark_changed();
     let mut stream: Option<SendStream> = None;
+
     while changes.changed().await.is_ok() {
+        // The value is `None` until the secrets change for the first time.
         let Some(secrets) = changes.borrow_and_update().clone() else {
             continue;
         };
-        let session = session(&connection, connection.side());
-        let proof = hmac::sign(&secrets.presented().proof_key, &session);
+        let channel_binding = channel_binding(&connection, connection.side());
+        let proof = hmac::sign(&secrets.presented().proof_key, &channel_binding);
+
         let stream = match &mut stream {
             Some(stream) => stream,
             None => {
@@ -48,7 +50,7 @@ pub(crate) async fn send_proofs(
                 opened
             }
         };
-        let frame = [&prefix(proof.as_ref())[..], proof.as_ref()].concat();
+        let frame = [&length_prefix(proof.as_ref())[..], proof.as_ref()].concat();
         stream.write_all(&frame).await?;
     }
     Ok(())
@@ -64,30 +66,33 @@ pub(crate) async fn read_proofs(
     }
 }
 
-/// Closes the connection when its peer has shown no accepted secret. `latest` is the peer's last proof, or empty.
+/// Closes the connection once the peer's secret is no longer accepted. `latest` holds the peer's most recent proof, and
+/// is empty until one arrives.
 pub(crate) async fn enforce(
     context: Arc<NetContext>,
     connection: Connection,
     mut latest: watch::Receiver<Bytes>,
 ) -> Result<(), FrameError> {
     let mut changes = context.shared.secrets.subscribe();
-    // The last proof that was valid. It replaces the certificate. A peer that presents the next secret too early keeps
-    // its link.
+    // The last valid proof, which supersedes the certificate. Falling back to it keeps the connection open if the peer
+    // switches to a new secret before we accept that secret.
     let mut proven = None;
+
     loop {
         let secrets = changes.borrow_and_update().clone();
         let proof = latest.borrow_and_update().clone();
-        // Until the first change, the handshake has checked all that is needed.
+        // Until our secrets change for the first time, the TLS handshake is sufficient.
         if let Some(secrets) = secrets {
             if is_accepted(&connection, &secrets, Some(&proof)) {
                 proven = Some(proof);
             } else if !is_accepted(&connection, &secrets, proven.as_ref()) {
                 let address = canonical(connection.remote_address());
-                warn!(%address, "the peer has shown no secret that is still accepted; closing the link");
+                warn!(%address, "the peer's secret is no longer accepted; closing the link");
                 connection.close(CloseCode::Revoked.code(), b"");
                 return Ok(());
             }
         }
+
         tokio::select! {
             biased;
             Ok(()) = changes.changed() => {}
@@ -97,21 +102,21 @@ pub(crate) async fn enforce(
     }
 }
 
-/// Returns whether an accepted secret has created the peer's proof, or without a proof its certificate.
+/// Returns whether `proof` was made with an accepted secret. Without a proof, checks the peer's certificate instead.
 fn is_accepted(connection: &Connection, secrets: &Secrets, proof: Option<&Bytes>) -> bool {
     let mut accepted = secrets.accepted().iter();
     match proof {
         Some(proof) => {
-            let session = session(connection, !connection.side());
-            accepted.any(|secret| hmac::verify(&secret.proof_key, &session, proof).is_ok())
+            let channel_binding = channel_binding(connection, !connection.side());
+            accepted.any(|secret| hmac::verify(&secret.proof_key, &channel_binding, proof).is_ok())
         }
         None => peer_certificate(connection)
             .is_some_and(|leaf| accepted.any(|secret| secret.ca.has_signed(&leaf))),
     }
 }
 
-/// Returns the bytes that the proofs of one side sign.
-pub(crate) fn session(connection: &Connection, sender: Side) -> [u8; 32] {
+/// Returns the channel binding that `sender` signs in its proofs.
+pub(crate) fn channel_binding(connection: &Connection, sender: Side) -> [u8; 32] {
     let mut bytes = [0; 32];
     connection
         .export_keying_material(&mut bytes, EXPORTER_LABEL, &[sender as u8])

@@ -1,7 +1,7 @@
-//! [`Refusals`]: the gateways that have recently refused this one, or were refused by it.
+//! Remembers recently refused connections, so that status reports can point out misconfigured peers.
 //!
-//! Both sides record each refused attempt, and keep it until the next one is overdue. Upholds I9: strangers cannot make
-//! the list grow.
+//! Both sides record a refusal, and keep it until the next dial is overdue. The list is capped, because unauthenticated
+//! senders can add to it (I9: memory is bounded).
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -13,34 +13,34 @@ use crate::dial_plan::BACKOFF_MS_MAX;
 use crate::metrics::{LinkFailure, LinkSnapshot};
 use crate::wire_versions::WireVersions;
 
-/// Time for which a refusal is kept: the longest pause between two dials with its jitter, and time for a handshake.
+/// How long a refusal is remembered: the maximum dial backoff with jitter, plus time for a handshake.
 const KEPT_MS: u64 = BACKOFF_MS_MAX * 5 / 4 + 2_500;
-/// Age at which a link counts as accepted. A gateway of another cluster is refused one round trip after its link is up.
+/// A connection counts as accepted at this age. A peer from another cluster is only refused after it has connected.
 const ACCEPTED_MS: u64 = 1_000;
 const REFUSALS_MAX: usize = 128;
 
-/// The reason for which two gateways refuse each other.
+/// Why two gateways refuse to connect.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum RefusalCause {
     /// Their mesh secrets differ.
     Secret,
-    /// A certificate is expired or not valid yet, so one of their dates is wrong.
+    /// A certificate has expired or is not valid yet, so one of their clocks is wrong.
     Clock,
     /// Their hash keys differ.
     HashKey,
-    /// The peer has these wire versions, and this gateway has none of them.
+    /// The peer only supports these wire versions, none of which this gateway supports.
     Version(WireVersions),
-    /// The peer has this other cluster name.
+    /// The peer belongs to a different cluster, with this name.
     Cluster(String),
 }
 
 impl RefusalCause {
-    /// Returns the cause that a failed handshake shows, if any. The causes of a mismatch need the peer's certificate.
-    pub(crate) const fn of(why: LinkFailure) -> Option<Self> {
+    /// Returns the misconfiguration that a failed handshake reveals, if any.
+    pub(crate) const fn from_failure(why: LinkFailure) -> Option<Self> {
         match why {
             LinkFailure::Secret => Some(Self::Secret),
             LinkFailure::Clock => Some(Self::Clock),
-            // The QUIC client of a port scanner also has no protocol in common with a gateway.
+            // A port scanner also causes a mismatch. Real mismatches are recorded once the peer is authenticated.
             LinkFailure::Mismatch
             | LinkFailure::Resolve
             | LinkFailure::Unreachable
@@ -55,34 +55,36 @@ impl RefusalCause {
     }
 }
 
-/// The time and cause of the last refusal, by the address of the peer.
+/// The time and cause of the last refusal for each peer address.
 #[derive(Debug, Default)]
 pub(crate) struct Refusals(Mutex<BTreeMap<SocketAddr, (MonoTime, RefusalCause)>>);
 
 impl Refusals {
     pub(crate) fn record(&self, address: SocketAddr, cause: RefusalCause, now: MonoTime) {
-        let mut all = self.0.lock();
-        all.retain(|_, (at, _)| now.since_ms(*at) < KEPT_MS);
-        if all.len() < REFUSALS_MAX || all.contains_key(&address) {
-            all.insert(address, (now, cause));
+        let mut refusals = self.0.lock();
+        refusals.retain(|_, (at, _)| now.since_ms(*at) < KEPT_MS);
+        if refusals.len() < REFUSALS_MAX || refusals.contains_key(&address) {
+            refusals.insert(address, (now, cause));
         }
     }
 
-    /// Returns the recent refusals, without those of peers that were accepted afterwards.
+    /// Returns the recent refusals, after forgetting those whose peer has since connected successfully.
     pub(crate) fn current(
         &self,
         links: &[LinkSnapshot],
         now: MonoTime,
     ) -> Vec<(SocketAddr, RefusalCause)> {
-        let mut all = self.0.lock();
-        all.retain(|address, (at, _)| {
-            let age_ms = now.since_ms(*at);
-            let is_later = |link: &LinkSnapshot| {
+        let mut refusals = self.0.lock();
+        refusals.retain(|address, (refused_at, _)| {
+            let age_ms = now.since_ms(*refused_at);
+            let has_reconnected = links.iter().any(|link| {
                 link.address == *address && (ACCEPTED_MS..age_ms).contains(&link.up_ms)
-            };
-            age_ms < KEPT_MS && !links.iter().any(is_later)
+            });
+            age_ms < KEPT_MS && !has_reconnected
         });
-        all.iter()
+
+        refusals
+            .iter()
             .map(|(address, (_, cause))| (*address, cause.clone()))
             .collect()
     }
@@ -125,8 +127,8 @@ mod tests {
 
     #[test]
     fn scanners_are_no_refusals_and_strangers_cause_a_bounded_number() {
-        assert_eq!(RefusalCause::of(LinkFailure::Protocol), None);
-        assert_eq!(RefusalCause::of(LinkFailure::Mismatch), None);
+        assert_eq!(RefusalCause::from_failure(LinkFailure::Protocol), None);
+        assert_eq!(RefusalCause::from_failure(LinkFailure::Mismatch), None);
         let refusals = Refusals::default();
         for port in 0..1_000 {
             refusals.record(address(port), RefusalCause::Secret, at(0));

@@ -1,5 +1,8 @@
-//! Sampling of this gateway's own load registers and pending prompts: immediately after a change that follows a quiet
-//! period, every 10 ms while they change, and every second otherwise.
+//! Samples the short-lived state that this gateway shares with its peers: its load on each worker, the prompts of its
+//! requests in flight (*pending prompts*), and application-defined values (*registers*).
+//!
+//! Samples are taken every 10 ms while the state keeps changing, and once a second while it is quiet. The first change
+//! after a quiet period triggers a sample immediately.
 
 use std::sync::atomic::{AtomicBool, Ordering, fence};
 
@@ -8,12 +11,12 @@ use covey_mesh::host::Host;
 use covey_mesh::input::{Load, Local, MonoTime};
 use covey_mesh::load_sample::LoadSample;
 
-/// Smallest interval between two samples.
+/// The minimum interval between samples.
 const ACTIVE_MS: u64 = 10;
-/// Interval while the load does not change. Reporting a change is optional, so samples continue.
+/// The interval while nothing changes. Sampling never stops, because callers are not required to signal changes.
 const QUIET_MS: u64 = 1_000;
 
-/// Flag shared with request threads: set while the load is quiet, cleared by the first reported change.
+/// Lets request threads signal a load change. The flag is set while the load is quiet, and the first change clears it.
 #[derive(Debug, Default)]
 pub(crate) struct LoadSignal(AtomicBool);
 
@@ -45,7 +48,7 @@ impl LoadSignal {
 struct Schedule {
     last: Option<MonoTime>,
     next: MonoTime,
-    /// The last sample contained no change.
+    /// Whether the last sample found no change.
     was_quiet: bool,
 }
 
@@ -58,17 +61,17 @@ impl Schedule {
         }
     }
 
+    /// Returns when the next sample is due. A signalled change cuts a quiet interval short.
     fn next(&self, signal: &LoadSignal) -> MonoTime {
         let was_signalled = self.was_quiet && !signal.is_quiet();
-        let earliest = self
-            .last
-            .filter(|_| was_signalled)
-            .map(|last| last.plus_ms(ACTIVE_MS));
-        earliest.map_or(self.next, |earliest| earliest.min(self.next))
+        match self.last {
+            Some(last) if was_signalled => self.next.min(last.plus_ms(ACTIVE_MS)),
+            _ => self.next,
+        }
     }
 
-    /// Returns whether a sample is due. The signal is set before the sample is taken, so that a change during the
-    /// sample is either part of the sample or signalled.
+    /// Returns whether a sample is due, and arms the signal if so. Arming it first ensures that a concurrent change is
+    /// either included in the sample or signalled.
     fn begin(&mut self, now: MonoTime, signal: &LoadSignal) -> bool {
         if now < self.next(signal) {
             return false;
@@ -77,6 +80,7 @@ impl Schedule {
         true
     }
 
+    /// Records a finished sample and schedules the next one.
     fn end(&mut self, now: MonoTime, has_changed: bool, signal: &LoadSignal) {
         self.was_quiet = !has_changed;
         self.last = Some(now);
@@ -109,12 +113,12 @@ impl LoadSampler {
         self.schedule.next(signal)
     }
 
-    /// Returns the last sample: the registers that are not zero, and the pending prompts.
+    /// Returns the whole last sample as inputs for the node, so that it can be reported again.
     pub(crate) fn last(&self) -> Vec<Local> {
         self.last.inputs()
     }
 
-    /// Takes a sample if one is due. Returns the changes since the last one.
+    /// Samples the application (`host`) if a sample is due, and returns what changed since the previous one.
     pub(crate) fn sample(
         &mut self,
         now: MonoTime,
@@ -124,10 +128,12 @@ impl LoadSampler {
         if !self.schedule.begin(now, signal) {
             return Vec::new();
         }
+
         host.sample_load(&mut self.buffer);
         let pending = host.sample_pending();
         let mut changed = self.last.update(self.buffer.drain(..), pending);
         changed.extend(self.last.update_registers(host.sample_registers()));
+
         self.schedule.end(now, !changed.is_empty(), signal);
         changed
     }

@@ -1,7 +1,8 @@
-//! [`Saver`]: saves the replica periodically and at a graceful shutdown. [`restore`] merges the file at the start.
+//! Persists the replica (this gateway's copy of the replicated state) for warm restarts.
 //!
-//! The mesh thread encodes one section in each turn. Another thread writes it, so a slow disk delays only the file.
-//! Upholds I11.
+//! [`Saver`] writes the state file periodically and during a graceful shutdown, and [`restore`] loads it at startup.
+//! The file consists of small *sections*, which the mesh thread encodes or merges one at a time. Disk I/O runs on a
+//! separate thread, so a slow disk cannot stall the mesh (I11: a mesh fault never fails a request).
 
 use std::collections::BTreeMap;
 use std::io;
@@ -23,22 +24,23 @@ use crate::metrics::SavedState;
 use crate::shared::Shared;
 use crate::state_file::{Header, NAME, SectionReader, SectionWriter, damaged};
 
-/// Sections between the mesh thread and the disk.
+/// Capacity of the channel between the mesh thread and the I/O thread, in sections.
 const QUEUED_MAX: usize = 4;
-/// Pause between two sections of a periodic save, in milliseconds. It leaves the mesh thread free for most of the time.
+/// The pause between sections of a periodic save, which keeps the mesh thread mostly free for replication.
 const PAUSE_MS: u64 = 5;
-/// After an operator has changed a worker, the next save starts this long after the previous one, in milliseconds.
+/// The shortened save interval after an operator changes a worker.
 const URGENT_MS: u64 = 1_000;
-/// A save that has failed is repeated this long after its start, in milliseconds. It may have contained a drain.
+/// The shortened save interval after a failure, since the failed save may have contained an operator's change.
 const RETRY_MS: u64 = 5_000;
-/// A file is ignored if the disk returns nothing for this time, in milliseconds.
+/// Loading is abandoned if the disk makes no progress for this long.
 const READ_MS_MAX: u64 = 10_000;
-/// A save counts as failed while the disk accepts nothing for this time, in milliseconds.
+/// A save is reported as failed if the disk makes no progress for this long.
 const WRITE_MS_MAX: u64 = 20_000;
-/// Longest wait of the mesh thread between two heartbeats.
+/// How often the mesh thread checks on the I/O thread while it waits.
 const POLL: Duration = Duration::from_millis(100);
 
-fn record(shared: &Shared, change: impl Fn(&mut SavedState)) {
+/// Updates the published statistics about the state file.
+fn update_stats(shared: &Shared, change: impl Fn(&mut SavedState)) {
     shared.saved.rcu(|before| {
         let mut state = SavedState::clone(before);
         change(&mut state);
@@ -46,23 +48,27 @@ fn record(shared: &Shared, change: impl Fn(&mut SavedState)) {
     });
 }
 
-/// An encoded section, and whether it is the last one.
-type QueuedSection = (Vec<u8>, bool);
+/// An encoded section on its way to the writer thread.
+struct QueuedSection {
+    bytes: Vec<u8>,
+    is_last: bool,
+}
 
-/// Saves the replica of one mesh thread.
+/// Schedules saves, and feeds encoded sections to the writer thread.
 pub(crate) struct Saver {
     config: StateConfig,
     shared: Arc<Shared>,
-    /// Start of the last save.
+    /// When the last save started.
     started_at: MonoTime,
-    /// Time at which the writer last had room for a section.
+    /// When the writer last accepted a section or was idle.
     progress_at: MonoTime,
     /// Nothing is encoded before this time.
     paused_until: MonoTime,
-    /// The workers that have labels.
+    /// The current labels of each worker that has any.
     labels: BTreeMap<WorkerId, Vec<Arc<str>>>,
     /// Whether labels have changed since the last save started.
     is_urgent: bool,
+    /// While a save is being encoded: its cursor, and the channel to the writer.
     open: Option<(Save, Sender<QueuedSection>)>,
     writer: Option<JoinHandle<()>>,
 }
@@ -83,12 +89,15 @@ impl Saver {
         }
     }
 
-    /// Records a change of the replica. The labels of a worker say whether an operator has drained or added it. Traffic
-    /// restores lost coverage, but nothing restores labels, so they are saved early.
+    /// Brings the next save forward if a worker's labels changed.
+    ///
+    /// Labels record that an operator drained or added the worker. Unlike cache coverage, they cannot be relearned from
+    /// traffic.
     pub(crate) fn record_change(&mut self, change: &Change) {
         let Change::Worker(record) = change else {
             return;
         };
+
         let before = self.labels.remove(&record.worker).unwrap_or_default();
         self.is_urgent |= before != record.labels;
         if !record.labels.is_empty() {
@@ -97,13 +106,13 @@ impl Saver {
         }
     }
 
-    /// Returns the time of the next section.
+    /// Returns when [`Self::poll`] next has work to do.
     pub(crate) fn next_at(&self) -> MonoTime {
         let configured_ms =
             u64::from(u32::try_from(self.config.interval.as_millis()).unwrap_or(u32::MAX));
         let interval_ms = match self.open {
             Some(_) => 0,
-            // A small replica is passed to the writer at once. Its hang must be seen before the next save is due.
+            // All sections are queued, but the writer could still hang. Detect that before the next save is due.
             None if self.is_writing() => WRITE_MS_MAX.min(configured_ms),
             None if self.is_urgent => URGENT_MS.min(configured_ms),
             None if self.shared.saved.load().error.is_some() => RETRY_MS.min(configured_ms),
@@ -112,13 +121,19 @@ impl Saver {
         self.paused_until.max(self.started_at.plus_ms(interval_ms))
     }
 
-    /// Encodes the next section if it is due and the writer has room.
+    /// Advances the periodic save by at most one section, starting a new save if one is due. Also reports a writer that
+    /// has stopped making progress.
     pub(crate) fn poll(&mut self, node: &Node) {
         if self.shared.platform.mono() < self.next_at() {
             return;
         }
-        let is_open = self.open.is_some() || (!self.is_writing() && self.start(node));
+
+        if self.open.is_none() && !self.is_writing() {
+            self.start(node);
+        }
+        let is_open = self.open.is_some();
         let is_sent = self.send_section(node);
+
         let now = self.shared.platform.mono();
         if is_sent || !self.is_writing() {
             self.progress_at = now;
@@ -129,6 +144,7 @@ impl Saver {
             );
             report(&self.shared, &self.config.dir, Err(error));
         }
+
         let pause_ms = if is_open {
             PAUSE_MS
         } else {
@@ -137,26 +153,33 @@ impl Saver {
         self.paused_until = now.plus_ms(pause_ms);
     }
 
-    /// Saves the replica without pauses, and waits for the disk while `proceeds` returns `true`.
-    pub(crate) fn finish(&mut self, node: &Node, proceeds: impl Fn() -> bool) {
-        // The sections of a periodic save are older than the replica.
+    /// Saves the replica as fast as possible for a shutdown. Blocks until the save ends or `should_continue` returns
+    /// `false`.
+    pub(crate) fn finish(&mut self, node: &Node, should_continue: impl Fn() -> bool) {
+        // Abandon any periodic save, because the sections that it has already written are out of date.
         self.open = None;
+
         let mut has_started = false;
-        while proceeds() {
+        while should_continue() {
             if self.send_section(node) {
                 continue;
             }
             if self.is_writing() {
                 #[expect(
                     clippy::disallowed_methods,
-                    reason = "the network is closed, and only a real disk is waited for"
+                    reason = "the network is closed, so this thread only waits for the disk"
                 )]
                 thread::sleep(Duration::from_millis(1));
-            } else if std::mem::replace(&mut has_started, true) || !self.start(node) {
+                continue;
+            }
+
+            // No writer is running, so the final save has either ended or can start now.
+            if has_started || !self.start(node) {
                 return;
             }
+            has_started = true;
         }
-        warn!(dir = %self.config.dir.display(), "the replica was not saved at the shutdown; the previous file stays");
+        warn!(dir = %self.config.dir.display(), "could not save the replica before shutdown; keeping the previous file");
     }
 
     fn is_writing(&self) -> bool {
@@ -165,135 +188,167 @@ impl Saver {
             .is_some_and(|writer| !writer.is_finished())
     }
 
-    /// Starts a save and its writer. Returns `false` if that is not possible now.
+    /// Starts a save and spawns its writer thread. Returns `false` if the node cannot save yet or the spawn fails.
     fn start(&mut self, node: &Node) -> bool {
         let Some(save) = node.start_save() else {
             return false;
         };
+
         let (sender, sections) = bounded(QUEUED_MAX);
-        let (dir, shared) = (self.config.dir.clone(), Arc::clone(&self.shared));
+        let dir = self.config.dir.clone();
+        let shared = Arc::clone(&self.shared);
         let header = Header::new(node.config(), shared.platform.wall());
         let run = move || report(&shared, &dir, write(&dir, &header, &sections));
         match thread::Builder::new().name("covey-save".into()).spawn(run) {
-            Ok(writer) => (self.open, self.writer) = (Some((save, sender)), Some(writer)),
+            Ok(writer) => {
+                self.open = Some((save, sender));
+                self.writer = Some(writer);
+            }
             Err(error) => report(&self.shared, &self.config.dir, Err(error)),
         }
-        (self.started_at, self.is_urgent) = (self.shared.platform.mono(), false);
+
+        self.started_at = self.shared.platform.mono();
+        self.is_urgent = false;
         self.open.is_some()
     }
 
-    /// Passes a section to the writer. Returns `false` if there is no save, or no room.
+    /// Encodes one section and queues it for the writer. Returns whether a section was queued.
     fn send_section(&mut self, node: &Node) -> bool {
-        let has_failed = !self.is_writing();
-        self.open.take_if(|_| has_failed);
-        let Some((save, sender)) = self.open.as_mut().filter(|(_, sender)| !sender.is_full())
-        else {
+        // A writer only exits early after an error, which ends the save.
+        if !self.is_writing() {
+            self.open = None;
+        }
+        let Some((save, sender)) = &mut self.open else {
             return false;
         };
-        let section = node.save_section(save);
-        let is_sent =
-            section.is_some_and(|bytes| sender.try_send((bytes, save.is_complete())).is_ok());
-        if !is_sent || save.is_complete() {
+        if sender.is_full() {
+            return false;
+        }
+
+        let Some(bytes) = node.save_section(save) else {
+            self.open = None;
+            return false;
+        };
+        let is_last = save.is_complete();
+        let is_sent = sender.try_send(QueuedSection { bytes, is_last }).is_ok();
+        if !is_sent || is_last {
             self.open = None;
         }
         is_sent
     }
 }
 
-/// Writes a file. Returns its size in bytes, or `None` if the mesh thread has abandoned it.
+/// Runs on the writer thread. Returns the file size in bytes, or `None` if the mesh thread abandoned the save.
 fn write(
     dir: &Path,
     header: &Header,
     sections: &Receiver<QueuedSection>,
 ) -> io::Result<Option<u64>> {
     let mut writer = SectionWriter::create(dir, header)?;
-    for (section, is_last) in sections {
-        writer.add(&section)?;
-        if is_last {
+    for section in sections {
+        writer.add(&section.bytes)?;
+        if section.is_last {
             return writer.finish().map(Some);
         }
     }
     Ok(None)
 }
 
+/// Records the result of [`write()`] in the statistics and the log. A recurring error is logged only once.
 fn report(shared: &Shared, dir: &Path, result: io::Result<Option<u64>>) {
-    let (dir, before) = (dir.display(), shared.saved.load().error.clone());
+    let dir = dir.display();
+    let previous_error = shared.saved.load().error.clone();
+
     match result {
         Ok(None) => {}
         Ok(Some(bytes)) => {
+            // This is a new file, so earlier attempts to load the old one no longer count against it.
             shared.restores.store(0, Ordering::Release);
             debug!(%dir, bytes, "the replica was saved");
-            record(shared, |state| {
-                (state.saves, state.bytes, state.error) = (state.saves + 1, bytes, None)
+            update_stats(shared, |state| {
+                state.saves += 1;
+                state.bytes = bytes;
+                state.error = None;
             });
         }
         Err(error) => {
             let error = Some(error.to_string());
-            if error != before {
-                warn!(%dir, error, "the replica cannot be saved; check the space and the permissions of state_dir");
+            if error != previous_error {
+                warn!(%dir, error, "the replica cannot be saved; check the free space and permissions of state_dir");
             }
-            record(shared, |state| {
-                (state.failures, state.error) = (state.failures + 1, error.clone())
+            update_stats(shared, |state| {
+                state.failures += 1;
+                state.error = error.clone();
             });
         }
     }
 }
 
-/// A message of the thread that reads the file.
-enum Read {
-    /// A record was checked.
+/// A message from the reader thread.
+enum ReaderMessage {
+    /// The reader is still verifying the checksum, and has read another record.
     Progress,
     Section(Vec<u8>),
     /// The size of the file in bytes, or the reason for ignoring it.
     End(io::Result<u64>),
 }
 
-/// Merges the saved replica into a node that has had no input. `proceeds` takes the outputs of the node, and is called
-/// at least ten times per second. If it returns `false`, the rest of the file is skipped.
+/// Loads the state file into a newly created node, and logs the result. A missing or unusable file is skipped.
+///
+/// `should_continue` is called at least ten times per second and must drain the node's outputs. If it returns `false`,
+/// the rest of the file is skipped.
 pub(crate) fn restore(
     config: &StateConfig,
     shared: &Shared,
     node: &mut Node,
-    proceeds: impl FnMut(&mut Node) -> bool,
+    should_continue: impl FnMut(&mut Node) -> bool,
 ) {
-    let (path, start) = (config.dir.join(NAME), shared.platform.mono());
-    let result = merge(path.clone(), shared, node, proceeds);
-    let (file, counts) = (path.display(), node.replica().counts());
+    let path = config.dir.join(NAME);
+    let start = shared.platform.mono();
+    let result = merge(path.clone(), shared, node, should_continue);
+
+    let file = path.display();
+    let counts = node.replica().counts();
     match result {
         Ok(bytes) => {
             let ms = shared.platform.mono().since_ms(start);
             info!(%file, workers = counts.workers, blocks = counts.blocks, bytes, ms, "the saved replica was merged");
-            record(shared, |state| state.bytes = bytes);
+            update_stats(shared, |state| state.bytes = bytes);
         }
         Err(error) if error.kind() == io::ErrorKind::NotFound => {
             info!(%file, "there is no saved replica yet")
         }
         Err(error) => {
             warn!(%file, "the saved replica is ignored: {error}. The next save replaces it");
-            record(shared, |state| state.ignored = Some(error.to_string()));
+            update_stats(shared, |state| state.ignored = Some(error.to_string()));
         }
     }
 }
 
+/// Spawns the reader thread and merges its sections into the node. Returns the file size in bytes.
 fn merge(
     path: PathBuf,
     shared: &Shared,
     node: &mut Node,
-    mut proceeds: impl FnMut(&mut Node) -> bool,
+    mut should_continue: impl FnMut(&mut Node) -> bool,
 ) -> io::Result<u64> {
     let platform = &*shared.platform;
     let (sender, messages) = bounded(QUEUED_MAX);
-    let own = Header::new(node.config(), platform.wall());
-    let run = move || drop(sender.send(Read::End(read(&path, &own, &sender))));
+    let expected = Header::new(node.config(), platform.wall());
     thread::Builder::new()
         .name("covey-restore".into())
-        .spawn(run)?;
-    let (mut restore, mut progress_at) = (Restore::default(), platform.mono());
-    while proceeds(node) {
+        .spawn(move || {
+            let result = read(&path, &expected, &sender);
+            let _ = sender.send(ReaderMessage::End(result));
+        })?;
+
+    let mut restore = Restore::default();
+    let mut progress_at = platform.mono();
+    while should_continue(node) {
         let now = platform.mono();
         match messages.recv_timeout(POLL) {
-            Ok(Read::Progress) => {}
-            Ok(Read::Section(bytes)) => {
+            Ok(ReaderMessage::Progress) => {}
+            Ok(ReaderMessage::Section(bytes)) => {
                 let merged =
                     node.restore_section(platform.mono(), platform.wall(), &mut restore, &bytes);
                 merged.map_err(|error| match error {
@@ -303,19 +358,24 @@ fn merge(
                     }
                 })?;
             }
-            Ok(Read::End(result)) => return result,
+            Ok(ReaderMessage::End(result)) => return result,
             Err(RecvTimeoutError::Timeout) if now.since_ms(progress_at) < READ_MS_MAX => continue,
             Err(_) => return Err(io::Error::other("the disk does not respond")),
         }
         progress_at = platform.mono();
     }
-    Err(io::Error::other("the mesh stopped while it was read"))
+    Err(io::Error::other(
+        "the mesh stopped while the file was loading",
+    ))
 }
 
-fn read(path: &Path, own: &Header, sender: &Sender<Read>) -> io::Result<u64> {
-    let mut reader = SectionReader::open(path, own, || drop(sender.try_send(Read::Progress)))?;
+/// Runs on the reader thread. Verifies the file, sends its sections, and returns its size in bytes.
+fn read(path: &Path, expected: &Header, sender: &Sender<ReaderMessage>) -> io::Result<u64> {
+    let mut reader = SectionReader::open(path, expected, || {
+        drop(sender.try_send(ReaderMessage::Progress))
+    })?;
     while let Some(section) = reader.next()? {
-        if sender.send(Read::Section(section)).is_err() {
+        if sender.send(ReaderMessage::Section(section)).is_err() {
             break;
         }
     }

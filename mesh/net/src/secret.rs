@@ -1,6 +1,6 @@
-//! The shared secret of the mesh: reading it from a file, and keys derived from it.
+//! Loads the mesh's shared secret from a file, and derives keys from it.
 //!
-//! Keys are not stretched, so short secrets are rejected.
+//! There is no key stretching, so short secrets are rejected.
 
 use std::fs::File;
 use std::io::{self, Read};
@@ -10,19 +10,18 @@ use std::sync::Arc;
 use covey_crdt::hash::HashKey;
 use ring::hkdf::{HKDF_SHA256, Salt};
 
-/// Smallest size of a secret.
+/// The minimum length of a secret.
 pub const SECRET_BYTES_MIN: usize = 32;
-/// Largest size of a secret file. A larger file is probably a different one.
+/// The maximum size of a secret file. Anything larger is probably the wrong file.
 pub const SECRET_BYTES_MAX: usize = 4_096;
-/// Largest number of secrets that a gateway accepts in addition to its own. Each costs a signature check in a
-/// handshake.
+/// How many secrets a gateway can accept besides its own. Each one adds a signature check to the handshake.
 pub const ACCEPTED_SECRETS_MAX: usize = 4;
 
 const HASH_KEY_PURPOSE: &[u8] = b"covey/hash-key/v1";
 pub(crate) const MAKE_ONE: &str =
     "create one with: (umask 077; head -c 32 /dev/urandom | base64 > FILE)";
 
-/// Reason for rejecting a secret file. Fault: operator. Nothing has changed.
+/// Why a secret file was rejected. The operator must fix the file.
 #[derive(Debug, thiserror::Error)]
 pub enum SecretError {
     /// The file cannot be read.
@@ -34,7 +33,7 @@ pub enum SecretError {
     Unreadable {
         /// The file.
         path: PathBuf,
-        /// Error of the operating system.
+        /// The underlying I/O error.
         #[source]
         error: io::Error,
     },
@@ -51,7 +50,7 @@ pub enum SecretError {
     TooShort {
         /// The file.
         path: PathBuf,
-        /// Its size.
+        /// The secret's length.
         bytes: usize,
     },
     /// The file is larger than [`SECRET_BYTES_MAX`].
@@ -62,23 +61,23 @@ pub enum SecretError {
         /// The file.
         path: PathBuf,
     },
-    /// All users can read the file, or its group can write it.
+    /// Other users can access the file, or its group can write to it.
     #[error(
         "secret file {path} is accessible to other users (mode {mode:03o}); run: chmod 600 {path}"
     )]
     Exposed {
         /// The file.
         path: PathBuf,
-        /// Its permission bits.
+        /// The file's permission bits.
         mode: u32,
     },
 }
 
-/// Reads a secret file. It must have at least [`SECRET_BYTES_MIN`] bytes, and only its owner and group may have access.
-/// White space at the ends of a text secret is ignored, because editors add line ends.
+/// Reads a secret of at least [`SECRET_BYTES_MIN`] bytes from a file that only its owner and group can access. A text
+/// secret is trimmed, because editors tend to add a trailing newline.
 ///
 /// # Errors
-/// [`SecretError`]. Its text contains the solution.
+/// Returns a [`SecretError`] whose message explains how to fix the file.
 pub fn load_secret(path: &Path) -> Result<Arc<[u8]>, SecretError> {
     let unreadable = |error| SecretError::Unreadable {
         path: path.to_owned(),
@@ -86,6 +85,7 @@ pub fn load_secret(path: &Path) -> Result<Arc<[u8]>, SecretError> {
     };
     let file = File::open(path).map_err(unreadable)?;
     check_exposed(path, &file)?;
+
     let mut bytes = Vec::new();
     file.take(SECRET_BYTES_MAX as u64 + 1)
         .read_to_end(&mut bytes)
@@ -95,20 +95,22 @@ pub fn load_secret(path: &Path) -> Result<Arc<[u8]>, SecretError> {
             path: path.to_owned(),
         });
     }
+
     let secret =
         std::str::from_utf8(&bytes).map_or(&bytes[..], |text| text.trim_ascii().as_bytes());
     match secret.len() {
         0 => Err(SecretError::Empty {
             path: path.to_owned(),
         }),
-        n if n < SECRET_BYTES_MIN => Err(SecretError::TooShort {
+        bytes if bytes < SECRET_BYTES_MIN => Err(SecretError::TooShort {
             path: path.to_owned(),
-            bytes: n,
+            bytes,
         }),
         _ => Ok(Arc::from(secret)),
     }
 }
 
+/// Rejects a file that is group-writable or accessible to other users.
 #[cfg(unix)]
 fn check_exposed(path: &Path, file: &File) -> Result<(), SecretError> {
     use std::os::unix::fs::PermissionsExt;
@@ -117,7 +119,8 @@ fn check_exposed(path: &Path, file: &File) -> Result<(), SecretError> {
         error,
     })?;
     let mode = meta.permissions().mode() & 0o777;
-    // Read access of the group is allowed: orchestrators mount secrets that belong to the group of a service (0440).
+
+    // Group read access is allowed, because orchestrators mount secrets with mode 0440 and the service's group.
     if mode & 0o027 == 0 {
         Ok(())
     } else {
@@ -140,8 +143,8 @@ pub fn derive_hash_key(secret: &[u8]) -> HashKey {
     HashKey::new(derive(secret, HASH_KEY_PURPOSE, &[]))
 }
 
-/// Returns the key of [`derive_hash_key`] as 64 hex digits. With them in a key file, the secret can change and the key
-/// stays.
+/// Returns the key from [`derive_hash_key`] as 64 hex digits. Storing this in a key file keeps block hashes stable when
+/// the secret is rotated.
 #[must_use]
 pub fn hash_key_text(secret: &[u8]) -> String {
     let key = derive(secret, HASH_KEY_PURPOSE, &[]);

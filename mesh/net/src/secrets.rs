@@ -1,4 +1,5 @@
-//! [`Secrets`]: the secret that a gateway presents, and those that it also accepts during a rotation.
+//! The secrets used for authentication. A gateway *presents* one secret to its peers, and can *accept* several, which
+//! allows rotation without downtime.
 
 use std::sync::Arc;
 
@@ -8,17 +9,17 @@ use crate::identity::MeshCa;
 use crate::secret::{ACCEPTED_SECRETS_MAX, SECRET_BYTES_MIN, derive};
 use crate::start_error::StartError;
 
-/// The secrets of a gateway. `Debug` shows only their fingerprints.
+/// A gateway's presented and accepted secrets. `Debug` shows only their fingerprints.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Secrets {
-    /// The presented secret, then the other accepted ones in the order of their fingerprints.
+    /// The presented secret, followed by the other accepted secrets sorted by fingerprint.
     all: Arc<[Authority]>,
 }
 
 /// The keys that are derived from one secret.
 pub(crate) struct Authority {
     pub(crate) ca: MeshCa,
-    /// Signs the proofs of `reauthentication`.
+    /// Signs the proofs that reauthenticate open connections.
     pub(crate) proof_key: hmac::Key,
     fingerprint: String,
 }
@@ -33,19 +34,22 @@ impl Secrets {
             let count = accepted.len();
             return Err(StartError::TooManySecrets { count });
         }
+
         let presented = Authority::derive(presented)?;
         let accepted = accepted.iter().map(|secret| Authority::derive(secret));
         let mut all = accepted.collect::<Result<Vec<_>, _>>()?;
+
+        // Normalize the list, so that order and duplicates do not affect equality.
         all.retain(|other| *other != presented);
-        all.sort_by(|one, other| one.fingerprint.cmp(&other.fingerprint));
+        all.sort_by(|left, right| left.fingerprint.cmp(&right.fingerprint));
         all.dedup();
         all.insert(0, presented);
         Ok(Self { all: all.into() })
     }
 
-    /// Returns 8 hex digits for each secret, the presented one first. A secret cannot be computed from them.
+    /// Returns an 8-digit hex fingerprint of each secret, starting with the presented one. These are safe to display.
     pub fn fingerprints(&self) -> impl Iterator<Item = &str> {
-        self.all.iter().map(|one| one.fingerprint.as_str())
+        self.all.iter().map(|secret| secret.fingerprint.as_str())
     }
 
     pub(crate) fn presented(&self) -> &Authority {
@@ -59,11 +63,13 @@ impl Secrets {
 }
 
 impl Authority {
+    /// Derives a certificate authority, a proof key and a fingerprint, each under a separate HKDF label.
     fn derive(secret: &[u8]) -> Result<Self, StartError> {
         if secret.len() < SECRET_BYTES_MIN {
             let bytes = secret.len();
             return Err(StartError::SecretTooShort { bytes });
         }
+
         let ca = MeshCa::derive(secret).map_err(|error| StartError::Identity {
             error: error.to_string(),
         })?;

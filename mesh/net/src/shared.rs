@@ -1,7 +1,7 @@
 //! State shared by request threads, the watchdog and the mesh thread.
 //!
-//! Upholds I11: nothing here waits for the mesh thread, except [`Shared::wait_stopped`], and I9: the command queue is
-//! bounded.
+//! Only [`Shared::wait_stopped`] waits for the mesh thread (I11: a mesh fault never fails a request). The command queue
+//! has a fixed capacity (I9: memory is bounded).
 
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
@@ -12,8 +12,7 @@ use arc_swap::ArcSwap;
 use covey_crdt::id::ReplicaId;
 use covey_mesh::input::{Local, MonoTime};
 use covey_mesh::mesh_event::ClockState;
-use covey_mesh::status::Phase;
-use covey_mesh::status::Status;
+use covey_mesh::status::{Phase, Status};
 use covey_mesh::summary::MeshView;
 use crossbeam::queue::ArrayQueue;
 use parking_lot::{Condvar, Mutex};
@@ -29,18 +28,18 @@ use crate::refusals::Refusals;
 use crate::sampling::LoadSignal;
 use crate::secrets::Secrets;
 
-/// Capacity of the queue from request threads to the mesh thread. A placement takes a few dozen bytes and shares its
-/// chain with the request, so a full queue holds about one second of work of a busy gateway.
+/// Capacity of the queue from request threads to the mesh thread, enough for about one second on a busy gateway.
+/// Entries are small, because they share their block hashes with the request.
 pub const COMMANDS_MAX: usize = 8_192;
 
 /// The part of a node's status that is always current.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Condition {
-    /// Replica ID of the gateway.
+    /// The gateway's replica ID.
     pub replica_id: ReplicaId,
-    /// Phase of the replica.
+    /// Whether the replica is joining, in sync or catching up.
     pub phase: Phase,
-    /// State of the local clock.
+    /// Whether the local clock agrees with the rest of the mesh.
     pub clock: ClockState,
 }
 
@@ -55,7 +54,7 @@ impl Condition {
     }
 }
 
-/// How the mesh must stop. A later request takes effect only if it is stronger.
+/// A request to stop the mesh, in order of urgency. A request can be escalated but not withdrawn.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 #[repr(u8)]
 pub(crate) enum Stop {
@@ -67,9 +66,10 @@ pub(crate) enum Stop {
     Now,
 }
 
-/// Published state of one mesh thread. A thread that was replaced continues to write here, where it has no readers.
+/// The state that one mesh thread publishes. Each thread has its own copy, so a stalled thread that wakes up after
+/// being replaced cannot overwrite its successor's state.
 #[derive(Debug)]
-pub(crate) struct RunState {
+pub(crate) struct ThreadState {
     pub(crate) condition: ArcSwap<Condition>,
     pub(crate) status: OnRequest<Status>,
     pub(crate) view: OnRequest<MeshView>,
@@ -78,7 +78,8 @@ pub(crate) struct RunState {
     is_replaced: AtomicBool,
 }
 
-impl RunState {
+impl ThreadState {
+    /// Creates the state for a thread that is about to start. `now` counts as its first heartbeat.
     pub(crate) fn new(replica_id: ReplicaId, name: &str, now: MonoTime) -> Self {
         let status = Status {
             name: name.to_owned(),
@@ -99,12 +100,12 @@ impl RunState {
         self.condition.load().replica_id
     }
 
-    /// Records that the thread has finished a turn.
-    pub(crate) fn beat(&self, now: MonoTime) {
+    /// Records a heartbeat, which tells the watchdog that the thread is making progress.
+    pub(crate) fn heartbeat(&self, now: MonoTime) {
         self.heartbeat_us.store(now.us, Ordering::Release);
     }
 
-    /// Returns the time since the last finished turn.
+    /// Returns the time since the last heartbeat.
     pub(crate) fn silent_for(&self, now: MonoTime) -> Duration {
         Duration::from_micros(
             now.us
@@ -132,15 +133,16 @@ pub(crate) struct Shared {
     /// Wakes the loop for commands, queries, stops and changed load.
     pub(crate) wake: Notify,
     pub(crate) load_signal: LoadSignal,
-    /// Whether the node was idle at its last turn.
+    /// Whether the node was idle after the last loop iteration.
     pub(crate) is_idle: watch::Sender<bool>,
-    pub(crate) current: ArcSwap<RunState>,
+    /// The state of the current mesh thread.
+    pub(crate) current: ArcSwap<ThreadState>,
     pub(crate) counters: NetCounters,
     pub(crate) refusals: Refusals,
-    /// The secrets that have replaced those of the start, if any.
+    /// The latest secrets, or `None` while the initial ones still apply.
     pub(crate) secrets: watch::Sender<Option<Secrets>>,
     pub(crate) saved: ArcSwap<SavedState>,
-    /// Number of mesh threads that have started since the last save.
+    /// How many mesh threads have started since the last save. This detects a state file that causes a crash loop.
     pub(crate) restores: AtomicU64,
     pub(crate) watchdog: OnceLock<Thread>,
     stop: AtomicU8,
@@ -149,7 +151,8 @@ pub(crate) struct Shared {
 }
 
 impl Shared {
-    pub(crate) fn new(platform: Arc<dyn Platform>, first: Arc<RunState>) -> Self {
+    /// Creates the shared state, with `first` as the state of the first mesh thread.
+    pub(crate) fn new(platform: Arc<dyn Platform>, first: Arc<ThreadState>) -> Self {
         Self {
             platform,
             commands: ArrayQueue::new(COMMANDS_MAX),
@@ -171,7 +174,7 @@ impl Shared {
         }
     }
 
-    /// Returns the requested stop.
+    /// Returns the most urgent stop request so far.
     pub(crate) fn stop(&self) -> Stop {
         match self.stop.load(Ordering::Acquire) {
             0 => Stop::No,
@@ -180,7 +183,7 @@ impl Shared {
         }
     }
 
-    /// Requests a stop.
+    /// Asks the mesh thread and the watchdog to stop, without waiting for them.
     pub(crate) fn request_stop(&self, how: Stop) {
         self.stop.fetch_max(how as u8, Ordering::AcqRel);
         self.wake.notify_one();
@@ -189,7 +192,7 @@ impl Shared {
         }
     }
 
-    /// Records that all threads that can stop have stopped.
+    /// Signals that shutdown is complete. Stalled threads may still exist.
     pub(crate) fn set_stopped(&self) {
         *self.has_stopped.lock() = true;
         self.stopped.notify_all();

@@ -1,4 +1,4 @@
-//! Start of a mesh member. All errors that an operator can cause are detected before a thread is started.
+//! Starts a mesh member. Configuration errors are detected before any thread is spawned.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -6,16 +6,16 @@ use std::sync::Arc;
 use crate::config::{MeshConfig, NetConfig, StateConfig};
 use crate::membership::{MakeMembership, chitchat};
 use crate::mesh::Mesh;
-use crate::network::Base;
+use crate::network::NetResources;
 use crate::platform::{Platform, System, new_replica_id};
 use crate::secrets::Secrets;
-use crate::shared::{RunState, Shared};
+use crate::shared::{Shared, ThreadState};
 use crate::start_error::StartError;
 use crate::state_file::check_dir;
 use crate::transport::canonical;
 use crate::watchdog::Watchdog;
 
-/// Starts a mesh member and returns immediately. Its threads connect to the peers.
+/// Starts a mesh member and returns immediately. The member connects to its peers in the background.
 ///
 /// # Errors
 /// [`StartError`] if the configuration is invalid or the port is in use.
@@ -23,22 +23,29 @@ pub fn start(config: MeshConfig) -> Result<Mesh, StartError> {
     if let Some(StateConfig { dir, .. }) = config.state.clone() {
         check_dir(&dir).map_err(|error| StartError::StateDir { dir, error })?;
     }
+
     let platform: Arc<dyn Platform> = Arc::new(System::new());
-    let open = |net| open_base(&*platform, net, Box::new(chitchat));
-    let base = config.net.as_ref().map(open).transpose()?.map(Arc::new);
-    let first = RunState::new(
+    let resources = match &config.net {
+        Some(net) => Some(Arc::new(open_resources(
+            &*platform,
+            net,
+            Box::new(chitchat),
+        )?)),
+        None => None,
+    };
+
+    let first = ThreadState::new(
         new_replica_id(&*platform, 0),
         config.node.name.as_str(),
         platform.mono(),
     );
     let shared = Arc::new(Shared::new(platform, Arc::new(first)));
-    let (bound, advertised) = base
-        .as_ref()
-        .map(|base| (base.bound, base.advertised))
-        .unzip();
+    let bound = resources.as_ref().map(|resources| resources.bound);
+    let advertised = resources.as_ref().map(|resources| resources.advertised);
+
     let watchdog = Watchdog {
         config: Arc::new(config),
-        base,
+        resources,
         shared: Arc::clone(&shared),
     };
     watchdog
@@ -48,51 +55,53 @@ pub fn start(config: MeshConfig) -> Result<Mesh, StartError> {
 }
 
 /// Checks the configuration, binds the port and derives the certificate authority.
-pub(crate) fn open_base(
+pub(crate) fn open_resources(
     platform: &dyn Platform,
     net: &NetConfig,
     make_membership: MakeMembership,
-) -> Result<Base, StartError> {
+) -> Result<NetResources, StartError> {
     let secrets = Secrets::new(&net.secret, &net.accepted_secrets)?;
-    check(net)?;
+    check_addresses(net)?;
+
     let failed = |error| StartError::Listen {
         address: net.listen,
         error,
     };
     let port = platform.bind(net.listen).map_err(failed)?;
     let bound = port.address().map_err(failed)?;
+
     let mut advertised = net.advertise.unwrap_or(bound);
     if advertised.port() == 0 {
         advertised.set_port(bound.port());
     }
-    let (bound, advertised) = (canonical(bound), canonical(advertised));
-    Ok(Base {
+
+    Ok(NetResources {
         config: net.clone(),
         port,
         secrets,
-        bound,
-        advertised,
+        bound: canonical(bound),
+        advertised: canonical(advertised),
         make_membership,
     })
 }
 
-fn check(net: &NetConfig) -> Result<(), StartError> {
-    let (address, is_configured) = net
-        .advertise
-        .map_or((net.listen, false), |address| (address, true));
+/// Checks that peers can dial the advertised address, and that every seed has the form `host:port`.
+fn check_addresses(net: &NetConfig) -> Result<(), StartError> {
+    let address = net.advertise.unwrap_or(net.listen);
     if address.ip().is_unspecified() {
         return Err(StartError::AdvertiseWildcard {
             address,
-            is_configured,
+            is_configured: net.advertise.is_some(),
         });
     }
+
     match net.seeds.iter().find(|seed| !is_host_port(seed)) {
         Some(seed) => Err(StartError::Seed { seed: seed.clone() }),
         None => Ok(()),
     }
 }
 
-/// Returns whether `seed` is an address or a name with a port.
+/// Returns whether `seed` is an IP address or host name followed by a nonzero port.
 fn is_host_port(seed: &str) -> bool {
     if seed
         .parse::<SocketAddr>()

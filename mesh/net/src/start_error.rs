@@ -1,4 +1,4 @@
-//! [`StartError`]: the reasons why a mesh member does not start.
+//! Errors that prevent a mesh member from starting.
 
 use std::io;
 use std::net::SocketAddr;
@@ -6,27 +6,27 @@ use std::path::PathBuf;
 
 use crate::secret::{ACCEPTED_SECRETS_MAX, MAKE_ONE, SECRET_BYTES_MIN};
 
-/// Reason for a failed start. No thread is running.
+/// Why a mesh member failed to start. No thread is left running.
 #[derive(Debug, thiserror::Error)]
 pub enum StartError {
-    /// The secret is shorter than [`SECRET_BYTES_MIN`]. Fault: configuration.
+    /// The configured secret is shorter than [`SECRET_BYTES_MIN`].
     #[error(
         "the mesh secret has {bytes} bytes; at least {SECRET_BYTES_MIN} random bytes are required; {MAKE_ONE}"
     )]
     SecretTooShort {
-        /// Its size.
+        /// The secret's length.
         bytes: usize,
     },
-    /// There are more than [`ACCEPTED_SECRETS_MAX`] accepted secrets. Fault: configuration.
+    /// More than [`ACCEPTED_SECRETS_MAX`] accepted secrets are configured.
     #[error(
         "there are {count} accepted secrets; at most {ACCEPTED_SECRETS_MAX} are allowed; \
-         remove those of finished rotations"
+         remove the ones left over from finished rotations"
     )]
     TooManySecrets {
-        /// Their number.
+        /// The number of accepted secrets.
         count: usize,
     },
-    /// The advertised address is a wildcard, which peers cannot dial. Fault: configuration.
+    /// The advertised address is a wildcard, which peers cannot dial.
     #[error("{}", if *is_configured {
         format!("cannot advertise {address}, because peers cannot dial a wildcard; \
                  advertise an address of this host that peers can reach")
@@ -37,10 +37,10 @@ pub enum StartError {
     AdvertiseWildcard {
         /// The address.
         address: SocketAddr,
-        /// Whether it was configured. Otherwise, it is the listening address.
+        /// Whether the address was set explicitly, rather than taken from the listen address.
         is_configured: bool,
     },
-    /// A seed is not `host:port`. Fault: configuration.
+    /// A configured seed does not have the form `host:port`.
     #[error("seed {seed:?} is not HOST:PORT (IPv6 addresses need brackets)")]
     Seed {
         /// The seed.
@@ -55,29 +55,29 @@ pub enum StartError {
     Listen {
         /// The address.
         address: SocketAddr,
-        /// Error of the operating system.
+        /// The underlying I/O error.
         error: io::Error,
     },
-    /// The certificate authority could not be derived from the secret. Fault: a bug in Covey.
+    /// The certificate authority could not be derived from the secret. This indicates a bug in Covey.
     #[error("cannot create the certificate authority: {error}")]
     Identity {
-        /// Error of the certificate library.
+        /// The certificate library's error message.
         error: String,
     },
-    /// The directory for the saved replica cannot be written. Fault: configuration.
+    /// The configured state directory is not writable.
     #[error(
         "cannot write to state_dir {dir}: {error}; give this user access to it, or set another directory"
     )]
     StateDir {
         /// The directory.
         dir: PathBuf,
-        /// Error of the operating system.
+        /// The underlying I/O error.
         error: io::Error,
     },
     /// A thread could not be started.
     #[error("cannot start a thread: {error}")]
     Thread {
-        /// Error of the operating system.
+        /// The underlying I/O error.
         error: io::Error,
     },
 }

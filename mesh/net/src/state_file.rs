@@ -1,10 +1,10 @@
-//! The file of a saved replica, and its replacement in one step.
+//! Reads and atomically replaces the state file, which stores the replica across restarts.
 //!
-//! Layout: [`MAGIC`], then records, then the XXH3-128 checksum of everything before it. A record is its length (32
-//! bits, little endian) and its bytes. The first record is the [`Header`], the others are sections, and an empty one
-//! ends them.
+//! The file consists of [`MAGIC`], a sequence of records, and an XXH3-128 checksum of everything before it. Each record
+//! has a little-endian `u32` length prefix. The first record is the [`Header`], the following ones are *sections*
+//! (opaque chunks of the replica), and an empty record marks the end.
 //!
-//! The checksum detects damage. It does not authenticate: the directory is trusted like a member of the mesh.
+//! The checksum detects corruption but not tampering, so the directory must be as trusted as a mesh member.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, BufReader, BufWriter, Read, Seek, Write};
@@ -15,22 +15,21 @@ use covey_mesh::node::NodeConfig;
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::Xxh3;
 
-/// Name of the file in its directory.
+/// The file name within the state directory.
 pub(crate) const NAME: &str = "replica";
-/// Start of the file. The number is the version of the layout, including that of sections.
+/// The first bytes of the file. The number is the format version, which also covers the section encoding.
 const MAGIC: &[u8] = b"covey replica 1\n";
-/// An older file is ignored, in milliseconds. The mesh may have lost its state since then, and have counted the
-/// incarnations again. Higher counters in the file would then replace newer coverage.
+/// Older files are ignored. The mesh may have lost its state in the meantime and restarted its worker incarnation
+/// counters, in which case the file's higher counters would override newer data.
 const AGE_MS_MAX: u64 = 24 * 3_600_000;
-/// Written bytes after which the file is flushed, because unwritten pages count towards the memory limit of a
-/// container.
+/// The file is synced after this many bytes, because dirty pages count towards a container's memory limit.
 const UNSYNCED_BYTES_MAX: usize = 32 << 20;
 
-/// The origin of a file.
+/// Records which mesh wrote the file, and when.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct Header {
     cluster: String,
-    /// Identifies the hash key, and does not reveal it.
+    /// Identifies the hash key without revealing it.
     key_id: u64,
     saved_ms: u64,
 }
@@ -44,15 +43,15 @@ impl Header {
         }
     }
 
-    /// Returns the reason why a gateway with the header `own` must not use this file.
-    fn check(&self, own: &Self) -> io::Result<()> {
-        let age_ms = own.saved_ms.saturating_sub(self.saved_ms);
-        if self.cluster != own.cluster {
+    /// Checks that the file is recent and belongs to this mesh. `expected` is the header that we would write now.
+    fn check(&self, expected: &Self) -> io::Result<()> {
+        let age_ms = expected.saved_ms.saturating_sub(self.saved_ms);
+        if self.cluster != expected.cluster {
             Err(invalid(format!(
                 "it belongs to the mesh {:?}",
                 self.cluster
             )))
-        } else if self.key_id != own.key_id {
+        } else if self.key_id != expected.key_id {
             Err(invalid("it was written with another hash key"))
         } else if age_ms > AGE_MS_MAX {
             Err(invalid(format!("it is {} hours old", age_ms / 3_600_000)))
@@ -62,26 +61,28 @@ impl Header {
     }
 }
 
-/// A file that is being written. The previous one stays until [`Self::finish`].
+/// Writes a new state file under a temporary name. The previous file stays intact until [`Self::finish`].
 pub(crate) struct SectionWriter {
     dir: PathBuf,
     file: BufWriter<File>,
     checksum: Xxh3,
     bytes: u64,
     unsynced: usize,
-    /// Gateways that share a directory take turns.
+    /// Serializes writes from gateways that share a directory.
     _lock: File,
 }
 
 impl SectionWriter {
+    /// Locks the directory, creates the temporary file and writes its header.
     pub(crate) fn create(dir: &Path, header: &Header) -> io::Result<Self> {
         fs::create_dir_all(dir)?;
-        let lock = private().open(dir.join("lock"))?;
-        // Some network file systems have no locks. The checksum then detects a file that two gateways wrote.
+        let lock = owner_only().open(dir.join("lock"))?;
+        // Some network file systems do not support locks. There, the checksum catches interleaved writes.
         let _ = lock.lock();
+
         let mut writer = Self {
             dir: dir.to_owned(),
-            file: BufWriter::new(private().truncate(true).open(temporary(dir))?),
+            file: BufWriter::new(owner_only().truncate(true).open(temporary_path(dir))?),
             checksum: Xxh3::new(),
             bytes: 0,
             unsynced: 0,
@@ -97,6 +98,7 @@ impl SectionWriter {
         let length = u32::try_from(record.len()).map_err(io::Error::other)?;
         self.write(&length.to_le_bytes())?;
         self.write(record)?;
+
         self.unsynced += record.len();
         if self.unsynced >= UNSYNCED_BYTES_MAX {
             self.unsynced = 0;
@@ -111,79 +113,90 @@ impl SectionWriter {
         self.file.write_all(bytes)
     }
 
-    /// Replaces the previous file. Returns the size of the new one in bytes.
+    /// Completes the file and renames it over the previous one. Returns its size in bytes.
     pub(crate) fn finish(mut self) -> io::Result<u64> {
         self.add(&[])?;
         self.write(&self.checksum.digest128().to_le_bytes())?;
         self.file.flush()?;
-        // Otherwise, a power failure could leave the new name with incomplete content.
+
+        // Sync before renaming, or a power failure could leave an incomplete file under the final name.
         self.file.get_ref().sync_all()?;
-        fs::rename(temporary(&self.dir), self.dir.join(NAME))?;
-        // Not all file systems support this. Without it, a power failure can bring back the previous file.
+        fs::rename(temporary_path(&self.dir), self.dir.join(NAME))?;
+        // Syncing the directory makes the rename durable, but not every file system supports it.
         let _ = File::open(&self.dir).and_then(|dir| dir.sync_all());
         Ok(self.bytes)
     }
 }
 
 impl Drop for SectionWriter {
-    /// Frees the space of an incomplete file, which may have filled the disk.
+    /// Deletes an incomplete file, which may have filled the disk.
     fn drop(&mut self) {
-        let _ = fs::remove_file(temporary(&self.dir));
+        let _ = fs::remove_file(temporary_path(&self.dir));
     }
 }
 
-/// The sections of a file that is intact and belongs to this mesh.
+/// Reads the sections of a verified state file.
 pub(crate) struct SectionReader {
     file: BufReader<File>,
-    /// Size of the file in bytes. It bounds the length of a record.
+    /// The file size, which also bounds the length of any record.
     pub(crate) bytes: u64,
 }
 
 impl SectionReader {
-    /// Opens a file and checks all of it, so that no part of a damaged file is used. `progress` is called for each
-    /// record.
+    /// Opens a file and verifies all of it up front, so that no part of a corrupt file is ever used. `progress` is
+    /// called after each record.
     ///
     /// # Errors
-    /// The text of the error is the reason for ignoring the file.
-    pub(crate) fn open(path: &Path, own: &Header, progress: impl Fn()) -> io::Result<Self> {
+    /// Fails if the file is unreadable, corrupt, too old or from another mesh.
+    pub(crate) fn open(path: &Path, expected: &Header, progress: impl Fn()) -> io::Result<Self> {
         let file = File::open(path)?;
         let bytes = file.metadata()?.len();
         let mut reader = Self {
             file: BufReader::new(file),
             bytes,
         };
+
         let header = reader.verify(progress).map_err(|error| {
-            let is_cut = error.kind() == io::ErrorKind::UnexpectedEof;
-            if is_cut { damaged() } else { error }
+            let is_truncated = error.kind() == io::ErrorKind::UnexpectedEof;
+            if is_truncated { damaged() } else { error }
         })?;
-        header.check(own)?;
+        header.check(expected)?;
+
+        // Rewind and skip the header, so that the next record is the first section.
         reader.file.seek(io::SeekFrom::Start(MAGIC.len() as u64))?;
         reader.next()?;
         Ok(reader)
     }
 
+    /// Reads the whole file, checks its magic bytes and checksum, and returns its header.
     fn verify(&mut self, progress: impl Fn()) -> io::Result<Header> {
         if self.read::<{ MAGIC.len() }>()? != MAGIC {
             return Err(invalid(
-                "it is no replica, or has the format of another version",
+                "it is not a state file, or was written by an incompatible version",
             ));
         }
-        let (mut checksum, mut header) = (Xxh3::new(), None);
+
+        let mut header = None;
+        let mut checksum = Xxh3::new();
         checksum.update(MAGIC);
         while let Some(record) = self.next()? {
             checksum.update(&(record.len() as u32).to_le_bytes());
             checksum.update(&record);
-            header = header.or(Some(record));
+            if header.is_none() {
+                header = Some(record);
+            }
             progress();
         }
+        // The checksum also covers the empty record that marks the end.
         checksum.update(&0_u32.to_le_bytes());
+
         if self.read()? != checksum.digest128().to_le_bytes() {
             return Err(damaged());
         }
         rmp_serde::from_slice(&header.unwrap_or_default()).map_err(|_| damaged())
     }
 
-    /// Returns the next record; `None` after the last one.
+    /// Returns the next record, or `None` at the end marker.
     pub(crate) fn next(&mut self) -> io::Result<Option<Vec<u8>>> {
         let length = u32::from_le_bytes(self.read()?);
         if u64::from(length) > self.bytes {
@@ -204,15 +217,15 @@ impl SectionReader {
 pub(crate) fn check_dir(dir: &Path) -> io::Result<()> {
     fs::create_dir_all(dir)?;
     let probe = dir.join("probe");
-    private().open(&probe)?;
-    // Another gateway may have removed it.
+    owner_only().open(&probe)?;
+    // Another gateway that shares the directory may have removed the file already.
     let _ = fs::remove_file(probe);
     Ok(())
 }
 
-/// Returns the options for a file that only its owner can read: it has the addresses of workers and the hashes of
-/// prompts.
-fn private() -> OpenOptions {
+/// Returns options for creating a file that only its owner can read. The state file needs this, because it contains
+/// worker addresses and prompt hashes.
+fn owner_only() -> OpenOptions {
     let mut options = OpenOptions::new();
     #[cfg(unix)]
     std::os::unix::fs::OpenOptionsExt::mode(&mut options, 0o600);
@@ -220,7 +233,7 @@ fn private() -> OpenOptions {
     options
 }
 
-fn temporary(dir: &Path) -> PathBuf {
+fn temporary_path(dir: &Path) -> PathBuf {
     dir.join(NAME).with_extension("new")
 }
 
@@ -252,9 +265,9 @@ mod tests {
         writer
     }
 
-    fn load(dir: &Path, own: &Header) -> Result<Vec<Vec<u8>>, String> {
-        let mut reader =
-            SectionReader::open(&dir.join(NAME), own, || {}).map_err(|error| error.to_string())?;
+    fn load(dir: &Path, expected: &Header) -> Result<Vec<Vec<u8>>, String> {
+        let mut reader = SectionReader::open(&dir.join(NAME), expected, || {})
+            .map_err(|error| error.to_string())?;
         Ok(std::iter::from_fn(|| reader.next().expect("an intact file")).collect())
     }
 
@@ -276,7 +289,7 @@ mod tests {
         drop(save(dir.path(), &[b"three"]));
         let sections = load(dir.path(), &header("covey", 7, 0));
         assert_eq!(sections, Ok(vec![b"one".to_vec(), b"two".to_vec()]));
-        assert!(!temporary(dir.path()).exists());
+        assert!(!temporary_path(dir.path()).exists());
     }
 
     #[test]
@@ -299,7 +312,7 @@ mod tests {
     fn foreign_and_old_files_are_ignored_with_their_reason() {
         let dir = tempfile::tempdir().expect("a directory");
         save(dir.path(), &[b"one"]).finish().expect("room");
-        for (own, why) in [
+        for (expected, why) in [
             (header("other", 7, 0), "it belongs to the mesh \"covey\""),
             (
                 header("covey", 8, 0),
@@ -307,7 +320,7 @@ mod tests {
             ),
             (header("covey", 7, 2 * AGE_MS_MAX), "it is 48 hours old"),
         ] {
-            assert_eq!(load(dir.path(), &own), Err(why.to_owned()));
+            assert_eq!(load(dir.path(), &expected), Err(why.to_owned()));
         }
     }
 }

@@ -1,6 +1,8 @@
-//! The streams of a link: one per traffic class and direction, the proofs of secrets, the questions of hosts, and the membership stream.
+//! The tasks that read and write the QUIC streams of a *link* (an authenticated connection to a peer).
 //!
-//! A stream that fails closes the whole link, so no frame is lost silently.
+//! Each traffic class (control, push and repair) has its own stream in each direction, which avoids head-of-line
+//! blocking between classes. Further streams carry reauthentication proofs, application questions and membership
+//! gossip. If a stream fails, the whole link is closed, so that no frame is lost silently.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU8, Ordering};
@@ -20,12 +22,12 @@ use crate::link::{LinkId, Queues};
 use crate::metrics::LinkFailure;
 use crate::questions::{self, Outbox, QUESTION_STREAM};
 use crate::reauthentication::{PROOF_STREAM, enforce, read_proofs, send_proofs};
-use crate::transport::{CloseCode, canonical, failure};
+use crate::transport::{CloseCode, canonical, classify_error};
 
 /// A connection on which both sides have sent their hello.
 pub(crate) struct Greeted {
     pub(crate) peer: Identity,
-    /// Wire version of the link.
+    /// The negotiated wire version.
     pub(crate) version: u16,
     pub(crate) hello: Hello,
     /// Whether this side dialled.
@@ -34,7 +36,7 @@ pub(crate) struct Greeted {
     pub(crate) control_in: RecvStream,
 }
 
-/// Returns the priority of a class. Repair has the lowest; membership and control messages are small.
+/// Returns a class's QUIC stream priority. Small control messages go first, and bulk repair traffic goes last.
 pub(crate) const fn priority(class: Class) -> i32 {
     match class {
         Class::Control => 2,
@@ -43,17 +45,19 @@ pub(crate) const fn priority(class: Class) -> i32 {
     }
 }
 
-/// Closes a connection after its peer broke the framing rules.
-pub(crate) fn close_for_breach(context: &NetContext, connection: &Connection, breach: &str) {
+/// Closes a connection because the peer violated the framing rules.
+pub(crate) fn close_for_violation(context: &NetContext, connection: &Connection, breach: &str) {
     let address = canonical(connection.remote_address());
     context.counters().frames_malformed.add(1);
     if context.may_log(address, LinkFailure::Protocol) {
-        warn!(%address, breach, "the peer broke the protocol; closing the link");
+        warn!(%address, breach, "the peer violated the protocol; closing the link");
     }
     connection.close(CloseCode::Protocol.code(), breach.as_bytes());
 }
 
-/// Serves a connection until it ends. `kept` yields whether the loop keeps the connection.
+/// Runs a connection's stream tasks until it closes, and then notifies the driver loop.
+///
+/// Nothing starts until the driver loop confirms through `kept` that it wants this connection.
 pub(crate) async fn serve(
     context: Arc<NetContext>,
     id: LinkId,
@@ -65,6 +69,7 @@ pub(crate) async fn serve(
     if kept.await != Ok(true) {
         return;
     }
+
     let replica_id = greeted.peer.replica_id;
     let (outbox, frames) = context.shared.questions.add_link(greeted.peer.name);
     let streams = Arc::new(Streams {
@@ -78,44 +83,53 @@ pub(crate) async fn serve(
         proof: watch::Sender::default(),
         received: AtomicU8::new(0),
     });
+
     let mut tasks = JoinSet::new();
-    let (context, connection) = (&streams.context, &streams.connection);
+    let context = &streams.context;
+    let connection = &streams.connection;
     let proof = streams.proof.subscribe();
     tasks.spawn(enforce(Arc::clone(context), connection.clone(), proof));
     tasks.spawn(questions::write(connection.clone(), frames));
     tasks.spawn(send_proofs(Arc::clone(context), connection.clone()));
+
     tasks.spawn(Arc::clone(&streams).write(Class::Control, Some(greeted.control_out)));
     tasks.spawn(Arc::clone(&streams).write(Class::Push, None));
     tasks.spawn(Arc::clone(&streams).write(Class::Repair, None));
-    streams.is_first(1 << Class::Control as u8);
+    // The handshake already accepted the peer's control stream, so a second one must be rejected.
+    streams.mark_opened(1 << Class::Control as u8);
     tasks.spawn(Arc::clone(&streams).read(Class::Control, greeted.control_in));
+
     let membership = Arc::clone(&streams.context.membership);
     let peer = canonical(greeted.hello.advertised);
     let served = membership.serve(streams.connection.clone(), greeted.is_dialler, peer);
-    // The membership stream must not end before the connection.
+    // The membership stream must stay open as long as the connection, so even a clean end is an error.
     tasks.spawn(async move {
-        served.await.map_err(|error| {
-            if error == FrameError::Finished {
-                FrameError::Cut
-            } else {
-                error
-            }
-        })
+        match served.await {
+            Err(FrameError::Finished) => Err(FrameError::Cut),
+            result => result,
+        }
     });
+
     let error = streams.run(&mut tasks).await;
-    let is_refused = matches!(&error, ConnectionError::ApplicationClosed(close)
-        if close.error_code == CloseCode::Refused.code() || close.error_code == CloseCode::Leaving.code());
     let closed = Event::Closed {
         link: id,
         replica_id: streams.replica_id,
-        why: failure(&error),
-        is_refused,
+        why: classify_error(&error),
+        is_refused: is_refusal(&error),
     };
     // This fails only if the loop has ended.
     let _ = streams.context.events.send(closed).await;
 }
 
-/// The streams of one connection.
+/// Returns whether the peer closed the connection because it refuses this gateway or is shutting down.
+fn is_refusal(error: &ConnectionError) -> bool {
+    let ConnectionError::ApplicationClosed(close) = error else {
+        return false;
+    };
+    close.error_code == CloseCode::Refused.code() || close.error_code == CloseCode::Leaving.code()
+}
+
+/// State shared by the stream tasks of one connection.
 struct Streams {
     context: Arc<NetContext>,
     id: LinkId,
@@ -123,10 +137,10 @@ struct Streams {
     queues: Arc<Queues>,
     replica_id: ReplicaId,
     version: u16,
-    /// The last proof of a secret that the peer has sent.
+    /// The peer's most recent reauthentication proof.
     proof: watch::Sender<Bytes>,
     outbox: Outbox,
-    /// The incoming streams: one bit for each class, [`PROOF_STREAM`] and [`QUESTION_STREAM`].
+    /// A bit set of the streams that the peer has opened: one bit per class, [`PROOF_STREAM`] and [`QUESTION_STREAM`].
     received: AtomicU8,
 }
 
@@ -144,7 +158,7 @@ impl Streams {
                     Ok(Ok(()) | Err(FrameError::Ended | FrameError::Finished)) => {}
                     // Streams are not reopened: a new link replaces them.
                     Ok(Err(error @ (FrameError::TooLong { .. } | FrameError::Cut))) => {
-                        close_for_breach(&self.context, &self.connection, &error.to_string());
+                        close_for_violation(&self.context, &self.connection, &error.to_string());
                     }
                     Err(error) => {
                         info!(%error, "a stream task failed; closing the link");
@@ -155,19 +169,20 @@ impl Streams {
         }
     }
 
-    /// Records an incoming stream. Returns whether it is the first one with this bit.
-    fn is_first(&self, bit: u8) -> bool {
+    /// Marks a kind of incoming stream as opened. Returns `false` if the peer had already opened one.
+    fn mark_opened(&self, bit: u8) -> bool {
         self.received.fetch_or(bit, Ordering::Relaxed) & bit == 0
     }
 
+    /// Passes a new incoming stream to the reader for its kind. An unknown or duplicate kind closes the connection.
     async fn read_new(self: Arc<Self>, mut stream: RecvStream) -> Result<(), FrameError> {
         let kind = read_kind(&mut stream).await?;
         match Class::ALL.get(usize::from(kind)) {
-            Some(class) if self.is_first(1 << kind) => self.read(*class, stream).await,
-            None if kind == PROOF_STREAM && self.is_first(PROOF_STREAM) => {
+            Some(class) if self.mark_opened(1 << kind) => self.read(*class, stream).await,
+            None if kind == PROOF_STREAM && self.mark_opened(PROOF_STREAM) => {
                 read_proofs(stream, &self.proof).await
             }
-            None if kind == QUESTION_STREAM && self.is_first(QUESTION_STREAM) => {
+            None if kind == QUESTION_STREAM && self.mark_opened(QUESTION_STREAM) => {
                 self.context
                     .shared
                     .questions
@@ -175,22 +190,24 @@ impl Streams {
                     .await
             }
             Some(_) | None => {
-                close_for_breach(
+                close_for_violation(
                     &self.context,
                     &self.connection,
-                    "a stream without class, or a second one of a class",
+                    "unknown or duplicate stream type",
                 );
                 Err(FrameError::Ended)
             }
         }
     }
 
+    /// Forwards the frames of one traffic class to the driver loop until the stream ends.
     async fn read(self: Arc<Self>, class: Class, mut stream: RecvStream) -> Result<(), FrameError> {
         let counters = self.context.counters();
         loop {
             let bytes = read_frame(&mut stream).await?;
             counters.frames_in.add(class, 1);
             counters.bytes_in.add(class, bytes.len() as u64);
+
             let frame = Event::Frame {
                 link: self.id,
                 from: self.replica_id,
@@ -204,13 +221,16 @@ impl Streams {
         }
     }
 
+    /// Writes the frames from one class's send queue until the queue is closed and empty. If `stream` is `None`, it is
+    /// opened when the first frame is ready.
     async fn write(
         self: Arc<Self>,
         class: Class,
-        stream: Option<SendStream>,
+        mut stream: Option<SendStream>,
     ) -> Result<(), FrameError> {
-        let mut stream = stream;
-        let (counters, queue) = (self.context.counters(), self.queues.of(class));
+        let counters = self.context.counters();
+        let queue = self.queues.get(class);
+
         loop {
             let batch = queue.pop().await;
             if batch.frames.is_empty() {
@@ -220,6 +240,7 @@ impl Streams {
                 Some(stream) => stream,
                 None => stream.insert(self.open(class).await?),
             };
+
             counters.frames_out.add(class, batch.frames.len() as u64);
             counters.bytes_out.add(
                 class,
@@ -231,6 +252,8 @@ impl Streams {
                 .flat_map(|frame| with_header(frame, self.version))
                 .collect();
             stream.write_all_chunks(&mut chunks).await?;
+
+            // Push is the only class that the node pauses under backpressure.
             if batch.is_writable && class == Class::Push {
                 let writable = Event::Writable {
                     link: self.id,
@@ -243,6 +266,8 @@ impl Streams {
                     .map_err(|_| FrameError::Ended)?;
             }
         }
+
+        // Wait for the peer to acknowledge all data before reporting the queue as drained.
         if let Some(mut stream) = stream {
             let _ = stream.finish();
             let _ = stream.stopped().await;

@@ -1,6 +1,6 @@
-//! QUIC endpoints: the limits of a connection and the meaning of close codes.
+//! QUIC settings, close codes and error classification.
 //!
-//! Upholds I9: windows, streams, buffers and handshakes are bounded.
+//! Windows, streams, buffers and concurrent handshakes all have explicit limits (I9: memory is bounded).
 
 use std::io;
 use std::net::{IpAddr, SocketAddr};
@@ -20,32 +20,30 @@ use crate::platform::{Platform, random};
 use crate::secret::derive;
 use crate::tls::Tls;
 
-/// Limit for the handshake and for the exchange of hellos.
+/// Timeout for the TLS handshake, and separately for the exchange of hellos that follows it.
 pub(crate) const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(3);
-/// Incoming handshakes in progress. Further ones are ignored; the peers retry.
+/// The limit on concurrent incoming handshakes. Further attempts are ignored, and those peers retry.
 pub(crate) const HANDSHAKES_MAX: usize = 64;
-/// Above this number, a client must first prove that it receives packets at its address.
-pub(crate) const HANDSHAKES_UNPROVEN_MAX: usize = 16;
+/// Above this many concurrent handshakes, clients must pass QUIC address validation first.
+pub(crate) const HANDSHAKES_UNVALIDATED_MAX: usize = 16;
 
-/// A connection without traffic is closed after this time. On a silent path, QUIC sends probes at doubling intervals. A
-/// path that recovers after a time T is therefore detected at 2 T, or by a new dial after this timeout. Replicas must
-/// agree within two seconds after a partition.
-const IDLE: Duration = Duration::from_secs(3);
+/// The idle timeout is short because replicas must agree within two seconds after a partition heals. QUIC probes a
+/// silent path with exponential backoff, so an outage of length T can stall a connection for 2T. Redialling is faster.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(3);
 const KEEP_ALIVE: Duration = Duration::from_secs(1);
 const INITIAL_RTT: Duration = Duration::from_millis(10);
-/// One stream per class, one for proofs of secrets, one for questions, and one more, so that a second stream of a class is received and
-/// rejected.
+/// One stream per traffic class, one for proofs and one for questions. A spare lets us see and reject a duplicate.
 const UNI_STREAMS: u32 = 6;
 /// The membership stream.
 const BI_STREAMS: u32 = 1;
 const STREAM_WINDOW_BYTES: u32 = 1 << 20;
 const RECEIVE_WINDOW_BYTES: u32 = 3 << 20;
-/// Unacknowledged bytes of a connection. The limit is small, so that frames wait in the send queues, which have
-/// priorities.
+/// The limit on unacknowledged bytes per connection. It is small, so that any backlog stays in the per-class send
+/// queues, where priorities still apply.
 const SEND_WINDOW_BYTES: u64 = 1 << 20;
-/// Initial congestion window: one second of pushes of a busy gateway. While the window is full, quinn sends neither
-/// data nor acknowledgements, only probes at doubling intervals. Two gateways that push to each other during a short
-/// interruption would then both remain silent for the same time again.
+/// The initial congestion window, sized for one second of a busy gateway's updates. While the window is full, quinn
+/// sends only probes with exponential backoff, and no acknowledgements. If both sides filled their windows during a
+/// brief outage, they could stay silent for twice its length.
 const INITIAL_WINDOW_BYTES: u64 = 256 << 10;
 const INCOMING_MAX: usize = 256;
 const INCOMING_BUFFER_BYTES: u64 = 64 << 10;
@@ -54,15 +52,15 @@ const INCOMING_BUFFERS_BYTES: u64 = 4 << 20;
 /// Reason for closing a connection. The numbers are part of the wire format.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum CloseCode {
-    /// The gateway shuts down.
+    /// The gateway is shutting down.
     Leaving = 1,
     /// Another connection with the same peer is kept.
     Duplicate = 2,
     /// Both ends are the same gateway.
     OwnAddress = 3,
-    /// Hash key or wire version differ.
+    /// The hash keys or wire versions are incompatible.
     Mismatch = 4,
-    /// The peer broke the rules for framing, hello or streams.
+    /// The peer violated the framing, handshake or stream rules.
     Protocol = 5,
     /// The node refused the peer. A frame contains the reason.
     Refused = 6,
@@ -70,9 +68,9 @@ pub(crate) enum CloseCode {
     Restarting = 7,
     /// A send queue was full.
     Overloaded = 8,
-    /// Another running process uses the peer's replica ID (P16).
+    /// Another running process uses the peer's replica ID, so the peer must take a new one (P16).
     ReplicaIdTaken = 9,
-    /// The peer has shown no secret that is still accepted.
+    /// The peer's secret is no longer accepted.
     Revoked = 10,
 }
 
@@ -82,11 +80,11 @@ impl CloseCode {
     }
 }
 
-/// Creates an endpoint. Must be called on the mesh runtime.
+/// Creates a QUIC endpoint. Must be called on the mesh thread's runtime.
 ///
-/// Connection ids and reset tokens are derived from the secret and the gateway's name. Packets for an earlier replica
-/// ID are therefore answered with a valid reset, and the peer detects the restart immediately instead of after
-/// [`IDLE`].
+/// The keys for connection IDs and reset tokens are derived from the secret and the gateway's name, so they survive a
+/// restart. A restarted gateway can therefore send a valid stateless reset for its old connections, and peers notice
+/// immediately instead of after [`IDLE_TIMEOUT`].
 pub(crate) fn endpoint(
     socket: Arc<dyn AsyncUdpSocket>,
     platform: &dyn Platform,
@@ -94,24 +92,21 @@ pub(crate) fn endpoint(
     name: &GatewayName,
     tls: &Tls,
 ) -> io::Result<Endpoint> {
-    let key = derive(secret, b"covey/reset/v1", &[name.as_str().as_bytes()]);
-    let mut config = EndpointConfig::new(Arc::new(ring::hmac::Key::new(
-        ring::hmac::HMAC_SHA256,
-        &key,
-    )));
-    let ids = derive(
-        secret,
-        b"covey/connection-id/v1",
-        &[name.as_str().as_bytes()],
-    );
-    let ids = u64::from_le_bytes(ids[..8].try_into().expect("8 of 32 bytes"));
-    config.cid_generator(move || Box::new(HashedConnectionIdGenerator::from_key(ids)));
+    let name = name.as_str().as_bytes();
+    let reset_key = derive(secret, b"covey/reset/v1", &[name]);
+    let reset_key = ring::hmac::Key::new(ring::hmac::HMAC_SHA256, &reset_key);
+    let id_key = derive(secret, b"covey/connection-id/v1", &[name]);
+    let id_key = u64::from_le_bytes(id_key[..8].try_into().expect("8 of 32 bytes"));
+
+    let mut config = EndpointConfig::new(Arc::new(reset_key));
+    config.cid_generator(move || Box::new(HashedConnectionIdGenerator::from_key(id_key)));
     config.rng_seed(Some(random(platform)));
+
     let server = Some(server_config(tls));
     Endpoint::new_with_abstract_socket(config, server, socket, platform.quic())
 }
 
-/// Returns the settings of incoming connections.
+/// Returns the settings for incoming connections.
 pub(crate) fn server_config(tls: &Tls) -> ServerConfig {
     let mut server =
         ServerConfig::with_crypto(Arc::clone(&tls.server) as Arc<dyn quinn::crypto::ServerConfig>);
@@ -124,7 +119,7 @@ pub(crate) fn server_config(tls: &Tls) -> ServerConfig {
     server
 }
 
-/// Returns the settings of outgoing connections.
+/// Returns the settings for outgoing connections.
 pub(crate) fn client_config(tls: &Tls) -> quinn::ClientConfig {
     let mut client =
         quinn::ClientConfig::new(Arc::clone(&tls.client) as Arc<dyn quinn::crypto::ClientConfig>);
@@ -132,12 +127,14 @@ pub(crate) fn client_config(tls: &Tls) -> quinn::ClientConfig {
     client
 }
 
+/// Returns the timeouts and flow control limits that apply to every connection.
 fn transport_config() -> TransportConfig {
     let mut congestion = CubicConfig::default();
     congestion.initial_window(INITIAL_WINDOW_BYTES);
+
     let mut config = TransportConfig::default();
     config
-        .max_idle_timeout(Some(IDLE.try_into().expect("seconds fit")))
+        .max_idle_timeout(Some(IDLE_TIMEOUT.try_into().expect("seconds fit")))
         .keep_alive_interval(Some(KEEP_ALIVE))
         .initial_rtt(INITIAL_RTT)
         .congestion_controller_factory(Arc::new(congestion))
@@ -150,7 +147,7 @@ fn transport_config() -> TransportConfig {
     config
 }
 
-/// Converts an address for the socket: an IPv6 socket sends to IPv4 hosts through mapped addresses.
+/// Converts a destination for a socket bound to `from`. An IPv6 socket needs IPv4-mapped addresses for IPv4 hosts.
 pub(crate) fn reachable(address: SocketAddr, from: SocketAddr) -> SocketAddr {
     match (address.ip(), from.ip()) {
         (IpAddr::V4(v4), IpAddr::V6(_)) => {
@@ -160,26 +157,17 @@ pub(crate) fn reachable(address: SocketAddr, from: SocketAddr) -> SocketAddr {
     }
 }
 
-/// Returns the usual form of an address, without IPv4 mapping.
+/// Converts an IPv4-mapped IPv6 address back to IPv4, so that addresses can be compared.
 pub(crate) fn canonical(address: SocketAddr) -> SocketAddr {
     SocketAddr::new(address.ip().to_canonical(), address.port())
 }
 
-/// Returns the reason for the end of a connection.
-pub(crate) fn failure(error: &ConnectionError) -> LinkFailure {
+/// Classifies a QUIC error for metrics, logs and retry decisions.
+pub(crate) fn classify_error(error: &ConnectionError) -> LinkFailure {
     match error {
         ConnectionError::TransportError(error) => tls_failure(error.code.into()),
         ConnectionError::ConnectionClosed(close) => tls_failure(close.error_code.into()),
-        ConnectionError::ApplicationClosed(close) => match close.error_code.into_inner() {
-            2 => LinkFailure::Duplicate,
-            3 => LinkFailure::OwnAddress,
-            4 => LinkFailure::Mismatch,
-            5 => LinkFailure::Protocol,
-            8 => LinkFailure::Overloaded,
-            9 => LinkFailure::ReplicaIdTaken,
-            10 => LinkFailure::Secret,
-            _ => LinkFailure::Closed,
-        },
+        ConnectionError::ApplicationClosed(close) => application_failure(close.error_code),
         ConnectionError::TimedOut => LinkFailure::TimedOut,
         ConnectionError::VersionMismatch => LinkFailure::Mismatch,
         ConnectionError::Reset
@@ -188,7 +176,25 @@ pub(crate) fn failure(error: &ConnectionError) -> LinkFailure {
     }
 }
 
-/// QUIC encodes a TLS alert as 0x100 + its number.
+/// Classifies the [`CloseCode`] that a peer sent. Orderly closes and unknown codes count as [`LinkFailure::Closed`].
+fn application_failure(code: VarInt) -> LinkFailure {
+    let failures = [
+        (CloseCode::Duplicate, LinkFailure::Duplicate),
+        (CloseCode::OwnAddress, LinkFailure::OwnAddress),
+        (CloseCode::Mismatch, LinkFailure::Mismatch),
+        (CloseCode::Protocol, LinkFailure::Protocol),
+        (CloseCode::Overloaded, LinkFailure::Overloaded),
+        (CloseCode::ReplicaIdTaken, LinkFailure::ReplicaIdTaken),
+        (CloseCode::Revoked, LinkFailure::Secret),
+    ];
+
+    failures
+        .into_iter()
+        .find(|(close, _)| close.code() == code)
+        .map_or(LinkFailure::Closed, |(_, failure)| failure)
+}
+
+/// Classifies a QUIC transport error code. TLS alerts are encoded as 0x100 plus the alert number.
 fn tls_failure(code: u64) -> LinkFailure {
     match code {
         // Bad, unsupported, revoked, unknown or missing certificate; unknown authority; bad signature.
@@ -197,9 +203,8 @@ fn tls_failure(code: u64) -> LinkFailure {
         0x12d => LinkFailure::Clock,
         // No common application protocol: not a covey gateway.
         0x178 => LinkFailure::Mismatch,
-        0x00..=0x01 => LinkFailure::Closed,
-        // Connection refused.
-        0x02 => LinkFailure::Closed,
+        // NO_ERROR, INTERNAL_ERROR or CONNECTION_REFUSED.
+        0x00..=0x02 => LinkFailure::Closed,
         _ => LinkFailure::Protocol,
     }
 }

@@ -1,4 +1,4 @@
-//! The UDP port of a gateway.
+//! Binds the UDP port that carries all mesh traffic.
 
 use std::fmt;
 use std::io;
@@ -12,7 +12,7 @@ use tracing::info;
 /// Size of the send and receive buffers.
 const BUFFER_BYTES: usize = 4 << 20;
 
-/// A bound UDP port. Each replica ID opens its own socket on it, so the port stays bound between replica IDs.
+/// A bound UDP port. Each QUIC endpoint opens its own handle to it, so the port stays bound across network restarts.
 pub(crate) trait Port: fmt::Debug + Send + Sync {
     /// Returns the bound address.
     fn address(&self) -> io::Result<SocketAddr>;
@@ -30,7 +30,7 @@ impl Port for UdpSocket {
     }
 }
 
-/// Binds a UDP port of the operating system.
+/// Binds a non-blocking UDP socket with large buffers. The IPv6 wildcard address also accepts IPv4 traffic.
 pub(crate) fn bind(listen: SocketAddr) -> io::Result<UdpSocket> {
     let socket = Socket::new(
         Domain::for_address(listen),
@@ -44,6 +44,8 @@ pub(crate) fn bind(listen: SocketAddr) -> io::Result<UdpSocket> {
     socket.set_send_buffer_size(BUFFER_BYTES)?;
     socket.set_nonblocking(true)?;
     socket.bind(&listen.into())?;
+
+    // The kernel silently caps the requested buffer size.
     let actual = socket.recv_buffer_size()?;
     if actual < BUFFER_BYTES {
         info!(

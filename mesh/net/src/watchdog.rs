@@ -1,8 +1,8 @@
-//! The watchdog thread. It starts the mesh thread and replaces it after a panic or a stall. The new thread starts with
-//! a new replica ID, the saved replica or an empty one, and a new host.
+//! The watchdog thread, which starts the mesh thread and replaces it after a panic or a stall.
 //!
-//! Upholds I11: a stalled thread is never waited for. It detects that it was replaced and ends without publishing
-//! anything.
+//! A replacement starts from scratch, with a new replica ID and only the state that was saved to disk. A stalled thread
+//! cannot be killed, so it is marked as replaced and abandoned. If it ever resumes, it exits without publishing
+//! anything. Nothing waits for it (I11: a mesh fault never fails a request).
 
 use std::any::Any;
 use std::io;
@@ -15,23 +15,23 @@ use tracing::{error, warn};
 
 use crate::config::MeshConfig;
 use crate::driver::{Setup, run};
-use crate::network::Base;
+use crate::network::NetResources;
 use crate::platform::new_replica_id;
-use crate::shared::{RunState, Shared, Stop};
+use crate::shared::{Shared, Stop, ThreadState};
 
 const BACKOFF_MS_MIN: u64 = 50;
 const BACKOFF_MS_MAX: u64 = 5_000;
-/// A thread that ran for this time resets the backoff.
+/// The restart backoff is reset once a thread has run for this long.
 const STABLE_MS: u64 = 10_000;
-/// Stalled threads at the same time. At this number, no thread is started until one ends.
+/// The limit on abandoned threads. Once it is reached, no replacement starts until one of them exits.
 const STALLED_MAX: usize = 4;
-/// Time for which a stop waits for a mesh thread that does not react.
+/// How long an immediate stop waits for an unresponsive mesh thread.
 const STOP_WAIT_MS: u64 = 400;
 
 /// Supervises the mesh thread.
 pub(crate) struct Watchdog {
     pub(crate) config: Arc<MeshConfig>,
-    pub(crate) base: Option<Arc<Base>>,
+    pub(crate) resources: Option<Arc<NetResources>>,
     pub(crate) shared: Arc<Shared>,
 }
 
@@ -39,7 +39,7 @@ type MeshThread = JoinHandle<Result<(), String>>;
 
 /// The current mesh thread.
 struct Running {
-    state: Arc<RunState>,
+    state: Arc<ThreadState>,
     thread: MeshThread,
     since: MonoTime,
 }
@@ -64,29 +64,22 @@ impl Watchdog {
         Ok(())
     }
 
+    /// Supervises the mesh thread until a stop is requested, restarting it with exponential backoff.
     fn watch(self) {
-        let poll = (self.config.stall_after / 8)
-            .clamp(Duration::from_millis(5), Duration::from_millis(100));
         let mut running = self.start_thread(self.shared.current.load_full());
         let mut stalled: Vec<MeshThread> = Vec::new();
         let mut backoff_ms = BACKOFF_MS_MIN;
         let mut start_at = MonoTime::default();
         let mut stop_by = None;
         let mut was_woken = false;
+
         loop {
             let before = self.shared.platform.mono();
-            // A thread wakes the watchdog shortly before it counts as finished, so a short pause follows each wakeup.
-            let steady = running
-                .as_ref()
-                .filter(|_| !was_woken && self.shared.stop() == Stop::No);
-            let pause = steady.map_or(poll, |run| {
-                self.config
-                    .stall_after
-                    .saturating_sub(run.state.silent_for(before))
-            });
+            let pause = self.next_pause(running.as_ref(), was_woken, before);
             thread::park_timeout(pause);
             let now = self.shared.platform.mono();
             was_woken = Duration::from_micros(now.us.saturating_sub(before.us)) < pause;
+
             stalled.retain(|thread| !thread.is_finished());
             if let Some(ended) =
                 running.take_if(|run| run.thread.is_finished() || self.has_stalled(run, now))
@@ -98,20 +91,24 @@ impl Watchdog {
                 start_at = now.plus_ms(backoff_ms);
                 backoff_ms = (backoff_ms * 2).min(BACKOFF_MS_MAX);
             }
+
             if self.shared.stop() == Stop::Now {
                 let stop_by = *stop_by.get_or_insert(now.plus_ms(STOP_WAIT_MS));
-                if let Some(run) = running.take_if(|_| now >= stop_by) {
-                    warn!("the mesh thread does not react; stopping without it");
+                if now >= stop_by
+                    && let Some(run) = running.take()
+                {
+                    warn!("the mesh thread is not responding; stopping without it");
                     run.state.replace();
                 }
             }
             if running.is_none() && self.shared.stop() != Stop::No {
-                // The port must be free before the waiting thread continues.
+                // Release the UDP port before signalling, so that the caller can bind it again immediately.
                 let shared = Arc::clone(&self.shared);
                 drop(self);
                 shared.set_stopped();
                 return;
             }
+
             if running.is_none() && now >= start_at && stalled.len() < STALLED_MAX {
                 running = self.start_next_thread();
                 start_at = now.plus_ms(backoff_ms);
@@ -119,14 +116,30 @@ impl Watchdog {
         }
     }
 
+    /// Returns how long to sleep. Normally, that is until the mesh thread would count as stalled.
+    ///
+    /// The watchdog polls instead during a restart or a stop. It also polls after being woken, because an exiting
+    /// thread wakes it slightly before `is_finished` becomes true.
+    fn next_pause(&self, running: Option<&Running>, was_woken: bool, now: MonoTime) -> Duration {
+        let stall_after = self.config.stall_after;
+        if let Some(run) = running
+            && !was_woken
+            && self.shared.stop() == Stop::No
+        {
+            return stall_after.saturating_sub(run.state.silent_for(now));
+        }
+        (stall_after / 8).clamp(Duration::from_millis(5), Duration::from_millis(100))
+    }
+
     fn has_stalled(&self, run: &Running, now: MonoTime) -> bool {
         run.state.silent_for(now) >= self.config.stall_after
     }
 
+    /// Starts a replacement thread under a newer replica ID, and points readers at its state.
     fn start_next_thread(&self) -> Option<Running> {
         let platform = &*self.shared.platform;
         let after_ms = self.shared.current.load().replica_id().started_ms();
-        let state = RunState::new(
+        let state = ThreadState::new(
             new_replica_id(platform, after_ms),
             self.config.node.name.as_str(),
             platform.mono(),
@@ -136,13 +149,15 @@ impl Watchdog {
         self.start_thread(state)
     }
 
-    fn start_thread(&self, state: Arc<RunState>) -> Option<Running> {
+    /// Spawns a mesh thread. On failure, logs the error and returns `None`.
+    fn start_thread(&self, state: Arc<ThreadState>) -> Option<Running> {
         let setup = Setup {
             config: Arc::clone(&self.config),
-            base: self.base.clone(),
+            resources: self.resources.clone(),
             shared: Arc::clone(&self.shared),
             state: Arc::clone(&state),
         };
+
         let wake = WakeOnDrop(thread::current());
         let thread = thread::Builder::new()
             .name("covey-mesh".into())
@@ -150,6 +165,7 @@ impl Watchdog {
                 let _wake = wake;
                 run(&setup)
             });
+
         match thread {
             Ok(thread) => Some(Running {
                 state,
@@ -169,6 +185,7 @@ impl Watchdog {
         run.state.replace();
         let counters = &self.shared.counters;
         let replica_id = run.state.replica_id();
+
         if !run.thread.is_finished() {
             counters.restarts_stalled.add(1);
             let stall_ms = self.config.stall_after.as_millis();
@@ -176,6 +193,7 @@ impl Watchdog {
             stalled.push(run.thread);
             return;
         }
+
         match run.thread.join() {
             Ok(Ok(())) => {}
             Ok(Err(error)) => {

@@ -1,6 +1,6 @@
-//! [`WireVersions`]: the range of wire versions that a gateway can use.
+//! The range of wire protocol versions that a gateway supports.
 //!
-//! Each certificate states it, so two gateways without a common version can both report both ranges.
+//! The range is embedded in the gateway's certificate, so that incompatible gateways can report each other's versions.
 
 use std::fmt;
 
@@ -9,23 +9,23 @@ use covey_mesh::limits::{WIRE_VERSION, WIRE_VERSION_MIN};
 /// Prefix of the range in a certificate. All versions must keep this format.
 const URI_PREFIX: &str = "spiffe://covey/wire/";
 
-/// The wire versions of a gateway.
+/// An inclusive range of wire protocol versions.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct WireVersions {
-    /// The oldest one.
+    /// The oldest supported version.
     pub min: u16,
-    /// The newest one.
+    /// The newest supported version.
     pub max: u16,
 }
 
 impl WireVersions {
-    /// Stands for the versions of a certificate that states none.
+    /// The range assumed for a certificate that does not list any versions.
     pub(crate) const UNRELEASED: Self = Self { min: 0, max: 0 };
 
-    /// Returns the versions of this build.
+    /// Returns the versions that this build supports.
     #[must_use]
     pub fn local() -> Self {
-        // Tests get a gateway that is too far ahead without a third build.
+        // Upgrade tests set this variable to get a gateway that is too new for its peers, without a third build.
         let is_ahead =
             cfg!(feature = "next-wire") && std::env::var_os("COVEY_NEXT_WIRE_ONLY").is_some();
         Self {

@@ -13,12 +13,12 @@ fn at(ms: u64) -> MonoTime {
     MonoTime::from_ms(ms)
 }
 
-fn plan(seeds: &[&str]) -> Plan {
+fn plan(seeds: &[&str]) -> DialPlan {
     let seeds: Vec<String> = seeds.iter().map(|s| (*s).to_owned()).collect();
-    Plan::new(ME, &[address(1)], &seeds, 7)
+    DialPlan::new(ME, &[address(1)], &seeds, 7)
 }
 
-fn dialled_at(plan: &mut Plan, ms: u64) -> Vec<SocketAddr> {
+fn dialled_at(plan: &mut DialPlan, ms: u64) -> Vec<SocketAddr> {
     plan.due(at(ms))
         .dials
         .into_iter()
@@ -27,7 +27,7 @@ fn dialled_at(plan: &mut Plan, ms: u64) -> Vec<SocketAddr> {
 }
 
 /// Runs a plan in which all dials fail. Returns the times of the dials.
-fn dials_until(plan: &mut Plan, end_ms: u64) -> Vec<u64> {
+fn dials_until(plan: &mut DialPlan, end_ms: u64) -> Vec<u64> {
     let mut dials = Vec::new();
     for ms in (0..end_ms).step_by(10) {
         let due = plan.due(at(ms));
@@ -80,7 +80,7 @@ fn a_member_that_is_reported_after_its_dial_is_dialled_only_if_its_link_is_lost(
 }
 
 /// Runs a plan that loses a link at 60 s. All later dials time out. Returns the start times of the dials.
-fn silent_dials_after_a_loss(plan: &mut Plan, link_ms: u64, end_ms: u64) -> Vec<u64> {
+fn silent_dials_after_a_loss(plan: &mut DialPlan, link_ms: u64, end_ms: u64) -> Vec<u64> {
     dials_until(plan, 200);
     plan.on_link_up(PEER, PEER, &[address(2)], at(60_000 - link_ms));
     plan.on_link_down(PEER, false, at(60_000));

@@ -1,7 +1,10 @@
-//! The membership service based on chitchat. A gateway is identified by its address, because names need not be unique.
-//! The only key is the replica ID, because each message contains all keys.
+//! Peer discovery with the chitchat gossip library.
 //!
-//! A message from a peer can make chitchat panic. It is then restarted with a higher generation.
+//! Chitchat identifies each gateway by its address, because names need not be unique, and by a *generation* that
+//! increases with every restart. A gateway gossips only one key, its replica ID, to keep messages small.
+//!
+//! Regular gossip is slow, so a new connection or member triggers a few extra rounds, called *introductions*. A peer's
+//! message can make chitchat panic, in which case it is restarted with a higher generation.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -27,19 +30,21 @@ use crate::framing::FrameError;
 use crate::platform::{Task, random_seed};
 use crate::transport::canonical;
 
-/// Each message lists all members, so regular rounds are rare. Changes spread with the introductions.
+/// Regular rounds are infrequent, because every message lists all members.
 const GOSSIP_INTERVAL: Duration = Duration::from_secs(5);
+/// The longest heartbeat interval that chitchat's failure detector takes into account.
 const INTERVAL_MAX: Duration = Duration::from_secs(50);
-/// Time after which dead members and deleted keys are removed. With a longer time, digests can exceed the size of a
-/// message if gateways restart often.
+/// How long dead members and deleted keys are remembered. With a longer period, frequent restarts could make chitchat's
+/// digest too large for one message.
 const GRACE: Duration = Duration::from_secs(900);
+/// The sampling window and threshold of chitchat's phi accrual failure detector.
 const SAMPLES: usize = 1_000;
 const PHI: f64 = 8.0;
-/// Interval of the additional rounds after a new link or member.
+/// The interval between introductions.
 const INTRODUCTION_INTERVAL: Duration = Duration::from_millis(250);
-/// Number of these rounds. One is not enough: gateways that join together can ask a seed before it knows the others.
+/// Introductions per trigger. One is not enough, because a seed may not yet know about gateways that join together.
 const INTRODUCTIONS: u32 = 4;
-/// Time after a restart in which no member is reported as down. Chitchat needs two heartbeats of each one.
+/// No member is reported as down for this long after a restart, because chitchat needs two heartbeats from each.
 const SETTLE_MS: u64 = 4 * GOSSIP_INTERVAL.as_millis() as u64;
 const RESTART_DELAY: Duration = Duration::from_secs(1);
 const REPLICA_ID_KEY: &str = "life";
@@ -58,13 +63,13 @@ struct Service {
     tunnel: Tunnel,
 }
 
-/// Reason for the end of one chitchat instance.
+/// Why a chitchat instance ended.
 enum Ended {
     /// The receiver of the changes was dropped.
     ReceiverDropped,
     /// Chitchat failed.
     Failed(String),
-    /// Chitchat contains a generation of this gateway that is at least as high as the current one.
+    /// Peers remember this gateway under a generation that is at least as high as the current one.
     HigherGeneration(u64),
 }
 
@@ -97,18 +102,15 @@ impl Service {
         self.config.shared.platform.mono()
     }
 
+    /// Runs chitchat, restarting it whenever it ends, until the receiver of `changes` is dropped.
     async fn run_instances(&self, changes: &mpsc::Sender<MemberChange>) {
         let mut members = LiveMembers::default();
         let mut last_generation = 0;
         let mut settled_at = self.now();
         loop {
-            let generation = self
-                .config
-                .shared
-                .platform
-                .wall()
-                .0
-                .max(last_generation + 1);
+            // Using the wall clock keeps generations increasing across process restarts.
+            let wall_ms = self.config.shared.platform.wall().0;
+            let generation = wall_ms.max(last_generation + 1);
             last_generation = generation;
             let replica_id = self.config.local.identity.replica_id;
             let keys = vec![
@@ -116,6 +118,7 @@ impl Service {
                 #[cfg(feature = "next-wire")]
                 ("added".to_owned(), "ignored by older versions".to_owned()),
             ];
+
             match spawn_chitchat(self.chitchat_config(generation), keys, &self.tunnel).await {
                 Ok(handle) => {
                     let ended = self.watch(&handle, &mut members, settled_at, changes).await;
@@ -137,12 +140,14 @@ impl Service {
                 }
                 Err(error) => warn!(%error, "cannot start the membership service; retrying"),
             }
+
             self.config.shared.counters.membership_restarts.add(1);
             sleep(RESTART_DELAY).await;
             settled_at = self.now().plus_ms(SETTLE_MS);
         }
     }
 
+    /// Configures chitchat without seeds, since it can only talk to peers that are already connected.
     fn chitchat_config(&self, generation: u64) -> ChitchatConfig {
         let local = &self.config.local;
         ChitchatConfig {
@@ -169,7 +174,9 @@ impl Service {
         }
     }
 
-    /// Reports changes of the live members until the instance ends.
+    /// Reports membership changes and sends introductions until this chitchat instance ends.
+    ///
+    /// No member is reported as down before `settled_at`.
     async fn watch(
         &self,
         handle: &ChitchatHandle,
@@ -182,39 +189,49 @@ impl Service {
         let mut live = handle
             .with_chitchat(|chitchat| chitchat.live_nodes_watcher())
             .await;
-        let (mut known, mut introductions) = (BTreeSet::new(), INTRODUCTIONS);
-        let mut has_news = false;
+        let mut known = BTreeSet::new();
+        let mut introductions = INTRODUCTIONS;
+        let mut found_unlinked_member = false;
+
         loop {
             tokio::select! {
                 ended = &mut terminated => {
-                    // The text can contain a backtrace. Its first line states the error.
+                    // Keep only the first line, because the rest may be a backtrace.
                     let text = ended.map_or_else(|error| error.to_string(), |()| "shut down".to_owned());
                     return Ended::Failed(text.lines().next().unwrap_or_default().to_owned());
                 }
                 changed = live.changed() => if changed.is_err() {
-                    return Ended::Failed("the watcher of live members has ended".to_owned());
+                    return Ended::Failed("the live member watcher has stopped".to_owned());
                 },
                 () = self.tunnel.connected.notified(), if introductions == 0 => introductions = INTRODUCTIONS,
                 () = sleep(if introductions > 0 { INTRODUCTION_INTERVAL } else { GOSSIP_INTERVAL }) => {}
             }
-            if let Some(higher) = handle.with_chitchat(|it| higher_generation(it)).await {
+            if let Some(higher) = handle
+                .with_chitchat(|chitchat| higher_generation(chitchat))
+                .await
+            {
                 return Ended::HigherGeneration(higher);
             }
+
             let mut found = handle
-                .with_chitchat(|it| self.discover(it, &mut known))
+                .with_chitchat(|chitchat| self.discover(chitchat, &mut known))
                 .await;
-            let linked = self.tunnel.peers();
-            let is_unlinked = |it: &MemberChange| matches!(it, MemberChange::Discovered(_, address) if !linked.contains(address));
-            if found.iter().any(is_unlinked) {
-                (introductions, has_news) = (INTRODUCTIONS, true);
+            if self.has_unlinked_member(&found) {
+                introductions = INTRODUCTIONS;
+                found_unlinked_member = true;
             }
             introductions = introductions.saturating_sub(1);
-            has_news &= introductions > 0;
-            // A new gateway dials all members. If each of them gossiped then, one start would cost N² entries.
-            let is_urgent = has_news || known.len() <= GROUP_PEERS;
+            if introductions == 0 {
+                found_unlinked_member = false;
+            }
+
+            // A new gateway dials every member. If they all gossiped in response, one join would cost N² entries. So a
+            // large mesh sends the extra rounds only after discovering a member that is not connected yet.
+            let is_urgent = found_unlinked_member || known.len() <= GROUP_PEERS;
             if is_urgent || introductions == 0 {
                 self.introduce_peers(handle, &known, introductions > 0);
             }
+
             let entries: Vec<LiveEntry> = live
                 .borrow_and_update()
                 .iter()
@@ -229,7 +246,13 @@ impl Service {
         }
     }
 
-    /// Converts an entry of another gateway.
+    /// Returns whether `changes` includes a newly discovered member that we have no connection to.
+    fn has_unlinked_member(&self, changes: &[MemberChange]) -> bool {
+        let linked = self.tunnel.peers();
+        changes.iter().any(|change| matches!(change, MemberChange::Discovered(_, address) if !linked.contains(address)))
+    }
+
+    /// Converts chitchat's state for one gateway. Returns `None` for this gateway itself.
     fn entry(&self, id: &ChitchatId, state: &NodeState) -> Option<LiveEntry> {
         let replica_id = state
             .get(REPLICA_ID_KEY)
@@ -243,31 +266,35 @@ impl Service {
         })
     }
 
-    /// Updates `known`, and returns the new members. Waiting until chitchat finds them live would take several rounds.
+    /// Replaces `known` with all members that chitchat has heard of, and returns the new ones. These are reported
+    /// immediately, because confirming that they are live takes several gossip rounds.
     fn discover(
         &self,
         chitchat: &Chitchat,
         known: &mut BTreeSet<(SocketAddr, ReplicaId)>,
     ) -> Vec<MemberChange> {
-        let (before, mut found) = (std::mem::take(known), Vec::new());
-        // The highest generation of an address comes first, so that the plan expects it there.
+        let previously_known = std::mem::take(known);
+        let mut found = Vec::new();
+
+        // Visit the highest generation first, because the dial plan keeps the first replica ID it sees at an address.
         for (id, state) in chitchat.node_states().iter().rev() {
-            if let Some(LiveEntry {
-                address,
-                replica_id: Some(replica_id),
-                ..
-            }) = self.entry(id, state)
-            {
-                known.insert((address, replica_id));
-                if !before.contains(&(address, replica_id)) {
-                    found.push(MemberChange::Discovered(replica_id, address));
-                }
+            let Some(entry) = self.entry(id, state) else {
+                continue;
+            };
+            let Some(replica_id) = entry.replica_id else {
+                continue;
+            };
+
+            known.insert((entry.address, replica_id));
+            if !previously_known.contains(&(entry.address, replica_id)) {
+                found.push(MemberChange::Discovered(replica_id, entry.address));
             }
         }
         found
     }
 
-    /// Gossips with a linked peer. Chitchat has no seeds, so one that it does not contain yet is preferred.
+    /// Starts a gossip round with a random connected peer that chitchat does not know yet. If it knows them all, any
+    /// connected peer is used, but only when there are changes to spread.
     fn introduce_peers(
         &self,
         handle: &ChitchatHandle,
@@ -285,17 +312,17 @@ impl Service {
         } else {
             missing
         };
-        if let Some(nth) =
-            (random_seed(&*self.config.shared.platform) as usize).checked_rem(peers.len())
-        {
+
+        let random = random_seed(&*self.config.shared.platform) as usize;
+        if !peers.is_empty() {
             // This fails only if chitchat has ended, which its termination watcher reports.
-            let _ = handle.gossip(peers[nth]);
+            let _ = handle.gossip(peers[random % peers.len()]);
         }
     }
 }
 
-/// Returns the highest other generation of this gateway that is not lower than the current one. It belongs to an
-/// earlier replica ID with a clock that was ahead.
+/// Returns the highest generation that competes with this gateway's current one, if any. Such a generation is left over
+/// from an earlier run whose clock was ahead.
 fn higher_generation(chitchat: &Chitchat) -> Option<u64> {
     let own = chitchat.self_chitchat_id();
     let others = chitchat

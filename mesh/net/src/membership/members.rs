@@ -1,7 +1,7 @@
-//! The live members, one per address: the one with the highest generation.
+//! Turns snapshots of the gossip state into "member up" and "member down" events.
 //!
-//! After a restart of a gateway, entries of its previous generation remain for a while. They must not replace the new
-//! one.
+//! A gateway gets a higher *generation* each time it restarts. Its old entries linger in the gossip state for a while,
+//! so only the highest generation at each address counts.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -10,28 +10,31 @@ use covey_crdt::id::ReplicaId;
 
 use super::service::MemberChange;
 
-/// Addresses with a stored highest generation.
+/// The maximum number of addresses whose highest generation is remembered.
 const ADDRESSES_MAX: usize = 4_096;
 
-/// A live entry of the membership service.
+/// A gateway that the gossip layer considers live.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct LiveEntry {
     pub(super) address: SocketAddr,
     pub(super) generation: u64,
-    /// `None` until the keys of the entry have arrived.
+    /// `None` until the gateway's replica ID has arrived through gossip.
     pub(super) replica_id: Option<ReplicaId>,
 }
 
-/// The members at the last update.
+/// The live members as of the last update.
 #[derive(Debug, Default)]
 pub(super) struct LiveMembers {
+    /// The generation and replica ID last reported as up at each address.
     live: BTreeMap<SocketAddr, (u64, ReplicaId)>,
+    /// The highest generation ever seen at each address.
     highest: BTreeMap<SocketAddr, u64>,
 }
 
 impl LiveMembers {
-    /// Updates the members from the live entries of the other gateways, and returns the changes. `may_remove` is
-    /// `false` shortly after a restart of the service, when some entries have not arrived yet.
+    /// Compares the currently live `entries` with the previous update, and returns the changes.
+    ///
+    /// Pass `false` for `may_remove` shortly after the service restarts, while `entries` may still be incomplete.
     pub(super) fn update(&mut self, entries: &[LiveEntry], may_remove: bool) -> Vec<MemberChange> {
         for entry in entries {
             if self.highest.len() < ADDRESSES_MAX || self.highest.contains_key(&entry.address) {
@@ -39,6 +42,7 @@ impl LiveMembers {
                 *highest = (*highest).max(entry.generation);
             }
         }
+
         let present = self.select(entries);
         let mut changes = Vec::new();
         for (address, entry) in &present {
@@ -54,6 +58,7 @@ impl LiveMembers {
                 None => changes.push(MemberChange::Up(replica_id, *address)),
             }
         }
+
         if may_remove {
             self.live.retain(|address, (_, replica_id)| {
                 let is_live = present.contains_key(address);
@@ -70,8 +75,8 @@ impl LiveMembers {
         changes
     }
 
-    /// Selects one entry per address: the highest generation. The current member is kept until the keys of the new
-    /// generation have arrived.
+    /// Selects the entry with the highest generation at each address. The current member is kept until its successor's
+    /// replica ID is known.
     fn select(&self, entries: &[LiveEntry]) -> BTreeMap<SocketAddr, LiveEntry> {
         let mut selected: BTreeMap<SocketAddr, LiveEntry> = BTreeMap::new();
         for entry in entries {
@@ -79,14 +84,15 @@ impl LiveMembers {
                 .live
                 .get(&entry.address)
                 .is_some_and(|(generation, _)| *generation == entry.generation);
-            if !is_current
-                && self
-                    .highest
-                    .get(&entry.address)
-                    .is_some_and(|highest| *highest != entry.generation)
-            {
+            let is_superseded = self
+                .highest
+                .get(&entry.address)
+                .is_some_and(|highest| *highest != entry.generation);
+            if is_superseded && !is_current {
                 continue;
             }
+
+            // Prefer an entry with a known replica ID, and then the higher generation.
             let best = selected.entry(entry.address).or_insert(*entry);
             if (entry.replica_id.is_some(), entry.generation)
                 > (best.replica_id.is_some(), best.generation)

@@ -1,7 +1,8 @@
-//! The membership service: reports which gateways are live and at which address they can be dialled. It only
-//! decides whom to dial: [`super::failure_detector`] is faster, and decides whose load counts.
+//! The membership service, which discovers other gateways and their addresses.
 //!
-//! Its messages travel inside the connections of the mesh, never over a separate port.
+//! Membership only determines whom to dial. The faster [`crate::failure_detector`] decides whether a peer's load
+//! reports still count. Membership messages are tunnelled through the mesh's QUIC connections, so they need no port of
+//! their own.
 
 mod chitchat;
 mod members;

@@ -1,69 +1,85 @@
-//! Checks a membership message before chitchat decodes it. Chitchat's decoder does not limit its output: a message of
-//! 65 kB can expand to 195 MB. These checks cover the outer structure and the expanded size.
+//! Protects chitchat, the gossip library, from decompression bombs.
 //!
-//! Sources of the format: chitchat 0.13 `message_serialize.rs` and `serialize.rs`; zstd frame format, RFC 8878 sections
-//! 3.1.1.1 and 3.1.1.2.
+//! Chitchat's decoder does not limit its output, so a 65 kB message can expand to 195 MB. This module validates a
+//! message's outer structure and decompressed size without decompressing it.
+//!
+//! The formats are defined in chitchat 0.13 (`message_serialize.rs` and `serialize.rs`) and, for zstd frames, in RFC
+//! 8878, sections 3.1.1.1 and 3.1.1.2.
 
-/// Bytes of the largest datagram that chitchat sends.
+/// The size of the largest datagram that chitchat sends.
 pub(super) const MESSAGE_BYTES_MAX: u32 = 65_507;
-/// Expanded size of all blocks of a message.
+/// The limit on a message's total decompressed size.
 const EXPANDED_BYTES_MAX: u64 = 256 * 1024;
-/// Blocks in a message.
+/// The maximum number of blocks in a message.
 const BLOCKS_MAX: usize = 64;
 
 const MAGIC: [u8; 2] = 45_139u16.to_le_bytes();
 const VERSION: u8 = 1;
 const ZSTD_MAGIC: [u8; 4] = 0xfd2f_b528_u32.to_le_bytes();
 
-/// Reason for rejecting a message. Fault: peer. The message is dropped and counted.
+// Chitchat's message types.
+const SYN: u8 = 0;
+const SYN_ACK: u8 = 1;
+const ACK: u8 = 2;
+const BAD_CLUSTER: u8 = 3;
+
+// Chitchat's block types.
+const NO_MORE_BLOCKS: u8 = 0;
+const COMPRESSED_BLOCK: u8 = 1;
+const UNCOMPRESSED_BLOCK: u8 = 2;
+
+/// Why a peer's message was rejected. The caller drops and counts the message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub(super) enum RejectMessage {
-    /// It is not a message of the supported version.
+    /// The message is malformed or has an unsupported version.
     #[error("not a membership message")]
-    Shape,
-    /// It has too many blocks, its expanded size is too large, or a block does not state its size.
+    Malformed,
+    /// The message has too many blocks, decompresses to too many bytes, or has a block of unknown size.
     #[error("the expanded membership message is too large")]
     TooLarge,
 }
 
-/// Checks a message.
+/// Checks that a message is well formed and safe to decompress.
 pub(super) fn scan(message: &[u8]) -> Result<(), RejectMessage> {
     if message.len() > MESSAGE_BYTES_MAX as usize {
-        return Err(RejectMessage::Shape);
+        return Err(RejectMessage::Malformed);
     }
+
     let mut scan = Scan {
         rest: message,
         blocks: 0,
         expanded: 0,
     };
     if scan.take(2)? != MAGIC || scan.byte()? != VERSION {
-        return Err(RejectMessage::Shape);
+        return Err(RejectMessage::Malformed);
     }
+
     match scan.byte()? {
-        // Syn: digest, cluster name.
-        0 => {
+        // A digest and the cluster name.
+        SYN => {
             scan.stream()?;
             let length = scan.u16()?;
             scan.take(length)?;
         }
-        // SynAck: digest, delta.
-        1 => {
+        // A digest and a delta.
+        SYN_ACK => {
             scan.stream()?;
             scan.stream()?;
         }
-        // Ack: delta.
-        2 => scan.stream()?,
-        // Wrong cluster.
-        3 => {}
-        _ => return Err(RejectMessage::Shape),
+        // A delta.
+        ACK => scan.stream()?,
+        BAD_CLUSTER => {}
+        _ => return Err(RejectMessage::Malformed),
     }
+
     if scan.rest.is_empty() {
         Ok(())
     } else {
-        Err(RejectMessage::Shape)
+        Err(RejectMessage::Malformed)
     }
 }
 
+/// A cursor over a message, with running totals of its blocks and their decompressed bytes.
 struct Scan<'a> {
     rest: &'a [u8],
     blocks: usize,
@@ -75,7 +91,7 @@ impl<'a> Scan<'a> {
         let (taken, rest) = self
             .rest
             .split_at_checked(bytes)
-            .ok_or(RejectMessage::Shape)?;
+            .ok_or(RejectMessage::Malformed)?;
         self.rest = rest;
         Ok(taken)
     }
@@ -89,20 +105,22 @@ impl<'a> Scan<'a> {
         Ok(usize::from(u16::from_le_bytes([bytes[0], bytes[1]])))
     }
 
-    /// Checks a sequence of blocks: kind, length, bytes. Kind 0 ends it.
+    /// Skips a sequence of blocks, each encoded as type, length and content, and enforces the size limits.
     fn stream(&mut self) -> Result<(), RejectMessage> {
         loop {
             let kind = self.byte()?;
-            if kind == 0 {
+            if kind == NO_MORE_BLOCKS {
                 return Ok(());
             }
+
             let length = self.u16()?;
             let block = self.take(length)?;
             self.expanded += match kind {
-                1 => zstd_content_bytes(block).ok_or(RejectMessage::TooLarge)?,
-                2 => block.len() as u64,
-                _ => return Err(RejectMessage::Shape),
+                COMPRESSED_BLOCK => zstd_content_bytes(block).ok_or(RejectMessage::TooLarge)?,
+                UNCOMPRESSED_BLOCK => block.len() as u64,
+                _ => return Err(RejectMessage::Malformed),
             };
+
             self.blocks += 1;
             if self.blocks > BLOCKS_MAX || self.expanded > EXPANDED_BYTES_MAX {
                 return Err(RejectMessage::TooLarge);
@@ -111,10 +129,12 @@ impl<'a> Scan<'a> {
     }
 }
 
-/// Returns the expanded size of a block. It must be exactly one zstd frame that states its content size, which the
-/// decoder enforces.
+/// Returns a block's decompressed size, or `None` unless the block is exactly one zstd frame that declares its size.
+/// The declared size can be trusted, because the zstd decoder enforces it.
 fn zstd_content_bytes(block: &[u8]) -> Option<u64> {
     let rest = block.strip_prefix(&ZSTD_MAGIC)?;
+
+    // The frame header descriptor gives the widths of the optional header fields.
     let (descriptor, rest) = rest.split_first()?;
     let single_segment = descriptor & 0x20 != 0;
     let window_bytes = usize::from(!single_segment);
@@ -126,6 +146,8 @@ fn zstd_content_bytes(block: &[u8]) -> Option<u64> {
         2 => 4,
         _ => 8,
     };
+
+    // The content size is little-endian, and its two-byte form has an offset of 256.
     let rest = rest.get(window_bytes + dictionary_bytes..)?;
     let (size, rest) = rest.split_at_checked(size_bytes)?;
     let mut content = size
@@ -135,6 +157,8 @@ fn zstd_content_bytes(block: &[u8]) -> Option<u64> {
     if size_bytes == 2 {
         content += 256;
     }
+
+    // Only the optional checksum may follow the data. A second frame could hide more content.
     let checksum_bytes = if descriptor & 4 != 0 { 4 } else { 0 };
     (skip_zstd_blocks(rest)?.len() == checksum_bytes).then_some(content)
 }
@@ -142,12 +166,14 @@ fn zstd_content_bytes(block: &[u8]) -> Option<u64> {
 /// Skips the blocks of a zstd frame and returns the remaining bytes.
 fn skip_zstd_blocks(mut rest: &[u8]) -> Option<&[u8]> {
     loop {
+        // In a block header, bit 0 marks the last block, bits 1-2 hold the type, and the rest hold the size.
         let (header, after) = rest.split_first_chunk::<3>()?;
         let header = u32::from_le_bytes([header[0], header[1], header[2], 0]);
         let size = (header >> 3) as usize;
         let stored = match header >> 1 & 3 {
+            // A raw or compressed block.
             0 | 2 => size,
-            // One byte repeated `size` times.
+            // A run-length block stores one byte, which is repeated `size` times.
             1 => 1,
             _ => return None,
         };
@@ -196,7 +222,7 @@ mod tests {
             }
             assert_eq!(
                 scan(&[&whole[..], &[0]].concat()),
-                Err(RejectMessage::Shape)
+                Err(RejectMessage::Malformed)
             );
         }
     }
@@ -227,12 +253,12 @@ mod tests {
     fn other_versions_and_kinds_are_rejected() {
         let mut old = message(3, &[]);
         old[2] = 0;
-        assert_eq!(scan(&old), Err(RejectMessage::Shape));
-        assert_eq!(scan(&message(4, &[])), Err(RejectMessage::Shape));
-        assert_eq!(scan(b""), Err(RejectMessage::Shape));
+        assert_eq!(scan(&old), Err(RejectMessage::Malformed));
+        assert_eq!(scan(&message(4, &[])), Err(RejectMessage::Malformed));
+        assert_eq!(scan(b""), Err(RejectMessage::Malformed));
         assert_eq!(
             scan(&vec![0; MESSAGE_BYTES_MAX as usize + 1]),
-            Err(RejectMessage::Shape)
+            Err(RejectMessage::Malformed)
         );
     }
 }

@@ -1,6 +1,4 @@
-//! Interface of the membership service.
-//!
-//! Tests use a simulated one.
+//! The interface between the driver and peer discovery, which lets tests substitute a simulated service.
 
 use std::fmt;
 use std::net::SocketAddr;
@@ -15,21 +13,21 @@ use crate::identity::LocalPeer;
 use crate::platform::Task;
 use crate::shared::Shared;
 
-/// Changes that wait for the loop.
+/// Capacity of the channel that carries membership changes to the driver loop.
 pub(crate) const CHANGES_MAX: usize = 256;
 
-/// A change of the live members.
+/// A change in mesh membership.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum MemberChange {
-    /// The replica ID was at the address. It is not known yet whether it still runs.
+    /// A gateway was seen at this address, but may no longer be running.
     Discovered(ReplicaId, SocketAddr),
-    /// The replica ID is live and accepts connections at the address.
+    /// The gateway is live and accepts connections at this address.
     Up(ReplicaId, SocketAddr),
-    /// The replica ID is not live any longer.
+    /// The gateway is no longer live.
     Down(ReplicaId),
 }
 
-/// The membership service of one replica ID.
+/// A peer discovery service. A new one is created whenever switching to a new replica ID.
 pub(crate) trait Membership: fmt::Debug + Send + Sync {
     /// Reports changes until the receiver is dropped.
     fn run(self: Arc<Self>, changes: mpsc::Sender<MemberChange>) -> Task<()>;
@@ -43,7 +41,7 @@ pub(crate) trait Membership: fmt::Debug + Send + Sync {
     ) -> Task<Result<(), FrameError>>;
 }
 
-/// Configuration of the membership service of one replica ID.
+/// The inputs for creating a membership service.
 #[derive(Debug)]
 pub(crate) struct MembershipConfig {
     pub(crate) local: Arc<LocalPeer>,
@@ -51,5 +49,5 @@ pub(crate) struct MembershipConfig {
     pub(crate) shared: Arc<Shared>,
 }
 
-/// Creates the membership service of a replica ID. Tests use a simulated one.
+/// A factory for membership services.
 pub(crate) type MakeMembership = Box<dyn Fn(MembershipConfig) -> Arc<dyn Membership> + Send + Sync>;

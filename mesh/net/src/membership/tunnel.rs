@@ -1,8 +1,8 @@
-//! Forwards chitchat's datagrams through the connections of the mesh.
+//! Tunnels the datagrams of chitchat, the gossip library, through the mesh's QUIC connections.
 //!
-//! Chitchat sends and receives messages only through a UDP socket. It therefore has a socket on the loopback interface,
-//! and each connection has a proxy socket that exchanges datagrams with it. A peer is identified by the address that it
-//! advertises on its connection, never by a UDP source address.
+//! Chitchat can only exchange messages over a UDP socket, so it gets one on the loopback interface. Each QUIC
+//! connection has a loopback *proxy* socket that stands in for the peer and relays datagrams to and from a stream.
+//! Peers are identified by the address that they advertise on their connection, never by a UDP source address.
 
 use std::collections::BTreeMap;
 use std::net::{Ipv4Addr, SocketAddr};
@@ -20,23 +20,25 @@ use tokio::sync::{Notify, watch};
 
 use super::scan::{MESSAGE_BYTES_MAX, scan};
 use crate::counters::NetCounters;
-use crate::framing::{FrameError, prefix, read_bounded};
+use crate::framing::{FrameError, length_prefix, read_bounded};
 
 /// A free port on the loopback interface.
 const LOOPBACK: SocketAddr = SocketAddr::new(std::net::IpAddr::V4(Ipv4Addr::LOCALHOST), 0);
 
+/// Maps between the peers' advertised addresses and their proxy sockets.
 #[derive(Debug, Default)]
 struct Routes {
     proxy_of_peer: BTreeMap<SocketAddr, SocketAddr>,
     peer_of_proxy: BTreeMap<SocketAddr, SocketAddr>,
 }
 
-/// The proxy sockets of the peers, and the address of chitchat's socket.
+/// The transport that chitchat runs on.
 #[derive(Clone, Debug)]
 pub(super) struct Tunnel {
     routes: Arc<Mutex<Routes>>,
     /// Notified for each new connection.
     pub(super) connected: Arc<Notify>,
+    /// The address of chitchat's socket, which changes when chitchat restarts.
     chitchat: Arc<watch::Sender<Option<SocketAddr>>>,
 }
 
@@ -51,7 +53,7 @@ impl Default for Tunnel {
 }
 
 impl Tunnel {
-    /// Returns the peers with a connection.
+    /// Returns the advertised addresses of all connected peers.
     pub(super) fn peers(&self) -> Vec<SocketAddr> {
         self.routes.lock().proxy_of_peer.keys().copied().collect()
     }
@@ -69,7 +71,7 @@ impl Tunnel {
     }
 }
 
-/// Removes a route at the end of its connection, unless a newer connection has replaced it.
+/// A guard that removes a route when dropped, unless a newer connection has replaced the route.
 struct Route {
     tunnel: Tunnel,
     peer: SocketAddr,
@@ -91,7 +93,7 @@ impl Transport for Tunnel {
     async fn open(&self, _: SocketAddr) -> anyhow::Result<Box<dyn Socket>> {
         let socket = ChitchatSocket::open(LOOPBACK).await?;
         self.chitchat.send_replace(Some(socket.local_addr()?));
-        Ok(Box::new(Translated {
+        Ok(Box::new(TunnelSocket {
             socket,
             tunnel: self.clone(),
         }))
@@ -99,17 +101,18 @@ impl Transport for Tunnel {
 }
 
 /// Chitchat's socket. It translates between the addresses of peers and proxies.
-struct Translated {
+struct TunnelSocket {
     socket: ChitchatSocket,
     tunnel: Tunnel,
 }
 
 #[async_trait]
-impl Socket for Translated {
+impl Socket for TunnelSocket {
     fn local_addr(&self) -> anyhow::Result<SocketAddr> {
         self.socket.local_addr()
     }
 
+    /// Sends a message to the peer's proxy, or drops it if the peer is not connected.
     async fn send(
         &mut self,
         to: SocketAddr,
@@ -119,7 +122,8 @@ impl Socket for Translated {
         let Some(proxy) = proxy else {
             return Ok(SendOutcome { num_bytes_sent: 0 });
         };
-        // If the proxy has just been closed, the datagram is lost. An error would stop chitchat.
+
+        // The proxy may have just closed. Treat that as a lost datagram, because an error would stop chitchat.
         Ok(self
             .socket
             .send(proxy, envelope)
@@ -127,6 +131,7 @@ impl Socket for Translated {
             .unwrap_or(SendOutcome { num_bytes_sent: 0 }))
     }
 
+    /// Receives the next message from a known proxy, and attributes it to the peer behind that proxy.
     async fn recv(&mut self) -> anyhow::Result<RecvOutcome> {
         loop {
             let outcome = self.socket.recv().await?;
@@ -147,8 +152,7 @@ impl Socket for Translated {
     }
 }
 
-/// Forwards messages between the membership stream of a connection and chitchat, until either ends. The dialler opens
-/// the stream with an empty message, so that the peer can accept it.
+/// Relays messages between chitchat and a connection's membership stream until the stream or the tunnel closes.
 pub(super) async fn forward(
     tunnel: &Tunnel,
     counters: &NetCounters,
@@ -162,8 +166,10 @@ pub(super) async fn forward(
         connection.accept_bi().await?
     };
     if is_dialler {
+        // The peer only sees a QUIC stream once it carries data, so start with an empty message.
         send.write_all(&0u32.to_le_bytes()).await?;
     }
+
     let ended = |_: std::io::Error| FrameError::Ended;
     let proxy = UdpSocket::bind(LOOPBACK).await.map_err(ended)?;
     let mut chitchat = tunnel.chitchat.subscribe();
@@ -171,11 +177,12 @@ pub(super) async fn forward(
         .wait_for(Option::is_some)
         .await
         .map_err(|_| FrameError::Ended)?;
-    // The kernel drops datagrams from other local processes, because the socket is connected.
+    // Connecting the socket makes the kernel drop datagrams from other local processes.
     proxy
         .connect(address.ok_or(FrameError::Ended)?)
         .await
         .map_err(ended)?;
+
     let _route = tunnel.add_route(peer, proxy.local_addr().map_err(ended)?);
     tokio::select! {
         result = send_messages(counters, &proxy, &mut chitchat, &mut send) => result,
@@ -183,6 +190,7 @@ pub(super) async fn forward(
     }
 }
 
+/// Copies chitchat's datagrams from the proxy to the peer's stream, and reconnects the proxy if chitchat restarts.
 async fn send_messages(
     counters: &NetCounters,
     proxy: &UdpSocket,
@@ -193,10 +201,14 @@ async fn send_messages(
     loop {
         tokio::select! {
             received = proxy.recv(&mut buffer) => {
-                // An error means that chitchat's socket was closed. It is reopened soon.
-                let Ok(bytes) = received else { tokio::task::yield_now().await; continue };
+                let Ok(bytes) = received else {
+                    // Chitchat closed its socket, and will open a new one shortly.
+                    tokio::task::yield_now().await;
+                    continue;
+                };
+
                 let message = &buffer[..bytes];
-                send.write_all(&prefix(message)).await?;
+                send.write_all(&length_prefix(message)).await?;
                 send.write_all(message).await?;
                 counters.membership_messages_out.add(1);
                 counters.membership_bytes_out.add(bytes as u64);
@@ -212,6 +224,7 @@ async fn send_messages(
     }
 }
 
+/// Validates the messages on the peer's stream, and passes them to chitchat through the proxy.
 async fn receive_messages(
     counters: &NetCounters,
     proxy: &UdpSocket,
@@ -226,6 +239,7 @@ async fn receive_messages(
             counters.membership_refused.add(1);
             continue;
         }
+
         counters.membership_messages_in.add(1);
         // The datagram is lost if the socket buffer is full or chitchat is restarting. Gossip tolerates this.
         let _ = proxy.send(&message).await;

@@ -14,7 +14,7 @@ const SOON: Duration = Duration::from_secs(10);
 #[test]
 fn the_clone_of_a_linked_gateway_takes_a_new_replica_id_and_the_original_keeps_its_own() {
     run(async {
-        let mut world = World::of(1, Paths::calm(), 3);
+        let mut world = World::with_gateways(1, Paths::healthy(), 3);
         world.until("linked and clean", SOON, World::agrees).await;
         world.pass(Duration::from_secs(6)).await;
         assert!(world.place(2, 40));
@@ -33,7 +33,11 @@ fn the_clone_of_a_linked_gateway_takes_a_new_replica_id_and_the_original_keeps_i
             })
             .await;
         world
-            .until("all four are linked and complete", SOON, World::is_whole)
+            .until(
+                "all four are linked and complete",
+                SOON,
+                World::has_converged,
+            )
             .await;
         assert_eq!(world.process(2).mesh.replica_id(), original);
         assert_eq!(world.process(2).mesh.metrics().new_replica_ids, 0);
@@ -60,10 +64,10 @@ fn the_clone_of_a_linked_gateway_takes_a_new_replica_id_and_the_original_keeps_i
 #[test]
 fn a_gateway_that_was_restored_from_a_snapshot_takes_a_new_replica_id() {
     run(async {
-        let mut world = World::of(2, Paths::calm(), 3);
+        let mut world = World::with_gateways(2, Paths::healthy(), 3);
         world.until("linked and clean", SOON, World::agrees).await;
         assert!((0..3).all(|index| world.place(index, 40)));
-        world.until("complete", SOON, World::is_whole).await;
+        world.until("complete", SOON, World::has_converged).await;
         let replica_id = world.process(2).mesh.replica_id();
         world.crash(2);
         let restored = world.start(ProcessConfig {
@@ -77,7 +81,7 @@ fn a_gateway_that_was_restored_from_a_snapshot_takes_a_new_replica_id() {
             })
             .await;
         world
-            .until("all are linked and complete", SOON, World::is_whole)
+            .until("all are linked and complete", SOON, World::has_converged)
             .await;
         assert_eq!(world.process(restored).mesh.metrics().new_replica_ids, 1);
     });
@@ -91,11 +95,11 @@ fn a_gateway_that_has_lost_its_link_is_not_taken_for_a_clone() {
 fn lose_link(seeds: Range<u64>) {
     for seed in seeds {
         run(async {
-            let mut world = World::of(
+            let mut world = World::with_gateways(
                 seed,
                 Paths {
                     loss_permille: 50,
-                    ..Paths::calm()
+                    ..Paths::healthy()
                 },
                 2,
             );

@@ -50,9 +50,9 @@ struct Outgoing {
 impl Endpoint {
     fn start(simulation: &Simulation, index: usize, others: &[usize]) -> Self {
         let (setup, _) = Process::setup(simulation, &gateway(index, others));
-        let base = setup.base.expect("the mesh is on");
+        let resources = setup.resources.expect("the mesh is on");
         let network = Network::start(
-            &base,
+            &resources,
             &setup.shared,
             &setup.config.node,
             setup.state.replica_id(),
@@ -82,7 +82,7 @@ impl Endpoint {
         }
         tokio::time::sleep_until(until).await;
         let now = self.network.context.now();
-        self.links.decide(now);
+        self.links.handle_timeouts(now);
         let _ = self.links.tick(now);
         self.handle_inputs();
     }
@@ -213,7 +213,7 @@ async fn exchange(seed: u64) -> [u64; 3] {
         }
     }
     world.simulation.network.restore_all();
-    world.simulation.network.set_paths(Paths::calm());
+    world.simulation.network.set_paths(Paths::healthy());
     for _ in 0..600 {
         for endpoint in &mut endpoints {
             endpoint.work(STEP, usize::MAX).await;

@@ -13,16 +13,16 @@ use super::rng::SeededRng;
 use super::{now, run};
 use crate::StateConfig;
 use crate::saver::Saver;
-use crate::shared::{RunState, Shared};
+use crate::shared::{Shared, ThreadState};
 
 fn lone_gateway() -> (Arc<Shared>, Node) {
     let platform = Arc::new(VirtualPlatform::new(
-        Network::new(0, Paths::calm(), now()),
+        Network::new(0, Paths::healthy(), now()),
         ([127, 0, 0, 1], 7080).into(),
         now(),
         SeededRng::new(0, "a"),
     ));
-    let state = RunState::new(ReplicaId(1), "a", Default::default());
+    let state = ThreadState::new(ReplicaId(1), "a", Default::default());
     let shared = Arc::new(Shared::new(platform, Arc::new(state)));
     let config = NodeConfig::new(GatewayName::new("a").expect("a name"));
     let (mono, wall) = (shared.platform.mono(), shared.platform.wall());

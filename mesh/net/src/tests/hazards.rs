@@ -23,7 +23,7 @@ const fn ms(ms: u64) -> Duration {
 
 /// Starts gateways and waits until their links are settled.
 async fn settled(seed: u64, gateways: usize) -> World {
-    let mut world = World::of(seed, Paths::calm(), gateways);
+    let mut world = World::with_gateways(seed, Paths::healthy(), gateways);
     world.until("linked and clean", SOON, World::agrees).await;
     world.pass(ms(6_000)).await;
     world
@@ -66,7 +66,7 @@ fn cuts_heal(cuts_ms: &[u64]) {
                 .until(
                     &format!("whole after a cut of {cut_ms} ms"),
                     HEAL,
-                    World::is_whole,
+                    World::has_converged,
                 )
                 .await;
             eprintln!("a cut of {cut_ms} ms healed in {took:?}");
@@ -81,7 +81,7 @@ fn a_half_open_link_is_replaced_when_the_peer_dials_again() {
     let mut tried = 0;
     for seed in 0..12 {
         run(async {
-            let mut world = World::new(seed, Paths::calm());
+            let mut world = World::new(seed, Paths::healthy());
             world.start(gateway(0, &[1]));
             world.start(gateway(1, &[]));
             world.until("linked and clean", SOON, World::agrees).await;
@@ -117,7 +117,7 @@ fn a_half_open_link_is_replaced_when_the_peer_dials_again() {
                 })
                 .await;
             assert!(world.place(1, 5));
-            world.until("whole", HEAL, World::is_whole).await;
+            world.until("whole", HEAL, World::has_converged).await;
             world.pass(ms(3_000)).await;
             assert_eq!(
                 world.process(1).mesh.metrics().dials,
@@ -137,12 +137,12 @@ fn simultaneous_dials_result_in_one_stable_link() {
 fn dial_simultaneously(seeds: Range<u64>) {
     for seed in seeds {
         run(async {
-            let mut world = World::of(
+            let mut world = World::with_gateways(
                 seed,
                 Paths {
                     delay_us: 20_000,
                     jitter_us: 5_000,
-                    ..Paths::calm()
+                    ..Paths::healthy()
                 },
                 2,
             );
@@ -174,7 +174,9 @@ fn a_restarted_gateway_is_linked_while_the_connection_of_its_previous_replica_id
             world.crash(1);
             world.pass(ms(gap_ms)).await;
             world.restart(1);
-            let took = world.until("whole again", ms(3_000), World::is_whole).await;
+            let took = world
+                .until("whole again", ms(3_000), World::has_converged)
+                .await;
             eprintln!("a gateway restarted after {gap_ms} ms converged in {took:?}");
         });
     }
@@ -183,7 +185,7 @@ fn a_restarted_gateway_is_linked_while_the_connection_of_its_previous_replica_id
 #[test]
 fn gateways_with_one_seed_are_linked_soon_also_after_one_has_left_and_returned() {
     run(async {
-        let mut world = World::new(11, Paths::calm());
+        let mut world = World::new(11, Paths::healthy());
         world.start(gateway(0, &[]));
         world.start(gateway(1, &[0]));
         world.start(gateway(2, &[0]));
@@ -194,18 +196,20 @@ fn gateways_with_one_seed_are_linked_soon_also_after_one_has_left_and_returned()
         world.until("unlinked", ms(1_000), World::agrees).await;
         assert!(world.place(1, 100));
         world.restart(2);
-        world.until("whole again", ms(3_000), World::is_whole).await;
+        world
+            .until("whole again", ms(3_000), World::has_converged)
+            .await;
     });
 }
 
 #[test]
 fn ops_take_the_delay_of_their_link_and_the_histograms_show_it() {
     run(async {
-        let mut world = World::of(
+        let mut world = World::with_gateways(
             12,
             Paths {
                 delay_us: 60_000,
-                ..Paths::calm()
+                ..Paths::healthy()
             },
             2,
         );
@@ -242,12 +246,12 @@ fn queries_do_not_wait_for_a_timer() {
 #[test]
 fn seventeen_gateways_that_start_together_are_linked() {
     run(async {
-        let mut world = World::of(
+        let mut world = World::with_gateways(
             1,
             Paths {
                 delay_us: 1_000,
                 jitter_us: 1_000,
-                ..Paths::calm()
+                ..Paths::healthy()
             },
             17,
         );
@@ -264,7 +268,7 @@ fn seventeen_gateways_that_start_together_are_linked() {
         );
         assert!(dials <= 17 * 16 * 3 / 2, "{dials} dials for 136 links");
         assert!((0..17).all(|index| world.place(index, 10)));
-        world.until("whole", HEAL, World::is_whole).await;
+        world.until("whole", HEAL, World::has_converged).await;
     });
 }
 
@@ -305,7 +309,7 @@ fn a_stall_below_the_watchdogs_limit_changes_no_replica_id() {
             assert!((0..3).all(|index| world.place(index, 30)));
             gates.turns.open();
             gates.quic.open();
-            world.until("whole", HEAL, World::is_whole).await;
+            world.until("whole", HEAL, World::has_converged).await;
             assert_eq!(replica_id(&world, 0), before);
             assert!(
                 world
@@ -326,7 +330,11 @@ fn a_replaced_driver_that_resumes_does_not_affect_its_successor() {
             .until("replaced", SOON, |world| replica_id(world, 0) != before)
             .await;
         world
-            .until("the new replica ID is whole", ms(4_000), World::is_whole)
+            .until(
+                "the new replica ID is whole",
+                ms(4_000),
+                World::has_converged,
+            )
             .await;
         world.pass(ms(6_000)).await;
         let after = replica_id(&world, 0);
@@ -334,7 +342,7 @@ fn a_replaced_driver_that_resumes_does_not_affect_its_successor() {
         gates.quic.open();
         world.pass(ms(5_000)).await;
         assert_eq!(replica_id(&world, 0), after);
-        assert!(world.is_whole());
+        assert!(world.has_converged());
         assert!(
             world
                 .running()
@@ -369,7 +377,7 @@ fn commands_for_a_stalled_driver_are_left_to_its_successor() {
             .until(
                 "all workers are on all gateways",
                 ms(5_000),
-                World::is_whole,
+                World::has_converged,
             )
             .await;
     });
@@ -378,11 +386,11 @@ fn commands_for_a_stalled_driver_are_left_to_its_successor() {
 #[test]
 fn a_donor_with_a_full_repair_stream_shuts_down_in_time() {
     run(async {
-        let mut world = World::of(
+        let mut world = World::with_gateways(
             6,
             Paths {
                 delay_us: 30_000,
-                ..Paths::calm()
+                ..Paths::healthy()
             },
             2,
         );
@@ -391,7 +399,7 @@ fn a_donor_with_a_full_repair_stream_shuts_down_in_time() {
             assert!((0..20).all(|_| world.place(0, 400)));
             world.pass(ms(20)).await;
         }
-        world.until("whole", SOON, World::is_whole).await;
+        world.until("whole", SOON, World::has_converged).await;
         let joiner = world.start(gateway(2, &[0, 1]));
         world
             .until("a session runs", SOON, |world| {
@@ -401,7 +409,7 @@ fn a_donor_with_a_full_repair_stream_shuts_down_in_time() {
         world.pass(ms(150)).await;
         // `leave` checks the limit. The joining gateway continues with another donor.
         world.leave(0).await;
-        world.until("whole", ms(60_000), World::is_whole).await;
+        world.until("whole", ms(60_000), World::has_converged).await;
     });
 }
 
@@ -439,7 +447,11 @@ fn a_gateway_whose_nat_address_changes_is_linked_again_within_five_seconds() {
             .change_address(address(0), visible_at);
         assert!((0..3).all(|index| world.place(index, 5)));
         let took = world
-            .until("whole from the new address", ms(5_000), World::is_whole)
+            .until(
+                "whole from the new address",
+                ms(5_000),
+                World::has_converged,
+            )
             .await;
         eprintln!("whole again in {took:?}");
         let seen = world.process(1).mesh.metrics().links;
@@ -469,7 +481,7 @@ fn a_stalled_loop_blocks_its_peers_and_no_op_is_lost() {
             world.describe()
         );
         gates.turns.open();
-        world.until("whole", SOON, World::is_whole).await;
+        world.until("whole", SOON, World::has_converged).await;
         let metrics = world.process(0).mesh.metrics();
         eprintln!(
             "dropped {:?}, sent {:?}",
@@ -477,7 +489,7 @@ fn a_stalled_loop_blocks_its_peers_and_no_op_is_lost() {
         );
         assert!(world.place(0, 5));
         let took = world
-            .until("pushes flow again", ms(500), World::is_whole)
+            .until("pushes flow again", ms(500), World::has_converged)
             .await;
         eprintln!("a push after the pause took {took:?}");
     });

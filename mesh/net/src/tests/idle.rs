@@ -13,7 +13,7 @@ use super::world::World;
 #[test]
 fn an_idle_link_carries_one_datagram_and_its_acknowledgement_for_each_heartbeat() {
     run(async {
-        let mut world = World::of(1, Paths::calm(), 4);
+        let mut world = World::with_gateways(1, Paths::healthy(), 4);
         world
             .until("linked and clean", Duration::from_secs(10), World::agrees)
             .await;

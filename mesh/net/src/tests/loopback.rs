@@ -15,12 +15,12 @@ use quinn::{Connection, ConnectionError, Endpoint, SendStream};
 use tokio::time::timeout;
 
 use crate::clock::SystemClock;
-use crate::framing::{Hello, prefix};
+use crate::framing::{Hello, length_prefix};
 use crate::identity::{Identity, SERVER_NAME};
 use crate::metrics::{LinkFailure, NetSnapshot};
 use crate::platform::{Platform, System};
 use crate::tls::{Tls, peer_identity};
-use crate::transport::{CloseCode, client_config, endpoint, failure};
+use crate::transport::{CloseCode, classify_error, client_config, endpoint};
 use crate::udp_port::Port;
 use crate::{Mesh, MeshConfig, NetConfig, NoHost, start};
 use crate::{RefusalCause, Secrets, WireVersions};
@@ -105,7 +105,10 @@ async fn linked(victim: &Mesh) -> Bad {
         .write_all(&[Class::Control as u8])
         .await
         .expect("writes");
-    control.write_all(&prefix(&hello)).await.expect("writes");
+    control
+        .write_all(&length_prefix(&hello))
+        .await
+        .expect("writes");
     control.write_all(&hello).await.expect("writes");
     reached(victim, |metrics| metrics.links.len() == 1).await;
     Bad {
@@ -133,7 +136,7 @@ async fn reached(victim: &Mesh, condition: impl Fn(&NetSnapshot) -> bool) {
 
 async fn closed_for_protocol(victim: &Mesh, connection: &Connection) {
     let error = connection.closed().await;
-    assert_eq!(failure(&error), LinkFailure::Protocol, "{error}");
+    assert_eq!(classify_error(&error), LinkFailure::Protocol, "{error}");
     reached(victim, |metrics| {
         metrics.links.is_empty() && metrics.frames_malformed == 1
     })
@@ -214,7 +217,7 @@ fn a_hello_with_another_replica_id_is_refused() {
         .encode();
         let mut control = connection.open_uni().await.expect("opens");
         control
-            .write_all(&[&[Class::Control as u8], &prefix(&hello)[..], &hello].concat())
+            .write_all(&[&[Class::Control as u8], &length_prefix(&hello)[..], &hello].concat())
             .await
             .expect("writes");
         closed_for_protocol(&victim, &connection).await;
@@ -227,7 +230,7 @@ fn a_member_without_hello_is_disconnected_after_the_timeout() {
         let victim = victim();
         let (_endpoint, connection) = dial(&victim, SystemClock::start().wall()).await;
         let error = connection.expect("connects").closed().await;
-        assert_eq!(failure(&error), LinkFailure::Protocol, "{error}");
+        assert_eq!(classify_error(&error), LinkFailure::Protocol, "{error}");
         assert!(victim.metrics().links.is_empty());
         reached(&victim, |metrics| {
             metrics
@@ -255,7 +258,7 @@ fn an_expired_certificate_is_reported_as_a_clock_problem() {
                 Ok(connection) => connection.closed().await,
                 Err(error) => error,
             };
-            assert_eq!(failure(&error), LinkFailure::Clock, "{error}");
+            assert_eq!(classify_error(&error), LinkFailure::Clock, "{error}");
             reached(&victim, |metrics| {
                 metrics
                     .handshakes_refused
@@ -281,11 +284,11 @@ fn the_newer_of_two_links_of_a_member_is_kept() {
         .encode();
         let mut control = second.open_uni().await.expect("opens");
         control
-            .write_all(&[&[Class::Control as u8], &prefix(&hello)[..], &hello].concat())
+            .write_all(&[&[Class::Control as u8], &length_prefix(&hello)[..], &hello].concat())
             .await
             .expect("writes");
         let error = first.connection.closed().await;
-        assert_eq!(failure(&error), LinkFailure::Duplicate, "{error}");
+        assert_eq!(classify_error(&error), LinkFailure::Duplicate, "{error}");
         assert!(second.close_reason().is_none());
         reached(&victim, |metrics| metrics.links.len() == 1).await;
     });
@@ -351,7 +354,9 @@ fn invalid_membership_messages_are_rejected_and_a_panic_of_chitchat_only_restart
         let bad = linked(&victim).await;
         let (mut send, _recv) = bad.connection.open_bi().await.expect("opens");
         let mut send_message = async |message: &[u8]| {
-            send.write_all(&prefix(message)).await.expect("writes");
+            send.write_all(&length_prefix(message))
+                .await
+                .expect("writes");
             send.write_all(message).await.expect("writes");
         };
         send_message(b"").await;

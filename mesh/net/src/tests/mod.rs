@@ -1,11 +1,11 @@
 //! Tests of the whole driver. Most of them run several gateways on a simulated network in virtual time.
 //!
-//! Real: the loop, links, QUIC, TLS, certificates and the node. Simulated: sockets (`network`, `socket`), clocks,
-//! randomness and the membership service (`platform`), the watchdog's threads (`process`). Sizes and times of all
-//! datagrams are the same for the same seed (`repeats`). Their contents differ, because TLS uses randomness of the
-//! operating system, so no check depends on them.
+//! The event loop, QUIC, TLS and the node are real. Sockets (`network`, `socket`), clocks, randomness and membership
+//! (`platform`) and the watchdog (`process`) are simulated. A seed determines the size and timing of every datagram,
+//! which `repeats` verifies. Datagram contents still vary, because TLS uses the operating system's randomness.
 //!
-//! Upholds I1, I9, I10 and I11 with the driver in the loop.
+//! The tests check that equal version vectors imply equal state (I1), memory is bounded (I9), replicas converge once
+//! faults stop (I10), and mesh faults never fail a request (I11).
 
 mod cloned;
 mod contract;

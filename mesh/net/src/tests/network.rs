@@ -1,6 +1,7 @@
-//! The simulated network. It carries datagrams between ports in virtual time, with seeded delay, jitter (which changes
-//! their order), loss, duplication, a path MTU, cuts in one or both directions, bounded receive queues, and a NAT that
-//! can change the address of a host. Time, addresses and size of each datagram are added to a trace hash.
+//! A simulated network that carries datagrams in virtual time.
+//!
+//! It models delay, reordering, loss, duplication, a path MTU, partitions, bounded receive queues and NAT rebinding.
+//! Each datagram's time, addresses and size go into a trace hash, so that tests can check determinism.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, BinaryHeap, VecDeque};
@@ -16,7 +17,7 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::rng::SeededRng;
 
-/// Datagrams in the receive queue of a port. Further ones are dropped.
+/// Capacity of a port's receive queue. Further datagrams are dropped.
 pub(super) const INBOX_MAX: usize = 512;
 
 /// Properties of all paths.
@@ -33,7 +34,7 @@ pub(super) struct Paths {
 
 impl Paths {
     /// Returns the properties of a local network without faults.
-    pub(super) const fn calm() -> Self {
+    pub(super) const fn healthy() -> Self {
         Self {
             delay_us: 500,
             jitter_us: 0,
@@ -51,7 +52,7 @@ pub(super) struct Datagram {
     pub(super) ecn: Option<u8>,
 }
 
-/// Number of one binding of a port. Sockets of earlier bindings are dead.
+/// Identifies one binding of a port, so that sockets from earlier bindings stop working.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Binding(u64);
 
@@ -62,6 +63,7 @@ struct Inbox {
     wakers: Vec<Waker>,
 }
 
+/// A datagram's arrival time, and a sequence number to break ties.
 type Flight = (Instant, u64);
 
 #[derive(Debug)]
@@ -70,7 +72,7 @@ struct State {
     rng: SeededRng,
     inboxes: BTreeMap<SocketAddr, Inbox>,
     cut: BTreeSet<(SocketAddr, SocketAddr)>,
-    /// Addresses by which other hosts see a port, if a NAT has changed them.
+    /// The public address of each port that is behind a NAT.
     visible: BTreeMap<SocketAddr, SocketAddr>,
     due: BinaryHeap<Reverse<Flight>>,
     in_transit: BTreeMap<Flight, (SocketAddr, Datagram)>,
@@ -80,7 +82,7 @@ struct State {
     trace: u64,
 }
 
-/// Numbers of datagrams by result.
+/// Datagram counts by outcome.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct Counts {
     pub(super) sent: u64,
@@ -93,7 +95,7 @@ pub(super) struct Counts {
     pub(super) delivered: u64,
 }
 
-/// Handle of the network.
+/// A shared handle to the network.
 #[derive(Clone, Debug)]
 pub(super) struct Network {
     state: Arc<Mutex<State>>,
@@ -146,6 +148,7 @@ impl Network {
         if state.inboxes.contains_key(&address) {
             return None;
         }
+
         state.bindings += 1;
         let binding = Binding(state.bindings);
         state.inboxes.insert(
@@ -189,7 +192,7 @@ impl Network {
         !state.cut.contains(&(a, b)) && !state.cut.contains(&(b, a))
     }
 
-    /// Changes the address by which other hosts see a port. Datagrams to its previous address are lost.
+    /// Simulates NAT rebinding: the port gets a new public address, and datagrams to the old one are lost.
     pub(super) fn change_address(&self, own: SocketAddr, visible_at: SocketAddr) {
         self.state.lock().visible.insert(own, visible_at);
     }
@@ -221,6 +224,7 @@ impl Network {
         {
             return;
         }
+
         state.send(at_us, now, own, to, bytes, ecn);
         drop(state);
         self.changed.notify_one();
@@ -242,6 +246,7 @@ impl Network {
         else {
             return false;
         };
+
         let mut took = false;
         while let Some(datagram) = inbox.waiting.pop_front() {
             took = true;
@@ -257,6 +262,7 @@ impl Network {
 }
 
 impl State {
+    /// Drops a datagram or schedules its delivery, depending on the path properties and current faults.
     fn send(
         &mut self,
         at_us: u64,
@@ -268,6 +274,7 @@ impl State {
     ) {
         self.counts.sent += 1;
         self.record(at_us, own, to, bytes.len());
+
         let owner = self
             .visible
             .iter()
@@ -275,6 +282,7 @@ impl State {
             .map(|(own, _)| *own);
         // A host behind a NAT is reachable only at its visible address.
         let target = owner.unwrap_or(to);
+
         if owner.is_none() && self.visible.contains_key(&to) {
             self.counts.unbound += 1;
         } else if bytes.len() > self.paths.mtu_bytes {
@@ -312,6 +320,7 @@ impl State {
         self.trace = xxh3_64_with_seed(line.as_bytes(), self.trace);
     }
 
+    /// Moves all datagrams that have arrived by `until` into their receive queues.
     fn deliver(&mut self, until: Instant) {
         while let Some(Reverse(flight)) = self.due.peek().copied()
             && flight.0 <= until
@@ -329,6 +338,7 @@ impl State {
                 self.counts.overflowed += 1;
                 continue;
             }
+
             self.counts.delivered += 1;
             inbox.waiting.push_back(datagram);
             inbox.wakers.drain(..).for_each(Waker::wake);

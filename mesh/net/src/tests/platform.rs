@@ -1,9 +1,8 @@
-//! Platform of a simulated process: virtual clocks, seeded randomness, a port of the simulated network, and a simulated
-//! membership service.
+//! The platform for a simulated process: virtual clocks, seeded randomness, a simulated port and simulated membership.
 //!
-//! Chitchat is not used, because its choice of peers depends on randomness of the operating system and its messages
-//! need a real socket. It is replaced by a failure detector that uses the true state of the simulation. Its reports are
-//! delayed by a seeded time, and sometimes wrong. The membership stream of each connection is opened as usual.
+//! Chitchat needs real sockets and randomness, so it is replaced by a service that reads the simulation's true state.
+//! That service reports changes after a random delay, and is sometimes wrong. Connections still open their membership
+//! stream as usual.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -56,7 +55,7 @@ impl Directory {
     }
 }
 
-/// Quality of the reports of the membership service.
+/// How slow and unreliable the simulated membership service is.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct ReportQuality {
     /// Longest delay until a live member is reported.
@@ -92,7 +91,7 @@ pub(super) struct VirtualPlatform {
 }
 
 impl VirtualPlatform {
-    /// Creates a platform with a right clock, whose membership service knows no process.
+    /// Creates a platform with an accurate clock and no known peers.
     pub(super) fn new(
         network: Network,
         address: SocketAddr,
@@ -227,7 +226,8 @@ impl VirtualMembership {
         members: &mut BTreeMap<ReplicaId, Member>,
         rng: &mut SeededRng,
     ) -> Vec<MemberChange> {
-        let (now, own) = (now(), self.platform.address);
+        let now = now();
+        let own = self.platform.address;
         let quality = *self.platform.report_quality.lock();
         let running = self.platform.directory.replica_ids();
         let reachable: BTreeMap<ReplicaId, SocketAddr> = running
@@ -237,6 +237,7 @@ impl VirtualMembership {
             })
             .map(|(address, replica_id)| (replica_id, address))
             .collect();
+
         for (replica_id, address) in &reachable {
             let new = Member {
                 address: *address,
@@ -246,6 +247,7 @@ impl VirtualMembership {
             };
             members.entry(*replica_id).or_insert(new);
         }
+
         let mut changes = Vec::new();
         for (replica_id, member) in members {
             let is_wrong = member.wrong_until.is_some_and(|until| now < until);
@@ -253,12 +255,14 @@ impl VirtualMembership {
                 member.wrong_until = Some(now + Duration::from_millis(rng.between(200, 3_000)));
                 member.due = Some(now);
             }
+
             let is_live = reachable.contains_key(replica_id)
                 && member.wrong_until.is_none_or(|until| now >= until);
             if is_live == member.is_reported {
                 member.due = None;
                 continue;
             }
+
             let delay_ms = if is_live {
                 quality.up_ms
             } else {
@@ -268,7 +272,8 @@ impl VirtualMembership {
                 now + Duration::from_millis(rng.between(delay_ms / 3, delay_ms))
             });
             if now >= due {
-                (member.is_reported, member.due) = (is_live, None);
+                member.is_reported = is_live;
+                member.due = None;
                 let address = member.address;
                 changes.push(if is_live {
                     MemberChange::Up(*replica_id, address)

@@ -1,4 +1,4 @@
-//! Runs a script: faults, their end, convergence within a bound, a period without changes, and the end of all tasks.
+//! Runs a fault script, then checks that the mesh converges in time, stays stable and leaks no tasks.
 
 use std::time::Duration;
 
@@ -17,9 +17,9 @@ use crate::metrics::LinkFailure;
 pub(super) const CONVERGED_WITHIN: Duration = Duration::from_secs(20);
 /// Time after which dead connections have been closed and duplicate ones have been resolved.
 const SETTLED: Duration = Duration::from_secs(5);
-/// Time in which no link may change afterwards.
+/// How long the links must then stay unchanged.
 const STEADY: Duration = Duration::from_secs(3);
-/// Limit for the end of all tasks after the last process.
+/// How long tasks may linger after the last process exits.
 const ENDED_WITHIN: Duration = Duration::from_secs(5);
 const STEP_MS: u64 = 50;
 
@@ -41,7 +41,7 @@ struct Player {
     world: World,
     script: Script,
     rng: SeededRng,
-    /// Current faults and the times of their end.
+    /// The active faults, each with its end time in milliseconds and any gates that it closed.
     open: Vec<(u64, Event, Option<Gates>)>,
     moves: u8,
     played: Played,
@@ -57,6 +57,7 @@ pub(super) async fn play(script: &Script) -> Played {
         config.report_quality = script.report_quality;
         world.start(config);
     }
+
     let rng = SeededRng::new(script.seed, "traffic");
     let mut player = Player {
         world,
@@ -66,6 +67,7 @@ pub(super) async fn play(script: &Script) -> Played {
         moves: 0,
         played: Played::default(),
     };
+
     player.disturb().await;
     player.heal();
     player.converge().await;
@@ -73,33 +75,37 @@ pub(super) async fn play(script: &Script) -> Played {
 }
 
 impl Player {
+    /// Generates traffic while starting and ending faults on schedule.
     async fn disturb(&mut self) {
         let events = std::mem::take(&mut self.script.events);
         let mut coming = events.into_iter().peekable();
         let mut at_ms = 0;
         while Duration::from_millis(at_ms) < HEALED {
-            for over in self
+            let expired: Vec<_> = self
                 .open
                 .extract_if(.., |(until, _, _)| *until <= at_ms)
-                .collect::<Vec<_>>()
-            {
-                self.end_fault(over.1.fault, over.2);
+                .collect();
+            for (_, event, gates) in expired {
+                self.end_fault(event.fault, gates);
             }
             while let Some(event) = coming.next_if(|event| event.at_ms <= at_ms) {
                 let gates = self.begin_fault(event.fault).await;
                 self.open.push((event.at_ms + event.for_ms, event, gates));
             }
+
             self.traffic();
             self.world.pass(Duration::from_millis(STEP_MS)).await;
             at_ms += STEP_MS;
         }
     }
 
+    /// Submits one time step's worth of random probes and placements to each gateway.
     fn traffic(&mut self) {
         for index in 0..self.script.gateways {
             if self.world.processes[index].is_some() && self.rng.happens(100) {
                 let _ = self.world.process(index).mesh.submit(probe());
             }
+
             let chains = 1 + STEP_MS / self.script.place_every_ms;
             let chance = (1_000 * STEP_MS / self.script.place_every_ms).min(1_000);
             for _ in 0..chains {
@@ -112,6 +118,7 @@ impl Player {
         }
     }
 
+    /// Injects a fault. For a stall, returns the gates that must be opened to end it.
     async fn begin_fault(&mut self, fault: Fault) -> Option<Gates> {
         match fault {
             Fault::Cut(..) | Fault::OneWay(..) | Fault::Isolate(_) | Fault::Halves(_) => {
@@ -144,6 +151,7 @@ impl Player {
         None
     }
 
+    /// Undoes a fault, restarting the affected process if necessary.
     fn end_fault(&mut self, fault: Fault, gates: Option<Gates>) {
         match fault {
             Fault::Cut(..) | Fault::OneWay(..) | Fault::Isolate(_) | Fault::Halves(_) => {
@@ -170,6 +178,7 @@ impl Player {
         }
     }
 
+    /// Returns the (source, destination) pairs that a network fault blocks.
     fn cuts(&self, fault: Fault) -> Vec<(std::net::SocketAddr, std::net::SocketAddr)> {
         let all = self.script.gateways;
         let at = |index: usize| {
@@ -177,12 +186,14 @@ impl Player {
                 .as_ref()
                 .map_or(address(index), |process| process.address())
         };
+
         let mut cuts = Vec::new();
         for (from, to) in (0..all)
             .flat_map(|from| (0..all).map(move |to| (from, to)))
             .filter(|(from, to)| from != to)
         {
-            let (low, high) = (from.min(to), from.max(to));
+            let low = from.min(to);
+            let high = from.max(to);
             let is_cut = match fault {
                 Fault::Cut(a, b) => (low, high) == (a.min(b), a.max(b)),
                 Fault::OneWay(a, b) => (from, to) == (a, b),
@@ -204,15 +215,14 @@ impl Player {
             return;
         };
         let metrics = process.mesh.metrics();
-        let of = |why: LinkFailure, list: &[(LinkFailure, u64)]| {
-            list.iter()
-                .filter(|(what, _)| *what == why)
-                .map(|(_, n)| n)
-                .sum::<u64>()
-        };
         self.played.stalled += metrics.restarts_stalled;
-        self.played.duplicate_links += of(LinkFailure::Duplicate, &metrics.dials_failed);
-        self.played.dials_timed_out += of(LinkFailure::TimedOut, &metrics.dials_failed);
+        for (why, count) in metrics.dials_failed {
+            if why == LinkFailure::Duplicate {
+                self.played.duplicate_links += count;
+            } else if why == LinkFailure::TimedOut {
+                self.played.dials_timed_out += count;
+            }
+        }
         self.played.new_replica_ids += metrics.new_replica_ids;
     }
 
@@ -221,6 +231,7 @@ impl Player {
         for (_, event, gates) in std::mem::take(&mut self.open) {
             self.end_fault(event.fault, gates);
         }
+
         self.world.simulation.network.restore_all();
         let paths = self.script.paths;
         self.world
@@ -233,26 +244,30 @@ impl Player {
         for process in self.world.running() {
             process.platform.report_quality.lock().wrong_permille = 0;
         }
+
         let down: Vec<usize> = self.world.down.keys().copied().collect();
         for index in down {
             self.world.restart(index);
         }
-        // Old statuses could already be equal. These workers must reach all gateways.
+
+        // Add new state that must reach every gateway, so that stale but equal statuses cannot pass for convergence.
         for index in 0..self.script.gateways {
             self.world.add_worker(index);
         }
     }
 
+    /// Waits for convergence, then checks that the replicas stay equal and no link flaps.
     async fn converge(&mut self) {
         let took = self
             .world
             .until(
                 "all clean, equal and linked",
                 CONVERGED_WITHIN,
-                World::is_whole,
+                World::has_converged,
             )
             .await;
         self.played.converged = took;
+
         self.world.pass(SETTLED).await;
         let before: Vec<_> = self
             .world
@@ -260,6 +275,7 @@ impl Player {
             .map(|process| process.linked())
             .collect();
         self.world.pass(STEADY).await;
+
         assert!(
             self.world.agrees(),
             "seed {}: the replicas diverged again\n{}",
@@ -294,12 +310,14 @@ impl Player {
                 self.world.leave(index).await;
             }
         }
+
         let counts = self.world.simulation.network.counts();
         self.played.datagrams = counts.sent;
         self.played.overflowed = counts.overflowed;
         self.played.trace = self.world.simulation.network.trace();
+
         let until = now() + ENDED_WITHIN;
-        // The task of the network continues.
+        // One task remains, which runs the simulated network.
         while Handle::current().metrics().num_alive_tasks() > 1 {
             let left = Handle::current().metrics().num_alive_tasks() - 1;
             assert!(

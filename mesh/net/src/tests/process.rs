@@ -22,8 +22,8 @@ use super::socket::Gates;
 use crate::driver::{Driver, End, Setup};
 use crate::mesh::Mesh;
 use crate::platform::{Platform, new_replica_id};
-use crate::shared::{RunState, Shared, Stop};
-use crate::start::open_base;
+use crate::shared::{Shared, Stop, ThreadState};
+use crate::start::open_resources;
 use crate::{Host, MeshConfig, NetConfig, derive_hash_key};
 
 pub(super) const SECRET: [u8; 32] = [42; 32];
@@ -53,9 +53,9 @@ pub(super) struct ProcessConfig {
     pub(super) secret: [u8; 32],
     pub(super) wall_offset_ms: i64,
     pub(super) report_quality: ReportQuality,
-    /// Number of earlier starts of this gateway. Each start has other random numbers.
+    /// How often this gateway has restarted. Each run gets different random numbers.
     pub(super) restarts: u64,
-    /// The first replica ID, if it is not random: that of a cloned process.
+    /// A fixed initial replica ID, for simulating a cloned process.
     pub(super) replica_id: Option<ReplicaId>,
 }
 
@@ -92,12 +92,17 @@ impl Process {
     /// Starts a process. Its port must be free.
     pub(super) fn start(simulation: &Simulation, config: ProcessConfig) -> Self {
         let (setup, platform) = Self::setup(simulation, &config);
-        let base = setup.base.as_ref().expect("the mesh is on");
+        let resources = setup.resources.as_ref().expect("the mesh is on");
         let shared = Arc::clone(&setup.shared);
-        let mesh = Mesh::new(Arc::clone(&shared), Some(base.bound), Some(base.advertised));
+        let mesh = Mesh::new(
+            Arc::clone(&shared),
+            Some(resources.bound),
+            Some(resources.advertised),
+        );
         simulation
             .directory
             .add(config.address, Arc::clone(&shared));
+
         let supervisor = spawn_local(
             Supervisor {
                 setup,
@@ -134,6 +139,7 @@ impl Process {
             start: simulation.start,
             rng: Mutex::new(rng),
         });
+
         let mesh_config = mesh_config(config, &simulation.lossy);
         let membership = Arc::clone(&platform);
         let make_membership = move |config| {
@@ -143,19 +149,22 @@ impl Process {
             }) as Arc<_>
         };
         let net = mesh_config.net.as_ref().expect("the mesh is on");
-        let base = open_base(&*platform, net, Box::new(make_membership)).expect("the port is free");
+        let resources =
+            open_resources(&*platform, net, Box::new(make_membership)).expect("the port is free");
+
         let replica_id = config
             .replica_id
             .unwrap_or_else(|| new_replica_id(&*platform, 0));
-        let state = Arc::new(RunState::new(replica_id, &config.name, platform.mono()));
+        let state = Arc::new(ThreadState::new(replica_id, &config.name, platform.mono()));
         let shared = Arc::new(Shared::new(
             Arc::clone(&platform) as Arc<dyn Platform>,
             Arc::clone(&state),
         ));
+
         (
             Setup {
                 config: Arc::new(mesh_config),
-                base: Some(Arc::new(base)),
+                resources: Some(Arc::new(resources)),
                 shared,
                 state,
             },
@@ -176,7 +185,7 @@ impl Process {
         run.status.last()
     }
 
-    /// Ends the process without a message to its peers.
+    /// Kills the process without notifying its peers.
     pub(super) fn crash(self) -> ProcessConfig {
         self.simulation.network.unbind(self.config.address);
         self.simulation.directory.remove(self.config.address);
@@ -196,7 +205,7 @@ impl Process {
         self.config
     }
 
-    /// Stalls the loop, and with `is_whole` QUIC too, until the gates are opened.
+    /// Stalls the driver loop until the returned gates are opened. If `is_whole` is set, QUIC stalls too.
     pub(super) fn stall(&self, is_whole: bool) -> Gates {
         let gates = self.platform.gates();
         gates.turns.close();
@@ -265,30 +274,34 @@ struct Supervisor {
 }
 
 impl Supervisor {
+    /// Runs the driver until it stops, and replaces it whenever it stalls.
     async fn run(mut self) {
         let mut stalled: Vec<RunningDriver> = Vec::new();
         loop {
             let gates = self.platform.renew_gates();
             let setup = Setup {
                 config: Arc::clone(&self.setup.config),
-                base: self.setup.base.clone(),
+                resources: self.setup.resources.clone(),
                 shared: Arc::clone(&self.setup.shared),
                 state: Arc::clone(&self.setup.state),
             };
             let span = info_span!("gateway", name = %setup.config.node.name);
             let task = run_driver(setup, gates.clone()).instrument(span);
             let mut driver = RunningDriver(spawn_local(gates.turns.guard(task)), gates);
+
             let has_stalled = self.watch(&mut driver).await;
             self.setup.state.replace();
             if !has_stalled {
                 return;
             }
+
             self.setup.shared.counters.restarts_stalled.add(1);
             stalled.push(driver);
             stalled.retain(|driver| !driver.0.is_finished());
             sleep(BACKOFF).await;
+
             let replica_id = new_replica_id(&*self.platform, 0);
-            let state = RunState::new(
+            let state = ThreadState::new(
                 replica_id,
                 self.setup.config.node.name.as_str(),
                 self.platform.mono(),

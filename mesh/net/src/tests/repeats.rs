@@ -21,7 +21,7 @@ fn trace(seed: u64) -> (u64, u64) {
             duplicate_permille: 20,
             mtu_bytes: 1_400,
         };
-        let mut world = World::of(seed, bad, 3);
+        let mut world = World::with_gateways(seed, bad, 3);
         assert!(world.process(0).mesh.submit(super::world::probe()));
         for round in 0..40 {
             let _ = world.place(round % 3, 40);

@@ -1,5 +1,5 @@
-//! Seeded random numbers. Each concern has its own sequence, so that an additional draw of one does not change the
-//! others.
+//! Seeded random numbers. Each part of the simulation has its own stream, so an extra draw in one part does not affect
+//! the others.
 
 use rand_chacha::ChaCha8Rng;
 use rand_chacha::rand_core::{Rng, SeedableRng};
@@ -10,7 +10,7 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 pub(super) struct SeededRng(ChaCha8Rng);
 
 impl SeededRng {
-    /// Creates the sequence of a concern.
+    /// Creates the stream labelled `concern`.
     pub(super) fn new(seed: u64, concern: &str) -> Self {
         Self(ChaCha8Rng::seed_from_u64(xxh3_64_with_seed(
             concern.as_bytes(),
@@ -30,7 +30,8 @@ impl SeededRng {
 
     /// Like `between`, with equal probability for each power of two. `low` is at least 1.
     pub(super) fn log_between(&mut self, low: u64, high: u64) -> u64 {
-        let (from, to) = (u64::from(low.ilog2()), u64::from(high.ilog2()));
+        let from = u64::from(low.ilog2());
+        let to = u64::from(high.ilog2());
         let magnitude = 1u64 << self.between(from, to);
         (magnitude + self.below(magnitude)).clamp(low, high)
     }

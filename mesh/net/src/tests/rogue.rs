@@ -11,7 +11,7 @@ use super::platform::VirtualPlatform;
 use super::process::SECRET;
 use super::rng::SeededRng;
 use super::world::World;
-use crate::framing::{Hello, prefix, read_kind};
+use crate::framing::{Hello, length_prefix, read_kind};
 use crate::identity::{Identity, SERVER_NAME};
 use crate::platform::Platform;
 use crate::tls::Tls;
@@ -39,6 +39,7 @@ impl Rogue {
             SeededRng::new(world.simulation.seed, "rogue"),
         ));
         let platform: Arc<dyn Platform> = platform;
+
         let secrets = Secrets::new(&SECRET, &[]).expect("derives");
         let me = Identity {
             name: GatewayName::new("rogue").expect("a name"),
@@ -47,6 +48,7 @@ impl Rogue {
         };
         let key_id = derive_hash_key(&SECRET).id();
         let tls = Tls::new(&secrets, &me, key_id, platform.wall(), &platform).expect("configures");
+
         let socket = platform
             .bind(own)
             .and_then(|port| port.open())
@@ -56,6 +58,7 @@ impl Rogue {
             .connect_with(client_config(&tls), to, SERVER_NAME)
             .expect("dials");
         let connection = connecting.await.expect("connects");
+
         let mut control_out = connection.open_uni().await.expect("opens");
         let hello = Hello {
             replica_id: REPLICA_ID,
@@ -63,8 +66,9 @@ impl Rogue {
             advertised: own,
         }
         .encode();
-        let first = [&[Class::Control as u8], &prefix(&hello)[..], &hello].concat();
+        let first = [&[Class::Control as u8], &length_prefix(&hello)[..], &hello].concat();
         control_out.write_all(&first).await.expect("writes");
+
         let mut control_in = connection
             .accept_uni()
             .await

@@ -12,10 +12,10 @@ use super::rogue::Rogue;
 use super::run;
 use super::world::{World, address};
 use crate::Secrets;
-use crate::framing::prefix;
+use crate::framing::length_prefix;
 use crate::metrics::LinkFailure;
-use crate::reauthentication::{PROOF_STREAM, session};
-use crate::transport::failure;
+use crate::reauthentication::{PROOF_STREAM, channel_binding};
+use crate::transport::classify_error;
 
 const NEXT: [u8; 32] = [0xee; 32];
 const SOON: Duration = Duration::from_secs(10);
@@ -26,7 +26,7 @@ fn secrets(presented: [u8; 32], accepted: &[[u8; 32]]) -> Secrets {
 }
 
 async fn mesh_of(gateways: usize) -> World {
-    let mut world = World::of(1, Paths::calm(), gateways);
+    let mut world = World::with_gateways(1, Paths::healthy(), gateways);
     world.until("linked and clean", SOON, World::agrees).await;
     world.pass(Duration::from_secs(2)).await;
     world
@@ -89,13 +89,21 @@ fn only_a_proof_for_this_link_and_direction_keeps_a_link_after_a_revocation() {
             let mut world = mesh_of(2).await;
             let rogue = Rogue::link(&world, address(0)).await;
             let key = secrets(secret, &[]).presented().proof_key.clone();
-            let proof = hmac::sign(&key, &session(&rogue.connection, side));
-            let bytes = [&[PROOF_STREAM], &prefix(proof.as_ref())[..], proof.as_ref()].concat();
+            let proof = hmac::sign(&key, &channel_binding(&rogue.connection, side));
+            let bytes = [
+                &[PROOF_STREAM],
+                &length_prefix(proof.as_ref())[..],
+                proof.as_ref(),
+            ]
+            .concat();
             let mut stream = rogue.connection.open_uni().await.expect("opens");
             stream.write_all(&bytes).await.expect("writes");
             world.pass(Duration::from_millis(300)).await;
             roll(&mut world, &[0], &secrets(NEXT, &[])).await;
-            let why = rogue.connection.close_reason().map(|error| failure(&error));
+            let why = rogue
+                .connection
+                .close_reason()
+                .map(|error| classify_error(&error));
             assert_eq!(why, (!is_kept).then_some(LinkFailure::Secret), "{side:?}");
         });
     }

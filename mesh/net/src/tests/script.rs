@@ -1,4 +1,4 @@
-//! The script of a simulation, derived from a seed: number of gateways, properties of the network, and faults.
+//! Generates a test scenario from a seed: the number of gateways, the network conditions and the faults.
 
 use std::time::Duration;
 
@@ -19,7 +19,7 @@ pub(super) enum Fault {
     OneWay(usize, usize),
     /// Drops all datagrams from and to a gateway.
     Isolate(usize),
-    /// Drops all datagrams between gateways below and from a number.
+    /// Partitions the gateways below this index from the rest.
     Halves(usize),
     /// Ends a process without a message to its peers, and restarts it later at the same address.
     Crash(usize),
@@ -61,19 +61,21 @@ pub(super) struct Script {
 }
 
 impl Script {
-    /// Creates the script of a seed.
-    pub(super) fn of(seed: u64) -> Self {
+    /// Generates a random script.
+    pub(super) fn from_seed(seed: u64) -> Self {
         let mut rng = SeededRng::new(seed, "script");
         let gateways = usize::try_from(rng.between(2, 5)).expect("few");
         let mut events: Vec<Event> = (0..rng.between(0, 5))
             .map(|_| event(&mut rng, gateways))
             .collect();
         events.sort_by_key(|event| event.at_ms);
-        // With a second one, two gateways could not reach each other at any address.
+
+        // Keep only the first NAT rebinding. Two rebound gateways could not reach each other at any address.
         let mut moved = false;
         events.retain(|event| {
             !matches!(event.fault, Fault::ChangeAddress(_)) || !std::mem::replace(&mut moved, true)
         });
+
         Self {
             seed,
             gateways,
@@ -87,6 +89,7 @@ impl Script {
     }
 }
 
+/// Draws a random fault that ends before [`HEALED`].
 fn event(rng: &mut SeededRng, gateways: usize) -> Event {
     let who = |rng: &mut SeededRng| usize::try_from(rng.below(gateways as u64)).expect("few");
     let a = who(rng);
@@ -104,6 +107,7 @@ fn event(rng: &mut SeededRng, gateways: usize) -> Event {
         9 => Fault::StallAll(a),
         _ => Fault::ChangeAddress(a),
     };
+
     let at_ms = rng.between(200, HEALED_MS - 2_000);
     let for_ms = rng.log_between(50, HEALED_MS).min(HEALED_MS - at_ms);
     let for_ms = match fault {

@@ -75,24 +75,26 @@ impl AsyncUdpSocket for VirtualPort {
         bufs: &mut [IoSliceMut<'_>],
         meta: &mut [RecvMeta],
     ) -> Poll<io::Result<usize>> {
-        let (mut count, max) = (0, bufs.len().min(meta.len()));
-        let some = self
-            .network
-            .receive((self.address, self.binding), cx.waker(), |datagram| {
-                let len = datagram.bytes.len().min(bufs[count].len());
-                bufs[count][..len].copy_from_slice(&datagram.bytes[..len]);
-                let ecn = datagram.ecn.and_then(EcnCodepoint::from_bits);
-                meta[count] = RecvMeta {
-                    addr: datagram.from,
-                    len,
-                    stride: len,
-                    ecn,
-                    dst_ip: None,
-                };
-                count += 1;
-                count < max
-            });
-        if some {
+        let capacity = bufs.len().min(meta.len());
+        let mut count = 0;
+        let has_received =
+            self.network
+                .receive((self.address, self.binding), cx.waker(), |datagram| {
+                    let len = datagram.bytes.len().min(bufs[count].len());
+                    bufs[count][..len].copy_from_slice(&datagram.bytes[..len]);
+                    let ecn = datagram.ecn.and_then(EcnCodepoint::from_bits);
+                    meta[count] = RecvMeta {
+                        addr: datagram.from,
+                        len,
+                        stride: len,
+                        ecn,
+                        dst_ip: None,
+                    };
+                    count += 1;
+                    count < capacity
+                });
+
+        if has_received {
             Poll::Ready(Ok(count))
         } else {
             Poll::Pending
@@ -141,7 +143,8 @@ impl Gate {
 
     /// Waits for the next [`Self::end`].
     fn ended(&self) -> impl Future<Output = ()> + use<> {
-        let (gate, ended) = (self.clone(), self.0.lock().ended);
+        let gate = self.clone();
+        let ended = self.0.lock().ended;
         std::future::poll_fn(move |cx| {
             let mut state = gate.0.lock();
             if state.ended != ended {
@@ -193,14 +196,14 @@ impl<F: Future> Future for Guarded<F> {
     }
 }
 
-/// The gates of a driver: for its loop, and for the tasks of QUIC.
+/// Separate gates for a driver's event loop and its QUIC tasks.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Gates {
     pub(super) turns: Gate,
     pub(super) quic: Gate,
 }
 
-/// Timers and tasks of QUIC in virtual time.
+/// Runs quinn's timers and tasks in virtual time, behind a gate.
 #[derive(Debug)]
 pub(super) struct VirtualRuntime(pub(super) Gate);
 

@@ -11,15 +11,15 @@ use super::network::Paths;
 use super::rogue::Rogue;
 use super::run;
 use super::world::{World, address};
-use crate::framing::prefix;
+use crate::framing::length_prefix;
 use crate::metrics::LinkFailure;
-use crate::transport::failure;
+use crate::transport::classify_error;
 
 const SOON: Duration = Duration::from_secs(5);
 
 /// Starts two gateways, and a rogue peer that is linked with the first.
 async fn with_rogue() -> (World, Rogue) {
-    let mut world = World::of(1, Paths::calm(), 2);
+    let mut world = World::with_gateways(1, Paths::healthy(), 2);
     world.until("linked and clean", SOON, World::agrees).await;
     let rogue = Rogue::link(&world, address(0)).await;
     world
@@ -35,7 +35,7 @@ async fn link_is_closed(world: &mut World, rogue: &Rogue) {
     let error = timeout(SOON, rogue.connection.closed())
         .await
         .expect("the link is closed");
-    assert_eq!(failure(&error), LinkFailure::Protocol, "{error}");
+    assert_eq!(classify_error(&error), LinkFailure::Protocol, "{error}");
     world
         .until("the link is gone", SOON, |world| {
             world.process(0).linked().len() == 1
@@ -43,7 +43,7 @@ async fn link_is_closed(world: &mut World, rogue: &Rogue) {
         .await;
     assert_eq!(world.process(0).mesh.metrics().frames_malformed, 1);
     assert!(world.place(1, 5));
-    world.until("whole", SOON, World::is_whole).await;
+    world.until("whole", SOON, World::has_converged).await;
 }
 
 #[test]
@@ -61,7 +61,7 @@ fn a_stream_that_is_reset_within_a_frame_closes_the_link() {
                 stream.write_all(&[class as u8]).await.expect("writes");
             }
             stream
-                .write_all(&prefix(&[0; 1_000]))
+                .write_all(&length_prefix(&[0; 1_000]))
                 .await
                 .expect("writes");
             stream.write_all(&[0; 300]).await.expect("writes");
@@ -78,7 +78,7 @@ fn a_stream_that_ends_within_a_frame_closes_the_link() {
         let (mut world, mut rogue) = with_rogue().await;
         rogue
             .control_out
-            .write_all(&prefix(&[0; 1_000]))
+            .write_all(&length_prefix(&[0; 1_000]))
             .await
             .expect("writes");
         rogue.control_out.finish().expect("it is open");
@@ -103,7 +103,7 @@ fn a_membership_stream_that_is_reset_closes_the_link() {
     run(async {
         let (mut world, rogue) = with_rogue().await;
         let (mut send, _recv) = rogue.connection.open_bi().await.expect("opens");
-        send.write_all(&prefix(&[])).await.expect("writes");
+        send.write_all(&length_prefix(&[])).await.expect("writes");
         world.pass(Duration::from_millis(200)).await;
         send.reset(VarInt::from_u32(0)).expect("it is open");
         link_is_closed(&mut world, &rogue).await;
@@ -132,11 +132,11 @@ mod slow {
             // Exchanges fill the control stream and then its queue. An idle link carries only 140 bytes per second.
             let closed = timeout(Duration::from_secs(28_800), rogue.connection.closed());
             let error = closed.await.expect("the queue is bounded");
-            assert_eq!(failure(&error), LinkFailure::Overloaded, "{error}");
+            assert_eq!(classify_error(&error), LinkFailure::Overloaded, "{error}");
             assert_eq!(world.process(0).mesh.metrics().frames_dropped.control, 1);
             assert!(world.place(1, 5));
             world
-                .until("the others are complete", SOON, World::is_whole)
+                .until("the others are complete", SOON, World::has_converged)
                 .await;
         });
     }

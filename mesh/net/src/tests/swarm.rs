@@ -18,7 +18,7 @@ const SEEDS: u64 = 200;
 const SHARDS: u64 = 4;
 
 fn played(seed: u64) -> Played {
-    let script = Script::of(seed);
+    let script = Script::from_seed(seed);
     eprintln!("{script:?}");
     run(play(&script))
 }

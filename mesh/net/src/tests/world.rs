@@ -1,4 +1,4 @@
-//! A set of processes on one network, the chains that were placed through them, and checks of invariants.
+//! A simulated mesh: its processes, the block chains that were submitted to them, and the invariant checks.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -11,8 +11,7 @@ use covey_crdt::keyspace::{Keyspace, Unit};
 use covey_mesh::class::Class;
 use covey_mesh::input::Local;
 use covey_mesh::limits::{FEED_LOG_BYTES_MAX, LOG_BYTES_MAX};
-use covey_mesh::status::Phase;
-use covey_mesh::status::Status;
+use covey_mesh::status::{Phase, Status};
 use tokio::task::JoinHandle;
 use tokio::time::sleep;
 
@@ -47,7 +46,7 @@ pub(super) struct World {
     placed: Vec<Placed>,
     /// Number of additional workers, each reported by one gateway.
     workers: u64,
-    /// All digests that were reported with a vector (I1), and the first reporting gateway.
+    /// For each version vector, the first digest reported with it and the gateway that reported it.
     digests: BTreeMap<String, (String, String)>,
     carrier: JoinHandle<()>,
 }
@@ -91,7 +90,7 @@ impl World {
     }
 
     /// Starts gateways that have each other as seeds.
-    pub(super) fn of(seed: u64, paths: Paths, gateways: usize) -> Self {
+    pub(super) fn with_gateways(seed: u64, paths: Paths, gateways: usize) -> Self {
         let mut world = Self::new(seed, paths);
         for index in 0..gateways {
             let seeds: Vec<usize> = (0..gateways).filter(|other| *other != index).collect();
@@ -135,7 +134,7 @@ impl World {
     }
 
     /// Returns whether all gateways are linked and their replicas are clean, equal and complete.
-    pub(super) fn is_whole(&self) -> bool {
+    pub(super) fn has_converged(&self) -> bool {
         self.agrees() && self.has_placed()
     }
 
@@ -220,6 +219,7 @@ impl World {
                     status.name, status.vector
                 );
             }
+
             assert!(
                 status.log_bytes <= (LOG_BYTES_MAX + FEED_LOG_BYTES_MAX) as u64,
                 "I9, seed {seed}: {status:?}"
@@ -251,8 +251,8 @@ impl World {
             .all(|process| process.linked().len() == others)
     }
 
-    /// Returns whether all replicas contain the chains that were placed through current replica IDs without losses, all
-    /// workers, and no other blocks.
+    /// Returns whether every replica has all workers and a plausible number of blocks. Blocks may be missing only if
+    /// the replica ID that placed them has ended or has dropped an op.
     pub(super) fn has_placed(&self) -> bool {
         let lossy = self.simulation.lossy.lock();
         let replica_ids = self
@@ -260,13 +260,15 @@ impl World {
             .map(|process| process.mesh.replica_id())
             .filter(|replica_id| !lossy.contains(replica_id));
         let replica_ids: Vec<ReplicaId> = replica_ids.collect();
+
         let kept: u64 = self
             .placed
             .iter()
             .filter(|placed| replica_ids.contains(&placed.replica_id))
-            .map(|p| p.blocks)
+            .map(|placed| placed.blocks)
             .sum();
         let all: u64 = self.placed.iter().map(|placed| placed.blocks).sum();
+
         self.running()
             .map(|process| process.status())
             .all(|status| {
@@ -275,7 +277,7 @@ impl World {
             })
     }
 
-    /// Describes all processes for the message of a failure.
+    /// Describes all processes for a failure message.
     pub(super) fn describe(&self) -> String {
         let mut text = format!(
             "at {:?}, {:?}\n",
@@ -283,7 +285,8 @@ impl World {
             self.simulation.network.counts()
         );
         for process in self.running() {
-            let (status, metrics) = (process.status(), process.mesh.metrics());
+            let status = process.status();
+            let metrics = process.mesh.metrics();
             text += &format!(
                 "{} {:?} digest {:?} vector {} blocks {} repairing {} links {:?} members {} dials {} failed {:?} \
                  refused {:?} dropped {:?} new replica IDs {} stalled {}\n",
@@ -329,7 +332,7 @@ fn boot_id() -> BootId {
     BootId::new("boot-1").expect("a boot ID")
 }
 
-/// Returns the probe of the worker of all placements.
+/// Returns a probe result that registers the worker used by all placements.
 pub(super) fn probe() -> Local {
     probed(worker("w"))
 }

@@ -1,4 +1,4 @@
-//! Starts gateways on the loopback interface, and waits with a limit for conditions.
+//! Helpers that start gateways on the loopback interface and wait for conditions.
 
 use std::collections::BTreeMap;
 use std::net::{SocketAddr, UdpSocket};
@@ -16,12 +16,12 @@ use covey_mesh_net::{Host, Mesh, MeshConfig, NetConfig, StartError, derive_hash_
 use parking_lot::Mutex;
 
 pub(crate) const SECRET: [u8; 32] = [42; 32];
-/// Limit of each wait. It only ends a test that has failed. The tests on the simulated network check durations.
+/// A generous timeout that only serves to end failed tests. Timing is tested on the simulated network instead.
 pub(crate) const DEADLINE: Duration = Duration::from_secs(60);
-/// A child process has copies of all sockets until it has started. No port is bound during this time.
+/// Keeps ports from being bound while a child process is spawned, because the child briefly inherits all sockets.
 pub(crate) static SPAWNING: Mutex<()> = Mutex::new(());
 
-/// Calls that a host has received, and faults that it must cause.
+/// The calls that a test host has received, and the faults that it should inject.
 #[derive(Default)]
 pub(crate) struct Seen {
     pub(crate) replica_ids: Mutex<Vec<ReplicaId>>,
@@ -150,8 +150,8 @@ impl Gateway {
 
 /// Returns an address that no other test of this process gets.
 ///
-/// Its port is below those that systems assign. So it stays free while its gateway is down, and the peers that still
-/// dial it do not reach the mesh of another test.
+/// The port is below the ephemeral range, so it stays free while its gateway is down. Peers that keep dialling it
+/// therefore cannot reach another test's mesh.
 pub(crate) fn free_address() -> SocketAddr {
     static NEXT: AtomicU16 = AtomicU16::new(0);
     let first = 20_000 + (std::process::id() % 50) as u16 * 200;
@@ -181,6 +181,7 @@ pub(crate) fn try_gateway(
         expect_peers: net.as_ref().is_some_and(|net| !net.seeds.is_empty()),
         ..NodeConfig::new(GatewayName::new(name).expect("a name"))
     };
+
     let seen = Arc::new(Seen::default());
     let hosts = Arc::clone(&seen);
     let make_host = move |replica_id| {
@@ -188,10 +189,12 @@ pub(crate) fn try_gateway(
         let seen = Arc::clone(&hosts);
         Box::new(TestHost { replica_id, seen }) as Box<dyn Host>
     };
+
     let mut config = MeshConfig::new(node, net, Arc::new(make_host));
     // A busy machine must not look like a stall.
     config.stall_after = 10 * DEADLINE;
     change(&mut config);
+
     let _no_child = SPAWNING.lock();
     start(config).map(|mesh| Gateway { mesh, seen })
 }

@@ -91,7 +91,7 @@ async fn a_rotation_closes_no_link_and_a_revocation_does() {
         line.contains("link down") && line.contains("two") && !line.contains("duplicate")
     };
     assert!(
-        log.contains("no secret that is still accepted") && !log.lines().any(is_lost),
+        log.contains("secret is no longer accepted") && !log.lines().any(is_lost),
         "{log}"
     );
     assert!(!log.contains(OLD) && !log.contains(NEW));
