@@ -1,5 +1,7 @@
-//! Only the mesh, for a gateway with its own tokens, workers and policy. Each line of the input has the token IDs of a
-//! prompt. For each, the program prints a worker and its cached tokens.
+//! Uses only the mesh, as a gateway with its own tokenizer, worker list and routing policy would.
+//!
+//! Each input line holds the token IDs of one prompt. The program prints the worker that it would choose, and how many
+//! of the tokens that worker has cached.
 
 use std::error::Error;
 use std::io::{BufRead, Write, stdin, stdout};
@@ -11,6 +13,7 @@ fn main() -> Result<(), Box<dyn Error>> {
     run(&args, stdin().lock(), stdout())
 }
 
+/// Joins the mesh, routes each prompt in `input`, and leaves the mesh again.
 pub(crate) fn run(
     args: &[String],
     input: impl BufRead,
@@ -19,31 +22,38 @@ pub(crate) fn run(
     let [seed, secret_file, model, urls] = args else {
         return Err("usage: mesh_only SEED SECRET_FILE MODEL URL,URL,…".into());
     };
+
     let secret = load_secret(secret_file.as_ref())?;
-    let hash_key = derive_hash_key(&secret); // As `covey gateway` without `mesh.hash_key_file`.
+    // `covey gateway` derives the same key unless `mesh.hash_key_file` is set.
+    let hash_key = derive_hash_key(&secret);
     let net = NetConfig::new("127.0.0.1:0".parse()?, vec![seed.clone()], secret);
     let coverage = Coverage::start(MeshSettings::new("mesh-only", net, hash_key)?)?;
-    let hasher = coverage.hasher(model, 16)?; // The block size of the engines.
+    let hasher = coverage.hasher(model, 16)?; // Must match the engines' block size.
+
     let workers: Vec<_> = urls
         .split(',')
         .map(WorkerSpec::parse)
         .collect::<Result<_, _>>()?;
     for worker in &workers {
-        coverage.add_worker(worker.id.clone(), 1_000_000); // The size of its cache, in tokens.
+        coverage.add_worker(worker.id.clone(), 1_000_000); // The KV cache size in tokens.
     }
     while !coverage.is_ready() {
         std::thread::sleep(std::time::Duration::from_millis(10));
     }
+
     for (line, next) in input.lines().zip(workers.iter().cycle()) {
         let tokens: Result<Vec<u32>, _> = line?.split_whitespace().map(str::parse).collect();
         let prompt = hasher.hash(&tokens?);
-        // The policy: the longest prefix, or else round robin.
-        let best = coverage.holders(&prompt).into_iter().next();
-        let (worker, cached) =
-            best.map_or((next.id.clone(), 0), |it| (it.worker, it.cached_tokens));
-        writeln!(output, "{worker} {cached}")?; // A gateway sends the request here.
+
+        // Choose the worker with the longest cached prefix, and fall back to round robin.
+        let (worker, cached) = match coverage.holders(&prompt).into_iter().next() {
+            Some(holder) => (holder.worker, holder.cached_tokens),
+            None => (next.id.clone(), 0),
+        };
+        writeln!(output, "{worker} {cached}")?; // A real gateway would send the request here.
         coverage.place(&worker, &prompt);
     }
+
     coverage.leave().wait();
     Ok(())
 }

@@ -1,5 +1,4 @@
-//! A gateway in a hundred lines: it embeds the library, joins the mesh, and forwards chat requests to the worker that
-//! has most of the prompt in its cache.
+//! A minimal gateway that embeds Covey, joins the mesh, and forwards chat requests with KV-cache-aware routing.
 //!
 //! ```text
 //! proxy LISTEN WORKERS [NAME MESH_LISTEN SEEDS SECRET_FILE]
@@ -29,10 +28,12 @@ async fn main() -> Result<(), Box<dyn Error>> {
     run(&std::env::args().skip(1).collect::<Vec<_>>()).await
 }
 
+/// Starts Covey and serves HTTP. Without the mesh arguments, the gateway runs standalone.
 pub(crate) async fn run(args: &[String]) -> Result<(), Box<dyn Error>> {
     let [listen, workers, mesh @ ..] = args else {
         return Err("usage: proxy LISTEN WORKERS [NAME MESH_LISTEN SEEDS SECRET_FILE]".into());
     };
+
     let workers = workers
         .split(',')
         .map(WorkerSpec::parse)
@@ -45,13 +46,15 @@ pub(crate) async fn run(args: &[String]) -> Result<(), Box<dyn Error>> {
         let net = NetConfig::new(listen.parse()?, seeds, secret);
         config.mesh = MeshSettings::new(name, net, hash_key)?;
     }
-    // reqwest needs a provider for TLS. The call fails if the process has one.
+
+    // reqwest needs a TLS provider. This call fails harmlessly if one is already installed.
     let _ = rustls::crypto::ring::default_provider().install_default();
     let client = reqwest::Client::builder().no_proxy().build()?;
     let proxy = Arc::new(Proxy {
         covey: Covey::start(config)?,
         client,
     });
+
     let router = Router::new()
         .route("/v1/chat/completions", post(chat))
         .route("/readyz", get(ready));
@@ -67,9 +70,12 @@ async fn ready(State(proxy): State<Arc<Proxy>>) -> StatusCode {
     }
 }
 
+/// Forwards a chat request to the selected worker, and fails over to another one after a connection error.
 async fn chat(State(proxy): State<Arc<Proxy>>, headers: HeaderMap, body: Bytes) -> Response {
     let request = proxy.covey.read(Some(Api::Chat), &headers, &body).await;
     let mut dispatch = proxy.covey.dispatch(request);
+
+    // A lease identifies the selected worker, and counts the request as load on it until the lease ends.
     let (mut lease, response) = loop {
         let lease = match dispatch.lease().await {
             Ok(lease) => lease,
@@ -78,6 +84,7 @@ async fn chat(State(proxy): State<Arc<Proxy>>, headers: HeaderMap, body: Bytes) 
                 return (status, rejection.to_string()).into_response();
             }
         };
+
         let url = format!("{}/v1/chat/completions", lease.target().url);
         let request = proxy
             .client
@@ -92,18 +99,22 @@ async fn chat(State(proxy): State<Arc<Proxy>>, headers: HeaderMap, body: Bytes) 
             return StatusCode::BAD_GATEWAY.into_response();
         }
     };
+
     lease.responded(response.status().as_u16());
     let status = response.status();
-    let kind = response.headers().get(header::CONTENT_TYPE).cloned();
+    let content_type = response.headers().get(header::CONTENT_TYPE).cloned();
     let mut reply = Body::from_stream(forwarded(response, lease)).into_response();
     *reply.status_mut() = status;
-    reply
-        .headers_mut()
-        .extend(kind.map(|kind| (header::CONTENT_TYPE, kind)));
+    if let Some(content_type) = content_type {
+        reply
+            .headers_mut()
+            .insert(header::CONTENT_TYPE, content_type);
+    }
     reply
 }
 
-/// Passes the body on and lets the library read it.
+/// Streams the response body to the client. Each chunk is also passed to the lease, so that Covey learns what the
+/// worker has cached. The lease is finished when the stream ends or fails.
 fn forwarded(
     response: reqwest::Response,
     lease: Lease,

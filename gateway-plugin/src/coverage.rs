@@ -1,6 +1,11 @@
-//! [`Coverage`]: the mesh alone, for a gateway that has its own tokens, workers and policy.
+//! The mesh-only API, for gateways that do their own tokenization, worker management and routing.
 //!
-//! It never contacts a worker. Upholds I11: no call waits for a peer or for the mesh thread.
+//! *Coverage* is the replicated record of which workers have cached which prompt prefixes. It comes from *placements*
+//! (a gateway's note that a worker accepted a prompt) and from the engines' KV events. A worker's coverage belongs to
+//! an *incarnation*, one lifetime of its cache, and is discarded when a new incarnation starts.
+//!
+//! This API never contacts a worker, and its lookups and placements never wait for a peer or for the mesh thread (I11:
+//! a mesh fault never fails a request).
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -27,15 +32,15 @@ use crate::member::{Leaving, Member};
 use crate::start_error::StartError;
 use crate::supervisor::supervise_blocking;
 
-/// Time between two reports of added and removed workers to the mesh thread.
+/// How often added and removed workers are reported to the mesh thread.
 const RECONCILE_INTERVAL: Duration = Duration::from_millis(250);
-/// Number of best holders that a lookup searches in the KV events of hybrid models and host tiers, where each worker
-/// costs an evaluation of its engine's rule.
+/// How many of the best workers a lookup finds for hybrid models and offloaded caches. The number is limited because
+/// each of these workers must be evaluated separately.
 const HYBRID_HOLDERS: usize = 8;
 
-/// A replica of the coverage: which workers have which prefixes, by all gateways of the mesh.
+/// A local replica of the mesh's record of which workers have cached which prompt prefixes.
 ///
-/// It needs no async runtime, and can be shared between threads. Dropping it stops its threads.
+/// `Coverage` needs no async runtime and can be shared between threads. Dropping it stops its background threads.
 pub struct Coverage(Arc<Shared>);
 
 struct Shared {
@@ -46,12 +51,12 @@ struct Shared {
 #[derive(Default)]
 struct Workers {
     capacity_tokens: BTreeMap<WorkerId, u64>,
-    /// Workers whose addition or removal the mesh thread has not been told yet.
+    /// Workers whose addition or removal has not been reported to the mesh thread yet.
     changed: BTreeSet<WorkerId>,
 }
 
 impl Coverage {
-    /// Joins the mesh. It returns before the coverage has arrived: see [`Self::is_ready`].
+    /// Starts joining the mesh and returns immediately. Use [`Self::is_ready`] to check whether it has synced.
     ///
     /// # Errors
     /// [`StartError`] if the address is in use or the settings cannot be used.
@@ -62,27 +67,28 @@ impl Coverage {
             member: Member::start(config, None)?,
             workers: RwLock::default(),
         });
+
         let weak = Arc::downgrade(&shared);
         thread::spawn(move || supervise_blocking("worker list", || reconcile(&weak)));
         Ok(Self(shared))
     }
 
-    /// Returns whether the replica has the coverage of the mesh. Until then, lookups find nothing and placements are
+    /// Returns whether the replica has synced with the mesh. Until then, lookups find nothing and placements are
     /// dropped.
     #[must_use]
     pub fn is_ready(&self) -> bool {
         !self.0.member.router.link().is_stale()
     }
 
-    /// Returns the address that other gateways can use as a seed; `None` if this one is alone.
+    /// Returns the address that other gateways can use as a seed, or `None` if this gateway runs standalone.
     #[must_use]
     pub fn address(&self) -> Option<SocketAddr> {
         self.0.member.mesh.advertised_address()
     }
 
-    /// Adds a worker with the size of its KV cache. If gateways state different sizes, the smallest one counts.
+    /// Adds a worker with the given KV cache size. If gateways disagree on the size, the smallest value wins.
     ///
-    /// All gateways must use the same ID for it. `covey gateway` uses that of
+    /// All gateways must use the same ID for a worker. `covey gateway` takes its IDs from
     /// [`WorkerSpec::parse`](crate::WorkerSpec::parse).
     pub fn add_worker(&self, worker: WorkerId, capacity_tokens: u64) {
         let mut workers = self.0.workers.write();
@@ -92,7 +98,7 @@ impl Coverage {
         workers.changed.insert(worker);
     }
 
-    /// Removes a worker from this gateway. The mesh discards its coverage when no gateway has had it for a minute.
+    /// Removes a worker from this gateway. The mesh discards its coverage once no gateway has listed it for a minute.
     pub fn remove_worker(&self, worker: &WorkerId) {
         let mut workers = self.0.workers.write();
         if workers.capacity_tokens.remove(worker).is_some() {
@@ -100,15 +106,15 @@ impl Coverage {
         }
     }
 
-    /// Discards the coverage of a worker on all gateways. Call it when its engine has restarted. Returns `false` if the
-    /// mesh thread is busy.
+    /// Discards a worker's coverage on all gateways. Call this when its engine restarts. Returns `false` if the mesh
+    /// thread's queue is full.
     #[must_use]
     pub fn forget_worker(&self, worker: &WorkerId) -> bool {
         self.0.member.forget_worker(worker)
     }
 
-    /// Returns the hasher for the prompts of a model. `model` is the name that its engines serve, and `block_tokens` is
-    /// their block size. With other values, other gateways do not find the placements.
+    /// Creates a prompt hasher for a model. `model` must be the name that the engines serve, and `block_tokens` their
+    /// block size, or the hashes will not match those of other gateways.
     ///
     /// # Errors
     /// [`InvalidConfig`] if the name or the size is out of range.
@@ -121,57 +127,74 @@ impl Coverage {
         Ok(PromptHasher { keyspace, hash_key })
     }
 
-    /// Returns this gateway's workers that have a prefix of the prompt, the longest first. It uses the placements of
-    /// all gateways, and the KV events that other gateways read.
+    /// Returns this gateway's workers that have a prefix of the prompt cached, longest prefix first. The result
+    /// combines the placements of all gateways with any KV events that other gateways subscribe to.
     #[must_use]
     pub fn holders(&self, prompt: &HashedPrompt) -> Vec<Holder> {
         if !self.is_ready() {
             return Vec::new();
         }
-        let (key, workers) = (&prompt.0, self.0.workers.read());
+
+        let key = &prompt.0;
+        let workers = self.0.workers.read();
         let index = self.0.member.router.link().reading();
-        let own = |no| {
+        // The index refers to workers by number, and also contains workers that only other gateways use.
+        let local_id = |number| {
             index
-                .id(no)
+                .id(number)
                 .filter(|id| workers.capacity_tokens.contains_key(id))
         };
+
+        // Look up the prompt in both sources: placements (`placed`) and KV events (`stored`).
         let placed = index.lookup_in(Origin::Placed, key.keyspace(), key.chain());
         let settings = ReuseSettings::default();
         let mut stored = index.reuse(key.keyspace(), key.chain(), key.prompt_tokens(), &settings);
-        // Among equal workers, different prompts find different ones.
-        let random = key.chain().last().map_or(0, |block| block.0);
-        stored.find_holders(HYBRID_HOLDERS, |no| own(no).is_some(), random);
+        // Break ties by the prompt's hash, so that different prompts find different workers.
+        let tie_breaker = key.chain().last().map_or(0, |block| block.0);
+        stored.find_holders(
+            HYBRID_HOLDERS,
+            |number| local_id(number).is_some(),
+            tie_breaker,
+        );
+
+        // Each step of a lookup result is a group of workers with the same match length.
         let steps = placed.steps().iter().chain(stored.holders().steps());
         let found: BTreeSet<_> = steps.flat_map(Step::iter).collect();
-        let holder = |no| {
-            // Nothing has shown that the engine sees the same tokens, so events do not overrule placements (I13).
-            let cached_tokens = key
-                .reusable_tokens(placed.depth_of(no))
-                .max(stored.at(no).tokens);
-            let worker = own(no).filter(|_| cached_tokens > 0)?.clone();
-            Some(Holder {
-                worker,
-                cached_tokens,
-            })
-        };
-        let mut holders: Vec<_> = found.into_iter().filter_map(holder).collect();
+
+        let mut holders = Vec::new();
+        for number in found {
+            // Take the longer match, because the caller's tokens may differ from the engine's. Letting events override
+            // placements could then lose cache hits (I13: KV events never make routing worse).
+            let placed_tokens = key.reusable_tokens(placed.depth_of(number));
+            let cached_tokens = placed_tokens.max(stored.at(number).tokens);
+            if cached_tokens > 0
+                && let Some(worker) = local_id(number)
+            {
+                holders.push(Holder {
+                    worker: worker.clone(),
+                    cached_tokens,
+                });
+            }
+        }
         holders.sort_by_key(|holder| Reverse(holder.cached_tokens));
         holders
     }
 
-    /// Tells all gateways that a worker has the prompt. Call it when the worker has accepted the request. Lookups find
-    /// the placement some milliseconds later.
+    /// Tells all gateways that a worker has the prompt cached. Call this once the worker has accepted the request. The
+    /// placement becomes visible to lookups a few milliseconds later.
     ///
-    /// Returns `false` if it is dropped: the worker was not added, the replica is not ready, or the mesh thread is
-    /// busy.
+    /// Returns `false` if the placement was dropped, because the worker is unknown, the replica is not ready, or the
+    /// mesh thread's queue is full.
     pub fn place(&self, worker: &WorkerId, prompt: &HashedPrompt) -> bool {
-        // Held to the end, because a record that follows a removal would list the worker again.
+        // Hold the lock throughout, or registering could bring back a worker that was just removed.
         let workers = self.0.workers.read();
-        let capacity_tokens = workers.capacity_tokens.get(worker);
-        let Some(incarnation) = capacity_tokens.and_then(|tokens| self.0.register(worker, *tokens))
-        else {
+        let Some(&capacity_tokens) = workers.capacity_tokens.get(worker) else {
             return false;
         };
+        let Some(incarnation) = self.0.register(worker, capacity_tokens) else {
+            return false;
+        };
+
         self.0.member.router.link().submit(Local::Place {
             worker: worker.clone(),
             keyspace: Arc::clone(prompt.0.keyspace()),
@@ -181,13 +204,13 @@ impl Coverage {
         })
     }
 
-    /// Replaces the secrets of the mesh, for a rotation.
+    /// Replaces the mesh secrets during a rotation.
     pub fn set_secrets(&self, secrets: Secrets) {
         self.0.member.mesh.set_secrets(secrets);
     }
 
-    /// Tells the peers that this gateway leaves, so that they do not report it as dead, and saves the replica if that
-    /// is configured.
+    /// Leaves the mesh gracefully, so that peers do not report this gateway as dead. Also saves the replica if a state
+    /// directory is configured.
     pub fn leave(&self) -> Leaving {
         self.0.member.leave()
     }
@@ -195,33 +218,36 @@ impl Coverage {
 
 impl Drop for Coverage {
     fn drop(&mut self) {
-        // The other thread can hold the member for a moment, and the address must be free on return.
+        // The reconcile thread may briefly keep the member alive, but the port must be free when this returns.
         self.0.member.mesh.shutdown();
     }
 }
 
 impl Shared {
-    /// Creates the worker's record if the replica has none. Returns the incarnation that later ops will meet.
+    /// Ensures that the mesh has a record of the worker, with a cache size of at most `capacity_tokens`.
+    ///
+    /// Returns the incarnation to use for placements, or `None` if the replica is not ready or the queue is full.
     fn register(&self, worker: &WorkerId, capacity_tokens: u64) -> Option<Incarnation> {
         let router = &self.member.router;
-        // An incomplete replica can lack a record whose coverage a new one would discard.
+        // A replica that has not synced may be missing the worker's record. Creating one could discard its coverage.
         if router.link().is_stale() {
             return None;
         }
+
         let record = router.link().record(worker);
         let current = record.as_ref().map(|record| record.incarnation.clone());
         let current = current.unwrap_or_else(Incarnation::unknown);
+        let known_capacity = record.and_then(|record| record.capacity_tokens);
         let incarnation = if current.counter == 0 || current.is_removed() {
+            // The worker is new or was removed. We never contact it, so its boot ID is a placeholder.
             current.next(BootId::new(UNTRACKED).expect("a valid name"))
-        } else if record?
-            .capacity_tokens
-            .is_some_and(|known| known <= capacity_tokens)
-        {
+        } else if known_capacity.is_some_and(|known| known <= capacity_tokens) {
             return Some(current);
         } else {
-            // A gateway that probes the worker knows its boot ID. Another one would look like a restart.
+            // Only update the cache size. Changing the boot ID would look like an engine restart.
             current.clone()
         };
+
         let op = Local::Probed {
             worker: worker.clone(),
             started_at: current,
@@ -232,8 +258,8 @@ impl Shared {
     }
 }
 
-/// Tells the mesh which workers this gateway has, until the [`Coverage`] is dropped. Otherwise, it would remove them
-/// (R5).
+/// Keeps the mesh informed of this gateway's workers until the [`Coverage`] is dropped. The mesh eventually removes
+/// workers that no gateway lists (R5).
 fn reconcile(shared: &Weak<Shared>) {
     let mut replica_id = None;
     loop {
@@ -246,11 +272,15 @@ fn reconcile(shared: &Weak<Shared>) {
             capacity_tokens,
             changed,
         } = &mut *shared.workers.write();
-        // A new node has started without the list.
-        if replica_id.replace(mesh.replica_id()) != replica_id {
+
+        // A new replica ID can mean that the mesh thread restarted and lost the list, so send all of it again.
+        let current_id = Some(mesh.replica_id());
+        if replica_id != current_id {
+            replica_id = current_id;
             changed.extend(capacity_tokens.keys().cloned());
         }
-        // If the queue of the mesh thread is full, the next round repeats the rest.
+
+        // Changes that do not fit into the mesh thread's queue stay in the set for the next round.
         changed.retain(|worker| {
             !mesh.submit(Local::Listed {
                 worker: worker.clone(),
@@ -260,7 +290,7 @@ fn reconcile(shared: &Weak<Shared>) {
     }
 }
 
-/// Hashes the token IDs of one model as all gateways of the mesh do. [`Coverage::hasher`] creates it.
+/// Hashes one model's token IDs consistently with all other gateways. Created by [`Coverage::hasher`].
 #[derive(Clone, Debug)]
 pub struct PromptHasher {
     keyspace: Arc<Keyspace>,
@@ -286,17 +316,17 @@ impl PromptHasher {
     }
 }
 
-/// The hashes of a prompt's whole blocks.
+/// The hashes of a prompt's complete blocks.
 #[derive(Clone, Debug)]
 pub struct HashedPrompt(RequestKey);
 
-/// A worker that has a prefix of a prompt.
+/// A worker that has a prefix of a prompt cached.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Holder {
-    /// Its ID, as it was added.
+    /// The ID that was passed to [`Coverage::add_worker`].
     pub worker: WorkerId,
-    /// Tokens that it need not compute: whole blocks, and never the last token.
+    /// How many tokens the worker can reuse. This counts only complete blocks, and excludes the prompt's last token.
     pub cached_tokens: u64,
 }
 

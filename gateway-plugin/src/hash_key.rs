@@ -1,18 +1,17 @@
-//! The format of the file `mesh.hash_key_file`.
+//! Parses `mesh.hash_key_file`, which holds the key that all gateways use to hash prompts.
 
 use covey_crdt::hash::HashKey;
 
-/// Reads the content of a key file: 64 hexadecimal digits or 32 raw bytes. `None` for anything else, and if all are zero.
+/// Parses a key given as 64 hex digits or 32 raw bytes. Returns `None` for any other input, and for an all-zero key.
 #[must_use]
 pub fn parse_hash_key(bytes: &[u8]) -> Option<HashKey> {
-    // 32 digits, as from `openssl rand -hex 16`, have the length of a raw key but only half of its bits.
+    // Never treat hex as raw bytes. The 32 digits from `openssl rand -hex 16` would fit, but have half the entropy.
     let is_hex = bytes.trim_ascii().iter().all(u8::is_ascii_hexdigit);
-    let key = bytes
-        .try_into()
-        .ok()
-        .filter(|_| !is_hex)
-        .or_else(|| from_hex(bytes.trim_ascii()));
-    key.map(HashKey::new).filter(|key| *key != HashKey::ZERO)
+    let key = match bytes.try_into() {
+        Ok(raw) if !is_hex => HashKey::new(raw),
+        _ => HashKey::new(from_hex(bytes.trim_ascii())?),
+    };
+    (key != HashKey::ZERO).then_some(key)
 }
 
 fn from_hex(digits: &[u8]) -> Option<[u8; 32]> {

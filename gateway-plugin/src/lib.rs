@@ -1,10 +1,13 @@
-//! Covey as a library: it tells a gateway which worker's KV cache has the longest part of a prompt.
+//! KV-cache-aware routing for LLM gateways. Covey tells your gateway which worker has the longest prefix of a prompt
+//! cached.
 //!
-//! Every gateway has a replica of the coverage of all workers, so a lookup takes microseconds and never waits for the
-//! network. There are two ways to embed it. Both can share a mesh with `covey gateway`.
+//! Gateways form a mesh in which each one holds a full replica of this information, called the *coverage*. A lookup
+//! therefore takes microseconds and never waits for the network. You can embed Covey in two ways, and both can share a
+//! mesh with `covey gateway`.
 //!
-//! # Only the mesh
-//! For a gateway with its own tokens, workers and policy. [`Coverage`] needs no features and no async runtime.
+//! # Using only the mesh
+//! Use [`Coverage`] if your gateway already has a tokenizer, a worker list and a routing policy. It needs no Cargo
+//! features and no async runtime.
 //!
 //! ```no_run
 //! # use covey::{Coverage, MeshSettings, NetConfig, WorkerSpec, load_secret, parse_hash_key};
@@ -19,21 +22,22 @@
 //!
 //! // For each request.
 //! let prompt = hasher.hash(tokens);
-//! let holders = coverage.holders(&prompt); // An input of your policy.
+//! let holders = coverage.holders(&prompt); // Feed this into your routing policy.
 //! coverage.place(&worker, &prompt); // When a worker has accepted the request.
 //! # Ok(())
 //! # }
 //! ```
 //!
-//! # The whole router
-//! `Covey` (feature `routing`) also probes the workers, reads their KV events, and selects one for each request. The
-//! gateway only forwards. The mesh never fails a request: without coverage, requests are routed by load.
+//! # Using the full router
+//! `Covey`, behind the `routing` feature, also runs health checks, subscribes to KV events and selects a worker for
+//! each request. Your gateway only has to forward the request. If the mesh is unavailable, routing falls back to load
+//! balancing.
 //!
 //! ```no_run
 //! # use covey::{Api, Config, Covey, End, WorkerSpec};
 //! # async fn send(url: &str, body: &[u8]) -> (u16, Vec<u8>) { (200, Vec::new()) }
 //! # async fn example(headers: http::HeaderMap, body: bytes::Bytes) -> Result<(), Box<dyn std::error::Error>> {
-//! // The gateway is alone unless `config.mesh` is set, as above.
+//! // The gateway runs standalone unless you set `config.mesh` as shown above.
 //! let config = Config::new(vec![WorkerSpec::parse("http://10.0.0.1:8000")?]);
 //! let covey = Covey::start(config)?;
 //!
@@ -42,14 +46,15 @@
 //! let mut lease = covey.dispatch(request).lease().await?;
 //! let (status, response) = send(&lease.target().url, &body).await;
 //! lease.responded(status);
-//! lease.read(&response, true); // Each part of the body.
-//! lease.finish(End::Completed); // Follow-ups now find this worker.
+//! lease.read(&response, true); // Call this for each chunk of the body.
+//! lease.finish(End::Completed); // Follow-up requests will now find this worker.
 //! # Ok(())
 //! # }
 //! ```
 //!
-//! If a worker does not take the request, pass its lease to [`Dispatch::retry`]. If the client disconnects, drop the
-//! lease. `examples/mesh_only.rs` and `examples/proxy.rs` are complete programs.
+//! A [`Lease`] counts the request as load on its worker. If the worker fails, pass the lease to [`Dispatch::retry`] to
+//! fail over. If the client disconnects, just drop it. See `examples/mesh_only.rs` and `examples/proxy.rs` for complete
+//! programs.
 
 #[cfg(feature = "routing")]
 mod capture;
@@ -81,8 +86,7 @@ pub use self::member::Leaving;
 pub use self::runtime::Covey;
 pub use self::start_error::StartError;
 
-/// What the commands of the `covey` binary share with the runtime. Like all hidden items, it can change with any
-/// version.
+/// Internals used by the `covey` binary. Like all hidden items, these are exempt from semantic versioning.
 #[cfg(feature = "routing")]
 #[doc(hidden)]
 pub mod internal {

@@ -1,4 +1,5 @@
-//! [`Member`]: a router and the mesh thread that it is connected to. Both ways to embed Covey are built on it.
+//! Connects a router to the mesh thread, which replicates cache state between gateways. Both embedding APIs build on
+//! this.
 
 use std::hash::{BuildHasher as _, RandomState};
 use std::pin::Pin;
@@ -20,9 +21,9 @@ use crate::start_error::StartError;
 
 /// Timeout for leaving the mesh.
 const LEAVE_TIMEOUT: Duration = Duration::from_secs(2);
-/// The same if the replica is saved.
+/// Timeout for leaving the mesh when the replica must also be saved.
 const SAVE_TIMEOUT: Duration = Duration::from_secs(30);
-/// Maximum number of offloaded jobs that run or wait. Each holds a prompt and occupies a thread.
+/// The limit on queued and running background jobs, each of which holds a prompt and occupies a thread.
 const OFFLOADED_MAX: usize = 64;
 
 /// A running member of the mesh. Dropping it stops the mesh thread.
@@ -32,22 +33,26 @@ pub(crate) struct Member {
 }
 
 impl Member {
+    /// Creates the router and starts the mesh thread. `subscriptions` is told which workers' KV events to read.
     pub(crate) fn start(
         config: Config,
         subscriptions: Option<Arc<dyn Subscriptions>>,
     ) -> Result<Self, StartError> {
-        // Gateways with equal seeds sample the same workers. Without a mesh, those in containers can have equal names
-        // and process IDs.
+        // The seed must be truly random, or gateways would all sample the same workers. Names and process IDs are not
+        // enough, since they can be identical across containers.
         let seed = RandomState::new().hash_one(config.mesh.name.as_str());
-        let (node, settings) = (node(&config), config.mesh.clone());
+        let node = node_config(&config);
+        let settings = config.mesh.clone();
         let router = Router::new(config, seed, Clock::default())?;
+
         let mut config = MeshConfig::new(node, settings.net, make_host(&router, subscriptions));
         config.state = settings.state;
         if cfg!(test) {
-            // A unit test pauses the thread until its queue is half full, however long that takes.
+            // One unit test deliberately pauses the mesh thread, which must not trigger the watchdog.
             config.stall_after = Duration::from_secs(3_600);
         }
         let mesh = covey_mesh_net::start(config).map_err(StartError::Mesh)?;
+
         router.link().connect(MeshSink {
             mesh: mesh.clone(),
             runtime: Handle::try_current().ok(),
@@ -56,6 +61,7 @@ impl Member {
         Ok(Self { router, mesh })
     }
 
+    /// Discards everything known about a worker's cache. Returns `false` if the mesh thread's queue is full.
     pub(crate) fn forget_worker(&self, worker: &WorkerId) -> bool {
         let worker = worker.clone();
         self.router
@@ -63,10 +69,13 @@ impl Member {
             .submit(Local::RaiseIncarnation { worker })
     }
 
+    /// Starts a graceful shutdown on a separate thread, so that both sync and async callers can wait for it.
     pub(crate) fn leave(&self) -> Leaving {
         let saves = self.router.config().mesh.state.is_some();
         let timeout = if saves { SAVE_TIMEOUT } else { LEAVE_TIMEOUT };
-        let (mesh, (sender, result)) = (self.mesh.clone(), oneshot::channel());
+
+        let mesh = self.mesh.clone();
+        let (sender, result) = oneshot::channel();
         let thread = thread::spawn(move || _ = sender.send(mesh.leave(timeout)));
         Leaving { thread, result }
     }
@@ -75,14 +84,15 @@ impl Member {
 impl Drop for Member {
     fn drop(&mut self) {
         self.router.close();
-        // The router has a handle of the mesh, and leases keep the router alive.
+        // Stop explicitly, because requests in flight keep the router and its mesh handle alive.
         self.mesh.shutdown();
     }
 }
 
-/// A gateway that is leaving the mesh. Await it, or call [`Self::wait`]. The result is `false` after a timeout: two
-/// seconds, or 30 if the replica is saved.
-#[must_use = "if the gateway ends before it has left, its peers report it as dead"]
+/// A graceful shutdown in progress. Await it, or call [`Self::wait`].
+///
+/// The result is `false` if the shutdown timed out, which takes 2 seconds, or 30 if the replica is being saved.
+#[must_use = "if the process exits before this completes, its peers report it as dead"]
 pub struct Leaving {
     thread: JoinHandle<()>,
     result: oneshot::Receiver<bool>,
@@ -105,10 +115,10 @@ impl Future for Leaving {
     }
 }
 
-/// Passes the ops of a router to the mesh thread.
+/// Passes the router's updates to the mesh thread.
 struct MeshSink {
     mesh: Mesh,
-    /// A member that routes no requests needs none.
+    /// The runtime for background jobs. The mesh-only API has no such jobs, and may run without one.
     runtime: Option<Handle>,
     permits: Arc<Semaphore>,
 }
@@ -131,7 +141,7 @@ impl Sink for MeshSink {
     }
 
     fn offload(&self, work: Box<dyn FnOnce() + Send>) {
-        // Without a permit, the work is dropped. That costs the coverage of one response.
+        // Under overload the job is dropped, which only means that one response is not recorded as cached.
         if let Some(runtime) = &self.runtime
             && let Ok(permit) = Arc::clone(&self.permits).try_acquire_owned()
         {
@@ -143,9 +153,9 @@ impl Sink for MeshSink {
     }
 }
 
-/// Returns the function with which the driver creates the host of each mesh thread.
+/// Returns a factory for the *host*, the part of the router that runs on the mesh thread and updates the index.
 fn make_host(router: &Arc<Router>, subscriptions: Option<Arc<dyn Subscriptions>>) -> MakeHost {
-    // The router's sink holds the mesh, which holds this function.
+    // A strong reference would form a cycle: the router holds the mesh, which holds this closure.
     let router = Arc::downgrade(router);
     Arc::new(move |replica_id| match router.upgrade() {
         Some(router) => Box::new(router.mesh_host(replica_id, subscriptions.clone())),
@@ -154,7 +164,7 @@ fn make_host(router: &Arc<Router>, subscriptions: Option<Arc<dyn Subscriptions>>
     })
 }
 
-fn node(config: &Config) -> NodeConfig {
+fn node_config(config: &Config) -> NodeConfig {
     let net = config.mesh.net.as_ref();
     NodeConfig {
         name: config.mesh.name.clone(),

@@ -1,7 +1,8 @@
 //! Restarts background tasks after a panic, with exponential backoff.
 //!
 //! tokio ends only the task that panics. Without supervision, a gateway would stay ready while its queue, its health
-//! checks or its discovery had stopped. Exiting is not an option, because the process may belong to an embedding gateway.
+//! checks or its discovery had stopped. Exiting is not an option, because the process may belong to an embedding
+//! gateway.
 //!
 //! Run every task that outlives a request through this module. The mesh thread has its own watchdog.
 

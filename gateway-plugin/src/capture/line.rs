@@ -1,12 +1,14 @@
-//! The lines of a capture. Their fields identify them, and unknown fields are ignored. They are untrusted input.
+//! Parses the lines of a *capture*, a JSON Lines recording of an engine's KV events and requests.
+//!
+//! A line's type is inferred from its fields, and unknown fields are ignored. Captures are untrusted input.
 //!
 //! | line | fields |
 //! |---|---|
-//! | batch | `seq` and `payload_hex`, or `frames_hex` with the frames of a message or of a replay |
-//! | request | `tokens` or `prompt_token_ids`; `hit_tokens`, `num_cached_tokens` or `cached`; perhaps `cache_salt` and `lora_name` |
-//! | HTTP exchange | `path`, `status`, and the bodies `request` and `response` |
-//! | reset of the cache | `"op": "reset"` |
-//! | settings of the engine | `"op": "config"`, and `groups` with the `chunk` of chunked local attention |
+//! | event batch | `seq` and `payload_hex`, or `frames_hex` with the raw ZeroMQ frames |
+//! | request | `tokens` or `prompt_token_ids`; `hit_tokens`, `num_cached_tokens` or `cached`; optionally `cache_salt` and `lora_name` |
+//! | HTTP exchange | `path`, `status`, and the `request` and `response` bodies |
+//! | cache reset | `"op": "reset"` |
+//! | engine settings | `"op": "config"`, and `groups` with the `chunk` size for chunked local attention |
 //!
 //! `t` or `t0` is the time in seconds at which a batch arrived or a request was sent.
 
@@ -17,33 +19,31 @@ use serde::Deserialize;
 use serde_json::Value;
 use serde_json::value::RawValue;
 
-/// Reason why a line cannot be used. Fault: the program that wrote it.
+/// Why a line in a capture file was rejected.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum InvalidLine {
-    /// It is not a JSON object, or a field has a wrong type.
+    /// The line is not a JSON object, or a field has the wrong type.
     #[error("{0}; each line must be one JSON object")]
     Json(String),
-    /// It has none of the known fields.
+    /// The line has none of the known fields.
     #[error(
         "neither events nor a request; a batch needs `payload_hex` or `frames_hex`, and a request needs `tokens`"
     )]
     Unknown,
-    /// Its frames are not those of a batch.
-    #[error(
-        "the batch is incomplete; it needs its number, and its payload in pairs of hexadecimal digits"
-    )]
+    /// A batch lacks a valid sequence number or payload.
+    #[error("the batch is incomplete; it needs a sequence number and a hex-encoded payload")]
     Batch,
-    /// A request has no result.
+    /// A request does not say how many of its tokens were cached.
     #[error(
         "the request has no cached tokens; add the number that the engine reported as `hit_tokens`"
     )]
     NoCachedTokens,
-    /// A request in a separate file has no time.
-    #[error("the request has no time; add `t`, the seconds since 1970 at which it was sent")]
+    /// A request in a separate file has no timestamp, so it cannot be ordered relative to the events.
+    #[error("the request has no time; add `t`, the Unix time in seconds at which it was sent")]
     NoTime,
 }
 
-/// A prompt, and the cached tokens that the engine has reported for it.
+/// A prompt, and how many of its tokens the engine reported as cached.
 #[derive(Debug)]
 pub(super) struct CapturedRequest {
     pub(super) tokens: Vec<u32>,
@@ -70,12 +70,13 @@ pub(super) struct Line {
     pub(super) entry: Captured,
 }
 
+/// The union of the fields of all line types.
 #[derive(Deserialize)]
 struct Fields<'a> {
     op: Option<String>,
     #[serde(alias = "t0")]
     t: Option<f64>,
-    /// The end of a replay has the number -1.
+    /// The batch's sequence number. It is signed because -1 marks the end of a replay.
     seq: Option<i64>,
     payload_hex: Option<String>,
     frames_hex: Option<Vec<String>>,
@@ -101,24 +102,27 @@ struct Group {
     chunk: Option<NonZeroU32>,
 }
 
-/// Reads a line. `None`: it has no effect on a replay.
+/// Parses one line. Returns `None` for lines that can be ignored.
 pub(super) fn parse(text: &[u8]) -> Result<Option<Line>, InvalidLine> {
     if text.trim_ascii().is_empty() {
         return Ok(None);
     }
+
     let fields: Fields<'_> = serde_json::from_slice(text).map_err(|error| {
-        // The parser sees one line, so its line number would mislead.
+        // The parser only sees this line, so its line number would be misleading.
         InvalidLine::Json(
             error
                 .to_string()
                 .replace(" at line 1 column ", " at column "),
         )
     })?;
+
     let time = fields.t;
     Ok(fields.entry()?.map(|entry| Line { time, entry }))
 }
 
 impl Fields<'_> {
+    /// Determines the line's type from the fields that are present, and converts it.
     fn entry(self) -> Result<Option<Captured>, InvalidLine> {
         if self.payload_hex.is_some() || self.frames_hex.is_some() {
             return self.batch();
@@ -126,12 +130,14 @@ impl Fields<'_> {
         if let Some(path) = &self.path {
             return Ok(self.exchange(path));
         }
+
         match (self.op.as_deref(), self.tokens) {
             (Some("config"), _) => {
                 let chunk_tokens = self.groups.iter().flatten().find_map(|group| group.chunk);
                 Ok(Some(Captured::Settings { chunk_tokens }))
             }
-            (Some("reset"), _) => Ok((self.ok != Some(false)).then_some(Captured::Reset)),
+            (Some("reset"), _) if self.ok == Some(false) => Ok(None),
+            (Some("reset"), _) => Ok(Some(Captured::Reset)),
             (_, Some(tokens)) => Ok(Some(Captured::Request(Box::new(CapturedRequest {
                 tokens,
                 salt: self.cache_salt,
@@ -142,10 +148,15 @@ impl Fields<'_> {
         }
     }
 
+    /// Decodes an event batch from either `seq` and `payload_hex`, or the last two ZeroMQ frames.
     fn batch(&self) -> Result<Option<Captured>, InvalidLine> {
+        // Skip the subscriber's requests to replay missed batches.
+        if self.dir.as_deref() == Some("request") {
+            return Ok(None);
+        }
+
         let (seq, payload) = match (&self.payload_hex, self.frames_hex.as_deref()) {
-            // The request for a replay, and the end of its response.
-            _ if self.dir.as_deref() == Some("request") => return Ok(None),
+            // An empty payload marks the end of a replay.
             (None, Some([.., _, payload])) if payload.is_empty() => return Ok(None),
             (Some(payload), _) => (self.seq.and_then(|seq| u64::try_from(seq).ok()), payload),
             (None, Some([.., seq, payload])) => {
@@ -154,14 +165,17 @@ impl Fields<'_> {
             }
             (None, _) => return Err(InvalidLine::Batch),
         };
-        // The subscriber counts on from this number.
-        let seq = seq.filter(|seq| *seq < u64::MAX);
-        let (seq, payload) = seq.zip(from_hex(payload)).ok_or(InvalidLine::Batch)?;
-        Ok(Some(Captured::Batch(Box::new(Batch::decode(
-            seq, &payload,
-        )))))
+
+        // The subscriber increments the sequence number, which must not overflow.
+        let seq = seq
+            .filter(|seq| *seq < u64::MAX)
+            .ok_or(InvalidLine::Batch)?;
+        let payload = from_hex(payload).ok_or(InvalidLine::Batch)?;
+        let batch = Batch::decode(seq, &payload);
+        Ok(Some(Captured::Batch(Box::new(batch))))
     }
 
+    /// Interprets an HTTP exchange as a cache reset or an inference request. Returns `None` for anything else.
     fn exchange(&self, path: &str) -> Option<Captured> {
         if self.status.is_some_and(|status| status != 200) {
             return None;
@@ -169,39 +183,51 @@ impl Fields<'_> {
         if path.contains("/reset_prefix_cache") || path.contains("/flush_cache") {
             return Some(Captured::Reset);
         }
-        let [request, response] = [self.request, self.response].map(|body| {
-            let body = body.and_then(|body| serde_json::from_str::<Value>(body.get()).ok());
-            body.unwrap_or_default()
-        });
-        // Routes such as `/tokenize` do not use the cache.
+
+        let request = parse_body(self.request);
+        let response = parse_body(self.response);
+        // Endpoints without `usage`, such as `/tokenize`, do not touch the cache.
         let usage = response.get("usage")?;
-        // With `return_token_ids`, vLLM returns the IDs of a text or a chat.
-        let places = [
+
+        // The token IDs are either in the request, or in the response if it was sent to vLLM with `return_token_ids`.
+        let candidates = [
             &request["prompt"],
             &response["prompt_token_ids"],
             &response["choices"][0]["prompt_token_ids"],
         ];
-        let tokens = places
+        let tokens = candidates
             .into_iter()
             .find_map(|ids| Vec::<u32>::deserialize(ids).ok());
-        Some(tokens.map_or(Captured::OtherRequest, |tokens| {
-            Captured::Request(Box::new(CapturedRequest {
-                tokens,
-                salt: request["cache_salt"].as_str().map(str::to_owned),
-                adapter: self.lora_name.clone(),
-                reported_tokens: cached_tokens(usage).unwrap_or_default(),
-            }))
-        }))
+        let Some(tokens) = tokens else {
+            return Some(Captured::OtherRequest);
+        };
+
+        Some(Captured::Request(Box::new(CapturedRequest {
+            tokens,
+            salt: request["cache_salt"].as_str().map(str::to_owned),
+            adapter: self.lora_name.clone(),
+            reported_tokens: cached_tokens(usage).unwrap_or_default(),
+        })))
     }
 }
 
-/// Returns the cached tokens in the `usage` of a response. Some engines omit the field if there are none.
+/// Parses an HTTP body, treating a missing or invalid one as JSON `null`.
+fn parse_body(body: Option<&RawValue>) -> Value {
+    body.and_then(|body| serde_json::from_str(body.get()).ok())
+        .unwrap_or_default()
+}
+
+/// Returns the cached token count from a response's `usage`. Some engines omit the field when it is zero.
 pub(crate) fn cached_tokens(usage: &Value) -> Option<u64> {
     usage["prompt_tokens_details"]["cached_tokens"].as_u64()
 }
 
 fn from_hex(text: &str) -> Option<Vec<u8>> {
-    let digit = |byte: u8| char::from(byte).to_digit(16);
-    let byte = |pair: &[u8]| Some((digit(pair[0])? << 4 | digit(*pair.get(1)?)?) as u8);
-    text.as_bytes().chunks(2).map(byte).collect()
+    let mut bytes = Vec::with_capacity(text.len() / 2);
+    for pair in text.as_bytes().chunks(2) {
+        let high = char::from(pair[0]).to_digit(16)?;
+        let low = char::from(*pair.get(1)?).to_digit(16)?;
+        bytes.push((high << 4 | low) as u8);
+    }
+    Some(bytes)
 }

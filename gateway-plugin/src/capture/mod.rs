@@ -1,9 +1,8 @@
-//! Captures: recorded KV events and requests of one engine, and their replay without that engine.
+//! Checks Covey's cache predictions offline against a *capture*, a recording of one engine's KV events and requests.
 //!
-//! A capture has one JSON object in each line (`line`). The replay passes the events through the subscriber, the
-//! replica and the index of a gateway, and compares each prediction with the cached tokens that the engine has
-//! reported. Placements are left out, because they would hide wrong events. This module has no I/O:
-//! [`crate::runtime::Recorder`] writes captures.
+//! Replaying a capture feeds its events through the same code that a gateway uses, and compares the predicted cache hit
+//! for each request with what the engine reported. The predictions use events alone, because routing history could mask
+//! errors in them. This module does no I/O, and [`crate::runtime::Recorder`] creates captures.
 
 pub(crate) mod line;
 mod replay;
@@ -16,10 +15,9 @@ use self::line::{Captured, Line};
 use self::replay::Replay;
 pub use self::report::{Cause, LaneReport, Mismatch, Report};
 
-/// Maximum size of a line in bytes. The largest batch has 8 MiB, and a line can contain it in hexadecimal digits and
-/// decoded.
+/// The maximum line length. A batch can be 8 MiB, and a line may contain it in both hex and decoded form.
 pub const LINE_BYTES_MAX: usize = 64 << 20;
-/// Maximum size of a file in bytes, after decompression. A replay keeps all lines in memory to sort them.
+/// The maximum decompressed file size. All lines are held in memory for sorting.
 pub const FILE_BYTES_MAX: u64 = 2 << 30;
 
 /// The file that contains a line.
@@ -27,32 +25,40 @@ pub const FILE_BYTES_MAX: u64 = 2 << 30;
 pub enum Part {
     /// The file with the events. It can also contain requests.
     Events,
-    /// A separate file with requests. Their times place them between the events.
+    /// A separate file of requests, which are interleaved with the events by timestamp.
     Requests,
 }
 
 /// The lines of a capture.
 #[derive(Debug, Default)]
 pub struct Capture {
-    /// Time in seconds, number of the line, and content.
-    entries: Vec<(f64, usize, Captured)>,
-    /// Time of the last line, and of the last batch.
+    entries: Vec<Entry>,
+    /// The timestamps of the last line and the last batch, in seconds.
     time: f64,
     batch_time: f64,
 }
 
+#[derive(Debug)]
+struct Entry {
+    time: f64,
+    line_number: usize,
+    content: Captured,
+}
+
 impl Capture {
-    /// Adds the next line of a file.
+    /// Parses and adds the next line of a file. `number` is the line number to use in the report. A line without a
+    /// timestamp inherits that of the previous line.
     ///
     /// # Errors
-    /// [`InvalidLine`] with the reason. The capture is unchanged, and further lines can be added.
+    /// Returns [`InvalidLine`] and leaves the capture unchanged, so the caller can continue with the next line.
     pub fn push(&mut self, part: Part, number: usize, text: &[u8]) -> Result<(), InvalidLine> {
         let Some(Line { time, entry }) = line::parse(text)? else {
             return Ok(());
         };
+
         self.time = match (&entry, time) {
             (Captured::Batch(batch), _) => {
-                // A step of the clock must not change the order of batches.
+                // Keep batch timestamps monotonic, so that a clock jump cannot reorder the batches.
                 self.batch_time = self.batch_time.max(time.unwrap_or(batch.ts));
                 self.batch_time
             }
@@ -67,7 +73,12 @@ impl Capture {
                 _,
             ) => time.unwrap_or(self.time),
         };
-        self.entries.push((self.time, number, entry));
+
+        self.entries.push(Entry {
+            time: self.time,
+            line_number: number,
+            content: entry,
+        });
         Ok(())
     }
 
@@ -76,18 +87,20 @@ impl Capture {
     pub fn has_events(&self) -> bool {
         self.entries
             .iter()
-            .any(|(_, _, entry)| matches!(entry, Captured::Batch(_)))
+            .any(|entry| matches!(entry.content, Captured::Batch(_)))
     }
 
-    /// Replays the lines in the order of their times. `chunk_tokens` is the chunk size of chunked local attention,
-    /// which events do not contain. It overrides that of the capture.
+    /// Replays the lines in chronological order. `chunk_tokens` overrides the capture's chunk size for chunked local
+    /// attention, which KV events do not report.
     #[must_use]
     pub fn replay(mut self, chunk_tokens: Option<NonZeroU32>) -> Report {
-        // The sort is stable, so a line without a time stays behind the line before it.
-        self.entries.sort_by(|one, other| one.0.total_cmp(&other.0));
+        // The sort is stable, so a line without a timestamp stays right after its predecessor.
+        self.entries
+            .sort_by(|left, right| left.time.total_cmp(&right.time));
+
         let mut replay = Replay::new(chunk_tokens);
-        for (_, number, entry) in self.entries {
-            replay.handle(number, entry);
+        for entry in self.entries {
+            replay.handle(entry.line_number, entry.content);
         }
         replay.finish()
     }

@@ -1,4 +1,8 @@
-//! [`Replay`]: the path of a gateway from KV events to predictions, for one engine and without a mesh.
+//! Replays one engine's recorded KV events, and compares the resulting cache predictions with the recorded hits.
+//!
+//! The pipeline is the same as in a gateway, without the network. The *subscriber* turns event batches into operations,
+//! the *replica* applies them to its model of the engine's cache (the *feed*), and the *index* serves prefix lookups. A
+//! *lane* is one independently evicted part of that cache: an attention group in a memory tier.
 
 use std::num::NonZeroU32;
 use std::sync::Arc;
@@ -23,6 +27,7 @@ use super::report::{Cause, LaneReport, Mismatch, Report};
 const REPLICA_ID: ReplicaId = ReplicaId(1);
 const KEY: HashKey = HashKey::ZERO;
 
+/// A replay in progress, with the report so far.
 pub(super) struct Replay {
     subscriber: Subscriber,
     replica: Replica,
@@ -30,9 +35,9 @@ pub(super) struct Replay {
     index: Arc<Index>,
     worker: Arc<Worker>,
     chunk_tokens: Option<NonZeroU32>,
-    /// Whether the cache was reset, and the event has not arrived.
+    /// Whether the cache was reset, but the corresponding event has not arrived yet.
     is_reset: bool,
-    /// Whether any event has had a salt or another extra key.
+    /// Whether any event so far included a cache salt or another extra key.
     has_extra_keys: bool,
     /// Number of mismatches before the last batch.
     earlier_mismatches: usize,
@@ -40,11 +45,10 @@ pub(super) struct Replay {
 }
 
 impl Replay {
+    /// Sets up the pipeline for a single placeholder worker.
     pub(super) fn new(chunk_tokens: Option<NonZeroU32>) -> Self {
-        let (fleet, id) = (
-            Arc::<Fleet>::default(),
-            WorkerId::new("capture", 0).expect("a valid name"),
-        );
+        let fleet = Arc::<Fleet>::default();
+        let id = WorkerId::new("capture", 0).expect("a valid name");
         let index = Arc::new(Index::new(Arc::clone(&fleet)));
         let mut replay = Self {
             worker: fleet.intern(&id),
@@ -65,13 +69,15 @@ impl Replay {
             earlier_mismatches: 0,
             report: Report::default(),
         };
+
+        // Send the inputs that a live subscriber receives before its first event.
         let boot_id = BootId::new("capture").expect("a valid boot ID");
-        replay.give(Input::Role(Role::Publisher));
-        replay.give(Input::Incarnation(Incarnation {
+        replay.send_input(Input::Role(Role::Publisher));
+        replay.send_input(Input::Incarnation(Incarnation {
             counter: 1,
             boot_id,
         }));
-        replay.give(Input::Connected);
+        replay.send_input(Input::Connected);
         replay
     }
 
@@ -87,13 +93,14 @@ impl Replay {
         }
     }
 
-    /// Passes an input to the subscriber, and its ops to the replica and the index.
-    fn give(&mut self, input: Input) {
-        // A publisher that cannot request replays waits for nothing, so the time can stand still.
+    /// Passes an input to the subscriber, and applies the resulting operations to the replica and the index.
+    fn send_input(&mut self, input: Input) {
+        // This subscriber cannot request missed batches, so it has no timeouts and needs no clock.
         let now = MonoTime::default();
         self.subscriber.handle(now, input);
         while let Some(output) = self.subscriber.poll_output() {
             match output {
+                // There are no peers to take state over from.
                 Output::AskHandOff => self.subscriber.handle(now, Input::HandedOff(None)),
                 Output::Publish(op) => {
                     let applied = self.replica.apply_feed(&op);
@@ -107,44 +114,48 @@ impl Replay {
                 | Output::SubscriberEvent(_) => {}
             }
         }
+
         for change in self.replica.take_changes() {
             self.writer.changed(change);
         }
         let retry = self.writer.publish();
-        assert!(
-            retry.is_none(),
-            "no reading of the index outlives its request"
-        );
+        assert!(retry.is_none(), "no index snapshot outlives its request");
     }
 
+    /// Applies a batch of events, and uses it to explain any mismatches since the previous batch.
     fn apply(&mut self, batch: Box<Batch>) {
         let is_cleared = batch.events.contains(&Event::Cleared);
-        let has_keys = |event: &Event| matches!(event, Event::Stored(stored) if stored.extra.iter().any(Option::is_some));
-        self.has_extra_keys |= batch.events.iter().any(has_keys);
-        self.is_reset &= !is_cleared;
-        self.give(Input::Message(batch));
-        // A reset or a gap shows only in the next batch, so it can precede any request since the last one.
+        if is_cleared {
+            self.is_reset = false;
+        }
+        self.has_extra_keys |= batch.events.iter().any(has_extra_keys);
+        self.send_input(Input::Message(batch));
+
+        // A reset or a gap only shows up in the next batch, so it may have affected any request since the last one.
         for mismatch in &mut self.report.mismatches[self.earlier_mismatches..] {
-            let is_high = mismatch.predicted_tokens > mismatch.reported_tokens;
-            if is_high && is_cleared {
+            let is_overestimate = mismatch.predicted_tokens > mismatch.reported_tokens;
+            if is_overestimate && is_cleared {
                 mismatch.cause = Some(Cause::Reset);
-            } else if !is_high && !self.subscriber.cache().is_complete() {
+            } else if !is_overestimate && !self.subscriber.cache().is_complete() {
                 mismatch.cause.get_or_insert(Cause::Incomplete);
             }
         }
         self.earlier_mismatches = self.report.mismatches.len();
     }
 
+    /// Predicts how much of a request's prompt is cached.
     fn predict(&self, request: &CapturedRequest) -> Reuse {
-        // Before the first store, the block size is unknown, and nothing is cached.
+        // Until the first block is stored, the block size is unknown and nothing is cached.
         let Some(keyspace) = self.subscriber.cache().keyspace() else {
             return Reuse::default();
         };
+
         let scope = Scope {
             adapter: request.adapter.as_deref(),
             salt: request.salt.as_deref(),
         };
         let key = RequestKey::of_tokens(keyspace, &KEY, scope, &request.tokens);
+
         let settings = ReuseSettings {
             chunk_tokens: self.chunk_tokens,
             ..ReuseSettings::default()
@@ -155,8 +166,10 @@ impl Replay {
             .at(self.worker.no())
     }
 
+    /// Adds a request to the totals, and records a mismatch if the prediction differs from the engine's report.
     fn compare(&mut self, line: usize, request: &CapturedRequest) {
         let reuse = self.predict(request);
+
         self.report.requests += 1;
         self.report.predicted_tokens += reuse.tokens;
         self.report.full_attention_tokens += reuse.prefix_tokens;
@@ -166,6 +179,7 @@ impl Replay {
             .report
             .reported_tokens
             .saturating_add(request.reported_tokens);
+
         if reuse.tokens != request.reported_tokens {
             self.report.mismatches.push(Mismatch {
                 request: self.report.requests,
@@ -179,55 +193,55 @@ impl Replay {
         }
     }
 
+    /// Returns the most likely explanation for a wrong prediction, if there is one.
     fn cause(&self, request: &CapturedRequest, reuse: &Reuse) -> Option<Cause> {
-        let is_high = reuse.tokens > request.reported_tokens;
+        let is_overestimate = reuse.tokens > request.reported_tokens;
         let is_salted = request.salt.as_ref().is_some_and(|salt| !salt.is_empty());
-        let causes = [
-            (is_high && self.is_reset, Cause::Reset),
-            (
-                reuse.unknown == Some(UnknownRule::Chunk),
-                Cause::UnknownChunk,
-            ),
-            (reuse.unknown.is_some(), Cause::UnknownRule),
-            (
-                self.lacks_only_last_block(request, reuse),
-                Cause::WholePrompt,
-            ),
-            (
-                !is_high && !self.subscriber.cache().is_complete(),
-                Cause::Incomplete,
-            ),
-            (
-                !is_high && is_salted && !self.has_extra_keys,
-                Cause::NoSalts,
-            ),
-        ];
-        causes
-            .into_iter()
-            .find_map(|(applies, cause)| applies.then_some(cause))
+
+        if is_overestimate && self.is_reset {
+            Some(Cause::Reset)
+        } else if reuse.unknown == Some(UnknownRule::Chunk) {
+            Some(Cause::UnknownChunk)
+        } else if reuse.unknown.is_some() {
+            Some(Cause::UnknownRule)
+        } else if self.lacks_only_last_block(request, reuse) {
+            Some(Cause::WholePrompt)
+        } else if !is_overestimate && !self.subscriber.cache().is_complete() {
+            Some(Cause::Incomplete)
+        } else if !is_overestimate && is_salted && !self.has_extra_keys {
+            Some(Cause::NoSalts)
+        } else {
+            None
+        }
     }
 
     fn feed(&self) -> Option<&FeedState> {
         self.replica.feed(self.worker.id())
     }
 
-    /// Returns whether a worker with several tiers has reported the whole prompt, and all blocks before the last were
-    /// predicted.
+    /// Returns whether an engine with KV offloading reported the whole prompt as cached, while the prediction falls
+    /// short by at most one offloaded block.
     fn lacks_only_last_block(&self, request: &CapturedRequest, reuse: &Reuse) -> bool {
-        let layout = self.feed().and_then(|feed| feed.layout.as_ref());
-        let is_last = |meta: &LaneMeta| {
+        if request.reported_tokens != request.tokens.len() as u64 {
+            return false;
+        }
+        let Some(layout) = self.feed().and_then(|feed| feed.layout.as_ref()) else {
+            return false;
+        };
+
+        layout.lanes().iter().any(|meta| {
             meta.lane.tier() != Tier::Device
                 && reuse.tokens + u64::from(meta.block_tokens) >= request.reported_tokens
-        };
-        request.reported_tokens == request.tokens.len() as u64
-            && layout.is_some_and(|layout| layout.lanes().iter().any(is_last))
+        })
     }
 
+    /// Describes each lane of the engine's cache at the end of the replay.
     fn lanes(&self) -> Vec<LaneReport> {
         let (Some(feed), Some(keyspace)) = (self.feed(), self.subscriber.cache().keyspace()) else {
             return Vec::new();
         };
-        // A worker without a layout has one cache, with full attention.
+
+        // A feed without an explicit layout has a single full-attention lane.
         let plain = [LaneMeta {
             lane: feed
                 .lanes()
@@ -237,22 +251,11 @@ impl Replay {
             window_tokens: 0,
             block_tokens: keyspace.block_units,
         }];
-        let report = |meta: &LaneMeta| {
-            let sets = feed.lanes().filter(|((_, lane), _)| *lane == meta.lane);
-            LaneReport {
-                group: meta.lane.group(),
-                kind: meta.kind.name(),
-                tier: meta.lane.tier().name(),
-                block_tokens: meta.block_tokens,
-                window_tokens: Some(meta.window_tokens).filter(|tokens| *tokens > 0),
-                blocks: sets.map(|(_, set)| set.count()).sum(),
-            }
-        };
         let lanes = feed
             .layout
             .as_ref()
             .map_or(&plain[..], |layout| layout.lanes());
-        lanes.iter().map(report).collect()
+        lanes.iter().map(|meta| lane_report(feed, meta)).collect()
     }
 
     pub(super) fn finish(self) -> Report {
@@ -266,5 +269,21 @@ impl Replay {
             lanes: self.lanes(),
             ..self.report
         }
+    }
+}
+
+fn has_extra_keys(event: &Event) -> bool {
+    matches!(event, Event::Stored(stored) if stored.extra.iter().any(Option::is_some))
+}
+
+fn lane_report(feed: &FeedState, meta: &LaneMeta) -> LaneReport {
+    let sets = feed.lanes().filter(|((_, lane), _)| *lane == meta.lane);
+    LaneReport {
+        group: meta.lane.group(),
+        kind: meta.kind.name(),
+        tier: meta.lane.tier().name(),
+        block_tokens: meta.block_tokens,
+        window_tokens: (meta.window_tokens > 0).then_some(meta.window_tokens),
+        blocks: sets.map(|(_, set)| set.count()).sum(),
     }
 }

@@ -1,4 +1,4 @@
-//! [`Report`]: the result of a replay. Its fields are those of `covey doctor --capture --json`.
+//! The result of replaying a capture. `covey doctor --capture --json` prints these types as they are.
 
 use covey_mesh::feed::FeedHealth;
 use serde::Serialize;
@@ -12,15 +12,15 @@ pub struct Report {
     pub mismatches: Vec<Mismatch>,
     /// Number of requests that were not compared, because the capture lacks their token IDs.
     pub skipped_requests: usize,
-    /// Sum of the predicted tokens, in all tiers.
+    /// Total tokens predicted to be cached, across all memory tiers.
     pub predicted_tokens: u64,
-    /// The part of them that is in host memory.
+    /// How many of the predicted tokens are in host memory.
     pub host_tokens: u64,
-    /// The part of them that is in storage.
+    /// How many of the predicted tokens are in storage.
     pub storage_tokens: u64,
-    /// Sum of the tokens that the groups with full attention would accept alone.
+    /// Total tokens that would be predicted from the full-attention groups alone.
     pub full_attention_tokens: u64,
-    /// Sum of the cached tokens that the engine has reported.
+    /// Total tokens that the engine reported as cached.
     pub reported_tokens: u64,
     /// Number of applied batches.
     pub batches: u64,
@@ -28,17 +28,19 @@ pub struct Report {
     pub events: u64,
     /// Number of events that could not be read, or that have an unknown type or owner.
     pub refused_events: u64,
-    /// Number of gaps in the numbers of the batches.
+    /// Number of gaps in the batch sequence numbers.
     pub gaps: u64,
-    /// Accuracy of the state after the last batch.
+    /// How accurately the cache contents were known after the last batch.
     pub state: FeedHealth,
-    /// The caches of the engine.
+    /// The parts of the engine's cache.
     pub lanes: Vec<LaneReport>,
 }
 
 impl Report {
-    /// Returns whether a gateway would lose hits or predict wrong ones. It cannot know of a reset before the event, and
-    /// the last block of a prompt hardly affects its choice.
+    /// Returns whether the replay found a problem that would hurt routing.
+    ///
+    /// Two causes are tolerated: no gateway can know about a reset before its event arrives, and a prompt's last block
+    /// barely affects the choice of worker.
     #[must_use]
     pub fn needs_attention(&self) -> bool {
         let is_avoidable = |mismatch: &Mismatch| {
@@ -51,17 +53,17 @@ impl Report {
 /// A request whose prediction differs from the engine's report.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct Mismatch {
-    /// Number of the request in the order of time, from 1.
+    /// The request's 1-based position in chronological order.
     pub request: usize,
-    /// Number of its line, from 1.
+    /// The request's 1-based line number.
     pub line: usize,
-    /// Length of its prompt.
+    /// The prompt length.
     pub prompt_tokens: u64,
     /// Cached tokens according to the events.
     pub predicted_tokens: u64,
     /// Cached tokens according to the engine.
     pub reported_tokens: u64,
-    /// The lanes and tiers that have limited the prediction, such as `sliding window: 64 of 128 tokens`.
+    /// What limited the prediction, such as `sliding window: 64 of 128 tokens`.
     pub limits: Vec<String>,
     /// The likely cause.
     pub cause: Option<Cause>,
@@ -71,7 +73,7 @@ pub struct Mismatch {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, strum::IntoStaticStr)]
 #[serde(into = "&'static str")]
 pub enum Cause {
-    /// The cache was emptied. vLLM publishes that only with the events of its next step.
+    /// The cache was cleared, which vLLM only reports with the events of its next step.
     #[strum(serialize = "between a reset and its event")]
     Reset,
     /// vLLM's [offloading connector] also loads the block with the last token, and reports that token as cached
@@ -83,29 +85,29 @@ pub enum Cause {
     /// The engine has blocks whose events are missing, cannot be read, or do not show a position.
     #[strum(serialize = "the events are incomplete")]
     Incomplete,
-    /// The model has chunked local attention, and nothing states its chunk size.
+    /// The model uses chunked local attention, but no chunk size was given.
     #[strum(serialize = "the chunk size is unknown")]
     UnknownChunk,
-    /// The events lack the kind or the window of a group, or this version does not support the kind.
+    /// An attention group's kind or window is missing from the events, or its kind is unsupported.
     #[strum(serialize = "the rule of a lane is unknown")]
     UnknownRule,
-    /// The request has a cache salt, and no event has had one. Older versions of vLLM omit them.
+    /// The request has a cache salt, but no event included one. Older versions of vLLM omit salts.
     #[strum(serialize = "the events contain no salts")]
     NoSalts,
 }
 
-/// One cache of an engine: an attention group in a tier.
+/// One independently evicted part of an engine's cache: an attention group in a memory tier.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct LaneReport {
-    /// The engine's number of the group.
+    /// The engine's index for the attention group.
     pub group: u8,
-    /// Kind of the group, such as `sliding window`.
+    /// The attention type, such as `sliding window`.
     pub kind: &'static str,
     /// `device memory`, `host memory` or `storage`.
     pub tier: &'static str,
-    /// Tokens in one block of the group.
+    /// The group's block size.
     pub block_tokens: u32,
-    /// Tokens in its sliding window.
+    /// The sliding window size, if the group has one.
     pub window_tokens: Option<u32>,
     /// Number of blocks in the replica after the last batch.
     pub blocks: usize,

@@ -1,4 +1,5 @@
-//! HTTP client for health checks and probes. It has its own connections, so that checks never wait for requests.
+//! The HTTP client for health checks and other probes. Its separate connection pool keeps probes from queueing behind
+//! inference requests.
 
 use std::error::Error;
 use std::io;
@@ -7,15 +8,16 @@ use std::time::Duration;
 
 use rustix::io::Errno;
 
-/// Time after which an idle connection is closed. Engines close theirs after 5 s, and no request must be sent on a
-/// connection that is being closed.
+/// The idle timeout for pooled connections. It is below the engines' 5 s timeout, so that we never reuse a connection
+/// that the engine is about to close.
+#[deprecated = "later:POOL_IDLE->IDLE_CONNECTION_TIMEOUT"]
 pub const POOL_IDLE: Duration = Duration::from_secs(4);
 
 /// Reason for rejecting an https URL on a host without a CA bundle.
 const NO_CA_BUNDLE: &str = "https needs CA certificates, and this host has none; install the package ca-certificates, or set \
                             SSL_CERT_FILE or SSL_CERT_DIR, and restart";
 
-/// Creates the client. Probes have no `connect_timeout`, because it would also expire while the gateway lacks CPU time.
+/// Creates the client. Probes pass no `connect_timeout`, because it would also fire when the gateway is CPU-starved.
 pub(super) fn new(connect_timeout: Option<Duration>) -> Result<reqwest::Client, reqwest::Error> {
     http_client(|builder| {
         let builder = builder
@@ -29,11 +31,11 @@ pub(super) fn new(connect_timeout: Option<Duration>) -> Result<reqwest::Client, 
     })
 }
 
-/// Creates an HTTP client that also works on a host without a CA bundle. There it trusts no https server: see
-/// [`check_ca_bundle`].
+/// Creates an HTTP client, even on a host without a CA bundle. On such a host, all HTTPS requests fail, which
+/// [`check_ca_bundle`] can detect in advance.
 ///
 /// # Errors
-/// If the options that `configure` sets are invalid.
+/// Fails if `configure` sets invalid options.
 pub fn http_client(
     configure: impl Fn(reqwest::ClientBuilder) -> reqwest::ClientBuilder,
 ) -> Result<reqwest::Client, reqwest::Error> {
@@ -42,11 +44,11 @@ pub fn http_client(
         .or_else(|_| configure(builder()).tls_certs_only([]).build())
 }
 
-/// Checks that this host can verify the server at a URL. The bundle is read once, because clients do not read it again
-/// either.
+/// Checks that this host has the CA certificates needed to connect to `url`. The result is cached, because existing
+/// clients would not pick up new certificates anyway.
 ///
 /// # Errors
-/// The reason and the solution, if the scheme is https and the host has no CA certificates.
+/// Returns a message for the operator if the URL uses HTTPS and the host has no CA certificates.
 pub fn check_ca_bundle(url: &str) -> Result<(), &'static str> {
     static HAS_BUNDLE: LazyLock<bool> = LazyLock::new(|| builder().no_proxy().build().is_ok());
     let is_https = url::Url::parse(url).is_ok_and(|url| url.scheme() == "https");
@@ -58,14 +60,15 @@ pub fn check_ca_bundle(url: &str) -> Result<(), &'static str> {
 }
 
 fn builder() -> reqwest::ClientBuilder {
-    // Fails if the process has already selected a TLS provider. That one is used then.
+    // This fails harmlessly if the process has already installed a TLS provider.
     let _ = rustls::crypto::ring::default_provider().install_default();
     reqwest::Client::builder()
 }
 
-/// Returns whether an error occurred because this host has no free file descriptors, ports or memory. The worker is not
-/// at fault.
+/// Returns whether an error was caused by this host running out of file descriptors, ports or memory. Such errors must
+/// not count against the worker.
 #[must_use]
+#[deprecated = "later:is_local->is_local_resource_error"]
 pub fn is_local(error: &(dyn Error + 'static)) -> bool {
     const EXHAUSTED: [Errno; 5] = [
         Errno::MFILE,
@@ -74,14 +77,10 @@ pub fn is_local(error: &(dyn Error + 'static)) -> bool {
         Errno::NOBUFS,
         Errno::ADDRNOTAVAIL,
     ];
-    let code = |error: &(dyn Error + 'static)| {
-        error
-            .downcast_ref::<io::Error>()
-            .and_then(io::Error::raw_os_error)
-    };
+
     let causes = std::iter::successors(Some(error), |error| <dyn Error>::source(*error));
     causes
-        .filter_map(code)
+        .filter_map(|cause| cause.downcast_ref::<io::Error>()?.raw_os_error())
         .any(|code| EXHAUSTED.iter().any(|errno| errno.raw_os_error() == code))
 }
 

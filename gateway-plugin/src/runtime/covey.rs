@@ -1,4 +1,7 @@
-//! [`Covey`]: a router, its member of the mesh, and the tasks that drive both.
+//! The full embedding API: a router, its connection to the mesh, and their background tasks.
+//!
+//! *Coverage* is the replicated record of which workers have cached which prompt prefixes. A *lease* represents a
+//! request's assignment to a worker, and counts as load until it ends.
 
 use std::future::poll_fn;
 use std::sync::Arc;
@@ -28,39 +31,43 @@ use crate::member::{Leaving, Member};
 use crate::start_error::StartError;
 use crate::supervisor::supervise;
 
-/// A running gateway without its HTTP server. No method blocks.
+/// Everything that a gateway needs except the HTTP server. None of its methods block.
 ///
-/// Dropping it stops its tasks and the mesh thread, without notifying the peers. This blocks for at
-/// most half a second. Leases stay valid. Requests that wait get [`Rejection::NoWorker`].
+/// Dropping it stops the background tasks and the mesh thread without a graceful shutdown, which can block for up to
+/// half a second. Existing leases stay valid, and queued requests fail with [`Rejection::NoWorker`].
 ///
 /// A background task that panics is logged and restarted.
 pub struct Covey {
     registry: Arc<Registry>,
     feeds: Arc<FeedBoard>,
     has_joined: AtomicBool,
-    /// Continues after [`Self::leave`], because requests can still wait for a worker.
+    /// Keeps running after [`Self::leave`], because requests may still be queued.
     _ticker: JoinSet<()>,
     tasks: Mutex<JoinSet<()>>,
-    /// The last field, so that the tasks end before the mesh.
+    /// Declared last, so that the tasks are dropped before the mesh.
     member: Member,
 }
 
 impl Covey {
-    /// Joins the mesh and starts to probe the workers. Call it within a tokio runtime.
+    /// Joins the mesh and starts probing the workers. Must be called from within a tokio runtime.
     ///
     /// # Errors
     /// [`StartError`] if an address is in use or the configuration cannot be used.
     pub fn start(config: Config) -> Result<Self, StartError> {
         config.workers.iter().try_for_each(registry::check_url)?;
         let client = client::new(None).map_err(|error| StartError::Client(error.into()))?;
+
         let inbox = Arc::new(Inbox::default());
         let member = Member::start(config.clone(), Some(Arc::<Inbox>::clone(&inbox)))?;
-        let (router, mesh) = (Arc::clone(&member.router), &member.mesh);
+        let router = Arc::clone(&member.router);
+        let mesh = &member.mesh;
         let changed = Arc::clone(&inbox.records_changed);
         let registry = Arc::new(Registry::new(Arc::clone(&router), config, changed));
         let feeds = Arc::new(FeedBoard::default());
-        let (ticks, changes) = (watch::Sender::new(()), watch::Sender::new(()));
-        let (mut ticker, mut tasks) = (JoinSet::new(), JoinSet::new());
+
+        // The ticker signals `ticks` after every router tick, and `changes` when the workers or settings change.
+        let ticks = watch::Sender::new(());
+        let changes = watch::Sender::new(());
         let probing = probes::Context {
             router: Arc::clone(&router),
             client,
@@ -69,6 +76,8 @@ impl Covey {
             starts: Semaphore::new(probes::STARTS_MAX),
         };
         let subscribing = subscribers::Context::new(&router, mesh, inbox, &feeds);
+
+        let mut tasks = JoinSet::new();
         tasks.spawn(probes::run(probing, changes.subscribe()));
         tasks.spawn(subscribers::run(subscribing, changes.subscribe()));
         tasks.spawn(supervise("peer status", {
@@ -80,6 +89,8 @@ impl Covey {
             let registry = Arc::clone(&registry);
             move || Arc::clone(&registry).watch()
         }));
+
+        let mut ticker = JoinSet::new();
         ticker.spawn(supervise("ticker", move || {
             tick(Arc::clone(&router), ticks.clone(), changes.clone())
         }));
@@ -94,18 +105,20 @@ impl Covey {
         })
     }
 
-    /// Reads the model, the prompt and the session of a request. `api` is `None` for APIs that generate no text. It
-    /// cannot fail: a request whose prompt cannot be read is routed by load.
+    /// Extracts the model, prompt and session ID from a request. Pass `None` as `api` for endpoints that do not
+    /// generate text. This never fails: a request that cannot be parsed is simply routed by load.
     pub async fn read(&self, api: Option<Api>, headers: &HeaderMap, body: &Bytes) -> Request {
         let router = self.router();
         let mut request = if router.is_slow_to_read(api, body.len()) {
-            let (reader, whole) = (Arc::clone(router), body.clone());
-            let read = spawn_blocking(move || reader.read(api, &whole)).await;
-            // The runtime shuts down.
+            let task_router = Arc::clone(router);
+            let task_body = body.clone();
+            let read = spawn_blocking(move || task_router.read(api, &task_body)).await;
+            // If the task fails, for example during shutdown, continue without the prompt.
             read.unwrap_or_else(|_| router.read(None, body))
         } else {
             router.read(api, body)
         };
+
         request.session = session(headers, None).or(request.session);
         if api.is_none() {
             request.work = Work::Computation;
@@ -113,22 +126,22 @@ impl Covey {
         request
     }
 
-    /// Counts a request against the limits of its API key, which hold for all gateways together. For a limit of tokens,
+    /// Counts a request against its tenant's rate limits, which apply across all gateways. To enforce a token quota,
     /// also call [`Permit::reserve`] and [`Dispatch::with_permit`].
     ///
     /// # Errors
-    /// [`LimitReached`], for which the client should get status 429.
+    /// Returns [`LimitReached`] if the tenant is over a limit. The gateway should respond with status 429.
     pub fn permit(&self, client: Client, limits: KeyLimits) -> Result<Permit, LimitReached> {
         Permit::new(self.router(), client, limits)
     }
 
-    /// Starts the course of a request, with waiting and retries.
+    /// Starts routing a request, with queueing and failover.
     #[must_use]
     pub fn dispatch(&self, request: Request) -> Dispatch {
         self.router().dispatch(request)
     }
 
-    /// Selects a worker now, for gateways that neither wait nor retry.
+    /// Selects a worker immediately, without queueing or failover.
     ///
     /// # Errors
     /// [`Rejection`] if no worker is eligible.
@@ -143,14 +156,14 @@ impl Covey {
         &self.member.router
     }
 
-    /// Returns the member of the mesh: its status, peers and addresses.
+    /// Returns the mesh handle, which provides status, peers and addresses.
     #[must_use]
     #[doc(hidden)]
     pub const fn mesh(&self) -> &Mesh {
         &self.member.mesh
     }
 
-    /// Replaces the configuration. Requests in flight continue, and workers that operators added stay.
+    /// Replaces the configuration, without affecting requests in flight or workers that were added at runtime.
     ///
     /// # Errors
     /// [`StartError`] if the configuration cannot be used, or changes a setting that [needs a
@@ -159,43 +172,41 @@ impl Covey {
         self.registry.reconfigure(config)
     }
 
-    /// Returns whether the gateway has received the coverage of the mesh and has checked every
-    /// worker.
+    /// Returns whether the gateway has synced with the mesh and has run a health check on every worker.
     #[must_use]
     pub fn is_ready(&self) -> bool {
         self.has_joined() && self.member.router.unchecked_workers() == 0
     }
 
-    /// Returns whether the gateway has received the coverage of the mesh at least once. Until then,
-    /// requests are routed by load.
+    /// Returns whether the gateway has synced with the mesh at least once. Until then, requests are routed by load.
     #[must_use]
     pub fn has_joined(&self) -> bool {
         if self.has_joined.load(Ordering::Acquire) {
             return true;
         }
+
         let has_joined = self.member.mesh.condition().phase == Phase::Clean;
         if has_joined {
-            // Otherwise, a ready gateway would reject the models of added workers for a moment.
-            self.registry.use_added();
+            // Pick up workers that were added through other gateways first, or we would briefly reject their models.
+            self.registry.sync_added_workers();
             self.has_joined.store(true, Ordering::Release);
         }
         has_joined
     }
 
-    /// Stops the probes, tells the peers that this gateway leaves, and saves the replica if that is configured.
+    /// Stops probing and leaves the mesh gracefully. Also saves the replica if a state directory is configured.
     pub fn leave(&self) -> Leaving {
         self.tasks.lock().abort_all();
         self.member.leave()
     }
 
-    /// Replaces the secrets of the mesh, for a rotation. [`Self::reconfigure`] still expects the mesh settings of the
-    /// start, which [`Config::keep_fixed`] copies.
+    /// Replaces the mesh secrets during a rotation. [`Self::reconfigure`] still expects the original mesh settings,
+    /// which you can copy with [`Config::keep_fixed`].
     pub fn set_secrets(&self, secrets: Secrets) {
         self.member.mesh.set_secrets(secrets);
     }
 
-    /// Adds a worker on all gateways of the mesh. The others use it when this gateway has read its
-    /// metrics.
+    /// Adds a worker to all gateways in the mesh. The others start using it once this gateway has read its metrics.
     ///
     /// # Errors
     /// [`StartError::Worker`] if it cannot be used, for example because another worker has its ID
@@ -204,21 +215,21 @@ impl Covey {
         self.registry.add(worker)
     }
 
-    /// Returns the workers that other gateways have added, and that are outside of [`Config::allowed_networks`].
+    /// Returns the workers that were added through other gateways but lie outside [`Config::allowed_networks`].
     #[must_use]
     pub fn refused_workers(&self) -> Vec<WorkerSpec> {
         self.registry.refused()
     }
 
-    /// Makes all gateways send no new requests to a worker, until its engine restarts. Its conversations can continue
-    /// for the time `grace`. Returns `false` if the mesh thread is busy.
+    /// Drains a worker on all gateways until its engine restarts. Existing conversations can keep using it for the
+    /// `grace` period. Returns `false` if the mesh thread is busy.
     #[must_use]
     pub fn drain_worker(&self, worker: &WorkerId, grace: Duration) -> bool {
         let drain = Drain::new(grace, self.router().clock());
         self.router().link().set_drain(worker, Some(drain))
     }
 
-    /// Ends the drain of a worker. Returns `false` if the mesh thread is busy.
+    /// Returns a drained worker to service. Returns `false` if the mesh thread is busy.
     #[must_use]
     pub fn undrain_worker(&self, worker: &WorkerId) -> bool {
         self.router().link().set_drain(worker, None)
@@ -231,14 +242,13 @@ impl Covey {
         self.registry.remove(worker)
     }
 
-    /// Removes all coverage of a worker from the mesh. Returns `false` if the mesh thread is busy.
+    /// Discards a worker's coverage on all gateways. Returns `false` if the mesh thread is busy.
     #[must_use]
     pub fn forget_worker(&self, worker: &WorkerId) -> bool {
         self.member.forget_worker(worker)
     }
 
-    /// Returns the feeds of this gateway's workers: the state of the subscribers, and the replicated
-    /// state.
+    /// Returns the status of each worker's KV event stream.
     #[must_use]
     #[doc(hidden)]
     pub fn subscribers(&self) -> Vec<SubscriberView> {
@@ -246,23 +256,26 @@ impl Covey {
     }
 }
 
-/// Calls [`Router::tick`]. Reports each call to `ticks`, and new workers, settings or descriptions
-/// to `changes`.
+/// Drives the router's periodic work. Signals `ticks` after every tick, and `changes` when the configuration or the
+/// worker pools have changed.
 async fn tick(router: Arc<Router>, ticks: watch::Sender<()>, changes: watch::Sender<()>) {
-    let mut config = None;
+    let mut previous_config = None;
     loop {
         let ticked = Instant::now();
-        let current = router.config();
-        let is_same = config.is_some_and(|config| Arc::ptr_eq(&config, &current));
-        config = Some(current);
-        if router.tick() || !is_same {
+        let config = router.config();
+        let config_changed =
+            previous_config.is_none_or(|previous| !Arc::ptr_eq(&previous, &config));
+        previous_config = Some(config);
+
+        let pools_changed = router.tick();
+        if pools_changed || config_changed {
             changes.send_replace(());
         }
         ticks.send_replace(());
-        if timeout(IDLE_TICK, poll_fn(|cx| router.poll_tick(cx)))
-            .await
-            .is_ok()
-        {
+
+        // Tick every `IDLE_TICK`, or sooner if the router asks for it, but at most once per `TICK`.
+        let requested = timeout(IDLE_TICK, poll_fn(|cx| router.poll_tick(cx))).await;
+        if requested.is_ok() {
             sleep_until(ticked + TICK).await;
         }
     }

@@ -9,8 +9,8 @@
 //! | How do operators add and remove workers? | `registry` |
 //! | How is a capture of an engine recorded? | `recorder` |
 //!
-//! No task refers to [`Covey`], so dropping it ends all of them. All queues are bounded (I9).
-//! The supervisor restarts a task that panics.
+//! No task holds a reference to [`Covey`], so dropping it stops them all. Tasks that panic are restarted, and every
+//! queue has a fixed capacity (I9: memory is bounded).
 
 mod client;
 mod covey;
@@ -28,7 +28,7 @@ pub use self::recorder::{RecordError, Recorded, Recorder};
 pub use self::registry::NOT_ALLOWED;
 pub use self::subscribers::SubscriberView;
 
-/// Entry points to the decoders of this module, for fuzz targets.
+/// Exposes this module's decoders to the fuzz targets.
 #[cfg(feature = "fuzzing")]
 pub mod fuzzing {
     pub use super::probes::fuzzing::read_page;

@@ -1,4 +1,4 @@
-//! Updates the state of the mesh that routing uses: the number of gateways, and the share that is unreachable.
+//! Keeps the router informed of how many gateways there are, and which of them are unreachable.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -8,26 +8,28 @@ use covey_mesh_net::Mesh;
 use covey_router::Router;
 use tokio::time::{MissedTickBehavior, interval, timeout};
 
-/// Pause between two updates.
+/// The update interval while the mesh is active.
 const UPDATE_PAUSE: Duration = Duration::from_millis(250);
-/// Longest pause while the mesh is idle. Reports about gateways without a link can change the status meanwhile.
+/// The update interval while the mesh is idle. News about unconnected gateways can still change the status then.
 const IDLE_PAUSE: Duration = Duration::from_secs(5);
 
-/// Watches the mesh until the task is aborted.
+/// Polls the mesh status and passes it to the router, until the task is aborted.
 pub(super) async fn watch(router: Arc<Router>, mesh: Mesh) {
     let mut updates = interval(UPDATE_PAUSE);
     updates.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let mut replica_id = String::new();
+
     loop {
         updates.tick().await;
         let status = mesh.fresh_status().await;
         if status.replica_id != replica_id {
-            // The node may have started with an empty replica.
+            // A new replica ID can mean that the mesh thread restarted, so send it our worker list again.
             replica_id.clone_from(&status.replica_id);
             router.link().report_listed();
         }
         router.probes().record_peers(&status);
-        // No event follows if a late peer recovers before it is suspected.
+
+        // Slow down while the mesh is idle, unless a peer is late. Nothing would wake us if that peer recovered.
         let is_late = |peer: &PeerStatus| peer.linked && !peer.left && !peer.is_reachable();
         if !status.peers.iter().any(is_late) {
             let _ = timeout(IDLE_PAUSE, mesh.active()).await;

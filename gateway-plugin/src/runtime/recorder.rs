@@ -1,6 +1,7 @@
-//! [`Recorder`]: sends probe requests to one engine, and writes them with its KV events as a [capture](crate::capture).
+//! Sends test requests to one engine, and records them together with its KV events as a [capture](crate::capture).
 //!
-//! The events contain the token IDs of all prompts that the engine has served, also those of other clients.
+//! The events include the token IDs of every prompt that the engine has served, including those from other clients. A
+//! *replay* asks the engine to resend event batches from its buffer.
 
 mod events;
 mod prompts;
@@ -22,23 +23,25 @@ use crate::capture::FILE_BYTES_MAX;
 use crate::capture::line::cached_tokens;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
-/// Time limit of a request. An engine without a GPU needs long for a prompt.
+/// The request timeout, which is generous enough for engines that run on a CPU.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(120);
 /// Maximum size of a response.
 const BODY_BYTES_MAX: usize = 16 << 20;
+/// How much of an error response is quoted in the error message.
+const EXCERPT_BYTES_MAX: usize = 300;
 
-/// Reason why a recording has ended early. The lines that were written are a valid capture.
+/// Why a recording ended early. The lines written so far are still a valid capture.
 #[derive(Debug, thiserror::Error)]
 pub enum RecordError {
-    /// A request has failed. Fault: the engine, or the address or key that the operator gave.
+    /// A request failed. Check the engine, its address and the API key.
     #[error("{url}: {reason}")]
     Request {
         /// The URL.
         url: String,
-        /// The reason. It can contain text of the engine.
+        /// The reason, which may quote the engine's response.
         reason: String,
     },
-    /// Neither the settings nor the engine name an endpoint for events.
+    /// No KV event endpoint is configured, and the engine does not report one.
     #[error("the worker reports no endpoint for KV events")]
     NoEndpoint,
     /// The subscription has failed or ended.
@@ -49,20 +52,20 @@ pub enum RecordError {
     Write(io::Error),
 }
 
-/// What a recording contains.
+/// A summary of a finished recording.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Recorded {
-    /// Number of batches of events.
+    /// Number of event batches.
     pub batches: usize,
     /// Number of probe requests.
     pub requests: usize,
-    /// Whether any response has reported cached tokens.
+    /// Whether any response included a cached token count.
     pub has_cached_tokens: bool,
     /// The reason why earlier events could not be requested.
     pub replay_problem: Option<String>,
 }
 
-/// A connection to an engine and to its events.
+/// Records a capture from a running engine.
 pub struct Recorder {
     engine: Engine,
     model: String,
@@ -71,7 +74,8 @@ pub struct Recorder {
 }
 
 impl Recorder {
-    /// Reads the model of a worker, and subscribes to its events. The worker reports what `worker` does not set.
+    /// Subscribes to a worker's KV events. If `worker` does not specify the model, context length or event endpoint,
+    /// they are discovered from the engine.
     ///
     /// # Errors
     /// [`RecordError`] if the worker or its events cannot be reached.
@@ -80,12 +84,13 @@ impl Recorder {
         authorization: Option<HeaderValue>,
     ) -> Result<Self, RecordError> {
         let client = super::client::new(Some(CONNECT_TIMEOUT))
-            .map_err(|error| failed(&worker.url, &error))?;
+            .map_err(|error| request_error(&worker.url, &error))?;
         let engine = Engine {
             client,
             worker,
             authorization,
         };
+
         let list = engine
             .send(Method::GET, "/v1/models", None)
             .await
@@ -96,11 +101,12 @@ impl Recorder {
             (None, Ok(None)) => {
                 return Err(RecordError::Request {
                     url: format!("{}/v1/models", engine.worker.url),
-                    reason: "it lists no model; set `models` of the worker".to_owned(),
+                    reason: "no model is listed; set `models` for this worker".to_owned(),
                 });
             }
             (None, Err(error)) => return Err(error),
         };
+
         let source = engine.source().await.ok_or(RecordError::NoEndpoint)?;
         Ok(Self {
             model: model.to_string(),
@@ -113,8 +119,8 @@ impl Recorder {
         })
     }
 
-    /// Writes the events that the engine has kept, then sends the probe requests one by one. `pause` is the time in
-    /// which the events of a request must arrive.
+    /// Writes the engine's buffered events to `out`, and then records the test requests one at a time. `pause` is how
+    /// long to wait for each request's events.
     ///
     /// # Errors
     /// [`RecordError`] if a request, the subscription or `out` fails.
@@ -123,11 +129,13 @@ impl Recorder {
         pause: Duration,
         out: &mut dyn Write,
     ) -> Result<Recorded, RecordError> {
-        let (mut lines, mut recorded) = (Lines::new(out), Recorded::default());
+        let mut lines = LineWriter::new(out);
+        let mut recorded = Recorded::default();
         self.events.replay(&mut lines).await?;
-        // The engine needs a moment until it has seen the subscription.
+        // Give the subscription time to take effect (ZeroMQ's slow joiner problem).
         self.events.record_during(sleep(pause), &mut lines).await?;
-        // The prompts of an earlier recording can still be cached, and their events can be gone.
+
+        // Use fresh prompts, because those from an earlier recording may still be cached while their events are gone.
         let seed = RandomState::new().hash_one(());
         for tokens in prompts::conversations(seed, self.context_tokens) {
             let time = lines.now();
@@ -137,15 +145,18 @@ impl Recorder {
                 .engine
                 .send(Method::POST, "/v1/completions", Some(&body));
             let response = self.events.record_during(response, &mut lines).await??;
+
             let response: Value = serde_json::from_slice(&response).unwrap_or_default();
             let cached = cached_tokens(&response["usage"]);
             lines.write(&json!({"op": "request", "t": time, "tokens": tokens, "hit_tokens": cached.unwrap_or_default()}))?;
             recorded.requests += 1;
             recorded.has_cached_tokens |= cached.is_some();
+
             self.events.record_during(sleep(pause), &mut lines).await?;
-            // Only a replay shows whether the last batch was lost.
+            // If the last batch was lost, there is no gap in the sequence numbers to reveal it, so ask for a replay.
             self.events.replay(&mut lines).await?;
         }
+
         (recorded.batches, recorded.replay_problem) = self.events.finish();
         Ok(recorded)
     }
@@ -158,24 +169,24 @@ struct Engine {
 }
 
 impl Engine {
+    /// Returns the configured KV event endpoints, or else asks the engine for them.
     async fn source(&self) -> Option<Source> {
         if self.worker.events.is_some() {
             return self.worker.events.clone();
         }
-        let (url, rank) = (&self.worker.url, self.worker.rank());
+
         for route in OTHER.info_routes() {
-            let body = self.send(Method::GET, route.path, None).await;
-            let document = body
-                .ok()
-                .and_then(|body| serde_json::from_slice(&body).ok());
-            if let Some(info) = document.and_then(|it| (route.read)(&it, url)) {
-                return info.events(rank);
+            if let Ok(body) = self.send(Method::GET, route.path, None).await
+                && let Ok(document) = serde_json::from_slice(&body)
+                && let Some(info) = (route.read)(&document, &self.worker.url)
+            {
+                return info.events(self.worker.rank());
             }
         }
         None
     }
 
-    /// Returns the body of a successful response.
+    /// Sends a request to the worker and returns the response body. Error statuses and oversized bodies are errors.
     async fn send(
         &self,
         method: Method,
@@ -193,31 +204,35 @@ impl Engine {
         if let Some(body) = body {
             request = request.json(body);
         }
-        let mut response = request.send().await.map_err(|error| failed(&url, &error))?;
+
+        let mut response = request
+            .send()
+            .await
+            .map_err(|error| request_error(&url, &error))?;
         let mut body = Vec::new();
         while body.len() <= BODY_BYTES_MAX
             && let Some(chunk) = response
                 .chunk()
                 .await
-                .map_err(|error| failed(&url, &error))?
+                .map_err(|error| request_error(&url, &error))?
         {
             body.extend_from_slice(&chunk);
         }
-        let reason = match response.status() {
-            _ if body.len() > BODY_BYTES_MAX => {
-                format!("the response has more than {BODY_BYTES_MAX} bytes")
-            }
-            status if status.is_success() => return Ok(body),
-            status => format!(
-                "status {status}: {}",
-                String::from_utf8_lossy(&body[..body.len().min(300)])
-            ),
+
+        let status = response.status();
+        let reason = if body.len() > BODY_BYTES_MAX {
+            format!("the response has more than {BODY_BYTES_MAX} bytes")
+        } else if status.is_success() {
+            return Ok(body);
+        } else {
+            let excerpt = String::from_utf8_lossy(&body[..body.len().min(EXCERPT_BYTES_MAX)]);
+            format!("status {status}: {excerpt}")
         };
         Err(RecordError::Request { url, reason })
     }
 }
 
-fn failed(url: &str, error: &reqwest::Error) -> RecordError {
+fn request_error(url: &str, error: &reqwest::Error) -> RecordError {
     // The innermost cause is the most specific one.
     let mut cause: &dyn std::error::Error = error;
     while let Some(source) = cause.source() {
@@ -229,26 +244,28 @@ fn failed(url: &str, error: &reqwest::Error) -> RecordError {
     }
 }
 
-/// The file of a capture, and the clock of its lines.
-struct Lines<'a> {
+/// Writes JSON lines up to the file size limit, and provides their timestamps.
+struct LineWriter<'a> {
     out: &'a mut dyn Write,
     bytes: u64,
-    started: (Instant, Duration),
+    started: Instant,
+    started_unix: Duration,
 }
 
-impl<'a> Lines<'a> {
+impl<'a> LineWriter<'a> {
     fn new(out: &'a mut dyn Write) -> Self {
         let wall = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
         Self {
             out,
             bytes: 0,
-            started: (Instant::now(), wall),
+            started: Instant::now(),
+            started_unix: wall,
         }
     }
 
-    /// Returns the seconds since 1970. A replay sorts by them, so they ignore steps of the wall clock.
+    /// Returns the Unix time in seconds. Lines are later sorted by this value, so it follows the monotonic clock.
     fn now(&self) -> f64 {
-        (self.started.1 + self.started.0.elapsed()).as_secs_f64()
+        (self.started_unix + self.started.elapsed()).as_secs_f64()
     }
 
     fn write(&mut self, line: &Value) -> Result<(), RecordError> {

@@ -1,5 +1,7 @@
-//! [`Engine`]: the server at one URL, and what the loops that probe it share. Its data-parallel ranks
-//! are one process, so they are probed together.
+//! State and HTTP helpers shared by the probes of one inference engine.
+//!
+//! A *probe* is a periodic request for the engine's health, models or metrics. The router treats each data-parallel
+//! *rank* as a separate worker, but ranks share one server and URL, so they are probed together.
 
 use std::future::poll_fn;
 use std::pin::pin;
@@ -22,13 +24,13 @@ use crate::runtime::registry::Registry;
 
 /// Maximum size of a response.
 const BODY_BYTES_MAX: usize = 16 << 20;
-/// Probes that can be in their first [`STEP`] at the same time. After it, an engine that hangs delays no other one.
+/// How many probes can start concurrently. A probe only counts for one [`STEP`], so hung engines cannot block others.
 pub(in crate::runtime) const STARTS_MAX: usize = 64;
-/// Timeouts are counted in steps of this length, however late each one ends. So a gateway that lacks CPU time, or was
-/// paused, still reads the responses that have arrived.
+/// Timeouts count steps of this length instead of elapsed time. If the gateway is paused or CPU-starved, it loses only
+/// one step, and still gets to read the responses that arrived in the meantime.
 const STEP: Duration = Duration::from_millis(100);
 
-/// What the probes of all engines share.
+/// Resources shared by the probes of all engines.
 pub(in crate::runtime) struct Context {
     pub(in crate::runtime) router: Arc<Router>,
     pub(in crate::runtime) client: reqwest::Client,
@@ -38,16 +40,16 @@ pub(in crate::runtime) struct Context {
     pub(in crate::runtime) starts: Semaphore,
 }
 
-/// Reason why a route returned no document. It never contains the body, which can contain keys.
+/// Why a probe failed. The error never includes the response body, which could contain API keys.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub(super) enum FetchError {
-    /// The engine does not offer the route to this gateway. A retry gets the same response.
+    /// The endpoint does not exist, or this gateway may not use it. Retrying will not help.
     #[error("status {0}")]
     Refused(StatusCode),
-    /// The body exceeds the limit. A retry gets the same response.
+    /// The body exceeds the size limit. Retrying will not help.
     #[error("the response has more than {BODY_BYTES_MAX} bytes")]
     TooLarge,
-    /// The body is not the expected document. A retry gets the same response.
+    /// The body has an unexpected format. Retrying will not help.
     #[error("unexpected content")]
     Malformed,
     /// The engine has failed or is overloaded.
@@ -64,14 +66,14 @@ impl FetchError {
         matches!(self, Self::Failed(_) | Self::NoResponse)
     }
 
-    /// Returns whether the engine states that it does not have the route.
+    /// Returns whether the status code means that the endpoint does not exist.
     pub(super) const fn is_absent(self) -> bool {
         matches!(self, Self::Refused(status) if matches!(status.as_u16(), 404 | 405 | 501))
     }
 
-    fn of(status: StatusCode) -> Self {
+    fn from_status(status: StatusCode) -> Self {
         match status.as_u16() {
-            // Some servers answer unknown routes with "Not Implemented".
+            // Some servers respond to unknown paths with "Not Implemented".
             501 => Self::Refused(status),
             408 | 429 | 500.. => Self::Failed(status),
             _ => Self::Refused(status),
@@ -107,9 +109,9 @@ impl Engine {
         &self.context.router
     }
 
-    /// Returns its workers.
+    /// Returns the engine's workers, one per data-parallel rank.
     pub(super) fn ranks(&self) -> impl Iterator<Item = &Arc<Worker>> {
-        // If a worker gets another URL, this task runs until the next tick.
+        // Skip workers whose URL has changed, since this task is only replaced after the next router tick.
         self.ranks
             .iter()
             .filter(|worker| worker.spec().url == self.url)
@@ -124,47 +126,55 @@ impl Engine {
             .all(|worker| worker.health().is_up() == Some(true))
     }
 
-    /// Returns whether its HTTP server works, even if it reports a failure.
+    /// Returns whether the last health check got any HTTP response, even an error.
     pub(super) fn is_responding(&self) -> bool {
         self.has_responded.load(Ordering::Relaxed)
     }
 
-    /// Returns whether the last health check timed out. The engine can be busy and working.
+    /// Returns whether the last health check timed out, which may only mean that the engine is busy.
     pub(super) fn is_slow(&self) -> bool {
         matches!(*self.last_check.lock(), Some(Check::TimedOut { .. }))
     }
 
-    /// Returns whether the last health check has passed.
+    /// Returns whether the last health check passed.
     pub(super) fn is_healthy(&self) -> bool {
         *self.last_check.lock() == Some(Check::Passed)
     }
 
     /// Records the result of an optional probe for all ranks.
     pub(super) fn record_result(&self, probe: OptionalProbe, error: Option<FetchError>) {
-        // If the whole engine fails, its health says so.
+        // Failures of the whole engine are left to the health check.
         if error.is_some() && !self.is_healthy() {
             return;
         }
-        let (probes, error) = (self.router().probes(), error.map(|error| error.to_string()));
+
+        let probes = self.router().probes();
+        let error = error.map(|error| error.to_string());
         for worker in self.ranks() {
             probes.record_result(worker, probe, error.as_deref());
         }
     }
 
-    /// Waits until a probe is due for any rank, and records its start for all.
-    pub(super) async fn due(&self, probe: Probe) {
-        let (probes, mut timer, mut timer_us) =
-            (self.router().probes(), pin!(sleep(Duration::ZERO)), 0);
+    /// Waits until the router says that a probe is due for any rank, and then marks it as started for all ranks.
+    pub(super) async fn wait_until_due(&self, probe: Probe) {
+        const NEVER: u64 = u64::MAX;
+
+        let probes = self.router().probes();
+        let mut timer = pin!(sleep(Duration::ZERO));
+        let mut timer_us = 0;
         poll_fn(|cx| {
             loop {
                 let now_us = self.router().clock().now_us();
-                match self
+                // `due_us` also registers our waker, so this runs again whenever the schedule changes.
+                let earliest_us = self
                     .ranks()
                     .map(|worker| probes.due_us(worker, probe, now_us, cx))
-                    .min()
-                {
-                    None | Some(u64::MAX) => return Poll::Pending,
+                    .min();
+
+                match earliest_us {
+                    None | Some(NEVER) => return Poll::Pending,
                     Some(due_us) if due_us <= now_us => return Poll::Ready(()),
+                    // The timer is already set for this deadline.
                     Some(due_us) if due_us == timer_us && !timer.is_elapsed() => {}
                     Some(due_us) => {
                         timer_us = due_us;
@@ -177,27 +187,32 @@ impl Engine {
             }
         })
         .await;
-        self.ranks()
-            .for_each(|worker| probes.record_start(worker, probe));
+
+        for worker in self.ranks() {
+            probes.record_start(worker, probe);
+        }
     }
 
-    /// Runs a request when it has its turn. Returns `None` if it has not ended within `limit`.
-    pub(super) async fn within<T>(
+    /// Runs a request, subject to [`STARTS_MAX`]. Returns `None` if it does not finish within `limit`.
+    pub(super) async fn run_with_timeout<T>(
         &self,
         limit: Duration,
         request: impl Future<Output = T>,
     ) -> Option<T> {
-        let (mut turn, mut request) = (self.context.starts.acquire().await.ok(), pin!(request));
+        let mut permit = self.context.starts.acquire().await.ok();
+        let mut request = pin!(request);
+
         for _ in 0..limit.as_millis() / STEP.as_millis() {
             match timeout(STEP, &mut request).await {
                 Ok(result) => return Some(result),
-                Err(_) => drop(turn.take()),
+                // Release the permit after the first step, so that a slow engine does not hold up other probes.
+                Err(_) => drop(permit.take()),
             }
         }
         None
     }
 
-    /// Returns whether this gateway probes the engine for all.
+    /// Returns whether this gateway probes the engine on behalf of the whole mesh.
     pub(super) fn is_owned(&self) -> bool {
         self.ranks().any(|worker| worker.is_owned())
     }
@@ -205,15 +220,15 @@ impl Engine {
     pub(super) fn kind(&self) -> &'static EngineKind {
         self.ranks()
             .next()
-            .map(|it| it.description().engine)
+            .map(|worker| worker.description().engine)
             .unwrap_or_default()
     }
 
-    /// Waits until the pools contain the descriptions that were recorded before this call.
+    /// Waits until the router has applied all previously recorded model changes to its worker pools.
     pub(super) async fn pools_updated(&self) {
         let mut ticks = self.context.ticks.clone();
         ticks.mark_unchanged();
-        // The first tick can have begun before this call.
+        // Wait for two ticks, because the first may have started before this call.
         for _ in 0..2 {
             self.router().want_tick();
             // Fails if the gateway is stopping.
@@ -221,17 +236,19 @@ impl Engine {
         }
     }
 
-    /// Returns the request for a route, with the key of the worker.
+    /// Builds a GET request with the worker's API key, or with the default key if it has none.
     pub(super) fn get(&self, path: &str) -> reqwest::RequestBuilder {
         let request = self.context.client.get(format!("{}{path}", self.url));
-        let own = self.ranks().find_map(|it| it.spec().authorization.clone());
-        match own.or_else(|| self.router().config().worker_authorization.clone()) {
+        let worker_key = self
+            .ranks()
+            .find_map(|worker| worker.spec().authorization.clone());
+        match worker_key.or_else(|| self.router().config().worker_authorization.clone()) {
             Some(key) => request.header(AUTHORIZATION, key),
             None => request,
         }
     }
 
-    /// Reads a route. Returns the headers and the body.
+    /// Fetches `path` within the time `limit`, and returns the headers and body of a successful response.
     pub(super) async fn fetch(
         &self,
         path: &str,
@@ -241,8 +258,9 @@ impl Engine {
         let reading = async {
             let mut response = request.send().await.map_err(|_| FetchError::NoResponse)?;
             if !response.status().is_success() {
-                return Err(FetchError::of(response.status()));
+                return Err(FetchError::from_status(response.status()));
             }
+
             let mut body = Vec::new();
             while let Some(chunk) = response.chunk().await.map_err(|_| FetchError::NoResponse)? {
                 if body.len() + chunk.len() > BODY_BYTES_MAX {
@@ -252,12 +270,13 @@ impl Engine {
             }
             Ok((std::mem::take(response.headers_mut()), body))
         };
-        self.within(limit, reading)
+
+        self.run_with_timeout(limit, reading)
             .await
             .unwrap_or(Err(FetchError::NoResponse))
     }
 
-    /// Changes a pause by up to 10 %, so that gateways do not send their requests at the same time.
+    /// Adds ±10 % of jitter to a pause, so that gateways do not probe in lockstep.
     pub(super) fn jittered(&self, pause: Duration) -> Duration {
         jittered(pause, &self.url, self.router().clock().now_us())
     }
@@ -265,6 +284,7 @@ impl Engine {
 
 fn jittered(pause: Duration, url: &str, seed: u64) -> Duration {
     let random = xxh3_64_with_seed(url.as_bytes(), seed ^ (u64::from(std::process::id()) << 32));
+    // The top 53 bits of the hash give a uniform `f64` in [0, 1).
     pause.mul_f64(0.9 + 0.2 * (random >> 11) as f64 / (1_u64 << 53) as f64)
 }
 

@@ -1,7 +1,8 @@
-//! The loop that checks the health of an engine. [`covey_router::fleet::Health`] decides what the results
-//! mean.
+//! Active health checks for one engine. [`covey_router::fleet::Health`] turns the results into an up or down state.
 //!
-//! An engine that was down can return with another model. So it is described before it counts as up.
+//! An engine that was down may come back with a different model, so its models are read again before it is marked as
+//! up. An engine is *owned* if this gateway probes it on behalf of the whole mesh, and its *ranks* are its
+//! data-parallel workers.
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -16,62 +17,66 @@ use crate::runtime::client::is_local;
 
 /// Timeout of a health check.
 const HEALTH_TIMEOUT: Duration = Duration::from_secs(2);
-/// Time for which an engine that comes up waits for its metrics.
+/// How long to wait for a recovering engine's metrics before marking it as up anyway.
 const FIRST_REPORT_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// Checks the health of an engine until the task is aborted.
+/// Runs an engine's health checks and reports them to the router, until the task is aborted.
 pub(super) async fn watch(engine: &Engine, describer: &Describer<'_>, reporter: &Reporter<'_>) {
     let router = engine.router();
-    // Checks in a row that have passed and were not recorded, because the models are unknown.
+    // How many consecutive results were held back because the model list could not be read.
     let mut withheld = 0;
-    let (mut recorded_us, mut was_owned, mut lacks_idle_route) = (0, false, false);
+    let mut recorded_us = 0;
+    let mut was_owned = false;
+    let mut lacks_idle_route = false;
+
     loop {
-        engine.due(Probe::Health).await;
+        engine.wait_until_due(Probe::Health).await;
         if engine.is_owned() != was_owned {
+            // Only owners poll the server info, so that loop must start or stop.
             was_owned = !was_owned;
             engine.server_info_wanted.notify_one();
         }
-        if let Some(check) = check(engine, &mut lacks_idle_route).await {
-            *engine.last_check.lock() = Some(check);
-            let can_come_up = match check {
-                Check::Passed => !engine.is_up(),
-                Check::Failed => false,
-                // Progress since the last check makes a slow engine count as up.
-                Check::TimedOut { .. } => {
-                    engine.is_down()
-                        && engine
-                            .ranks()
-                            .any(|worker| worker.health().last_seen_us() > recorded_us)
-                }
-            };
-            let is_prepared = !can_come_up || prepare(engine, describer, reporter).await;
-            withheld = if is_prepared { 0 } else { withheld + 1 };
-            // An engine whose list of models keeps failing is used with its last description.
-            if is_prepared || withheld >= FAILURES_MAX {
-                recorded_us = router.clock().now_us();
-                engine
-                    .ranks()
-                    .for_each(|worker| router.probes().record_check(worker, check));
+
+        let Some(check) = check(engine, &mut lacks_idle_route).await else {
+            continue;
+        };
+        *engine.last_check.lock() = Some(check);
+
+        let can_come_up = match check {
+            Check::Passed => !engine.is_up(),
+            Check::Failed => false,
+            // A slow engine also counts as up if it made progress since the last recorded check.
+            Check::TimedOut { .. } => {
+                engine.is_down()
+                    && engine
+                        .ranks()
+                        .any(|worker| worker.health().last_seen_us() > recorded_us)
+            }
+        };
+        let is_prepared = !can_come_up || prepare(engine, describer, reporter).await;
+        withheld = if is_prepared { 0 } else { withheld + 1 };
+
+        // If the model list keeps failing, give up and use the engine with its last known models.
+        if is_prepared || withheld >= FAILURES_MAX {
+            recorded_us = router.clock().now_us();
+            for worker in engine.ranks() {
+                router.probes().record_check(worker, check);
             }
         }
     }
 }
 
-/// Checks whether the engine responds and reports no failure. Returns `None` if the gateway has no
-/// free resources for the check.
+/// Runs one health check. Returns `None` if the gateway itself ran out of resources, such as file descriptors.
+///
+/// Some engines have an endpoint that is cheaper than `/health` while they are idle, and it is tried first. If it
+/// responds with a 4xx status, `lacks_idle_route` is set so that later checks skip it.
 async fn check(engine: &Engine, lacks_idle_route: &mut bool) -> Option<Check> {
     let started_us = engine.router().clock().now_us();
-    let is_idle = || {
-        engine.is_up()
-            && engine
-                .ranks()
-                .all(|it| engine.router().link().accounted(it).requests == 0)
-    };
     let request = async {
-        if let Some(path) = engine
-            .kind()
-            .idle_health
-            .filter(|_| !*lacks_idle_route && !engine.is_slow() && is_idle())
+        if let Some(path) = engine.kind().idle_health
+            && !*lacks_idle_route
+            && !engine.is_slow()
+            && is_idle(engine)
         {
             let response = engine.get(path).send().await?;
             if response.status().is_success() {
@@ -82,11 +87,12 @@ async fn check(engine: &Engine, lacks_idle_route: &mut bool) -> Option<Check> {
         }
         engine.get("/health").send().await
     };
-    let result = engine.within(HEALTH_TIMEOUT, request).await;
+
+    let result = engine.run_with_timeout(HEALTH_TIMEOUT, request).await;
     let has_responded = matches!(result, Some(Ok(_)));
     engine.has_responded.store(has_responded, Ordering::Relaxed);
     match result {
-        // Engines without this route answer with 404, and are alive.
+        // A 404 passes too, because an engine without a health endpoint is still alive.
         Some(Ok(response)) if !response.status().is_server_error() => Some(Check::Passed),
         Some(Err(error)) if is_local(&error) => None,
         Some(_) => Some(Check::Failed),
@@ -94,8 +100,16 @@ async fn check(engine: &Engine, lacks_idle_route: &mut bool) -> Option<Check> {
     }
 }
 
-/// Probes an engine that is about to count as up. Returns `false` if it would get requests by a
-/// description that may be outdated.
+/// Returns whether the engine is up, and no gateway has a request in flight on it.
+fn is_idle(engine: &Engine) -> bool {
+    engine.is_up()
+        && engine
+            .ranks()
+            .all(|worker| engine.router().link().accounted(worker).requests == 0)
+}
+
+/// Refreshes what we know about an engine that is about to be marked as up. Returns `false` if it should stay down for
+/// now, because its model list may be out of date.
 async fn prepare(engine: &Engine, describer: &Describer<'_>, reporter: &Reporter<'_>) -> bool {
     let is_described = describer.read_models().await;
     if engine.is_down() {
@@ -104,12 +118,13 @@ async fn prepare(engine: &Engine, describer: &Describer<'_>, reporter: &Reporter
         }
         engine.pools_updated().await;
     }
+
     if !engine.is_owned() {
         return true;
     }
     engine.server_info_wanted.notify_one();
-    // Placements are dropped until the mesh has the boot ID. If the metrics are slow, their loop
-    // reads them later.
+    // The mesh cannot track the engine's cache until it has the boot ID from the metrics. If this read times out, the
+    // regular metrics probe supplies it later.
     let _ = timeout(FIRST_REPORT_TIMEOUT, reporter.read()).await;
     true
 }

@@ -1,15 +1,18 @@
-//! [`Reporter`]: the loop that reads the metrics of an engine, and publishes its boot ID and cache
-//! size.
+//! Scrapes an engine's metrics, and publishes its boot ID and cache size to the mesh.
 //!
-//! The mesh accepts placements only for workers with a boot ID. So a healthy engine gets one even if its metrics fail.
+//! The *boot ID* identifies the engine process. When it changes, the mesh starts a new *incarnation* of the worker and
+//! discards what it knew about the worker's cache. The mesh only tracks workers that have a boot ID, so a healthy
+//! engine without metrics gets the placeholder [`UNTRACKED`].
+//!
+//! Each of the engine's data-parallel *ranks* is a separate worker. A worker is *owned* if this gateway probes it on
+//! behalf of the whole mesh.
 
 use std::collections::BTreeSet;
-use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use covey_crdt::id::{BootId, Incarnation, WorkerId};
 use covey_router::REGISTERS_SETTLE;
-use covey_router::engine::{Capacity, Metrics, Offload, UNTRACKED};
+use covey_router::engine::{Capacity, Metrics, Offload, ServerInfo, UNTRACKED};
 use covey_router::fleet::{OptionalProbe, Probe, Report, Worker};
 use parking_lot::Mutex;
 use tokio::time::sleep;
@@ -20,10 +23,10 @@ use super::engine::{Engine, FetchError};
 
 /// Timeout for reading the metrics. Busy engines are slow.
 const METRICS_TIMEOUT: Duration = Duration::from_secs(5);
-/// Maximum duration of a read. If it takes longer, the reported number of requests is out of date.
-const CURRENT_MAX: Duration = Duration::from_millis(200);
+/// If a scrape takes longer than this, its request count is too stale to compare with the gateways' count.
+const FRESH_SCRAPE_MAX: Duration = Duration::from_millis(200);
 
-/// Reads the metrics of an engine.
+/// Scrapes one engine's metrics.
 pub(super) struct Reporter<'a> {
     engine: &'a Engine,
     describer: &'a Describer<'a>,
@@ -32,14 +35,16 @@ pub(super) struct Reporter<'a> {
 
 #[derive(Default)]
 struct History {
+    /// Whether any scrape has succeeded.
     has_read: bool,
-    /// Ranks whose cache is empty because they sleep.
+    /// Ranks that discarded their cache when they went to sleep.
     discarded: BTreeSet<WorkerId>,
-    /// Failed reads in a row while health checks pass.
+    /// Consecutive failed scrapes while health checks pass.
     failures: u32,
     has_warned: bool,
-    /// The last whole page, if a short one can follow it, and the boot ID of a process that has none.
-    whole: Option<Metrics>,
+    /// The last full scrape, which supplies the values that the short page omits. `None` forces a full scrape.
+    full: Option<Metrics>,
+    /// The boot ID of an engine process that turned out not to support the short page.
     lacks_short_page: Option<String>,
 }
 
@@ -56,54 +61,77 @@ impl<'a> Reporter<'a> {
     pub(super) async fn watch(&self) {
         let engine = self.engine;
         loop {
-            engine.due(Probe::Metrics).await;
-            // Only the metrics can show that a slow engine works.
+            engine.wait_until_due(Probe::Metrics).await;
+            // When health checks time out, only the metrics can show that the engine is still making progress.
             if engine.is_up() || engine.is_slow() {
                 self.read_with_totals().await;
             }
         }
     }
 
-    /// Reads the cheapest page that has all metrics. The first one of each process is the whole page.
+    /// Fetches the metrics as cheaply as possible.
+    ///
+    /// Some engines offer a *short page* with just the metrics that Covey needs. It is used once the full `/metrics`
+    /// page has been read from the same process.
     async fn fetch(&self) -> Result<Metrics, FetchError> {
-        let read = async |path| {
-            let (headers, body) = self.engine.fetch(path, METRICS_TIMEOUT).await?;
-            Metrics::of_response(&headers, &body).ok_or(FetchError::Malformed)
-        };
-        let model = self.history.lock().whole.clone();
-        let tried = self.engine.kind().short_metrics.zip(model);
-        if let Some((path, model)) = &tried {
-            match read(path).await.map(|short| short.completed_by(model)) {
+        let previous = self.history.lock().full.clone();
+        let short_path = self.engine.kind().short_metrics;
+        if let Some(path) = short_path
+            && let Some(previous) = &previous
+        {
+            let short = self.fetch_page(path).await;
+            match short.map(|short| short.completed_by(previous)) {
                 Ok(Some(metrics)) => return Ok(metrics),
                 Err(FetchError::NoResponse) => return Err(FetchError::NoResponse),
                 Ok(None) | Err(_) => {}
             }
         }
-        let (whole, history) = (read("/metrics").await?, &mut *self.history.lock());
-        // If the whole page has not changed, a proxy or the engine does not support the short one.
-        if tried.is_some_and(|(_, model)| whole.clone().completed_by(&model).is_some()) {
-            history.lacks_short_page = Some(whole.boot_id.clone());
+
+        let full = self.fetch_page("/metrics").await?;
+        let mut history = self.history.lock();
+
+        // If the full page still matches the previous one, a restart cannot explain why the short page failed. The
+        // engine or a proxy does not support it, so stop trying.
+        if short_path.is_some()
+            && let Some(previous) = &previous
+            && full.clone().completed_by(previous).is_some()
+        {
+            history.lacks_short_page = Some(full.boot_id.clone());
         }
-        history.whole =
-            Some(whole.clone()).filter(|it| history.lacks_short_page.as_ref() != Some(&it.boot_id));
-        Ok(whole)
+        let may_use_short_page = history.lacks_short_page.as_ref() != Some(&full.boot_id);
+        history.full = may_use_short_page.then(|| full.clone());
+        Ok(full)
     }
 
-    /// Reads the metrics, and compares the reported requests with those of the gateways.
+    async fn fetch_page(&self, path: &str) -> Result<Metrics, FetchError> {
+        let (headers, body) = self.engine.fetch(path, METRICS_TIMEOUT).await?;
+        Metrics::of_response(&headers, &body).ok_or(FetchError::Malformed)
+    }
+
+    /// Scrapes the metrics, and reports the engine's request count next to the count that the gateways account for. The
+    /// difference reveals load from clients that bypass the mesh.
     async fn read_with_totals(&self) {
         let router = self.engine.router();
-        let with_requests = |worker| {
-            (
-                worker,
-                router.link().accounted(Arc::as_ref(worker)).requests,
-            )
-        };
-        let accounted: Vec<_> = self.engine.ranks().map(with_requests).collect();
+        let accounted: Vec<_> = self
+            .engine
+            .ranks()
+            .map(|worker| (worker, router.link().accounted(worker).requests))
+            .collect();
+
         let start = Instant::now();
-        let Some(metrics) = self.read().await.filter(|_| start.elapsed() <= CURRENT_MAX) else {
+        let Some(metrics) = self.read().await else {
             return;
         };
-        if metrics.report(None).requests.is_some_and(|it| it.all() > 0) {
+        if start.elapsed() > FRESH_SCRAPE_MAX {
+            return;
+        }
+
+        // Wait for the peers' load reports to arrive, so that their newest requests are not mistaken for external load.
+        if metrics
+            .report(None)
+            .requests
+            .is_some_and(|requests| requests.all() > 0)
+        {
             sleep(REGISTERS_SETTLE).await;
         }
         for (worker, accounted) in accounted {
@@ -117,12 +145,15 @@ impl<'a> Reporter<'a> {
 
     /// Reads and records the metrics. Returns `None` if there is no valid response.
     pub(super) async fn read(&self) -> Option<Metrics> {
-        let (engine, link) = (self.engine, self.engine.router().link());
-        // Before the request is sent: a response of an earlier process must not replace a later
-        // one (P12).
-        let with_incarnation =
-            |worker| (worker, link.incarnation(Arc::<Worker>::as_ref(worker).id()));
-        let ranks: Vec<_> = engine.ranks().map(with_incarnation).collect();
+        let engine = self.engine;
+        let link = engine.router().link();
+        // Note the incarnations before sending the request. This lets the mesh reject a late response from a process
+        // that has since been replaced (P12).
+        let ranks: Vec<_> = engine
+            .ranks()
+            .map(|worker| (worker, link.incarnation(worker.id())))
+            .collect();
+
         let result = self.fetch().await;
         engine.record_result(OptionalProbe::Metrics, result.as_ref().err().copied());
         let metrics = match result {
@@ -135,18 +166,18 @@ impl<'a> Reporter<'a> {
         };
         self.history.lock().failures = 0;
         self.history.lock().has_read = true;
-        let before = engine
-            .ranks()
-            .find_map(|it| it.last_report())
-            .map(|it| it.boot_id);
-        if before.is_some_and(|before| before != metrics.boot_id) {
+
+        let previous = engine.ranks().find_map(|worker| worker.last_report());
+        let has_restarted = previous.is_some_and(|report| report.boot_id != metrics.boot_id);
+        if has_restarted {
             engine.server_info_wanted.notify_one();
-            // An engine can restart between two health checks. Its new events must not be
-            // attributed to its old model, so the description precedes the boot ID.
+            // The engine may now serve a different model. Update its models before publishing the new boot ID, so that
+            // its KV events are not attributed to the old model.
             if self.describer.read_models().await {
                 engine.pools_updated().await;
             }
         }
+
         for (worker, started_at) in ranks {
             if worker.spec().url == engine.url {
                 let report = metrics.report(worker.spec().rank());
@@ -156,27 +187,33 @@ impl<'a> Reporter<'a> {
         Some(metrics)
     }
 
-    /// Keeps the workers usable although their metrics cannot be read.
+    /// Handles a failed scrape of a healthy engine, by substituting a report that keeps its workers usable.
     fn record_failure(&self) {
-        let (engine, router) = (self.engine, self.engine.router());
-        // The boot ID of a saved replica is not known yet. Another one would remove its coverage.
+        let engine = self.engine;
+        let router = engine.router();
+        // While the state file is loading, publishing a placeholder boot ID would discard the saved cache state.
         let is_restoring = router.link().is_stale() && router.config().mesh.state.is_some();
         if !engine.is_healthy() || is_restoring {
             return;
         }
+
         let (failures, has_read) = {
             let mut history = self.history.lock();
             history.failures = history.failures.saturating_add(1);
             (history.failures, history.has_read)
         };
+
         for worker in engine.ranks() {
-            let (current, last) = (router.link().incarnation(worker.id()), worker.last_report());
+            let current = router.link().incarnation(worker.id());
+            let last = worker.last_report();
             let has_record = current.counter > 0 && !current.is_removed();
-            // The last metrics stay valid for some time. After that, a sleep or a stall in them would never end.
+            // Keep the last report through a few failures, but not forever, or a worker that was last seen asleep or
+            // stalled would never recover.
             if has_record && last.is_some() && failures < FAILURES_MAX {
                 continue;
             }
-            // A failure is no restart, and other gateways may be able to read the boot ID.
+
+            // Keep a known boot ID. A failed scrape is not a restart, and other gateways may still see the real ID.
             let boot_id = if has_record {
                 current.boot_id.as_str()
             } else {
@@ -189,8 +226,10 @@ impl<'a> Reporter<'a> {
                 progress: None,
                 ..last.unwrap_or_default()
             };
-            // Only the metrics show whether the engine offloads blocks, and a published capacity cannot grow again.
-            if !has_record || !has_read && boot_id == UNTRACKED {
+
+            // Publish to the mesh only if it has nothing better. Without metrics we could underestimate the cache size,
+            // and a published size can never be raised.
+            if !has_record || (!has_read && boot_id == UNTRACKED) {
                 self.record(worker, report, &Metrics::parse(""), current);
             } else {
                 router.probes().record_report(worker, &report, &current);
@@ -198,6 +237,8 @@ impl<'a> Reporter<'a> {
         }
     }
 
+    /// Passes one worker's report to the router, and publishes its boot ID and cache size to the mesh. `started_at` is
+    /// the worker's incarnation from before the scrape.
     fn record(
         &self,
         worker: &Worker,
@@ -205,48 +246,49 @@ impl<'a> Reporter<'a> {
         metrics: &Metrics,
         started_at: Incarnation,
     ) {
-        let (router, rank) = (self.engine.router(), worker.spec().rank());
-        let server_info = self.describer.complement(report.capacity_tokens.is_some());
+        let router = self.engine.router();
+        let rank = worker.spec().rank();
+        let server_info = self
+            .describer
+            .server_info_for_metrics(report.capacity_tokens.is_some());
         if let Some(server_info) = &server_info {
             report.capacity_tokens = report.capacity_tokens.or(server_info.capacity_tokens(rank));
             // SGLang's events can have larger blocks than its pages.
             report.block_tokens = server_info.block_tokens.or(report.block_tokens);
         }
         router.probes().record_report(worker, &report, &started_at);
+
+        // Report a discarded cache only once each time the engine goes to sleep.
         let mut history = self.history.lock();
         if !metrics.has_discarded_cache(rank) {
             history.discarded.remove(worker.id());
         } else if history.discarded.insert(worker.id().clone()) {
             router.probes().record_cache_reset(worker);
         }
+
+        // Publishing a boot ID would bring back a worker that an operator removed.
         if started_at.is_removed() && !self.engine.context.registry.may_return(worker.id()) {
             return;
         }
         let Ok(boot_id) = BootId::new(&report.boot_id) else {
             return;
         };
-        let offload = server_info
-            .as_ref()
-            .map_or(Offload::Absent, |info| info.offload);
-        let reported = Capacity {
-            device_tokens: report.capacity_tokens,
-            offload: metrics.offload(rank).max(offload),
-        };
+
         let config = router.config();
         let configured = config.worker_capacity_tokens;
         let offload_tokens = worker
             .spec()
             .offload_tokens
             .or(config.worker_offload_tokens);
+        let reported = reported_capacity(&report, metrics.offload(rank), server_info.as_ref());
         let capacity = reported.with_settings(configured, offload_tokens).tokens();
-        // Only owners read the server info, and a capacity that is too small could not grow again.
-        router.probes().publish_boot_id(
-            worker,
-            started_at,
-            boot_id,
-            capacity.filter(|_| worker.is_owned()),
-        );
-        // The server info can still supply the cache size.
+        // Only owners read the server info. Other gateways could underestimate the size, which can never be raised.
+        let published_capacity = if worker.is_owned() { capacity } else { None };
+        router
+            .probes()
+            .publish_boot_id(worker, started_at, boot_id, published_capacity);
+
+        // Do not warn about a missing cache size while the server info could still supply it.
         if !history.has_warned && (capacity.is_some() || server_info.is_some()) {
             let is_shared = configured.is_none() && metrics.is_shared(rank);
             history.has_warned = warn_if_incomplete(worker, &report, capacity, is_shared);
@@ -254,7 +296,21 @@ impl<'a> Reporter<'a> {
     }
 }
 
-/// Returns whether a warning was logged.
+/// Combines the cache size with what the metrics (`offload`) and the server info say about KV offloading.
+fn reported_capacity(
+    report: &Report,
+    offload: Offload,
+    server_info: Option<&ServerInfo>,
+) -> Capacity {
+    let info_offload = server_info.map_or(Offload::Absent, |info| info.offload);
+    Capacity {
+        device_tokens: report.capacity_tokens,
+        offload: offload.max(info_offload),
+    }
+}
+
+/// Warns if the metrics lack a boot ID or cache size, or give one size for all ranks (`is_shared`). Returns whether a
+/// warning was logged.
 fn warn_if_incomplete(
     worker: &Worker,
     report: &Report,
@@ -265,11 +321,12 @@ fn warn_if_incomplete(
     if untracked || capacity.is_none() {
         warn!(
             worker = %worker.id(), untracked, capacity_known = capacity.is_some(),
-            "the metrics of the worker are incomplete: restarts are not detected (untracked), or \
+            "the worker's metrics are incomplete: restarts are not detected (untracked), or \
              its cache counts as unlimited (set engines.capacity_tokens)"
         );
         return true;
     }
+
     if is_shared {
         warn!(
             worker = %worker.id(), capacity_tokens = report.capacity_tokens,

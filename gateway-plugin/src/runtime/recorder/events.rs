@@ -1,4 +1,7 @@
-//! [`Events`]: writes the batches of an engine in the order of their numbers, each once, and without decoding them.
+//! Records an engine's KV event batches in sequence, without duplicates and without decoding them.
+//!
+//! Batches normally arrive through a ZeroMQ subscription. Gaps are filled with a *replay*, which asks the engine to
+//! resend batches from its buffer.
 
 use std::fmt::Write as _;
 use std::io;
@@ -12,51 +15,56 @@ use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
-use super::super::subscribers::{ZmtpSocket, numbered};
-use super::{Lines, RecordError};
+use super::super::subscribers::{ZmtpSocket, split_message};
+use super::{LineWriter, RecordError};
 
 /// Maximum number of queued messages.
 const MESSAGES_MAX: usize = 16;
-/// Maximum time between two messages of a replay. An idle engine answers within 100 ms.
+/// Timeout for each message of a replay. An idle engine responds within 100 ms.
 const SILENCE_MAX: Duration = Duration::from_secs(5);
 
+/// A subscription whose batches are written to a capture.
 pub(super) struct Events {
     source: Source,
     messages: mpsc::Receiver<io::Result<Vec<Bytes>>>,
-    /// Reads the socket, because a read cannot be cancelled and continued.
+    /// The socket is read in a separate task, because reads are not cancel-safe.
     _reader: JoinSet<()>,
-    /// Number of the next batch.
-    next: u64,
+    /// The sequence number of the next batch to write.
+    next_seq: u64,
     batches: usize,
     replay_problem: Option<String>,
 }
 
 impl Events {
+    /// Connects to the event endpoint and starts buffering its messages.
     pub(super) async fn subscribe(source: Source) -> Result<Self, RecordError> {
         let socket =
             ZmtpSocket::subscribe(source.events.authority(), source.topic.as_bytes()).await;
         let mut socket =
             socket.map_err(|error| RecordError::Events(source.events.clone(), error))?;
-        let ((sender, messages), mut reader) = (mpsc::channel(MESSAGES_MAX), JoinSet::new());
+
+        let (sender, messages) = mpsc::channel(MESSAGES_MAX);
+        let mut reader = JoinSet::new();
         reader.spawn(async move { while sender.send(socket.receive().await).await.is_ok() {} });
+
         Ok(Self {
             replay_problem: source
                 .replay
                 .is_none()
-                .then(|| "no endpoint for replays is known".to_owned()),
+                .then(|| "no replay endpoint is known".to_owned()),
             source,
             messages,
             _reader: reader,
-            next: 0,
+            next_seq: 0,
             batches: 0,
         })
     }
 
-    /// Writes the batches that arrive until `work` has ended.
+    /// Runs `work` to completion, and meanwhile writes incoming batches and fills any gaps between them.
     pub(super) async fn record_during<T>(
         &mut self,
         work: impl Future<Output = T>,
-        lines: &mut Lines<'_>,
+        lines: &mut LineWriter<'_>,
     ) -> Result<T, RecordError> {
         let mut work = pin!(work);
         loop {
@@ -66,8 +74,9 @@ impl Events {
             };
             let frames =
                 message.map_err(|error| RecordError::Events(self.source.events.clone(), error))?;
-            if let Some((seq, payload)) = numbered(&frames) {
-                if seq > self.next {
+
+            if let Some((seq, payload)) = split_message(&frames) {
+                if seq > self.next_seq {
                     self.replay(lines).await?;
                 }
                 self.write(seq, payload, lines)?;
@@ -75,14 +84,15 @@ impl Events {
         }
     }
 
-    /// Writes the further batches that the engine has kept. If that fails, the recording continues without replays.
-    pub(super) async fn replay(&mut self, lines: &mut Lines<'_>) -> Result<(), RecordError> {
+    /// Fetches and writes any batches that we have missed. If that fails, the recording continues without replays.
+    pub(super) async fn replay(&mut self, lines: &mut LineWriter<'_>) -> Result<(), RecordError> {
         while let Some(endpoint) = self.source.replay.clone() {
-            let from = self.next;
+            let from = self.next_seq;
             match self.replay_once(&endpoint, lines).await? {
                 Ok(()) => break,
-                // Up to version 0.32, vLLM drops messages of a long replay if the reader is slow.
-                Err(_) if self.next > from => {}
+                // Retry as long as there is progress. Up to version 0.32, vLLM drops parts of a long replay if the
+                // reader is slow.
+                Err(_) if self.next_seq > from => {}
                 Err(error) => {
                     self.replay_problem = Some(format!("no replay from {endpoint}: {error}"));
                     self.source.replay = None;
@@ -92,31 +102,36 @@ impl Events {
         Ok(())
     }
 
-    /// The outer error is that of the file, and the inner one that of the engine.
+    /// Requests one replay, and writes its batches until it ends or skips one.
+    ///
+    /// The outer error means that the file could not be written. The inner error means that the replay failed.
     async fn replay_once(
         &mut self,
         endpoint: &Endpoint,
-        lines: &mut Lines<'_>,
+        lines: &mut LineWriter<'_>,
     ) -> Result<io::Result<()>, RecordError> {
-        let from = self.next;
+        let from = self.next_seq;
         let mut socket =
             match ZmtpSocket::request(endpoint.authority(), &[b"", &from.to_be_bytes()]).await {
                 Ok(socket) => socket,
                 Err(error) => return Ok(Err(error)),
             };
+
         loop {
             let received = timeout(SILENCE_MAX, socket.receive()).await;
             let frames = match received.unwrap_or_else(|elapsed| Err(elapsed.into())) {
                 Ok(frames) => frames,
                 Err(error) => return Ok(Err(error)),
             };
-            match numbered(&frames) {
+
+            match split_message(&frames) {
+                // An empty payload marks the end of the replay.
                 Some((_, [])) => return Ok(Ok(())),
-                // The first batch can be a later one, because the engine keeps a limited number.
-                Some((seq, _)) if seq > self.next && self.next > from => {
+                // A gap is only acceptable before the first batch, because the engine's buffer is limited.
+                Some((seq, _)) if seq > self.next_seq && self.next_seq > from => {
                     return Ok(Err(io::Error::other("a batch was dropped")));
                 }
-                Some((seq, payload)) if seq >= self.next => self.write(seq, payload, lines)?,
+                Some((seq, payload)) if seq >= self.next_seq => self.write(seq, payload, lines)?,
                 Some(_) | None => {
                     return Ok(Err(io::Error::other(
                         "the response is not the requested batch",
@@ -126,17 +141,21 @@ impl Events {
         }
     }
 
+    /// Writes a batch as a line with a hex payload, unless it was already written.
     fn write(
         &mut self,
         seq: u64,
         payload: &[u8],
-        lines: &mut Lines<'_>,
+        lines: &mut LineWriter<'_>,
     ) -> Result<(), RecordError> {
         // A replay and the subscription can both deliver a batch.
-        if seq < self.next {
+        if seq < self.next_seq {
             return Ok(());
         }
-        (self.next, self.batches) = (seq.saturating_add(1), self.batches + 1);
+
+        self.next_seq = seq.saturating_add(1);
+        self.batches += 1;
+
         let mut hex = String::with_capacity(2 * payload.len());
         for byte in payload {
             let _ = write!(hex, "{byte:02x}");
@@ -144,7 +163,7 @@ impl Events {
         lines.write(&json!({"op": "batch", "t": lines.now(), "seq": seq, "payload_hex": hex}))
     }
 
-    /// Returns the number of written batches, and the reason why there were no replays.
+    /// Returns the number of batches written and, if replays were unavailable, the reason.
     pub(super) fn finish(self) -> (usize, Option<String>) {
         (self.batches, self.replay_problem)
     }

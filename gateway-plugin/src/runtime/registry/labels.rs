@@ -1,4 +1,5 @@
-//! The settings of an added worker as labels of its record in the mesh.
+//! Encodes the settings of a worker that was added at runtime as `key=value` labels. The labels are stored in the
+//! worker's replicated record, which is how other gateways learn about it.
 
 use std::sync::Arc;
 
@@ -22,41 +23,41 @@ const KEYS: [&str; 12] = [
     "role",
     "bootstrap",
 ];
-/// Maximum number of labels for the settings. A record can have 64 labels.
+/// How many of a record's 64 labels the settings may use.
 const LABELS_MAX: usize = 56;
 
-/// Returns the labels for the settings. Defaults have none.
+/// Encodes a worker's settings as labels, omitting those that have their default value.
 pub(super) fn encode(spec: &WorkerSpec) -> Vec<Arc<str>> {
     let default = WorkerSpec::new(spec.id.clone());
     let mut labels = Vec::new();
     if let Some(source) = &spec.events {
-        labels.extend(
-            source
-                .replay
-                .iter()
-                .map(|replay| format!("replay={replay}")),
-        );
-        labels.extend([
-            format!("events={}", source.events),
-            format!("topic={}", source.topic),
-        ]);
+        if let Some(replay) = &source.replay {
+            labels.push(format!("replay={replay}"));
+        }
+        labels.push(format!("events={}", source.events));
+        labels.push(format!("topic={}", source.topic));
     }
+
     labels.push(format!("url={}", spec.url));
     labels.extend(spec.models.iter().map(|name| format!("model={name}")));
     labels.extend(spec.adapters.iter().map(|name| format!("adapter={name}")));
-    labels.extend(
-        spec.context_tokens
-            .map(|tokens| format!("context={tokens}")),
-    );
-    labels.extend(
-        spec.offload_tokens
-            .map(|tokens| format!("offload={tokens}")),
-    );
-    labels.extend(spec.slots.map(|slots| format!("slots={slots}")));
-    labels.extend((spec.role != default.role).then(|| format!("role={}", spec.role.name())));
+
+    if let Some(tokens) = spec.context_tokens {
+        labels.push(format!("context={tokens}"));
+    }
+    if let Some(tokens) = spec.offload_tokens {
+        labels.push(format!("offload={tokens}"));
+    }
+    if let Some(slots) = spec.slots {
+        labels.push(format!("slots={slots}"));
+    }
+    if spec.role != default.role {
+        labels.push(format!("role={}", spec.role.name()));
+    }
     if spec.bootstrap_port != default.bootstrap_port {
         labels.push(format!("bootstrap={}", spec.bootstrap_port));
     }
+
     labels.into_iter().map(Arc::from).collect()
 }
 
@@ -66,24 +67,21 @@ pub(super) fn fits(spec: &WorkerSpec) -> bool {
     labels.len() <= LABELS_MAX && labels.iter().all(|label| label.len() <= NAME_BYTES_MAX)
 }
 
-/// Returns the settings in a record; `None` if no operator added the worker.
+/// Decodes a worker's settings, ignoring invalid optional values. Returns `None` if there is no valid `url` label,
+/// which means that the worker was not added at runtime.
 pub(super) fn decode(record: &WorkerView) -> Option<WorkerSpec> {
     let value = |key| values(record, key).next();
     let endpoint = |key| Endpoint::parse(value(key)?).ok();
-    let names = |key| {
-        values(record, key)
-            .filter_map(|name| ModelName::new(name).ok())
-            .collect()
-    };
-    let roles = [Role::Prefill, Role::Decode, Role::Encode];
+
     let mut spec = WorkerSpec::parse(value("url")?).ok()?;
     spec.id = record.worker.clone();
-    spec.models = names("model");
-    spec.adapters = names("adapter");
+    spec.models = model_names(record, "model");
+    spec.adapters = model_names(record, "adapter");
     spec.context_tokens = value("context").and_then(|tokens| tokens.parse().ok());
     spec.offload_tokens = value("offload").and_then(|tokens| tokens.parse().ok());
     spec.slots = value("slots").and_then(|slots| slots.parse().ok().filter(|slots| *slots > 0));
-    spec.role = roles
+
+    spec.role = [Role::Prefill, Role::Decode, Role::Encode]
         .into_iter()
         .find(|role| Some(role.name()) == value("role"))
         .unwrap_or_default();
@@ -98,6 +96,12 @@ pub(super) fn decode(record: &WorkerView) -> Option<WorkerSpec> {
     Some(spec)
 }
 
+fn model_names(record: &WorkerView, key: &str) -> Vec<ModelName> {
+    values(record, key)
+        .filter_map(|name| ModelName::new(name).ok())
+        .collect()
+}
+
 /// Returns the values of a record's labels with this key.
 pub(super) fn values<'a>(record: &'a WorkerView, key: &'a str) -> impl Iterator<Item = &'a str> {
     record
@@ -106,14 +110,19 @@ pub(super) fn values<'a>(record: &'a WorkerView, key: &'a str) -> impl Iterator<
         .filter_map(move |label| label.strip_prefix(key)?.strip_prefix('='))
 }
 
-/// Returns the labels of a record that do not describe an addition.
+/// Returns the record's unrelated labels, such as a drain, which must survive when the settings are rewritten.
 pub(super) fn others(record: &WorkerView) -> impl Iterator<Item = Arc<str>> {
-    let is_other = |label: &&Arc<str>| {
-        label
-            .split_once('=')
-            .is_none_or(|(key, _)| !KEYS.contains(&key))
-    };
-    record.labels.iter().filter(is_other).cloned()
+    record
+        .labels
+        .iter()
+        .filter(|label| !is_setting(label))
+        .cloned()
+}
+
+fn is_setting(label: &str) -> bool {
+    label
+        .split_once('=')
+        .is_some_and(|(key, _)| KEYS.contains(&key))
 }
 
 #[cfg(test)]

@@ -1,11 +1,12 @@
-//! [`Registry`]: the workers that operators add, drain and remove while gateways run. The labels of
-//! a worker's record contain its settings and state, so that every gateway of the mesh applies them.
+//! Tracks the workers that operators add and remove at runtime.
 //!
-//! A gateway can miss the tombstone between a removal and a new addition. The labels therefore
-//! contain the counter of the incarnation at the addition, and the highest counter wins.
+//! The mesh replicates a *record* for each worker. An added worker's settings are stored in the record's labels, so
+//! every gateway picks them up.
 //!
-//! Any member of the mesh can write labels. So each gateway uses an added worker only if its own
-//! [`Config::allowed_networks`] contain it.
+//! If a worker is removed and added again, a gateway can miss the tombstone in between. The labels therefore include
+//! the worker's *incarnation* counter, which grows with every restart or removal, and the highest counter wins.
+//!
+//! Any mesh member can write labels, so each gateway checks added workers against its own [`Config::allowed_networks`].
 
 mod labels;
 
@@ -27,13 +28,12 @@ use tracing::{info, warn};
 use super::client::check_ca_bundle;
 use crate::start_error::StartError;
 
-/// Pause between a change and the comparison of the records with the workers of this gateway. It combines changes, and
-/// lets the mesh thread publish them in the index.
-const PAUSE: Duration = Duration::from_millis(250);
-/// Longest time between two comparisons.
-const PAUSE_MAX: Duration = Duration::from_secs(60);
+/// The delay between a change and the next sync. It batches changes, and gives the mesh thread time to publish them.
+const SYNC_DELAY: Duration = Duration::from_millis(250);
+/// The longest interval between syncs.
+const SYNC_INTERVAL_MAX: Duration = Duration::from_secs(60);
 
-/// Reason why an added worker is not used.
+/// The error message for a worker outside the allowed networks.
 pub const NOT_ALLOWED: &str = "its addresses must be IP addresses within engines.allowed_networks; \
     add its network there on each gateway, or put the worker into the configuration";
 
@@ -41,49 +41,51 @@ pub const NOT_ALLOWED: &str = "its addresses must be IP addresses within engines
 pub(super) struct Registry {
     router: Arc<Router>,
     state: Mutex<State>,
-    /// Notified when a comparison is due.
+    /// Notified when the added workers should be synced with the records.
     changed: Arc<Notify>,
 }
 
 struct State {
     /// The caller's configuration.
-    given: Config,
+    configured: Config,
     added: BTreeMap<WorkerId, Addition>,
 }
 
 /// An added worker.
 struct Addition {
     spec: WorkerSpec,
-    /// Whether it was added here, and has no record yet. Only then, an earlier removal does not
-    /// apply to it.
+    /// Whether the worker was just added here and has no live record yet. If so, an existing tombstone is ignored.
     is_new: bool,
-    /// Counter of the worker's first incarnation after the addition; 0 while it is new.
+    /// The worker's first incarnation counter after it was added, or 0 while it is new.
     counter: u64,
 }
 
 impl Registry {
-    pub(super) fn new(router: Arc<Router>, given: Config, changed: Arc<Notify>) -> Self {
+    pub(super) fn new(router: Arc<Router>, configured: Config, changed: Arc<Notify>) -> Self {
         Self {
             router,
             changed,
             state: Mutex::new(State {
-                given,
+                configured,
                 added: BTreeMap::new(),
             }),
         }
     }
 
-    pub(super) fn reconfigure(&self, given: Config) -> Result<(), StartError> {
-        given.workers.iter().try_for_each(check_url)?;
+    /// Replaces the caller's configuration, keeping the added workers.
+    pub(super) fn reconfigure(&self, configured: Config) -> Result<(), StartError> {
+        configured.workers.iter().try_for_each(check_url)?;
         let mut state = self.state.lock();
-        self.configure(&given, &state.added)?;
-        state.given = given;
+        self.configure(&configured, &state.added)?;
+        state.configured = configured;
         Ok(())
     }
 
+    /// Validates a worker and starts using it on this gateway. A later sync publishes it to the mesh.
     pub(super) fn add(&self, spec: WorkerSpec) -> Result<(), StartError> {
         check_url(&spec)?;
         let mut state = self.state.lock();
+
         let reject = |why| {
             Err(StartError::Worker {
                 worker: spec.id.clone(),
@@ -93,12 +95,13 @@ impl Registry {
         if conflicts(&self.router.config().workers, &spec) {
             return reject("its ID or URL belongs to another worker");
         }
-        if !is_allowed(&state.given, &spec) {
+        if !is_allowed(&state.configured, &spec) {
             return reject(NOT_ALLOWED);
         }
         if !labels::fits(&spec) {
             return reject("its settings are too long for the mesh; put it into the configuration");
         }
+
         state.added.insert(
             spec.id.clone(),
             Addition {
@@ -108,14 +111,15 @@ impl Registry {
             },
         );
         self.changed.notify_one();
-        Ok(self.configure(&state.given, &state.added)?)
+        Ok(self.configure(&state.configured, &state.added)?)
     }
 
+    /// Removes a worker from the mesh. Returns `false` if the mesh thread's queue is full.
     pub(super) fn remove(&self, worker: &WorkerId) -> bool {
         let mut state = self.state.lock();
         if state.added.remove(worker).is_some() {
-            // The configuration was valid with this worker.
-            let _ = self.configure(&state.given, &state.added);
+            // Removing a worker cannot make a valid configuration invalid.
+            let _ = self.configure(&state.configured, &state.added);
         }
         self.changed.notify_one();
         self.router.link().submit(Local::Removed {
@@ -123,104 +127,120 @@ impl Registry {
         })
     }
 
-    /// Returns whether a removed worker can return because this gateway reaches it: it is in the
-    /// configuration, or was added here after its removal.
+    /// Returns whether this gateway may bring back a removed worker, because the worker is in its configuration or was
+    /// added here after the removal.
     pub(super) fn may_return(&self, worker: &WorkerId) -> bool {
         let state = self.state.lock();
         state.added.get(worker).is_some_and(|entry| entry.is_new)
-            || state.given.workers.iter().any(|given| given.id == *worker)
+            || state
+                .configured
+                .workers
+                .iter()
+                .any(|configured| configured.id == *worker)
     }
 
+    /// Returns the added workers that are unused because they lie outside the allowed networks.
     pub(super) fn refused(&self) -> Vec<WorkerSpec> {
-        let State { given, added } = &*self.state.lock();
+        let State { configured, added } = &*self.state.lock();
         let specs = added.values().map(|entry| &entry.spec);
-        let is_refused =
-            |spec: &&WorkerSpec| !conflicts(&given.workers, spec) && !is_allowed(given, spec);
-        specs.filter(is_refused).cloned().collect()
+        specs
+            .filter(|spec| !conflicts(&configured.workers, spec) && !is_allowed(configured, spec))
+            .cloned()
+            .collect()
     }
 
-    /// Uses the workers that other gateways added, until the task is aborted.
+    /// Keeps the added workers in sync with the mesh, until the task is aborted.
     pub(super) async fn watch(self: Arc<Self>) {
-        let mut backoff = PAUSE;
+        let mut backoff = SYNC_DELAY;
         loop {
-            // A late mesh thread can publish a change after the comparison, so that is repeated with a backoff.
+            // A slow mesh thread may publish a change only after our sync, so keep syncing with exponential backoff.
             if timeout(backoff, self.changed.notified()).await.is_ok() {
-                backoff = PAUSE;
-                sleep(PAUSE).await;
+                backoff = SYNC_DELAY;
+                sleep(SYNC_DELAY).await;
             } else {
-                backoff = PAUSE_MAX.min(2 * backoff);
+                backoff = SYNC_INTERVAL_MAX.min(2 * backoff);
             }
-            self.use_added();
+            self.sync_added_workers();
         }
     }
 
-    /// Applies the additions and removals in the records.
-    pub(super) fn use_added(&self) {
+    /// Syncs the added workers with the replicated records, and reconfigures the router if they changed.
+    pub(super) fn sync_added_workers(&self) {
         let mut state = self.state.lock();
         let mut has_changed = false;
         for record in self.router.link().records() {
-            if self.compare(&mut state.added, &record) {
-                has_changed = true;
-                let entry = state.added.get(&record.worker);
-                if entry.is_some_and(|entry| !is_allowed(&state.given, &entry.spec)) {
-                    warn!(worker = %record.worker, "a worker that was added on another gateway is not used: {NOT_ALLOWED}");
-                }
+            if !self.reconcile(&mut state.added, &record) {
+                continue;
+            }
+            has_changed = true;
+
+            let entry = state.added.get(&record.worker);
+            if entry.is_some_and(|entry| !is_allowed(&state.configured, &entry.spec)) {
+                warn!(worker = %record.worker, "a worker that was added on another gateway is not used: {NOT_ALLOWED}");
             }
         }
-        if has_changed && let Err(error) = self.configure(&state.given, &state.added) {
+
+        if has_changed && let Err(error) = self.configure(&state.configured, &state.added) {
             warn!("a worker that was added on another gateway cannot be used: {error}");
         }
     }
 
+    /// Configures the router with the caller's workers, plus all added workers that are allowed.
     fn configure(
         &self,
-        given: &Config,
+        configured: &Config,
         added: &BTreeMap<WorkerId, Addition>,
     ) -> Result<(), InvalidConfig> {
-        let mut config = given.clone();
-        // The configuration wins over an addition.
+        let mut config = configured.clone();
+        // A configured worker takes precedence over an added one with the same ID or URL.
         let specs = added.values().map(|entry| &entry.spec);
         config.workers.extend(
             specs
-                .filter(|spec| !conflicts(&given.workers, spec) && is_allowed(given, spec))
+                .filter(|spec| {
+                    !conflicts(&configured.workers, spec) && is_allowed(configured, spec)
+                })
                 .cloned(),
         );
         self.router.configure(config)
     }
 
-    /// Compares the added workers with a record. Returns whether they have changed.
-    fn compare(&self, added: &mut BTreeMap<WorkerId, Addition>, record: &WorkerView) -> bool {
-        let (id, is_removed) = (&record.worker, record.incarnation.is_removed());
-        let Some(entry) = added.get_mut(id) else {
-            let Some(entry) = Addition::of(record).filter(|_| !is_removed) else {
-                return false;
-            };
-            info!(worker = %id, url = entry.spec.url, "the worker was added on another gateway");
-            added.insert(id.clone(), entry);
-            return true;
-        };
-        if is_removed {
-            if entry.is_new {
+    /// Reconciles one worker's record with `added`, updating whichever is out of date. Returns whether the router must
+    /// be reconfigured.
+    fn reconcile(&self, added: &mut BTreeMap<WorkerId, Addition>, record: &WorkerView) -> bool {
+        let id = &record.worker;
+        if record.incarnation.is_removed() {
+            // A tombstone does not apply to a worker that was just added again on this gateway.
+            if added.get(id).is_none_or(|entry| entry.is_new) {
                 return false;
             }
             info!(worker = %id, "the worker was removed on another gateway");
             added.remove(id);
             return true;
         }
-        if std::mem::take(&mut entry.is_new) {
+
+        let Some(entry) = added.get_mut(id) else {
+            let Some(entry) = Addition::from_record(record) else {
+                return false;
+            };
+            info!(worker = %id, url = entry.spec.url, "the worker was added on another gateway");
+            added.insert(id.clone(), entry);
+            return true;
+        };
+        if entry.is_new {
+            entry.is_new = false;
             entry.counter = record.incarnation.counter;
         }
-        match Addition::of(record) {
+
+        match Addition::from_record(record) {
             Some(published) if published.order() == entry.order() => false,
             Some(published) if published.order() > entry.order() => {
                 info!(worker = %id, url = published.spec.url, "the worker was added again on another gateway");
                 *entry = published;
                 true
             }
-            // The record is new, the engine has restarted, or another gateway has published an
-            // earlier addition.
+            // The record's labels are missing or older than ours, for example after an engine restart. Publish ours.
             Some(_) | None => {
-                // If the mesh thread is busy, the next comparison repeats it.
+                // Schedule another sync, which retries if the mesh thread's queue is full.
                 self.changed.notify_one();
                 self.router.link().submit(Local::Labelled {
                     worker: id.clone(),
@@ -233,8 +253,8 @@ impl Registry {
 }
 
 impl Addition {
-    /// Returns the entry of a record; `None` if no operator added the worker.
-    fn of(record: &WorkerView) -> Option<Self> {
+    /// Decodes a record's labels. Returns `None` if the worker was not added at runtime.
+    fn from_record(record: &WorkerView) -> Option<Self> {
         let counter = labels::values(record, "added").find_map(|counter| counter.parse().ok());
         Some(Self {
             spec: labels::decode(record)?,
@@ -249,7 +269,7 @@ impl Addition {
         (self.counter, labels::encode(&self.spec))
     }
 
-    /// Returns the labels of the record, with this addition instead of any other.
+    /// Returns the record's labels, with any previous settings replaced by this addition's.
     fn labels(&self, record: &WorkerView) -> Vec<Arc<str>> {
         let counter = format!("added={}", self.counter).into();
         labels::others(record)
@@ -259,7 +279,7 @@ impl Addition {
     }
 }
 
-/// Checks that this host can connect to the worker's URL.
+/// Checks that this host has the CA certificates that the worker's URL requires.
 pub(super) fn check_url(spec: &WorkerSpec) -> Result<(), StartError> {
     check_ca_bundle(&spec.url).map_err(|why| StartError::Worker {
         worker: spec.id.clone(),
@@ -267,24 +287,31 @@ pub(super) fn check_url(spec: &WorkerSpec) -> Result<(), StartError> {
     })
 }
 
-/// Returns whether all addresses of an added worker are within the allowed networks. The owner of a host name could
-/// change its address after the check, so names are not allowed.
+/// Returns whether the worker's URL and KV event endpoints all lie within the allowed networks.
 fn is_allowed(config: &Config, spec: &WorkerSpec) -> bool {
-    let is_within = |address: &str| {
-        let ip = address.parse().ok().and_then(|uri: Uri| match uri.host()? {
-            "localhost" => Some(IpAddr::V4(Ipv4Addr::LOCALHOST)),
-            host => host.trim_matches(['[', ']']).parse().ok(),
-        });
-        ip.is_some_and(|ip| {
-            config
-                .allowed_networks
-                .iter()
-                .any(|network| network.contains(&ip.to_canonical()))
-        })
-    };
     let sources = spec.events.iter();
     let mut endpoints = sources.flat_map(|source| source.replay.iter().chain([&source.events]));
-    is_within(&spec.url) && endpoints.all(|endpoint| is_within(endpoint.authority()))
+    is_address_allowed(config, &spec.url)
+        && endpoints.all(|endpoint| is_address_allowed(config, endpoint.authority()))
+}
+
+/// Checks one URL or `host:port`. Host names other than `localhost` are rejected to prevent DNS rebinding.
+fn is_address_allowed(config: &Config, address: &str) -> bool {
+    let Some(ip) = literal_ip(address) else {
+        return false;
+    };
+    config
+        .allowed_networks
+        .iter()
+        .any(|network| network.contains(&ip.to_canonical()))
+}
+
+fn literal_ip(address: &str) -> Option<IpAddr> {
+    let uri: Uri = address.parse().ok()?;
+    match uri.host()? {
+        "localhost" => Some(IpAddr::V4(Ipv4Addr::LOCALHOST)),
+        host => host.trim_matches(['[', ']']).parse().ok(),
+    }
 }
 
 fn conflicts(workers: &[WorkerSpec], spec: &WorkerSpec) -> bool {

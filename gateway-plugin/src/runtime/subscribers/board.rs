@@ -1,4 +1,7 @@
-//! [`FeedBoard`]: the state of all feeds, for operators.
+//! Collects the status of all KV event subscriptions for the `/feeds` endpoint.
+//!
+//! A *feed* is the replicated sequence of one worker's KV events. Every gateway has a copy, but only the gateways that
+//! are assigned a role for the feed run a *subscriber* that reads from the engine.
 
 use std::collections::{BTreeMap, HashMap};
 
@@ -12,58 +15,63 @@ use serde::Serialize;
 
 use super::runner::RunnerReport;
 
-/// The subscriber of this gateway for a feed, with the replicated position, as `/feeds` shows it.
+/// The status of one worker's feed, and of this gateway's subscriber for it.
 #[derive(Clone, Debug, Default, Serialize)]
 pub struct SubscriberView {
-    /// Name of the worker.
+    /// The worker's ID.
     pub worker: String,
-    /// Role of this gateway for the feed.
+    /// This gateway's role for the feed.
     pub role: Role,
-    /// State of the subscriber; `None` if this gateway does not read the events.
+    /// The subscriber's health, or `None` if this gateway does not subscribe.
     pub state: Option<FeedHealth>,
-    /// Incarnation of the worker in the replicated feed.
+    /// Which lifetime of the worker's cache the feed describes.
     pub incarnation: Option<u64>,
-    /// Number of the next batch in the replicated feed.
+    /// The sequence number of the next batch in the replicated feed.
     pub position: Option<u64>,
-    /// Whether the replicated feed is at the end of a batch. Between the ops of one batch, the engine's cache never had
-    /// this state.
+    /// Whether the feed is at a batch boundary. In the middle of a batch, it may not match any real cache state.
     pub is_last: bool,
-    /// Generation of the feed.
+    /// The feed's generation, which increases when the feed has to start over, for example after a gap.
     pub generation: Option<u32>,
-    /// Replica ID of the gateway that started the generation, in hexadecimal digits; zero for the first generation.
+    /// The replica ID of the gateway that started the generation, or zero for the first generation.
     pub generation_replica_id: Option<Hex128>,
     /// Number of stored blocks on all tiers.
     pub blocks: Option<usize>,
-    /// Digest of the stored blocks, in hexadecimal digits. It is equal on gateways with equal sets.
+    /// A digest of the stored blocks, for comparing gateways.
     pub contents: Option<Hex128>,
     /// Whether the feed contains all blocks of the cache.
     pub is_complete: bool,
-    /// Reason why there is no connection to the engine.
+    /// Why the subscriber is disconnected from the engine, if it is.
     pub trouble: Option<String>,
-    /// Counters of the subscriber.
+    /// The subscriber's counters, by name.
     pub counted: BTreeMap<&'static str, u64>,
 }
 
-/// Roles and reports of all feeds.
+/// This gateway's role and latest subscriber report for each feed.
 #[derive(Default)]
 pub(in crate::runtime) struct FeedBoard {
-    feeds: Mutex<HashMap<WorkerId, (Role, Option<RunnerReport>)>>,
+    feeds: Mutex<HashMap<WorkerId, Entry>>,
+}
+
+#[derive(Clone, Default)]
+struct Entry {
+    role: Role,
+    report: Option<RunnerReport>,
 }
 
 impl FeedBoard {
     pub(super) fn set_role(&self, worker: &WorkerId, role: Role) {
-        self.feeds.lock().entry(worker.clone()).or_default().0 = role;
+        self.feeds.lock().entry(worker.clone()).or_default().role = role;
     }
 
     pub(super) fn set_report(&self, worker: &WorkerId, report: RunnerReport) {
-        self.feeds.lock().entry(worker.clone()).or_default().1 = Some(report);
+        self.feeds.lock().entry(worker.clone()).or_default().report = Some(report);
     }
 
     pub(super) fn remove(&self, worker: &WorkerId) {
         self.feeds.lock().remove(worker);
     }
 
-    /// Returns the feeds of the listed workers that have an event endpoint.
+    /// Returns the status of every worker that has a KV event endpoint.
     pub(in crate::runtime) fn views(&self, router: &Router) -> Vec<SubscriberView> {
         let roster = router.roster();
         let workers = roster
@@ -74,12 +82,14 @@ impl FeedBoard {
             .collect()
     }
 
+    /// Combines the local subscriber's report with the state of the replicated feed (`view`).
     fn view(&self, worker: &WorkerId, view: Option<FeedView>) -> SubscriberView {
-        let (role, report) = self.feeds.lock().get(worker).cloned().unwrap_or_default();
+        let Entry { role, report } = self.feeds.lock().get(worker).cloned().unwrap_or_default();
         let counters = report
             .as_ref()
             .map(|report| report.counters.clone())
             .unwrap_or_default();
+
         SubscriberView {
             worker: worker.to_string(),
             role,

@@ -1,8 +1,9 @@
-//! [`Connection`]: a task that reads one socket of an engine and decodes its messages.
+//! Tasks that read KV event batches from an engine's ZeroMQ sockets.
 //!
-//! If its queue is full, the task stops reading. The engine then queues messages up to its
-//! high-water mark and drops further ones. The subscriber sees that gap in the numbers of the
-//! batches. The messages are those of `ZmqEventPublisher` in
+//! When a task's queue is full, it stops reading. The engine then buffers messages up to its high-water mark and drops
+//! the rest. The subscriber notices the gap in the sequence numbers, and can request a *replay* of the missing batches.
+//!
+//! The message format is defined by `ZmqEventPublisher` in
 //! [vLLM](https://github.com/vllm-project/vllm/blob/v0.32.0/vllm/distributed/kv_events.py) and
 //! [SGLang](https://github.com/sgl-project/sglang/blob/v0.5.23/python/sglang/srt/disaggregation/kv_events.py).
 
@@ -20,20 +21,21 @@ use tokio::time::sleep;
 
 /// Maximum number of queued messages.
 const MESSAGES_MAX: usize = 16;
-/// Delay before the first attempt to reconnect. It doubles with each failure, up to a limit, and varies by a fifth.
+/// The bounds of the exponential backoff between connection attempts.
 const RECONNECT_MS_MIN: u64 = 100;
 const RECONNECT_MS_MAX: u64 = 5_000;
-/// Duration after which a connection counts as stable, so that the delay starts from its minimum again.
+const BACKOFF_STEPS_MAX: u32 = 10;
+/// The backoff is reset once a connection has lasted this long.
 const STABLE: Duration = Duration::from_secs(5);
 
-/// Message of a connection.
+/// A message from a connection's task.
 pub(super) enum Signal {
     Input(Input),
-    /// Reason why there is no subscription; `None` if there is one.
+    /// Why the subscription is down, or `None` once it is connected.
     Trouble(Option<String>),
 }
 
-/// The task of a socket. Dropping it closes the socket and discards its messages.
+/// A handle to the task that reads a socket. Dropping it closes the socket and discards unread messages.
 pub(super) struct Connection {
     signals: mpsc::Receiver<Signal>,
     task: JoinSet<()>,
@@ -48,7 +50,7 @@ impl Connection {
         Self { signals, task }
     }
 
-    /// Requests a replay that starts with batch `from`.
+    /// Requests a replay starting at sequence number `from`. The results are tagged with the request ID `ask`.
     pub(super) fn replay(endpoint: Endpoint, ask: u64, from: u64) -> Self {
         let (sender, signals) = mpsc::channel(MESSAGES_MAX);
         let mut task = JoinSet::new();
@@ -80,37 +82,32 @@ impl Connection {
 }
 
 async fn send(signals: &mpsc::Sender<Signal>, input: Input) {
-    // The task is aborted when the receiver is dropped.
+    // A send error needs no handling, because dropping the receiver also aborts this task.
     let _ = signals.send(Signal::Input(input)).await;
 }
 
+/// Maintains a subscription forever, reporting each failure and reconnecting with backoff.
 async fn subscribe(source: Source, signals: mpsc::Sender<Signal>) {
     let mut failures = 0;
     loop {
-        let error =
-            match ZmtpSocket::subscribe(source.events.authority(), source.topic.as_bytes()).await {
-                Err(error) => error,
-                Ok(mut socket) => {
-                    let connected = Instant::now();
-                    let _ = signals.send(Signal::Trouble(None)).await;
-                    send(&signals, Input::Connected).await;
-                    let error = loop {
-                        match socket.receive().await {
-                            Err(error) => break error,
-                            Ok(frames) => {
-                                if let Some(batch) = read(&frames) {
-                                    send(&signals, Input::Message(batch)).await;
-                                }
-                            }
-                        }
-                    };
-                    send(&signals, Input::Lost).await;
-                    if connected.elapsed() >= STABLE {
-                        failures = 0;
-                    }
-                    error
+        let socket =
+            ZmtpSocket::subscribe(source.events.authority(), source.topic.as_bytes()).await;
+        let error = match socket {
+            Err(error) => error,
+            Ok(mut socket) => {
+                let connected = Instant::now();
+                let _ = signals.send(Signal::Trouble(None)).await;
+                send(&signals, Input::Connected).await;
+
+                let error = forward_batches(&mut socket, &signals).await;
+                send(&signals, Input::Lost).await;
+                if connected.elapsed() >= STABLE {
+                    failures = 0;
                 }
-            };
+                error
+            }
+        };
+
         let is_closed = error.kind() == io::ErrorKind::UnexpectedEof;
         let why = if is_closed {
             "the engine closed the connection".to_owned()
@@ -120,22 +117,42 @@ async fn subscribe(source: Source, signals: mpsc::Sender<Signal>) {
         let _ = signals
             .send(Signal::Trouble(Some(format!("{}: {why}", source.events))))
             .await;
-        let delay_ms = (RECONNECT_MS_MIN << failures).min(RECONNECT_MS_MAX);
-        let jitter_ms = RandomState::new().hash_one(failures) % (2 * delay_ms / 5 + 1);
-        sleep(Duration::from_millis(delay_ms - delay_ms / 5 + jitter_ms)).await;
-        failures = (failures + 1).min(10);
+
+        sleep(reconnect_delay(failures)).await;
+        failures = (failures + 1).min(BACKOFF_STEPS_MAX);
     }
 }
 
-/// Reads a replay up to its end, which is a message with an empty payload.
+/// Forwards batches until the socket fails, and returns its error.
+async fn forward_batches(socket: &mut ZmtpSocket, signals: &mpsc::Sender<Signal>) -> io::Error {
+    loop {
+        let frames = match socket.receive().await {
+            Ok(frames) => frames,
+            Err(error) => return error,
+        };
+        if let Some(batch) = read(&frames) {
+            send(signals, Input::Message(batch)).await;
+        }
+    }
+}
+
+/// Returns an exponential backoff with ±20 % of jitter.
+fn reconnect_delay(failures: u32) -> Duration {
+    let delay_ms = (RECONNECT_MS_MIN << failures).min(RECONNECT_MS_MAX);
+    let jitter_ms = RandomState::new().hash_one(failures) % (2 * delay_ms / 5 + 1);
+    Duration::from_millis(delay_ms - delay_ms / 5 + jitter_ms)
+}
+
+/// Requests a replay and forwards its batches until the end marker, which is a message with an empty payload.
 async fn replay(
     endpoint: &Endpoint,
     ask: u64,
     from: u64,
     signals: &mpsc::Sender<Signal>,
 ) -> io::Result<()> {
-    // The empty frame is the delimiter that a REQ socket would add. The engine expects it.
+    // The engine expects the empty delimiter frame that a REQ socket would add.
     let mut socket = ZmtpSocket::request(endpoint.authority(), &[b"", &from.to_be_bytes()]).await?;
+
     loop {
         let frames = socket.receive().await?;
         if frames.last().is_some_and(Bytes::is_empty) {
@@ -147,8 +164,8 @@ async fn replay(
     }
 }
 
-/// Returns number and payload of a message. They are its last frames. A topic, an empty frame or both can precede them.
-pub(in crate::runtime) fn numbered(frames: &[Bytes]) -> Option<(u64, &[u8])> {
+/// Extracts the sequence number and payload from a message's last two frames, ignoring any topic or delimiter.
+pub(in crate::runtime) fn split_message(frames: &[Bytes]) -> Option<(u64, &[u8])> {
     let [.., seq, payload] = frames else {
         return None;
     };
@@ -156,7 +173,7 @@ pub(in crate::runtime) fn numbered(frames: &[Bytes]) -> Option<(u64, &[u8])> {
 }
 
 fn read(frames: &[Bytes]) -> Option<Box<Batch>> {
-    numbered(frames).map(|(seq, payload)| Box::new(Batch::decode(seq, payload)))
+    split_message(frames).map(|(seq, payload)| Box::new(Batch::decode(seq, payload)))
 }
 
 #[cfg(test)]

@@ -1,7 +1,10 @@
-//! [`Inbox`]: the messages of the mesh thread for the subscriptions.
+//! Carries messages from the mesh thread to the tasks that subscribe to each worker's KV events.
 //!
-//! It is no queue: a message replaces the unread one of the same kind for the same worker. So its
-//! size is bounded by the number of workers (I9), and the mesh thread never waits for a reader.
+//! Messages are coalesced rather than queued: a new one replaces any unread message of the same kind for that worker.
+//! The mesh thread therefore never waits, and the inbox only grows with the number of workers (I9: memory is bounded).
+//!
+//! A *feed* is the replicated sequence of a worker's events. The mesh gives this gateway a *role* for each feed, which
+//! determines whether it subscribes. In a *hand-off*, a new subscriber takes over state that a peer has exported.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -15,34 +18,34 @@ use covey_router::{Source, Subscriptions};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
-/// Maximum number of peers that wait for the state of one subscriber. Others ask another gateway
-/// after their timeout.
+/// How many peers can wait for one subscriber's state. Any others time out and ask another gateway.
 const EXPORTS_MAX: usize = 16;
 
-/// What a subscriber reads. A change needs a new subscriber.
+/// What to subscribe to. Changing any field restarts the subscriber.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Target {
     /// Model to which the events belong.
     pub(super) model: ModelName,
     pub(super) source: Source,
-    /// Data-parallel rank; `None` if the engine has only one.
+    /// The data-parallel rank, or `None` if the engine has only one.
     pub(super) rank: Option<u16>,
 }
 
 /// The unread messages for one worker.
 #[derive(Debug, Default)]
 pub(super) struct Unread {
-    /// Whether a node has started with an empty replica. The other fields are from that node.
+    /// Whether the mesh thread has restarted. If so, all other fields come from the new thread.
     pub(super) is_new_node: bool,
     pub(super) replica_id: Option<ReplicaId>,
     pub(super) incarnation: Option<Incarnation>,
     /// The replicated feed, if it has changed. The inner `None` means that it has ended.
     pub(super) feed: Option<Option<FeedView>>,
     pub(super) role: Option<Role>,
-    /// Whether the gateway had no role in between. The node has dropped the ops of that time.
+    /// Whether the gateway lost its role since the last read, even briefly. The mesh dropped our updates meanwhile.
     pub(super) was_stopped: bool,
-    /// The reply to a request for a hand-off. The inner `None` means that no peer has a state.
+    /// The reply to a hand-off request. The inner `None` means that no peer has any state to offer.
     pub(super) handed_off: Option<Option<Bytes>>,
+    /// Whether the subscriber must start the feed over in a new generation.
     pub(super) needs_generation: bool,
     /// Peers that have requested the subscriber's state.
     pub(super) exports: BTreeSet<ReplicaId>,
@@ -51,20 +54,20 @@ pub(super) struct Unread {
 /// The unread messages of all subscriptions.
 #[derive(Debug, Default)]
 pub(in crate::runtime) struct Inbox {
-    slots: Mutex<Slots>,
-    /// Notified when the record of any worker has changed.
+    mailboxes: Mutex<Mailboxes>,
+    /// Notified when any worker's replicated record changes.
     pub(in crate::runtime) records_changed: Arc<Notify>,
 }
 
 #[derive(Debug, Default)]
-struct Slots {
+struct Mailboxes {
     replica_id: Option<ReplicaId>,
-    /// Has an entry exactly while the worker has a task.
-    by_worker: BTreeMap<WorkerId, Slot>,
+    /// One entry for each worker that has a running task.
+    by_worker: BTreeMap<WorkerId, Mailbox>,
 }
 
 #[derive(Debug)]
-struct Slot {
+struct Mailbox {
     /// `None` tells the task to end.
     target: Option<Target>,
     unread: Unread,
@@ -72,92 +75,95 @@ struct Slot {
 }
 
 impl Inbox {
-    /// Replaces all targets. Returns the workers that need a task, and what wakes that task.
+    /// Replaces all targets, and wakes the tasks whose target changed or disappeared. Returns the workers that need a
+    /// new task, each with the notifier that the task must wait on.
     pub(super) fn set_targets(
         &self,
         mut targets: BTreeMap<WorkerId, Target>,
     ) -> Vec<(WorkerId, Arc<Notify>)> {
-        let mut slots = self.slots.lock();
-        for (worker, slot) in &mut slots.by_worker {
+        let mut mailboxes = self.mailboxes.lock();
+        for (worker, mailbox) in &mut mailboxes.by_worker {
             let target = targets.remove(worker);
-            if slot.target != target {
-                slot.target = target;
-                slot.wake.notify_one();
+            if mailbox.target != target {
+                mailbox.target = target;
+                mailbox.wake.notify_one();
             }
         }
-        let add = |(worker, target): (WorkerId, Target)| {
+
+        // The remaining targets belong to workers without a task.
+        let mut added = Vec::new();
+        for (worker, target) in targets {
             let wake = Arc::new(Notify::new());
             wake.notify_one();
             let unread = Unread {
-                replica_id: slots.replica_id,
+                replica_id: mailboxes.replica_id,
                 ..Unread::default()
             };
-            let slot = Slot {
+            let mailbox = Mailbox {
                 target: Some(target),
                 unread,
                 wake: Arc::clone(&wake),
             };
-            slots.by_worker.insert(worker.clone(), slot);
-            (worker, wake)
-        };
-        targets.into_iter().map(add).collect()
+            mailboxes.by_worker.insert(worker.clone(), mailbox);
+            added.push((worker, wake));
+        }
+        added
     }
 
-    /// Returns the target of a worker, and takes its unread messages.
+    /// Returns a worker's target and takes its unread messages.
     pub(super) fn take(&self, worker: &WorkerId) -> (Option<Target>, Unread) {
-        let take = |slot: &mut Slot| (slot.target.clone(), std::mem::take(&mut slot.unread));
-        self.slots
-            .lock()
-            .by_worker
-            .get_mut(worker)
-            .map(take)
-            .unwrap_or_default()
+        match self.mailboxes.lock().by_worker.get_mut(worker) {
+            Some(mailbox) => (mailbox.target.clone(), std::mem::take(&mut mailbox.unread)),
+            None => (None, Unread::default()),
+        }
     }
 
-    /// Removes a worker, unless it has a target again. Returns whether its task must end. The task
-    /// calls this last, so that two tasks never submit ops for one worker.
+    /// Unregisters a worker unless it has been given a new target, and returns whether its task must exit. This must be
+    /// the task's last action, so that two tasks never publish events for the same worker.
     pub(super) fn close(&self, worker: &WorkerId) -> bool {
-        let by_worker = &mut self.slots.lock().by_worker;
+        let by_worker = &mut self.mailboxes.lock().by_worker;
         let is_closed = by_worker
             .get(worker)
-            .is_none_or(|slot| slot.target.is_none());
+            .is_none_or(|mailbox| mailbox.target.is_none());
         if is_closed {
             by_worker.remove(worker);
         }
         is_closed
     }
 
-    /// Replaces the unread messages of a worker with those that a new task needs, and wakes its task.
+    /// Resets a worker's messages to their initial state for a restarted task, and wakes that task.
     pub(super) fn reset(&self, worker: &WorkerId) {
-        let slots = &mut *self.slots.lock();
-        if let Some(slot) = slots.by_worker.get_mut(worker) {
-            slot.unread = Unread {
-                replica_id: slots.replica_id,
+        let mailboxes = &mut *self.mailboxes.lock();
+        if let Some(mailbox) = mailboxes.by_worker.get_mut(worker) {
+            mailbox.unread = Unread {
+                replica_id: mailboxes.replica_id,
                 ..Unread::default()
             };
-            slot.wake.notify_one();
+            mailbox.wake.notify_one();
         }
     }
 
+    /// Updates a worker's unread messages and wakes its task. Does nothing if the worker has no task.
     fn post(&self, worker: &WorkerId, write: impl FnOnce(&mut Unread)) {
-        if let Some(slot) = self.slots.lock().by_worker.get_mut(worker) {
-            write(&mut slot.unread);
-            slot.wake.notify_one();
+        if let Some(mailbox) = self.mailboxes.lock().by_worker.get_mut(worker) {
+            write(&mut mailbox.unread);
+            mailbox.wake.notify_one();
         }
     }
 
+    /// Sends the gateway's new replica ID to every task. If the mesh thread restarted, older messages are discarded.
     fn post_replica_id(&self, replica_id: ReplicaId, is_new_node: bool) {
-        let mut slots = self.slots.lock();
-        slots.replica_id = Some(replica_id);
-        for slot in slots.by_worker.values_mut() {
+        let mut mailboxes = self.mailboxes.lock();
+        mailboxes.replica_id = Some(replica_id);
+        for mailbox in mailboxes.by_worker.values_mut() {
             if is_new_node {
-                slot.unread = Unread {
+                mailbox.unread = Unread {
                     is_new_node,
                     ..Unread::default()
                 };
             }
-            slot.unread.replica_id = Some(replica_id);
-            slot.wake.notify_one();
+            mailbox.unread.replica_id = Some(replica_id);
+            mailbox.wake.notify_one();
         }
     }
 }
@@ -171,14 +177,16 @@ impl Subscriptions for Inbox {
         self.post_replica_id(replica_id, false);
     }
 
+    /// Merges a command into the worker's unread messages.
     fn command(&self, command: FeedCommand) {
         match command {
             FeedCommand::Role { worker, role } => self.post(&worker, |unread| {
                 unread.role = Some(role);
                 if !role.ingests() {
-                    // The unread commands were for the subscriber that stops now.
+                    // The subscriber is about to stop, so drop the commands that were meant for it.
                     unread.was_stopped = true;
-                    (unread.handed_off, unread.needs_generation) = (None, false);
+                    unread.handed_off = None;
+                    unread.needs_generation = false;
                 }
             }),
             FeedCommand::Export { to, worker } => self.post(&worker, |unread| {
@@ -250,7 +258,7 @@ mod tests {
                 None,
             );
         }
-        assert_eq!(inbox.slots.lock().by_worker.len(), 1);
+        assert_eq!(inbox.mailboxes.lock().by_worker.len(), 1);
         let (_, unread) = inbox.take(&worker);
         assert_eq!(
             (unread.role, unread.was_stopped),

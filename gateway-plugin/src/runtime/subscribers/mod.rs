@@ -6,9 +6,10 @@
 //!                                           ▲                           │
 //!                                           └────────── inbox ◀─────────┘
 //! ```
-//! From left to right, each part waits for the next, so a slow mesh thread stops the reads of the
-//! socket. The mesh thread never waits, because the inbox merges its messages. So there is no
-//! deadlock. [`covey_events`] interprets the events, and `covey-mesh` assigns feeds to gateways.
+//! Backpressure propagates from right to left, so a slow mesh thread eventually pauses reads from the socket. The cycle
+//! cannot deadlock, because the inbox coalesces messages and never blocks the mesh thread.
+//!
+//! [`covey_events`] interprets the events, and `covey-mesh` decides which gateways subscribe to each worker.
 
 mod board;
 mod connection;
@@ -26,7 +27,7 @@ use tokio::task::JoinSet;
 
 pub(super) use self::board::FeedBoard;
 pub use self::board::SubscriberView;
-pub(super) use self::connection::numbered;
+pub(super) use self::connection::split_message;
 pub(super) use self::inbox::Inbox;
 use self::inbox::Target;
 pub(super) use self::subscription::Context;
@@ -37,7 +38,7 @@ pub(super) use covey_events::zmtp::ZmtpSocket;
 pub use covey_events::zmtp::read_zmtp;
 use covey_router::fleet::Worker;
 
-/// Keeps the subscriptions in line with the workers' descriptions, until the task is aborted.
+/// Keeps one subscription task running per worker with a KV event endpoint, until this task is aborted.
 pub(super) async fn run(context: Context, changes: watch::Receiver<()>) {
     let context = Arc::new(context);
     // The inbox expects a task for each of its workers, so the subscriptions must survive a restart of their parent.
@@ -48,6 +49,8 @@ pub(super) async fn run(context: Context, changes: watch::Receiver<()>) {
     .await;
 }
 
+/// Updates the inbox whenever the workers change, and spawns tasks for new ones. Tasks for removed workers exit on
+/// their own.
 async fn follow_workers(
     context: &Arc<Context>,
     tasks: &Mutex<JoinSet<()>>,
@@ -56,9 +59,13 @@ async fn follow_workers(
     while changes.changed().await.is_ok() {
         let mut tasks = tasks.lock();
         while tasks.try_join_next().is_some() {}
+
         let roster = context.router.roster();
-        let with_id = |worker: &Arc<Worker>| Some((worker.id().clone(), target(worker)?));
-        let targets: BTreeMap<_, _> = roster.workers().filter_map(with_id).collect();
+        let targets: BTreeMap<_, _> = roster
+            .workers()
+            .filter_map(|worker| Some((worker.id().clone(), target(worker)?)))
+            .collect();
+
         for (worker, wake) in context.inbox.set_targets(targets) {
             tasks.spawn(Subscription::run_supervised(
                 Arc::clone(context),
@@ -69,7 +76,7 @@ async fn follow_workers(
     }
 }
 
-/// Returns what a subscriber of the worker reads; `None` while its model or endpoint is unknown.
+/// Returns what to subscribe to for a worker, or `None` while its model or event endpoint is unknown.
 fn target(worker: &Worker) -> Option<Target> {
     let description = worker.description();
     Some(Target {

@@ -1,4 +1,7 @@
-//! [`Runner`]: a [`Subscriber`] with real connections and a real clock. It makes no decisions.
+//! Drives the sans-IO [`Subscriber`] state machine with real sockets and a real clock.
+//!
+//! KV event batches arrive on a long-lived subscription. When the subscriber detects a gap, it asks for a *replay* of
+//! the missing batches, which uses a second connection.
 
 use std::future::pending;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
@@ -16,25 +19,25 @@ use super::connection::{Connection, Signal};
 
 /// Time between two reports.
 const REPORT_INTERVAL: Duration = Duration::from_secs(1);
-/// Reports are due at multiples of this time, so that many feeds share one wakeup of the runtime and of the mesh thread.
+/// Reports are aligned to multiples of this wall-clock interval, so that many subscribers share one wakeup.
 const REPORT_GRID_MS: u64 = 250;
 
-/// State of a subscriber, for status and metrics.
+/// A subscriber's state, for status pages and metrics.
 #[derive(Clone, Debug)]
 pub(super) struct RunnerReport {
     pub(super) state: SubscriberState,
-    /// Time since the accuracy changed.
+    /// Time since the subscriber's health last changed.
     pub(super) state_ms: u64,
-    /// Key of the state; `None` if there is no state.
+    /// The subscriber's position in the event stream, if it has one.
     pub(super) key: Option<StoredKey>,
-    /// Number of tokens in a block; `None` until the first event.
+    /// The engine's block size, or `None` until the first event.
     pub(super) block_tokens: Option<u32>,
     /// Time between the creation and the arrival of the last batch, if the clocks agree.
     pub(super) lag_ms: Option<u64>,
-    /// Time since the last message of the engine.
+    /// Time since the engine's last message.
     pub(super) proven_ms: u64,
     pub(super) counters: Counters,
-    /// Reason why there is no connection; `None` if there is one.
+    /// Why the subscriber is disconnected, if it is.
     pub(super) trouble: Option<String>,
 }
 
@@ -50,7 +53,7 @@ pub(super) struct Runner {
 }
 
 impl Runner {
-    /// Connects at once. Events are applied after the first [`Input::Incarnation`].
+    /// Starts connecting immediately. Events are only applied after the first [`Input::Incarnation`].
     pub(super) fn start(config: SubscriberConfig, source: Source) -> Self {
         let started = Instant::now();
         Self {
@@ -64,12 +67,13 @@ impl Runner {
         }
     }
 
-    /// Waits for one message or deadline, and handles it. Cancel-safe. Take all outputs before the
-    /// next call, so that they do not accumulate.
+    /// Waits for one message or deadline, and handles it. This method is cancel-safe. Drain [`Self::poll_output`]
+    /// between calls, so that outputs do not accumulate.
     pub(super) async fn step(&mut self) {
         let deadline = self.subscriber.next_deadline();
         let deadline = deadline.map(|at| self.started + Duration::from_micros(at.us));
         let until = deadline.map_or(self.report_at, |at| at.min(self.report_at));
+
         let replayed = async {
             match &mut self.replay {
                 Some(replay) => replay.next().await,
@@ -77,12 +81,13 @@ impl Runner {
             }
         };
         let signal = tokio::select! {
-            // Published batches can only be buffered until the replay has filled the gap.
+            // Prefer the replay, because live batches pile up in a buffer until the gap is filled.
             biased;
             signal = replayed => signal,
             signal = self.subscription.next() => signal,
             () = sleep_until(until.into()) => Signal::Input(Input::Elapsed),
         };
+
         match signal {
             Signal::Input(input) => self.handle(input),
             Signal::Trouble(trouble) => self.trouble = trouble,
@@ -94,7 +99,8 @@ impl Runner {
         self.subscriber.handle(self.now(), input);
     }
 
-    /// Returns the next output. Those that concern the connections have been executed.
+    /// Returns the subscriber's next output. Replay and reconnect requests are carried out here, and a state change
+    /// makes a report due immediately.
     pub(super) fn poll_output(&mut self) -> Option<Output> {
         let output = self.subscriber.poll_output()?;
         match output {
@@ -116,16 +122,19 @@ impl Runner {
         Some(output)
     }
 
-    /// Returns a report once a second, and when the accuracy has changed.
+    /// Returns a report if one is due, which is about once a second and after every state change.
     pub(super) fn poll_report(&mut self) -> Option<RunnerReport> {
         if Instant::now() < self.report_at {
             return None;
         }
-        let (now, state) = (self.now(), self.subscriber.state());
+
+        let now = self.now();
+        let state = self.subscriber.state();
         let wall = SystemTime::now().duration_since(UNIX_EPOCH);
         let wall_ms = wall.map_or(0, |since| since.as_millis() as u64);
         self.report_at =
             Instant::now() + REPORT_INTERVAL - Duration::from_millis(wall_ms % REPORT_GRID_MS);
+
         Some(RunnerReport {
             state,
             state_ms: now.since_ms(state.since),
@@ -138,7 +147,7 @@ impl Runner {
         })
     }
 
-    /// Exports the state for another gateway; `None` if it cannot be used.
+    /// Exports the subscriber's state so that another gateway can take over. Returns `None` if it has no usable state.
     pub(super) fn export(&self) -> Option<Bytes> {
         self.subscriber.export().map(Bytes::from)
     }

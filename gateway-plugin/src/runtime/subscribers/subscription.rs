@@ -1,5 +1,11 @@
-//! [`Subscription`]: the task for the events of one worker. It offers the feed to the mesh node, and
-//! runs a subscriber while the node assigns the feed to this gateway.
+//! The task that manages the KV event subscription for one worker.
+//!
+//! A worker's events are replicated through the mesh as a *feed*, so only a few gateways need to subscribe. This task
+//! tells the *node* (the protocol state machine on the mesh thread) that it can read the events, and runs a subscriber
+//! for as long as the node assigns it a *role*. A new subscriber can take over a peer's state in a *hand-off*.
+//!
+//! A feed belongs to one *incarnation*, or lifetime, of the worker's cache. It starts over in a new *generation* when
+//! its sequence of events cannot be continued.
 
 use std::future::pending;
 use std::sync::Arc;
@@ -11,7 +17,7 @@ use covey_mesh::feed::{FeedHealth, FeedReport, Role};
 use covey_mesh::input::Local;
 use covey_mesh_net::Mesh;
 use covey_router::Router;
-use covey_router::fleet::FeedState;
+use covey_router::fleet::{FeedState, Probe};
 use tokio::sync::Notify;
 use tracing::{info, warn};
 
@@ -21,7 +27,7 @@ use super::outbox::Outbox;
 use super::runner::{Runner, RunnerReport};
 use crate::supervisor::supervise;
 
-/// What all subscriptions share.
+/// Resources shared by all subscriptions.
 pub(in crate::runtime) struct Context {
     pub(super) router: Arc<Router>,
     pub(super) inbox: Arc<Inbox>,
@@ -49,11 +55,13 @@ impl Context {
 pub(super) struct Subscription {
     context: Arc<Context>,
     worker: WorkerId,
+    /// The model and endpoint to subscribe to, or `None` if the task should exit.
     target: Option<Target>,
     replica_id: ReplicaId,
-    /// The last values from the inbox; `None` if they have not changed since the task started.
+    /// The latest incarnation and feed from the inbox. While these are `None`, the router's index is consulted instead.
     incarnation: Option<Incarnation>,
     feed: Option<Option<FeedView>>,
+    /// The subscriber, while this gateway has a role.
     runner: Option<Runner>,
 }
 
@@ -70,7 +78,7 @@ impl Subscription {
         }
     }
 
-    /// Runs until the worker has no target. `wake` signals messages in the inbox.
+    /// Runs the task until the worker has no target, restarting it after a panic. `wake` signals new inbox messages.
     pub(super) async fn run_supervised(context: Arc<Context>, worker: WorkerId, wake: Arc<Notify>) {
         let mut has_started = false;
         let start = || {
@@ -93,14 +101,11 @@ impl Subscription {
         self.context.board.remove(&self.worker);
         self.record_state(FeedState::None, None);
 
-        let withdrawal = Local::CanReadEvents {
-            worker: self.worker.clone(),
-            can: false,
-        };
-        self.context.outbox.submit(withdrawal).await;
+        self.set_can_read(false).await;
         self.context.inbox.reset(&self.worker);
     }
 
+    /// Handles inbox messages and drives the subscriber until the worker has no target.
     async fn run(mut self, wake: Arc<Notify>) {
         loop {
             let step = async {
@@ -121,43 +126,52 @@ impl Subscription {
                 }
                 () = step => {}
             }
+
             self.flush().await;
         }
     }
 
-    /// If the target or the node has changed, stops the subscriber and lets the node assign the feed
-    /// again.
+    /// If the target changed or the node restarted, stops the subscriber and asks the node for a new role.
     async fn set_target(&mut self, target: Option<Target>, is_new_node: bool) {
         if is_new_node {
-            (self.incarnation, self.feed) = (None, None);
+            self.incarnation = None;
+            self.feed = None;
         } else if target == self.target {
             return;
         }
         self.stop();
-        let can_read = |can| Local::CanReadEvents {
-            worker: self.worker.clone(),
-            can,
-        };
-        // The node sends a role only if it changes, so the old one must end first.
+
+        // The node only announces a role when it changes, so withdraw before volunteering again.
         if self.target.is_some() {
-            self.context.outbox.submit(can_read(false)).await;
+            self.set_can_read(false).await;
         }
         if target.is_some() {
-            self.context.outbox.submit(can_read(true)).await;
+            self.set_can_read(true).await;
         }
         self.target = target;
     }
 
+    /// Tells the node whether this gateway is able to subscribe to the worker's events.
+    async fn set_can_read(&self, can: bool) {
+        let worker = self.worker.clone();
+        self.context
+            .outbox
+            .submit(Local::CanReadEvents { worker, can })
+            .await;
+    }
+
+    /// Applies the node's messages to the subscriber, and then serves any hand-off requests from peers.
     async fn apply(&mut self, unread: Unread) {
         if unread.was_stopped && self.runner.is_some() {
             info!(worker = %self.worker, "another gateway reads this worker's events");
             self.stop();
         }
+
         if let Some(replica_id) = unread.replica_id {
             self.replica_id = replica_id;
             self.handle(Input::ReplicaId(replica_id));
         }
-        // Before the feed, which belongs to the newest incarnation.
+        // The incarnation must come first, because the feed refers to it.
         if let Some(incarnation) = unread.incarnation {
             self.incarnation = Some(incarnation.clone());
             self.handle(Input::Incarnation(incarnation));
@@ -166,6 +180,7 @@ impl Subscription {
             self.feed = Some(feed.clone());
             self.handle(Input::Feed(feed));
         }
+
         if let Some(role) = unread.role.filter(|role| role.ingests()) {
             self.take_role(role);
         }
@@ -175,13 +190,12 @@ impl Subscription {
         if unread.needs_generation {
             self.handle(Input::Restart);
         }
-        // The ops that lead to a state are submitted before that state.
+
+        // Publish pending updates first, so that an exported state is never ahead of the feed.
         self.flush().await;
         for to in unread.exports {
-            let (worker, state) = (
-                self.worker.clone(),
-                self.runner.as_ref().and_then(Runner::export),
-            );
+            let worker = self.worker.clone();
+            let state = self.runner.as_ref().and_then(Runner::export);
             self.context
                 .outbox
                 .submit(Local::HandOff { to, worker, state })
@@ -189,12 +203,15 @@ impl Subscription {
         }
     }
 
+    /// Passes a new role to the subscriber, starting one if necessary.
     fn take_role(&mut self, role: Role) {
         let Some(target) = &self.target else { return };
         self.context.board.set_role(&self.worker, role);
         if self.runner.is_some() {
-            return self.handle(Input::Role(role));
+            self.handle(Input::Role(role));
+            return;
         }
+
         let Target {
             model,
             source,
@@ -213,16 +230,23 @@ impl Subscription {
             has_replay: source.replay.is_some(),
         };
         self.runner = Some(Runner::start(config, source));
+
+        // Bring the new subscriber up to date with what the mesh already knows.
         self.handle(Input::Role(role));
         self.pass_incarnation();
-        let in_index = || self.context.router.link().feed(&self.worker);
-        self.handle(Input::Feed(self.feed.clone().unwrap_or_else(in_index)));
+        let feed = match &self.feed {
+            Some(feed) => feed.clone(),
+            None => self.context.router.link().feed(&self.worker),
+        };
+        self.handle(Input::Feed(feed));
     }
 
-    /// Passes the worker's incarnation, if it has a record. The subscriber ignores repetitions.
+    /// Tells the subscriber the worker's incarnation, if it is known. Repeating this is harmless.
     fn pass_incarnation(&mut self) {
-        let in_index = || self.context.router.link().incarnation(&self.worker);
-        let incarnation = self.incarnation.clone().unwrap_or_else(in_index);
+        let incarnation = match &self.incarnation {
+            Some(incarnation) => incarnation.clone(),
+            None => self.context.router.link().incarnation(&self.worker),
+        };
         if incarnation != Incarnation::unknown() {
             self.handle(Input::Incarnation(incarnation));
         }
@@ -241,22 +265,24 @@ impl Subscription {
         }
     }
 
-    /// Executes the outputs of the subscriber. While this waits for the mesh thread, no event is read.
+    /// Sends the subscriber's outputs and any due report to the node. No events are read while this waits, which
+    /// provides backpressure.
     async fn flush(&mut self) {
         while let Some(output) = self.runner.as_mut().and_then(Runner::poll_output) {
             if let Some(input) = self.execute(output) {
                 self.context.outbox.submit(input).await;
             }
         }
+
         if let Some(report) = self.runner.as_mut().and_then(Runner::poll_report) {
             let input = self.record_report(report);
             self.context.outbox.submit(input).await;
-            // The index lags behind the node. It can have lacked a record from before this task.
+            // The index lags behind the node, so it may not have known the incarnation when the subscriber started.
             self.pass_incarnation();
         }
     }
 
-    /// Returns the input for the node, if the output needs one.
+    /// Handles one subscriber output, and returns the message for the node if it needs one.
     fn execute(&self, output: Output) -> Option<Local> {
         let worker = &self.worker;
         match output {
@@ -267,23 +293,19 @@ impl Subscription {
                 });
             }
             Output::Reset => {
-                info!(%worker, "the engine restarted: its placements are removed");
+                info!(%worker, "the engine restarted: discarding its placements");
                 return Some(Local::Reset {
                     worker: worker.clone(),
                 });
             }
-            Output::Probe => self
-                .context
-                .router
-                .worker(worker)?
-                .want(covey_router::fleet::Probe::Metrics),
+            Output::Probe => self.context.router.worker(worker)?.want(Probe::Metrics),
             Output::SubscriberEvent(event) => log(worker, event),
             Output::Ask { .. } | Output::Reconnect | Output::State(_) => {}
         }
         None
     }
 
-    /// Shows a report to the router and to operators. Returns it as an input for the node.
+    /// Publishes a subscriber's report to the router and the status page, and converts it to a message for the node.
     fn record_report(&self, report: RunnerReport) -> Local {
         let health = report.state.health;
         let state = if health == FeedHealth::Exact {
@@ -292,6 +314,7 @@ impl Subscription {
             FeedState::Partial
         };
         self.record_state(state, report.block_tokens);
+
         let for_node = FeedReport {
             health,
             since_ms: report.state_ms,
@@ -323,7 +346,7 @@ fn log(worker: &WorkerId, event: SubscriberEvent) {
             info!(%worker, from, to, "events are missing: requesting them again");
         }
         SubscriberEvent::HandedOff { position } => {
-            info!(%worker, position, "received the state of the events from another gateway");
+            info!(%worker, position, "took over the KV event state from another gateway");
         }
         SubscriberEvent::HandOffRefused => {
             warn!(%worker, "the state that another gateway sent cannot be used");
@@ -331,21 +354,20 @@ fn log(worker: &WorkerId, event: SubscriberEvent) {
     }
 }
 
+/// Logs why the feed started over. A conflict with another gateway's generation is logged as a warning.
 fn log_generation(worker: &WorkerId, why: Why, position: u64) {
     let text = match why {
-        Why::Restart => "the engine restarted: a new generation of its events starts",
-        Why::Raised => {
-            "an operator removed the worker's coverage: a new generation of its events starts"
-        }
+        Why::Restart => "the engine restarted: starting a new feed generation",
+        Why::Raised => "an operator removed the worker's coverage: starting a new feed generation",
         Why::BlockSize => {
-            "the engine has larger blocks than its first events: a new generation starts"
+            "the block size is larger than the first events suggested: starting a new generation"
         }
-        Why::Recovered => "all events of the engine are available again: a new generation starts",
+        Why::Recovered => "the full event history is available again: starting a new generation",
         Why::Late | Why::Gap => {
-            "events are not available, after a restart or a gap: a new generation starts"
+            "events are missing after a restart or a gap: starting a new generation"
         }
         Why::Outrun | Why::Stranded => {
-            let text = "another generation of the events was replicated: starting a higher one";
+            let text = "a competing feed generation was replicated: starting a higher one";
             return warn!(%worker, position, why = why.name(), "{text}");
         }
     };

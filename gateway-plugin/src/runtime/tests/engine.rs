@@ -11,12 +11,12 @@ use serde_json::json;
 use tokio::net::TcpListener;
 use tokio::task::JoinSet;
 
-/// Status that stands for a route that never responds.
+/// A pseudo status code that makes a route hang.
 pub(super) const HANGS: u16 = 0;
 
 #[derive(Default)]
 struct Route {
-    /// Status and body. `None`: the route does not exist.
+    /// The status and body, or `None` to respond with 404.
     response: Option<(u16, String)>,
     requests: usize,
     has_key: bool,
@@ -33,6 +33,7 @@ impl FakeEngine {
     pub(super) async fn start() -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
         let url = format!("http://{}", listener.local_addr().expect("an address"));
+
         let routes = Arc::<Mutex<HashMap<String, Route>>>::default();
         let shared = Arc::clone(&routes);
         let app = axum::Router::new().fallback(move |request: Request| {
@@ -41,7 +42,7 @@ impl FakeEngine {
             route.requests += 1;
             route.has_key = request.headers().contains_key(AUTHORIZATION);
             let (status, body) = route.response.clone().unwrap_or((404, String::new()));
-            // `{n}` makes a counter that grows with each read.
+            // `{n}` expands to the request count, which simulates a growing counter.
             let body = body.replace("{n}", &route.requests.to_string());
             async move {
                 match StatusCode::from_u16(status) {
@@ -50,6 +51,7 @@ impl FakeEngine {
                 }
             }
         });
+
         let mut server = JoinSet::new();
         server.spawn(async { axum::serve(listener, app).await.expect("a server") });
         let engine = Self {
@@ -57,6 +59,7 @@ impl FakeEngine {
             routes,
             _server: server,
         };
+
         engine.set("/health", 200, "");
         engine.set("/metrics", 200, "process_start_time_seconds 1\n");
         engine.serve(&["a"]);

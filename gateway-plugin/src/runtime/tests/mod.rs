@@ -34,9 +34,10 @@ async fn start(config: Config) -> (Covey, Arc<Worker>) {
     (covey, worker.expect("a worker"))
 }
 
-async fn until(what: &str, mut is_so: impl FnMut() -> bool) {
+/// Polls until `condition` holds, and panics after 30 seconds.
+async fn until(what: &str, mut condition: impl FnMut() -> bool) {
     let waiting = async {
-        while !is_so() {
+        while !condition() {
             sleep(Duration::from_millis(2)).await;
         }
     };
@@ -44,7 +45,7 @@ async fn until(what: &str, mut is_so: impl FnMut() -> bool) {
     result.unwrap_or_else(|_| panic!("never: {what}"));
 }
 
-/// Returns the names that the worker accepts.
+/// Returns the model names that the worker accepts.
 fn names(worker: &Worker) -> Vec<String> {
     worker
         .description()

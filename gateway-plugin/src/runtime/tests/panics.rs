@@ -1,4 +1,5 @@
-//! Background tasks recover from panics. The tests inject them through code that the tasks call: a waker and the logger.
+//! Background tasks recover from panics. The tests inject them through code that the tasks call: a waker and the
+//! logger.
 
 use std::cell::Cell;
 use std::fmt::Debug;

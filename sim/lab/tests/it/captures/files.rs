@@ -37,10 +37,10 @@ fn bad_lines_are_named_and_the_others_are_replayed() {
     let mut lines: Vec<_> = lines(STREAM).iter().map(Value::to_string).collect();
     let bad = [
         ("{\"op\": \u{1b}[2J", "each line must be one JSON object"),
-        (r#"{"seq": 1, "payload_hex": "9"}"#, "hexadecimal digits"),
+        (r#"{"seq": 1, "payload_hex": "9"}"#, "hex-encoded payload"),
         (
             r#"{"frames_hex": ["ffffffffffffffff", "90"]}"#,
-            "it needs its number",
+            "it needs a sequence number",
         ),
         (r#"{"tokens": [1, 2]}"#, "`hit_tokens`"),
         (
