@@ -1,9 +1,10 @@
-//! [`EngineDialect`]: the ways in which engines render the same request to different tokens.
+//! [`EngineDialect`] selects which inference engine's prompt rendering the tokenizer reproduces. Engines can turn the
+//! same request into different tokens.
 
-/// The engine whose code a tokenizer follows.
+/// The engine whose prompt rendering a tokenizer reproduces.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, strum::Display)]
 pub enum EngineDialect {
-    /// vLLM. It also stands for unknown engines, because most of them follow its API.
+    /// vLLM. Also used for unknown engines, because most of them follow vLLM's API.
     #[default]
     #[strum(to_string = "vLLM")]
     Vllm,

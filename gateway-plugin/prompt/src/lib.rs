@@ -1,7 +1,8 @@
-//! Requests and responses of each API, without I/O.
+//! Parses the requests and responses of LLM inference APIs. This crate does no network I/O.
 //!
-//! [`Request::read`] finds the model of a body and hashes its prompt. [`Output`] reads the usage and the generated text
-//! of a response. Both treat their input as untrusted, and cannot fail. The feature `tokens` adds the [`Tokenizer`].
+//! [`Request::read`] finds the model name in a request body and hashes the prompt. [`Output`] extracts the token usage
+//! and the generated text from a response. Both treat their input as untrusted, and neither can fail. The `tokens`
+//! feature adds the [`Tokenizer`].
 
 mod engine_dialect;
 mod request;

@@ -1,6 +1,6 @@
-//! [`Api`]: the APIs that generate text, whose prompts and responses the router reads.
+//! [`Api`] lists the text generation APIs whose requests and responses the router can parse.
 
-/// API of a request.
+/// The API that a request uses.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Api {
     /// `/v1/chat/completions`.
@@ -11,9 +11,9 @@ pub enum Api {
     Responses,
     /// `/v1/messages`, Anthropic's API.
     Messages,
-    /// `/generate`, the native API of SGLang.
+    /// `/generate`, SGLang's native API.
     SglangGenerate,
-    /// `/inference/v1/generate`, the native API of vLLM.
+    /// `/inference/v1/generate`, vLLM's native API.
     VllmGenerate,
 }
 
@@ -28,7 +28,7 @@ impl Api {
         Self::VllmGenerate,
     ];
 
-    /// Returns the path of the route.
+    /// Returns the API's HTTP path.
     #[must_use]
     pub const fn path(self) -> &'static str {
         match self {

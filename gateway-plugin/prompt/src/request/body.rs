@@ -1,8 +1,8 @@
-//! [`Body`]: the fields of a request body that routing needs, in all APIs.
+//! [`Body`] locates the request fields that routing needs, for every supported API.
 //!
-//! Invalid values count as missing, because the engine decides whether it accepts them. The native APIs are defined by
-//! `GenerateReqInput` in
-//! [SGLang](https://github.com/sgl-project/sglang/blob/v0.5.23/python/sglang/srt/managers/io_struct.py) and by
+//! Invalid values are treated as missing, because validation is the engine's job. The engines' native APIs are defined
+//! by `GenerateReqInput` in
+//! [SGLang](https://github.com/sgl-project/sglang/blob/v0.5.23/python/sglang/srt/managers/io_struct.py) and
 //! `GenerateRequest` in
 //! [vLLM](https://github.com/vllm-project/vllm/blob/v0.32.0/vllm/entrypoints/scale_out/token_in_token_out/protocol.py).
 
@@ -11,12 +11,13 @@ use std::borrow::Cow;
 use super::Api;
 use super::json::Json;
 
-/// Maximum number of sequences that one request counts as.
+/// The most output sequences that are counted for one request.
 const SEQUENCES_MAX: u32 = 1024;
 
-/// Starts of the types of tools that the client runs, in the APIs of
-/// [OpenAI](https://platform.openai.com/docs/api-reference/responses/create) and of
-/// [Anthropic](https://docs.anthropic.com/en/docs/agents-and-tools/tool-use/overview), which appends a date.
+/// Tool types that the client executes, in the
+/// [OpenAI](https://platform.openai.com/docs/api-reference/responses/create) and
+/// [Anthropic](https://docs.anthropic.com/en/docs/agents-and-tools/tool-use/overview) APIs. These are prefixes, because
+/// Anthropic appends a date to the type.
 const CLIENT_TOOLS: [&str; 9] = [
     "function",
     "custom",
@@ -36,7 +37,7 @@ macro_rules! fields {
         #[derive(Debug)]
         pub(super) struct $name<'a> {
             $(pub(super) $field: Json<'a>,)*
-            /// Whether the object has its end.
+            /// Whether the object's closing brace was found. A truncated body has none.
             pub(super) is_complete: bool,
         }
 
@@ -51,54 +52,58 @@ macro_rules! fields {
 }
 
 fields! {
-    /// The values of a body's members. They can come in any order, so all are located before the prompt is hashed.
+    /// The top-level fields of a request. They can appear in any order, so all are located before hashing starts.
     struct Body {
         model, stream, user, metadata, priority, prompt_cache_key, previous_response_id, store,
-        // Effects outside the response.
+        // Fields that cause side effects.
         background, mcp_servers,
         // The prompt.
         messages, input, prompt, text, input_ids, token_ids,
-        // The parts before a conversation.
+        // Fields that are rendered before the conversation.
         chat_template, chat_template_kwargs, documents, tools, system, instructions,
-        // Media of the native APIs.
+        // Media in the native APIs.
         image_data, video_data, audio_data, content_parts, features,
-        // Separate caches.
+        // Fields that partition the prefix cache.
         cache_salt, extra_key, lora_path,
-        // The end of the prompt.
+        // Fields that change how the prompt ends.
         continue_final_message, add_generation_prompt, echo, truncate_prompt_tokens,
-        // The size of the output.
+        // Fields that affect the output size.
         max_tokens, max_completion_tokens, max_output_tokens, n, best_of, sampling_params, stop, include_reasoning,
     }
 }
 
 impl<'a> Body<'a> {
-    /// Reads a body without the fields of other APIs. Engines ignore those, so they must cause neither load nor
-    /// coverage.
-    pub(super) fn of(api: Api, json: Json<'a>) -> Self {
+    /// Locates the fields in `json`, and discards those that belong to other APIs than `api`. Engines ignore such
+    /// fields, so they must affect neither the load estimate nor the prompt hash.
+    pub(super) fn parse(api: Api, json: Json<'a>) -> Self {
         let mut body = Self::read(json);
+        let missing = Json::default();
+
         if !matches!(api, Api::Chat | Api::Completions) {
-            [body.n, body.best_of] = Default::default();
+            body.n = missing;
+            body.best_of = missing;
         }
+
         if api != Api::Chat {
-            body.max_completion_tokens = Json::default();
+            body.max_completion_tokens = missing;
         }
         if api == Api::Responses {
-            body.max_tokens = Json::default();
+            body.max_tokens = missing;
         } else {
-            body.max_output_tokens = Json::default();
+            body.max_output_tokens = missing;
         }
+
         if !matches!(api, Api::SglangGenerate | Api::VllmGenerate) {
-            [
-                body.image_data,
-                body.video_data,
-                body.audio_data,
-                body.sampling_params,
-            ] = Default::default();
+            body.image_data = missing;
+            body.video_data = missing;
+            body.audio_data = missing;
+            body.sampling_params = missing;
         }
+
         body
     }
 
-    /// Returns the field with the conversation or the prompts.
+    /// Returns the field that holds the conversation or the prompts.
     pub(super) fn content(&self, api: Api) -> Json<'a> {
         match api {
             Api::Chat | Api::Messages => self.messages,
@@ -111,23 +116,26 @@ impl<'a> Body<'a> {
 
     /// Returns the ID of the stored response that the request continues.
     pub(super) fn previous_response(&self, api: Api) -> Option<Cow<'a, str>> {
-        let id = self.previous_response_id.string();
-        id.filter(|_| api == Api::Responses)
+        if api != Api::Responses {
+            return None;
+        }
+        self.previous_response_id.string()
     }
 
-    /// Returns whether the request has no effect besides its response. A tool of an unknown type may have one.
+    /// Returns whether the request is safe to retry, because it has no side effects on the server. Unknown tool types
+    /// are assumed to have side effects.
     pub(super) fn is_repeatable(&self, api: Api) -> bool {
-        // The other APIs have only functions.
+        // The other APIs support only function tools, which the client executes.
         if !matches!(api, Api::Responses | Api::Messages) {
             return true;
         }
-        let is_run_by_client = |(_, [kind]): (_, [Json<'_>; 1])| {
-            let is_known = |kind: Cow<'_, str>| CLIENT_TOOLS.iter().any(|it| kind.starts_with(it));
-            kind.string().is_none_or(is_known)
-        };
+
         self.background.flag() != Some(true)
             && self.mcp_servers.is_empty()
-            && self.tools.records(["type"]).all(is_run_by_client)
+            && self
+                .tools
+                .records(["type"])
+                .all(|(_, [tool_type])| is_client_tool(tool_type))
     }
 
     /// Returns whether vLLM is asked to leave the model's reasoning out of the response.
@@ -135,7 +143,7 @@ impl<'a> Body<'a> {
         self.include_reasoning.flag() == Some(false)
     }
 
-    /// Returns the ID of the user.
+    /// Returns the end user's ID.
     pub(super) fn user(&self, api: Api) -> Option<Cow<'a, str>> {
         if api == Api::Messages {
             let [user_id] = self.metadata.fields(["user_id"]);
@@ -144,22 +152,23 @@ impl<'a> Body<'a> {
         self.user.string()
     }
 
-    /// Returns the maximum number of output tokens of a sequence; 0 if there is none.
+    /// Returns the output token limit per sequence, or 0 if the request sets none.
     pub(super) fn output_tokens(&self) -> u64 {
-        let [of_sglang, of_vllm] = self.sampling(["max_new_tokens", "max_tokens"]);
+        let [sglang_limit, vllm_limit] = self.sampling(["max_new_tokens", "max_tokens"]);
+
         // `max_completion_tokens` replaces the deprecated `max_tokens`:
         // https://platform.openai.com/docs/api-reference/chat/create
         let limits = [
             self.max_completion_tokens,
             self.max_output_tokens,
             self.max_tokens,
-            of_sglang,
-            of_vllm,
+            sglang_limit,
+            vllm_limit,
         ];
         limits.into_iter().find_map(Json::number).unwrap_or(0.0) as u64
     }
 
-    /// Returns the number of sequences that the engine generates for a number of prompts.
+    /// Returns how many sequences the engine generates for a batch of `prompts` prompts.
     pub(super) fn sequences(&self, prompts: usize) -> u32 {
         let [native] = self.sampling(["n"]);
         let counts = [self.n, self.best_of, native].into_iter();
@@ -167,8 +176,16 @@ impl<'a> Body<'a> {
         ((samples * prompts as f64) as u32).clamp(1, SEQUENCES_MAX)
     }
 
-    /// Returns sampling parameters of a native API. In a batch, the first prompt stands for all.
+    /// Returns the given sampling parameters of a native API. A batch uses the parameters of its first prompt.
     fn sampling<const N: usize>(&self, names: [&str; N]) -> [Json<'a>; N] {
         self.sampling_params.first().fields(names)
     }
+}
+
+/// Returns whether the client executes tools of this type. A tool without a type is a plain function.
+fn is_client_tool(tool_type: Json<'_>) -> bool {
+    let Some(name) = tool_type.string() else {
+        return true;
+    };
+    CLIENT_TOOLS.iter().any(|prefix| name.starts_with(prefix))
 }

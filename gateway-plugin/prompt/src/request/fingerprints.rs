@@ -1,6 +1,7 @@
-//! [`Fingerprints`]: hashes that find the same text at another position of another prompt, unlike chained ones.
+//! [`Fingerprints`] detect text that two prompts have in common, even at different offsets. Block hashes cannot do
+//! that, because each one depends on everything before it.
 //!
-//! Each is the lowest rolling hash within a window, as in [winnowing](https://doi.org/10.1145/872757.872770).
+//! A fingerprint is the lowest rolling hash within a window, as in [winnowing](https://doi.org/10.1145/872757.872770).
 
 use covey_crdt::table::mix;
 
@@ -9,45 +10,53 @@ use super::body::Body;
 use super::json::Document;
 use super::view::{self, Prompts};
 
-/// Bytes at the start of a text that are read.
+/// Only this many bytes at the start of a prompt are fingerprinted.
 const BYTES_MAX: usize = 128 << 10;
 const WINDOW_BYTES: usize = 64;
 
-/// The fingerprints of the start of a prompt.
+/// Position-independent hashes of a prompt's first 128 KiB.
 #[derive(Debug, Default)]
 pub struct Fingerprints {
-    /// One for each 64 bytes; `None` for padding with a single character.
+    /// One fingerprint per 64-byte window, or `None` if the window is padding that repeats a single byte.
     pub hashes: Vec<Option<u64>>,
-    /// The number that the whole prompt would have.
+    /// The number of windows in the whole prompt, including those that were not fingerprinted.
     pub windows: usize,
 }
 
 impl Fingerprints {
-    /// Reads the prompt of a body. This takes several times as long as hashing its blocks.
+    /// Fingerprints the prompt in a request body. This is several times slower than computing its block hashes.
     #[must_use]
+    #[deprecated = "later:of->from_body"]
     pub fn of(api: Api, bytes: &[u8]) -> Self {
-        let document = Document::of(bytes);
-        let body = Body::of(api, document.root());
-        let (mut text, mut length) = (Vec::new(), 0);
-        view::write(api, &body, Prompts::of(api, &body), &mut |piece| {
-            text.extend_from_slice(&piece[..piece.len().min(BYTES_MAX - text.len())]);
-            length += piece.len();
+        let document = Document::scan(bytes);
+        let body = Body::parse(api, document.root());
+
+        let mut text = Vec::new();
+        let mut prompt_bytes = 0;
+        view::write(api, &body, Prompts::from_body(api, &body), &mut |piece| {
+            let kept_bytes = piece.len().min(BYTES_MAX - text.len());
+            text.extend_from_slice(&piece[..kept_bytes]);
+            prompt_bytes += piece.len();
         });
-        let (gears, mut rolling): ([u64; 256], u64) =
-            (std::array::from_fn(|byte| mix(byte as u64 + 1)), 0);
-        let lowest = |window: &[u8]| {
-            let hashes = window.iter().map(|byte| {
-                // The shift removes a byte after 64 others.
-                rolling = (rolling << 1).wrapping_add(gears[usize::from(*byte)]);
-                rolling
-            });
-            hashes
-                .min()
-                .filter(|_| window.iter().any(|byte| *byte != window[0]))
-        };
+
+        // Gear hashing: each byte adds a pseudorandom value, which is shifted out after 64 more bytes.
+        let gears: [u64; 256] = std::array::from_fn(|byte| mix(byte as u64 + 1));
+        let mut rolling_hash = 0_u64;
+        let mut hashes = Vec::with_capacity(text.len() / WINDOW_BYTES);
+        for window in text.chunks_exact(WINDOW_BYTES) {
+            let mut lowest = u64::MAX;
+            for &byte in window {
+                rolling_hash = (rolling_hash << 1).wrapping_add(gears[usize::from(byte)]);
+                lowest = lowest.min(rolling_hash);
+            }
+
+            let is_padding = window.iter().all(|byte| *byte == window[0]);
+            hashes.push(if is_padding { None } else { Some(lowest) });
+        }
+
         Self {
-            hashes: text.chunks_exact(WINDOW_BYTES).map(lowest).collect(),
-            windows: length / WINDOW_BYTES,
+            hashes,
+            windows: prompt_bytes / WINDOW_BYTES,
         }
     }
 }

@@ -25,7 +25,8 @@ pub(super) fn form_tokens(body_bytes: usize) -> u64 {
 
 /// Returns the estimated input tokens of a JSON body whose prompt is not hashed.
 ///
-/// `/invocations` accepts the body of any API. All readings are added up, so that a decoy field saves nothing.
+/// `/invocations` accepts the body of any API. The estimates for all interpretations are added up, so that a client
+/// cannot lower its charge with a decoy field.
 pub(super) fn json_tokens(body: &Body<'_>, body_bytes: usize) -> u64 {
     let mut tokens = 0;
     let mut known_bytes = body.stop.bytes().len();
@@ -43,9 +44,10 @@ pub(super) fn json_tokens(body: &Body<'_>, body_bytes: usize) -> u64 {
     tokens + (unknown_bytes / BYTES_PER_TOKEN).min(UNKNOWN_INPUT_TOKENS_MAX)
 }
 
-/// Returns a lower bound for the tokens of a chat, from the size of its messages. It is zero for other APIs.
+/// Returns a lower bound for a chat's tokens, based on the size of its messages. Returns zero for other APIs.
 ///
-/// The text view skips the fields that it expects engines to ignore. If an engine renders one anyway, it must not be free.
+/// Prompt hashing skips the fields that engines are expected to ignore. If an engine renders such a field anyway, the
+/// tenant must still be charged for it.
 pub(super) fn chat_tokens_min(api: Api, body: &Body<'_>, media_body_bytes: u64) -> u64 {
     if api != Api::Chat {
         return 0;
@@ -55,10 +57,10 @@ pub(super) fn chat_tokens_min(api: Api, body: &Body<'_>, media_body_bytes: u64) 
     text_bytes / (BYTES_PER_TOKEN * ESCAPE_FACTOR_MAX)
 }
 
-/// Returns the estimated length of the body's prompt in one API.
+/// Estimates the prompt tokens, assuming that the body belongs to `api`.
 fn prompt_tokens(api: Api, body: &Body<'_>) -> u64 {
     let mut view_bytes = 0;
-    let written = view::write(api, body, Prompts::of(api, body), &mut |piece| {
+    let written = view::write(api, body, Prompts::from_body(api, body), &mut |piece| {
         view_bytes += piece.len() as u64
     });
 
@@ -74,7 +76,7 @@ mod tests {
 
     fn input_tokens(bytes: &[u8]) -> u64 {
         json_tokens(
-            &Body::of(Api::Chat, Document::of(bytes).root()),
+            &Body::parse(Api::Chat, Document::scan(bytes).root()),
             bytes.len(),
         )
     }

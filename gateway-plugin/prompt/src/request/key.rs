@@ -1,4 +1,8 @@
-//! [`RequestKey`]: the block hashes of a prompt, and the state of the hasher, with which the response continues them.
+//! [`RequestKey`] holds a prompt's block hashes, which the router looks up in its prefix index.
+//!
+//! A prompt is split into fixed-size blocks of bytes or tokens. Each block's hash covers all earlier blocks too, so the
+//! hashes form a *chain* in which every element identifies a whole prefix. The *keyspace* fixes the model, the unit,
+//! the block size and the hash key. Hashes are comparable only within one keyspace.
 
 use std::sync::Arc;
 
@@ -9,39 +13,44 @@ use covey_crdt::scope::Scope;
 
 use super::length::PromptLength;
 
-/// The key of a prompt in the index.
+/// The hash chain under which a prompt is indexed.
 #[derive(Clone, Debug)]
 pub struct RequestKey {
     keyspace: Arc<Keyspace>,
     chain: Arc<[BlockHash]>,
     length: PromptLength,
-    behind: BlockHasher,
+    /// The hasher state at the end of the prompt, from which the response extends the chain.
+    hasher: BlockHasher,
 }
 
 impl RequestKey {
-    /// Creates the key of a prompt that was rendered as text. `salt` is the cache salt, or empty. Only the first
-    /// [`CHAIN_BLOCKS_MAX`] blocks are included.
+    /// Hashes a prompt that was rendered as text. `salt` is the cache salt, or empty. Only the first
+    /// [`CHAIN_BLOCKS_MAX`] blocks are kept.
     ///
     /// # Panics
-    /// If `keyspace` counts tokens or belongs to another key than `key`.
+    /// If the unit of `keyspace` is tokens, or if it was created for a different hash key.
     #[must_use]
+    #[deprecated = "later:of_bytes->from_bytes"]
     pub fn of_bytes(keyspace: &Arc<Keyspace>, key: &HashKey, salt: &[u8], rendered: &[u8]) -> Self {
         assert_eq!(
             keyspace.unit,
             Unit::Bytes,
             "text belongs to a byte keyspace"
         );
-        let mut behind = BlockHasher::new(keyspace, key, salt);
+
+        let mut hasher = BlockHasher::new(keyspace, key, salt);
         let mut chain = Vec::with_capacity(rendered.len() / keyspace.block_units as usize + 1);
-        behind.bytes(rendered, &mut chain);
-        Self::new(keyspace, &chain, rendered.len() as u64, behind)
+        hasher.bytes(rendered, &mut chain);
+
+        Self::new(keyspace, &chain, rendered.len() as u64, hasher)
     }
 
-    /// Creates the key of a prompt of token ids. The hashes are equal to those from engine events.
+    /// Hashes a prompt of token IDs. The hashes match those computed from the engine's KV events.
     ///
     /// # Panics
-    /// If `keyspace` counts bytes or belongs to another key than `key`.
+    /// If the unit of `keyspace` is bytes, or if it was created for a different hash key.
     #[must_use]
+    #[deprecated = "later:of_tokens->from_tokens"]
     pub fn of_tokens(
         keyspace: &Arc<Keyspace>,
         key: &HashKey,
@@ -53,25 +62,28 @@ impl RequestKey {
             Unit::Tokens,
             "token ids belong to a token keyspace"
         );
-        let mut behind = scope.begin(keyspace, key);
+
+        let mut hasher = scope.begin(keyspace, key);
         let mut chain = Vec::with_capacity(tokens.len() / keyspace.block_units as usize + 1);
-        behind.tokens(tokens, &mut chain);
-        Self::new(keyspace, &chain, tokens.len() as u64, behind)
+        hasher.tokens(tokens, &mut chain);
+
+        Self::new(keyspace, &chain, tokens.len() as u64, hasher)
     }
 
-    fn new(keyspace: &Arc<Keyspace>, chain: &[BlockHash], units: u64, behind: BlockHasher) -> Self {
-        // A loop copies the hashes. On some processors, `memcpy` takes microseconds for the alignment that an `Arc`
-        // has.
+    /// Creates a key from the hashes of a prompt that is `units` bytes or tokens long.
+    fn new(keyspace: &Arc<Keyspace>, chain: &[BlockHash], units: u64, hasher: BlockHasher) -> Self {
+        // Copy the hashes one by one. On some processors, `memcpy` takes microseconds at the alignment of an `Arc`.
         let chain = chain
             .iter()
             .take(CHAIN_BLOCKS_MAX as usize)
             .copied()
             .collect();
+
         Self {
             keyspace: Arc::clone(keyspace),
             chain,
             length: PromptLength::new(keyspace, units),
-            behind,
+            hasher,
         }
     }
 
@@ -81,73 +93,80 @@ impl RequestKey {
         &self.keyspace
     }
 
-    /// Returns the hashes of the prompt's whole blocks.
+    /// Returns the hashes of the prompt's complete blocks.
     #[must_use]
     pub const fn chain(&self) -> &Arc<[BlockHash]> {
         &self.chain
     }
 
-    /// Returns a hash that identifies the first 2, 8, 32, 128, … blocks, as many as the prompt has. Later turns of the
-    /// conversation have the same hash, and few other prompts do. `None` if the prompt has less than two blocks.
+    /// Returns a hash that stays stable across the turns of a conversation, and that few other prompts have.
     ///
-    /// If these blocks lie within the first `shared_blocks`, which many conversations have, it returns the hash of the
-    /// block after those. Otherwise, all conversations with one system prompt would have one key.
+    /// The hash covers the longest prefix of 2, 8, 32, 128, … blocks that fits in the prompt. It always includes the
+    /// first block after the `shared_blocks` that many conversations have in common. Otherwise, all conversations with
+    /// the same system prompt would get the same key. Returns `None` if the prompt is too short.
     #[must_use]
     pub fn affinity_key(&self, shared_blocks: usize) -> Option<u64> {
-        let blocks = self.chain.len().checked_ilog2()?.checked_sub(1)? / 2;
-        self.chain
-            .get(shared_blocks.max((2 << (2 * blocks)) - 1))
-            .map(|block| block.0)
+        // The largest `exponent` for which 2 × 4^exponent blocks fit in the chain.
+        let exponent = self.chain.len().checked_ilog2()?.checked_sub(1)? / 2;
+        let prefix_blocks: usize = 2 << (2 * exponent);
+
+        let index = shared_blocks.max(prefix_blocks - 1);
+        self.chain.get(index).map(|block| block.0)
     }
 
-    /// Returns the length of the prompt.
+    /// Returns the prompt length.
     #[must_use]
     pub const fn length(&self) -> PromptLength {
         self.length
     }
 
-    /// Returns the length of the prompt in tokens, at least 1. In a byte keyspace, four bytes count as one token.
+    /// Returns the prompt length in tokens, at least 1. In a byte keyspace, four bytes count as one token.
     #[must_use]
     pub fn prompt_tokens(&self) -> u64 {
         self.length.tokens()
     }
 
-    /// Returns the number of tokens that a worker with the first `blocks` blocks does not have to compute.
+    /// Returns how many tokens a worker can skip if it has the first `blocks` blocks cached.
     #[must_use]
     pub fn reusable_tokens(&self, blocks: u32) -> u64 {
         self.length.reusable_tokens(blocks)
     }
 
-    /// Returns the hashes of the prompt with the response `output`, rendered as in the next turn. In a token keyspace,
-    /// text adds nothing: use [`Self::extended_by`].
+    /// Returns the hash chain of the prompt followed by `output`, which must be rendered as it will appear in the next
+    /// turn. A token keyspace ignores text, so use [`Self::extended_by`] there.
     #[must_use]
     pub fn extended(&self, output: &[u8]) -> Arc<[BlockHash]> {
         match self.keyspace.unit {
-            Unit::Bytes => self.with_more(output.len(), |behind, more| behind.bytes(output, more)),
+            Unit::Bytes => {
+                self.chain_with_suffix(output.len(), |hasher, suffix| hasher.bytes(output, suffix))
+            }
             Unit::Tokens => Arc::clone(&self.chain),
         }
     }
 
-    /// Returns the hashes of the prompt with the token ids that follow it in the next turn. In a byte keyspace, each id
-    /// is four bytes.
+    /// Returns the hash chain of the prompt followed by `tokens`. In a byte keyspace, each ID is hashed as four bytes.
     #[must_use]
     pub fn extended_by(&self, tokens: &[u32]) -> Arc<[BlockHash]> {
-        self.with_more(tokens.len(), |behind, more| behind.tokens(tokens, more))
+        self.chain_with_suffix(tokens.len(), |hasher, suffix| hasher.tokens(tokens, suffix))
     }
 
-    fn with_more(
+    /// Returns the chain with the blocks that `hash_suffix` produces appended, up to the maximum chain length. `units`
+    /// is the expected suffix length, and only sizes the allocation.
+    fn chain_with_suffix(
         &self,
         units: usize,
-        take: impl FnOnce(&mut BlockHasher, &mut Vec<BlockHash>),
+        hash_suffix: impl FnOnce(&mut BlockHasher, &mut Vec<BlockHash>),
     ) -> Arc<[BlockHash]> {
-        let room = (CHAIN_BLOCKS_MAX as usize).saturating_sub(self.chain.len());
-        let mut more = Vec::with_capacity(units / self.keyspace.block_units as usize + 1);
-        take(&mut self.behind.clone(), &mut more);
-        more.truncate(room);
-        if more.is_empty() {
+        let mut suffix = Vec::with_capacity(units / self.keyspace.block_units as usize + 1);
+        hash_suffix(&mut self.hasher.clone(), &mut suffix);
+
+        let remaining_blocks = (CHAIN_BLOCKS_MAX as usize).saturating_sub(self.chain.len());
+        suffix.truncate(remaining_blocks);
+        if suffix.is_empty() {
             return Arc::clone(&self.chain);
         }
-        self.chain.iter().copied().chain(more).collect()
+
+        self.chain.iter().copied().chain(suffix).collect()
     }
 }
 
@@ -158,12 +177,13 @@ pub(super) struct KeyBuilder<'a> {
     chain: Vec<BlockHash>,
     unit_bytes: u64,
     bytes: u64,
-    /// Bytes of the longest chain. Later ones are only counted.
+    /// The input size that fills a chain of maximum length. Further bytes are counted but not hashed.
     bytes_max: u64,
 }
 
 impl<'a> KeyBuilder<'a> {
-    /// Starts a key at the state of `hasher`, which belongs to `keyspace`.
+    /// Creates a builder that continues from `hasher`, which must belong to `keyspace`. `estimated_bytes` only sizes
+    /// the allocation.
     pub(super) fn new(
         keyspace: &'a Arc<Keyspace>,
         hasher: BlockHasher,
@@ -188,9 +208,9 @@ impl<'a> KeyBuilder<'a> {
 
     /// Adds text, or token IDs of four little-endian bytes each.
     pub(super) fn push(&mut self, piece: &[u8]) {
-        let room = self.bytes_max.saturating_sub(self.bytes);
-        let hashed = room.min(piece.len() as u64) as usize;
-        self.hasher.bytes(&piece[..hashed], &mut self.chain);
+        let remaining_bytes = self.bytes_max.saturating_sub(self.bytes);
+        let hashed_bytes = remaining_bytes.min(piece.len() as u64) as usize;
+        self.hasher.bytes(&piece[..hashed_bytes], &mut self.chain);
         self.bytes += piece.len() as u64;
     }
 

@@ -1,11 +1,11 @@
-//! [`RequestKind`]: the classes of requests that engines render by different code.
+//! [`RequestKind`] classifies requests by the code path that an engine uses to render them.
 //!
-//! The gateway can reproduce the tokens of one kind and not those of another, so the self-check of KV events has a
-//! result for each.
+//! The gateway may reproduce the engine's tokens correctly for one kind but not for another. The self-check, which
+//! compares the gateway's block hashes with the engine's KV events, therefore keeps a separate result per kind.
 
 use super::Api;
 
-/// Class of a request. The names are metric labels.
+/// A class of requests that are rendered alike. The variant names are used as metric labels.
 #[derive(
     Clone,
     Copy,
@@ -43,8 +43,8 @@ pub enum RequestKind {
 }
 
 impl RequestKind {
-    /// Returns the kind of a request whose prompt is text, without a salt or an adapter.
-    pub(super) const fn of_text(api: Api, has_tools: bool) -> Self {
+    /// Classifies a request that has a text prompt and neither a salt nor an adapter.
+    pub(super) const fn for_text(api: Api, has_tools: bool) -> Self {
         match (api, has_tools) {
             (Api::Completions | Api::SglangGenerate | Api::VllmGenerate, _) => Self::Completion,
             (Api::Chat, false) => Self::Chat,
@@ -56,7 +56,7 @@ impl RequestKind {
         }
     }
 
-    /// Returns the name.
+    /// Returns the name used in metrics.
     #[must_use]
     pub fn name(self) -> &'static str {
         self.into()

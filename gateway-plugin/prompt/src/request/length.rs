@@ -1,11 +1,11 @@
-//! [`PromptLength`]: the length of a prompt, and the number of tokens that cached blocks save.
+//! [`PromptLength`] converts a prompt's size, and the size of its cached prefix, into tokens.
 //!
-//! All results are in tokens, also for prompts that are measured in bytes.
+//! Text prompts are measured in bytes, so their token counts are estimates.
 
 use covey_crdt::keyspace::{Keyspace, Unit};
 use covey_crdt::limits::BYTES_PER_TOKEN;
 
-/// Length of a prompt in the unit of its keyspace.
+/// A prompt's length in bytes or tokens, depending on its keyspace.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct PromptLength {
     units: u64,
@@ -15,8 +15,7 @@ pub struct PromptLength {
 }
 
 impl PromptLength {
-    /// Creates the length from the number of bytes or tokens, depending on the unit of `keyspace`. Four bytes count as
-    /// one token.
+    /// Creates a length of `units` bytes or tokens, depending on `keyspace`. Four bytes count as one token.
     #[must_use]
     pub const fn new(keyspace: &Keyspace, units: u64) -> Self {
         Self {
@@ -30,25 +29,27 @@ impl PromptLength {
         }
     }
 
-    /// Returns the length of a text that has this many tokens. They are assumed to be evenly distributed.
+    /// Calibrates a text prompt to a known token count, assuming that the tokens are evenly distributed.
     pub fn with_tokens(mut self, tokens: u64) -> Self {
         if self.is_text() && self.units > 0 {
-            // The half keeps rounding errors from losing a token.
+            // Add half a token, so that rounding errors cannot lose a token when converting back.
             self.tokens_per_unit = (tokens as f64 + 0.5) / self.units as f64;
         }
         self
     }
 
-    /// Returns the length of a text with `density` tokens for each four bytes. That does not apply to `media_bytes`.
+    /// Calibrates a text prompt to `density` tokens per four bytes. The `media_bytes` are exempt, because they were
+    /// already sized from a token estimate.
     pub fn with_density(mut self, density: f64, media_bytes: u64) -> Self {
         if self.is_text() {
-            let media = (media_bytes as f64 / self.units.max(1) as f64).min(1.0);
-            self.tokens_per_unit = (density + (1.0 - density) * media) / BYTES_PER_TOKEN as f64;
+            let media_fraction = (media_bytes as f64 / self.units.max(1) as f64).min(1.0);
+            self.tokens_per_unit =
+                (density + (1.0 - density) * media_fraction) / BYTES_PER_TOKEN as f64;
         }
         self
     }
 
-    /// Returns whether it is measured in bytes, so that all numbers of tokens are estimates.
+    /// Returns whether the prompt is measured in bytes, in which case all token counts are estimates.
     pub fn is_text(self) -> bool {
         self.unit == Unit::Bytes
     }
@@ -65,14 +66,18 @@ impl PromptLength {
         self.tokens_in(self.units).max(1)
     }
 
-    /// Returns the number of tokens that a worker with the first `blocks` blocks does not compute again. Engines always
-    /// compute the last token. If the block size of the engine is known, they compute the whole block of this token.
+    /// Returns how many tokens a worker can skip if it has the first `blocks` blocks cached.
+    ///
+    /// Engines always recompute the last token. In a token keyspace, the engine's block size is known, so the whole
+    /// block that contains this token is excluded.
     #[must_use]
     pub fn reusable_tokens(self, blocks: u32) -> u64 {
-        let (blocks, block) = (u64::from(blocks), u64::from(self.block_units));
+        let blocks = u64::from(blocks);
+        let block_units = u64::from(self.block_units);
+
         match self.unit {
-            Unit::Tokens => blocks.min(self.units.saturating_sub(1) / block) * block,
-            Unit::Bytes => self.tokens_in(blocks * block).min(self.tokens() - 1),
+            Unit::Tokens => blocks.min(self.units.saturating_sub(1) / block_units) * block_units,
+            Unit::Bytes => self.tokens_in(blocks * block_units).min(self.tokens() - 1),
         }
     }
 

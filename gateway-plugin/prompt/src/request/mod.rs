@@ -1,18 +1,19 @@
-//! [`Request`]: what routing needs to know about a request. The body itself is forwarded unchanged.
+//! [`Request`] holds everything that routing needs to know about a request. Reading a body does not modify it.
 //!
-//! | question | module |
+//! | task | modules |
 //! |---|---|
-//! | Which fields does a body have? | `body` for generation, `model_name` for all other APIs; both use `json` |
-//! | What is its text view, and how does the response continue it? | `view`, `answer` |
-//! | What are its token IDs? | `tokenizer` (feature `tokens`) |
-//! | How is a body edited? | `object` |
-//! | How is a prompt hashed? | `prompt`, `key`; independently of its position: `fingerprints` |
+//! | Locate the fields of a body | `body` for generation APIs and `model_name` for all others, both built on `json` |
+//! | Serialize the prompt and the output into a canonical *text view* | `view`, `completion` |
+//! | Compute the engine's token IDs | `tokenizer` (needs the `tokens` feature) |
+//! | Edit a body | `object` |
+//! | Hash a prompt | `prompt` and `key`, or `fingerprints` for position-independent hashes |
 //!
-//! Without a tokenizer, reading a body builds no JSON tree and copies no text. It allocates bitmaps and hashes.
+//! Unless a tokenizer is configured, reading a body builds no JSON tree and copies no prompt text. It allocates only
+//! bitmaps and hashes.
 
-mod answer;
 mod api;
 mod body;
+mod completion;
 mod fingerprints;
 mod input_estimate;
 pub(crate) mod json;
@@ -24,9 +25,9 @@ mod object;
 mod prompt;
 #[cfg(test)]
 mod tests;
+mod tokenize_error;
 #[cfg_attr(not(feature = "tokens"), path = "no_tokenizer.rs")]
 mod tokenizer;
-mod unscorable;
 mod view;
 
 use std::borrow::Cow;
@@ -35,9 +36,9 @@ use std::fmt;
 use covey_crdt::limits::BYTES_PER_TOKEN;
 use xxhash_rust::xxh3::xxh3_64;
 
-pub use self::answer::{ANSWER_BYTES_MAX, Answer, ToolCallDelta};
 pub use self::api::Api;
 use self::body::Body;
+pub use self::completion::{ANSWER_BYTES_MAX, Answer, ToolCallDelta};
 pub use self::fingerprints::Fingerprints;
 pub(crate) use self::input_estimate::AUDIO_TOKENS_PER_SECOND;
 use self::json::Document;
@@ -48,66 +49,69 @@ pub use self::model_name::{may_name_several_models, model_in_form, model_name};
 pub use self::object::{Edit, Object};
 pub use self::prompt::Prompt;
 pub use self::prompt::PromptFormat;
+pub use self::tokenize_error::TokenizeError;
 pub use self::tokenizer::Tokenizer;
 #[cfg(feature = "tokens")]
 pub use self::tokenizer::{LoadTokenizer, TokenizerOptions};
-pub use self::unscorable::Unscorable;
 pub use self::view::AnswerForm;
 use self::view::Prompts;
 
-/// Tokens that a chat template adds to the estimated length of a prompt.
+/// An allowance for the tokens that a chat template adds to a prompt.
 const TEMPLATE_TOKENS: u64 = 64;
-/// Output tokens that a request is expected to have at most. Agents allow far more than they use.
+/// The cap on the expected output tokens per sequence. Agents set far higher limits than they use.
 const EXPECTED_OUTPUT_TOKENS: u64 = 256;
-/// Margin on an estimated length. An underestimate fails the request, and an overestimate only excludes small workers.
+/// The safety factor for an estimated prompt length. An underestimate makes the request fail, whereas an overestimate
+/// only excludes workers with a small context window.
 const ESTIMATE_MARGIN: f64 = 1.1;
 
-/// The properties of a request that affect its routing. Most are read from the body.
-/// The driver adds those of the path and the headers.
+/// The properties of a request that affect routing. Most are read from the body, and the caller fills in those that
+/// come from the path and the headers.
 #[derive(Debug)]
 pub struct Request {
-    /// Its API; `None` if the response is not generated text.
+    /// The generation API, or `None` if the response is not generated text.
     pub api: Option<Api>,
-    /// The model that it names; `None` for the default model.
+    /// The requested model, or `None` for the default model.
     pub model: Option<String>,
-    /// Its prompt.
+    /// The hashed prompt.
     #[doc(hidden)]
     pub prompt: Prompt,
     /// Whether the client requested a stream.
     pub is_stream: bool,
-    /// Hash of the session. It selects the worker with the policy `sticky`, and breaks ties with `cache-aware`.
+    /// A hash of the session ID. It selects the worker under the `sticky` policy, and breaks ties under `cache-aware`.
     pub session: Option<u64>,
     /// Requests with lower numbers leave the queue first.
     pub priority: i32,
-    /// Its sender.
+    /// The tenant that sent the request.
+    #[deprecated = "later:client->tenant"]
     pub client: Client,
-    /// ID of a stored response that it continues or reads. Only one worker has it.
+    /// The ID of a stored response that the request continues or reads. Only one worker has that response.
     pub stored_response: Option<String>,
-    /// What it makes an engine do.
+    /// The kind of work that the engine has to do.
     pub work: Work,
-    /// The workers that the driver can use; `None` for all.
+    /// The workers that the caller allows, or `None` for all workers.
     pub subset: Option<Subset>,
-    /// Number of sequences that the engine generates: `n` times the prompts of a batch. At least 1.
+    /// The number of sequences that the engine generates: `n` times the batch size, and at least 1.
     pub sequences: u32,
-    /// Whether it can be sent again after a worker may have started it. It cannot if it runs in the background, or has
-    /// tools that the server runs.
+    /// Whether the request is safe to retry after a worker may have started it. Background requests and requests with
+    /// server-side tools are not.
     pub is_repeatable: bool,
-    /// Whether the engine may store its response.
+    /// Whether the engine may store the response.
     #[doc(hidden)]
     pub is_stored: bool,
-    /// Whether the client has asked the engine to generate reasoning without sending it.
+    /// Whether the client asked the engine to leave the model's reasoning out of the response.
     #[doc(hidden)]
     pub hides_reasoning: bool,
-    /// Hash of the field `user`.
+    /// A hash of the `user` field.
     #[doc(hidden)]
     pub user: Option<u64>,
-    /// For a prompt that is not hashed: its tokens if the whole body were text, which is safe for context limits.
+    /// A conservative token count for checking context limits when the prompt is not hashed. It treats the whole body
+    /// as text.
     unread_tokens: u64,
     /// The input tokens that count against a quota if the hashed prompt is missing or shorter.
     input_estimate: u64,
-    /// Maximum number of output tokens; 0 if the client sets none.
+    /// The output token limit per sequence, or 0 if the client set none.
     output_tokens: u64,
-    /// Length to which the engine shortens the prompt; `None` if it rejects a prompt that is too long.
+    /// The length to which the engine truncates the prompt, or `None` if the engine rejects overlong prompts.
     #[doc(hidden)]
     pub truncated_tokens: Option<u64>,
 }
@@ -120,6 +124,7 @@ impl Request {
         Self::new(None, None, Prompt::hashed(key))
     }
 
+    /// Creates a non-streaming generation request from the anonymous tenant, with defaults for all other properties.
     const fn new(api: Option<Api>, model: Option<String>, prompt: Prompt) -> Self {
         Self {
             api,
@@ -144,7 +149,10 @@ impl Request {
         }
     }
 
-    /// Reads a body. It cannot fail. `format_of` returns the format of the model that the body names.
+    /// Reads a request body. This cannot fail: a body without a readable prompt is routed by load alone.
+    ///
+    /// `format_of` maps the requested model name to its prompt format. `now_us` is a clock in microseconds, used to
+    /// time hashing and tokenization.
     #[doc(hidden)]
     pub fn read<'f>(
         api: Option<Api>,
@@ -153,17 +161,18 @@ impl Request {
         now_us: &dyn Fn() -> u64,
     ) -> Self {
         let request = match api {
-            Some(api) => Self::read_generation(api, body, &Document::of(body), format_of, now_us),
+            Some(api) => Self::read_generation(api, body, &Document::scan(body), format_of, now_us),
             None => {
                 let model = model_name(body);
                 let prompt = Prompt::unread(&format_of(model.as_deref()));
                 Self::new(None, model, prompt)
             }
         };
+
         request.with_estimates(body)
     }
 
-    /// Reads a body whose structure is known already, which saves one pass over it.
+    /// Like [`Self::read`], but reuses the structural index of `object`, which saves one pass over the body.
     #[doc(hidden)]
     pub fn read_object<'f>(
         api: Api,
@@ -175,22 +184,27 @@ impl Request {
             .with_estimates(object.body)
     }
 
+    /// Estimates the input tokens from the raw body if the prompt could not be hashed.
     fn with_estimates(mut self, body: &[u8]) -> Self {
-        if !self.prompt.is_scorable {
-            self.unread_tokens = body.len() as u64 / BYTES_PER_TOKEN;
-
-            if model_name::is_form(body) {
-                self.input_estimate = input_estimate::form_tokens(body.len());
-            } else {
-                let document = Document::of(body);
-                let fields = Body::of(Api::Chat, document.root());
-                self.input_estimate = input_estimate::json_tokens(&fields, body.len());
-                self.hides_reasoning = fields.hides_reasoning();
-            }
+        if self.prompt.is_scorable {
+            return self;
         }
+
+        self.unread_tokens = body.len() as u64 / BYTES_PER_TOKEN;
+
+        if model_name::is_form(body) {
+            self.input_estimate = input_estimate::form_tokens(body.len());
+        } else {
+            let document = Document::scan(body);
+            let fields = Body::parse(Api::Chat, document.root());
+            self.input_estimate = input_estimate::json_tokens(&fields, body.len());
+            self.hides_reasoning = fields.hides_reasoning();
+        }
+
         self
     }
 
+    /// Reads a request to a text generation API and hashes its prompt. `document` is the structural index of `bytes`.
     fn read_generation<'f>(
         api: Api,
         bytes: &[u8],
@@ -198,20 +212,36 @@ impl Request {
         format_of: impl Fn(Option<&str>) -> Cow<'f, PromptFormat>,
         now_us: &dyn Fn() -> u64,
     ) -> Self {
-        let body = Body::of(api, document.root());
-        // SGLang's native API names no model, but only some workers may have its adapter.
+        let body = Body::parse(api, document.root());
+
+        // SGLang's native API has no model field. Route by the LoRA adapter instead, since only some workers may have
+        // it.
         let model = body.model.string().or_else(|| {
             let adapter = body.lora_path.string();
             adapter.filter(|name| format_of(Some(name)).adapter.is_some())
         });
         let format = format_of(model.as_deref());
-        let (prompts, stored_response) = (Prompts::of(api, &body), body.previous_response(api));
-        // Only the engine that has sent the previous response has the start of the conversation.
+
+        let prompts = Prompts::from_body(api, &body);
+        let stored_response = body.previous_response(api);
+
+        // A request that continues a stored response omits the start of the conversation, so it cannot be hashed.
         let prompt = if stored_response.is_some() || body.content(api).is_empty() {
             Prompt::unread(&format)
         } else {
             Prompt::read(api, bytes, &body, prompts, &format, now_us)
         };
+
+        let truncated_tokens = if body.truncate_prompt_tokens.is_missing() {
+            None
+        } else {
+            match body.truncate_prompt_tokens.number() {
+                Some(tokens) if tokens > 0.0 => Some(tokens as u64),
+                // A negative number means "truncate to the context length".
+                Some(_) | None => Some(u64::MAX),
+            }
+        };
+
         let hash = |name: Cow<'_, str>| xxh3_64(name.as_bytes());
         Self {
             is_stream: body.stream.flag() == Some(true),
@@ -225,77 +255,79 @@ impl Request {
             stored_response: stored_response.map(Cow::into_owned),
             sequences: body.sequences(prompts.map_or(1, |prompts| prompts.count)),
             output_tokens: body.output_tokens(),
-            // A negative number stands for the context length.
-            truncated_tokens: (!body.truncate_prompt_tokens.is_missing()).then(|| {
-                let tokens = body.truncate_prompt_tokens.number().filter(|n| *n > 0.0);
-                tokens.map_or(u64::MAX, |tokens| tokens as u64)
-            }),
+            truncated_tokens,
             ..Self::new(Some(api), model.map(Cow::into_owned), prompt)
         }
     }
 
-    /// Returns the context length that the request needs, in tokens. `density` is the factor by which the texts of its
-    /// pool exceed their estimates.
+    /// Returns the context length that the request needs, in tokens. `density` is the pool's observed ratio of actual
+    /// to estimated prompt tokens.
     #[doc(hidden)]
     pub fn context_tokens(&self, density: f64) -> u64 {
         let prompt_tokens = self.prompt.token_count().unwrap_or_else(|| {
             let estimate = self.prompt.tokens().max(self.unread_tokens);
             (estimate as f64 * density * ESTIMATE_MARGIN) as u64 + TEMPLATE_TOKENS
         });
+
         // vLLM and SGLang reject a request if its prompt and its maximum output together exceed the context.
         prompt_tokens.saturating_add(self.output_tokens)
     }
 
-    /// Returns the estimated tokens of its prompt, also if that could not be read.
+    /// Returns the prompt's token count if it is known, and an estimate otherwise, even for an unreadable prompt.
     #[doc(hidden)]
     pub fn expected_prompt_tokens(&self) -> u64 {
         let estimate = self.prompt.tokens().max(self.input_estimate);
         self.prompt.token_count().unwrap_or(estimate)
     }
 
-    /// Returns the estimated output tokens of all its sequences.
+    /// Returns the estimated output tokens, summed over all sequences.
     #[doc(hidden)]
     pub fn expected_output_tokens(&self) -> u64 {
-        let each = match self.output_tokens {
-            _ if self.work != Work::Generation => 0,
+        if self.work != Work::Generation {
+            return 0;
+        }
+
+        let per_sequence = match self.output_tokens {
             0 => EXPECTED_OUTPUT_TOKENS,
-            max => max.min(EXPECTED_OUTPUT_TOKENS),
+            limit => limit.min(EXPECTED_OUTPUT_TOKENS),
         };
-        each * u64::from(self.sequences)
+        per_sequence * u64::from(self.sequences)
     }
 
-    /// Returns the most output tokens that all its sequences can have together, if the client has set a limit.
+    /// Returns the output token limit summed over all sequences, or `None` if the client set no limit.
     #[doc(hidden)]
     pub fn output_tokens_max(&self) -> Option<u64> {
         (self.output_tokens > 0).then(|| self.output_tokens.saturating_mul(self.sequences.into()))
     }
 
-    /// Returns the length of the prompt if every engine with a shorter context rejects it.
+    /// Returns the prompt length if an engine with a shorter context window is certain to reject the request.
     #[doc(hidden)]
     pub fn exact_tokens(&self) -> Option<u64> {
-        self.prompt
-            .token_count()
-            .filter(|_| self.prompt.is_exact() && self.truncated_tokens.is_none())
+        if !self.prompt.is_exact() || self.truncated_tokens.is_some() {
+            return None;
+        }
+        self.prompt.token_count()
     }
 }
 
-/// The sender of a request: an API key.
+/// The party that rate limits and fair queueing apply to. A tenant usually corresponds to one API key.
 #[derive(Clone, Copy, Debug, PartialEq)]
 #[non_exhaustive]
+#[deprecated = "later:Client->Tenant"]
 pub struct Client {
-    /// Differs between clients, and is equal on all gateways. Each client has a share of the queues, and its own stored
-    /// responses.
+    /// A unique ID, which must be the same on all gateways. Queue capacity and stored responses are tracked per ID.
     pub id: u64,
-    /// The most urgent priority that its requests can claim.
+    /// The most urgent priority that the tenant may request. Lower numbers are more urgent.
     pub priority_min: i32,
-    /// Whether the gateway has no other client, so that this one can use all places of the queues.
+    /// Whether this is the gateway's only tenant, in which case it may use the entire queue capacity.
+    #[deprecated = "later:is_alone->is_single_tenant"]
     pub is_alone: bool,
-    /// Its share of an overloaded pool, relative to other clients of the same priority. Above 0; the default is 1.
+    /// The tenant's weight in weighted fair queueing among requests of equal priority. Must be positive. Defaults to 1.
     pub weight: f64,
 }
 
 impl Client {
-    /// The sender of all requests at a gateway without API keys.
+    /// The tenant that all requests belong to when the gateway has no API keys.
     pub const ANONYMOUS: Self = Self {
         id: 0,
         priority_min: i32::MIN,
@@ -303,7 +335,7 @@ impl Client {
         weight: 1.0,
     };
 
-    /// Creates one of several clients. It can claim any priority.
+    /// Creates a tenant for a multi-tenant gateway, with weight 1 and no priority restriction.
     #[must_use]
     pub const fn new(id: u64) -> Self {
         Self {
@@ -314,24 +346,24 @@ impl Client {
     }
 }
 
-/// What a request makes an engine do.
+/// The kind of work that a request asks an engine to do.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Work {
-    /// It generates tokens. Only such requests wait while all engines of their pool are full.
+    /// Generates tokens. Only these requests are queued while all engines in the pool are full.
     Generation,
-    /// It needs a model, but generates nothing, such as an embedding. It can wait for a cold start.
+    /// Runs the model without generating, as for embeddings. These requests can wait for a cold start.
     Computation,
-    /// It reads or cancels something, and never waits.
+    /// Reads or cancels something. These requests are never queued.
     Information,
-    /// It administers the engine. Only such requests go to sleeping engines.
+    /// Administers the engine. Only these requests are sent to sleeping engines.
     Administration,
 }
 
-/// The workers that a driver can use for a request, by their URLs.
+/// A filter that restricts a request to certain workers, identified by URL.
 pub struct Subset(Box<dyn Fn(&str) -> bool + Send + Sync>);
 
 impl Subset {
-    /// Creates the subset of the workers for whose URL `allows` returns `true`.
+    /// Creates a subset from a predicate on worker URLs.
     pub fn new(allows: impl Fn(&str) -> bool + Send + Sync + 'static) -> Self {
         Self(Box::new(allows))
     }

@@ -1,6 +1,7 @@
-//! Finds the name of the model in the body of any API: JSON, or a multipart form such as that of transcriptions.
+//! Finds the model name in a request body of any API. The body is either JSON or a multipart form, as used for
+//! transcriptions.
 //!
-//! The body can be incomplete or invalid after the name.
+//! Everything after the name may be truncated or invalid.
 
 use std::ops::Range;
 
@@ -8,71 +9,99 @@ use memchr::memmem;
 
 use super::json::Document;
 
-/// Maximum size of the first line of a form, and of a model's name in it. A boundary has at most 70 characters.
+/// The size limit for a form's first line and for the model name. A valid boundary has at most 70 characters.
 const LINE_BYTES_MAX: usize = 1024;
 
-/// Returns the field `model`; `None` if it is missing, empty or not a text.
+/// Returns the `model` field, or `None` if it is missing, empty or not a string.
 #[must_use]
 pub fn model_name(body: &[u8]) -> Option<String> {
     let name = if is_form(body) {
         model_in_form(body).and_then(|range| String::from_utf8(body[range].to_vec()).ok())
     } else {
-        in_json(body)
+        model_in_json(body)
     };
     name.filter(|name| !name.is_empty())
 }
 
-/// Returns whether a parser of forms could find another field `model` than [`model_in_form`] does.
+/// Returns whether an engine's form parser might find a different `model` field than [`model_in_form`] does. The check
+/// is conservative, because parsers accept many spellings of a field name.
 #[must_use]
 pub fn may_name_several_models(form: &[u8]) -> bool {
-    let is_value = |at: &usize| {
-        form[at.saturating_sub(LINE_BYTES_MAX)..*at]
-            .trim_ascii_end()
-            .last()
-            .is_none_or(|it| b"=\"'".contains(it))
-    };
-    let is_whole = |at: &usize| form.get(at + 5).is_some_and(|it| b"\"; \t\r".contains(it));
-    memmem::find_iter(form, b"model")
-        .filter(is_whole)
-        .filter(is_value)
-        .count()
-        > usize::from(model_in_form(form).is_some())
+    let candidates = memmem::find_iter(form, b"model")
+        .filter(|&start| may_be_field_name(form, start..start + b"model".len()))
+        .count();
+    let recognized = usize::from(model_in_form(form).is_some());
+
+    candidates > recognized
 }
 
+/// Returns whether `word` is delimited like the value of a header parameter, as in `name="model"`.
+fn may_be_field_name(form: &[u8], word: Range<usize>) -> bool {
+    let ends_value = form
+        .get(word.end)
+        .is_some_and(|next| b"\"; \t\r".contains(next));
+    if !ends_value {
+        return false;
+    }
+
+    let before = form[word.start.saturating_sub(LINE_BYTES_MAX)..word.start].trim_ascii_end();
+    before
+        .last()
+        .is_none_or(|previous| b"=\"'".contains(previous))
+}
+
+/// Returns whether `body` starts with a multipart boundary.
 pub(super) fn is_form(body: &[u8]) -> bool {
     body.trim_ascii_start().starts_with(b"--")
 }
 
-fn in_json(body: &[u8]) -> Option<String> {
-    let document = Document::of(body);
+fn model_in_json(body: &[u8]) -> Option<String> {
+    let document = Document::scan(body);
     let [model] = document.root().fields(["model"]);
     model.string().map(Into::into)
 }
 
-/// Returns the position of the field `model` if the body is `multipart/form-data`
-/// ([RFC 7578](https://www.rfc-editor.org/rfc/rfc7578#section-4)). Its first line is the delimiter, so the request's
+/// Returns the byte range of the `model` field's value if `body` is `multipart/form-data` ([RFC
+/// 7578](https://www.rfc-editor.org/rfc/rfc7578#section-4)). The first line gives the boundary, so the `Content-Type`
 /// header is not needed.
 #[must_use]
-pub fn model_in_form(whole: &[u8]) -> Option<Range<usize>> {
-    let body = Some(whole.trim_ascii_start()).filter(|body| is_form(body))?;
-    let line_bytes = memmem::find(body, b"\r\n").filter(|bytes| *bytes <= LINE_BYTES_MAX)?;
-    let delimiter = [b"\r\n", &body[..line_bytes]].concat();
-    let mut start = 0;
-    for end in memmem::find_iter(body, &delimiter) {
-        let part = &body[std::mem::replace(&mut start, end)..end];
-        let Some(head_bytes) = memmem::find(part, b"\r\n\r\n") else {
-            continue;
-        };
-        if part[..head_bytes]
-            .split(|byte| matches!(byte, b';' | b'\r'))
-            .any(|parameter| matches!(parameter.trim_ascii(), b"name=\"model\"" | b"name=model"))
+pub fn model_in_form(body: &[u8]) -> Option<Range<usize>> {
+    const HEADERS_END: &[u8] = b"\r\n\r\n";
+
+    let form = body.trim_ascii_start();
+    if !is_form(form) {
+        return None;
+    }
+    let form_start = body.len() - form.len();
+
+    let boundary_bytes = memmem::find(form, b"\r\n")?;
+    if boundary_bytes > LINE_BYTES_MAX {
+        return None;
+    }
+    let delimiter = [b"\r\n", &form[..boundary_bytes]].concat();
+
+    let mut part_start = 0;
+    for part_end in memmem::find_iter(form, &delimiter) {
+        let part = &form[part_start..part_end];
+        part_start = part_end;
+
+        if let Some(header_bytes) = memmem::find(part, HEADERS_END)
+            && is_model_part(&part[..header_bytes])
         {
-            let name_bytes = part.len() - (head_bytes + 4);
-            let at = whole.len() - body.len() + end - name_bytes;
-            return Some(at..at + name_bytes.min(LINE_BYTES_MAX));
+            let value_bytes = part.len() - (header_bytes + HEADERS_END.len());
+            let value_start = form_start + part_end - value_bytes;
+            return Some(value_start..value_start + value_bytes.min(LINE_BYTES_MAX));
         }
     }
+
     None
+}
+
+/// Returns whether the headers of a form part declare it as the `model` field.
+fn is_model_part(headers: &[u8]) -> bool {
+    headers
+        .split(|byte| matches!(byte, b';' | b'\r'))
+        .any(|parameter| matches!(parameter.trim_ascii(), b"name=\"model\"" | b"name=model"))
 }
 
 #[cfg(test)]

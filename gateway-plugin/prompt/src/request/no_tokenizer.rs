@@ -1,14 +1,15 @@
-//! The types of the module `tokenizer` in a build without the feature `tokens`, where no tokenizer can exist.
+//! A stand-in for the `tokenizer` module in builds without the `tokens` feature. The type is uninhabited, so callers
+//! need no conditional compilation.
 
-use super::{Api, Unscorable};
+use super::{Api, TokenizeError};
 use crate::EngineDialect;
 
-/// Tokenizer of a model. It needs the feature `tokens`.
+/// A model's tokenizer. Creating one requires the `tokens` feature.
 #[derive(Debug)]
 pub enum Tokenizer {}
 
 impl Tokenizer {
-    /// Returns a hash of its files.
+    /// Returns a hash of the tokenizer files.
     #[must_use]
     pub const fn fingerprint(&self) -> u64 {
         match *self {}
@@ -19,7 +20,7 @@ impl Tokenizer {
         _: EngineDialect,
         _: Api,
         _: &[u8],
-    ) -> Result<Vec<u32>, Unscorable> {
+    ) -> Result<Vec<u32>, TokenizeError> {
         match *self {}
     }
 
@@ -27,7 +28,7 @@ impl Tokenizer {
         match *self {}
     }
 
-    /// Returns the size of its cache in bytes.
+    /// Returns the token cache size in bytes.
     pub const fn cached_bytes(&self) -> usize {
         match *self {}
     }

@@ -1,9 +1,10 @@
-//! [`Object`]: the members of a request body, for the few cases in which a gateway edits one.
+//! [`Object`] locates the top-level members of a request body, for the few cases in which the gateway edits one.
 //!
-//! An edit removes members and appends others. All other bytes stay, and no JSON tree is built.
+//! An edit removes some members and appends others. It leaves all other bytes untouched, and builds no JSON tree.
 //!
-//! Edits enforce rules, so an engine must not read other members than the gateway does. Therefore, the separators
-//! between members must be exact. Values are not validated: engines accept more than strict JSON, and reject the rest.
+//! Edits enforce gateway policy, so the engine must see exactly the same members as the gateway. The separators between
+//! members are therefore parsed strictly. Values are not validated, because engines accept more than strict JSON and
+//! reject invalid values themselves.
 
 use std::ops::Range;
 
@@ -11,7 +12,7 @@ use bytes::Bytes;
 
 use super::json::{Document, Json, WORD_BYTES_MAX};
 
-/// Maximum number of members. The largest request of an engine has about a hundred.
+/// The most members that an object may have. The engines' largest request type has about a hundred.
 const MEMBERS_MAX: usize = 1_024;
 
 /// A complete JSON object in UTF-8.
@@ -19,21 +20,21 @@ const MEMBERS_MAX: usize = 1_024;
 pub struct Object<'a> {
     pub(super) body: &'a [u8],
     pub(super) document: Document<'a>,
-    /// Position after the opening brace.
+    /// The offset just past the opening brace.
     start: usize,
     members: Vec<Member>,
 }
 
 #[derive(Debug)]
 struct Member {
-    /// Without escapes. It is empty if the key is longer than any known one.
+    /// The unescaped key, or empty if the key is longer than any known one.
     name: Box<[u8]>,
-    /// Position of its key.
+    /// The offset of the key's opening quote.
     start: usize,
     value: Range<usize>,
 }
 
-/// A change of a body: the parts that stay, and the bytes that follow them.
+/// A planned change to a body: the byte ranges to keep, and the text to append after them.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Edit {
     kept: Vec<Range<usize>>,
@@ -41,44 +42,50 @@ pub struct Edit {
 }
 
 impl<'a> Object<'a> {
-    /// Finds the members. Returns `None` for any other body, such as a compressed or incomplete one, a form, or JSON in
-    /// UTF-16, which Python reads.
+    /// Locates the members of `body`. Returns `None` unless the body is a complete JSON object in UTF-8. That excludes
+    /// compressed or truncated bodies, forms, and UTF-16, even though Python accepts it.
     #[must_use]
     pub fn parse(body: &'a [u8]) -> Option<Self> {
-        let document = Document::of(body);
-        let root = Some(document.root()).filter(|root| root.is_object())?;
-        let offset = root.bytes().as_ptr().addr() - body.as_ptr().addr();
-        let skip_space = |at: usize| body.len() - body[at..].trim_ascii_start().len();
-        let after = |at: usize, separator: u8| {
-            let at = skip_space(at);
-            (body.get(at) == Some(&separator)).then(|| skip_space(at + 1))
-        };
-        let (mut members, mut at) = (Vec::new(), offset + 1);
-        let end = body.trim_ascii_end().strip_suffix(b"}")?.len();
-        while skip_space(at) != end {
-            let start = match members.len() {
-                0 => skip_space(at),
+        let document = Document::scan(body);
+        let root = document.root();
+        if !root.is_object() {
+            return None;
+        }
+
+        // The document omits leading whitespace and a byte order mark, so its offsets are relative to the opening brace.
+        let opening_brace = root.bytes().as_ptr().addr() - body.as_ptr().addr();
+        let closing_brace = body.trim_ascii_end().strip_suffix(b"}")?.len();
+
+        let mut members = Vec::new();
+        let mut offset = opening_brace + 1;
+        while skip_whitespace(body, offset) != closing_brace {
+            let key_start = match members.len() {
+                0 => skip_whitespace(body, offset),
                 MEMBERS_MAX => return None,
-                _ => after(at, b',')?,
+                _ => skip_separator(body, offset, b',')?,
             };
-            let key = root.value_at(start - offset);
-            let value_start = after(start + key.bytes().len(), b':')?;
-            at = value_start + root.value_at(value_start - offset).bytes().len();
+            let key = root.value_at(key_start - opening_brace);
+
+            let value_start = skip_separator(body, key_start + key.bytes().len(), b':')?;
+            let value = root.value_at(value_start - opening_brace);
+            offset = value_start + value.bytes().len();
+
             members.push(Member {
-                name: name_of(key)?,
-                start,
-                value: value_start..at,
+                name: member_name(key)?,
+                start: key_start,
+                value: value_start..offset,
             });
         }
+
         Some(Self {
             body,
             document,
-            start: offset + 1,
+            start: opening_brace + 1,
             members,
         })
     }
 
-    /// Returns the JSON of a member. Of a repeated key, the last value counts, as in engines.
+    /// Returns a member's raw JSON. If the key is duplicated, the last value wins, as in the engines.
     #[must_use]
     pub fn get(&self, name: &str) -> Option<&'a [u8]> {
         let mut members = self.members.iter();
@@ -86,57 +93,70 @@ impl<'a> Object<'a> {
         Some(&self.body[member.value.clone()])
     }
 
-    /// Returns a member that is a string and not empty. It is cut off after 4 KiB.
+    /// Returns a member's value if it is a non-empty string, truncated to 4 KiB.
     #[must_use]
     pub fn string(&self, name: &str) -> Option<String> {
-        Document::of(self.get(name)?)
+        Document::scan(self.get(name)?)
             .root()
             .string()
             .map(Into::into)
     }
 
-    /// Returns a member that engines read as a number.
+    /// Returns a member's value if engines would accept it as a number.
     #[must_use]
     pub fn number(&self, name: &str) -> Option<f64> {
-        Document::of(self.get(name)?).root().number()
+        Document::scan(self.get(name)?).root().number()
     }
 
-    /// Returns the edit that removes all members with these names, and appends those that have JSON for a new value.
+    /// Plans an edit. Each change removes all members with the given name, and appends the new JSON value if there is
+    /// one.
     #[must_use]
     pub fn edit(&self, changes: &[(&str, Option<String>)]) -> Edit {
-        let is_changed = |name: &[u8]| changes.iter().any(|(other, _)| other.as_bytes() == name);
-        let mut kept = Vec::from_iter(std::iter::once(0..self.start));
-        let (mut previous_end, mut has_member) = (self.start, false);
-        for member in &self.members {
-            let before = std::mem::replace(&mut previous_end, member.value.end);
-            if is_changed(&member.name) {
+        let opening = 0..self.start;
+        let mut kept = vec![opening];
+        let mut previous_end = self.start;
+        let mut has_member = false;
+
+        for (index, member) in self.members.iter().enumerate() {
+            let separator_start = previous_end;
+            previous_end = member.value.end;
+
+            if changes
+                .iter()
+                .any(|(name, _)| *name.as_bytes() == *member.name)
+            {
                 continue;
             }
-            // The first member that stays must not keep a comma before it.
-            let has_comma = before > self.start;
-            let is_first = !std::mem::replace(&mut has_member, true);
-            let start = if is_first && has_comma {
+
+            // Keep the separator before the member, unless it would leave a comma right after the opening brace.
+            let becomes_first = index > 0 && !has_member;
+            let start = if becomes_first {
                 member.start
             } else {
-                before
+                separator_start
             };
+            has_member = true;
+
+            // Merge adjacent ranges.
             match kept.last_mut() {
                 Some(last) if last.end == start => last.end = member.value.end,
                 Some(_) | None => kept.push(start..member.value.end),
             }
         }
+
         let mut tail = String::new();
         for (name, value) in changes {
-            if let Some(value) = value {
-                let comma = if std::mem::replace(&mut has_member, true) {
-                    ","
-                } else {
-                    ""
-                };
-                tail.extend([comma, "\"", name, "\":", value]);
+            let Some(value) = value else {
+                continue;
+            };
+            if has_member {
+                tail.push(',');
             }
+            tail.extend(["\"", name, "\":", value]);
+            has_member = true;
         }
         tail.push('}');
+
         Edit { kept, tail }
     }
 }
@@ -158,15 +178,31 @@ impl Edit {
             }
             length += range.len();
         }
+
         body.truncate(length);
         body.reserve_exact(self.tail.len());
         body.extend_from_slice(self.tail.as_bytes());
     }
 }
 
-fn name_of(key: Json<'_>) -> Option<Box<[u8]>> {
+/// Returns the unescaped key, or `None` if it is not a string.
+fn member_name(key: Json<'_>) -> Option<Box<[u8]>> {
     key.text()?;
     Some(key.word(&mut [0; WORD_BYTES_MAX]).into())
+}
+
+/// Returns the offset of the first non-whitespace byte at or after `offset`.
+fn skip_whitespace(body: &[u8], offset: usize) -> usize {
+    body.len() - body[offset..].trim_ascii_start().len()
+}
+
+/// Returns the offset after `separator` and its surrounding whitespace, or `None` if something else comes next.
+fn skip_separator(body: &[u8], offset: usize, separator: u8) -> Option<usize> {
+    let offset = skip_whitespace(body, offset);
+    if body.get(offset) != Some(&separator) {
+        return None;
+    }
+    Some(skip_whitespace(body, offset + 1))
 }
 
 #[cfg(test)]

@@ -1,9 +1,14 @@
-//! [`Prompt`]: the block hashes of a request: those of its own content, and those of the engine's tokens if known.
+//! [`Prompt`] holds the block hashes that the router uses to find a request's cached prefix.
 //!
-//! Placements and pending prompts use the request's own content, which is its text view or the token IDs that the
-//! client sent. KV events use the engine's tokens.
+//! A prompt has up to two hash chains:
 //!
-//! Upholds I11: a request without a prompt has no blocks, and is routed by load.
+//! - The *content key* hashes what the client sent: either token IDs, or the *text view*, a canonical serialization of
+//!   the conversation. Gateways use it to record where they routed a prompt.
+//! - The *engine key* hashes the tokens that the engine computes. It matches the engine's KV events, and requires a
+//!   tokenizer if the prompt is text.
+//!
+//! Upholds I11 (the mesh never fails a request): a request without a readable prompt has no blocks, and is routed by
+//! load alone.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
@@ -13,31 +18,31 @@ use covey_crdt::id::ModelName;
 use covey_crdt::keyspace::{Keyspace, Unit};
 use covey_crdt::scope::Scope;
 
-use super::answer::Answer;
 use super::body::Body;
+use super::completion::Answer;
 use super::json::Json;
 use super::key::{KeyBuilder, RequestKey};
 use super::view::{self, AnswerForm, Prompts};
-use super::{Api, RequestKind, Tokenizer, Unscorable};
+use super::{Api, RequestKind, TokenizeError, Tokenizer};
 use crate::EngineDialect;
 
-/// Maximum size of an output that is encoded without delaying other requests.
+/// The largest output that can be tokenized inline without delaying other requests.
 const SHORT_OUTPUT_BYTES_MAX: usize = 8 << 10;
 
-/// How the prompts of one model are hashed.
+/// The settings for hashing one model's prompts.
 #[derive(Clone, Debug)]
 pub struct PromptFormat {
-    /// Key of the mesh's block hashes.
+    /// The secret key for block hashes, which all gateways in the mesh have in common.
     pub hash_key: HashKey,
-    /// Keyspace of the text view.
+    /// The keyspace for hashes of the text view.
     pub text_keyspace: Arc<Keyspace>,
-    /// `None` while the block size of the engines is unknown.
+    /// The keyspace for hashes of token IDs, or `None` while the engines' block size is unknown.
     pub token_keyspace: Option<Arc<Keyspace>>,
-    /// Without one, only the token IDs of clients are hashed as tokens.
+    /// The model's tokenizer. Without it, tokens are known only if the client sends token IDs.
     pub tokenizer: Option<Arc<Tokenizer>>,
-    /// The engine whose rendering of chats the tokenizer follows.
+    /// The engine whose chat rendering the tokenizer reproduces.
     pub engine: EngineDialect,
-    /// The LoRA adapter that the name of the model selects.
+    /// The LoRA adapter that the requested model name refers to, if any.
     pub adapter: Option<ModelName>,
 }
 
@@ -57,45 +62,46 @@ impl PromptFormat {
     }
 }
 
-/// The prompt of a request.
+/// A request's hashed prompt.
 #[derive(Debug)]
 pub struct Prompt {
-    /// Hashes of its own content.
+    /// The content key, which hashes the text or token IDs that the client sent.
     pub key: RequestKey,
-    /// Hashes of the engine's tokens for a text; `None` if they are unknown.
+    /// The engine key of a text prompt, or `None` if the engine's tokens are unknown.
     tokenized: Option<RequestKey>,
     form: Form,
-    /// Its class, for the self-check of KV events.
+    /// The request class, for the self-check against KV events.
     pub kind: RequestKind,
-    /// Bytes of the text view that stand for media, at four bytes for each estimated token.
+    /// The size of the media placeholders in the text view, at four bytes per estimated token.
     pub media_bytes: u64,
-    /// The size of those media in the request body.
+    /// The size of the media in the request body.
     pub(super) media_body_bytes: u64,
-    /// Whether it has messages, and no earlier one of the model. Plain text and token IDs do not show this.
+    /// Whether the prompt is a conversation without an earlier assistant message. Always `false` for plain text and
+    /// token IDs.
     pub is_first_turn: bool,
-    /// Whether the prompt can be compared with coverage. A body without a prompt cannot.
+    /// Whether the prompt was hashed, and can therefore be looked up in the index.
     pub is_scorable: bool,
-    /// Reason why the engine's tokens are unknown although the block size in tokens is known.
-    pub untokenized: Option<Unscorable>,
-    /// Time for encoding it with a tokenizer, in microseconds.
+    /// Why the prompt could not be tokenized. Set only if the engines' block size is known.
+    pub untokenized: Option<TokenizeError>,
+    /// The time spent tokenizing, in microseconds.
     pub tokenize_us: Option<u64>,
-    /// Time for hashing it, in microseconds.
+    /// The time spent computing the content key, in microseconds.
     pub hashing_us: u64,
 }
 
-/// How the output extends the prompt.
+/// What the client sent, which determines how the generated output extends the hash chain.
 #[derive(Debug)]
 enum Form {
     Text(AnswerForm),
-    /// The tokenizer encodes the output if the engine does not report its IDs.
+    /// Token IDs. The tokenizer encodes the output if the engine does not report the output IDs.
     Ids(Option<Arc<Tokenizer>>),
-    /// Token IDs that are not exactly the engine's prompt: a batch, a part of a body, or IDs with media or
-    /// `extra_key`.
+    /// Token IDs that do not fully describe the engine's prompt: a batch, a truncated body, or IDs combined with media
+    /// or `extra_key`.
     InexactIds,
 }
 
 impl Prompt {
-    /// Creates a prompt that was hashed elsewhere. Its output is unknown.
+    /// Wraps a key that was computed elsewhere. Generated text does not extend such a prompt.
     pub(super) fn hashed(key: RequestKey) -> Self {
         match key.keyspace().unit {
             Unit::Bytes => Self::new(key, Form::Text(AnswerForm::Opaque), RequestKind::Completion),
@@ -103,7 +109,7 @@ impl Prompt {
         }
     }
 
-    /// Creates a prompt without blocks.
+    /// Creates an empty prompt, for a request that cannot be looked up in the index.
     pub(super) fn unread(format: &PromptFormat) -> Self {
         let key = RequestKey::of_bytes(&format.text_keyspace, &format.hash_key, b"", b"");
         Self {
@@ -112,7 +118,9 @@ impl Prompt {
         }
     }
 
-    /// Reads the prompt of a request. `body` has the fields of `bytes`.
+    /// Hashes a request's prompt, and tokenizes it if possible.
+    ///
+    /// `body` holds the fields of `bytes`. `prompts` is `None` for conversation APIs.
     pub(super) fn read(
         api: Api,
         bytes: &[u8],
@@ -122,17 +130,21 @@ impl Prompt {
         now_us: &dyn Fn() -> u64,
     ) -> Self {
         let start_us = now_us();
-        // In a batch, the first prompt stands for all.
+
+        // The adapter and the salt partition the engine's cache. A batch uses the values of its first prompt.
         let lora_path = body.lora_path.first().string();
-        // `extra_key` is no salt: vLLM ignores it, and SGLang does not report it in events.
+        // `extra_key` is not part of the salt: vLLM ignores it, and SGLang omits it from KV events.
         let salt = body.cache_salt.first().string();
         let adapter = format.adapter.as_ref().map(ModelName::as_str);
         let scope = Scope {
             adapter: adapter.or(lora_path.as_deref()),
             salt: salt.as_deref(),
         };
+
         let mut prompt = match prompts {
-            Some(prompts) if prompts.has_ids => Self::of_ids(api, body, prompts, scope, format),
+            Some(prompts) if prompts.has_ids => {
+                Self::from_token_ids(api, body, prompts, scope, format)
+            }
             Some(_) | None => {
                 let mut key = KeyBuilder::new(
                     &format.text_keyspace,
@@ -140,7 +152,8 @@ impl Prompt {
                     bytes.len(),
                 );
                 let written = view::write(api, body, prompts, &mut |piece| key.push(piece));
-                let kind = RequestKind::of_text(api, !body.tools.is_empty());
+
+                let kind = RequestKind::for_text(api, !body.tools.is_empty());
                 Self {
                     media_bytes: written.media_bytes,
                     media_body_bytes: written.media_body_bytes,
@@ -150,6 +163,7 @@ impl Prompt {
             }
         };
         prompt.hashing_us = now_us() - start_us;
+
         if !scope.is_plain() || !body.extra_key.is_empty() {
             prompt.kind = RequestKind::Salted;
         }
@@ -159,8 +173,8 @@ impl Prompt {
         prompt
     }
 
-    /// Hashes token IDs. While the block size of the engines is unknown, each ID is four bytes of text.
-    fn of_ids(
+    /// Hashes a prompt of token IDs. While the engines' block size is unknown, each ID is hashed as four bytes of text.
+    fn from_token_ids(
         api: Api,
         body: &Body<'_>,
         prompts: Prompts<'_>,
@@ -171,24 +185,27 @@ impl Prompt {
             Some(keyspace) => (keyspace, scope.begin(keyspace, &format.hash_key)),
             None => (&format.text_keyspace, text_hasher(body, format)),
         };
-        // The IDs of placeholders are equal for all images, and only the model knows them. So media separate whole
-        // chains.
-        let [hashes] = body.features.fields(["mm_hashes"]);
-        // So does `extra_key`. Events can show neither.
-        let hidden = view::digest(&[
-            hashes,
+
+        // Media and `extra_key` affect the engine's cache without changing the token IDs. Placeholder IDs are the same for
+        // all images, and only the model knows which IDs they are. These inputs therefore seed the whole chain, which
+        // then cannot match KV events.
+        let [media_hashes] = body.features.fields(["mm_hashes"]);
+        let extra_inputs = view::digest(&[
+            media_hashes,
             body.content_parts,
             body.image_data,
             body.video_data,
             body.audio_data,
             body.extra_key.first(),
         ]);
-        if let Some(hidden) = hidden {
-            hasher.fold(hidden as u64);
+        if let Some(extra_inputs) = extra_inputs {
+            hasher.fold(extra_inputs as u64);
         }
+
         let mut key = KeyBuilder::new(keyspace, hasher, prompts.estimated_bytes());
         view::write(api, body, Some(prompts), &mut |piece| key.push(piece));
-        let form = if prompts.count == 1 && body.is_complete && hidden.is_none() {
+
+        let form = if prompts.count == 1 && body.is_complete && extra_inputs.is_none() {
             Form::Ids(format.tokenizer.clone())
         } else {
             Form::InexactIds
@@ -196,7 +213,8 @@ impl Prompt {
         Self::new(key.finish(), form, RequestKind::TokenIds)
     }
 
-    /// Adds the hashes of the engine's tokens, or the reason why they are unknown.
+    /// Computes the engine key of a text prompt, or records why that failed. Does nothing while the engines' block size
+    /// is unknown.
     fn tokenize(
         &mut self,
         api: Api,
@@ -208,26 +226,29 @@ impl Prompt {
         let Some(keyspace) = &format.token_keyspace else {
             return;
         };
+
         let start_us = now_us();
         let ids = match &format.tokenizer {
-            None => Err(Unscorable::NoTokenizer),
-            Some(_) if self.media_bytes > 0 => Err(Unscorable::Multimodal),
-            // A template or a tokenizer file can make the library panic.
+            None => Err(TokenizeError::NoTokenizer),
+            Some(_) if self.media_bytes > 0 => Err(TokenizeError::Multimodal),
+            // A malformed template or tokenizer file can make the libraries panic.
             Some(tokenizer) => catch_unwind(AssertUnwindSafe(|| {
                 tokenizer.token_ids(format.engine, api, body)
             }))
-            .unwrap_or(Err(Unscorable::Tokenizer)),
+            .unwrap_or(Err(TokenizeError::Tokenizer)),
         };
+
         match ids {
             Ok(ids) => {
                 let key = RequestKey::of_tokens(keyspace, &format.hash_key, scope, &ids);
                 self.tokenized = Some(key);
                 self.tokenize_us = Some(now_us() - start_us);
             }
-            Err(why) => self.untokenized = Some(why),
+            Err(reason) => self.untokenized = Some(reason),
         }
     }
 
+    /// Creates a prompt that has no media and has not been tokenized.
     const fn new(key: RequestKey, form: Form, kind: RequestKind) -> Self {
         Self {
             key,
@@ -244,10 +265,11 @@ impl Prompt {
         }
     }
 
-    /// Sets the hashes of the engine's tokens for a text, as a tokenizer would. Simulated texts have no tokenizer.
+    /// Sets the engine key of a text prompt directly. The simulator uses this in place of a tokenizer.
     #[doc(hidden)]
     pub fn set_engine_key(&mut self, key: RequestKey) {
-        (self.tokenized, self.untokenized) = (Some(key), None);
+        self.tokenized = Some(key);
+        self.untokenized = None;
     }
 
     /// Returns the number of tokens. In text, four bytes count as one token.
@@ -256,27 +278,27 @@ impl Prompt {
         self.key.prompt_tokens()
     }
 
-    /// Returns the hashes of its own content.
+    /// Returns the content key, which hashes the text or token IDs that the client sent.
     #[must_use]
     pub const fn key(&self) -> &RequestKey {
         &self.key
     }
 
-    /// Returns whether the client has sent text. Token IDs can be hashed as bytes, too.
+    /// Returns whether the client sent text. The keyspace does not tell, because token IDs can be hashed as bytes too.
     pub const fn is_text(&self) -> bool {
         matches!(self.form, Form::Text(_))
     }
 
-    /// Returns the hashes by which KV events name the prompt's blocks; `None` if the engine's tokens are unknown.
+    /// Returns the hashes that identify the prompt's blocks in KV events, or `None` if the engine's tokens are unknown.
     pub fn engine_key(&self) -> Option<&RequestKey> {
         match self.form {
             Form::Text(_) => self.tokenized.as_ref(),
-            Form::Ids(_) => Some(&self.key).filter(|key| key.keyspace().unit == Unit::Tokens),
-            Form::InexactIds => None,
+            Form::Ids(_) if self.key.keyspace().unit == Unit::Tokens => Some(&self.key),
+            Form::Ids(_) | Form::InexactIds => None,
         }
     }
 
-    /// Returns the number of the engine's tokens, if the client sent them or a tokenizer has computed them.
+    /// Returns the engine's token count, if the client sent token IDs or the prompt was tokenized.
     #[must_use]
     pub fn token_count(&self) -> Option<u64> {
         if self.is_exact() {
@@ -285,20 +307,21 @@ impl Prompt {
         self.engine_key().map(|key| key.length().units())
     }
 
-    /// Returns whether the client has sent token IDs. Only then, the engine certainly counts the same length.
+    /// Returns whether the client sent the exact token IDs. Only then is the engine certain to count the same length.
     pub const fn is_exact(&self) -> bool {
         matches!(self.form, Form::Ids(_))
     }
 
-    /// Returns the blocks of the prompt and its output.
+    /// Returns the hash chain of the prompt followed by the generated `output`.
     pub fn extended(&self, output: &Answer) -> Arc<[BlockHash]> {
         match &self.form {
             Form::Text(form) => self.key.extended(&form.render(output)),
-            // IDs that the engine reports are more accurate than a second encoding of its text.
+            // Tokenize the output only if the engine reported no IDs, because re-encoding text is less accurate.
             Form::Ids(Some(tokenizer)) if output.computed_ids().is_empty() => {
                 let encode = || tokenizer.output_ids(&output.content);
                 let ids = catch_unwind(AssertUnwindSafe(encode)).unwrap_or_default();
-                // The engine sampled the last token and did not compute it.
+
+                // The last token was only sampled, so it is not in the KV cache.
                 self.key.extended_by(&ids[..ids.len().saturating_sub(1)])
             }
             Form::Ids(_) => self.key.extended_by(output.computed_ids()),
@@ -306,7 +329,7 @@ impl Prompt {
         }
     }
 
-    /// Returns the blocks of the prompt and its output, or of the prompt alone if the output takes long to hash.
+    /// Like [`Self::extended`], but leaves out the output if tokenizing it would be slow.
     #[must_use]
     pub fn blocks_with(&self, output: &Answer) -> Arc<[BlockHash]> {
         if self.is_slow_to_extend(output) {
@@ -321,16 +344,22 @@ impl Prompt {
     }
 }
 
-/// Returns the hasher at the start of a text view. Salts and adapters start other chains.
+/// Returns the initial hasher for a text view. The hasher is seeded with the request's salts and adapter, so requests
+/// that differ in those have no blocks in common.
 fn text_hasher(body: &Body<'_>, format: &PromptFormat) -> BlockHasher {
-    // An adapter that the model's name selects has its own keyspace.
-    let lora_path = Some(body.lora_path).filter(|_| format.adapter.is_none());
-    let salts = [
-        body.cache_salt,
-        body.extra_key,
-        lora_path.unwrap_or_default(),
-    ];
-    let salt = view::digest(&salts.map(Json::first)).map(u128::to_le_bytes);
-    let salt = salt.as_ref().map_or(&[][..], |salt| salt);
+    // An adapter that is selected by model name already has a separate keyspace.
+    let lora_path = if format.adapter.is_none() {
+        body.lora_path
+    } else {
+        Json::default()
+    };
+
+    let salts = [body.cache_salt, body.extra_key, lora_path].map(Json::first);
+    let digest = view::digest(&salts).map(u128::to_le_bytes);
+    let salt: &[u8] = match &digest {
+        Some(digest) => digest,
+        None => &[],
+    };
+
     BlockHasher::new(&format.text_keyspace, &format.hash_key, salt)
 }

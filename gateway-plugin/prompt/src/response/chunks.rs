@@ -1,20 +1,22 @@
-//! Events and bodies of the chat and completions APIs, and of vLLM's native API.
+//! Parses responses of the chat and completions APIs, and of vLLM's native API.
+//!
+//! A stream event and a non-streaming body have nearly the same shape, so both are parsed as a [`Chunk`].
 
 use serde::Deserialize;
 use serde::de::IgnoredAny;
 use serde_json::Value;
 
-use super::Part;
+use super::EventSummary;
 use crate::request::{Answer, ToolCallDelta};
 
-/// An event of a stream, or a whole body.
+/// One stream event, or a whole non-streaming body.
 #[derive(Deserialize)]
 pub(super) struct Chunk {
     choices: Option<Vec<Choice>>,
     usage: Option<Usage>,
     error: Option<IgnoredAny>,
     object: Option<Value>,
-    /// llama.cpp's counts. Unlike `usage`, they are in every stream.
+    /// llama.cpp's token counts. Unlike `usage`, these are sent even if the client did not ask for them.
     timings: Option<Value>,
 }
 
@@ -28,7 +30,7 @@ struct Choice {
     delta: Option<Delta>,
     message: Option<Delta>,
     text: Option<String>,
-    /// Ids of the generated tokens, if the request has `return_token_ids`.
+    /// The generated token IDs, if the request set `return_token_ids`.
     token_ids: Option<Vec<u32>>,
     finish_reason: Option<Value>,
 }
@@ -67,7 +69,7 @@ struct PromptDetails {
     cached_tokens: Option<u64>,
 }
 
-/// The usage and error of an event with other parts that cannot be read.
+/// A fallback that extracts only the usage and the error from an event that cannot be parsed in full.
 #[derive(Deserialize)]
 pub(super) struct UsageOnly {
     usage: Option<Usage>,
@@ -75,119 +77,142 @@ pub(super) struct UsageOnly {
 }
 
 impl UsageOnly {
-    pub(super) fn read(self) -> Part {
-        Part {
+    /// Summarizes the event. Unless it is an error, the unparsed part is assumed to be output.
+    pub(super) fn read(self) -> EventSummary {
+        EventSummary {
             has_begun: self.error.is_none(),
             has_output: self.error.is_none(),
             has_error: self.error.is_some(),
-            ..usage(self.usage)
+            ..usage_summary(self.usage)
         }
     }
 }
 
 impl Chunk {
-    /// Adds the text to `answer`. Only the first choice is read, because the next turn of a conversation contains one
-    /// response.
-    pub(super) fn read(self, answer: &mut Answer) -> Part {
+    /// Appends the chunk's output to `completion`, and returns its status and usage. Only the first choice is
+    /// collected, because a conversation continues with a single response.
+    pub(super) fn read(self, completion: &mut Answer) -> EventSummary {
         let choices = self.choices.unwrap_or_default();
-        // Most errors are in the field `error`. Older engines send the error object itself.
+
+        // Most errors are nested in an `error` field, but older engines send the error object at the top level.
         let has_error = self.error.is_some()
             || is_error(self.object.as_ref())
             || choices
                 .iter()
                 .any(|choice| is_error(choice.finish_reason.as_ref()));
-        let part = Part {
-            // An event with only the role counts: vLLM and SGLang send it with the first token, and
-            // their parsers of tool calls can hold back the text.
-            has_begun: !choices.is_empty()
-                || (self.usage.as_ref()).is_some_and(|it| it.completion_tokens != Some(0)),
-            has_finish_reason: choices.iter().any(|it| it.finish_reason.is_some()),
+
+        // A choice with only a role also shows that generation began. vLLM and SGLang send the role with the first
+        // token, and their tool call parsers may hold back the text.
+        let has_begun = !choices.is_empty()
+            || self
+                .usage
+                .as_ref()
+                .is_some_and(|usage| usage.completion_tokens != Some(0));
+
+        let summary = EventSummary {
+            has_begun,
+            has_finish_reason: choices.iter().any(|choice| choice.finish_reason.is_some()),
             has_output: choices.iter().any(Choice::has_output),
             has_error,
-            is_aborted: (choices.iter())
-                .any(|it| it.finish_reason.as_ref().is_some_and(|it| it == "abort")),
-            ..usage(with_timings(self.usage, self.timings.as_ref()))
+            is_aborted: choices.iter().any(Choice::is_aborted),
+            ..usage_summary(with_timings(self.usage, self.timings.as_ref()))
         };
+
         for choice in choices {
             if choice.index.unwrap_or_default() == 0 {
-                choice.read(answer);
+                choice.read(completion);
             }
         }
-        part
+        summary
     }
 }
 
-/// Completes the usage. Earlier builds of llama.cpp have the cached tokens only in `timings`.
+/// Fills in the usage from llama.cpp's `timings`. Older builds report the cached tokens only there.
 fn with_timings(usage: Option<Usage>, timings: Option<&Value>) -> Option<Usage> {
     let count = |name: &str| timings?[name].as_u64();
     let (Some(cached), Some(computed)) = (count("cache_n"), count("prompt_n")) else {
         return usage;
     };
-    Some(Usage {
-        prompt_tokens_details: Some(PromptDetails {
-            cached_tokens: Some(cached),
-        }),
-        ..usage.unwrap_or(Usage {
-            prompt_tokens: Some(cached.saturating_add(computed)),
-            completion_tokens: count("predicted_n"),
-            prompt_tokens_details: None,
-        })
-    })
+
+    let mut usage = usage.unwrap_or(Usage {
+        prompt_tokens: Some(cached.saturating_add(computed)),
+        completion_tokens: count("predicted_n"),
+        prompt_tokens_details: None,
+    });
+    usage.prompt_tokens_details = Some(PromptDetails {
+        cached_tokens: Some(cached),
+    });
+    Some(usage)
 }
 
-fn usage(usage: Option<Usage>) -> Part {
-    usage.map_or_else(Part::default, |usage| Part {
+/// Returns a summary that contains only the reported token counts.
+fn usage_summary(usage: Option<Usage>) -> EventSummary {
+    usage.map_or_else(EventSummary::default, |usage| EventSummary {
         prompt_tokens: Some(usage.prompt_tokens.unwrap_or(0)),
         cached_tokens: usage
             .prompt_tokens_details
             .and_then(|details| details.cached_tokens),
         output_tokens: usage.completion_tokens,
-        ..Part::default()
+        ..EventSummary::default()
     })
 }
 
-impl Choice {
+fn has_text(text: Option<&str>) -> bool {
+    text.is_some_and(|text| !text.is_empty())
+}
+
+impl Delta {
     fn has_output(&self) -> bool {
-        let has_text = |text: &Option<String>| text.as_ref().is_some_and(|text| !text.is_empty());
-        let in_delta = |delta: &Delta| {
-            [&delta.content, &delta.reasoning_content, &delta.reasoning]
-                .into_iter()
-                .any(has_text)
-                || delta
-                    .tool_calls
-                    .as_ref()
-                    .is_some_and(|calls| !calls.is_empty())
-        };
-        let has_ids = self.token_ids.as_ref().is_some_and(|ids| !ids.is_empty());
-        has_ids || has_text(&self.text) || self.delta.as_ref().is_some_and(in_delta)
+        has_text(self.content.as_deref())
+            || has_text(self.reasoning_content.as_deref())
+            || has_text(self.reasoning.as_deref())
+            || self
+                .tool_calls
+                .as_ref()
+                .is_some_and(|calls| !calls.is_empty())
+    }
+}
+
+impl Choice {
+    fn is_aborted(&self) -> bool {
+        self.finish_reason
+            .as_ref()
+            .is_some_and(|reason| reason == "abort")
     }
 
-    fn read(self, answer: &mut Answer) {
+    /// Returns whether the choice carries token IDs, completion text or a non-empty delta.
+    fn has_output(&self) -> bool {
+        let has_ids = self.token_ids.as_ref().is_some_and(|ids| !ids.is_empty());
+        has_ids
+            || has_text(self.text.as_deref())
+            || self.delta.as_ref().is_some_and(Delta::has_output)
+    }
+
+    /// Appends the choice's reasoning, text, tool calls and token IDs to `completion`.
+    fn read(self, completion: &mut Answer) {
         if let Some(delta) = self.delta.or(self.message) {
-            answer.reasoning(
-                delta
-                    .reasoning_content
-                    .or(delta.reasoning)
-                    .as_deref()
-                    .unwrap_or_default(),
-            );
-            answer.content(delta.content.as_deref().unwrap_or_default());
-            for (at, call) in delta.tool_calls.into_iter().flatten().enumerate() {
+            let reasoning = delta.reasoning_content.or(delta.reasoning);
+            completion.reasoning(reasoning.as_deref().unwrap_or_default());
+            completion.content(delta.content.as_deref().unwrap_or_default());
+
+            for (position, call) in delta.tool_calls.into_iter().flatten().enumerate() {
                 let (name, arguments) = call
                     .function
                     .map_or((None, None), |function| (function.name, function.arguments));
-                answer.tool_call(&ToolCallDelta {
-                    index: call.index.unwrap_or(at),
+                completion.tool_call(&ToolCallDelta {
+                    index: call.index.unwrap_or(position),
                     id: call.id,
                     name,
                     arguments,
                 });
             }
         }
-        answer.content(self.text.as_deref().unwrap_or_default());
-        answer.token_ids(self.token_ids.as_deref().unwrap_or_default());
+
+        completion.content(self.text.as_deref().unwrap_or_default());
+        completion.token_ids(self.token_ids.as_deref().unwrap_or_default());
+
         if self.finish_reason.is_some() {
-            answer.finish();
+            completion.finish();
         }
     }
 }

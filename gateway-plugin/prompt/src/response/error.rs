@@ -1,13 +1,13 @@
-//! The HTTP status that an error inside a successful response stands for.
+//! Maps an error that is reported inside a successful response to the equivalent HTTP status.
 //!
-//! Engines send the head of a stream before their scheduler has seen the request. So a full queue or an invalid prompt
-//! arrives as an event.
+//! Engines send the response headers of a stream before their scheduler sees the request. A full queue or an invalid
+//! prompt is therefore reported as an event in a stream with status 200.
 
 use crate::request::json::{Document, Json};
 
-/// Names of errors without a number: the `type` in [Anthropic's API](https://docs.anthropic.com/en/api/errors), and the
-/// `code` in OpenAI's responses API.
-const NAMES: [(&[&str], u16); 4] = [
+/// The status for each symbolic error name. The name is the `type` in [Anthropic's
+/// API](https://docs.anthropic.com/en/api/errors), and the `code` in OpenAI's Responses API.
+const STATUS_BY_NAME: [(&[&str], u16); 4] = [
     (
         &[
             "invalid_request_error",
@@ -21,20 +21,35 @@ const NAMES: [(&[&str], u16); 4] = [
     (&["overloaded_error", "server_is_overloaded"], 503),
 ];
 
-/// Returns the status of an event or a body that reports an error: 400 to 599, and 500 if it states none.
+/// Returns the HTTP status, from 400 to 599, for an event or body that reports an error. Defaults to 500.
 pub(super) fn status(event: &[u8]) -> u16 {
-    let document = Document::of(event);
+    let document = Document::scan(event);
     let root = document.root().first();
-    let [error, response, meta] = root.fields(["error", "response", "meta_info"]);
-    let ([in_response], [finish]) = (response.fields(["error"]), meta.fields(["finish_reason"]));
-    // Older engines send the error object itself.
-    let error = error.or(in_response).or(finish).or(root);
-    let [code, status_code, kind] = error.fields(["code", "status_code", "type"]);
-    let number = |json: Json<'_>| Some(json.number()? as u16).filter(|it| (400..600).contains(it));
-    let named = |json: Json<'_>| Some(NAMES.iter().find(|(names, _)| json.is_any(names))?.1);
-    (number(code).or(number(status_code)))
-        .or_else(|| named(code).or(named(kind)))
+
+    // Each API nests the error differently. Older engines send the error object at the top level.
+    let [error, response, meta_info] = root.fields(["error", "response", "meta_info"]);
+    let [response_error] = response.fields(["error"]);
+    let [finish_reason] = meta_info.fields(["finish_reason"]);
+    let error = error.or(response_error).or(finish_reason).or(root);
+
+    let [code, status_code, error_type] = error.fields(["code", "status_code", "type"]);
+    status_from_number(code)
+        .or_else(|| status_from_number(status_code))
+        .or_else(|| status_from_name(code))
+        .or_else(|| status_from_name(error_type))
         .unwrap_or(500)
+}
+
+fn status_from_number(value: Json<'_>) -> Option<u16> {
+    let status = value.number()? as u16;
+    (400..600).contains(&status).then_some(status)
+}
+
+fn status_from_name(value: Json<'_>) -> Option<u16> {
+    let (_, status) = STATUS_BY_NAME
+        .iter()
+        .find(|(names, _)| value.is_any(names))?;
+    Some(*status)
 }
 
 #[cfg(test)]

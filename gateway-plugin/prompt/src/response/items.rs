@@ -1,14 +1,15 @@
-//! Events and bodies of the responses API and of the messages API.
+//! Parses responses of OpenAI's Responses API and Anthropic's Messages API.
 //!
-//! A stream of the responses API ends with an event that contains the whole response, so its other events are not read.
-//! The messages API has no final event of this kind.
+//! A Responses API stream ends with an event that contains the whole response, so output is collected only from that
+//! event. The Messages API has no such event, so its output is assembled from the deltas.
 
 use serde_json::Value;
 
-use super::Part;
+use super::EventSummary;
 use crate::request::Answer;
 use crate::request::json::Document;
 
+/// Returns a string field, or an empty string if the field is missing.
 fn text<'a>(value: &'a Value, field: &str) -> &'a str {
     value.get(field).and_then(Value::as_str).unwrap_or_default()
 }
@@ -17,126 +18,123 @@ fn number(value: &Value, field: &str) -> Option<u64> {
     value.get(field)?.as_u64()
 }
 
-/// Returns whether an event is an error. Engines build these APIs on the chat API, and can pass on
-/// its errors unchanged.
+/// Returns whether an event reports an error. Engines implement both APIs on top of the chat API, and may pass on
+/// errors in that API's format.
 fn is_error(event: &Value) -> bool {
     event.get("error").is_some_and(|error| !error.is_null())
         || [text(event, "type"), text(event, "object")].contains(&"error")
 }
 
-/// Returns the ID of the response in an event or a body of the responses API.
+/// Returns the response ID from a Responses API event or body.
 pub(super) fn response_id(event: &[u8]) -> Option<String> {
-    let document = Document::of(event);
+    let document = Document::scan(event);
     let [response] = document.root().fields(["response"]);
     let [id] = response.or(document.root()).fields(["id"]);
     id.string().map(Into::into)
 }
 
-/// Reads an event or a body of the responses API.
-pub(super) fn response(event: &Value, answer: &mut Answer) -> Part {
-    let kind = text(event, "type");
-    let whole = match kind {
+/// Reads a Responses API event or body. Appends any finished output to `completion`, and returns the status and usage.
+pub(super) fn read_responses_event(event: &Value, completion: &mut Answer) -> EventSummary {
+    let event_type = text(event, "type");
+    let has_error = event_type == "response.failed" || is_error(event);
+
+    let final_response = match event_type {
         "response.completed" | "response.incomplete" => event.get("response"),
-        "" => Some(event).filter(|event| event.get("output").is_some()),
+        // A non-streaming body is the response itself.
+        "" if event.get("output").is_some() => Some(event),
         _ => None,
     };
-    let has_error = kind == "response.failed" || is_error(event);
-    let Some(whole) = whole else {
-        return Part {
-            has_begun: kind.ends_with(".delta"),
-            has_output: kind.ends_with(".delta"),
+    let Some(response) = final_response else {
+        let is_delta = event_type.ends_with(".delta");
+        return EventSummary {
+            has_begun: is_delta,
+            has_output: is_delta,
             has_error,
-            ..Part::default()
+            ..EventSummary::default()
         };
     };
-    let items = whole.get("output").and_then(Value::as_array);
-    items
-        .into_iter()
-        .flatten()
-        .for_each(|item| answer.item(item));
-    if text(whole, "status") == "completed" {
-        answer.finish();
+
+    for item in response["output"].as_array().into_iter().flatten() {
+        completion.push_item(item);
     }
-    let usage = whole.get("usage");
-    let cached_tokens =
-        usage.and_then(|usage| number(usage.get("input_tokens_details")?, "cached_tokens"));
-    let prompt_tokens = usage.and_then(|usage| number(usage, "input_tokens"));
-    Part {
-        is_aborted: matches!(text(whole, "status"), "incomplete" | "cancelled"),
+
+    let status = text(response, "status");
+    if status == "completed" {
+        completion.finish();
+    }
+
+    let usage = &response["usage"];
+    EventSummary {
+        is_aborted: matches!(status, "incomplete" | "cancelled"),
         has_finish_reason: false,
         has_begun: true,
         has_output: false,
-        has_error: has_error || text(whole, "status") == "failed",
-        prompt_tokens,
-        cached_tokens,
-        output_tokens: usage.and_then(|usage| number(usage, "output_tokens")),
+        has_error: has_error || status == "failed",
+        prompt_tokens: number(usage, "input_tokens"),
+        cached_tokens: number(&usage["input_tokens_details"], "cached_tokens"),
+        output_tokens: number(usage, "output_tokens"),
     }
 }
 
-/// Reads an event or a body of the messages API.
-pub(super) fn message(event: &Value, answer: &mut Answer) -> Part {
-    let mut part = Part {
+/// Reads a Messages API event or body. Appends its output to `completion`, and returns the status and usage.
+pub(super) fn read_messages_event(event: &Value, completion: &mut Answer) -> EventSummary {
+    let mut usage = &event["usage"];
+    let mut summary = EventSummary {
         has_begun: true,
         has_error: is_error(event),
-        // The number in `message_start` is a placeholder, and is not read.
-        output_tokens: event
-            .get("usage")
-            .and_then(|usage| number(usage, "output_tokens")),
-        ..Part::default()
+        // Only the top-level usage has a real output count. The one nested in `message_start` is a placeholder.
+        output_tokens: number(usage, "output_tokens"),
+        ..EventSummary::default()
     };
-    let mut reported = event.get("usage");
+
     match text(event, "type") {
         "message_start" => {
-            part.has_begun = false;
-            reported = event
-                .get("message")
-                .and_then(|message| message.get("usage"));
+            summary.has_begun = false;
+            usage = &event["message"]["usage"];
         }
         "content_block_start" => {
-            let content = event.get("content_block").unwrap_or(&Value::Null);
-            // A server can open an empty block of text before it has a token.
-            part.has_begun = text(content, "type") != "text" || !text(content, "text").is_empty();
-            answer.item(content);
+            let block = &event["content_block"];
+            // A server may open an empty text block before it generates the first token.
+            summary.has_begun = text(block, "type") != "text" || !text(block, "text").is_empty();
+            completion.push_item(block);
         }
         "content_block_delta" => {
-            part.has_output = true;
-            let delta = event.get("delta").unwrap_or(&Value::Null);
-            match text(delta, "type") {
-                "text_delta" => answer.continue_item("text", text(delta, "text")),
-                "thinking_delta" => answer.continue_item("thinking", text(delta, "thinking")),
-                "input_json_delta" => answer.continue_item("input", text(delta, "partial_json")),
-                // These are not part of the text view.
-                "signature_delta" | "citations_delta" => {}
-                _ => answer.close(),
-            }
+            summary.has_output = true;
+            append_block_delta(&event["delta"], completion);
         }
-        "message_delta"
-            if event
-                .get("delta")
-                .is_some_and(|delta| !text(delta, "stop_reason").is_empty()) =>
-        {
-            answer.finish()
-        }
+        "message_delta" if !text(&event["delta"], "stop_reason").is_empty() => completion.finish(),
+        // A non-streaming body.
         "message" => {
-            part.is_aborted = text(event, "stop_reason").is_empty();
-            let blocks = event.get("content").and_then(Value::as_array);
-            blocks
-                .into_iter()
-                .flatten()
-                .for_each(|content| answer.item(content));
-            answer.finish();
+            summary.is_aborted = text(event, "stop_reason").is_empty();
+            for block in event["content"].as_array().into_iter().flatten() {
+                completion.push_item(block);
+            }
+            completion.finish();
         }
+        _ => summary.has_begun = false,
+    }
 
-        _ => part.has_begun = false,
+    // In this API, `input_tokens` excludes the tokens that were read from or written to the cache.
+    summary.cached_tokens = number(usage, "cache_read_input_tokens");
+    let cache_reads = summary.cached_tokens.unwrap_or(0);
+    let cache_writes = number(usage, "cache_creation_input_tokens").unwrap_or(0);
+    summary.prompt_tokens = number(usage, "input_tokens").map(|input| {
+        input
+            .saturating_add(cache_reads)
+            .saturating_add(cache_writes)
+    });
+
+    summary
+}
+
+/// Appends a delta to the current content block. An unknown delta type ends the collection of output.
+fn append_block_delta(delta: &Value, completion: &mut Answer) {
+    match text(delta, "type") {
+        "text_delta" => completion.continue_item("text", text(delta, "text")),
+        "thinking_delta" => completion.continue_item("thinking", text(delta, "thinking")),
+        "input_json_delta" => completion.continue_item("input", text(delta, "partial_json")),
+        // Signatures and citations are not part of the hashed prompt.
+        "signature_delta" | "citations_delta" => {}
+        _ => completion.close(),
     }
-    if let Some(usage) = reported {
-        part.cached_tokens = number(usage, "cache_read_input_tokens");
-        let created = number(usage, "cache_creation_input_tokens").unwrap_or(0);
-        part.prompt_tokens = number(usage, "input_tokens").map(|input| {
-            input
-                .saturating_add(part.cached_tokens.unwrap_or(0))
-                .saturating_add(created)
-        });
-    }
-    part
 }

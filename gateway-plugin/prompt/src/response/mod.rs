@@ -1,7 +1,8 @@
-//! [`Output`]: reads the text, the token ids and the reported usage of responses.
+//! [`Output`] observes a response as it streams, and extracts the generated output, the token usage and any error.
 //!
-//! Engines send many forms of valid responses. If a part cannot be read, the text after it is ignored. The effect
-//! on coverage is in [`crate::Lease`].
+//! The router uses the output to predict the conversation's next turn, and the errors to decide on retries. Engines
+//! send many forms of valid responses, so parsing never fails. If an event cannot be parsed, the output from that point
+//! on is no longer collected, but its tokens are still counted.
 
 mod chunks;
 mod error;
@@ -22,60 +23,60 @@ pub use self::sse::{Overlong, SseParser};
 use crate::request::json::has_small_tree;
 use crate::request::{Answer, Api, Request, Work};
 
-/// Maximum size of a non-streaming response, in bytes. The text of a larger one is ignored.
-const PIECE_BYTES_MAX: usize = 16 << 20;
+/// The largest non-streaming body that is buffered, in bytes. The output of a larger body is not collected.
+const BODY_BYTES_MAX: usize = 16 << 20;
 
 /// Token counts that a worker reports.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Usage {
-    /// Tokens of the prompt; 0 if the worker does not report them.
+    /// The number of prompt tokens, or 0 if the worker does not report it.
     pub prompt_tokens: u64,
-    /// Tokens of the prompt that were cached; `None` if the worker does not report them.
+    /// The number of prompt tokens served from the cache, or `None` if the worker does not report it.
     pub cached_tokens: Option<u64>,
 }
 
-/// The forms in which an engine refuses a request, besides a status for overload. They count as status 503.
+/// The ways in which an engine refuses a request without using an overload status. Each is treated as status 503.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Refusals {
-    /// Parts of the messages of errors with status 500.
+    /// Substrings that identify a refusal in the message of a status 500 error.
     pub messages: &'static [&'static str],
-    /// Whether a success is one if it is unfinished and has no output.
+    /// Whether a successful but unfinished response without any output is a refusal.
     pub can_be_empty: bool,
 }
 
-/// Contents of an event or a body, besides its text.
+/// The status and usage reported by one stream event, or by a whole non-streaming body.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-struct Part {
-    /// Whether the engine has computed the prompt.
+struct EventSummary {
+    /// Whether the event shows that the engine finished the prefill.
     has_begun: bool,
-    /// Whether it contains generated text.
+    /// Whether the event contains generated output.
     has_output: bool,
     has_error: bool,
-    /// Whether it ends a request that the engine has not finished, without an error.
+    /// Whether the engine ended the request early, without reporting an error.
     is_aborted: bool,
-    /// Whether it is a chunk with a `finish_reason`.
+    /// Whether the event is a chunk with a `finish_reason`.
     has_finish_reason: bool,
     prompt_tokens: Option<u64>,
     cached_tokens: Option<u64>,
     output_tokens: Option<u64>,
 }
 
-/// The received part of a response.
+/// An incremental reader for one response body.
 #[derive(Debug, Default)]
 pub struct Output {
-    /// `None`: a chat API.
+    /// The response's API. With `None`, events are parsed as chat chunks.
     api: Option<Api>,
     refusals: Refusals,
     has_finish_reason: bool,
-    /// State of a response of SGLang's native API.
+    /// The parser state for SGLang's native API.
     generation: Generation,
     format: Format,
-    answer: Answer,
+    completion: Answer,
     usage: Option<Usage>,
     /// `None` if the tokens cannot be counted. Boxed, because an `Output` is moved often.
     meter: Option<Box<TokenMeter>>,
     output_events: u64,
-    /// ID of a response of the responses API, until it is taken.
+    /// The response ID in the Responses API, until [`Self::take_id`] takes it.
     id: Option<String>,
     has_id: bool,
     has_begun: bool,
@@ -84,22 +85,23 @@ pub struct Output {
     is_partial: bool,
 }
 
-/// Form of a response body.
+/// The framing of a response body, with its parser state.
 #[derive(Debug, Default)]
 enum Format {
-    /// No byte has arrived.
+    /// Nothing but whitespace has arrived yet.
     #[default]
     Unknown,
     Events(SseParser),
-    /// The received part of a JSON body.
-    Piece(Vec<u8>),
+    /// A non-streaming JSON body, buffered until it ends.
+    Json(Vec<u8>),
     /// The rest of the body is not read.
     Ignored,
 }
 
 impl Output {
-    /// Creates a reader for a response of this API.
+    /// Creates a reader for a response in the format of `api`.
     #[must_use]
+    #[deprecated = "later:of->for_api"]
     pub fn of(api: Api) -> Self {
         Self {
             api: Some(api),
@@ -122,14 +124,14 @@ impl Output {
         }
     }
 
-    /// Makes it recognize the refusals of an engine.
+    /// Sets the engine-specific refusals that the reader recognizes.
     #[must_use]
     pub const fn with_refusals(mut self, refusals: Refusals) -> Self {
         self.refusals = refusals;
         self
     }
 
-    /// Returns whether an event or the body of an error has the message of a refusal.
+    /// Returns whether an error event or error body contains one of the engine's refusal messages.
     #[must_use]
     pub fn is_refusal(&self, data: &[u8]) -> bool {
         let contains = |text: &&str| memchr::memmem::find(data, text.as_bytes()).is_some();
@@ -145,125 +147,146 @@ impl Output {
         }
     }
 
-    /// Reads a part of the body. `is_last` states that the body ends with it.
+    /// Reads the next piece of the body. If `is_last` is set, a JSON body that arrives in one piece is parsed without
+    /// copying it.
     pub fn read(&mut self, data: &[u8], is_last: bool) {
         if let Some(meter) = &mut self.meter {
             meter.read(data);
         }
 
         if let Format::Unknown = self.format {
-            // A stream of events never starts with a brace or a bracket, whatever its content type.
+            // Detect the framing from the data instead of the content type. An event stream never starts with a brace
+            // or a bracket.
             self.format = match data.trim_ascii_start().first() {
                 None => return,
-                Some(b'{' | b'[') => Format::Piece(Vec::new()),
+                Some(b'{' | b'[') => Format::Json(Vec::new()),
                 Some(_) => Format::Events(SseParser::default()),
             };
         }
+
         match &mut self.format {
             Format::Unknown | Format::Ignored => self.has_begun = true,
             Format::Events(_) => {
-                self.events(|parser, on_event| parser.feed(data, on_event).is_ok())
+                self.parse_events(|parser, on_event| parser.feed(data, on_event).is_ok())
             }
-            Format::Piece(before) if is_last && before.is_empty() => {
-                self.event(data);
+            Format::Json(buffer) if is_last && buffer.is_empty() => {
+                self.on_event(data);
                 self.format = Format::Ignored;
             }
-            Format::Piece(before) if before.len() + data.len() > PIECE_BYTES_MAX => self.give_up(),
-            Format::Piece(before) => {
-                before.extend_from_slice(data);
+            Format::Json(buffer) if buffer.len() + data.len() > BODY_BYTES_MAX => self.give_up(),
+            Format::Json(buffer) => {
+                buffer.extend_from_slice(data);
                 self.has_begun = true;
             }
         }
     }
 
-    /// Reads what is left when the body ends.
+    /// Parses any buffered data. Call this when the body ends.
     pub fn end(&mut self) {
         match std::mem::take(&mut self.format) {
-            Format::Piece(piece) => self.event(&piece),
+            Format::Json(buffer) => self.on_event(&buffer),
             Format::Events(parser) => {
                 self.format = Format::Events(parser);
-                self.events(|parser, on_event| parser.finish(on_event).is_ok());
+                self.parse_events(|parser, on_event| parser.finish(on_event).is_ok());
             }
             Format::Unknown | Format::Ignored => {}
         }
         self.format = Format::Ignored;
     }
 
-    fn events(&mut self, parse: impl FnOnce(&mut SseParser, &mut dyn FnMut(&[u8])) -> bool) {
+    /// Runs `parse` on the SSE parser, and handles each event that it completes. Stops collecting output if `parse`
+    /// returns `false`.
+    fn parse_events(&mut self, parse: impl FnOnce(&mut SseParser, &mut dyn FnMut(&[u8])) -> bool) {
+        // Move the parser out, so that the callback can borrow `self`.
         let Format::Events(mut parser) = std::mem::take(&mut self.format) else {
             return;
         };
-        let is_sound = parse(&mut parser, &mut |event| self.event(event));
+        let succeeded = parse(&mut parser, &mut |event| self.on_event(event));
         self.format = Format::Events(parser);
-        if !is_sound {
+
+        if !succeeded {
             self.give_up();
         }
     }
 
-    fn event(&mut self, data: &[u8]) {
+    /// Handles the data of one stream event, or a whole non-streaming body.
+    fn on_event(&mut self, data: &[u8]) {
         match data.trim_ascii() {
             b"" => {}
-            b"[DONE]" => {
-                self.is_done = true;
-                // vLLM leaves out the chunk of an abort if there was no token.
-                let has_chunks = matches!(self.api, Some(Api::Chat | Api::Completions));
-                if has_chunks && !self.has_finish_reason && !self.is_partial {
-                    self.refuse_if_empty();
-                }
-            }
-            data => {
-                let part = self.part(data);
-                self.has_begun |= part.has_begun;
-                self.output_events += u64::from(part.has_output);
-                self.has_finish_reason |= part.has_finish_reason;
-                if part.has_error && self.error_status.is_none() {
-                    let status = error::status(data);
-                    let is_refusal = status == 500 && self.is_refusal(data);
-                    self.error_status = Some(if is_refusal { 503 } else { status });
-                } else if part.is_aborted && part.output_tokens == Some(0) {
-                    self.refuse_if_empty();
-                }
-                if let Some(prompt_tokens) = part.prompt_tokens {
-                    // Some engines report usage with every event, and the cached tokens only once.
-                    let before = self.usage.and_then(|usage| usage.cached_tokens);
-                    self.usage = Some(Usage {
-                        prompt_tokens,
-                        cached_tokens: part.cached_tokens.or(before),
-                    });
-                }
-            }
+            b"[DONE]" => self.on_done(),
+            json => self.on_json(json),
         }
     }
 
+    /// Handles the `[DONE]` marker that ends a stream.
+    fn on_done(&mut self) {
+        self.is_done = true;
+
+        // If vLLM aborts a request before the first token, it ends the stream without a finish reason.
+        let has_chunks = matches!(self.api, Some(Api::Chat | Api::Completions));
+        if has_chunks && !self.has_finish_reason && !self.is_partial {
+            self.refuse_if_empty();
+        }
+    }
+
+    /// Parses a JSON event or body, and updates the response's progress, error status and usage.
+    fn on_json(&mut self, data: &[u8]) {
+        let summary = self.parse_event(data);
+        self.has_begun |= summary.has_begun;
+        self.output_events += u64::from(summary.has_output);
+        self.has_finish_reason |= summary.has_finish_reason;
+
+        if summary.has_error && self.error_status.is_none() {
+            let status = error::status(data);
+            let is_refusal = status == 500 && self.is_refusal(data);
+            self.error_status = Some(if is_refusal { 503 } else { status });
+        } else if summary.is_aborted && summary.output_tokens == Some(0) {
+            self.refuse_if_empty();
+        }
+
+        if let Some(prompt_tokens) = summary.prompt_tokens {
+            // Some engines report usage with every event, but the cached tokens only once.
+            let earlier_cached_tokens = self.usage.and_then(|usage| usage.cached_tokens);
+            self.usage = Some(Usage {
+                prompt_tokens,
+                cached_tokens: summary.cached_tokens.or(earlier_cached_tokens),
+            });
+        }
+    }
+
+    /// Treats an aborted response without output as status 503, if the engine refuses requests that way.
     fn refuse_if_empty(&mut self) {
         if self.refusals.can_be_empty && self.output_events == 0 {
             self.error_status.get_or_insert(503);
         }
     }
 
-    fn part(&mut self, data: &[u8]) -> Part {
+    /// Parses an event in the format of the response's API, collects its output, and returns its status and usage.
+    fn parse_event(&mut self, data: &[u8]) -> EventSummary {
         self.find_id(data);
-        // A response can repeat any JSON of its request.
-        let tree =
-            || serde_json::from_slice::<Value>(Some(data).filter(|it| has_small_tree(it))?).ok();
-        let part = match self.api {
+
+        let summary = match self.api {
             None | Some(Api::Chat | Api::Completions | Api::VllmGenerate) => {
                 let chunk = serde_json::from_slice::<Chunk>(data).ok();
-                chunk.map(|chunk| chunk.read(&mut self.answer))
+                chunk.map(|chunk| chunk.read(&mut self.completion))
             }
-            Some(Api::Responses) => tree().map(|event| items::response(&event, &mut self.answer)),
-            Some(Api::Messages) => tree().map(|event| items::message(&event, &mut self.answer)),
-            Some(Api::SglangGenerate) => Some(self.generation.read(data, &mut self.answer)),
+            Some(Api::Responses) => parse_tree(data)
+                .map(|event| items::read_responses_event(&event, &mut self.completion)),
+            Some(Api::Messages) => parse_tree(data)
+                .map(|event| items::read_messages_event(&event, &mut self.completion)),
+            Some(Api::SglangGenerate) => Some(self.generation.read(data, &mut self.completion)),
         };
-        part.unwrap_or_else(|| {
-            self.answer.close();
+
+        // An unreadable event leaves a gap in the output, so stop collecting. The usage may still be readable.
+        summary.unwrap_or_else(|| {
+            self.completion.close();
             self.is_partial = true;
             serde_json::from_slice::<UsageOnly>(data)
-                .map_or_else(|_| Part::default(), UsageOnly::read)
+                .map_or_else(|_| EventSummary::default(), UsageOnly::read)
         })
     }
 
-    /// Looks for the ID of a response of the responses API in an event or a body, which can be incomplete.
+    /// Looks for the response ID in a Responses API event or body, which may be truncated.
     fn find_id(&mut self, data: &[u8]) {
         if self.api == Some(Api::Responses) && !self.has_id {
             self.id = items::response_id(data);
@@ -271,33 +294,34 @@ impl Output {
         }
     }
 
-    /// Returns the memory for the parts that were read, in bytes.
+    /// Returns the memory used by buffered data and collected output, in bytes.
     #[must_use]
     pub fn memory_bytes(&self) -> usize {
-        let unread = match &self.format {
-            Format::Piece(piece) => piece.capacity(),
+        let buffered_bytes = match &self.format {
+            Format::Json(buffer) => buffer.capacity(),
             Format::Events(parser) => parser.memory_bytes(),
             Format::Unknown | Format::Ignored => 0,
         };
-        unread + self.answer.memory_bytes()
+        buffered_bytes + self.completion.memory_bytes()
     }
 
-    /// Stops collecting the text, and frees the parts that are incomplete. Tokens are still counted.
+    /// Stops collecting output and frees the buffered data. Tokens are still counted.
+    #[deprecated = "later:give_up->stop_collecting"]
     pub fn give_up(&mut self) {
-        if let Format::Piece(start) = std::mem::replace(&mut self.format, Format::Ignored) {
+        if let Format::Json(start) = std::mem::replace(&mut self.format, Format::Ignored) {
             self.find_id(&start);
         }
         self.is_partial = true;
-        self.answer.close();
+        self.completion.close();
     }
 
-    /// Returns the ID by which later requests can refer to the response, once.
+    /// Takes the ID that later requests can use to refer to this response. Returns it only once.
     pub const fn take_id(&mut self) -> Option<String> {
         self.id.take()
     }
 
-    /// Returns whether the engine has generated a token. Comments, pings and the events that engines
-    /// send before they compute do not count.
+    /// Returns whether the engine has generated a token. Comments, pings and events sent before the prefill do not
+    /// count.
     #[must_use]
     pub const fn has_begun(&self) -> bool {
         self.has_begun
@@ -315,13 +339,13 @@ impl Output {
         self.error_status.is_some()
     }
 
-    /// Returns the HTTP status that the first such error stands for, from 400 to 599.
+    /// Returns the HTTP status, from 400 to 599, that corresponds to the first error in the response.
     #[must_use]
     pub const fn error_status(&self) -> Option<u16> {
         self.error_status
     }
 
-    /// Returns whether the body is not read.
+    /// Returns whether the rest of the body is ignored, apart from token counting.
     #[must_use]
     pub const fn is_ignored(&self) -> bool {
         matches!(self.format, Format::Ignored)
@@ -357,16 +381,27 @@ impl Output {
         self.output_events
     }
 
-    /// Returns the text that was read, without the part of a native stream that can still change.
+    /// Returns the output collected so far. This excludes cumulative SGLang output that a later event may replace.
     #[must_use]
+    #[deprecated = "later:answer->completion"]
     pub const fn answer(&self) -> &Answer {
-        &self.answer
+        &self.completion
     }
 
-    /// Returns the text that was read.
+    /// Returns all collected output.
     #[must_use]
+    #[deprecated = "later:into_answer->into_completion"]
     pub fn into_answer(mut self) -> Answer {
-        self.generation.flush(&mut self.answer);
-        self.answer
+        self.generation.flush(&mut self.completion);
+        self.completion
     }
+}
+
+/// Parses `data` into a JSON tree, unless that would take too much memory. A response can echo arbitrary JSON from its
+/// request, so its structure is untrusted.
+fn parse_tree(data: &[u8]) -> Option<Value> {
+    if !has_small_tree(data) {
+        return None;
+    }
+    serde_json::from_slice(data).ok()
 }

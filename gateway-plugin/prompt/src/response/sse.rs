@@ -1,14 +1,14 @@
-//! A parser of server-sent events with bounded memory.
+//! A parser for server-sent events (SSE) with bounded memory.
 //!
-//! A line or event above [`EVENT_BYTES_MAX`] is an error, so that a stream without line ends cannot fill the memory
-//! (I9).
+//! A line or event larger than [`EVENT_BYTES_MAX`] is an error, so that a stream without line breaks cannot exhaust
+//! memory (I9: memory is bounded).
 
 use super::sse_splitter::{SsePart, SseSplitter};
 
 /// Maximum size of a line, and of the data of an event, in bytes.
 const EVENT_BYTES_MAX: usize = 4 << 20;
 
-/// A line or event has more than 4 MiB. Fault: the sender. The parser cannot be used any further.
+/// The sender exceeded the 4 MiB limit for a line or an event. The parser cannot be used after this error.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Overlong;
 
@@ -20,7 +20,7 @@ pub struct SseParser {
 }
 
 impl SseParser {
-    /// Returns the memory for an incomplete event, in bytes.
+    /// Returns the size of the buffer for the current event, in bytes.
     pub(super) const fn memory_bytes(&self) -> usize {
         self.event.data.capacity()
     }
@@ -55,6 +55,7 @@ struct EventBuffer {
 }
 
 impl EventBuffer {
+    /// Buffers event data, and passes it to `on_event` when the event ends. Ignores everything after an overflow.
     fn push(&mut self, part: SsePart<'_>, on_event: &mut dyn FnMut(&[u8])) {
         if self.has_overflowed {
             return;

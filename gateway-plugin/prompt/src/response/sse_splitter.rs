@@ -1,4 +1,4 @@
-//! [`SseSplitter`]: finds the data and the boundaries of
+//! [`SseSplitter`] finds the data and the boundaries of
 //! [server-sent events](https://html.spec.whatwg.org/multipage/server-sent-events.html#event-stream-interpretation).
 //!
 //! The splitter buffers nothing, so it works for events of any size. [`SseParser`](super::SseParser) collects its output
@@ -85,11 +85,13 @@ impl SseSplitter {
         self.line_bytes == 0 && self.event == EventProgress::Nothing && !self.after_return
     }
 
-    /// Returns whether any event has had an `id` field.
+    /// Returns whether any event so far had an `id` field.
     pub(super) const fn has_event_ids(&self) -> bool {
         self.has_event_ids
     }
 
+    /// Processes more bytes of the current line: first the field name, then the value, which is emitted for `data`
+    /// fields. `bytes` contains no line break.
     fn extend_line(&mut self, mut bytes: &[u8], emit: &mut impl FnMut(SsePart<'_>)) {
         while self.position == Position::FieldName
             && let Some((&byte, rest)) = bytes.split_first()
@@ -116,6 +118,7 @@ impl SseSplitter {
         }
     }
 
+    /// Handles a complete field name. A `data` field starts or continues the event's data, and other lines are skipped.
     fn end_field_name(&mut self, emit: &mut impl FnMut(SsePart<'_>)) {
         let name = &self.name[..self.line_bytes];
         if name != b"data" {
@@ -135,6 +138,7 @@ impl SseSplitter {
         self.position = Position::DataStart;
     }
 
+    /// Handles a line break. An empty line ends the event.
     fn end_line(&mut self, emit: &mut impl FnMut(SsePart<'_>)) {
         if self.line_bytes == 0 {
             return self.end_event(emit);

@@ -1,10 +1,11 @@
-//! [`Document`]: JSON with bitmaps of its structure, which one pass with SIMD creates.
+//! [`Document`] indexes the structure of a JSON text in a single SIMD pass.
 //!
-//! Readers find the end of a value in the bitmaps, so the bytes of a text are read again only to hash them. The method
-//! is the first stage of simdjson ([Langdale and Lemire, 2019](https://arxiv.org/abs/1902.08318), 3.1). Its list of
-//! positions can be four times as large as the body, while the bitmaps always have 3/8 of its size.
+//! The index consists of bitmaps with one bit per input byte. Readers use them to jump to the end of a value, so string
+//! contents are read a second time only for hashing. The technique is the first stage of simdjson ([Langdale and
+//! Lemire, 2019](https://arxiv.org/abs/1902.08318), section 3.1). simdjson then builds a position list, which can be
+//! four times as large as the body. We keep the bitmaps instead, which always take 3/8 of the body size.
 //!
-//! All functions accept any bytes. They do not recurse, and their time is linear.
+//! All functions accept arbitrary bytes, run in linear time, and never recurse.
 
 use std::ops::Range;
 
@@ -13,42 +14,44 @@ use fearless_simd::{Level, dispatch, u8x64};
 
 use super::Json;
 
-/// Bytes that one [`Marks`] describes.
+/// The number of input bytes that one [`Marks`] describes.
 const CHUNK_BYTES: usize = 64;
-/// Bits at odd positions.
-const ODD: u64 = 0xAAAA_AAAA_AAAA_AAAA;
+/// A mask of all odd bit positions.
+const ODD_BITS: u64 = 0xAAAA_AAAA_AAAA_AAAA;
 
-/// JSON and its structure.
+/// A JSON text and its structural index.
 #[derive(Debug)]
 pub(crate) struct Document<'a> {
     pub(super) bytes: &'a [u8],
     marks: Vec<Marks>,
 }
 
-/// One bit for each byte of a chunk.
+/// The bitmaps for one chunk, with one bit per byte.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 struct Marks {
     /// Quotes that are not escaped.
     quotes: u64,
     /// Brackets and braces outside of strings.
     brackets: u64,
-    /// Bytes that the canonical form lacks: whitespace outside of strings, and `u` or `/` after a backslash.
-    optional: u64,
+    /// Bytes that canonicalization may remove: whitespace outside of strings, and `u` or `/` after a backslash.
+    noncanonical: u64,
 }
 
 impl<'a> Document<'a> {
-    /// Finds the structure of a body.
-    pub(crate) fn of(body: &'a [u8]) -> Self {
+    /// Builds the structural index of `body`.
+    pub(crate) fn scan(body: &'a [u8]) -> Self {
         // Engines use Python's parser, which skips a byte order mark.
         let bytes = body.strip_prefix(b"\xef\xbb\xbf").unwrap_or(body);
         let bytes = bytes.trim_ascii();
-        // Positions have 32 bits. The rest of a larger body counts as missing.
+
+        // Offsets are stored in 32 bits, so anything beyond 4 GiB is ignored.
         let bytes = &bytes[..bytes.len().min(u32::MAX as usize)];
+
         let marks = dispatch!(Level::new(), simd => scan(simd, bytes));
         Self { bytes, marks }
     }
 
-    /// Creates a document that is empty, or one string without escapes.
+    /// Creates a document without an index. `json` must be empty, or a single string without escapes.
     pub(in crate::request) const fn literal(json: &'a str) -> Self {
         Self {
             bytes: json.as_bytes(),
@@ -61,7 +64,7 @@ impl<'a> Document<'a> {
         Json::new(self, 0..self.bytes.len())
     }
 
-    /// Returns the position after the value at the start of `range`. A value without an end takes the whole range.
+    /// Returns the end offset of the value that starts `range`. An unterminated value extends to the end of the range.
     #[inline(always)]
     pub(super) fn value_end(&self, range: Range<usize>) -> usize {
         let inside = range.start + 1..range.end;
@@ -75,12 +78,16 @@ impl<'a> Document<'a> {
         }
     }
 
+    /// Returns the offset just past the closing bracket of an array or object. `inside` starts after the opening
+    /// bracket.
     #[inline(never)]
     fn container_end(&self, mut inside: Range<usize>) -> usize {
         let mut depth = 1_usize;
         while let Some(bracket) = self.next(inside.clone(), |marks| marks.brackets) {
             inside.start = bracket + 1;
-            // Only `[` and `{` have this bit. A branch on the kind of bracket would be unpredictable.
+
+            // Bit 1 is set in `[` and `{` but not in `]` and `}`, so this adds or subtracts 1 without an unpredictable
+            // branch.
             depth = depth + usize::from(self.bytes[bracket] & 2) - 1;
             if depth == 0 {
                 return inside.start;
@@ -89,48 +96,55 @@ impl<'a> Document<'a> {
         inside.end
     }
 
-    /// Returns the first byte in `range` that is whitespace outside of strings, or the second byte of `\u` or `\/`.
+    /// Finds the first byte in `range` that is whitespace outside of strings, or the second byte of `\u` or `\/`.
     #[inline]
-    pub(super) fn next_optional(&self, range: Range<usize>) -> Option<usize> {
-        self.next(range, |marks| marks.optional)
+    pub(super) fn next_noncanonical(&self, range: Range<usize>) -> Option<usize> {
+        self.next(range, |marks| marks.noncanonical)
     }
 
-    /// Returns the first position in `range` whose bit is set in a bitmap.
+    /// Returns the first offset in `range` whose bit is set in the selected bitmap.
     #[inline(always)]
     fn next(&self, range: Range<usize>, bitmap: impl Fn(&Marks) -> u64) -> Option<usize> {
         let mut chunk = range.start / CHUNK_BYTES;
         let mut bits = bitmap(self.marks.get(chunk)?) & u64::MAX << (range.start % CHUNK_BYTES);
+
         if bits == 0 {
             let later = self.marks.get(chunk + 1..=range.end / CHUNK_BYTES)?;
             chunk += 1 + later.iter().position(|marks| bitmap(marks) != 0)?;
             bits = bitmap(&self.marks[chunk]);
         }
-        Some(chunk * CHUNK_BYTES + bits.trailing_zeros() as usize).filter(|at| *at < range.end)
+
+        let offset = chunk * CHUNK_BYTES + bits.trailing_zeros() as usize;
+        (offset < range.end).then_some(offset)
     }
 }
 
-/// Returns the length of a number or a word such as `null`.
+/// Returns the length of the number or keyword, such as `null`, at the start of `bytes`.
 #[inline(never)]
 fn word_bytes(bytes: &[u8]) -> usize {
     let is_end = |byte: &u8| matches!(byte, 0..=b' ' | b',' | b']' | b'}' | b'"');
     bytes.iter().position(is_end).unwrap_or(bytes.len())
 }
 
-/// Returns the marks of all chunks. Everything is inlined, so that it is compiled for each instruction set.
+/// Computes the bitmaps of all chunks. Everything is inlined, so that it is compiled once per instruction set.
 #[inline(always)]
 fn scan<S: Simd>(simd: S, bytes: &[u8]) -> Vec<Marks> {
     let (chunks, rest) = bytes.as_chunks::<CHUNK_BYTES>();
-    let (mut scanner, mut marks) = (Scanner::default(), Vec::with_capacity(chunks.len() + 1));
+    let mut scanner = Scanner::default();
+    let mut marks = Vec::with_capacity(chunks.len() + 1);
+
     for chunk in chunks {
         marks.push(scanner.scan(u8x64::from_slice(simd, chunk)));
     }
+
+    // Pad the final partial chunk with spaces.
     let mut last = [b' '; CHUNK_BYTES];
     last[..rest.len()].copy_from_slice(rest);
     marks.push(scanner.scan(u8x64::from_slice(simd, &last)));
     marks
 }
 
-/// The state between two chunks.
+/// The state that carries over from one chunk to the next.
 #[derive(Default)]
 struct Scanner {
     /// 1 if the first byte of the next chunk is escaped.
@@ -140,6 +154,7 @@ struct Scanner {
 }
 
 impl Scanner {
+    /// Computes the bitmaps of the next chunk.
     #[inline(always)]
     fn scan<S: Simd>(&mut self, chunk: u8x64<S>) -> Marks {
         let escaped = self.escaped(chunk.simd_eq(b'\\').to_bitmask());
@@ -147,31 +162,40 @@ impl Scanner {
         let mut marks = Marks {
             quotes,
             brackets: 0,
-            optional: (chunk.simd_eq(b'u') | chunk.simd_eq(b'/')).to_bitmask() & escaped,
+            noncanonical: (chunk.simd_eq(b'u') | chunk.simd_eq(b'/')).to_bitmask() & escaped,
         };
-        // Most chunks of a conversation are within a text.
+
+        // Fast path: most chunks of a conversation lie entirely inside a string.
         if quotes == 0 && self.is_in_string != 0 {
             return marks;
         }
-        // A byte is within a string if an odd number of quotes precedes it.
-        let parity = [1, 2, 4, 8, 16, 32].iter();
-        let in_string = parity.fold(quotes, |bits, by| bits ^ bits << by) ^ self.is_in_string;
+
+        // A byte is inside a string if an odd number of quotes precedes it. A prefix XOR computes that parity.
+        let parity = [1, 2, 4, 8, 16, 32]
+            .iter()
+            .fold(quotes, |bits, shift| bits ^ (bits << shift));
+        let in_string = parity ^ self.is_in_string;
+
+        // Carry the last byte's state into the next chunk, as all zeros or all ones.
         self.is_in_string = 0_u64.wrapping_sub(in_string >> 63);
-        // Brackets and braces differ in one bit.
+
+        // Setting bit 5 turns `[` and `]` into `{` and `}`, which saves two comparisons.
         let braces = chunk | 0x20;
         marks.brackets = (braces.simd_eq(b'{') | braces.simd_eq(b'}')).to_bitmask() & !in_string;
-        marks.optional |= chunk.simd_le(b' ').to_bitmask() & !in_string;
+        marks.noncanonical |= chunk.simd_le(b' ').to_bitmask() & !in_string;
         marks
     }
 
-    /// Returns the bytes that follow an odd number of backslashes.
+    /// Returns a bitmap of the escaped bytes, which are those that follow an odd number of backslashes.
     #[inline(always)]
     fn escaped(&mut self, backslashes: u64) -> u64 {
         let unescaped = backslashes & !self.is_escaped;
-        // In a run of backslashes, the borrow of the subtraction sets every second bit from the start of the run, and
-        // the bit after a run of odd length.
-        let alternating = (unescaped << 1 | ODD).wrapping_sub(unescaped) ^ ODD;
+
+        // The subtraction's borrow ripples through each run of backslashes. It sets every second bit of the run, and
+        // also the bit after a run of odd length.
+        let alternating = (unescaped << 1 | ODD_BITS).wrapping_sub(unescaped) ^ ODD_BITS;
         let escaped = alternating ^ (backslashes | self.is_escaped);
+
         self.is_escaped = (alternating & backslashes) >> 63;
         escaped
     }
@@ -195,8 +219,8 @@ mod tests {
                     is_in_string = !is_in_string;
                 }
                 b'[' | b']' | b'{' | b'}' if !is_in_string => marks.brackets |= bit,
-                ..=b' ' if !is_in_string => marks.optional |= bit,
-                b'u' | b'/' if is_escaped => marks.optional |= bit,
+                ..=b' ' if !is_in_string => marks.noncanonical |= bit,
+                b'u' | b'/' if is_escaped => marks.noncanonical |= bit,
                 _ => {}
             }
             is_escaped = byte == b'\\' && !is_escaped;
@@ -217,7 +241,7 @@ mod tests {
             bytes.extend(runs.into_iter().flat_map(run));
             bytes.resize((bytes.len() + 1).next_multiple_of(CHUNK_BYTES), b'0');
             let expected = reference(&bytes);
-            prop_assert_eq!(&Document::of(&bytes).marks[..expected.len()], &expected[..]);
+            prop_assert_eq!(&Document::scan(&bytes).marks[..expected.len()], &expected[..]);
         }
     }
 }

@@ -1,8 +1,8 @@
-//! [`Json`]: reads JSON in place, without a tree and without validation.
+//! [`Json`] is a lenient, zero-copy JSON reader that neither builds a tree nor validates its input.
 //!
-//! A parser would reject bodies that engines accept (`NaN`, repeated keys, lone surrogates) and the start of a body
-//! that is too large to buffer. Here, any bytes have a meaning, and valid JSON has its usual one. A value is a slice of
-//! the body. Finding the members of an object skips their values by the bitmaps of the [`Document`].
+//! A strict parser would reject bodies that engines accept (`NaN`, duplicate keys, lone surrogates), as well as the
+//! truncated start of a body that is too large to buffer. This reader accepts any bytes, and gives valid JSON its usual
+//! meaning. Each value is a slice of the body, and unneeded values are skipped using the [`Document`]'s index.
 
 mod document;
 mod text;
@@ -13,24 +13,24 @@ use std::ops::Range;
 pub(crate) use self::document::Document;
 pub(crate) use self::text::{Text, WORD_BYTES_MAX};
 
-/// Maximum size of a name, salt or ID that is decoded, in bytes. vLLM accepts salts of up to 1,024 characters.
+/// The longest name, salt or ID that is decoded, in bytes. vLLM accepts salts of up to 1,024 characters.
 const STRING_BYTES_MAX: usize = 4 << 10;
 
-/// Maximum number of values of which a JSON tree is built. One of them takes up to 400 bytes.
+/// The most values that may be parsed into a JSON tree. Each value takes up to 400 bytes of memory.
 const TREE_VALUES_MAX: usize = 100_000;
 
-/// Returns whether a JSON tree of these bytes has a bounded size. That of `[[0],[0],…]` is a hundred times as large as
-/// its text.
+/// Returns whether `json` can be parsed into a tree with bounded memory. The text size alone is a poor guide: the tree
+/// for `[[0],[0],…]` is a hundred times larger than its text.
 pub(crate) fn has_small_tree(json: &[u8]) -> bool {
-    // Strings count, too: the arguments of tool calls are JSON.
+    // Separators inside strings count too, because tool call arguments are strings that contain JSON.
     let mut values = memchr::memchr3_iter(b',', b'[', b'{', json);
     json.len() <= TREE_VALUES_MAX || values.nth(TREE_VALUES_MAX).is_none()
 }
 
-/// The document of missing values.
+/// The document that missing values point to.
 static EMPTY: Document<'static> = Document::literal("");
 
-/// The bytes of a value. A missing value and `null` have none.
+/// A JSON value, stored as a byte range of its document. The range is empty for `null` and for a missing value.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Json<'a> {
     document: &'a Document<'a>,
@@ -39,6 +39,7 @@ pub(crate) struct Json<'a> {
 }
 
 impl<'a> Json<'a> {
+    /// Creates the value at `range`, treating `null` as missing.
     #[inline(always)]
     fn new(document: &'a Document<'a>, range: Range<usize>) -> Self {
         if &document.bytes[range.clone()] == b"null" {
@@ -47,6 +48,7 @@ impl<'a> Json<'a> {
         Self::raw(document, range)
     }
 
+    /// Creates the value at `range`, without special treatment of `null`.
     #[inline]
     const fn raw(document: &'a Document<'a>, range: Range<usize>) -> Self {
         Self {
@@ -66,18 +68,18 @@ impl<'a> Json<'a> {
         &self.document.bytes[self.range()]
     }
 
-    /// Returns the value that starts at a position of [`Self::bytes`]. Here, `null` keeps its bytes.
+    /// Returns the value that starts at `offset` within [`Self::bytes`]. A `null` is returned as is, not as missing.
     #[inline(always)]
-    pub(super) fn value_at(self, at: usize) -> Self {
+    pub(super) fn value_at(self, offset: usize) -> Self {
         let Range { start, end } = self.range();
-        let start = end.min(start + at);
+        let start = end.min(start + offset);
         Self::raw(self.document, start..self.document.value_end(start..end))
     }
 
     /// Returns whether the value has neither whitespace between its tokens nor escapes that could be shorter.
     #[inline]
     pub(super) fn is_canonical(self) -> bool {
-        self.document.next_optional(self.range()).is_none()
+        self.document.next_noncanonical(self.range()).is_none()
     }
 
     pub(crate) const fn is_missing(self) -> bool {
@@ -105,7 +107,7 @@ impl<'a> Json<'a> {
         if self.is_empty() { other } else { self }
     }
 
-    /// Returns the content of a string.
+    /// Returns the contents between the quotes, or `None` if the value is not a string.
     #[inline]
     pub(crate) fn text(self) -> Option<Text<'a>> {
         let rest = self.bytes().strip_prefix(b"\"")?;
@@ -121,7 +123,8 @@ impl<'a> Json<'a> {
         self.text().and_then(|text| text.position(names)).is_some()
     }
 
-    /// Returns a string that names a type, for comparisons. It is empty for other values.
+    /// Returns a short string, such as a type name, in a form that can be compared with literals. Returns an empty
+    /// slice for long strings and other values. `buffer` is scratch space for unescaping.
     #[inline(always)]
     pub(crate) fn word<'b>(self, buffer: &'b mut [u8; WORD_BYTES_MAX]) -> &'b [u8]
     where
@@ -130,11 +133,12 @@ impl<'a> Json<'a> {
         self.text().unwrap_or_default().word(buffer)
     }
 
-    /// Decodes a string that is complete and not empty. A long one is cut off, so that a name cannot take much memory.
+    /// Decodes a complete, non-empty string. Long strings are truncated to bound the memory that a name can take.
     pub(crate) fn string(self) -> Option<Cow<'a, str>> {
         let raw = self.text().filter(|text| !text.is_empty())?.0.bytes();
+
         if raw.len() + 2 != self.bytes().len() {
-            // The body ends within the string, and the start of a name is another name.
+            // The closing quote is missing. A partial name could be mistaken for a different one.
             None
         } else if raw.len() > STRING_BYTES_MAX {
             Some(String::from_utf8_lossy(&raw[..STRING_BYTES_MAX]))
@@ -145,44 +149,43 @@ impl<'a> Json<'a> {
         }
     }
 
-    /// Reads a number as engines do (pydantic), also from a string.
+    /// Parses a number. Numeric strings are accepted too, as in pydantic, which the engines use.
     pub(crate) fn number(self) -> Option<f64> {
         let digits = self.text().map_or(self, |text| text.0).bytes();
         str::from_utf8(digits).ok()?.trim().parse().ok()
     }
 
-    /// Reads a boolean as engines do (pydantic), also from numbers and words.
+    /// Parses a boolean. Numbers and words such as `"yes"` are accepted too, as in pydantic, which the engines use.
     pub(crate) fn flag(self) -> Option<bool> {
         let word = self.text().map_or(self, |text| text.0).bytes().trim_ascii();
-        let is_any = |words: [&str; 5]| {
-            let is_equal = |other: &&str| word.eq_ignore_ascii_case(other.as_bytes());
-            words.iter().any(is_equal)
-        };
-        if is_any(["true", "t", "yes", "y", "on"]) {
+        let is_word = |candidate: &&str| word.eq_ignore_ascii_case(candidate.as_bytes());
+
+        if ["true", "t", "yes", "y", "on"].iter().any(is_word) {
             Some(true)
-        } else if is_any(["false", "f", "no", "n", "off"]) {
+        } else if ["false", "f", "no", "n", "off"].iter().any(is_word) {
             Some(false)
         } else {
             self.number().map(|number| number != 0.0)
         }
     }
 
-    /// Returns the members of an object; none for other values.
+    /// Iterates over an object's members. Other values have none.
     pub(crate) fn members(self) -> Members<'a> {
-        Members(Cursor::inside(if self.is_object() {
+        let object = if self.is_object() {
             self
         } else {
             Self::default()
-        }))
+        };
+        Members(Cursor::inside(object))
     }
 
-    /// Returns the values of some members. Of a repeated key, the last value counts, as in engines.
+    /// Returns the value for each of `names`. If a key is duplicated, the last value wins, as in the engines.
     pub(crate) fn fields<const N: usize>(self, names: [&str; N]) -> [Self; N] {
         self.members().select(&names)
     }
 
-    /// Returns the items of an array. Any other value is its only item, because APIs accept one value in place of a
-    /// list.
+    /// Iterates over an array's items. Any other value is treated as a one-item array, because the APIs accept a single
+    /// value in place of a list.
     pub(crate) fn items(self) -> impl Iterator<Item = Self> {
         let mut cursor = self.cursor();
         std::iter::from_fn(move || cursor.advance().then(|| cursor.value()))
@@ -193,7 +196,8 @@ impl<'a> Json<'a> {
         self.items().next().unwrap_or_default()
     }
 
-    /// Returns each of the [items](Self::items) with its [fields](Self::fields), and skips over each item only once.
+    /// Iterates over the [items](Self::items), each paired with its [fields](Self::fields). Unlike calling those two
+    /// methods, this scans each item only once.
     pub(crate) fn records<const N: usize>(
         self,
         names: [&'static str; N],
@@ -203,18 +207,23 @@ impl<'a> Json<'a> {
             if !cursor.advance() {
                 return None;
             }
+
             let rest = cursor.rest;
             if !rest.is_object() {
                 return Some((cursor.value(), [Self::default(); N]));
             }
+
             let mut members = Members(Cursor::inside(rest));
             let fields = members.select(&names);
+
+            // The member scan stopped at the object's closing brace. Continue just past it.
             cursor = Cursor::inside(members.0.rest);
             let end = cursor.rest.start;
             Some((Self { end, ..rest }, fields))
         })
     }
 
+    /// Returns a cursor before the first of the [items](Self::items).
     fn cursor(self) -> Cursor<'a> {
         if self.is_array() {
             Cursor::inside(self)
@@ -230,15 +239,16 @@ impl Default for Json<'_> {
     }
 }
 
-/// The keys and values of an object.
+/// An iterator over an object's keys and values.
 pub(crate) struct Members<'a>(Cursor<'a>);
 
 impl<'a> Members<'a> {
-    /// Returns whether the iteration has reached the closing brace. Otherwise the object is cut off or invalid.
+    /// Returns whether iteration stopped at the closing brace. If not, the object is truncated or invalid.
     pub(crate) fn is_closed(&self) -> bool {
         self.0.rest.bytes().starts_with(b"}")
     }
 
+    /// Consumes the remaining members, and returns the last value for each of `names`.
     #[inline(always)]
     pub(super) fn select<const N: usize>(&mut self, names: &[&str; N]) -> [Json<'a>; N] {
         let mut fields = [Json::default(); N];
@@ -268,14 +278,14 @@ struct Cursor<'a> {
 }
 
 impl<'a> Cursor<'a> {
-    /// Returns the position after the first byte, which is a bracket.
+    /// Returns a cursor just past the bracket that starts `rest`.
     #[inline]
     fn inside(mut rest: Json<'a>) -> Self {
         rest.start += u32::from(!rest.is_missing());
         Self { rest }
     }
 
-    /// Moves to the next key or value. Returns `false` at the end.
+    /// Skips whitespace and separators up to the next key or value. Returns `false` at the end of the container.
     #[inline(always)]
     fn advance(&mut self) -> bool {
         for byte in self.rest.bytes() {
@@ -288,6 +298,7 @@ impl<'a> Cursor<'a> {
         false
     }
 
+    /// Consumes and returns the key or value at the cursor.
     #[inline(always)]
     fn value(&mut self) -> Json<'a> {
         let value = self.rest.value_at(0);

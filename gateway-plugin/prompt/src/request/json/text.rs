@@ -1,8 +1,10 @@
-//! [`Text`]: the content of a JSON string, and its canonical form.
+//! [`Text`] gives access to the contents of a JSON string in canonical form, so that hashes do not depend on how a
+//! client escapes its text.
 //!
 //! The canonical form is the escaping of [RFC 8785](https://www.rfc-editor.org/rfc/rfc8785#section-3.2.2.2), which
-//! `serde_json` writes, too: only quotes, backslashes and control characters are escaped. Most clients send this form,
-//! so their texts are hashed in place. Decoding would cost a mispredicted branch for each line and each quote.
+//! `serde_json` also uses: only quotes, backslashes and control characters are escaped. Most clients already send this
+//! form, so their text is hashed in place. Fully decoding it would cost a branch misprediction for every line break and
+//! quote.
 
 use std::ops::Range;
 
@@ -10,7 +12,7 @@ use super::Json;
 
 /// Length of `\uXXXX`.
 const ESCAPE_BYTES: usize = 6;
-/// Upper bound for the lengths of known keys and types.
+/// All known keys and type names are shorter than this.
 pub(crate) const WORD_BYTES_MAX: usize = 64;
 
 /// The bytes between the quotes of a string.
@@ -22,38 +24,48 @@ impl<'a> Text<'a> {
         self.0.is_missing()
     }
 
-    /// Returns the size in the body. The canonical form is at most as long.
+    /// Returns the text's size in the body. The canonical form is never longer.
     pub(crate) const fn raw_bytes(self) -> usize {
         (self.0.end - self.0.start) as usize
     }
 
-    /// Returns a value by which keys are sorted. It does not depend on their escaping.
-    pub(crate) fn order(self) -> [u8; 32] {
+    /// Returns a key for sorting object members that does not depend on escaping.
+    pub(crate) fn sort_key(self) -> [u8; 32] {
         let mut start = [0; 32];
-        self.start(&mut start);
+        self.prefix(&mut start);
         start
     }
 
-    /// Passes the canonical form to `out`, in pieces. Invalid escapes and invalid UTF-8 are unchanged.
+    /// Passes the canonical form to `out`, in pieces. Invalid escapes and invalid UTF-8 are passed on unchanged.
     #[inline]
-    pub(crate) fn canonical(self, mut out: impl FnMut(&[u8])) {
-        let (document, Range { mut start, end }) = (self.0.document, self.0.range());
-        let mut at = start;
-        while let Some(letter) = document.next_optional(at + 1..end) {
-            let escape = letter - 1;
-            out(&document.bytes[start..escape]);
-            start = end - rewrite_escapes(&document.bytes[escape..end], &mut out).len();
-            // An invalid escape stays, and the search continues behind it.
-            at = start.max(letter);
+    pub(crate) fn write_canonical(self, mut out: impl FnMut(&[u8])) {
+        let document = self.0.document;
+        let Range { mut start, end } = self.0.range();
+
+        // Each match is the `u` or `/` after a backslash. The bytes between such escapes are already canonical.
+        let mut search_from = start;
+        while let Some(letter) = document.next_noncanonical(search_from + 1..end) {
+            let backslash = letter - 1;
+            out(&document.bytes[start..backslash]);
+
+            let remaining = rewrite_escapes(&document.bytes[backslash..end], &mut out);
+            start = end - remaining.len();
+
+            // An invalid escape is not consumed, so the search has to step over it.
+            search_from = start.max(letter);
         }
+
         out(&document.bytes[start..end]);
     }
 
-    /// Returns the start of the canonical form, as much of it as fits into `buffer`.
-    pub(crate) fn start(self, buffer: &mut [u8]) -> &[u8] {
-        let (raw_bytes, mut filled) = (self.raw_bytes().min(buffer.len() * ESCAPE_BYTES), 0);
+    /// Copies as much of the canonical form as fits into `buffer`, and returns the filled part.
+    pub(crate) fn prefix(self, buffer: &mut [u8]) -> &[u8] {
+        // Read only as much input as could be needed, which is one escape per output byte.
+        let raw_bytes = self.raw_bytes().min(buffer.len() * ESCAPE_BYTES);
         let end = self.0.start + raw_bytes as u32;
-        Text(Json { end, ..self.0 }).canonical(|piece| {
+
+        let mut filled = 0;
+        Text(Json { end, ..self.0 }).write_canonical(|piece| {
             let count = piece.len().min(buffer.len() - filled);
             buffer[filled..filled + count].copy_from_slice(&piece[..count]);
             filled += count;
@@ -61,18 +73,20 @@ impl<'a> Text<'a> {
         &buffer[..filled]
     }
 
-    /// Returns the position of this text among names that need no escapes.
+    /// Returns the index of this text in `names`, which must not contain characters that need escaping.
     #[inline(always)]
     pub(crate) fn position(self, names: &[&str]) -> Option<usize> {
         let mut buffer = [0; WORD_BYTES_MAX];
         let word = self.word(&mut buffer);
-        // Most names of equal length differ in their last byte, and comparing it needs no call.
-        let is_word =
-            |name: &&str| name.as_bytes().last() == word.last() && name.as_bytes() == word;
-        names.iter().position(is_word)
+
+        // Most names of equal length differ in their last byte, so checking it first avoids a call to `memcmp`.
+        names
+            .iter()
+            .position(|name| name.as_bytes().last() == word.last() && name.as_bytes() == word)
     }
 
-    /// Returns the canonical form of a key or the name of a type. It is empty if the text is too long to be one.
+    /// Returns the canonical form of a key or type name, or an empty slice if the text is too long to be one. `buffer`
+    /// is used only if the text needs unescaping.
     #[inline(always)]
     pub(super) fn word<'b>(self, buffer: &'b mut [u8; WORD_BYTES_MAX]) -> &'b [u8]
     where
@@ -81,11 +95,13 @@ impl<'a> Text<'a> {
         if self.raw_bytes() > WORD_BYTES_MAX * ESCAPE_BYTES {
             return b"";
         }
+
         let word = if self.0.is_canonical() {
             self.0.bytes()
         } else {
-            self.start(buffer)
+            self.prefix(buffer)
         };
+
         if word.len() < WORD_BYTES_MAX {
             word
         } else {
@@ -94,41 +110,51 @@ impl<'a> Text<'a> {
     }
 }
 
-/// Rewrites consecutive escapes of the forms `\uXXXX` and `\/`. Returns the bytes after them.
+/// Canonicalizes the run of `\uXXXX` and `\/` escapes at the start of `rest`, and returns the unconsumed bytes.
 fn rewrite_escapes<'a>(mut rest: &'a [u8], out: &mut impl FnMut(&[u8])) -> &'a [u8] {
-    // Python escapes each character of a Chinese text, so these are collected.
-    let (mut buffer, mut filled) = ([0; 96], 0);
+    // Python escapes every non-ASCII character, so runs can be long. Batch them to save calls to `out`.
+    let mut buffer = [0; 16 * ESCAPE_BYTES];
+    let mut filled = 0;
     while filled + ESCAPE_BYTES <= buffer.len()
         && let Some((character, after)) = unescape(rest)
     {
         filled += escape(character, &mut buffer[filled..]);
         rest = after;
     }
+
     out(&buffer[..filled]);
     rest
 }
 
+/// Decodes the `\/` or `\uXXXX` escape at the start of `bytes`. Returns the character and the remaining bytes.
 #[inline]
 fn unescape(bytes: &[u8]) -> Option<(char, &[u8])> {
     if let Some(rest) = bytes.strip_prefix(b"\\/") {
         return Some(('/', rest));
     }
+
     let (first, rest) = code_unit(bytes)?;
     if let Some(character) = char::from_u32(first.into()) {
         return Some((character, rest));
     }
-    let pair = code_unit(rest).and_then(|(second, rest)| {
-        let character = char::decode_utf16([first, second]).next()?.ok()?;
-        Some((character, rest))
-    });
-    Some(pair.unwrap_or((char::REPLACEMENT_CHARACTER, rest)))
+
+    // `first` is a UTF-16 surrogate, which is valid only as part of a pair.
+    if let Some((second, after_pair)) = code_unit(rest)
+        && let Some(Ok(character)) = char::decode_utf16([first, second]).next()
+    {
+        return Some((character, after_pair));
+    }
+    Some((char::REPLACEMENT_CHARACTER, rest))
 }
 
+/// Parses the `\uXXXX` escape at the start of `bytes`. Returns the UTF-16 code unit and the remaining bytes.
 #[inline]
 fn code_unit(bytes: &[u8]) -> Option<(u16, &[u8])> {
-    // A table avoids a branch between digits and letters, which is unpredictable.
+    // Maps each hex digit to its value, and other bytes to 255. A table lookup avoids an unpredictable branch between
+    // digits and letters.
     const DIGITS: [u8; 256] = {
-        let (mut digits, mut byte) = ([u8::MAX; 256], 0);
+        let mut digits = [u8::MAX; 256];
+        let mut byte = 0;
         while byte < 128_u8 {
             if let Some(digit) = (byte as char).to_digit(16) {
                 digits[byte as usize] = digit as u8;
@@ -137,13 +163,16 @@ fn code_unit(bytes: &[u8]) -> Option<(u16, &[u8])> {
         }
         digits
     };
+
     let (hex, rest) = bytes.strip_prefix(b"\\u")?.split_first_chunk::<4>()?;
-    let digit = |at: usize| u16::from(DIGITS[usize::from(hex[at])]);
-    let (a, b, c, d) = (digit(0), digit(1), digit(2), digit(3));
-    (a | b | c | d < 16).then_some((a << 12 | b << 8 | c << 4 | d, rest))
+    let digit = |index: usize| u16::from(DIGITS[usize::from(hex[index])]);
+
+    let is_valid = (digit(0) | digit(1) | digit(2) | digit(3)) < 16;
+    let unit = digit(0) << 12 | digit(1) << 8 | digit(2) << 4 | digit(3);
+    is_valid.then_some((unit, rest))
 }
 
-/// Writes the canonical form of a character. Returns its length.
+/// Writes the canonical form of `character` to `out`, and returns the number of bytes written.
 #[inline]
 fn escape(character: char, out: &mut [u8]) -> usize {
     let letter = match character {
@@ -155,12 +184,14 @@ fn escape(character: char, out: &mut [u8]) -> usize {
         '\t' => b't',
         ..'\u{20}' => {
             let hex = |digit: u8| b"0123456789abcdef"[usize::from(digit)];
-            let (high, low) = (hex(character as u8 >> 4), hex(character as u8 & 0xF));
+            let high = hex(character as u8 >> 4);
+            let low = hex(character as u8 & 0xF);
             out[..ESCAPE_BYTES].copy_from_slice(&[b'\\', b'u', b'0', b'0', high, low]);
             return ESCAPE_BYTES;
         }
         _ => return character.encode_utf8(out).len(),
     };
+
     out[..2].copy_from_slice(&[b'\\', letter]);
     2
 }

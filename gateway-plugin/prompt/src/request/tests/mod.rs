@@ -25,10 +25,10 @@ struct TextView {
 }
 
 fn view_of_bytes(api: Api, body: &[u8]) -> TextView {
-    let document = Document::of(body);
+    let document = Document::scan(body);
     let (body, mut bytes) = (Body::read(document.root()), Vec::new());
     let mut out = |piece: &[u8]| bytes.extend_from_slice(piece);
-    let form = view::write(api, &body, Prompts::of(api, &body), &mut out).form;
+    let form = view::write(api, &body, Prompts::from_body(api, &body), &mut out).form;
     TextView { bytes, form }
 }
 

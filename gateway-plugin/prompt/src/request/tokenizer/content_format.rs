@@ -1,6 +1,7 @@
-//! Detects whether a template expects the content of a message as a string or as a list of parts.
+//! Detects whether a chat template expects message content as a string or as a list of parts.
 //!
-//! Both engines search for a loop over the content, by different rules. Filters, tests and slices are ignored.
+//! vLLM and SGLang both search the template's syntax tree for a loop over the content, but their rules differ. This
+//! module mirrors both, so that the gateway passes the same values to the template as the engine does.
 
 use minijinja::Error;
 use minijinja::machinery::ast::{Call, CallArg, Expr, Macro, Stmt};
@@ -18,7 +19,17 @@ pub(super) enum ContentFormat {
     Parts,
 }
 
-/// The format that each engine finds for a template.
+impl ContentFormat {
+    const fn new(expects_parts: bool) -> Self {
+        if expects_parts {
+            Self::Parts
+        } else {
+            Self::Text
+        }
+    }
+}
+
+/// The content format that each engine detects for a template.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct ContentFormats {
     vllm: ContentFormat,
@@ -26,24 +37,19 @@ pub(super) struct ContentFormats {
 }
 
 impl ContentFormats {
+    /// Parses the Jinja `source` and applies each engine's detection rules. Fails on a syntax error.
     pub(super) fn detect(source: &str) -> Result<Self, Error> {
         let template = parse(source, "chat_template", SyntaxConfig::default())?;
-        let mut found = Found::default();
-        found.statement(&template);
-        let format = |has_parts| {
-            if has_parts {
-                ContentFormat::Parts
-            } else {
-                ContentFormat::Text
-            }
-        };
+        let mut nodes = TemplateNodes::default();
+        nodes.visit_statement(&template);
+
         Ok(Self {
-            vllm: format(vllm_finds_parts(&found)),
-            sglang: format(sglang_finds_parts(source, &found)),
+            vllm: ContentFormat::new(vllm_finds_parts(&nodes)),
+            sglang: ContentFormat::new(sglang_finds_parts(source, &nodes)),
         })
     }
 
-    pub(super) const fn of(self, engine: EngineDialect) -> ContentFormat {
+    pub(super) const fn for_engine(self, engine: EngineDialect) -> ContentFormat {
         match engine {
             EngineDialect::Vllm => self.vllm,
             EngineDialect::Sglang => self.sglang,
@@ -51,56 +57,85 @@ impl ContentFormats {
     }
 }
 
-/// Follows `detect_jinja_template_content_format` in
+/// Returns whether the template mentions media or loops over a message's content. Mirrors
+/// `detect_jinja_template_content_format` in
 /// [SGLang](https://github.com/sgl-project/sglang/blob/v0.5.23/python/sglang/srt/parser/jinja_template_utils.py).
-fn sglang_finds_parts(source: &str, found: &Found<'_>) -> bool {
-    let media = ["image", "audio", "video", "vision"];
-    let is_content = |one: &Loop<'_>| is_content(one.over, &["message", "msg", "m"]);
-    media.iter().any(|word| source.contains(word)) || found.loops.iter().any(is_content)
+fn sglang_finds_parts(source: &str, nodes: &TemplateNodes<'_>) -> bool {
+    const MEDIA_WORDS: [&str; 4] = ["image", "audio", "video", "vision"];
+    const MESSAGE_VARIABLES: [&str; 3] = ["message", "msg", "m"];
+
+    MEDIA_WORDS.iter().any(|word| source.contains(word))
+        || nodes
+            .loops
+            .iter()
+            .any(|for_loop| is_content(for_loop.iterable, &MESSAGE_VARIABLES))
 }
 
-/// Follows `_iter_nodes_assign_content_item` in
-/// [vLLM](https://github.com/vllm-project/vllm/blob/v0.32.0/vllm/renderers/hf.py).
-fn vllm_finds_parts(found: &Found<'_>) -> bool {
-    let mut lists = vec!["messages"];
-    let mut at = 0;
-    while let Some(name) = lists.get(at).copied() {
-        for (target, value) in &found.assigned {
-            if is_access(value, name, None) && !lists.contains(target) {
-                lists.push(target);
+/// Returns whether the template loops over a message's content, directly or inside a macro. Mirrors
+/// `_iter_nodes_assign_content_item` in [vLLM](https://github.com/vllm-project/vllm/blob/v0.32.0/vllm/renderers/hf.py).
+fn vllm_finds_parts(nodes: &TemplateNodes<'_>) -> bool {
+    let messages = message_variables(nodes);
+
+    nodes.loops.iter().any(
+        |for_loop| match (for_loop.iterable, for_loop.enclosing_macro) {
+            (Expr::Var(variable), None) => variable.id == "content",
+            (Expr::Var(parameter), Some(callee)) => nodes
+                .calls
+                .iter()
+                .any(|call| passes_content(call, callee, parameter.id, &messages)),
+            (iterable, _) => is_content(iterable, &messages),
+        },
+    )
+}
+
+/// Returns the variables that hold a single message: the targets of all loops over `messages` or an alias of it.
+fn message_variables<'a>(nodes: &TemplateNodes<'a>) -> Vec<&'a str> {
+    // Find the aliases with a breadth-first search over the assignments.
+    let mut aliases = vec!["messages"];
+    let mut next = 0;
+    while let Some(alias) = aliases.get(next).copied() {
+        for (target, value) in &nodes.assignments {
+            if is_access(value, alias, None) && !aliases.contains(target) {
+                aliases.push(target);
             }
         }
-        at += 1;
+        next += 1;
     }
-    let is_over_list = |one: &&Loop<'_>| lists.iter().any(|name| is_access(one.over, name, None));
-    let over_lists = found.loops.iter().filter(is_over_list);
-    let messages: Vec<_> = over_lists.map(|one| one.target).collect();
-    found.loops.iter().any(|one| match (one.over, one.within) {
-        (Expr::Var(over), None) => over.id == "content",
-        (Expr::Var(over), Some(within)) => {
-            let passes = |call: &&Call<'_>| passes_content(call, within, over.id, &messages);
-            found.calls.iter().any(passes)
-        }
-        (over, _) => is_content(over, &messages),
-    })
+
+    nodes
+        .loops
+        .iter()
+        .filter(|for_loop| {
+            aliases
+                .iter()
+                .any(|alias| is_access(for_loop.iterable, alias, None))
+        })
+        .map(|for_loop| for_loop.target)
+        .collect()
 }
 
-/// Returns whether `call` passes the content of one of `messages` to a parameter of a macro.
-fn passes_content(call: &Call<'_>, to: &Macro<'_>, parameter: &str, messages: &[&str]) -> bool {
-    let is_named = |expr: &Expr<'_>, name: &str| matches!(expr, Expr::Var(of) if of.id == name);
-    let passes = |(nth, argument): (usize, &CallArg<'_>)| match argument {
-        CallArg::Pos(value) => {
-            to.args
-                .get(nth)
-                .is_some_and(|name| is_named(name, parameter))
-                && is_content(value, messages)
-        }
-        CallArg::Kwarg(name, value) => *name == parameter && is_content(value, messages),
-        CallArg::PosSplat(_) | CallArg::KwargSplat(_) => false,
-    };
-    is_named(&call.expr, to.name) && call.args.iter().enumerate().any(passes)
+/// Returns whether `call` invokes the macro `callee` with a message's content as `parameter`. `messages` lists the
+/// variables that hold a message.
+fn passes_content(call: &Call<'_>, callee: &Macro<'_>, parameter: &str, messages: &[&str]) -> bool {
+    if !is_variable(&call.expr, callee.name) {
+        return false;
+    }
+
+    call.args
+        .iter()
+        .enumerate()
+        .any(|(index, argument)| match argument {
+            CallArg::Pos(value) => {
+                let declared = callee.args.get(index);
+                declared.is_some_and(|name| is_variable(name, parameter))
+                    && is_content(value, messages)
+            }
+            CallArg::Kwarg(name, value) => *name == parameter && is_content(value, messages),
+            CallArg::PosSplat(_) | CallArg::KwargSplat(_) => false,
+        })
 }
 
+/// Returns whether `expr` reads the `content` attribute of one of the variables in `messages`.
 fn is_content(expr: &Expr<'_>, messages: &[&str]) -> bool {
     messages
         .iter()
@@ -110,64 +145,66 @@ fn is_content(expr: &Expr<'_>, messages: &[&str]) -> bool {
 /// A loop with a single target variable.
 struct Loop<'a> {
     target: &'a str,
-    over: &'a Expr<'a>,
-    within: Option<&'a Macro<'a>>,
+    iterable: &'a Expr<'a>,
+    enclosing_macro: Option<&'a Macro<'a>>,
 }
 
-/// The assignments, loops and calls of a template.
+/// The assignments, loops and calls collected from a template's syntax tree.
 #[derive(Default)]
-struct Found<'a> {
-    assigned: Vec<(&'a str, &'a Expr<'a>)>,
+struct TemplateNodes<'a> {
+    /// The variable name and the value of each `set` statement.
+    assignments: Vec<(&'a str, &'a Expr<'a>)>,
     loops: Vec<Loop<'a>>,
     calls: Vec<&'a Call<'a>>,
     /// The macro that is being visited.
-    within: Option<&'a Macro<'a>>,
+    enclosing_macro: Option<&'a Macro<'a>>,
 }
 
-impl<'a> Found<'a> {
-    fn all(&mut self, statements: &'a [Stmt<'a>]) {
+impl<'a> TemplateNodes<'a> {
+    fn visit_all(&mut self, statements: &'a [Stmt<'a>]) {
         for statement in statements {
-            self.statement(statement);
+            self.visit_statement(statement);
         }
     }
 
-    fn statement(&mut self, statement: &'a Stmt<'a>) {
+    /// Recursively collects the assignments, loops and calls in `statement`.
+    fn visit_statement(&mut self, statement: &'a Stmt<'a>) {
         match statement {
-            Stmt::Template(of) => self.all(&of.children),
-            Stmt::ForLoop(of) => {
-                if let Expr::Var(target) = &of.target {
+            Stmt::Template(node) => self.visit_all(&node.children),
+            Stmt::ForLoop(node) => {
+                if let Expr::Var(target) = &node.target {
                     self.loops.push(Loop {
                         target: target.id,
-                        over: &of.iter,
-                        within: self.within,
+                        iterable: &node.iter,
+                        enclosing_macro: self.enclosing_macro,
                     });
                 }
-                self.all(&of.body);
-                self.all(&of.else_body);
+                self.visit_all(&node.body);
+                self.visit_all(&node.else_body);
             }
-            Stmt::IfCond(of) => {
-                self.expression(&of.expr);
-                self.all(&of.true_body);
-                self.all(&of.false_body);
+            Stmt::IfCond(node) => {
+                self.visit_expression(&node.expr);
+                self.visit_all(&node.true_body);
+                self.visit_all(&node.false_body);
             }
-            Stmt::EmitExpr(of) => self.expression(&of.expr),
-            Stmt::Set(of) => {
-                self.expression(&of.expr);
-                if let Expr::Var(target) = &of.target {
-                    self.assigned.push((target.id, &of.expr));
+            Stmt::EmitExpr(node) => self.visit_expression(&node.expr),
+            Stmt::Set(node) => {
+                self.visit_expression(&node.expr);
+                if let Expr::Var(target) = &node.target {
+                    self.assignments.push((target.id, &node.expr));
                 }
             }
-            Stmt::WithBlock(of) => self.all(&of.body),
-            Stmt::SetBlock(of) => self.all(&of.body),
-            Stmt::AutoEscape(of) => self.all(&of.body),
-            Stmt::FilterBlock(of) => self.all(&of.body),
-            Stmt::Block(of) => self.all(&of.body),
-            Stmt::Macro(of) => {
-                let outer = self.within.replace(of);
-                self.all(&of.body);
-                self.within = outer;
+            Stmt::WithBlock(node) => self.visit_all(&node.body),
+            Stmt::SetBlock(node) => self.visit_all(&node.body),
+            Stmt::AutoEscape(node) => self.visit_all(&node.body),
+            Stmt::FilterBlock(node) => self.visit_all(&node.body),
+            Stmt::Block(node) => self.visit_all(&node.body),
+            Stmt::Macro(node) => {
+                let outer = self.enclosing_macro.replace(node);
+                self.visit_all(&node.body);
+                self.enclosing_macro = outer;
             }
-            Stmt::CallBlock(of) => self.all(&of.macro_decl.body),
+            Stmt::CallBlock(node) => self.visit_all(&node.macro_decl.body),
             Stmt::EmitRaw(_)
             | Stmt::Import(_)
             | Stmt::FromImport(_)
@@ -179,25 +216,28 @@ impl<'a> Found<'a> {
         }
     }
 
-    /// Collects the calls whose result is written, assigned or tested, also through operators and filters.
-    fn expression(&mut self, expr: &'a Expr<'a>) {
+    /// Collects the calls in `expr`, looking through operators, filters and attribute accesses.
+    fn visit_expression(&mut self, expr: &'a Expr<'a>) {
         match expr {
             Expr::Call(call) => {
                 self.calls.push(call);
-                self.expression(&call.expr);
+                self.visit_expression(&call.expr);
             }
-            Expr::Filter(of) => of.expr.iter().for_each(|inner| self.expression(inner)),
-            Expr::GetAttr(of) => self.expression(&of.expr),
-            Expr::UnaryOp(of) => self.expression(&of.expr),
-            Expr::BinOp(of) => {
-                self.expression(&of.left);
-                self.expression(&of.right);
+            Expr::Filter(node) => node
+                .expr
+                .iter()
+                .for_each(|inner| self.visit_expression(inner)),
+            Expr::GetAttr(node) => self.visit_expression(&node.expr),
+            Expr::UnaryOp(node) => self.visit_expression(&node.expr),
+            Expr::BinOp(node) => {
+                self.visit_expression(&node.left);
+                self.visit_expression(&node.right);
             }
-            Expr::IfExpr(of) => {
-                self.expression(&of.true_expr);
-                of.false_expr
+            Expr::IfExpr(node) => {
+                self.visit_expression(&node.true_expr);
+                node.false_expr
                     .iter()
-                    .for_each(|inner| self.expression(inner));
+                    .for_each(|inner| self.visit_expression(inner));
             }
             Expr::Var(_)
             | Expr::Const(_)
@@ -212,22 +252,23 @@ impl<'a> Found<'a> {
     }
 }
 
-/// Returns whether an expression is the variable, or its attribute `key`. Filters, tests and slices are ignored.
+/// Returns whether `expr` reads the variable `name`, or that variable's attribute `key` if one is given. Filters, tests
+/// and slices around the access are ignored.
 fn is_access(expr: &Expr<'_>, name: &str, key: Option<&str>) -> bool {
     match expr {
-        Expr::Filter(of) => of
+        Expr::Filter(node) => node
             .expr
             .as_ref()
             .is_some_and(|inner| is_access(inner, name, key)),
-        Expr::Test(of) => is_access(&of.expr, name, key),
-        Expr::Slice(of) => is_access(&of.expr, name, key),
-        Expr::Var(of) => key.is_none() && of.id == name,
-        Expr::GetAttr(of) => {
-            key == Some(of.name) && is_access(&of.expr, name, None) && is_var(&of.expr)
-        }
-        Expr::GetItem(of) => {
-            let is_key = matches!(&of.subscript_expr, Expr::Const(of) if of.value.as_str() == key && key.is_some());
-            is_key && is_var(&of.expr) && is_access(&of.expr, name, None)
+        Expr::Test(node) => is_access(&node.expr, name, key),
+        Expr::Slice(node) => is_access(&node.expr, name, key),
+        Expr::Var(node) => key.is_none() && node.id == name,
+        Expr::GetAttr(node) => key == Some(node.name) && is_variable(&node.expr, name),
+        Expr::GetItem(node) => {
+            let Expr::Const(subscript) = &node.subscript_expr else {
+                return false;
+            };
+            key.is_some() && subscript.value.as_str() == key && is_variable(&node.expr, name)
         }
         Expr::Const(_)
         | Expr::UnaryOp(_)
@@ -241,8 +282,8 @@ fn is_access(expr: &Expr<'_>, name: &str, key: Option<&str>) -> bool {
     }
 }
 
-const fn is_var(expr: &Expr<'_>) -> bool {
-    matches!(expr, Expr::Var(_))
+fn is_variable(expr: &Expr<'_>, name: &str) -> bool {
+    matches!(expr, Expr::Var(variable) if variable.id == name)
 }
 
 #[cfg(test)]
@@ -250,7 +291,7 @@ mod tests {
     use super::*;
 
     fn detect(source: &str) -> Result<ContentFormat, Error> {
-        ContentFormats::detect(source).map(|formats| formats.of(EngineDialect::Vllm))
+        ContentFormats::detect(source).map(|formats| formats.for_engine(EngineDialect::Vllm))
     }
 
     #[test]

@@ -44,7 +44,7 @@ fn prompt(
     tokenizer: &Tokenizer,
     engine: EngineDialect,
     request: &RenderedCase,
-) -> Result<Prompt, Unscorable> {
+) -> Result<Prompt, TokenizeError> {
     let api = match request.api.as_str() {
         "completions" => Api::Completions,
         "chat" => Api::Chat,
@@ -72,7 +72,7 @@ fn compare(engine: EngineDialect, file: &str) -> (usize, usize) {
                 (_, None) => {}
                 (Ok(found), Some(expected)) if found == *expected => equal += 1,
                 // The tags around earlier reasoning depend on a flag of SGLang.
-                (Err(Unscorable::Template), _)
+                (Err(TokenizeError::Template), _)
                     if request.name.contains("thinking") && !tokenizer.sglang.has_think_tags =>
                 {
                     unknown += 1;
@@ -100,7 +100,7 @@ fn prompts_equal_those_of_sglang() {
 
 #[test]
 fn prompts_that_events_cannot_show_have_no_ids() {
-    use Unscorable::{CacheScope, Multimodal, Shape};
+    use TokenizeError::{CacheScope, Multimodal, Shape};
     let tokenizer = load("byte_level", &json!({"chat_template": "{{ messages }}"}));
     let user = |content: Value| json!([{"role": "user", "content": content}]);
     let hi = user("Hi".into());

@@ -1,10 +1,11 @@
-//! Reads and builds the JSON values of requests. Values are moved and not copied, because prompts are large.
+//! Helpers for taking apart and building JSON requests. They move values instead of copying them, because prompts are
+//! large.
 //!
-//! Invalid values count as missing, because the engine decides whether it accepts them.
+//! Invalid values are treated as missing, because validation is the engine's job.
 
 use serde_json::Value;
 
-use crate::request::Unscorable;
+use crate::request::TokenizeError;
 
 /// Moves a field out of an object. A missing field is `null`.
 pub(super) fn take(object: &mut Value, field: &str) -> Value {
@@ -25,12 +26,13 @@ pub(super) fn take_text(object: &mut Value, field: &str) -> Option<String> {
     Some(text)
 }
 
-/// Returns a string that is not empty. Engines test most strings for truth, so an empty one counts as missing.
+/// Returns the value if it is a non-empty string. Engines mostly rely on Python's truthiness, which treats an empty
+/// string as missing.
 pub(super) fn non_empty(value: &Value) -> Option<&str> {
     value.as_str().filter(|text| !text.is_empty())
 }
 
-/// Reads a boolean as engines do (pydantic), also from numbers and words.
+/// Parses a boolean. Numbers and words such as `"yes"` are accepted too, as in pydantic, which the engines use.
 pub(super) fn flag(value: &Value) -> Option<bool> {
     match value {
         Value::Bool(flag) => Some(*flag),
@@ -50,53 +52,55 @@ pub(super) fn object<const N: usize>(fields: [(&str, Value); N]) -> Value {
 }
 
 /// Sets a field of an object, unless the value is `null`.
-pub(super) fn set_present(object: &mut Value, field: &str, value: Value) {
+pub(super) fn set_unless_null(object: &mut Value, field: &str, value: Value) {
     if !value.is_null() {
         object[field] = value;
     }
 }
 
-/// Returns a message of a chat.
+/// Builds a chat message.
 pub(super) fn message(role: &str, content: impl Into<Value>) -> Value {
     object([("role", role.into()), ("content", content.into())])
 }
 
-/// Returns a content part with text.
+/// Builds a content part of type `text`.
 pub(super) fn text_part(text: String) -> Value {
     object([("type", "text".into()), ("text", text.into())])
 }
 
-/// Returns the texts of a content, which is a string or a list of parts.
+/// Extracts the text from a message's content, which is a string or a list of parts.
 ///
 /// # Errors
-/// [`Unscorable::Multimodal`] for other parts than text.
-pub(super) fn texts(content: Value) -> Result<Vec<String>, Unscorable> {
+/// Fails if a part is not text, or if the content is malformed.
+pub(super) fn content_texts(content: Value) -> Result<Vec<String>, TokenizeError> {
     match content {
         Value::Null => Ok(Vec::new()),
         Value::String(text) => Ok(vec![text]),
-        Value::Array(parts) => parts.into_iter().map(text_of_part).collect(),
-        Value::Bool(_) | Value::Number(_) | Value::Object(_) => Err(Unscorable::Shape),
+        Value::Array(parts) => parts.into_iter().map(part_text).collect(),
+        Value::Bool(_) | Value::Number(_) | Value::Object(_) => Err(TokenizeError::Shape),
     }
 }
 
-fn text_of_part(mut part: Value) -> Result<String, Unscorable> {
+/// Extracts the text from one content part.
+fn part_text(mut part: Value) -> Result<String, TokenizeError> {
     if let Value::String(text) = part {
         return Ok(text);
     }
-    let field = match part["type"].as_str().ok_or(Unscorable::Shape)? {
+
+    let field = match part["type"].as_str().ok_or(TokenizeError::Shape)? {
         "text" | "input_text" | "output_text" | "reasoning_text" | "summary_text" => "text",
         "refusal" => "refusal",
         "thinking" => "thinking",
-        _ => return Err(Unscorable::Multimodal),
+        _ => return Err(TokenizeError::Multimodal),
     };
-    take_text(&mut part, field).ok_or(Unscorable::Shape)
+    take_text(&mut part, field).ok_or(TokenizeError::Shape)
 }
 
-/// Returns the token IDs of a list that is not empty.
-pub(super) fn token_ids(list: &Value) -> Result<Vec<u32>, Unscorable> {
-    let id = |id: &Value| u32::try_from(id.as_u64()?).ok();
+/// Parses a non-empty list of token IDs.
+pub(super) fn token_ids(list: &Value) -> Result<Vec<u32>, TokenizeError> {
+    let parse_id = |id: &Value| u32::try_from(id.as_u64()?).ok();
     list.as_array()
         .filter(|ids| !ids.is_empty())
-        .and_then(|ids| ids.iter().map(id).collect())
-        .ok_or(Unscorable::Shape)
+        .and_then(|ids| ids.iter().map(parse_id).collect())
+        .ok_or(TokenizeError::Shape)
 }

@@ -1,14 +1,13 @@
-//! Reads the tokenizer files of a model: `tokenizer.json`, special tokens and chat templates. Templates in separate
-//! files take precedence over those in `tokenizer_config.json`.
+//! Reads a model's Hugging Face tokenizer files: `tokenizer.json`, the special tokens and the chat templates.
 //!
-//! The size of a file is checked before it is read.
+//! Each file's size is checked before the file is read.
 
 use std::path::{Path, PathBuf};
 use std::{fmt, io};
 
 use serde_json::{Map, Value};
 
-/// Maximum size of a file in bytes. The largest vocabularies have about 35 MB.
+/// The file size limit in bytes. The largest vocabularies take about 35 MB.
 const FILE_BYTES_MAX: u64 = 256 << 20;
 /// Special tokens that templates can use.
 const NAMED_TOKENS: [&str; 7] = [
@@ -21,28 +20,28 @@ const NAMED_TOKENS: [&str; 7] = [
     "mask_token",
 ];
 
-/// Reason why a tokenizer cannot be loaded. Fault: the operator or the files.
+/// An error while loading a tokenizer. The operator has to fix the configured path or the files.
 #[derive(Debug)]
 pub enum LoadTokenizer {
     /// A file cannot be read.
     Read {
-        /// Path of the file.
+        /// The file's path.
         path: PathBuf,
-        /// Error of the system.
+        /// The underlying I/O error.
         error: io::Error,
     },
     /// A file is too large.
     TooLarge {
-        /// Path of the file.
+        /// The file's path.
         path: PathBuf,
         /// Size in bytes.
         bytes: u64,
     },
     /// A file has invalid contents.
     Malformed {
-        /// Path of the file.
+        /// The file's path.
         path: PathBuf,
-        /// The error.
+        /// The parser's error message.
         why: String,
     },
 }
@@ -71,7 +70,7 @@ impl fmt::Display for LoadTokenizer {
 
 impl std::error::Error for LoadTokenizer {}
 
-/// Contents of the files.
+/// The contents of a model's tokenizer files.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Files {
     pub(super) tokenizer: Vec<u8>,
@@ -79,7 +78,7 @@ pub(super) struct Files {
     pub(super) path: PathBuf,
     /// Special tokens by name.
     pub(super) named_tokens: Map<String, Value>,
-    /// Chat templates with their names. A single template is called `default`.
+    /// The name and source of each chat template. An unnamed template is called `default`.
     pub(super) templates: Vec<(String, String)>,
 }
 
@@ -88,32 +87,36 @@ impl Files {
     pub(super) fn read(path: &Path) -> Result<Self, LoadTokenizer> {
         if !path.is_dir() {
             return Ok(Self {
-                tokenizer: bytes(path)?,
+                tokenizer: read_bytes(path)?,
                 path: path.to_owned(),
                 ..Self::default()
             });
         }
-        let at = path.join("tokenizer.json");
-        let mut files = Self {
-            tokenizer: bytes(&at)?,
-            path: at,
-            ..Self::default()
-        };
-        let config = optional(&path.join("tokenizer_config.json"), json)?.unwrap_or_default();
-        let map = optional(&path.join("special_tokens_map.json"), json)?.unwrap_or_default();
+
+        let tokenizer_path = path.join("tokenizer.json");
+        let tokenizer = read_bytes(&tokenizer_path)?;
+        let config =
+            read_optional(&path.join("tokenizer_config.json"), read_json)?.unwrap_or_default();
+        let token_map =
+            read_optional(&path.join("special_tokens_map.json"), read_json)?.unwrap_or_default();
+
+        let mut named_tokens = Map::new();
         for name in NAMED_TOKENS {
             let token = config
                 .get(name)
                 .and_then(token_text)
-                .or_else(|| map.get(name).and_then(token_text));
+                .or_else(|| token_map.get(name).and_then(token_text));
             if let Some(token) = token {
-                files
-                    .named_tokens
-                    .insert(name.to_owned(), Value::String(token));
+                named_tokens.insert(name.to_owned(), Value::String(token));
             }
         }
-        files.templates = templates(path, &config)?;
-        Ok(files)
+
+        Ok(Self {
+            tokenizer,
+            path: tokenizer_path,
+            named_tokens,
+            templates: read_templates(path, &config)?,
+        })
     }
 }
 
@@ -125,43 +128,56 @@ fn token_text(token: &Value) -> Option<String> {
         .map(str::to_owned)
 }
 
-fn templates(
+/// Returns the name and source of each chat template in `dir`.
+///
+/// Jinja files take precedence over the legacy `chat_template.json`, which in turn takes precedence over `config`, the
+/// contents of `tokenizer_config.json`.
+fn read_templates(
     dir: &Path,
     config: &Map<String, Value>,
 ) -> Result<Vec<(String, String)>, LoadTokenizer> {
-    let mut found = match config.get("chat_template") {
+    let mut templates = match config.get("chat_template") {
         Some(Value::String(template)) => vec![("default".to_owned(), template.clone())],
         Some(Value::Array(named)) => named.iter().filter_map(named_template).collect(),
         _ => Vec::new(),
     };
-    let legacy = optional(&dir.join("chat_template.json"), json)?;
+
+    let legacy = read_optional(&dir.join("chat_template.json"), read_json)?;
     if let Some(template) = legacy
         .as_ref()
         .and_then(|file| file.get("chat_template")?.as_str())
     {
-        found = vec![("default".to_owned(), template.to_owned())];
+        templates = vec![("default".to_owned(), template.to_owned())];
     }
-    if let Some(template) = optional(&dir.join("chat_template.jinja"), text)? {
-        found = vec![("default".to_owned(), template)];
-        let more = dir.join("additional_chat_templates");
-        let entries = std::fs::read_dir(&more).into_iter().flatten().flatten();
+
+    if let Some(template) = read_optional(&dir.join("chat_template.jinja"), read_text)? {
+        templates = vec![("default".to_owned(), template)];
+
+        let additional_dir = dir.join("additional_chat_templates");
+        let entries = std::fs::read_dir(&additional_dir)
+            .into_iter()
+            .flatten()
+            .flatten();
         let mut paths: Vec<_> = entries.map(|entry| entry.path()).collect();
         paths.sort();
-        for path in paths
-            .iter()
-            .filter(|path| path.extension().is_some_and(|ending| ending == "jinja"))
-        {
+
+        for path in paths.iter().filter(|path| {
+            path.extension()
+                .is_some_and(|extension| extension == "jinja")
+        }) {
             let name = path
                 .file_stem()
                 .unwrap_or_default()
                 .to_string_lossy()
                 .into_owned();
-            found.push((name, text(path)?));
+            templates.push((name, read_text(path)?));
         }
     }
-    Ok(found)
+
+    Ok(templates)
 }
 
+/// Returns the name and source from one entry of a `chat_template` list.
 fn named_template(entry: &Value) -> Option<(String, String)> {
     Some((
         entry.get("name")?.as_str()?.to_owned(),
@@ -169,7 +185,8 @@ fn named_template(entry: &Value) -> Option<(String, String)> {
     ))
 }
 
-fn optional<T>(
+/// Reads `path` with `read`, or returns `None` if the file does not exist.
+fn read_optional<T>(
     path: &Path,
     read: fn(&Path) -> Result<T, LoadTokenizer>,
 ) -> Result<Option<T>, LoadTokenizer> {
@@ -180,33 +197,36 @@ fn optional<T>(
     }
 }
 
-fn bytes(path: &Path) -> Result<Vec<u8>, LoadTokenizer> {
-    let cannot = |error| LoadTokenizer::Read {
+/// Reads a file, unless it exceeds the size limit.
+fn read_bytes(path: &Path) -> Result<Vec<u8>, LoadTokenizer> {
+    let read_error = |error| LoadTokenizer::Read {
         path: path.to_owned(),
         error,
     };
-    let bytes = std::fs::metadata(path).map_err(cannot)?.len();
+
+    let bytes = std::fs::metadata(path).map_err(read_error)?.len();
     if bytes > FILE_BYTES_MAX {
         return Err(LoadTokenizer::TooLarge {
             path: path.to_owned(),
             bytes,
         });
     }
-    std::fs::read(path).map_err(cannot)
+
+    std::fs::read(path).map_err(read_error)
 }
 
-fn text(path: &Path) -> Result<String, LoadTokenizer> {
-    let malformed = |why: String| LoadTokenizer::Malformed {
-        path: path.to_owned(),
-        why,
-    };
-    String::from_utf8(bytes(path)?).map_err(|error| malformed(error.to_string()))
+fn read_text(path: &Path) -> Result<String, LoadTokenizer> {
+    String::from_utf8(read_bytes(path)?).map_err(|error| malformed(path, &error))
 }
 
-fn json(path: &Path) -> Result<Map<String, Value>, LoadTokenizer> {
-    let malformed = |why: String| LoadTokenizer::Malformed {
+fn read_json(path: &Path) -> Result<Map<String, Value>, LoadTokenizer> {
+    serde_json::from_slice(&read_bytes(path)?).map_err(|error| malformed(path, &error))
+}
+
+/// Builds the error for a file that could not be parsed.
+pub(super) fn malformed(path: &Path, error: &dyn fmt::Display) -> LoadTokenizer {
+    LoadTokenizer::Malformed {
         path: path.to_owned(),
-        why,
-    };
-    serde_json::from_slice(&bytes(path)?).map_err(|error| malformed(error.to_string()))
+        why: error.to_string(),
+    }
 }

@@ -1,11 +1,12 @@
-//! Converts requests to the token IDs that an engine computes, with the model's tokenizer file and chat template.
+//! Reproduces the token IDs that an engine computes for a request, using the model's tokenizer and chat template.
 //!
-//! A body is parsed once. `responses` and `anthropic` convert it to a chat request, `renderer` renders that with
-//! `messages` and `tools`, and the text is encoded. Long conversations are encoded in parts (`segments`), with the same
-//! result. Each step follows the code of the [`EngineDialect`]. The fixtures of the tests come from that code.
+//! The body is parsed once. `responses` and `anthropic` convert their APIs into a chat request, `renderer` renders the
+//! chat with the help of `messages` and `tools`, and the resulting text is encoded. `segments` caches the IDs of
+//! earlier turns. Each step mirrors the engine selected by [`EngineDialect`], and the test fixtures were generated with
+//! the engines' code.
 //!
-//! If the IDs are unknown, the result is an [`Unscorable`]. Differences that depend on the engine's flags, such as
-//! default template options, cannot be seen here. The self-check of KV events finds them.
+//! If the IDs cannot be predicted, the result is an error. Differences caused by engine flags, such as default template
+//! options, are invisible here. The router's self-check detects them by comparing the hashes with KV events.
 
 mod anthropic;
 mod clock;
@@ -38,21 +39,21 @@ use self::fields::{flag, non_empty};
 use self::files::Files;
 pub use self::files::LoadTokenizer;
 use self::renderer::Renderer;
-use self::segments::{Cuts, Segments};
+use self::segments::{SegmentCache, Splitter};
 use self::template::Templates;
 use super::json::has_small_tree;
-use super::{Api, Unscorable};
+use super::{Api, TokenizeError};
 use crate::EngineDialect;
 
-/// Maximum size of a body and of its rendered prompt, in bytes. This is about two million tokens.
+/// The size limit for a body and for its rendered prompt, in bytes. This is about two million tokens.
 const TEXT_BYTES_MAX: usize = 8 << 20;
 
-/// Options of a tokenizer.
+/// Options for loading a [`Tokenizer`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct TokenizerOptions {
-    /// Maximum size of the cache for token ids, in bytes; 0 to encode each prompt as a whole.
+    /// The token cache capacity in bytes. With 0, every prompt is encoded from scratch.
     pub cache_bytes: usize,
-    /// Whether templates in requests are used. Engines reject them by default.
+    /// Whether a request may supply a chat template. Engines reject such requests by default.
     pub trust_request_template: bool,
 }
 
@@ -65,13 +66,14 @@ impl Default for TokenizerOptions {
     }
 }
 
-/// Tokenizer and chat templates of a model.
+/// A model's tokenizer and chat templates.
 pub struct Tokenizer {
     inner: tokenizers::Tokenizer,
     renderer: Renderer,
     vllm: Dialect,
     sglang: Dialect,
-    segments: Option<Segments>,
+    /// The token cache, or `None` if it is disabled or this tokenizer's input cannot be split safely.
+    segments: Option<SegmentCache>,
     warnings: Vec<String>,
     fingerprint: u64,
 }
@@ -85,34 +87,38 @@ impl fmt::Debug for Tokenizer {
 }
 
 impl Tokenizer {
-    /// Loads a `tokenizer.json`, or a directory with the tokenizer files of a model.
-    /// A chat template that is missing or does not compile is only one of the [`Self::warnings`].
+    /// Loads a `tokenizer.json`, or a directory with a model's tokenizer files. A missing or invalid chat template is
+    /// not an error, but is reported in [`Self::warnings`].
     ///
     /// # Errors
-    /// [`LoadTokenizer`] with the name of the missing or invalid file.
+    /// Returns [`LoadTokenizer`] with the path of the missing or invalid file.
     pub fn load(path: &Path, options: TokenizerOptions) -> Result<Self, LoadTokenizer> {
         let files = Files::read(path)?;
-        let malformed = |why: String| LoadTokenizer::Malformed {
-            path: files.path.clone(),
-            why,
-        };
         let mut inner = tokenizers::Tokenizer::from_bytes(&files.tokenizer)
-            .map_err(|error| malformed(error.to_string()))?;
-        // Engines encode whole prompts one by one, independent of the settings in the file.
+            .map_err(|error| files::malformed(&files.path, &error))?;
+        // Engines neither truncate nor pad prompts, whatever the file says.
         inner
             .with_truncation(None)
-            .map_err(|error| malformed(error.to_string()))?;
+            .map_err(|error| files::malformed(&files.path, &error))?;
         inner.with_padding(None);
-        let mut warnings = renumbered(&files.tokenizer, &inner);
-        let added = inner.get_added_tokens_decoder();
-        let cuts = Cuts::new(added.values()).filter(|_| options.cache_bytes > 0);
-        if cuts.is_none() && options.cache_bytes > 0 {
+
+        let mut warnings = renumbering_warnings(&files.tokenizer, &inner);
+
+        // The token cache splits prompts at added tokens, such as the markers between messages.
+        let wants_cache = options.cache_bytes > 0;
+        let splitter = if wants_cache {
+            Splitter::new(inner.get_added_tokens_decoder().values())
+        } else {
+            None
+        };
+        if wants_cache && splitter.is_none() {
             warnings.push(
-                "texts cannot be divided at its added tokens: each prompt is encoded as a whole, which takes longer"
+                "prompts cannot be split at its added tokens, so the token cache is disabled and tokenizing is slower"
                     .to_owned(),
             );
         }
-        let templates = compile(&files.templates, &mut warnings);
+
+        let templates = compile_templates(&files.templates, &mut warnings);
         let fingerprint = xxh3_64_with_seed(
             format!("{:?}", files.templates).as_bytes(),
             xxh3_64(&files.tokenizer),
@@ -122,133 +128,159 @@ impl Tokenizer {
             files.named_tokens,
             options.trust_request_template,
         );
+
         let seed = RandomState::new().hash_one(path);
         Ok(Self {
             inner,
             vllm: Dialect::probe(EngineDialect::Vllm, &renderer),
             sglang: Dialect::probe(EngineDialect::Sglang, &renderer),
             renderer,
-            segments: cuts.map(|cuts| Segments::new(cuts, options.cache_bytes, seed)),
+            segments: splitter
+                .map(|splitter| SegmentCache::new(splitter, options.cache_bytes, seed)),
             warnings,
             fingerprint,
         })
     }
 
-    /// Returns a hash of its `tokenizer.json` and its chat templates. It does not depend on their paths.
+    /// Returns a hash of the contents of `tokenizer.json` and the chat templates.
     #[must_use]
     pub const fn fingerprint(&self) -> u64 {
         self.fingerprint
     }
 
-    /// Returns warnings about the files for operators.
+    /// Returns the problems found while loading the files, as messages for the operator.
     #[must_use]
     pub fn warnings(&self) -> &[String] {
         &self.warnings
     }
 
-    /// Returns the size of the cache in bytes.
+    /// Returns the token cache size in bytes.
     #[must_use]
     pub fn cached_bytes(&self) -> usize {
-        self.segments.as_ref().map_or(0, Segments::bytes)
+        self.segments.as_ref().map_or(0, SegmentCache::bytes)
     }
 
-    /// Returns the token IDs that an engine computes for a request.
+    /// Returns the token IDs that `engine` computes for a request body.
     ///
     /// # Errors
-    /// [`Unscorable`] if they are unknown, or if KV events cannot show the blocks of the request.
+    /// Fails if the IDs cannot be predicted, or if the request's blocks could not be matched with KV events.
     pub fn token_ids(
         &self,
         engine: EngineDialect,
         api: Api,
         body: &[u8],
-    ) -> Result<Vec<u32>, Unscorable> {
+    ) -> Result<Vec<u32>, TokenizeError> {
         if body.len() > TEXT_BYTES_MAX || !has_small_tree(body) {
-            return Err(Unscorable::TooLong);
+            return Err(TokenizeError::TooLong);
         }
-        let request: Value = serde_json::from_slice(body).map_err(|_| Unscorable::Shape)?;
+        let request: Value = serde_json::from_slice(body).map_err(|_| TokenizeError::Shape)?;
+
         let dialect = match engine {
-            // A negative number stands for the context length.
+            // A negative value truncates only at the context length, so it is not treated as truncation.
             EngineDialect::Vllm if request["truncate_prompt_tokens"].as_i64() > Some(0) => {
-                return Err(Unscorable::Truncated);
+                return Err(TokenizeError::Truncated);
             }
             EngineDialect::Sglang if has_hidden_scope(api, &request) => {
-                return Err(Unscorable::CacheScope);
+                return Err(TokenizeError::CacheScope);
             }
             EngineDialect::Vllm => self.vllm,
             EngineDialect::Sglang => self.sglang,
         };
+
+        // Plain prompts are encoded directly. All conversation APIs are first converted into a chat request.
         let mut chat = match api {
             Api::Completions => {
                 // SGLang ignores this field.
                 let adds_special_tokens = engine == EngineDialect::Sglang
                     || flag(&request["add_special_tokens"]) != Some(false);
-                return self.completion(&request["prompt"], adds_special_tokens);
+                return self.encode_completion(&request["prompt"], adds_special_tokens);
             }
-            Api::SglangGenerate => return self.completion(&request["text"], true),
+            Api::SglangGenerate => return self.encode_completion(&request["text"], true),
             Api::VllmGenerate => return fields::token_ids(&request["token_ids"]),
             Api::Chat => request,
             Api::Responses => responses::to_chat(dialect, request)?,
             Api::Messages => anthropic::to_chat(dialect, request)?,
         };
-        // vLLM does not validate the messages that it builds for the responses API.
+
+        // vLLM's validation reorders fields, but it does not run on messages converted from the Responses API.
         if engine == EngineDialect::Vllm && api != Api::Responses {
             messages::order_fields(&mut chat);
         }
-        self.chat(engine, chat)
+        self.encode_chat(engine, chat)
     }
 
-    /// Returns the token ids of generated text; none if it cannot be encoded.
+    /// Returns the token IDs of generated text, or an empty list if the text cannot be encoded.
     #[must_use]
     pub fn output_ids(&self, text: &str) -> Vec<u32> {
         self.encode(text, false).unwrap_or_default()
     }
 
-    fn completion(
+    /// Returns the token IDs of a plain prompt, which is a string or a list of IDs. A batch is accepted only if it
+    /// holds a single prompt.
+    fn encode_completion(
         &self,
         prompt: &Value,
         adds_special_tokens: bool,
-    ) -> Result<Vec<u32>, Unscorable> {
+    ) -> Result<Vec<u32>, TokenizeError> {
         let prompt = match prompt.as_array().map(Vec::as_slice) {
             Some([only]) if !only.is_number() => only,
-            Some([first, ..]) if !first.is_number() => return Err(Unscorable::Batch),
+            Some([first, ..]) if !first.is_number() => return Err(TokenizeError::Batch),
             Some(_) | None => prompt,
         };
+
         match prompt.as_str() {
             Some(text) => self.encode(text, adds_special_tokens),
             None => fields::token_ids(prompt),
         }
     }
 
-    fn chat(&self, engine: EngineDialect, request: Value) -> Result<Vec<u32>, Unscorable> {
+    /// Renders a chat request with the chat template, and encodes the resulting text.
+    fn encode_chat(
+        &self,
+        engine: EngineDialect,
+        request: Value,
+    ) -> Result<Vec<u32>, TokenizeError> {
         if engine == EngineDialect::Sglang && !request["input_ids"].is_null() {
-            // The IDs replace the messages.
+            // SGLang uses `input_ids` in place of the messages.
             return fields::token_ids(&request["input_ids"]);
         }
+
         let rendered = self.renderer.render(engine, request)?;
         let mut ids = self.encode(&rendered.text, rendered.adds_special_tokens)?;
+
         if let Some(text) = &rendered.continued {
-            // SGLang adds the special tokens, and removes only the first one again.
-            let more = self.encode(text, true)?;
+            // SGLang encodes a continued assistant message separately with special tokens, and then strips only the
+            // leading BOS token.
+            let continued_ids = self.encode(text, true)?;
             let bos = self.renderer.bos_token();
             let bos = bos.and_then(|token| self.inner.token_to_id(token));
-            ids.extend(more.strip_prefix(bos.as_slice()).unwrap_or(&more));
+            ids.extend(
+                continued_ids
+                    .strip_prefix(bos.as_slice())
+                    .unwrap_or(&continued_ids),
+            );
         }
+
         Ok(ids)
     }
 
-    /// Encodes a text. The result does not depend on the cache.
-    fn encode(&self, text: &str, add_special: bool) -> Result<Vec<u32>, Unscorable> {
+    /// Encodes `text`, with special tokens if `add_special` is set. Long text is encoded in pieces to bound memory.
+    /// Neither the pieces nor the token cache affect the result.
+    fn encode(&self, text: &str, add_special: bool) -> Result<Vec<u32>, TokenizeError> {
         if text.len() > TEXT_BYTES_MAX {
-            return Err(Unscorable::TooLong);
+            return Err(TokenizeError::TooLong);
         }
         if add_special && text.len() <= pieces::PIECE_BYTES_MAX {
             return self.encode_whole(text, true);
         }
-        let in_pieces = |text: &str| pieces::encode(text, |piece| self.encode_whole(piece, false));
+
+        let encode_in_pieces =
+            |text: &str| pieces::encode(text, |piece| self.encode_whole(piece, false));
         let ids = match &self.segments {
-            Some(segments) if !add_special => segments.encode(text, in_pieces),
-            _ => in_pieces(text),
+            Some(segments) if !add_special => segments.encode(text, encode_in_pieces),
+            _ => encode_in_pieces(text),
         }?;
+
         if add_special {
             self.with_special_tokens(&ids)
         } else {
@@ -256,70 +288,77 @@ impl Tokenizer {
         }
     }
 
-    /// Surrounds IDs with the special tokens that the tokenizer adds to any text.
-    fn with_special_tokens(&self, ids: &[u32]) -> Result<Vec<u32>, Unscorable> {
-        let (plain, all) = (
-            self.encode_whole("a", false)?,
-            self.encode_whole("a", true)?,
-        );
-        let start = (0..all.len()).find(|at| all[*at..].starts_with(&plain));
-        let (before, rest) = all.split_at(start.ok_or(Unscorable::Tokenizer)?);
-        Ok([before, ids, &rest[plain.len()..]].concat())
+    /// Surrounds `ids` with the special tokens that the tokenizer adds to every text, such as BOS.
+    fn with_special_tokens(&self, ids: &[u32]) -> Result<Vec<u32>, TokenizeError> {
+        // Find the special tokens by encoding a sample with and without them.
+        let plain = self.encode_whole("a", false)?;
+        let wrapped = self.encode_whole("a", true)?;
+        let start = (0..wrapped.len())
+            .find(|&offset| wrapped[offset..].starts_with(&plain))
+            .ok_or(TokenizeError::Tokenizer)?;
+
+        let prefix = &wrapped[..start];
+        let suffix = &wrapped[start + plain.len()..];
+        Ok([prefix, ids, suffix].concat())
     }
 
-    fn encode_whole(&self, text: &str, add_special: bool) -> Result<Vec<u32>, Unscorable> {
+    /// Encodes `text` with a single call to the library, bypassing the token cache.
+    fn encode_whole(&self, text: &str, add_special: bool) -> Result<Vec<u32>, TokenizeError> {
         let encoding = self
             .inner
             .encode_fast(text, add_special)
-            .map_err(|_| Unscorable::Tokenizer)?;
+            .map_err(|_| TokenizeError::Tokenizer)?;
         Ok(encoding.get_ids().to_vec())
     }
 }
 
-/// Returns whether SGLang keeps the blocks of a request in another scope than the one that the gateway would look up.
+/// Returns whether SGLang caches the request in a different partition than the one that the gateway would look up.
 ///
-/// `extra_key` separates its cache, but is in none of its
-/// [events](https://github.com/sgl-project/sglang/blob/v0.5.23/python/sglang/srt/mem_cache/events.py). Its messages API
-/// ignores `cache_salt`.
+/// `extra_key` partitions SGLang's cache but does not appear in its [KV
+/// events](https://github.com/sgl-project/sglang/blob/v0.5.23/python/sglang/srt/mem_cache/events.py). Conversely,
+/// SGLang's Messages API ignores `cache_salt`.
 fn has_hidden_scope(api: Api, request: &Value) -> bool {
     !request["extra_key"].is_null()
         || api == Api::Messages && non_empty(&request["cache_salt"]).is_some()
 }
 
-/// Compiles chat templates, and adds a warning if they cannot be used.
-fn compile(sources: &[(String, String)], warnings: &mut Vec<String>) -> Templates {
+/// Compiles chat templates, given as names and sources. If any fails, adds a warning and returns no templates.
+fn compile_templates(sources: &[(String, String)], warnings: &mut Vec<String>) -> Templates {
     const EFFECT: &str = "chats are routed by their text, without KV events";
     if sources.is_empty() {
         warnings.push(format!("it has no chat template: {EFFECT}"));
     }
+
     let mut templates = Templates::new();
     for (name, source) in sources {
         if let Err(why) = templates.add(name, source) {
             warnings.push(format!(
                 "its chat template {name:?} does not compile ({why}): {EFFECT}"
             ));
-            // Another template would take its place, and give wrong tokens.
+            // Discard the other templates too. One of them would be selected instead, and produce wrong tokens.
             return Templates::new();
         }
     }
     templates
 }
 
-/// Returns warnings about added tokens with other ids than in the file. The library renumbers them if the ids are
-/// not consecutive.
-fn renumbered(file: &[u8], inner: &tokenizers::Tokenizer) -> Vec<String> {
+/// Returns warnings about added tokens whose loaded ID differs from the ID in `file`. The `tokenizers` library
+/// renumbers added tokens if their IDs are not consecutive.
+fn renumbering_warnings(file: &[u8], inner: &tokenizers::Tokenizer) -> Vec<String> {
+    const WARNINGS_MAX: usize = 5;
+
     let file: Value = serde_json::from_slice(file).unwrap_or_default();
-    let added = file
-        .get("added_tokens")
-        .and_then(Value::as_array)
-        .cloned()
-        .unwrap_or_default();
-    let wrong = added.iter().filter_map(|token| {
-        let (content, id) = (token.get("content")?.as_str()?, token.get("id")?.as_u64()?);
+    let Some(added_tokens) = file["added_tokens"].as_array() else {
+        return Vec::new();
+    };
+
+    let warnings = added_tokens.iter().filter_map(|token| {
+        let content = token["content"].as_str()?;
+        let id = token["id"].as_u64()?;
         let loaded = inner.token_to_id(content)?;
         (u64::from(loaded) != id).then(|| {
-            format!("its added token {content:?} has id {id} in the file and {loaded} here")
+            format!("its added token {content:?} has ID {id} in the file, but {loaded} here")
         })
     });
-    wrong.take(5).collect()
+    warnings.take(WARNINGS_MAX).collect()
 }

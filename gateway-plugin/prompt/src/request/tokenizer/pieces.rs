@@ -1,76 +1,99 @@
-//! Encodes a long text in pieces, because the library needs over 300 bytes of memory for each byte of some texts.
+//! Encodes long text in pieces, because the `tokenizers` library can need over 300 bytes of memory per input byte.
 //!
-//! A piece is encoded together with the end of the previous one, whose IDs are then dropped. So rules for the start of
-//! a text, such as a leading space, do not apply to it. A text is cut only where a trial shows that the bytes after the
-//! cut do not change the tokens before it.
+//! Each piece overlaps the end of the previous one, and the IDs of the overlap are dropped. This keeps start-of-text
+//! rules, such as adding a leading space, from affecting the piece. Text is cut only where a trial encoding shows that
+//! the bytes after the cut do not change the tokens before it.
 //!
-//! Upholds I14: the memory for a text is bounded, and so is the time.
+//! Upholds I14 (one tenant cannot monopolize a gateway) by bounding the memory and time spent on a prompt.
 
-use super::Unscorable;
+use super::TokenizeError;
 
 /// Maximum size of a piece, in bytes.
 pub(super) const PIECE_BYTES_MAX: usize = 32 << 10;
-/// Bytes on each side of a cut that the trial encodes. No token is longer.
+/// How many bytes on each side of a cut the trial encodes. No token is longer than this.
 const CONTEXT_BYTES: usize = 256;
-/// Positions that are tried for one cut.
+/// The most positions that are tried for one cut.
 const TRIALS_MAX: usize = 16;
-/// Maximum number of tokens of a prompt. The longest contexts of engines have half of it.
+/// The token limit for a prompt, which is twice the longest context window that engines offer.
 pub(super) const TOKENS_MAX: usize = 2 << 20;
 
-/// Returns the IDs that `encode` would return for the whole text.
+/// Returns the IDs that `encode` would return for the whole text, but calls it only on bounded pieces.
 ///
 /// # Errors
-/// [`Unscorable::TooLong`] if the text has too many tokens, or a word that is longer than half a piece.
+/// Fails if the text has too many tokens, or a word that is longer than half a piece.
 pub(super) fn encode(
     text: &str,
-    encode: impl Fn(&str) -> Result<Vec<u32>, Unscorable>,
-) -> Result<Vec<u32>, Unscorable> {
-    // The part of the text that is encoded next, and the number of its IDs that belong to the previous piece.
-    let (mut ids, mut rest, mut overlap) = (Vec::new(), text, 0);
+    encode: impl Fn(&str) -> Result<Vec<u32>, TokenizeError>,
+) -> Result<Vec<u32>, TokenizeError> {
+    let mut ids = Vec::new();
+    let mut rest = text;
+    // The number of tokens at the start of `rest` that the previous piece already produced.
+    let mut overlap_tokens = 0;
+
     loop {
-        let cut = (rest.len() > PIECE_BYTES_MAX).then(|| Cut::find(rest, &encode));
-        let cut = cut.transpose()?;
-        let piece = encode(&rest[..cut.as_ref().map_or(rest.len(), |cut| cut.at)])?;
-        ids.extend(piece.get(overlap..).ok_or(Unscorable::Tokenizer)?);
-        match cut {
-            _ if ids.len() > TOKENS_MAX => return Err(Unscorable::TooLong),
-            Some(cut) => (rest, overlap) = (&rest[cut.context_start..], cut.context_tokens),
-            None => return Ok(ids),
+        let cut = if rest.len() > PIECE_BYTES_MAX {
+            Some(Cut::find(rest, &encode)?)
+        } else {
+            None
+        };
+
+        let piece_end = cut.as_ref().map_or(rest.len(), |cut| cut.offset);
+        let piece_ids = encode(&rest[..piece_end])?;
+        ids.extend(
+            piece_ids
+                .get(overlap_tokens..)
+                .ok_or(TokenizeError::Tokenizer)?,
+        );
+        if ids.len() > TOKENS_MAX {
+            return Err(TokenizeError::TooLong);
         }
+
+        let Some(cut) = cut else {
+            return Ok(ids);
+        };
+        rest = &rest[cut.context_start..];
+        overlap_tokens = cut.context_tokens;
     }
 }
 
 /// The end of a piece, and the context that the next piece repeats.
 struct Cut {
-    at: usize,
+    offset: usize,
     context_start: usize,
     context_tokens: usize,
 }
 
 impl Cut {
-    /// Finds the end of a word in the second half of the first piece.
+    /// Finds a word end at which `text` can be cut without changing its tokens. Searches backwards from the maximum
+    /// piece size to half of that size.
     fn find(
         text: &str,
-        encode: impl Fn(&str) -> Result<Vec<u32>, Unscorable>,
-    ) -> Result<Self, Unscorable> {
+        encode: impl Fn(&str) -> Result<Vec<u32>, TokenizeError>,
+    ) -> Result<Self, TokenizeError> {
         let half = text.floor_char_boundary(PIECE_BYTES_MAX / 2);
         let characters = text[half..text.floor_char_boundary(PIECE_BYTES_MAX)].char_indices();
         let pairs = characters.clone().rev().zip(characters.rev().skip(1));
         let word_ends = pairs
-            .filter(|((_, next), (_, last))| last.is_alphanumeric() && !next.is_alphanumeric())
-            .map(|((at, _), _)| half + at);
-        for at in word_ends.take(TRIALS_MAX) {
-            let context_start = text.floor_char_boundary(at - CONTEXT_BYTES);
-            let context = encode(&text[context_start..at])?;
-            let both = &text[context_start..text.floor_char_boundary(at + CONTEXT_BYTES)];
-            if encode(both)?.starts_with(&context) {
+            .filter(|((_, next), (_, previous))| {
+                previous.is_alphanumeric() && !next.is_alphanumeric()
+            })
+            .map(|((offset, _), _)| half + offset);
+
+        for offset in word_ends.take(TRIALS_MAX) {
+            let context_start = text.floor_char_boundary(offset - CONTEXT_BYTES);
+            let context_ids = encode(&text[context_start..offset])?;
+
+            // The cut is safe if the text after it does not change the tokens before it.
+            let across_cut = &text[context_start..text.floor_char_boundary(offset + CONTEXT_BYTES)];
+            if encode(across_cut)?.starts_with(&context_ids) {
                 return Ok(Self {
-                    at,
+                    offset,
                     context_start,
-                    context_tokens: context.len(),
+                    context_tokens: context_ids.len(),
                 });
             }
         }
-        Err(Unscorable::TooLong)
+
+        Err(TokenizeError::TooLong)
     }
 }

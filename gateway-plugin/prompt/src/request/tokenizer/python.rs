@@ -1,14 +1,16 @@
-//! Writes values as Python does in templates: `str`, `repr` and `json.dumps`.
+//! Formats template values like Python's `str`, `repr` and `json.dumps`.
+//!
+//! Engines render chat templates in Python, so any difference in formatting would change the tokens.
 
 use std::fmt::Write;
 
 use minijinja::value::{Value, ValueKind};
 use minijinja::{Error, ErrorKind};
 
-/// Maximum depth of nested values.
+/// The nesting limit, which bounds the recursion.
 const DEPTH_MAX: usize = 128;
 
-/// Options of `json.dumps`.
+/// A JSON serializer with the options of Python's `json.dumps`.
 #[derive(Clone, Debug)]
 pub(super) struct Dumps {
     pub(super) ensure_ascii: bool,
@@ -31,25 +33,27 @@ impl Dumps {
         }
     }
 
-    /// Returns the JSON of a value.
-    pub(super) fn text(&self, value: &Value) -> Result<String, Error> {
+    /// Serializes `value`. Fails if it is nested too deeply or has no JSON representation.
+    pub(super) fn serialize(&self, value: &Value) -> Result<String, Error> {
         let mut out = String::new();
         self.write(value, 0, &mut out)?;
         Ok(out)
     }
 
+    /// Appends the JSON for `value` to `out`. `depth` is the current nesting level.
     fn write(&self, value: &Value, depth: usize, out: &mut String) -> Result<(), Error> {
         if depth > DEPTH_MAX {
             return Err(Error::new(ErrorKind::BadSerialization, "nested too deeply"));
         }
+
         match value.kind() {
             ValueKind::None => out.push_str("null"),
             ValueKind::Bool => out.push_str(if value.is_true() { "true" } else { "false" }),
             ValueKind::Number => out.push_str(&number(value, ["NaN", "Infinity", "-Infinity"])),
-            ValueKind::String => self.string(value.as_str().unwrap_or_default(), out),
+            ValueKind::String => self.write_string(value.as_str().unwrap_or_default(), out),
             ValueKind::Seq | ValueKind::Iterable => {
                 let items: Vec<Value> = value.try_iter()?.collect();
-                self.enclosed(['[', ']'], &items, depth, out, |item, out| {
+                self.write_container(['[', ']'], &items, depth, out, |item, out| {
                     self.write(item, depth + 1, out)
                 })?;
             }
@@ -58,8 +62,8 @@ impl Dumps {
                 if self.sort_keys {
                     keys.sort();
                 }
-                self.enclosed(['{', '}'], &keys, depth, out, |key, out| {
-                    self.key(key, out);
+                self.write_container(['{', '}'], &keys, depth, out, |key, out| {
+                    self.write_key(key, out);
                     out.push_str(&self.key_separator);
                     self.write(&value.get_item(key)?, depth + 1, out)
                 })?;
@@ -71,25 +75,29 @@ impl Dumps {
                 ));
             }
         }
+
         Ok(())
     }
 
-    fn enclosed(
+    /// Writes the brackets, separators and indentation of an array or object, and calls `write_item` for each item.
+    fn write_container(
         &self,
         [open, close]: [char; 2],
         items: &[Value],
         depth: usize,
         out: &mut String,
-        each: impl Fn(&Value, &mut String) -> Result<(), Error>,
+        write_item: impl Fn(&Value, &mut String) -> Result<(), Error>,
     ) -> Result<(), Error> {
         out.push(open);
-        for (at, item) in items.iter().enumerate() {
-            if at > 0 {
+
+        for (index, item) in items.iter().enumerate() {
+            if index > 0 {
                 out.push_str(&self.item_separator);
             }
             self.new_line(depth + 1, out);
-            each(item, out)?;
+            write_item(item, out)?;
         }
+
         if !items.is_empty() {
             self.new_line(depth, out);
         }
@@ -97,6 +105,7 @@ impl Dumps {
         Ok(())
     }
 
+    /// Starts an indented line, if pretty-printing is enabled.
     fn new_line(&self, depth: usize, out: &mut String) {
         if let Some(indent) = self.indent {
             out.push('\n');
@@ -104,19 +113,23 @@ impl Dumps {
         }
     }
 
-    fn key(&self, key: &Value, out: &mut String) {
+    /// Writes an object key. Python converts keys of other types to strings.
+    fn write_key(&self, key: &Value, out: &mut String) {
         match key.as_str() {
-            Some(text) => self.string(text, out),
-            None if key.is_none() => self.string("null", out),
-            None if key.kind() == ValueKind::Bool => self.string(&key.is_true().to_string(), out),
-            None => self.string(&number(key, ["NaN", "Infinity", "-Infinity"]), out),
+            Some(text) => self.write_string(text, out),
+            None if key.is_none() => self.write_string("null", out),
+            None if key.kind() == ValueKind::Bool => {
+                self.write_string(&key.is_true().to_string(), out)
+            }
+            None => self.write_string(&number(key, ["NaN", "Infinity", "-Infinity"]), out),
         }
     }
 
-    fn string(&self, text: &str, out: &mut String) {
+    /// Writes `text` as a quoted and escaped JSON string.
+    fn write_string(&self, text: &str, out: &mut String) {
         out.push('"');
-        for c in text.chars() {
-            match c {
+        for character in text.chars() {
+            match character {
                 '"' => out.push_str("\\\""),
                 '\\' => out.push_str("\\\\"),
                 '\n' => out.push_str("\\n"),
@@ -124,12 +137,12 @@ impl Dumps {
                 '\t' => out.push_str("\\t"),
                 '\u{8}' => out.push_str("\\b"),
                 '\u{c}' => out.push_str("\\f"),
-                c if c < ' ' || (self.ensure_ascii && !c.is_ascii()) => {
-                    for unit in c.encode_utf16(&mut [0; 2]) {
+                character if character < ' ' || (self.ensure_ascii && !character.is_ascii()) => {
+                    for unit in character.encode_utf16(&mut [0; 2]) {
                         let _ = write!(out, "\\u{unit:04x}");
                     }
                 }
-                c => out.push(c),
+                character => out.push(character),
             }
         }
         out.push('"');
@@ -149,34 +162,33 @@ pub(super) fn text(value: &Value) -> String {
     }
 }
 
+/// Appends Python's `repr(value)` to `out`. `depth` is the current nesting level.
 fn repr(value: &Value, depth: usize, out: &mut String) {
-    let items = || {
-        value
-            .try_iter()
-            .map(Iterator::collect::<Vec<Value>>)
-            .unwrap_or_default()
-    };
+    if depth > DEPTH_MAX {
+        out.push_str("...");
+        return;
+    }
+
     match value.kind() {
-        _ if depth > DEPTH_MAX => out.push_str("..."),
         ValueKind::None => out.push_str("None"),
         ValueKind::Bool => out.push_str(if value.is_true() { "True" } else { "False" }),
         ValueKind::Number => out.push_str(&number(value, ["nan", "inf", "-inf"])),
-        ValueKind::String => quoted(value.as_str().unwrap_or_default(), out),
+        ValueKind::String => string_repr(value.as_str().unwrap_or_default(), out),
         ValueKind::Seq | ValueKind::Iterable => {
             out.push('[');
-            for (at, item) in items().iter().enumerate() {
-                out.push_str(if at > 0 { ", " } else { "" });
-                repr(item, depth + 1, out);
+            for (index, item) in value.try_iter().into_iter().flatten().enumerate() {
+                out.push_str(if index > 0 { ", " } else { "" });
+                repr(&item, depth + 1, out);
             }
             out.push(']');
         }
         ValueKind::Map => {
             out.push('{');
-            for (at, key) in items().iter().enumerate() {
-                out.push_str(if at > 0 { ", " } else { "" });
-                repr(key, depth + 1, out);
+            for (index, key) in value.try_iter().into_iter().flatten().enumerate() {
+                out.push_str(if index > 0 { ", " } else { "" });
+                repr(&key, depth + 1, out);
                 out.push_str(": ");
-                repr(&value.get_item(key).unwrap_or_default(), depth + 1, out);
+                repr(&value.get_item(&key).unwrap_or_default(), depth + 1, out);
             }
             out.push('}');
         }
@@ -187,34 +199,38 @@ fn repr(value: &Value, depth: usize, out: &mut String) {
     }
 }
 
-/// Writes the `repr` of a string. It has double quotes if it contains single quotes only.
-fn quoted(text: &str, out: &mut String) {
+/// Appends the `repr` of a string. Python uses single quotes, unless double quotes avoid the need for escaping.
+fn string_repr(text: &str, out: &mut String) {
     let quote = if text.contains('\'') && !text.contains('"') {
         '"'
     } else {
         '\''
     };
+
     out.push(quote);
-    for c in text.chars() {
-        match c {
+    for character in text.chars() {
+        match character {
             '\\' => out.push_str("\\\\"),
             '\n' => out.push_str("\\n"),
             '\r' => out.push_str("\\r"),
             '\t' => out.push_str("\\t"),
-            c if c == quote => out.extend(['\\', c]),
-            c if u32::from(c) < 0x20 || (0x7f..=0xa0).contains(&u32::from(c)) || c == '\u{ad}' => {
-                let _ = write!(out, "\\x{:02x}", u32::from(c));
+            character if character == quote => out.extend(['\\', character]),
+            // Python escapes the non-printable Latin-1 characters.
+            ..'\u{20}' | '\u{7f}'..='\u{a0}' | '\u{ad}' => {
+                let _ = write!(out, "\\x{:02x}", u32::from(character));
             }
-            c => out.push(c),
+            character => out.push(character),
         }
     }
     out.push(quote);
 }
 
+/// Formats a number, using the given spellings for non-finite values.
 fn number(value: &Value, [nan, inf, minus_inf]: [&str; 3]) -> String {
     if value.is_integer() {
         return value.to_string();
     }
+
     match f64::try_from(value.clone()) {
         Ok(float) if float.is_nan() => nan.to_owned(),
         Ok(float) if float.is_infinite() => if float > 0.0 { inf } else { minus_inf }.to_owned(),
@@ -223,11 +239,15 @@ fn number(value: &Value, [nan, inf, minus_inf]: [&str; 3]) -> String {
     }
 }
 
-/// Returns the `repr` of a float: the shortest digits that identify the number.
+/// Returns Python's `repr` of a finite float, which has the fewest digits that round-trip.
 fn float_repr(float: f64) -> String {
-    let short = format!("{float:e}");
-    let (digits, exponent) = short.split_once('e').expect("the format has an exponent");
+    let scientific = format!("{float:e}");
+    let (digits, exponent) = scientific
+        .split_once('e')
+        .expect("the format has an exponent");
     let exponent: i32 = exponent.parse().expect("an exponent is a number");
+
+    // Python uses scientific notation only outside of this range.
     if (-4..16).contains(&exponent) {
         let plain = format!("{float}");
         return if plain.contains('.') {
@@ -243,10 +263,10 @@ fn float_repr(float: f64) -> String {
     )
 }
 
-/// Returns whether `str.strip()` removes the character. Python counts four separators as white space that Unicode does
-/// not.
-pub(super) fn is_space(c: char) -> bool {
-    c.is_whitespace() || ('\u{1c}'..='\u{1f}').contains(&c)
+/// Returns whether Python's `str.strip()` removes the character. Unlike Unicode, Python treats the four ASCII separator
+/// controls as whitespace.
+pub(super) fn is_space(character: char) -> bool {
+    character.is_whitespace() || ('\u{1c}'..='\u{1f}').contains(&character)
 }
 
 #[cfg(test)]
@@ -265,11 +285,11 @@ mod tests {
         let of = value(
             json!({"b": [1, 2.0, 1e22, 1.5e-7, -0.0, true, null], "a": "<&'\"\\\n\u{1}\u{7f}é😀", "e": {}, "l": []}),
         );
-        let plain = Dumps::new(None).text(&of).expect("plain data");
+        let plain = Dumps::new(None).serialize(&of).expect("plain data");
         let expected = "{\"b\": [1, 2.0, 1e+22, 1.5e-07, -0.0, true, null], \"a\": \"<&'\\\"\\\\\\n\\u0001\u{7f}é😀\", \"e\": {}, \"l\": []}";
         assert_eq!(plain, expected);
         let indented = Dumps::new(Some(2))
-            .text(&value(json!({"a": [1], "b": {}})))
+            .serialize(&value(json!({"a": [1], "b": {}})))
             .expect("plain data");
         assert_eq!(indented, "{\n  \"a\": [\n    1\n  ],\n  \"b\": {}\n}");
         let ascii = Dumps {
@@ -278,10 +298,10 @@ mod tests {
             ..Dumps::new(None)
         };
         let sorted = ascii
-            .text(&value(json!({"z": "é😀", "a": 1})))
+            .serialize(&value(json!({"z": "é😀", "a": 1})))
             .expect("plain data");
         assert_eq!(sorted, "{\"a\": 1, \"z\": \"\\u00e9\\ud83d\\ude00\"}");
-        assert!(Dumps::new(None).text(&Value::UNDEFINED).is_err());
+        assert!(Dumps::new(None).serialize(&Value::UNDEFINED).is_err());
     }
 
     #[test]

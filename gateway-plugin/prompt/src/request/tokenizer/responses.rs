@@ -1,59 +1,68 @@
-//! Converts a request of the responses API to the chat request that the engine renders.
+//! Converts an OpenAI Responses API request into the chat request that the engine renders.
 //!
-//! The rules are those of
-//! [vLLM](https://github.com/vllm-project/vllm/blob/v0.32.0/vllm/entrypoints/openai/responses/utils.py) and of
+//! The gateway must produce exactly the engine's tokens, so the conversion mirrors
+//! [vLLM](https://github.com/vllm-project/vllm/blob/v0.32.0/vllm/entrypoints/openai/responses/utils.py) and
 //! `_make_request` in
-//! [SGLang](https://github.com/sgl-project/sglang/blob/v0.5.23/python/sglang/srt/entrypoints/openai/serving_responses.py).
+//! [SGLang](https://github.com/sgl-project/sglang/blob/v0.5.23/python/sglang/srt/entrypoints/openai/serving_responses.py),
+//! including their quirks.
 
 use serde_json::{Value, json};
 
 use super::dialect::Dialect;
 use super::fields::{
-    message, non_empty, object, set_present, take, take_list, take_text, text_part, texts,
+    content_texts, message, non_empty, object, set_unless_null, take, take_list, take_text,
+    text_part,
 };
 use super::tools;
 use crate::EngineDialect::{self, Sglang, Vllm};
-use crate::request::Unscorable;
+use crate::request::TokenizeError;
 
-/// Line with which SGLang starts a developer message.
+/// The line that SGLang prepends to a developer message.
 const DEVELOPER_LABEL: &str = "Developer instructions:";
-/// Start of the `encrypted_content` in which SGLang compresses reasoning.
+/// The prefix of an `encrypted_content` value that holds reasoning compressed by SGLang.
 const SGLANG_REASONING: &str = "sglang-reasoning-";
 
 /// Returns the body of the equivalent chat request.
-pub(super) fn to_chat(dialect: Dialect, mut request: Value) -> Result<Value, Unscorable> {
+pub(super) fn to_chat(dialect: Dialect, mut request: Value) -> Result<Value, TokenizeError> {
     let engine = dialect.engine;
     if !request["previous_response_id"].is_null() {
-        // Only the engine that sent the previous response has its messages.
-        return Err(Unscorable::Shape);
+        // The earlier messages are stored on the engine, so the gateway cannot render them.
+        return Err(TokenizeError::Shape);
     }
+
     let items = match take(&mut request, "input") {
         Value::String(text) => vec![message("user", text)],
         Value::Array(items) => items,
         Value::Null | Value::Bool(_) | Value::Number(_) | Value::Object(_) => {
-            return Err(Unscorable::Shape);
+            return Err(TokenizeError::Shape);
         }
     };
     let is_continued = engine == Vllm && items.last().is_some_and(is_incomplete);
+
     let instructions = non_empty(&request["instructions"]);
     let mut messages = Vec::from_iter(instructions.map(|text| message("system", text)));
     for item in items {
         if let Some(message) = item_to_message(engine, item)? {
-            append(engine, &mut messages, message);
+            append_or_merge(engine, &mut messages, message);
         }
     }
     if engine == Sglang && dialect.merges_system {
         merge_system(&mut messages)?;
     }
+
     let effort = match request["reasoning"].get("effort") {
         Some(effort) => effort.clone(),
         None if engine == Sglang && request["reasoning"].is_object() => "medium".into(),
         None => Value::Null,
     };
     let options = take(&mut request, "chat_template_kwargs");
+
     Ok(object([
         ("messages", messages.into()),
-        ("tools", tools(engine, take_list(&mut request, "tools"))),
+        (
+            "tools",
+            convert_tools(engine, take_list(&mut request, "tools")),
+        ),
         (
             "tool_choice",
             tool_choice(take(&mut request, "tool_choice")),
@@ -61,28 +70,25 @@ pub(super) fn to_chat(dialect: Dialect, mut request: Value) -> Result<Value, Uns
         ("reasoning_effort", effort),
         ("chat_template_kwargs", options),
         ("continue_final_message", is_continued.into()),
-        // Unlike for chats, vLLM lets the tokenizer add its special tokens, even if the template has written them.
+        // Unlike in the chat API, vLLM lets the tokenizer add special tokens even if the template already wrote them.
         ("add_special_tokens", (engine == Vllm).into()),
     ]))
 }
 
-fn kind(item: &Value) -> &str {
+/// Returns the `type` field, which defaults to `message`.
+fn type_name(item: &Value) -> &str {
     item["type"].as_str().unwrap_or("message")
 }
 
+/// Returns whether an item is unfinished model output, which vLLM lets the model continue.
 fn is_incomplete(item: &Value) -> bool {
-    matches!(kind(item), "message" | "reasoning")
+    matches!(type_name(item), "message" | "reasoning")
         && matches!(item["status"].as_str(), Some("in_progress" | "incomplete"))
 }
 
-/// Returns the message for an input item; `None` if the engine drops the item.
-fn item_to_message(engine: EngineDialect, mut item: Value) -> Result<Option<Value>, Unscorable> {
-    let assistant = |field, value| object([("role", "assistant".into()), (field, value)]);
-    let call = |item: &mut Value, name, arguments| {
-        let call = tools::call(take(item, "call_id"), name, arguments);
-        assistant("tool_calls", vec![call].into())
-    };
-    Ok(Some(match kind(&item) {
+/// Converts an input item into a chat message. Returns `None` if the engine drops the item.
+fn item_to_message(engine: EngineDialect, mut item: Value) -> Result<Option<Value>, TokenizeError> {
+    let converted = match type_name(&item) {
         "message" => plain_message(engine, item)?,
         "function_call" => {
             let name = match non_empty(&item["namespace"]) {
@@ -90,161 +96,204 @@ fn item_to_message(engine: EngineDialect, mut item: Value) -> Result<Option<Valu
                 _ => take(&mut item, "name"),
             };
             let arguments = take(&mut item, "arguments");
-            call(&mut item, name, arguments)
+            tool_call_message(&mut item, name, arguments)
         }
         "custom_tool_call" => {
             let input = take_text(&mut item, "input").unwrap_or_default();
             let name = take(&mut item, "name");
-            call(&mut item, name, object([("input", input.into())]))
+            tool_call_message(&mut item, name, object([("input", input.into())]))
         }
         "function_call_output" | "custom_tool_call_output" => {
             let output = take(&mut item, "output");
             let mut result = match engine {
                 Vllm => message("tool", output),
-                Sglang => message("tool", texts(output)?.concat()),
+                Sglang => message("tool", content_texts(output)?.concat()),
             };
             result["tool_call_id"] = take(&mut item, "call_id");
             result
         }
-        "reasoning" => match reasoning(engine, item)? {
-            Some(text) => assistant("reasoning_content", text.into()),
+        "reasoning" => match reasoning_text(engine, item)? {
+            Some(text) => assistant_message("reasoning_content", text.into()),
             None => return Ok(None),
         },
-        _ => return Err(Unscorable::Shape),
-    }))
+        _ => return Err(TokenizeError::Shape),
+    };
+
+    Ok(Some(converted))
 }
 
-fn plain_message(engine: EngineDialect, mut item: Value) -> Result<Value, Unscorable> {
-    let role = take_text(&mut item, "role").ok_or(Unscorable::Shape)?;
+/// Builds an assistant message with a single tool call, whose ID is taken from `item`.
+fn tool_call_message(item: &mut Value, name: Value, arguments: Value) -> Value {
+    let call = tools::call(take(item, "call_id"), name, arguments);
+    assistant_message("tool_calls", vec![call].into())
+}
+
+fn assistant_message(field: &str, value: Value) -> Value {
+    object([("role", "assistant".into()), (field, value)])
+}
+
+/// Converts an input item of type `message`.
+fn plain_message(engine: EngineDialect, mut item: Value) -> Result<Value, TokenizeError> {
+    let role = take_text(&mut item, "role").ok_or(TokenizeError::Shape)?;
     let mut content = take(&mut item, "content");
-    let mut out = match (engine, role.as_str()) {
+
+    let mut converted = match (engine, role.as_str()) {
         // vLLM drops all parts but the first, and all other fields.
-        (Vllm, "assistant") => return Ok(message(&role, texts(content)?.into_iter().next())),
+        (Vllm, "assistant") => {
+            return Ok(message(&role, content_texts(content)?.into_iter().next()));
+        }
+        // SGLang turns a developer message into a system message with a label.
         (Sglang, "developer") => {
-            let first = if let Value::Array(parts) = &mut content {
+            let first_text = if let Value::Array(parts) = &mut content {
                 parts.iter_mut().find_map(|part| part.get_mut("text"))
             } else {
                 Some(&mut content)
             };
-            let Some(Value::String(text)) = first else {
-                return Err(Unscorable::Shape);
+            let Some(Value::String(text)) = first_text else {
+                return Err(TokenizeError::Shape);
             };
+
             *text = format!("{DEVELOPER_LABEL}\n{text}");
             message("system", content)
         }
         (Vllm | Sglang, _) => message(&role, content),
     };
+
     for field in ["name", "phase"] {
-        set_present(&mut out, field, take(&mut item, field));
+        set_unless_null(&mut converted, field, take(&mut item, field));
     }
-    Ok(out)
+    Ok(converted)
 }
 
-/// Returns the text of a reasoning item; `None` if the engine drops the item.
-fn reasoning(engine: EngineDialect, mut item: Value) -> Result<Option<String>, Unscorable> {
-    let content = texts(take(&mut item, "content"))?;
-    let summary = texts(take(&mut item, "summary"))?;
+/// Returns the text of a reasoning item, or `None` if the engine drops the item.
+fn reasoning_text(engine: EngineDialect, mut item: Value) -> Result<Option<String>, TokenizeError> {
+    let content = content_texts(take(&mut item, "content"))?;
+    let summary = content_texts(take(&mut item, "summary"))?;
+
+    // vLLM uses only the first part, and prefers the content to the summary.
     if engine == Vllm {
         let first = content.into_iter().chain(summary).next();
         return Ok(Some(first.unwrap_or_default()));
     }
+
+    // SGLang joins all parts, and prefers the summary to the content.
     for mut texts in [summary, content] {
         texts.retain(|text| !text.is_empty());
         if !texts.is_empty() {
             return Ok(Some(texts.join("\n")));
         }
     }
+
+    // SGLang would unpack reasoning that it compressed earlier, which is not reproduced here.
     match item["encrypted_content"].as_str() {
-        Some(packed) if packed.starts_with(SGLANG_REASONING) => Err(Unscorable::Shape),
+        Some(packed) if packed.starts_with(SGLANG_REASONING) => Err(TokenizeError::Shape),
         _ => Ok(None),
     }
 }
 
-/// Appends a message. One turn of the assistant can consist of several items, which become one message.
-fn append(engine: EngineDialect, messages: &mut Vec<Value>, mut new: Value) {
-    let has = |message: &Value, field: &str| message.get(field).is_some();
-    let continues = |last: &Value| match engine {
-        Vllm => ["content", "reasoning_content"]
-            .into_iter()
-            .all(|field| !has(last, field) || !has(&new, field)),
-        Sglang => {
-            last["phase"] == new["phase"] || !has(last, "content") && !has(last, "tool_calls")
-        }
-    };
-    let is_same_turn = |last: &&mut Value| {
-        last["role"] == "assistant" && new["role"] == "assistant" && continues(last)
-    };
-    let Some(last) = messages.last_mut().filter(is_same_turn) else {
-        messages.push(new);
+/// Appends a message, or merges it into the previous one if both belong to the same assistant turn.
+fn append_or_merge(engine: EngineDialect, messages: &mut Vec<Value>, mut next: Value) {
+    let Some(last) = messages
+        .last_mut()
+        .filter(|last| is_same_turn(engine, last, &next))
+    else {
+        messages.push(next);
         return;
     };
-    set_present(last, "phase", take(&mut new, "phase"));
+
+    set_unless_null(last, "phase", take(&mut next, "phase"));
     for (field, separator) in [
         ("content", "\n\n"),
         ("reasoning_content", "\n"),
         ("tool_calls", ""),
     ] {
-        let joined = join(take(last, field), take(&mut new, field), separator);
-        set_present(last, field, joined);
+        let joined = join(take(last, field), take(&mut next, field), separator);
+        set_unless_null(last, field, joined);
     }
 }
 
-/// Joins two strings or lists. A string next to a list becomes a part.
+/// Returns whether `engine` merges two consecutive messages into one assistant turn.
+fn is_same_turn(engine: EngineDialect, last: &Value, next: &Value) -> bool {
+    if last["role"] != "assistant" || next["role"] != "assistant" {
+        return false;
+    }
+
+    match engine {
+        // vLLM starts a new message if both have content, or both have reasoning.
+        Vllm => ["content", "reasoning_content"]
+            .into_iter()
+            .all(|field| last.get(field).is_none() || next.get(field).is_none()),
+        Sglang => {
+            let is_only_reasoning =
+                last.get("content").is_none() && last.get("tool_calls").is_none();
+            last["phase"] == next["phase"] || is_only_reasoning
+        }
+    }
+}
+
+/// Concatenates two strings with `separator`, or two lists. A string that is joined with a list becomes a text part.
+/// Empty strings and `null` are skipped.
 fn join(first: Value, second: Value, separator: &str) -> Value {
-    let list = |value| match value {
-        Value::Array(items) => items,
-        Value::String(text) => vec![text_part(text)],
-        Value::Null | Value::Bool(_) | Value::Number(_) | Value::Object(_) => vec![value],
-    };
     match (first, second) {
         (only, Value::Null) | (Value::Null, only) => only,
         (only, empty) | (empty, only) if empty == "" => only,
         (Value::String(first), Value::String(second)) => (first + separator + &second).into(),
         (first, second) => {
-            let mut items = list(first);
-            items.extend(list(second));
+            let mut items = into_list(first);
+            items.extend(into_list(second));
             items.into()
         }
     }
 }
 
+fn into_list(value: Value) -> Vec<Value> {
+    match value {
+        Value::Array(items) => items,
+        Value::String(text) => vec![text_part(text)],
+        Value::Null | Value::Bool(_) | Value::Number(_) | Value::Object(_) => vec![value],
+    }
+}
+
 /// Merges all system messages into one at the start.
-fn merge_system(messages: &mut Vec<Value>) -> Result<(), Unscorable> {
+fn merge_system(messages: &mut Vec<Value>) -> Result<(), TokenizeError> {
     let mut merged = Vec::new();
     for mut system in messages.extract_if(.., |message| message["role"] == "system") {
-        merged.extend(texts(take(&mut system, "content"))?);
+        merged.extend(content_texts(take(&mut system, "content"))?);
     }
+
     if !merged.is_empty() {
         messages.insert(0, message("system", merged.join("\n\n")));
     }
     Ok(())
 }
 
-/// Returns the tools of the chat request. Built-in tools, such as `web_search`, are not rendered.
-fn tools(engine: EngineDialect, given: Vec<Value>) -> Value {
-    if given.is_empty() {
+/// Converts tool definitions to the chat API's format. Built-in tools, such as `web_search`, are dropped.
+fn convert_tools(engine: EngineDialect, definitions: Vec<Value>) -> Value {
+    if definitions.is_empty() {
         return Value::Null;
     }
-    let mut out = Vec::new();
-    for mut tool in given {
-        match kind(&tool) {
-            "function" => out.push(function(engine, tool)),
-            "custom" => out.push(function(engine, custom_as_function(engine, tool))),
-            // `get_function_tools` in https://github.com/vllm-project/vllm/blob/v0.32.0/vllm/tool_parsers/utils.py
-            // SGLang drops namespaces.
+
+    let mut converted = Vec::new();
+    for mut tool in definitions {
+        match type_name(&tool) {
+            "function" => converted.push(convert_function(engine, tool)),
+            "custom" => converted.push(convert_function(engine, custom_as_function(engine, tool))),
+            // SGLang drops namespaces. vLLM flattens them in `get_function_tools`:
+            // https://github.com/vllm-project/vllm/blob/v0.32.0/vllm/tool_parsers/utils.py
             "namespace" if engine == Vllm => {
                 let namespace = take_text(&mut tool, "name").unwrap_or_default();
                 for mut member in take_list(&mut tool, "tools") {
-                    if kind(&member) == "function" {
+                    if type_name(&member) == "function" {
                         member["name"] = flat_name(&namespace, &member);
-                        out.push(function(engine, member));
+                        converted.push(convert_function(engine, member));
                     }
                 }
             }
             _ => {}
         }
     }
-    out.into()
+
+    converted.into()
 }
 
 /// Returns vLLM's name for a function in a namespace.
@@ -253,21 +302,23 @@ fn flat_name(namespace: &str, function: &Value) -> Value {
     format!("{namespace}__{name}").into()
 }
 
-fn function(engine: EngineDialect, mut tool: Value) -> Value {
+/// Converts one function tool to the chat API's format.
+fn convert_function(engine: EngineDialect, mut tool: Value) -> Value {
     let fields = ["name", "description", "parameters", "strict"];
     let mut function = object(fields.map(|field| (field, take(&mut tool, field))));
     match engine {
         Vllm => function["defer_loading"] = take(&mut tool, "defer_loading"),
         Sglang => function["strict"] = (function["strict"] == true).into(),
     }
-    tools::of_function(function)
+    tools::function_tool(function)
 }
 
-/// Converts a tool whose input is free text to a function with one string parameter.
+/// Converts a custom tool, whose input is free text, into a function with a single string parameter.
 fn custom_as_function(engine: EngineDialect, mut tool: Value) -> Value {
     let mut description = take(&mut tool, "description");
     let format = &tool["format"];
-    // `custom_tool_description` in
+
+    // SGLang appends the grammar to the description. See `custom_tool_description` in
     // https://github.com/sgl-project/sglang/blob/v0.5.23/python/sglang/srt/entrypoints/openai/responses_adapters.py
     if engine == Sglang && format["type"] == "grammar" {
         let syntax = non_empty(&format["syntax"]).unwrap_or("lark");
@@ -275,11 +326,13 @@ fn custom_as_function(engine: EngineDialect, mut tool: Value) -> Value {
         let grammar = format!("The payload must conform to this {syntax} grammar:\n{definition}");
         description = join(description, grammar.into(), "\n\n");
     }
+
     let input =
         json!({"type": "string", "description": "The freeform text payload for this tool."});
     let parameters = json!({
         "type": "object", "properties": {"input": input}, "required": ["input"], "additionalProperties": false,
     });
+
     object([
         ("name", take(&mut tool, "name")),
         ("description", description),
@@ -287,11 +340,13 @@ fn custom_as_function(engine: EngineDialect, mut tool: Value) -> Value {
     ])
 }
 
-/// Returns the `tool_choice` of the chat request. Objects that name no function count as `auto`.
+/// Converts `tool_choice` to the chat API's format. An object that selects no function is treated as `auto`.
 fn tool_choice(mut choice: Value) -> Value {
-    match kind(&choice) {
+    match type_name(&choice) {
         "function" | "custom" if choice["function"].is_object() => choice,
-        "function" | "custom" => tools::of_function(object([("name", take(&mut choice, "name"))])),
+        "function" | "custom" => {
+            tools::function_tool(object([("name", take(&mut choice, "name"))]))
+        }
         _ if choice.is_object() => Value::Null,
         _ => choice,
     }

@@ -43,7 +43,7 @@ fn whole() -> TokenizerOptions {
     }
 }
 
-fn ids(tokenizer: &Tokenizer, api: Api, request: &Value) -> Result<Vec<u32>, Unscorable> {
+fn ids(tokenizer: &Tokenizer, api: Api, request: &Value) -> Result<Vec<u32>, TokenizeError> {
     tokenizer.token_ids(EngineDialect::Vllm, api, request.to_string().as_bytes())
 }
 
@@ -58,7 +58,7 @@ fn a_long_text_is_encoded_in_bounded_pieces_with_the_ids_of_the_whole() {
             assert!(tokenizer.encode(&text, add_special) == expected, "{name}");
         }
         let word = "a".repeat(100_000);
-        assert_eq!(tokenizer.encode(&word, false), Err(Unscorable::TooLong));
+        assert_eq!(tokenizer.encode(&word, false), Err(TokenizeError::TooLong));
     }
     let (tokenizer, text) = (model("chatml", whole()), "a.".repeat(150_000));
     let memory = allocation_counter::measure(|| drop(tokenizer.encode(&text, false)));
@@ -71,7 +71,7 @@ fn a_body_with_a_large_json_tree_is_not_tokenized() {
     let tokenizer = model("chatml", whole());
     assert_eq!(
         ids(&tokenizer, Api::Chat, &request),
-        Err(Unscorable::TooLong)
+        Err(TokenizeError::TooLong)
     );
 }
 
@@ -100,7 +100,7 @@ fn token_ids_equal_those_of_the_python_libraries() {
                 let found = ids(tokenizer, api, &case["request"]);
                 assert_eq!(
                     found,
-                    expected.clone().ok_or(Unscorable::Template),
+                    expected.clone().ok_or(TokenizeError::Template),
                     "{name}: {}",
                     case["request"]
                 );
@@ -118,30 +118,30 @@ fn prompts_without_token_ids_have_a_reason() {
     let image = json!([{"type": "image_url", "image_url": {"url": "http://x"}}, {"type": "text", "text": "?"}]);
     assert_eq!(
         chat(json!({"messages": [{"role": "user", "content": image}]})),
-        Err(Unscorable::Multimodal)
+        Err(TokenizeError::Multimodal)
     );
-    assert_eq!(chat(json!({"messages": []})), Err(Unscorable::Shape));
-    assert_eq!(chat(json!({"messages": "x"})), Err(Unscorable::Shape));
+    assert_eq!(chat(json!({"messages": []})), Err(TokenizeError::Shape));
+    assert_eq!(chat(json!({"messages": "x"})), Err(TokenizeError::Shape));
     let user = json!([{"role": "user", "content": "x"}]);
     assert_eq!(
         chat(json!({"messages": user, "chat_template": "{{ 'own' }}"})),
-        Err(Unscorable::Template)
+        Err(TokenizeError::Template)
     );
     assert_eq!(
         chat(json!({"messages": user, "truncate_prompt_tokens": 5})),
-        Err(Unscorable::Truncated)
+        Err(TokenizeError::Truncated)
     );
     let both =
         json!({"messages": user, "continue_final_message": true, "add_generation_prompt": true});
-    assert_eq!(chat(both), Err(Unscorable::Shape));
+    assert_eq!(chat(both), Err(TokenizeError::Shape));
     let completion = |prompt: Value| ids(&tokenizer, Api::Completions, &json!({"prompt": prompt}));
-    assert_eq!(completion(json!(["a", "b"])), Err(Unscorable::Batch));
-    assert_eq!(completion(json!([[1], [2]])), Err(Unscorable::Batch));
+    assert_eq!(completion(json!(["a", "b"])), Err(TokenizeError::Batch));
+    assert_eq!(completion(json!([[1], [2]])), Err(TokenizeError::Batch));
     assert_eq!(
         completion(json!("x".repeat(TEXT_BYTES_MAX + 1))),
-        Err(Unscorable::TooLong)
+        Err(TokenizeError::TooLong)
     );
-    assert_eq!(completion(json!([])), Err(Unscorable::Shape));
+    assert_eq!(completion(json!([])), Err(TokenizeError::Shape));
     assert_eq!(completion(json!([1, 2, 3])), Ok(vec![1, 2, 3]));
     assert_eq!(completion(json!([[4, 5]])), Ok(vec![4, 5]));
     let trusting = TokenizerOptions {
@@ -187,7 +187,7 @@ fn errors_and_warnings_name_the_file_or_token() {
         tokenizer
             .warnings()
             .iter()
-            .any(|warning| warning.contains("\"<far>\" has id 9999")),
+            .any(|warning| warning.contains("\"<far>\" has ID 9999")),
         "{:?}",
         tokenizer.warnings()
     );
@@ -212,7 +212,10 @@ fn a_template_that_does_not_compile_affects_only_chats() {
         "{warning}"
     );
     let chat = json!({"messages": [{"role": "user", "content": "x"}]});
-    assert_eq!(ids(&tokenizer, Api::Chat, &chat), Err(Unscorable::Template));
+    assert_eq!(
+        ids(&tokenizer, Api::Chat, &chat),
+        Err(TokenizeError::Template)
+    );
     assert!(ids(&tokenizer, Api::Completions, &json!({"prompt": "x"})).is_ok());
 }
 

@@ -1,6 +1,6 @@
-//! Converts the tools of a chat request to the values that the engine passes to templates.
+//! Converts the tools of a chat request into the values that the engine passes to the chat template.
 //!
-//! Templates write tools as JSON, so the order of fields and the fields with default values matter. They follow
+//! Templates print tools as JSON, so field order and default values affect the tokens. The conversion mirrors
 //! `ChatCompletionToolsParam` in
 //! [vLLM](https://github.com/vllm-project/vllm/blob/v0.32.0/vllm/entrypoints/openai/chat_completion/protocol.py) and
 //! `Tool` in
@@ -8,25 +8,28 @@
 
 use serde_json::{Map, Value};
 
-use super::fields::{object, set_present, take};
+use super::fields::{object, set_unless_null, take};
 use crate::EngineDialect;
-use crate::request::Unscorable;
+use crate::request::TokenizeError;
 
-/// The types of JSON Schema.
+/// The standard JSON Schema types.
 const SCHEMA_TYPES: [&str; 7] = [
     "null", "boolean", "object", "array", "number", "string", "integer",
 ];
+/// The function fields that engines pass to the template even if they are `null`.
+const ALWAYS_PRESENT: [&str; 3] = ["name", "description", "parameters"];
 
-/// Returns the tools that the template gets; `None` if its variable is `none`.
+/// Takes the tools out of `request`, and returns the value of the template's `tools` variable.
 pub(super) fn for_template(
     engine: EngineDialect,
     request: &mut Value,
-) -> Result<Option<Vec<Value>>, Unscorable> {
+) -> Result<Option<Vec<Value>>, TokenizeError> {
     let Value::Array(mut tools) = take(request, "tools") else {
         return Ok(None);
     };
+
     if engine == EngineDialect::Sglang {
-        // SGLang shows only the tools that the model may call. vLLM shows all.
+        // SGLang renders only the tools that `tool_choice` allows, whereas vLLM renders all of them.
         let choice = &request["tool_choice"];
         if choice.is_object() {
             tools.retain(|tool| tool["function"]["name"] == choice["function"]["name"]);
@@ -35,17 +38,18 @@ pub(super) fn for_template(
             return Ok(None);
         }
     }
+
     let tools = tools.into_iter().map(|tool| convert(engine, tool));
     tools.collect::<Result<_, _>>().map(Some)
 }
 
-/// Converts one tool. Unknown fields are dropped.
-pub(super) fn convert(engine: EngineDialect, mut tool: Value) -> Result<Value, Unscorable> {
-    let Value::Object(mut given) = take(&mut tool, "function") else {
-        return Err(Unscorable::Shape);
+/// Rebuilds one tool with the fields and field order that `engine` uses. Unknown fields are dropped.
+pub(super) fn convert(engine: EngineDialect, mut tool: Value) -> Result<Value, TokenizeError> {
+    let Value::Object(mut original) = take(&mut tool, "function") else {
+        return Err(TokenizeError::Shape);
     };
     let is_deferred = take(&mut tool, "defer_loading");
-    let mut function = Map::new();
+
     let order = match engine {
         EngineDialect::Vllm => [
             "name",
@@ -62,35 +66,42 @@ pub(super) fn convert(engine: EngineDialect, mut tool: Value) -> Result<Value, U
             "defer_loading",
         ],
     };
+
+    let mut function = Map::new();
     if engine == EngineDialect::Sglang {
-        // SGLang keeps the order of the client, and appends the missing fields.
-        let known = given.keys().filter(|field| order.contains(&field.as_str()));
+        // SGLang keeps the client's field order and appends missing fields. Insert placeholders to fix that order.
+        let known = original
+            .keys()
+            .filter(|field| order.contains(&field.as_str()));
         function.extend(known.map(|field| (field.clone(), Value::Null)));
     }
     for field in order {
-        function.insert(field.to_owned(), given.remove(field).unwrap_or_default());
+        function.insert(field.to_owned(), original.remove(field).unwrap_or_default());
     }
+
     if function["defer_loading"].is_null() {
         function["defer_loading"] = is_deferred.clone();
     }
-    function.retain(|field, value| !value.is_null() || order[..3].contains(&field.as_str()));
+    function.retain(|field, value| !value.is_null() || ALWAYS_PRESENT.contains(&field.as_str()));
+
     if engine == EngineDialect::Sglang && has_unknown_type(&function["parameters"]) {
-        return Err(Unscorable::Shape);
+        return Err(TokenizeError::Shape);
     }
-    let mut tool = of_function(function.into());
+
+    let mut tool = function_tool(function.into());
     match engine {
-        EngineDialect::Vllm => set_present(&mut tool, "defer_loading", is_deferred),
+        EngineDialect::Vllm => set_unless_null(&mut tool, "defer_loading", is_deferred),
         EngineDialect::Sglang => tool["defer_loading"] = is_deferred,
     }
     Ok(tool)
 }
 
-/// Returns the tool of a chat request for a function.
-pub(super) fn of_function(function: Value) -> Value {
+/// Wraps a function definition in a chat API tool.
+pub(super) fn function_tool(function: Value) -> Value {
     object([("type", "function".into()), ("function", function)])
 }
 
-/// Returns a tool call of a chat request.
+/// Builds a chat API tool call.
 pub(super) fn call(id: Value, name: Value, arguments: Value) -> Value {
     let function = object([("name", name), ("arguments", arguments)]);
     object([
@@ -100,12 +111,14 @@ pub(super) fn call(id: Value, name: Value, arguments: Value) -> Value {
     ])
 }
 
-/// Returns the arguments of a tool call as an object. Engines replace invalid ones, or else reject the request.
-pub(super) fn arguments(given: Value) -> Value {
-    let parsed = match given.as_str() {
+/// Parses tool call arguments into an object. Invalid arguments become an empty object, because engines either do the
+/// same or reject the request.
+pub(super) fn parse_arguments(raw: Value) -> Value {
+    let parsed = match raw.as_str() {
         Some(text) => serde_json::from_str(text).unwrap_or_default(),
-        None => given,
+        None => raw,
     };
+
     if parsed.is_object() {
         parsed
     } else {
@@ -113,13 +126,14 @@ pub(super) fn arguments(given: Value) -> Value {
     }
 }
 
-/// Returns whether a schema may name a type such as `varchar`. SGLang replaces these by a table that is not copied here
-/// (`normalize_json_schema_types`).
+/// Returns whether a schema may contain a non-standard type such as `varchar`. SGLang rewrites such types in
+/// `normalize_json_schema_types`, which is not reproduced here.
 fn has_unknown_type(schema: &Value) -> bool {
     let is_unknown = |name: &Value| {
         name.as_str()
             .is_some_and(|name| !SCHEMA_TYPES.contains(&name))
     };
+
     match schema {
         Value::Object(fields) => {
             let kind = &schema["type"];

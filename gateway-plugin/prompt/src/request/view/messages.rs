@@ -1,58 +1,69 @@
-//! The content blocks of Anthropic's messages API, in requests and in responses.
+//! Writes requests and responses of Anthropic's Messages API to the text view, the canonical form of a prompt that is
+//! hashed for prefix matching.
 //!
-//! The view drops the blocks that
-//! [vLLM](https://github.com/vllm-project/vllm/blob/v0.32.0/vllm/entrypoints/anthropic/serving.py) drops.
+//! Content blocks that [vLLM](https://github.com/vllm-project/vllm/blob/v0.32.0/vllm/entrypoints/anthropic/serving.py)
+//! drops are left out, because they do not affect the engine's cache.
 
 use super::content;
-use super::frame::{ANSWERS, PART};
+use super::frame::{PART, RESULT_CALL_ID};
 use super::writer::{ASSISTANT, SYSTEM, ViewWriter};
 use crate::request::AnswerForm;
 use crate::request::body::Body;
 use crate::request::json::{Json, Text};
 
-/// Start of a system block that Claude Code adds, with a hash that can change in each request.
+/// The prefix of a system block that Claude Code adds. The block contains a hash that can change with every request.
 const BILLING_HEADER: &[u8] = b"x-anthropic-billing-header";
 
+/// Writes the conversation, and opens the assistant message that the generated output will continue.
 pub(super) fn write(writer: &mut ViewWriter<'_>, body: &Body<'_>) -> AnswerForm {
-    system(writer, body.system);
-    for (whole, [role, content]) in body.messages.records(["role", "content"]) {
+    write_system(writer, body.system);
+
+    for (message, [role, content]) in body.messages.records(["role", "content"]) {
         if role.is_any(&["system"]) {
-            system(writer, content);
+            write_system(writer, content);
             continue;
         }
+
         writer.start_message(role);
         if role.is_missing() {
-            writer.unknown(whole, &[]);
+            writer.unknown(message, &[]);
         } else {
-            blocks(writer, content);
+            write_blocks(writer, content);
         }
     }
+
     writer.start_message(ASSISTANT.root());
     AnswerForm::Blocks
 }
 
-/// Writes a system message, unless it is empty.
-fn system(writer: &mut ViewWriter<'_>, content: Json<'_>) {
-    let is_dropped = |text: Text<'_>| {
-        text.is_empty() || text.start(&mut [0; BILLING_HEADER.len()]) == BILLING_HEADER
-    };
+/// Writes a system message, unless all of its blocks are dropped.
+fn write_system(writer: &mut ViewWriter<'_>, content: Json<'_>) {
     let mut is_started = false;
-    for (whole, [kind, text]) in content.records(["type", "text"]) {
-        if whole.text().or(text.text()).is_some_and(is_dropped) {
+
+    for (block, [kind, text]) in content.records(["type", "text"]) {
+        if block.text().or(text.text()).is_some_and(is_dropped) {
             continue;
         }
-        if !std::mem::replace(&mut is_started, true) {
+
+        if !is_started {
             writer.start_message(SYSTEM.root());
+            is_started = true;
         }
-        content::part(writer, whole, kind, text);
+        content::write_part(writer, block, kind, text);
     }
 }
 
-/// Writes the content of a message.
-pub(super) fn blocks(writer: &mut ViewWriter<'_>, content: Json<'_>) {
+/// Returns whether the engine drops a system block with this text.
+fn is_dropped(text: Text<'_>) -> bool {
+    text.is_empty() || text.prefix(&mut [0; BILLING_HEADER.len()]) == BILLING_HEADER
+}
+
+/// Writes a message's content, which is a string or a list of blocks.
+pub(super) fn write_blocks(writer: &mut ViewWriter<'_>, content: Json<'_>) {
     if let Some(text) = content.text() {
         return writer.text(text);
     }
+
     let blocks = content.records([
         "type",
         "text",
@@ -63,27 +74,31 @@ pub(super) fn blocks(writer: &mut ViewWriter<'_>, content: Json<'_>) {
         "input",
         "thinking",
     ]);
+
+    // Content parts need a separator between them. Reasoning and tool calls start with their own tags.
     let mut has_part = false;
-    let mut separate = |writer: &mut ViewWriter<'_>| {
-        if std::mem::replace(&mut has_part, true) {
+    let mut start_part = |writer: &mut ViewWriter<'_>| {
+        if has_part {
             writer.byte(PART);
         }
+        has_part = true;
     };
-    for (whole, [kind, text, result, call_id, id, name, input, thinking]) in blocks {
+
+    for (block, [kind, text, result, call_id, id, name, input, thinking]) in blocks {
         match kind.word(&mut [0; _]) {
             b"thinking" => writer.reasoning(thinking),
             b"redacted_thinking" => {}
-            // Servers open a text block before they know whether text follows, and clients drop it.
+            // Servers open a text block before they know whether text follows, and clients drop it if it stays empty.
             b"text" if text.is_empty() => {}
             b"tool_use" => writer.tool_call(name, input, id),
             b"tool_result" => {
-                separate(writer);
+                start_part(writer);
                 content::write(writer, result);
-                writer.field(ANSWERS, call_id);
+                writer.field(RESULT_CALL_ID, call_id);
             }
             _ => {
-                separate(writer);
-                content::part(writer, whole, kind, text);
+                start_part(writer);
+                content::write_part(writer, block, kind, text);
             }
         }
     }

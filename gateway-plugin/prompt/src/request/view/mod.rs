@@ -1,13 +1,15 @@
-//! The text view: the content of a request in the order in which engines render it.
+//! The *text view* is a canonical serialization of a request's content, in the order in which engines render it.
+//! Hashing the view lets the router match prefixes without a tokenizer or a chat template.
 //!
-//! - The view of a turn with its response is a prefix of that of the next turn.
-//! - Different conversations have different views, except for differences that engines ignore: the order of known
-//!   keys, whitespace and escaping in the JSON, `cache_control`, and missing or empty content.
-//! - Text is unchanged except for its [canonical escapes](super::json::Text), so four bytes are about one token (R12).
-//! - It cannot fail. Unknown tools, items and parts count by their bytes.
+//! - The view of a request followed by its response is a prefix of the next turn's view.
+//! - Different conversations have different views, except for differences that engines ignore: the order of known keys,
+//!   JSON whitespace and escaping, `cache_control`, and missing versus empty content.
+//! - Text is copied unchanged apart from [canonical escaping](super::json::Text), so the estimate of four bytes per
+//!   token (R12) applies to the view.
+//! - Writing a view cannot fail. Unknown tools, items and parts are included as JSON.
 //!
-//! The view is written once, from start to end, into the hasher. Keys can come in any order, so the members of the
-//! body, of a message and of a part are located before they are written.
+//! The view is streamed into the hasher in a single pass. JSON keys can appear in any order, so the members of each
+//! object are located before any of them is written.
 
 mod chat;
 mod content;
@@ -24,31 +26,33 @@ use super::body::Body;
 use super::json::Json;
 use super::{Answer, Api};
 
-/// Properties of a view besides its bytes.
+/// What was learned about a prompt while writing its view.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Written {
+pub(super) struct ViewSummary {
     pub(super) form: AnswerForm,
-    /// Bytes that stand for media.
+    /// The size of the media placeholders in the view.
     pub(super) media_bytes: u64,
-    /// The size of those media in the request body.
+    /// The size of the media in the request body.
     pub(super) media_body_bytes: u64,
+    /// Whether the only assistant message is the one that the model is about to generate.
     pub(super) is_first_turn: bool,
 }
 
-/// Passes the view of a request to `out`, in pieces. `prompts` is the result of [`Prompts::of`].
+/// Passes a request's text view to `out`, in pieces. `prompts` holds the plain prompts of a completion request, and is
+/// `None` for conversation APIs.
 pub(super) fn write(
     api: Api,
     body: &Body<'_>,
     prompts: Option<Prompts<'_>>,
     out: &mut dyn FnMut(&[u8]),
-) -> Written {
+) -> ViewSummary {
     ViewWriter::with(out, |writer| {
         let form = match prompts {
             Some(prompts) => prompts.write(writer, body),
-            None => conversation(writer, api, body),
+            None => write_conversation(writer, api, body),
         };
-        Written {
-            // The response follows the missing part of the body.
+        ViewSummary {
+            // If the body is truncated, the end of the prompt is unknown, so the output cannot be appended.
             form: if body.is_complete {
                 form
             } else {
@@ -56,12 +60,14 @@ pub(super) fn write(
             },
             media_bytes: writer.media.view_bytes,
             media_body_bytes: writer.media.body_bytes,
-            is_first_turn: writer.answers == 1,
+            is_first_turn: writer.assistant_messages == 1,
         }
     })
 }
 
-fn conversation(writer: &mut ViewWriter<'_>, api: Api, body: &Body<'_>) -> AnswerForm {
+/// Writes the template options, the tools and the messages. Returns how the generated output will continue the view.
+fn write_conversation(writer: &mut ViewWriter<'_>, api: Api, body: &Body<'_>) -> AnswerForm {
+    // The options have the same tag and are identified by position, so write either all of them or none.
     let options = [
         body.chat_template,
         body.chat_template_kwargs,
@@ -73,6 +79,7 @@ fn conversation(writer: &mut ViewWriter<'_>, api: Api, body: &Body<'_>) -> Answe
         }
     }
     writer.optional_field(frame::TOOLS, body.tools);
+
     if api == Api::Responses {
         responses::write(writer, body)
     } else if api == Api::Messages {
@@ -82,23 +89,24 @@ fn conversation(writer: &mut ViewWriter<'_>, api: Api, body: &Body<'_>) -> Answe
     }
 }
 
-/// Returns a hash of several values that depends on their positions; `None` if all are empty.
+/// Combines `values` into one order-dependent hash. Returns `None` if all of them are empty.
 pub(super) fn digest(values: &[Json<'_>]) -> Option<u128> {
     let present = values
         .iter()
         .zip(0..)
         .filter(|(value, _)| !value.is_empty());
     present
-        .map(|(value, position)| Digest::of(*value).hash.rotate_left(position))
+        .map(|(value, position)| Digest::from_json(*value).hash.rotate_left(position))
         .reduce(u128::wrapping_add)
 }
 
-/// The way in which a response continues the text view of its prompt.
+/// How the generated output continues the prompt's text view.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[deprecated = "later:AnswerForm->CompletionForm"]
 pub enum AnswerForm {
-    /// The content of an assistant message that starts in the prompt.
+    /// The output is the content of a new assistant message, which the prompt opened.
     Message,
-    /// More content of the last message of the prompt (`continue_final_message`).
+    /// The output extends the prompt's last message (`continue_final_message`).
     Continuation,
     /// Items of the responses API.
     Items,
@@ -106,14 +114,15 @@ pub enum AnswerForm {
     Blocks,
     /// Text without a chat template.
     Text,
-    /// Unknown: the next turn cannot be predicted (`echo`, or no generation prompt).
+    /// The next turn cannot be predicted, for example with `echo` or without a generation prompt.
     Opaque,
 }
 
 impl AnswerForm {
-    /// Returns the bytes that continue the text view of the prompt. Empty if nothing can be predicted.
+    /// Returns the bytes that `completion` appends to the prompt's text view. The result is empty if the next turn
+    /// cannot be predicted.
     #[must_use]
-    pub fn render(self, answer: &Answer) -> Vec<u8> {
-        output::render(answer, self)
+    pub fn render(self, completion: &Answer) -> Vec<u8> {
+        output::render(completion, self)
     }
 }

@@ -1,7 +1,8 @@
-//! The output of a response, as the next turn of the conversation will contain it.
+//! Writes generated output to the text view, the canonical form of a prompt that is hashed for prefix matching. The
+//! bytes match what the next turn produces when the client sends the output back.
 //!
-//! Reasoning is part of it. If the next turn does not contain the reasoning, its chain differs from there on, as in the
-//! engine's cache.
+//! Reasoning is included. If the client omits it from the next turn, the hashes diverge at that point, just as the
+//! tokens do in the engine's cache.
 
 use super::frame::{ARGUMENTS, CALL, CALL_ID};
 use super::writer::ViewWriter;
@@ -9,48 +10,63 @@ use super::{messages, responses};
 use crate::request::json::Document;
 use crate::request::{Answer, AnswerForm};
 
-/// Returns the bytes that continue the view of the prompt. Empty if nothing can be predicted.
-pub(super) fn render(answer: &Answer, form: AnswerForm) -> Vec<u8> {
+/// Returns the bytes that `completion` appends to the prompt's view. The result is empty if the next turn cannot be
+/// predicted.
+pub(super) fn render(completion: &Answer, form: AnswerForm) -> Vec<u8> {
     let mut view = Vec::new();
     let mut out = |piece: &[u8]| view.extend_from_slice(piece);
+
     ViewWriter::with(&mut out, |writer| match form {
         AnswerForm::Opaque => {}
-        AnswerForm::Text => writer.value(Document::of(&quoted(&answer.content)).root()),
-        AnswerForm::Continuation if !answer.reasoning.is_empty() => {}
+        AnswerForm::Text => writer.value(Document::scan(&json_string(&completion.content)).root()),
+        // Reasoning belongs before the message's content, which the prompt already started.
+        AnswerForm::Continuation if !completion.reasoning.is_empty() => {}
         AnswerForm::Message | AnswerForm::Continuation => {
-            message(writer, answer);
-            end(writer, answer.is_whole());
+            write_message(writer, completion);
+            end_if_whole(writer, completion.is_whole());
         }
-        AnswerForm::Items => responses::output(writer, Document::of(&answer.items().0).root()),
+        AnswerForm::Items => {
+            let (items, _) = completion.items();
+            responses::write_output(writer, Document::scan(&items).root());
+        }
         AnswerForm::Blocks => {
-            let (blocks, has_all) = answer.items();
-            messages::blocks(writer, Document::of(&blocks).root());
-            end(writer, has_all && answer.is_whole());
+            let (blocks, has_all) = completion.items();
+            messages::write_blocks(writer, Document::scan(&blocks).root());
+            end_if_whole(writer, has_all && completion.is_whole());
         }
     });
     view
 }
 
-fn message(writer: &mut ViewWriter<'_>, answer: &Answer) {
-    writer.reasoning(Document::of(&quoted(&answer.reasoning)).root());
-    writer.value(Document::of(&quoted(&answer.content)).root());
-    for (index, call) in answer.calls.iter().enumerate() {
-        writer.field(CALL, Document::of(&quoted(&call.name)).root());
-        writer.field(ARGUMENTS, Document::of(&quoted(&call.arguments)).root());
-        // The next turn contains the complete call, so an incomplete one ends with its arguments.
-        if answer.is_whole() || index + 1 < answer.calls.len() {
-            writer.field(CALL_ID, Document::of(&quoted(&call.id)).root());
+/// Writes the reasoning, content and tool calls of a chat response.
+fn write_message(writer: &mut ViewWriter<'_>, completion: &Answer) {
+    writer.reasoning(Document::scan(&json_string(&completion.reasoning)).root());
+    writer.value(Document::scan(&json_string(&completion.content)).root());
+
+    for (index, call) in completion.calls.iter().enumerate() {
+        writer.field(CALL, Document::scan(&json_string(&call.name)).root());
+        writer.field(
+            ARGUMENTS,
+            Document::scan(&json_string(&call.arguments)).root(),
+        );
+
+        // The last call of an unfinished response may have partial arguments. Stop there, so that the view remains a
+        // prefix of the complete call.
+        if completion.is_whole() || index + 1 < completion.calls.len() {
+            writer.field(CALL_ID, Document::scan(&json_string(&call.id)).root());
         }
     }
 }
 
-fn end(writer: &mut ViewWriter<'_>, is_whole: bool) {
+/// Closes the assistant message that the prompt opened, if the whole output was collected.
+fn end_if_whole(writer: &mut ViewWriter<'_>, is_whole: bool) {
     if is_whole {
         writer.resume_message();
         writer.end_message();
     }
 }
 
-fn quoted(text: &str) -> Vec<u8> {
+/// Encodes `text` as a JSON string, so that it gets the same escaping as in a request.
+fn json_string(text: &str) -> Vec<u8> {
     serde_json::to_vec(text).expect("a string serializes")
 }

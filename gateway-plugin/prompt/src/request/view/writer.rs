@@ -1,4 +1,7 @@
-//! [`ViewWriter`]: passes the bytes of a text view on as they are made, so that the view is never in memory.
+//! [`ViewWriter`] produces the text view, the canonical form of a prompt that is hashed for prefix matching.
+//!
+//! The writer streams its output to a callback, so the whole view is never held in memory. Each field starts with a tag
+//! byte from [`super::frame`].
 
 use std::sync::LazyLock;
 
@@ -10,12 +13,12 @@ use xxhash_rust::xxh3::Xxh3Default;
 use super::frame::{ARGUMENTS, BODY, CALL, CALL_ID, END, MESSAGE, OPAQUE, REASONING};
 use crate::request::json::{Document, Json, Text};
 
-/// Size of the buffer that collects short pieces. Longer pieces are passed on in place.
+/// The size of the buffer that batches short writes. Long writes bypass the buffer.
 const BUFFER_BYTES: usize = 1024;
 
 /// The role of the model's messages.
 pub(super) static ASSISTANT: Document<'static> = Document::literal("\"assistant\"");
-/// The role of a system prompt that is a field of the request.
+/// The role given to a system prompt that comes from a top-level request field.
 pub(super) static SYSTEM: Document<'static> = Document::literal("\"system\"");
 
 /// Writes the fields of a text view.
@@ -23,15 +26,16 @@ pub(super) struct ViewWriter<'o> {
     out: &'o mut dyn FnMut(&[u8]),
     buffer: [u8; BUFFER_BYTES],
     filled: usize,
-    /// Whether the last message has no end yet.
+    /// Whether the last message still needs its end tag.
     is_open: bool,
-    /// Number of the model's messages, including the one that it has to generate. It stops at 2.
-    pub(super) answers: u8,
+    /// The number of assistant messages, including the one to be generated. Saturates at 2, which is enough to
+    /// recognize a first turn.
+    pub(super) assistant_messages: u8,
     pub(super) media: MediaBudget,
 }
 
 impl ViewWriter<'_> {
-    /// Passes everything that `write` writes to `out`.
+    /// Runs `write` with a new writer that sends its output to `out`, and flushes the writer afterwards.
     pub(super) fn with<T>(
         out: &mut dyn FnMut(&[u8]),
         write: impl FnOnce(&mut ViewWriter<'_>) -> T,
@@ -41,14 +45,16 @@ impl ViewWriter<'_> {
             buffer: [0; BUFFER_BYTES],
             filled: 0,
             is_open: false,
-            answers: 0,
+            assistant_messages: 0,
             media: MediaBudget::default(),
         };
+
         let result = write(&mut writer);
         writer.flush();
         result
     }
 
+    /// Writes raw bytes.
     #[inline]
     pub(super) fn bytes(&mut self, bytes: &[u8]) {
         if bytes.len() > BUFFER_BYTES - self.filled {
@@ -57,6 +63,7 @@ impl ViewWriter<'_> {
                 return (self.out)(bytes);
             }
         }
+
         self.buffer[self.filled..self.filled + bytes.len()].copy_from_slice(bytes);
         self.filled += bytes.len();
     }
@@ -71,8 +78,9 @@ impl ViewWriter<'_> {
         self.filled = 0;
     }
 
+    /// Writes a string's contents with canonical escaping.
     pub(super) fn text(&mut self, text: Text<'_>) {
-        text.canonical(|piece| self.bytes(piece));
+        text.write_canonical(|piece| self.bytes(piece));
     }
 
     /// Writes the content of a string, or any other value as compact JSON.
@@ -83,6 +91,7 @@ impl ViewWriter<'_> {
         }
     }
 
+    /// Writes a tag byte followed by a value.
     pub(super) fn field(&mut self, tag: u8, value: Json<'_>) {
         self.byte(tag);
         self.value(value);
@@ -98,13 +107,17 @@ impl ViewWriter<'_> {
     /// Ends the previous message and starts the next one.
     pub(super) fn start_message(&mut self, role: Json<'_>) {
         self.end_message();
-        self.answers += u8::from(self.answers < 2 && role.is_any(&["assistant"]));
+
+        if self.assistant_messages < 2 && role.is_any(&["assistant"]) {
+            self.assistant_messages += 1;
+        }
+
         self.field(MESSAGE, role);
         self.byte(BODY);
         self.is_open = true;
     }
 
-    /// Continues a message that another writer has started.
+    /// Continues a message that another writer started.
     pub(super) const fn resume_message(&mut self) {
         self.is_open = true;
     }
@@ -129,48 +142,54 @@ impl ViewWriter<'_> {
     }
 }
 
-/// Field with which clients mark the end of a cached prefix. They move it in each turn, and engines do not render it.
+/// The field that clients use to mark the end of a cacheable prefix. It is left out of the view, because clients move
+/// it in every turn and engines do not render it.
 const CACHE_CONTROL: &str = "cache_control";
-/// Minimum length of a string that counts as encoded data. Shorter ones can be words or IDs.
+/// The shortest string that may be treated as encoded data. Shorter strings could be words or IDs.
 const ENCODED_BYTES_MIN: usize = 256;
-/// Levels of an unknown value whose keys are sorted. This bounds the recursion and the scans of each byte.
+/// The nesting depth up to which object keys are sorted. This bounds the recursion, and how often a byte is scanned.
 const SORTED_DEPTH_MAX: u8 = 4;
-/// Maximum number of members of an object whose keys are sorted.
+/// Objects with more members than this keep their key order.
 const SORTED_MEMBERS_MAX: usize = 16;
 
-/// Writes a string of a JSON value, without its quotes.
+/// A function that writes the contents of a string inside a JSON value.
 type WriteString = fn(&mut ViewWriter<'_>, Text<'_>);
 
-/// The hash of a value, and its size.
+/// The hash and size of a value's canonical form.
 pub(super) struct Digest {
     pub(super) hash: u128,
     pub(super) bytes: u64,
 }
 
 impl Digest {
-    /// Hashes a value. The order of its keys has no effect.
-    pub(super) fn of(value: Json<'_>) -> Self {
-        Self::of_written(|writer| writer.sorted(value, &[], SORTED_DEPTH_MAX, verbatim))
+    /// Hashes a JSON value, ignoring key order.
+    pub(super) fn from_json(value: Json<'_>) -> Self {
+        Self::from_writes(|writer| writer.sorted(value, &[], SORTED_DEPTH_MAX, verbatim))
     }
 
-    pub(super) fn of_text(text: Text<'_>) -> Self {
-        Self::of_written(|writer| writer.text(text))
+    pub(super) fn from_text(text: Text<'_>) -> Self {
+        Self::from_writes(|writer| writer.text(text))
     }
 
-    fn of_written(write: impl FnOnce(&mut ViewWriter<'_>)) -> Self {
-        let (mut hasher, mut bytes) = (Xxh3Default::new(), 0);
+    /// Hashes everything that `write` writes.
+    fn from_writes(write: impl FnOnce(&mut ViewWriter<'_>)) -> Self {
+        let mut hasher = Xxh3Default::new();
+        let mut bytes = 0;
         let mut out = |piece: &[u8]| {
             hasher.update(piece);
             bytes += piece.len() as u64;
         };
         ViewWriter::with(&mut out, write);
+
         let hash = hasher.digest128();
         Self { hash, bytes }
     }
 
-    /// Returns the hash in hexadecimal digits, which cannot be mistaken for a frame.
+    /// Returns the hash as hexadecimal digits, which cannot be mistaken for tag bytes.
     pub(super) fn hex(&self) -> [u8; 32] {
-        std::array::from_fn(|at| b"0123456789abcdef"[(self.hash >> (4 * at)) as usize & 0xF])
+        std::array::from_fn(|nibble| {
+            b"0123456789abcdef"[(self.hash >> (4 * nibble)) as usize & 0xF]
+        })
     }
 }
 
@@ -178,104 +197,124 @@ impl Digest {
 ///
 /// The result does not depend on whitespace, on escaping, or on the position of `cache_control`.
 impl ViewWriter<'_> {
-    /// Writes a value with its keys in their order, which chat templates keep.
+    /// Writes a value as compact JSON. Key order is preserved, because chat templates preserve it too.
     pub(super) fn compact(&mut self, value: Json<'_>) {
         if is_compact(value) {
             self.bytes(value.bytes());
         } else {
-            self.tokens(value, verbatim);
+            self.minified(value, verbatim);
         }
     }
 
-    /// Writes an unknown part, item or message without the members `ignored`.
+    /// Writes an unknown part, item or message, leaving out the `ignored` members.
     ///
-    /// Clients that parse a response and send it again can reorder its keys and add `null`s, so these have no effect.
+    /// Clients that parse a response and send it back may reorder keys and add `null` members, so neither affects the
+    /// output.
     pub(super) fn unknown(&mut self, value: Json<'_>, ignored: &[&str]) {
         self.byte(OPAQUE);
         self.sorted(value, ignored, SORTED_DEPTH_MAX, hashed_if_encoded);
     }
 
-    fn sorted(&mut self, value: Json<'_>, ignored: &[&str], depth: u8, string: WriteString) {
+    /// Writes `value` with its object keys sorted, down to `depth` levels. Skips `cache_control`, `null` members, and
+    /// the top-level members in `ignored`. Arrays, large objects and deeper levels keep their order.
+    fn sorted(&mut self, value: Json<'_>, ignored: &[&str], depth: u8, write_string: WriteString) {
         if depth == 0 || !value.is_object() {
-            return self.tokens(value, string);
+            return self.minified(value, write_string);
         }
+
         let mut members = SmallVec::<[_; SORTED_MEMBERS_MAX]>::new();
         for (key, member) in value.members() {
             if member.is_missing() || is_cache_control(key) || key.position(ignored).is_some() {
                 continue;
             }
             if members.len() == SORTED_MEMBERS_MAX {
-                return self.tokens(value, string);
+                return self.minified(value, write_string);
             }
-            members.push((key.order(), key, member));
+            members.push((key.sort_key(), key, member));
         }
         members.sort_unstable_by_key(|(order, ..)| *order);
+
         self.byte(b'{');
         for (_, key, member) in &members {
             self.text(*key);
             self.byte(b':');
-            self.sorted(*member, &[], depth - 1, string);
+            self.sorted(*member, &[], depth - 1, write_string);
         }
         self.byte(b'}');
     }
 
-    /// Copies a value token by token, so that its depth does not matter.
-    fn tokens(&mut self, value: Json<'_>, string: WriteString) {
-        let (bytes, mut at, mut follows_value) = (value.bytes(), 0, false);
-        while let Some(&byte) = bytes.get(at) {
-            let start = at;
-            at += 1;
+    /// Copies a JSON value without whitespace and `cache_control` members. Works token by token instead of recursing,
+    /// so any nesting depth is safe.
+    fn minified(&mut self, value: Json<'_>, write_string: WriteString) {
+        let bytes = value.bytes();
+        let mut offset = 0;
+        let mut follows_value = false;
+
+        while let Some(&byte) = bytes.get(offset) {
+            let start = offset;
+            offset += 1;
+
             match byte {
-                // Commas are written anew, because members can be dropped.
+                // Commas are regenerated instead of copied, because members may be dropped.
                 ..=b' ' | b',' => {}
                 b':' | b']' | b'}' => {
                     self.byte(byte);
                     follows_value = byte != b':';
                 }
                 b'[' | b'{' => {
-                    self.comma(std::mem::take(&mut follows_value));
+                    self.comma_if(follows_value);
                     self.byte(byte);
+                    follows_value = false;
                 }
                 _ => {
                     let token = value.value_at(start);
-                    at = start + token.bytes().len();
-                    let (text, colon) = (token.text(), skip_space(bytes, at));
+                    offset = start + token.bytes().len();
+                    let text = token.text();
+
+                    // If the token is the key `cache_control`, skip it along with its value.
+                    let colon = skip_space(bytes, offset);
                     if bytes.get(colon) == Some(&b':') && text.is_some_and(is_cache_control) {
-                        at = skip_space(bytes, colon + 1);
-                        at += value.value_at(at).bytes().len();
+                        offset = skip_space(bytes, colon + 1);
+                        offset += value.value_at(offset).bytes().len();
                         continue;
                     }
-                    self.comma(std::mem::replace(&mut follows_value, true));
+
+                    self.comma_if(follows_value);
+                    follows_value = true;
                     match text {
                         Some(text) => {
                             self.byte(b'"');
-                            string(self, text);
+                            write_string(self, text);
                             self.byte(b'"');
                         }
-                        None => self.bytes(&bytes[start..at]),
+                        None => self.bytes(&bytes[start..offset]),
                     }
                 }
             }
         }
     }
 
-    fn comma(&mut self, is_needed: bool) {
+    fn comma_if(&mut self, is_needed: bool) {
         if is_needed {
             self.byte(b',');
         }
     }
 }
 
-/// Returns whether [`ViewWriter::tokens`] would change nothing. That holds for the tools of most clients.
+/// Returns whether [`ViewWriter::minified`] would leave `value` unchanged, as it does for most clients' tools.
 fn is_compact(value: Json<'_>) -> bool {
     static FINDER: LazyLock<memmem::Finder<'_>> =
         LazyLock::new(|| memmem::Finder::new(CACHE_CONTROL));
     value.is_canonical() && FINDER.find(value.bytes()).is_none()
 }
 
-/// Returns the first position from `at` that is not whitespace.
-fn skip_space(bytes: &[u8], at: usize) -> usize {
-    at + bytes[at..].iter().take_while(|byte| **byte <= b' ').count()
+/// Returns the offset of the first non-whitespace byte at or after `offset`.
+fn skip_space(bytes: &[u8], offset: usize) -> usize {
+    offset
+        + bytes[offset..]
+            .iter()
+            .take_while(|byte| **byte <= b' ')
+            .count()
 }
 
 fn is_cache_control(key: Text<'_>) -> bool {
@@ -286,58 +325,68 @@ fn verbatim(writer: &mut ViewWriter<'_>, text: Text<'_>) {
     writer.text(text);
 }
 
-/// Writes a data URL as media, and Base64 such as encrypted reasoning as its hash. Their sizes are not those of their
-/// tokens.
+/// Writes a data URL as a media placeholder, Base64 data such as encrypted reasoning as a hash, and other text as is.
+/// Copying encoded data would inflate the token estimate, which is based on the view's size.
 fn hashed_if_encoded(writer: &mut ViewWriter<'_>, text: Text<'_>) {
-    if text.raw_bytes() >= ENCODED_BYTES_MIN {
-        let is_base64 = |byte: &u8| byte.is_ascii_alphanumeric() || b"+/=-_".contains(byte);
-        let mut buffer = [0; ENCODED_BYTES_MIN];
-        match text.start(&mut buffer) {
-            start if start.len() < ENCODED_BYTES_MIN => {}
-            start if start.starts_with(b"data:") => return writer.medium(&Digest::of_text(text)),
-            start if start.iter().all(is_base64) => {
-                return writer.bytes(&Digest::of_text(text).hex());
-            }
-            _ => {}
-        }
+    if text.raw_bytes() < ENCODED_BYTES_MIN {
+        return writer.text(text);
     }
-    writer.text(text);
+
+    let mut buffer = [0; ENCODED_BYTES_MIN];
+    let prefix = text.prefix(&mut buffer);
+    let is_long = prefix.len() == ENCODED_BYTES_MIN;
+    let is_base64 = |byte: &u8| byte.is_ascii_alphanumeric() || b"+/=-_".contains(byte);
+
+    if is_long && prefix.starts_with(b"data:") {
+        writer.media_placeholder(&Digest::from_text(text));
+    } else if is_long && prefix.iter().all(is_base64) {
+        writer.bytes(&Digest::from_text(text).hex());
+    } else {
+        writer.text(text);
+    }
 }
 
-/// Encoded bytes for each token. A screenshot of 1280 × 800 pixels has about 330 kB in Base64, and 1,300 tokens in
-/// models with one token for 28 × 28 pixels (Qwen2.5-VL, <https://arxiv.org/abs/2502.13923>).
+/// The assumed size of encoded media per token. A 1280 × 800 screenshot takes about 330 kB in Base64, and 1,300 tokens
+/// in models that use one token per 28 × 28 pixels (Qwen2.5-VL, <https://arxiv.org/abs/2502.13923>).
 const ENCODED_BYTES_PER_TOKEN: u64 = 256;
-/// Tokens of a URL or a small image. Gemma 3 has this number for every image (<https://arxiv.org/abs/2503.19786>).
-const TOKENS_MIN: u64 = 256;
-/// Tokens of a large medium. Engines scale images down and sample the frames of videos.
-const TOKENS_MAX: u64 = 4096;
-/// Bytes by which the media in a view can exceed their size in the body: enough for 256 URLs. Further small media count
-/// by their own size, so that a short body cannot cause much work.
-const EXCESS_BYTES_MAX: u64 = 256 * TOKENS_MIN * BYTES_PER_TOKEN;
+/// The token estimate for a URL or a small image. Gemma 3 uses this many tokens for every image
+/// (<https://arxiv.org/abs/2503.19786>).
+const MEDIA_TOKENS_MIN: u64 = 256;
+/// The cap on a media item's token estimate. Engines downscale images and sample video frames.
+const MEDIA_TOKENS_MAX: u64 = 4096;
+/// How far the media placeholders may exceed the media's size in the body, in total. This is enough for 256 URLs. The
+/// limit keeps a small body from causing a large amount of hashing.
+const EXCESS_BYTES_MAX: u64 = 256 * MEDIA_TOKENS_MIN * BYTES_PER_TOKEN;
 
-/// Sizes of the media so far.
+/// The total size of the media written so far, in the request body and in the view.
 #[derive(Debug, Default)]
 pub(super) struct MediaBudget {
     pub(super) body_bytes: u64,
     pub(super) view_bytes: u64,
 }
 
-/// Images, audio, video and files in the text view: a hash, repeated to the size of the estimated tokens.
-///
-/// The size must be equal on all gateways and in all turns, so it depends only on the medium and on those before it.
+/// Writes images, audio, video and files.
 impl ViewWriter<'_> {
-    pub(super) fn medium(&mut self, digest: &Digest) {
+    /// Writes a placeholder for a media item: its hash, repeated to fill four bytes per estimated token.
+    ///
+    /// The placeholder must be the same on all gateways and in all turns, so its size depends only on this item and the
+    /// items before it.
+    pub(super) fn media_placeholder(&mut self, digest: &Digest) {
         let hex = digest.hex();
-        let tokens = (digest.bytes / ENCODED_BYTES_PER_TOKEN).clamp(TOKENS_MIN, TOKENS_MAX);
+        let tokens =
+            (digest.bytes / ENCODED_BYTES_PER_TOKEN).clamp(MEDIA_TOKENS_MIN, MEDIA_TOKENS_MAX);
+
         self.media.body_bytes += digest.bytes;
-        let room = (self.media.body_bytes + EXCESS_BYTES_MAX).saturating_sub(self.media.view_bytes);
-        let mut rest = (tokens * BYTES_PER_TOKEN).min(room) as usize;
-        self.media.view_bytes += rest as u64;
+        let budget =
+            (self.media.body_bytes + EXCESS_BYTES_MAX).saturating_sub(self.media.view_bytes);
+        let mut remaining = (tokens * BYTES_PER_TOKEN).min(budget) as usize;
+        self.media.view_bytes += remaining as u64;
+
         self.byte(OPAQUE);
-        while rest > 0 {
-            let count = rest.min(hex.len());
+        while remaining > 0 {
+            let count = remaining.min(hex.len());
             self.bytes(&hex[..count]);
-            rest -= count;
+            remaining -= count;
         }
     }
 }

@@ -1,4 +1,4 @@
-//! [`Event`]: the output and the usage report in one event of a stream, or in a whole non-streaming body.
+//! [`Event`] accumulates the output and the usage report of one stream event, or of a whole non-streaming body.
 
 use strum::EnumCount as _;
 
@@ -10,7 +10,7 @@ use crate::request::AUDIO_TOKENS_PER_SECOND;
 /// The values that have been scanned in the current event.
 #[derive(Debug, Default)]
 pub(super) struct Event {
-    /// The sequence that the event belongs to, if it names one.
+    /// The index of the sequence that the event belongs to, if the event has one.
     pub(super) sequence: Option<u64>,
     pub(super) has_error: bool,
     text: TextEstimate,
@@ -36,6 +36,7 @@ impl Event {
         }
     }
 
+    /// Records a value that the JSON scanner found at `field`. Values of an unexpected type are ignored.
     pub(super) fn record(&mut self, field: Field, value: Value<'_>) {
         match (field, value) {
             (
@@ -69,9 +70,9 @@ impl Event {
         self.text.tokens() + self.reasoning.tokens().max(self.reasoning_content.tokens())
     }
 
-    /// Returns the tokens that the event proves to exist, whatever its text is.
+    /// Returns a lower bound for the event's tokens that does not depend on the text length.
     pub(super) fn counted_tokens(&self) -> u64 {
-        // An empty text stands for a token too: engines hide special tokens, and text that could begin a stop string.
+        // An empty string counts as a token too: engines hide special tokens, and text that could begin a stop string.
         let has_token = self.text_tokens() > 0.0 || (self.has_text_field && !self.is_boundary);
 
         u64::from(has_token)

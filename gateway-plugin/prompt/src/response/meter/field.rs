@@ -1,7 +1,8 @@
-//! [`Field`]: the places in a response that hold generated output or token counts.
+//! [`Field`] identifies the places in a response that hold generated output or token counts.
 //!
-//! One table covers all APIs, because paths such as `/invocations` can answer in any of their formats. Only exact paths
-//! match. A `usage` object inside a document or metadata that the engine echoes is therefore never mistaken for a report.
+//! One table covers all APIs, because endpoints such as `/invocations` can respond in any of their formats. Only exact
+//! JSON paths match. A `usage` object inside a document or metadata that the engine echoes is therefore never mistaken
+//! for a usage report.
 
 use super::json_scanner::Selector;
 
@@ -17,11 +18,11 @@ pub(super) enum Field {
     Choice,
     /// The `delta` at the root of an event. It is content, but in Cohere's API it can also hold the usage.
     Delta,
-    /// The number of the sequence that an event belongs to.
+    /// The index of the sequence that an event belongs to.
     SequenceIndex,
     /// Generated text, or an object whose strings are generated text.
     Content,
-    /// Generated text. An object in this place is something else.
+    /// Generated text. Unlike with `Content`, an object in this position is skipped.
     Text,
     Reasoning,
     /// The older name of `reasoning`. Some vLLM versions send the same text under both names.
@@ -56,6 +57,7 @@ pub(super) enum Count {
 }
 
 impl Selector for Field {
+    /// Returns the meaning of the member `key` in an object at this position, or `None` if it is irrelevant.
     fn member(self, key: &[u8]) -> Option<Self> {
         let member = match (self, key) {
             (Self::Body | Self::Event, b"choices") => Self::Choice,
@@ -88,7 +90,7 @@ impl Selector for Field {
     }
 }
 
-/// Unknown members count as text, so that a new kind of output is never free.
+/// Classifies a member of a content object. Unknown members count as text, so that new kinds of output are charged too.
 fn content_member(key: &[u8]) -> Option<Field> {
     match key {
         b"reasoning" => Some(Field::Reasoning),
@@ -102,6 +104,7 @@ fn content_member(key: &[u8]) -> Option<Field> {
     }
 }
 
+/// Maps a key in a usage report to the count that it adds to.
 fn usage_member(key: &[u8]) -> Option<Count> {
     match key {
         b"prompt_tokens" => Some(Count::Prompt),

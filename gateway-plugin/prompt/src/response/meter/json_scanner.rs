@@ -1,4 +1,4 @@
-//! [`JsonScanner`]: a streaming JSON scanner that reports selected values, in constant memory (I9).
+//! [`JsonScanner`] reports selected values from streaming JSON. It uses constant memory (I9: memory is bounded).
 //!
 //! JSON libraries buffer at least one whole string, and stop at the `NaN` that Python engines can write. A client can
 //! provoke both, so token accounting must depend on neither. This scanner validates nothing and cannot fail.
@@ -11,7 +11,7 @@ const DEPTH_MAX: usize = 16;
 /// Longer keys are truncated. No selected key is this long.
 const KEY_BYTES_MAX: usize = 32;
 
-/// Names a position in a JSON document. The items of an array have the position of the array itself.
+/// Identifies a position in a JSON document. Array items have the same position as the array itself.
 pub(super) trait Selector: Copy {
     /// Returns the position of an object's member, or `None` to skip the member.
     fn member(self, key: &[u8]) -> Option<Self>;
@@ -89,10 +89,10 @@ impl<S: Selector> JsonScanner<S> {
         }
     }
 
-    /// Scans the next piece of the document.
+    /// Scans the next piece of the document, and calls `emit` for each selected value.
     pub(super) fn feed(&mut self, mut bytes: &[u8], emit: &mut impl FnMut(S, Value<'_>)) {
         while let Some(&byte) = bytes.first() {
-            // Each step returns the number of bytes that it has consumed.
+            // Each step returns the number of bytes that it consumed.
             let consumed = match self.state {
                 State::BetweenTokens if self.skipped.is_some() => self.skip_container(bytes),
                 State::BetweenTokens => self.start_token(byte, emit),
@@ -108,6 +108,7 @@ impl<S: Selector> JsonScanner<S> {
         }
     }
 
+    /// Handles whitespace, punctuation, or the first byte of a value. Always consumes one byte.
     fn start_token(&mut self, byte: u8, emit: &mut impl FnMut(S, Value<'_>)) -> usize {
         match byte {
             b'"' => {
@@ -138,6 +139,7 @@ impl<S: Selector> JsonScanner<S> {
         1
     }
 
+    /// Enters an object or array, or starts skipping it if it is not selected or is nested too deeply.
     fn open(&mut self, opening: u8, closing: u8, container: fn(S) -> Container<S>) {
         if let Target::Selected(position) = self.target
             && self.containers.len() < DEPTH_MAX
@@ -164,6 +166,7 @@ impl<S: Selector> JsonScanner<S> {
         };
     }
 
+    /// Advances past the next quote or bracket in a skipped container. Returns the number of bytes consumed.
     fn skip_container(&mut self, bytes: &[u8]) -> usize {
         let skipped = self.skipped.as_mut().expect("a container is being skipped");
         let Some(offset) = memchr3(b'"', skipped.opening, skipped.closing, bytes) else {
@@ -179,6 +182,7 @@ impl<S: Selector> JsonScanner<S> {
         offset + 1
     }
 
+    /// Adds a digit to `value`, or emits the integer if `byte` is not a digit. Returns the number of bytes consumed.
     fn continue_integer(
         &mut self,
         value: u64,
@@ -198,6 +202,7 @@ impl<S: Selector> JsonScanner<S> {
         0
     }
 
+    /// Advances to the delimiter after a literal. Returns the number of bytes consumed.
     fn skip_literal(&mut self, bytes: &[u8]) -> usize {
         let Some(offset) = memchr3(b',', b'}', b']', bytes) else {
             return bytes.len();
@@ -207,6 +212,7 @@ impl<S: Selector> JsonScanner<S> {
         offset
     }
 
+    /// Reads string contents through the next quote or backslash. Returns the number of bytes consumed.
     fn continue_string(&mut self, bytes: &[u8], emit: &mut impl FnMut(S, Value<'_>)) -> usize {
         let Some(offset) = memchr2(b'"', b'\\', bytes) else {
             self.append(bytes, emit);
@@ -221,6 +227,7 @@ impl<S: Selector> JsonScanner<S> {
         offset + 1
     }
 
+    /// Decodes the byte after a backslash. Always consumes one byte.
     fn read_escape(&mut self, letter: u8, emit: &mut impl FnMut(S, Value<'_>)) -> usize {
         let unescaped = match letter {
             b'u' => {
@@ -240,6 +247,7 @@ impl<S: Selector> JsonScanner<S> {
         1
     }
 
+    /// Adds one hex digit to a `\uXXXX` escape, and appends the character after the fourth. Always consumes one byte.
     fn continue_unicode_escape(
         &mut self,
         digits: u8,

@@ -1,10 +1,11 @@
-//! [`TokenMeter`]: counts the tokens of a response while it streams, for quotas and metrics.
+//! [`TokenMeter`] counts the tokens of a response while it streams, for quotas and metrics.
 //!
 //! A client controls much of a response's form: whether it has usage, how many tokens share an event, and how large an
-//! event is. The meter therefore works for every API, needs no valid JSON, and buffers nothing (I9). It keeps counting
-//! when [`Output`](super::Output) has stopped collecting the text (I14).
+//! event is. The meter therefore works for every API, needs no valid JSON, and buffers nothing (I9: memory is bounded).
+//! It keeps counting after [`Output`](super::Output) stops collecting the text (I14: no tenant can exceed its fair
+//! share).
 //!
-//! The engine's usage report is trusted for the output up to that report. Output after it is estimated as the larger of
+//! The engine's usage report is trusted for the output up to that report. Later output is estimated as the larger of
 //! the event count and an estimate from the text.
 
 mod event;
@@ -26,11 +27,11 @@ const SEQUENCES_MAX: usize = 1024;
 /// The tokens of a response so far.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct TokenCounts {
-    /// The prompt tokens that the engine has reported for the whole request, including cached ones.
+    /// The prompt tokens that the engine reported for the whole request, including cached ones.
     pub prompt: Option<u64>,
-    /// The longest prompt that the engine has reported for one sequence. A batch can have more prompts.
+    /// The longest prompt that the engine reported for one sequence. A batch can have more prompts.
     pub sequence_prompt: Option<u64>,
-    /// The output tokens that the engine has reported, over all sequences.
+    /// The output tokens that the engine reported, over all sequences.
     pub reported_output: u64,
     /// The estimated tokens of the output that no report covers.
     pub estimated_output: u64,
@@ -83,6 +84,7 @@ enum Framing {
 impl TokenMeter {
     /// Reads the next piece of the response body.
     pub(super) fn read(&mut self, data: &[u8]) {
+        // The first non-whitespace byte tells a JSON body from an event stream.
         if let Framing::Unknown(splitter) = &mut self.framing {
             match data.trim_ascii_start().first() {
                 Some(b'{' | b'[') => {
@@ -138,7 +140,7 @@ impl TokenMeter {
         totals.counts()
     }
 
-    /// Returns whether the response is a stream that has had a complete event.
+    /// Returns whether the response is a stream with at least one complete event.
     #[must_use]
     pub const fn has_events(&self) -> bool {
         self.totals.has_events
@@ -156,7 +158,7 @@ impl TokenMeter {
         self.splitter().is_some_and(SseSplitter::is_between_events)
     }
 
-    /// Returns whether any event has had the SSE field `id`.
+    /// Returns whether any event so far had an SSE `id` field.
     #[must_use]
     pub fn has_event_ids(&self) -> bool {
         self.splitter().is_some_and(SseSplitter::has_event_ids)
@@ -187,7 +189,7 @@ impl Default for TokenMeter {
 /// Taking such a report for the total would let a client pay for one of `n` sequences.
 #[derive(Clone, Debug, Default)]
 struct Totals {
-    /// Events that name no sequence. A report among them covers the whole response.
+    /// The events without a sequence index. A usage report in one of them covers the whole response.
     response: Tally,
     sequences: Vec<Tally>,
     has_events: bool,
@@ -204,12 +206,14 @@ struct Tally {
 }
 
 impl Totals {
+    /// Adds an event to the tally of its sequence, or to that of the whole response if it has no sequence index.
     fn add(&mut self, sequence: Option<u64>, event: &Event) {
         self.has_events = true;
         self.has_error |= event.has_error;
 
         match sequence {
             None => {
+                // A report for the whole response supersedes the per-sequence tallies.
                 if event.reported_output().is_some() {
                     self.sequences.clear();
                 }
@@ -226,6 +230,7 @@ impl Totals {
         }
     }
 
+    /// Sums the reported and the estimated tokens over all tallies.
     fn counts(&self) -> TokenCounts {
         let mut counts = TokenCounts {
             prompt: self.response.reported_prompt,
@@ -246,6 +251,7 @@ impl Totals {
 }
 
 impl Tally {
+    /// Adds an event. A usage report is cumulative, so it replaces the earlier report and all estimates.
     fn add(&mut self, event: &Event) {
         self.reported_prompt = self.reported_prompt.max(event.reported_prompt());
 

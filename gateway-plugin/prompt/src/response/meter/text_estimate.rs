@@ -1,10 +1,10 @@
-//! [`TextEstimate`]: estimates the tokens of a text without a tokenizer.
+//! [`TextEstimate`] estimates the tokens of a text without a tokenizer.
 //!
 //! BPE tokenizers first split a text into runs of letters, digits, punctuation and whitespace, and most runs become one
 //! token. Counting runs is therefore more accurate than counting bytes: English has four to seven bytes per token,
 //! and JSON fewer than three. The weights were chosen to match the tokenizers of Llama 3 and Qwen.
 
-/// A word of up to this many letters usually is one token.
+/// A word of up to this many letters is usually one token.
 const WORD_LETTERS_MAX: u32 = 10;
 
 /// The estimated tokens of a text that arrives in pieces. The result does not depend on where the text is split.

@@ -4,7 +4,7 @@
 //! that the fixture cannot have, because only the engine converts them: `developer` messages and the responses and
 //! messages APIs.
 
-use covey_prompt::{Api, Tokenizer, TokenizerOptions, Unscorable};
+use covey_prompt::{Api, TokenizeError, Tokenizer, TokenizerOptions};
 use serde_json::{Value, json};
 
 use super::engine::Engine;
@@ -115,7 +115,7 @@ fn converted() -> Vec<(Api, Value)> {
 }
 
 /// Returns the token ids by which the gateway looks up the request.
-fn ids(tokenizer: &Tokenizer, api: Api, request: &Value) -> Result<Vec<u32>, Unscorable> {
+fn ids(tokenizer: &Tokenizer, api: Api, request: &Value) -> Result<Vec<u32>, TokenizeError> {
     tokenizer.token_ids(
         covey_prompt::EngineDialect::Vllm,
         api,

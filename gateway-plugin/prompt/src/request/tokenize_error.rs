@@ -1,6 +1,6 @@
-//! [`Unscorable`]: why a prompt has no token IDs of the engine.
+//! [`TokenizeError`] lists the reasons why the gateway cannot reproduce the engine's token IDs for a prompt.
 
-/// Reason why a prompt has no token IDs. Such a request is compared by its text view only.
+/// The reason why a prompt could not be tokenized. The request is still routed by its text, but without KV events.
 #[derive(
     Clone,
     Copy,
@@ -15,14 +15,14 @@
     strum::VariantArray,
 )]
 #[strum(serialize_all = "snake_case")]
-pub enum Unscorable {
+pub enum TokenizeError {
     /// The request contains several prompts.
     Batch,
-    /// The prompt contains images or other parts without predictable token ids.
+    /// The prompt contains images or other parts whose token IDs cannot be predicted.
     Multimodal,
-    /// There is no chat template, it rejects the conversation, or the request contains a template.
+    /// The chat template is missing or rejects the conversation, or the request supplies an untrusted template.
     Template,
-    /// The engine uses only a part of the prompt.
+    /// The engine truncates the prompt.
     Truncated,
     /// The request has a salt that KV events do not show, such as SGLang's `extra_key`.
     CacheScope,
@@ -36,8 +36,8 @@ pub enum Unscorable {
     Shape,
 }
 
-impl Unscorable {
-    /// Returns the name in logs and metrics.
+impl TokenizeError {
+    /// Returns the name used in logs and metrics.
     #[must_use]
     pub fn name(self) -> &'static str {
         self.into()
