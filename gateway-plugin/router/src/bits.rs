@@ -1,26 +1,26 @@
-//! [`Bits`]: a set of small numbers. Up to 256, it needs no allocation.
+//! [`Bits`] is a growable bitset. It stores values below 256 inline, without allocating.
 
-const FEW_WORDS: usize = 4;
+const INLINE_WORDS: usize = 4;
 
 #[derive(Clone, Debug)]
 enum Words {
-    Few([u64; FEW_WORDS]),
-    Many(Vec<u64>),
+    Inline([u64; INLINE_WORDS]),
+    Heap(Vec<u64>),
 }
 
-/// A set of numbers. Its size depends on the largest one that it has contained.
+/// A set of small integers. Its memory use depends on the largest value that it ever contained.
 #[derive(Clone, Debug)]
 pub struct Bits(Words);
 
 impl Default for Bits {
     fn default() -> Self {
-        Self(Words::Few([0; FEW_WORDS]))
+        Self(Words::Inline([0; INLINE_WORDS]))
     }
 }
 
 impl Bits {
-    /// A set of numbers below this one needs no allocation.
-    pub(crate) const INLINE: u32 = FEW_WORDS as u32 * u64::BITS;
+    /// Values below this bound are stored without allocating.
+    pub(crate) const INLINE: u32 = INLINE_WORDS as u32 * u64::BITS;
 
     /// Returns whether the set contains `bit`.
     #[must_use]
@@ -32,39 +32,36 @@ impl Bits {
 
     /// Adds `bit`.
     pub fn insert(&mut self, bit: u32) {
-        self.insert_word(bit as usize / 64, 1 << (bit % 64));
+        let (index, mask) = word_and_bit(bit);
+        self.insert_word(index, mask);
     }
 
-    /// Adds the numbers that are `bits` of the word at position `at`.
+    /// Sets `bits` in the 64-bit word at `index`.
     #[inline]
-    pub(crate) fn insert_word(&mut self, at: usize, bits: u64) {
-        if at >= self.words().len() {
-            self.grow(at + 1);
+    pub(crate) fn insert_word(&mut self, index: usize, bits: u64) {
+        if index >= self.words().len() {
+            self.grow(index + 1);
         }
-        self.words_mut()[at] |= bits;
+        self.words_mut()[index] |= bits;
     }
 
+    /// Extends the storage to `len` words, moving it to the heap if necessary.
     #[cold]
     fn grow(&mut self, len: usize) {
         match &mut self.0 {
-            Words::Few(few) => {
-                self.0 = Words::Many(
-                    few.iter()
-                        .copied()
-                        .chain(std::iter::repeat(0))
-                        .take(len)
-                        .collect(),
-                )
+            Words::Inline(words) => {
+                let padded = words.iter().copied().chain(std::iter::repeat(0));
+                self.0 = Words::Heap(padded.take(len).collect());
             }
-            Words::Many(many) => many.resize(len, 0),
+            Words::Heap(words) => words.resize(len, 0),
         }
     }
 
-    /// Returns an empty set with room for the same numbers.
-    pub(crate) fn emptied(&self) -> Self {
+    /// Returns an empty set with the same capacity.
+    pub(crate) fn empty_like(&self) -> Self {
         match &self.0 {
-            Words::Few(_) => Self::default(),
-            Words::Many(words) => Self(Words::Many(vec![0; words.len()])),
+            Words::Inline(_) => Self::default(),
+            Words::Heap(words) => Self(Words::Heap(vec![0; words.len()])),
         }
     }
 
@@ -79,16 +76,18 @@ impl Bits {
     #[must_use]
     pub fn is_empty(&self) -> bool {
         match &self.0 {
-            // A comparison of a constant size has no loop.
-            Words::Few(words) => *words == [0; FEW_WORDS],
-            Words::Many(words) => words.iter().all(|word| *word == 0),
+            // A fixed-size comparison compiles without a loop.
+            Words::Inline(words) => *words == [0; INLINE_WORDS],
+            Words::Heap(words) => words.iter().all(|word| *word == 0),
         }
     }
 
     /// Returns the number of elements.
     #[must_use]
     pub fn len(&self) -> u32 {
-        self.used_words().map(|(_, word)| word.count_ones()).sum()
+        self.nonzero_words()
+            .map(|(_, word)| word.count_ones())
+            .sum()
     }
 
     /// Returns the elements in ascending order.
@@ -96,81 +95,95 @@ impl Bits {
         self.words()
             .iter()
             .enumerate()
-            .flat_map(|(at, word)| elements(at, *word))
+            .flat_map(|(index, word)| elements(index, *word))
     }
 
-    /// Returns the element at a position of the ascending order.
+    /// Returns the `nth` smallest element, counting from 0.
     pub(crate) fn nth(&self, mut nth: u32) -> Option<u32> {
-        for (at, word) in self.used_words() {
+        for (index, word) in self.nonzero_words() {
             match nth.checked_sub(word.count_ones()) {
                 Some(rest) => nth = rest,
-                None => return elements(at, word).nth(nth as usize),
+                None => return elements(index, word).nth(nth as usize),
             }
         }
         None
     }
 
-    /// Removes and returns the element that `random` selects. All are equally likely.
-    pub(crate) fn take_any(&mut self, random: u64) -> Option<u32> {
-        let number = self.nth(random.checked_rem(self.len().into())? as u32)?;
+    /// Removes and returns an element, chosen uniformly by `random`.
+    pub(crate) fn take_random(&mut self, random: u64) -> Option<u32> {
+        let index = random.checked_rem(self.len().into())?;
+        let number = self.nth(index as u32)?;
         self.remove(number);
         Some(number)
     }
 
     /// Removes all elements that are not in `other`.
+    #[deprecated = "later:keep->intersect"]
     pub fn keep(&mut self, other: &Self) {
         let other = other.words();
-        for (at, word) in self.words_mut().iter_mut().enumerate() {
-            *word &= other.get(at).copied().unwrap_or(0);
+        for (index, word) in self.words_mut().iter_mut().enumerate() {
+            *word &= other.get(index).copied().unwrap_or(0);
         }
     }
 
     /// Removes all elements of `other`.
     pub fn subtract(&mut self, other: &Self) {
-        for (word, gone) in self.words_mut().iter_mut().zip(other.words()) {
-            *word &= !gone;
+        for (word, removed) in self.words_mut().iter_mut().zip(other.words()) {
+            *word &= !removed;
         }
     }
 
-    /// Returns whether `other` contains all elements.
+    /// Returns whether every element is also in `other`.
     #[must_use]
+    #[deprecated = "later:is_within->is_subset"]
     pub fn is_within(&self, other: &Self) -> bool {
         let other = other.words();
         self.words()
             .iter()
             .enumerate()
-            .all(|(at, word)| word & !other.get(at).copied().unwrap_or(0) == 0)
+            .all(|(index, word)| word & !other.get(index).copied().unwrap_or(0) == 0)
     }
 
-    /// Returns the words that are not 0, with their positions. Counting bits takes 20 instructions on the oldest
-    /// x86-64.
-    fn used_words(&self) -> impl Iterator<Item = (usize, u64)> + '_ {
+    /// Returns the non-zero words with their indices. Skipping zeros pays off because a population count takes 20
+    /// instructions on baseline x86-64.
+    fn nonzero_words(&self) -> impl Iterator<Item = (usize, u64)> + '_ {
         let words = self.words().iter().copied().enumerate();
         words.filter(|(_, word)| *word != 0)
     }
 
     pub(crate) fn words(&self) -> &[u64] {
         match &self.0 {
-            Words::Few(words) => words,
-            Words::Many(words) => words,
+            Words::Inline(words) => words,
+            Words::Heap(words) => words,
         }
     }
 
     pub(crate) fn words_mut(&mut self) -> &mut [u64] {
         match &mut self.0 {
-            Words::Few(words) => words,
-            Words::Many(words) => words,
+            Words::Inline(words) => words,
+            Words::Heap(words) => words,
         }
     }
 }
 
-/// Returns the numbers that are `bits` of the word at position `at`, in ascending order.
-pub(crate) fn elements(at: usize, mut bits: u64) -> impl Iterator<Item = u32> {
+/// Returns the values that `bits` represents as the word at `index`, in ascending order.
+pub(crate) fn elements(index: usize, mut bits: u64) -> impl Iterator<Item = u32> {
     std::iter::from_fn(move || {
-        let number = (bits != 0).then(|| at as u32 * 64 + bits.trailing_zeros())?;
+        if bits == 0 {
+            return None;
+        }
+
+        let number = index as u32 * 64 + bits.trailing_zeros();
+        // Clear the lowest set bit.
         bits &= bits - 1;
         Some(number)
     })
+}
+
+/// Returns the index of the word that holds `value`, and the mask for `value` within that word.
+#[inline]
+pub(crate) const fn word_and_bit(value: u32) -> (usize, u64) {
+    (value as usize / 64, 1 << (value % 64))
 }
 
 impl PartialEq for Bits {
@@ -202,7 +215,7 @@ mod tests {
         fn bits_equal_an_ordered_set(
             a in prop::collection::btree_set(0u32..700, 0..40),
             b in prop::collection::btree_set(0u32..300, 0..40),
-            gone in 0u32..700,
+            removed in 0u32..700,
         ) {
             let (bits_a, bits_b): (Bits, Bits) = (a.iter().copied().collect(), b.iter().copied().collect());
             prop_assert_eq!(bits_a.iter().collect::<BTreeSet<_>>(), a.clone());
@@ -212,13 +225,13 @@ mod tests {
             let (mut both, mut rest, mut less) = (bits_a.clone(), bits_a.clone(), bits_a.clone());
             both.keep(&bits_b);
             rest.subtract(&bits_b);
-            less.remove(gone);
+            less.remove(removed);
             prop_assert_eq!(both.iter().collect::<BTreeSet<_>>(), a.intersection(&b).copied().collect());
             prop_assert_eq!(rest.iter().collect::<BTreeSet<_>>(), a.difference(&b).copied().collect());
             let mut left = bits_a.clone();
-            let taken: Vec<_> = std::iter::from_fn(|| left.take_any(u64::from(gone) * 7_919)).collect();
+            let taken: Vec<_> = std::iter::from_fn(|| left.take_random(u64::from(removed) * 7_919)).collect();
             prop_assert_eq!((taken.len(), taken.into_iter().collect::<BTreeSet<_>>()), (a.len(), a.clone()));
-            prop_assert!(!less.contains(gone) && rest.is_empty() == a.is_subset(&b));
+            prop_assert!(!less.contains(removed) && rest.is_empty() == a.is_subset(&b));
         }
     }
 }

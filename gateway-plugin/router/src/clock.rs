@@ -1,4 +1,4 @@
-//! [`Clock`]: the only source of time of a router. The simulator replaces it.
+//! [`Clock`] is the router's only source of time, so that the simulator can substitute virtual time.
 
 use std::fmt;
 use std::sync::Arc;
@@ -8,16 +8,16 @@ use std::time::{Duration, Instant, SystemTime};
 #[derive(Clone)]
 pub struct Clock {
     now_us: Arc<dyn Fn() -> u64 + Send + Sync>,
-    /// Whether the date is that of the system. Otherwise, the clock starts in 1970.
-    has_date: bool,
+    /// Whether wall-clock time comes from the system. If not, the monotonic time doubles as Unix time.
+    uses_system_time: bool,
 }
 
 impl Clock {
-    /// Creates a clock from a function.
+    /// Creates a virtual clock from a function that returns microseconds.
     pub fn new(now_us: impl Fn() -> u64 + Send + Sync + 'static) -> Self {
         Self {
             now_us: Arc::new(now_us),
-            has_date: false,
+            uses_system_time: false,
         }
     }
 
@@ -27,12 +27,15 @@ impl Clock {
         (self.now_us)()
     }
 
-    /// Returns the milliseconds since 1970, for deadlines that gateways share. This time can jump.
+    /// Returns the Unix time in milliseconds, for deadlines that gateways exchange. This time is not monotonic.
     #[must_use]
     pub fn unix_ms(&self) -> u64 {
-        let date = || micros(SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default());
-        let us = if self.has_date { date() } else { self.now_us() };
-        us / 1_000
+        let unix_us = if self.uses_system_time {
+            micros(SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default())
+        } else {
+            self.now_us()
+        };
+        unix_us / 1_000
     }
 
     /// Returns the time since `start_us`.
@@ -43,11 +46,11 @@ impl Clock {
 }
 
 impl Default for Clock {
-    /// Returns the monotonic clock of the process.
+    /// Returns the system clock. Its monotonic time starts at zero.
     fn default() -> Self {
         let start = Instant::now();
         Self {
-            has_date: true,
+            uses_system_time: true,
             ..Self::new(move || micros(start.elapsed()))
         }
     }
@@ -59,7 +62,7 @@ impl fmt::Debug for Clock {
     }
 }
 
-/// The time on both clocks of a gateway.
+/// One instant, as both monotonic time and Unix time.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Now {
     pub(crate) us: u64,
@@ -67,7 +70,7 @@ pub(crate) struct Now {
 }
 
 impl Now {
-    pub(crate) fn of(clock: &Clock) -> Self {
+    pub(crate) fn from_clock(clock: &Clock) -> Self {
         Self {
             us: clock.now_us(),
             unix_ms: clock.unix_ms(),
@@ -75,7 +78,7 @@ impl Now {
     }
 }
 
-/// Returns a duration in microseconds, or the largest number if it does not fit.
+/// Converts a duration to microseconds, saturating at `u64::MAX`.
 #[must_use]
 pub fn micros(duration: Duration) -> u64 {
     u64::try_from(duration.as_micros()).unwrap_or(u64::MAX)

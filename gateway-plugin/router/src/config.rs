@@ -1,4 +1,4 @@
-//! [`Config`]: the settings of the library. Command lines and files are read by the package `covey-gateway`.
+//! [`Config`] holds the library's settings. Parsing command lines and settings files is left to `covey-gateway`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::num::NonZeroU32;
@@ -20,75 +20,80 @@ use crate::slo::Slo;
 use crate::tuning::Tuning;
 use crate::worker_spec::WorkerSpec;
 
-/// Name that stands for all models in settings. It is also the pool of workers whose models are unknown.
+/// The wildcard that matches all models in per-model settings. It is also the name of the pool for workers whose models
+/// are unknown.
 pub const ANY_MODEL: &str = "*";
 
-/// Settings of a gateway. [`Config::new`] sets the defaults; assign the fields that differ. Later versions add fields.
+/// A gateway's settings. Start from [`Config::new`] and assign the fields that you want to change. Later versions may
+/// add fields.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct Config {
-    /// Workers with different IDs. Workers with the same URL are the ranks of one engine, in order.
+    /// The workers, which must have unique IDs. Workers with the same URL are the data-parallel ranks of one engine, in
+    /// order.
     pub workers: Vec<WorkerSpec>,
-    /// Models of the workers that report none. Requests that name no model mean the first.
+    /// The models assumed for workers that report none. The first is the default for requests without a model.
     pub models: Vec<ModelName>,
-    /// LoRA adapters of the first model, at the workers that report no model.
+    /// The first model's LoRA adapters, assumed for workers that report no model.
     pub adapters: Vec<ModelName>,
-    /// Further models that exist while they have no worker, such as those of a service that is scaled to zero.
+    /// Additional models that are known even without a worker, such as those of a service that is scaled to zero.
     pub expected_models: Vec<ModelName>,
-    /// The mesh. By default, the gateway is alone.
+    /// The mesh settings. By default, the gateway runs standalone.
     pub mesh: MeshSettings,
-    /// How prompts become token IDs. By default, prompts are compared by their text.
+    /// The tokenizer settings. By default, prompts are compared by their text.
     pub tokens: TokenSettings,
-    /// Whether the event endpoints that workers report are used.
+    /// Whether to subscribe to the KV event endpoints that workers advertise.
     pub discovers_events: bool,
-    /// Cache size of each worker, in tokens. By default, the workers report it.
+    /// Each worker's KV cache size in tokens. By default, the size that the worker reports is used.
     pub worker_capacity_tokens: Option<u64>,
-    /// Tokens that each worker caches in host memory or on disk, unless its own settings state them.
+    /// The tokens that each worker can offload to host memory or disk. [`WorkerSpec::offload_tokens`] takes precedence.
     pub worker_offload_tokens: Option<u64>,
-    /// `Authorization` header for requests to workers. If it is set, workers do not get the clients' keys.
+    /// The `Authorization` header for requests to workers. If set, the clients' API keys are not forwarded.
     pub worker_authorization: Option<HeaderValue>,
-    /// Networks of the workers that can be added at run time, here or on another gateway of the mesh. They get prompts
-    /// and `worker_authorization`.
+    /// The networks in which workers may be added at run time, through any gateway in the mesh. Such workers receive
+    /// prompts and `worker_authorization`.
     pub allowed_networks: Vec<IpNet>,
-    /// How workers are selected.
+    /// The load balancing policy.
     pub policy: Policy,
-    /// Cost of loading a token from host memory, as a part of computing it: 0 to 1.
+    /// The cost of loading a token from host memory, relative to recomputing it, from 0 to 1.
     pub host_cost: f64,
-    /// The same for storage, at least `host_cost`.
+    /// The relative cost of loading a token from storage. Treated as at least `host_cost`.
     pub storage_cost: f64,
-    /// Routing mode by model or [`ANY_MODEL`]. It is on for other models.
+    /// The routing mode per model or for [`ANY_MODEL`]. Defaults to on.
     pub routing_mode: BTreeMap<ModelName, RoutingMode>,
-    /// Whether new conversations wait while live ones fill the caches, by model or [`ANY_MODEL`]. It is on for other
-    /// models.
+    /// Whether admission control is enabled, per model or for [`ANY_MODEL`]. It queues new conversations while active
+    /// ones fill the KV caches. Defaults to enabled.
+    #[deprecated = "later:admission->admission_control"]
     pub admission: BTreeMap<ModelName, bool>,
-    /// The SLO of all base models, and the exceptions. Only the program `covey` reports on them.
+    /// The default SLO for base models. Only the `covey` binary reports on SLOs.
     #[doc(hidden)]
     pub slo: Slo,
+    /// Per-model overrides of `slo`.
     #[doc(hidden)]
     pub slo_by_model: BTreeMap<ModelName, Slo>,
-    /// Only the simulator changes it.
+    /// The scoring and admission control parameters. Only the simulator changes them.
     #[doc(hidden)]
     pub tuning: Tuning,
-    /// How prefill workers pass prompts to decode workers.
+    /// The KV transfer protocol for prefill/decode (P/D) disaggregation.
     pub transfer: Transfer,
-    /// Length of a prompt in tokens from which a prefill worker computes it for a decode worker. 0: decode workers
-    /// cannot compute prompts.
+    /// The shortest prompt, in tokens, that is sent to a separate prefill worker. Use 0 if decode workers cannot run a
+    /// prefill themselves.
     pub prefill_tokens_min: u64,
-    /// Number of requests that can wait. With several pools, each can use half of it.
+    /// The maximum number of queued requests. If there are several pools, each may use half.
     pub waiting_max: usize,
-    /// Time for which a request waits for a slot, or for room in a cache.
+    /// How long a request may wait for a free slot or for KV cache headroom.
     pub queue_timeout: Duration,
-    /// Time for which a request waits if its pool has no healthy worker.
+    /// How long a request may wait while its pool has no healthy worker.
     pub cold_start_timeout: Duration,
-    /// Time from the first selection of a worker until the first token must arrive; `None` for no limit.
+    /// The time allowed from the first worker selection to the first token, or `None` for no limit.
     pub first_token_timeout: Option<Duration>,
-    /// Whether a request is sent to a second worker if the first one may have started it, and fails before any output.
+    /// Whether to fail over when a worker fails before any output, but may already have started the request.
     pub retry_started: bool,
     /// Timeout for connecting to a worker.
     pub connect_timeout: Duration,
-    /// Time between two health checks of a worker.
+    /// The interval between a worker's health checks.
     pub health_interval: Duration,
-    /// Time between two reads of a worker's models and metrics.
+    /// The interval at which a worker's models and metrics are polled.
     pub probe_interval: Duration,
 }
 
@@ -132,32 +137,41 @@ impl Config {
         }
     }
 
-    /// Checks the relations between the settings.
+    /// Validates the settings.
     ///
     /// # Errors
-    /// [`InvalidConfig`] with the first problem.
+    /// Returns the first problem found.
     pub fn check(&self) -> Result<(), InvalidConfig> {
         if !(1..=BLOCK_UNITS_MAX).contains(&self.mesh.block_bytes) {
             return Err(InvalidConfig::BlockBytes(self.mesh.block_bytes));
         }
+
         let mut ids = BTreeSet::new();
-        match self.workers.iter().find(|worker| !ids.insert(&worker.id)) {
-            Some(worker) => Err(InvalidConfig::WorkerTwice(worker.id.clone())),
-            None => Ok(()),
+        for worker in &self.workers {
+            if !ids.insert(&worker.id) {
+                return Err(InvalidConfig::WorkerTwice(worker.id.clone()));
+            }
         }
+
+        Ok(())
     }
 
-    /// Takes the settings that need a restart from `running`: `mesh`, `policy`, `connect_timeout` and
-    /// `tokens.block_tokens`. Returns the first one that was different.
+    /// Resets the settings that need a restart to their values in `running`: `mesh`, `policy`, `connect_timeout` and
+    /// `tokens.block_tokens`. Returns the name of the first one that differed.
     pub fn keep_fixed(&mut self, running: &Self) -> Option<&'static str> {
-        fn keep<T: Clone + PartialEq>(new: &mut T, running: &T) -> bool {
-            std::mem::replace(new, running.clone()) != *running
+        /// Overwrites `new` with `running`, and returns whether they differed.
+        fn restore<T: Clone + PartialEq>(new: &mut T, running: &T) -> bool {
+            let differs = new != running;
+            new.clone_from(running);
+            differs
         }
+
         let differences = [
-            keep(&mut self.mesh, &running.mesh).then_some("mesh"),
-            keep(&mut self.policy, &running.policy).then_some("policy"),
-            keep(&mut self.connect_timeout, &running.connect_timeout).then_some("connect_timeout"),
-            keep(&mut self.tokens.block_tokens, &running.tokens.block_tokens)
+            restore(&mut self.mesh, &running.mesh).then_some("mesh"),
+            restore(&mut self.policy, &running.policy).then_some("policy"),
+            restore(&mut self.connect_timeout, &running.connect_timeout)
+                .then_some("connect_timeout"),
+            restore(&mut self.tokens.block_tokens, &running.tokens.block_tokens)
                 .then_some("tokens.block_tokens"),
         ];
         differences.into_iter().flatten().next()
@@ -170,7 +184,7 @@ impl Config {
         self.slo_by_model.get(model).copied().unwrap_or(self.slo)
     }
 
-    /// Returns what the events of a model's workers do not contain.
+    /// Returns the parameters for predicting a model's cache hits that KV events do not provide.
     #[must_use]
     #[doc(hidden)]
     pub fn reuse_settings(&self, model: &ModelName) -> ReuseSettings {
@@ -185,14 +199,14 @@ impl Config {
         }
     }
 
-    /// Returns the time without progress under load after which an engine counts as stalled.
+    /// Returns how long a busy engine may show no progress before it is considered stalled.
     pub(crate) fn stall_timeout(&self) -> Duration {
-        // Three reads in a row, because engines update some counters only every few seconds.
+        // Wait for three polls, because engines update some counters only every few seconds.
         self.probe_interval * 3 + Duration::from_secs(1)
     }
 }
 
-/// Reason why a configuration cannot be used. Fault: the caller. Nothing has changed.
+/// The reason why a configuration was rejected. The caller must fix it, and any running configuration is unchanged.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum InvalidConfig {
@@ -202,54 +216,56 @@ pub enum InvalidConfig {
     /// Two workers have this ID.
     #[error("two workers have the ID {0}: give one of them another ID")]
     WorkerTwice(WorkerId),
-    /// A new configuration changes this setting.
+    /// This setting cannot be changed without a restart.
     #[error("{0} cannot change while the gateway runs: keep its value, or restart")]
     NeedsRestart(&'static str),
-    /// The name of a model is empty, too long or not printable.
-    #[error("{0:?} is not the name of a model: use the name that its engines serve")]
+    /// A model name is empty, too long or not printable.
+    #[error("{0:?} is not a valid model name: use the name that its engines serve")]
     ModelName(String),
-    /// The block size of a model is out of range.
-    #[error("the block size is {0} tokens: use that of the engines, 1 to {BLOCK_UNITS_MAX}")]
+    /// A model's block size is out of range.
+    #[error(
+        "the block size is {0} tokens: use the engines' block size, from 1 to {BLOCK_UNITS_MAX}"
+    )]
     BlockTokens(u32),
 }
 
-/// Protocol with which prefill workers pass prompts to decode workers.
+/// The protocol that transfers KV blocks from prefill workers to decode workers.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Transfer {
     /// The prefill worker responds first. Its response describes the KV blocks.
     #[default]
     Vllm,
-    /// Both workers get the request at the same time. The decode worker cannot compute prompts.
+    /// Both workers receive the request concurrently. The decode worker cannot run a prefill itself.
     Sglang,
 }
 
-/// The gateway as a member of the mesh.
+/// The settings for joining a gateway mesh.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct MeshSettings {
-    /// Name of the gateway, unique in the mesh.
+    /// The gateway's name, which must be unique in the mesh.
     pub name: GatewayName,
-    /// Name of the mesh. Gateways of other meshes are rejected.
+    /// The mesh's name. Gateways with a different name here are rejected.
     pub cluster: String,
-    /// Key of the block hashes, the same in the whole mesh.
+    /// The secret key for block hashes. It must be the same on all gateways.
     pub hash_key: HashKey,
-    /// Size of a block of text in bytes, at most [`BLOCK_UNITS_MAX`]. All gateways of a mesh need the same.
+    /// The text block size in bytes, at most [`BLOCK_UNITS_MAX`]. It must be the same on all gateways.
     pub block_bytes: u32,
-    /// Time after which an unused placement expires.
+    /// How long the mesh remembers that a worker has a prompt, after the prompt's last use.
     pub placement_ttl: Duration,
-    /// Addresses and secret. `None`: the gateway is alone.
+    /// The mesh addresses and secret, or `None` to run standalone.
     pub net: Option<NetConfig>,
-    /// Where the replica is saved for the next start. `None`: it is not saved.
+    /// Where to save the replicated state for a warm restart, or `None` to not save it.
     pub state: Option<StateConfig>,
 }
 
 impl MeshSettings {
-    /// Creates the settings of a member of the mesh `covey`. All members need the same `hash_key`, also after a
-    /// rotation of the secret.
+    /// Creates the settings for a member of the default mesh, `covey`. All members need the same `hash_key`, even after
+    /// the mesh secret is rotated.
     ///
     /// # Errors
-    /// [`NameError`](covey_crdt::id::NameError) if `name` is not a valid name.
+    /// Returns [`NameError`](covey_crdt::id::NameError) if `name` is invalid.
     pub fn new(
         name: &str,
         net: NetConfig,
@@ -278,21 +294,22 @@ impl Default for MeshSettings {
     }
 }
 
-/// How prompts become token IDs.
+/// The settings for matching prompts by token IDs.
 #[derive(Clone, Debug, Default)]
 #[non_exhaustive]
 pub struct TokenSettings {
-    /// Tokenizers by model or [`ANY_MODEL`]. Without one, only prompts that consist of token IDs are compared by
+    /// The tokenizer per model or for [`ANY_MODEL`]. Without one, only prompts that arrive as token IDs are matched by
     /// tokens.
     pub tokenizers: BTreeMap<ModelName, Arc<Tokenizer>>,
-    /// Tokens in a block, until the events of a worker contain it.
+    /// The block size in tokens, used until a worker's KV events reveal it.
     pub block_tokens: Option<u32>,
-    /// Tokens in a chunk of chunked local attention, by model or [`ANY_MODEL`]. Events do not contain it.
+    /// The chunk size of chunked local attention in tokens, per model or for [`ANY_MODEL`]. KV events do not include
+    /// it.
     pub attention_chunks: BTreeMap<ModelName, NonZeroU32>,
 }
 
 impl TokenSettings {
-    /// Returns the size of the caches of encoded text, in bytes.
+    /// Returns the total size of the tokenizers' caches, in bytes.
     #[must_use]
     #[doc(hidden)]
     pub fn cached_bytes(&self) -> usize {

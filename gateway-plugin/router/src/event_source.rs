@@ -1,29 +1,31 @@
-//! [`Source`]: the endpoints at which an engine offers its KV events.
+//! [`Source`] holds the ZeroMQ endpoints at which an engine publishes its KV events.
 
 use std::fmt;
 
-/// Endpoints of the KV events of one worker.
+/// One worker's KV event endpoints.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[deprecated = "later:Source->KvEventSource"]
 pub struct Source {
     /// Endpoint that publishes events.
     pub events: Endpoint,
-    /// Endpoint that replays events, if there is one.
+    /// The endpoint that replays missed events, if there is one.
     pub replay: Option<Endpoint>,
-    /// Prefix of the topics that are read; empty for all.
+    /// The topic prefix to subscribe to, or empty for all topics.
     pub topic: String,
 }
 
 impl Source {
-    /// Returns the source with the same ports at the host of `url`.
+    /// Returns a copy with the same ports, but on the host of `url`.
     pub(crate) fn at_host_of(&self, url: &str) -> Option<Self> {
         let url = url::Url::parse(url).ok()?;
-        let moved = |endpoint: &Endpoint| {
+        let with_new_host = |endpoint: &Endpoint| {
             let (_, port) = endpoint.authority.rsplit_once(':')?;
             Endpoint::parse(&format!("tcp://{}:{port}", url.host_str()?)).ok()
         };
+
         Some(Self {
-            events: moved(&self.events)?,
-            replay: self.replay.as_ref().and_then(moved),
+            events: with_new_host(&self.events)?,
+            replay: self.replay.as_ref().and_then(with_new_host),
             topic: self.topic.clone(),
         })
     }
@@ -39,24 +41,35 @@ impl Endpoint {
     /// Parses `tcp://HOST:PORT`.
     ///
     /// # Errors
-    /// [`EndpointError`] for other schemes, invalid ports, and wildcards, which only engines can
-    /// use.
+    /// Rejects other schemes, invalid ports, and the wildcard host `*`, which is valid only for binding.
     pub fn parse(text: &str) -> Result<Self, EndpointError> {
-        let is_valid = |authority: &&str| {
-            let Some((host, port)) = authority.rsplit_once(':') else {
-                return false;
-            };
-            let is_host = !host.is_empty()
-                && host != "*"
-                && host.chars().all(|c| c.is_ascii_graphic() && c != '/');
-            let is_bare_v6 = host.contains(':') && !(host.starts_with('[') && host.ends_with(']'));
-            port.parse::<u16>().is_ok_and(|port| port > 0) && is_host && !is_bare_v6
+        /// The input may come from an engine, so the error quotes only this much of it.
+        const QUOTED_CHARS_MAX: usize = 256;
+
+        match text.strip_prefix("tcp://") {
+            Some(authority) if Self::is_valid_authority(authority) => Ok(Self {
+                authority: authority.to_owned(),
+            }),
+            Some(_) | None => Err(EndpointError(text.chars().take(QUOTED_CHARS_MAX).collect())),
+        }
+    }
+
+    /// Returns whether `authority` is a `HOST:PORT` that can be connected to.
+    fn is_valid_authority(authority: &str) -> bool {
+        let Some((host, port)) = authority.rsplit_once(':') else {
+            return false;
         };
-        let authority = text.strip_prefix("tcp://").filter(is_valid);
-        let authority = authority.ok_or_else(|| EndpointError(text.chars().take(256).collect()))?;
-        Ok(Self {
-            authority: authority.to_owned(),
-        })
+
+        let is_valid_port = port.parse::<u16>().is_ok_and(|port| port > 0);
+        let is_valid_host = !host.is_empty()
+            && host != "*"
+            && host
+                .bytes()
+                .all(|byte| byte.is_ascii_graphic() && byte != b'/');
+        let is_unbracketed_ipv6 =
+            host.contains(':') && !(host.starts_with('[') && host.ends_with(']'));
+
+        is_valid_port && is_valid_host && !is_unbracketed_ipv6
     }
 
     /// Returns `HOST:PORT`.
@@ -65,12 +78,12 @@ impl Endpoint {
         &self.authority
     }
 
-    /// Returns the endpoint of a data-parallel rank: the same host with a port that is higher by
-    /// `rank`. `None` if there is no such port.
+    /// Returns the endpoint of a data-parallel rank, by adding `rank` to the port. Returns `None` on overflow.
     ///
     /// Mirrors `offset_endpoint_port` in
     /// [vLLM](https://github.com/vllm-project/vllm/blob/v0.32.0/vllm/distributed/kv_events.py).
     #[must_use]
+    #[deprecated = "later:of_rank->for_rank"]
     pub fn of_rank(&self, rank: u16) -> Option<Self> {
         let (host, port) = self.authority.rsplit_once(':')?;
         let port = port.parse::<u16>().ok()?.checked_add(rank)?;
@@ -86,7 +99,7 @@ impl fmt::Display for Endpoint {
     }
 }
 
-/// A text that is not an endpoint. Fault: the operator or the engine.
+/// An invalid endpoint, supplied by the operator or by an engine.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{0:?} is not an endpoint: use tcp://HOST:PORT, for example tcp://10.0.0.7:5557")]
 pub struct EndpointError(String);

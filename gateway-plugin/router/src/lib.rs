@@ -1,8 +1,9 @@
-//! Selects the worker of each request, without I/O: the [`Router`], its [`fleet`], and the [`index`] of the coverage.
+//! Selects a worker for each request, without doing any I/O. The [`Router`] makes the decisions, [`fleet`] tracks the
+//! workers, and the [`index`] knows which prompt prefixes they have cached.
 //!
-//! The library `covey` drives it with sockets and a real clock, and the simulator with virtual ones. Gateways that
-//! embed Covey use `covey`: the API of this crate can change with any version. `covey` exports a few of its
-//! types. Their items with `#[doc(hidden)]` are only for the crates of this workspace.
+//! The `covey` library drives this crate with real sockets and a real clock, and the simulator with virtual ones. To
+//! embed Covey in a gateway, depend on `covey`, because this crate's API can change in any version. `covey` re-exports
+//! a few of these types. Their `#[doc(hidden)]` items are internal to this workspace.
 
 mod accounts;
 pub mod bits;

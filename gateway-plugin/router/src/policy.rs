@@ -1,9 +1,9 @@
-//! [`Policy`] and [`RoutingMode`]: the settings that determine how workers are selected. The selection itself is in
+//! [`Policy`] and [`RoutingMode`] are the settings that determine how workers are selected. The selection itself is in
 //! `router::score`.
 
 use strum::VariantNames as _;
 
-/// Method of selecting a worker.
+/// A load balancing policy.
 #[derive(
     Clone,
     Copy,
@@ -21,20 +21,20 @@ use strum::VariantNames as _;
 )]
 #[strum(serialize_all = "kebab-case", parse_err_ty = UnknownName, parse_err_fn = unknown_policy)]
 pub enum Policy {
-    /// Compares the workers that have most of the prompt with sampled others. The score consists of uncached tokens,
-    /// the load of the whole mesh and the speed of the worker. The session breaks ties.
+    /// Compares the workers that have the longest cached prefix with a random sample of other workers. The score
+    /// combines uncached tokens, mesh-wide load and worker speed. The session ID breaks ties.
     #[default]
     CacheAware,
-    /// The least loaded worker. Counts the load of the whole mesh and ignores coverage.
+    /// Selects the worker with the least mesh-wide load, and ignores the caches.
     LeastLoad,
     /// Round robin.
     RoundRobin,
-    /// One worker for each session, by rendezvous hashing. Load decides for requests without a session.
+    /// Pins each session to a worker with rendezvous hashing. Requests without a session ID are routed by load.
     Sticky,
 }
 
 impl Policy {
-    /// Returns the name in settings.
+    /// Returns the name used in settings.
     #[must_use]
     pub fn name(self) -> &'static str {
         self.into()
@@ -46,7 +46,7 @@ impl Policy {
         matches!(self, Self::CacheAware | Self::LeastLoad)
     }
 
-    /// Returns whether the policy uses coverage.
+    /// Returns whether the policy considers what the workers have cached.
     #[must_use]
     pub const fn uses_coverage(self) -> bool {
         matches!(self, Self::CacheAware)
@@ -71,24 +71,25 @@ impl Policy {
 )]
 #[strum(serialize_all = "kebab-case", parse_err_ty = UnknownName, parse_err_fn = unknown_mode)]
 pub enum RoutingMode {
-    /// Workers are selected by coverage and by the load of all gateways.
+    /// Selects workers by their cached prefixes and by the load from all gateways.
     #[default]
     On,
-    /// Workers are selected without the coverage: by a hash of the session or the prompt, and by load.
+    /// Ignores what the mesh knows about caches. Selects workers by a hash of the session ID or the prompt, and by
+    /// load.
     Off,
-    /// As [`Self::Off`]. The decision also contains the worker that [`Self::On`] would select.
+    /// Routes like [`Self::Off`], but also records the worker that [`Self::On`] would select.
     Shadow,
 }
 
 impl RoutingMode {
-    /// Returns the name in settings.
+    /// Returns the name used in settings.
     #[must_use]
     pub fn name(self) -> &'static str {
         self.into()
     }
 }
 
-/// The text is not the name of a policy or routing mode. Fault: the configuration of the gateway.
+/// The configuration contains an unknown policy or routing mode.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("the {kind} {given:?} does not exist; use one of: {}", names.join(", "))]
 pub struct UnknownName {

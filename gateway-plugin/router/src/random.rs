@@ -1,6 +1,6 @@
-//! Seeded random numbers. Equal seeds give equal decisions, so that the simulator can repeat a run.
+//! Seeded randomness. The same seed gives the same decisions, so that the simulator can reproduce a run.
 
-/// Returns a hash in which each bit of `value` affects all bits: the last step of
+/// Scrambles `value` so that every input bit affects every output bit. This is the finalizer of
 /// [SplitMix64](https://prng.di.unimi.it/splitmix64.c).
 #[must_use]
 pub const fn mix(value: u64) -> u64 {

@@ -1,7 +1,8 @@
-//! [`Registers`]: the soft state that this gateway publishes besides its load, and the peers whose state counts.
+//! [`Registers`] holds the soft state that this gateway publishes to its peers, and tracks whose state is current.
 //!
-//! A register has one writer and a [`Topic`]. The mesh sends only changes, and withdraws the registers of a gateway
-//! that is not live. Values are MessagePack. One that cannot be decoded counts as absent.
+//! A *register* is a small value with a [`Topic`] and a single writer. The mesh sends only changes, and withdraws a
+//! gateway's registers when that gateway is no longer live. Values are encoded as MessagePack, and a value that cannot
+//! be decoded is treated as absent.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -12,27 +13,29 @@ use covey_mesh::limits::REGISTER_BYTES_MAX;
 use parking_lot::Mutex;
 use serde::Serialize;
 
-/// Largest value of a register, in bytes. The rest is for its name.
+/// The largest register value in bytes, which leaves space for the register's name.
 pub(crate) const VALUE_BYTES_MAX: usize = REGISTER_BYTES_MAX - 32;
 
-/// What a register is about. The numbers are hashes that all gateways compute alike.
+/// What a register describes. The IDs are hashes that are the same on all gateways.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Topic {
-    /// The first requests that wait for a pool.
+    /// The requests at the head of a pool's queue.
     Queue(u64),
-    /// The use by an API key.
+    /// A tenant's usage report.
     Account(u64),
-    /// The health and the metrics of a worker, from one of its owners.
+    /// A worker's health and metrics, from one of the gateways that probe it.
     Probe(u64),
-    /// What that worker serves.
+    /// The models that a worker serves.
     Description(u64),
-    /// The number of open WebSocket sessions at a worker. They are no load, but engines report them as requests.
+    /// The number of open WebSocket sessions at a worker. They do not count as load, but engines report them as
+    /// requests.
     WebSockets(u64),
-    /// It exists while the gateway's mesh thread runs, but its other tasks do not.
+    /// Present while the gateway's mesh thread is running but its other tasks are stalled.
     Stalled,
 }
 
 impl Topic {
+    /// Returns the register name that is sent to peers.
     pub(crate) fn name(self) -> String {
         match self {
             Self::Queue(id) => format!("queue/{id:x}"),
@@ -44,10 +47,11 @@ impl Topic {
         }
     }
 
-    /// Returns `None` for a name of a later version.
-    pub(crate) fn of(name: &str) -> Option<Self> {
+    /// Parses a register name. Returns `None` for unknown names, which may come from a newer version.
+    pub(crate) fn parse(name: &str) -> Option<Self> {
         let (kind, id) = name.split_once('/')?;
         let id = u64::from_str_radix(id, 16).ok()?;
+
         match kind {
             "queue" => Some(Self::Queue(id)),
             "key" => Some(Self::Account(id)),
@@ -60,86 +64,95 @@ impl Topic {
     }
 }
 
-/// The registers of this gateway. The locks are held only for a change of a map, because the mesh thread takes them.
+/// This gateway's registers. The mesh thread takes these locks too, so they are held only briefly.
 #[derive(Debug, Default)]
 pub(crate) struct Registers {
-    own: Mutex<Own>,
-    /// Peers whose registers are not withdrawn yet, but out of date: they send nothing, or have [`Topic::Stalled`].
+    local: Mutex<LocalRegisters>,
+    /// Peers that stopped sending. Their registers are out of date, but not withdrawn yet.
     silent: Mutex<BTreeSet<ReplicaId>>,
+    /// Peers that publish [`Topic::Stalled`]. Their registers are out of date too.
     stalled: Mutex<BTreeSet<ReplicaId>>,
 }
 
 #[derive(Debug, Default)]
-struct Own {
+struct LocalRegisters {
     values: BTreeMap<Topic, Arc<[u8]>>,
+    /// The topics that still have to be handed to the mesh.
     changed: BTreeSet<Topic>,
 }
 
-/// Returns the value of a register.
+/// Encodes a register value.
 pub(crate) fn encode(value: &impl Serialize) -> Arc<[u8]> {
     rmp_serde::to_vec(value).expect("plain data").into()
 }
 
 impl Registers {
-    /// Replaces or removes a register. Returns whether it has changed, so that the mesh thread should be woken.
+    /// Replaces or removes a register. Returns whether it changed, in which case the mesh thread should be woken.
     pub(crate) fn set(&self, topic: Topic, value: Option<Arc<[u8]>>) -> bool {
-        let own = &mut *self.own.lock();
+        let local = &mut *self.local.lock();
         let old = match &value {
-            Some(value) => own.values.insert(topic, Arc::clone(value)),
-            None => own.values.remove(&topic),
+            Some(value) => local.values.insert(topic, Arc::clone(value)),
+            None => local.values.remove(&topic),
         };
-        own.changed.extend((old != value).then_some(topic));
-        old != value
+
+        let is_changed = old != value;
+        if is_changed {
+            local.changed.insert(topic);
+        }
+        is_changed
     }
 
     /// Removes the registers whose topic no longer exists.
     pub(crate) fn retain(&self, exists: impl Fn(Topic) -> bool) {
-        let own = &mut *self.own.lock();
-        own.changed.extend(
-            own.values
-                .extract_if(.., |topic, _| !exists(*topic))
-                .map(|(topic, _)| topic),
-        );
+        let local = &mut *self.local.lock();
+        for (topic, _) in local.values.extract_if(.., |topic, _| !exists(*topic)) {
+            local.changed.insert(topic);
+        }
     }
 
     pub(crate) fn has_changes(&self) -> bool {
-        !self.own.lock().changed.is_empty()
+        !self.local.lock().changed.is_empty()
     }
 
-    /// Returns the registers that have changed since the last call.
+    /// Returns the registers that changed since the last call. A removed register has an empty value.
     pub(crate) fn take_changes(&self) -> Vec<Register> {
-        let own = &mut *self.own.lock();
-        let register = |topic: Topic| Register {
-            name: topic.name().into(),
-            value: own.values.get(&topic).cloned().unwrap_or_default(),
-        };
-        std::mem::take(&mut own.changed)
+        let local = &mut *self.local.lock();
+
+        std::mem::take(&mut local.changed)
             .into_iter()
-            .map(register)
+            .map(|topic| Register {
+                name: topic.name().into(),
+                value: local.values.get(&topic).cloned().unwrap_or_default(),
+            })
             .collect()
     }
 
-    /// Prepares for a new node, which has neither registers nor peers.
+    /// Marks all registers for republishing, because a restarted mesh node has neither registers nor peers.
     pub(crate) fn restart(&self) {
         self.stalled.lock().clear();
-        let own = &mut *self.own.lock();
-        own.changed.extend(own.values.keys());
+        let local = &mut *self.local.lock();
+        local.changed.extend(local.values.keys());
     }
 
-    /// Returns whether the registers of a peer describe the present.
+    /// Returns whether a peer's registers are up to date.
     pub(crate) fn is_current(&self, peer: ReplicaId) -> bool {
         !self.silent.lock().contains(&peer) && !self.stalled.lock().contains(&peer)
     }
 
-    /// Replaces the silent peers. Returns whether they have changed.
+    /// Replaces the set of silent peers, and returns whether it changed.
     pub(crate) fn set_silent(&self, peers: BTreeSet<ReplicaId>) -> bool {
         let silent = &mut *self.silent.lock();
-        std::mem::replace(silent, peers) != *silent
+        let is_changed = *silent != peers;
+        *silent = peers;
+        is_changed
     }
 
     pub(crate) fn set_stalled(&self, peer: ReplicaId, is_stalled: bool) {
         let mut stalled = self.stalled.lock();
-        stalled.remove(&peer);
-        stalled.extend(is_stalled.then_some(peer));
+        if is_stalled {
+            stalled.insert(peer);
+        } else {
+            stalled.remove(&peer);
+        }
     }
 }

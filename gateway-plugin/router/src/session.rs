@@ -1,10 +1,10 @@
-//! The session of a request, by its headers.
+//! Extracts the session ID from a request's headers.
 
 use http::{HeaderMap, HeaderName};
 use xxhash_rust::xxh3::xxh3_64;
 
-/// Headers with which agents name their sessions, in the order of their precedence. Claude Code
-/// 2.1 sends the first, and Codex 0.177 the second.
+/// The headers in which agents send a session ID, in order of precedence. Claude Code 2.1 sends the first, and Codex
+/// 0.177 the second.
 static SESSION_HEADERS: [HeaderName; 5] = [
     HeaderName::from_static("x-claude-code-session-id"),
     HeaderName::from_static("session-id"),
@@ -13,10 +13,11 @@ static SESSION_HEADERS: [HeaderName; 5] = [
     HeaderName::from_static("x-session-affinity"),
 ];
 
-/// Returns the hash of the first session header that is not empty. The operator's header `own` comes first.
+/// Returns a hash of the first non-empty session header. The operator's `custom_header` takes precedence.
 #[must_use]
-pub fn session(headers: &HeaderMap, own: Option<&HeaderName>) -> Option<u64> {
-    own.into_iter()
+pub fn session(headers: &HeaderMap, custom_header: Option<&HeaderName>) -> Option<u64> {
+    custom_header
+        .into_iter()
         .chain(&SESSION_HEADERS)
         .filter_map(|name| headers.get(name))
         .find(|value| !value.is_empty())

@@ -1,68 +1,80 @@
-//! [`Shares`]: the use of one bounded resource by each client.
+//! [`Shares`] divides a bounded resource, such as connections or memory, fairly among tenants.
 //!
-//! A client leaves as much free as it takes. So one client gets half of the resource, `n` greedy clients get
-//! `1 / (n + 1)` each, and a client that needs little always finds room. The rule needs no list of clients. Switches
-//! divide their buffers by it ([Choudhury and Hahne, 1998](https://doi.org/10.1109/90.664262), with α = 1).
+//! It uses the dynamic threshold algorithm that network switches use for their buffers ([Choudhury and Hahne,
+//! 1998](https://doi.org/10.1109/90.664262), with α = 1): a tenant may hold only as much as remains free. One greedy
+//! tenant therefore gets half of the resource, `n` greedy tenants get `1 / (n + 1)` each, and some capacity remains for
+//! a tenant that needs little. The tenants need not be known in advance.
 //!
-//! Upholds I14.
+//! Upholds I14: no tenant can take more than its fair share of a gateway.
 
 use covey_crdt::table::Table;
 
-/// The bound of a resource, in its unit.
+/// The capacity of a resource.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Limit {
-    /// The amount for all clients together.
+    /// The total for all tenants, in the resource's unit.
     pub amount: u64,
-    /// Whether there are several clients. Otherwise, the only one can take everything.
+    /// Whether the gateway is multi-tenant. A single tenant may use the entire resource.
+    #[deprecated = "later:is_shared->is_multi_tenant"]
     pub is_shared: bool,
 }
 
-/// The amounts of one resource that clients hold.
+/// Tracks how much of one resource each tenant holds.
 #[derive(Debug, Default)]
 pub struct Shares {
-    /// Entries are never 0.
-    by_client: Table<u64, u64>,
+    /// The amount held per tenant ID. Entries are removed when they reach 0.
+    by_tenant: Table<u64, u64>,
     total: u64,
 }
 
 impl Shares {
-    /// Returns the amount that all clients hold.
+    /// Returns the amount that all tenants hold together.
     #[must_use]
     pub const fn total(&self) -> u64 {
         self.total
     }
 
-    /// Adds to the amount of a client. Returns `false`, and changes nothing, if that would exceed its share.
+    /// Acquires `amount` for a tenant. Returns `false` and changes nothing if that would exceed the tenant's fair
+    /// share.
     #[must_use]
-    pub fn take(&mut self, client: u64, amount: u64, limit: Limit) -> bool {
+    pub fn take(&mut self, tenant: u64, amount: u64, limit: Limit) -> bool {
         if amount == 0 {
             return true;
         }
+
         let Some(free) = limit.amount.checked_sub(self.total.saturating_add(amount)) else {
             return false;
         };
-        let own = self.by_client.get(&client).copied().unwrap_or_default() + amount;
-        // Rounded up, so that a resource with one unit can be used.
-        if limit.is_shared && own - 1 > free {
+
+        let held = self.by_tenant.get(&tenant).copied().unwrap_or_default() + amount;
+        // Allow one extra unit, so that a resource with a capacity of 1 is usable.
+        if limit.is_shared && held - 1 > free {
             return false;
         }
-        self.by_client.insert(client, own);
+
+        self.by_tenant.insert(tenant, held);
         self.total += amount;
         true
     }
 
-    /// Returns an amount that the client has taken.
+    /// Releases an amount that the tenant acquired with [`Self::take`].
     ///
     /// # Panics
-    /// If the client holds less.
-    pub fn release(&mut self, client: u64, amount: u64) {
+    /// If the tenant holds less than `amount`.
+    pub fn release(&mut self, tenant: u64, amount: u64) {
         if amount == 0 {
             return;
         }
-        let own = self.by_client.get_mut(&client).expect("it was taken");
-        *own = own.checked_sub(amount).expect("it was taken");
-        if *own == 0 {
-            self.by_client.remove(&client);
+
+        let held = self
+            .by_tenant
+            .get_mut(&tenant)
+            .expect("the tenant acquired this amount");
+        *held = held
+            .checked_sub(amount)
+            .expect("the tenant acquired this amount");
+        if *held == 0 {
+            self.by_tenant.remove(&tenant);
         }
         self.total -= amount;
     }
@@ -72,8 +84,8 @@ impl Shares {
 mod tests {
     use super::*;
 
-    fn fill(shares: &mut Shares, client: u64, limit: Limit) -> usize {
-        std::iter::from_fn(|| shares.take(client, 1, limit).then_some(())).count()
+    fn fill(shares: &mut Shares, tenant: u64, limit: Limit) -> usize {
+        std::iter::from_fn(|| shares.take(tenant, 1, limit).then_some(())).count()
     }
 
     #[test]
@@ -85,10 +97,10 @@ mod tests {
         assert_eq!(fill(&mut Shares::default(), 1, limit(false)), 64);
         let mut shares = Shares::default();
         assert!(!shares.take(1, 33, limit(true)) && !shares.take(1, u64::MAX, limit(true)));
-        let taken = [1, 2, 3].map(|client| fill(&mut shares, client, limit(true)));
+        let taken = [1, 2, 3].map(|tenant| fill(&mut shares, tenant, limit(true)));
         assert_eq!((taken, shares.total()), ([32, 16, 8], 56));
         shares.release(1, 32);
         assert_eq!(fill(&mut shares, 2, limit(true)), 12);
-        assert!(!shares.by_client.contains_key(&1));
+        assert!(!shares.by_tenant.contains_key(&1));
     }
 }

@@ -1,32 +1,36 @@
-//! [`Slo`]: the latencies within which a request counts as goodput. It affects only what operators see.
+//! [`Slo`] defines the latency limits that a request must meet to count as goodput. It is used only for reporting, and
+//! does not affect routing.
 
 use serde::{Deserialize, Serialize};
 
-/// The service level objective of a model.
+/// A model's service level objective (SLO).
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Slo {
-    /// Longest time to first token of an empty prompt.
+    /// The base limit for the time to first token (TTFT), in milliseconds.
     pub ttft_ms: f64,
-    /// Additional time for each 1,000 prompt tokens.
+    /// The additional TTFT allowed per 1,000 prompt tokens, in milliseconds.
     pub ttft_per_1000_tokens_ms: f64,
-    /// Longest mean time between the tokens of a response.
+    /// The limit for a response's mean time per output token (TPOT), in milliseconds.
     #[serde(rename = "tpot_ms", alias = "time_per_output_token_ms")]
+    #[deprecated = "later:time_per_output_token_ms->tpot_ms"]
     pub time_per_output_token_ms: f64,
-    /// Share of the requests that must be within these limits, 0 to 1.
+    /// The fraction of requests that must meet both limits, from 0 to 1.
     #[serde(rename = "target", alias = "share")]
+    #[deprecated = "later:share->target"]
     pub share: f64,
 }
 
 impl Slo {
-    /// Returns the longest time to first token of a prompt, in milliseconds.
+    /// Returns the TTFT limit for a prompt of `prompt_tokens` tokens, in milliseconds.
     #[must_use]
+    #[deprecated = "later:first_token_ms->ttft_limit_ms"]
     pub fn first_token_ms(&self, prompt_tokens: u64) -> f64 {
         self.ttft_ms + self.ttft_per_1000_tokens_ms * prompt_tokens as f64 / 1e3
     }
 }
 
 impl Default for Slo {
-    /// About ten times the usual limits, so that only a real problem misses it.
+    /// Returns limits about ten times looser than typical SLOs, so that only a real problem violates them.
     fn default() -> Self {
         Self {
             ttft_ms: 10_000.0,

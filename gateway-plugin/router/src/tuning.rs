@@ -1,85 +1,94 @@
-//! [`Tuning`]: the values of the score and of admission that result from simulations.
+//! [`Tuning`] holds the scoring and admission control parameters, whose values were chosen by simulation.
 //!
-//! Gateways always use the defaults. A scenario can change them in its table `[tuning]`, to measure what each rule
-//! gains (`docs/policy.md`). A weight of 0 switches its rule off.
+//! Gateways always use the defaults. A scenario can override them in its `[tuning]` table to measure what each rule
+//! contributes (see `docs/policy.md`). A weight of 0 disables its rule.
 
 use serde::{Deserialize, Serialize};
 
-/// The tuned values. Weights are relative to one queued token.
+/// The tuned parameters. Weights are relative to the cost of one queued token.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct Tuning {
-    /// Weight of an uncached token. Computing it also delays later requests, while waiting does not.
+    /// The weight of an uncached token. It exceeds that of a queued token, because a prefill also delays later
+    /// requests.
     pub uncached_weight: f64,
-    /// Weight of an evicted token that was just used. It becomes an uncached token, and then evicts another one.
+    /// The weight of evicting a recently used token. That token must be recomputed later, which evicts another one.
     pub evicted_weight: f64,
-    /// Weight of the delay of one stream by a prefill.
+    /// The weight of the delay that a prefill causes for each running stream.
     pub stream_weight: f64,
-    /// Weight of the delay that decoding requests cause each other by reading their contexts.
+    /// The weight of the delay that decoding requests cause each other, because every step reads all their contexts.
     pub context_weight: f64,
-    /// Cost of a running request: small compared with a prompt, but enough to distribute requests that are cached.
+    /// The fixed cost of a running request, in tokens. It is small next to a prompt, but spreads out fully cached
+    /// requests.
     pub request_tokens: f64,
-    /// Further weight, in the delay of streams, of a token that another worker has. In a busy pool, queues even out
-    /// within a step, while computing a conversation again takes capacity for good.
+    /// The extra weight, in the stream delay, of recomputing a token that another worker has cached. In a busy pool,
+    /// queues even out quickly, whereas capacity spent on recomputation is lost.
     pub moved_weight: f64,
-    /// Weight of the wait for a slot of the engine.
+    /// The weight of the time spent waiting for a free slot in the engine.
     pub busy_weight: f64,
-    /// Requests that are expected to pay for the copy of a shared prefix, for each one in about the last 25 s.
+    /// The expected future uses of a shared prefix per use in about the last 25 s. The cost of prefilling the prefix on
+    /// another worker is amortized over these uses.
     pub repaying_factor: f64,
-    /// Tokens at stake for each sampled worker. Long prompts gain most from a good worker. They are also too rare to
-    /// meet at one worker before the load has reached the other gateways.
+    /// One worker is sampled for this many tokens at stake. Long prompts gain most from a good choice, and are rare
+    /// enough that gateways do not herd on one worker before its load is replicated.
     pub tokens_per_sample: u64,
-    /// Most workers that are sampled for a short prompt while all compared ones have queues.
+    /// The most workers that are sampled for a short prompt while all candidates have queues.
     pub short_samples_max: usize,
-    /// Smallest share of the prompt for which a holder is compared.
+    /// The fraction of the prompt that a worker must have cached to become a candidate.
     pub useful_share: f64,
-    /// Part of a contradicted placement that still counts. The contradiction can be the gateway's error, and among
-    /// workers without the prompt, its former holder is as good as any other.
+    /// The fraction of a predicted cache hit that still counts after it was contradicted. The contradiction may be the
+    /// gateway's error, and otherwise that worker is no worse than any other without the prompt.
     pub doubted_share: f64,
-    /// Part of the prompt that its fallback worker is expected to have, divided by the share of the requests that
-    /// arrive at unreachable gateways.
+    /// During a partition, this factor times the fraction of requests at unreachable gateways gives the fraction of a
+    /// prompt that its fallback worker is assumed to have cached.
     pub fallback_factor: f64,
-    /// Largest effect of a worker's speed, so that each gets some requests from which its speed is measured.
+    /// The largest factor by which worker speed affects the score. The cap lets slow workers get enough requests for
+    /// their speed to be measured.
     pub slowness_max: f64,
-    /// Whether a queue shrinks at the speed of its worker, and not only at first tokens.
+    /// Whether a worker's queue is assumed to drain at its prefill rate, instead of only when first tokens arrive.
     pub estimates_progress: bool,
     /// Whether only the requests that are probably decoding count as streams.
     pub estimates_decoding: bool,
-    /// Whether the requests count that a worker reports beyond those of the connected gateways.
+    /// Whether to count external load: requests that a worker reports but no connected gateway sent.
     pub counts_external_load: bool,
-    /// Share of a cache up to which new conversations are admitted. The rest is for the growth of the live ones.
+    /// The KV cache utilization up to which new conversations are admitted. The rest is headroom for active ones to
+    /// grow.
     pub admitted_share: f64,
-    /// Further share that they can take while no request waits.
+    /// The additional fraction of the cache that new conversations may use while no request is queued.
     pub peak_share: f64,
-    /// With host memory: share of the device up to which running requests leave room for new conversations.
+    /// With offloading, new conversations are admitted only while running requests use less than this fraction of the
+    /// GPU cache.
     pub device_share: f64,
-    /// Share of a cache that running requests can occupy before even warm requests wait.
+    /// The fraction of the cache that running requests may occupy before even requests with a cache hit are queued.
     pub pinned_share: f64,
-    /// Value of occupying a whole cache, compared with computing prompts for the same time.
+    /// The cost of occupying a whole cache, relative to running prefills for the same time.
     pub cache_price: f64,
-    /// The price at which requests that already wait for room keep waiting. Releasing them all would start a collapse.
+    /// The cache price while requests are already waiting for headroom. Releasing them all together would make the
+    /// caches thrash.
     pub held_cache_price: f64,
-    /// Share of the prompt tokens that protecting the caches must save, after that price.
+    /// The fraction of prompt tokens that admission control must save, net of the cache price, to hold requests back.
     pub gain_min: f64,
-    /// Share of a pool's time that can be spent on letting conversations take turns.
+    /// The fraction of a pool's time that may be spent on admitting conversations without headroom, to prevent
+    /// starvation.
     pub turn_share: f64,
-    /// With several keys: time that requests should wait inside an engine, in milliseconds. There, no key can overtake.
+    /// The target queueing delay inside an engine when there are several tenants, in milliseconds. Fair queueing cannot
+    /// reorder requests there.
     pub engine_wait_ms: f64,
-    /// Time per output token at the workers that are reserved for light keys, in milliseconds. The usual SLO is 50.
+    /// The target TPOT at the workers reserved for low-usage tenants, in milliseconds. A typical SLO is 50.
     pub reserve_token_ms: f64,
-    /// Share of a pool's throughput that this can cost.
+    /// The fraction of a pool's throughput that reserving workers may cost.
     pub reserve_cost: f64,
-    /// Step by which an unexpected miss lowers the usable share of the caches.
+    /// How much an unexpected cache miss lowers the estimated usable fraction of the caches.
     pub miss_step: f64,
-    /// Unexpected misses for each hit at which that share stays the same.
+    /// The ratio of unexpected misses to hits at which the usable fraction stays constant.
     pub misses_per_hit: f64,
-    /// Working set, as a share of the usable size, above which a miss is expected.
+    /// Misses are expected once the working set exceeds this multiple of the usable cache size.
     pub overfull: f64,
-    /// Hits in a row after which a larger share is tried.
+    /// The number of consecutive hits after which a larger usable fraction is tried.
     pub hits_before_probe: u32,
-    /// Step by which the usable share of the devices falls if as many tokens are loaded from host memory as they hold.
+    /// How much the usable fraction of the GPU caches falls when their entire capacity is reloaded from host memory.
     pub load_step: f64,
-    /// Loaded tokens for each one on the device at which that share stays the same.
+    /// The ratio of reloaded tokens to GPU cache hits at which the usable GPU fraction stays constant.
     pub loads_per_hit: f64,
 }
 

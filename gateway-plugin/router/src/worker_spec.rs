@@ -1,4 +1,4 @@
-//! [`WorkerSpec`]: the settings of one worker. Only its URL is required, because workers describe themselves.
+//! [`WorkerSpec`] holds one worker's settings. Only the URL is required, because the rest can be discovered.
 
 use covey_crdt::id::{ModelName, WorkerId};
 use http::{HeaderValue, Uri};
@@ -14,41 +14,41 @@ const BOOTSTRAP_PORT: u16 = 8_998;
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct WorkerSpec {
-    /// ID in the mesh: the given one, or the canonical URL.
+    /// The worker's ID in the mesh. Defaults to the canonical URL.
     pub id: WorkerId,
-    /// Scheme, host, port and path prefix, without a slash at the end. Empty if only other gateways list the worker.
+    /// The base URL, without a trailing slash. Empty if only other gateways list the worker.
     pub url: String,
-    /// Whether the ID was given.
+    /// Whether the ID was set explicitly.
     pub named: bool,
     /// Whether the URL is a loopback address.
     pub loopback: bool,
     /// Number of data-parallel ranks at the URL. This worker is one of them.
     pub ranks: u16,
-    /// The part of a request that it computes.
+    /// The worker's role in prefill/decode (P/D) disaggregation.
     pub role: Role,
-    /// Port on which a prefill worker of SGLang offers KV blocks.
+    /// The port on which an SGLang prefill worker offers KV blocks.
     pub bootstrap_port: u16,
-    /// Whether it gets no requests, for example because it is not ready. Its coverage stays.
+    /// Whether the worker gets no requests, for example because it is not ready. Its cached prefixes are remembered.
     pub is_drained: bool,
-    /// Its models, instead of those that it reports. Empty: no override.
+    /// Overrides the models that the worker reports, unless empty.
     pub models: Vec<ModelName>,
-    /// LoRA adapters of its first model, instead of those that it reports. Empty: no override.
+    /// Overrides the LoRA adapters of the worker's first model, unless empty.
     pub adapters: Vec<ModelName>,
-    /// Its context length in tokens, instead of the one that it reports.
+    /// Overrides the reported context length, in tokens.
     pub context_tokens: Option<u64>,
-    /// Tokens that it caches in host memory or on disk, instead of those that it reports.
+    /// Overrides the reported size of the cache in host memory or on disk, in tokens.
     pub offload_tokens: Option<u64>,
-    /// Number of requests that it runs at the same time, instead of the reported or estimated one.
+    /// Overrides the reported or estimated number of requests that the worker runs concurrently.
     pub slots: Option<u32>,
-    /// Its `Authorization` header, instead of [`Config::worker_authorization`](crate::Config::worker_authorization).
-    /// It never leaves this gateway, so other gateways lack it for a worker that is added at run time.
+    /// Overrides [`Config::worker_authorization`](crate::Config::worker_authorization). The value is never replicated,
+    /// so other gateways do not get it when a worker is added at run time.
     pub authorization: Option<HeaderValue>,
-    /// Endpoints of its KV events, instead of those that it reports.
+    /// Overrides the KV event endpoints that the worker advertises.
     pub events: Option<Source>,
 }
 
 impl WorkerSpec {
-    /// Creates the settings of a worker without an address, for drivers that send no requests, such as the simulator.
+    /// Creates a worker without an address, for callers that send no real requests, such as the simulator.
     #[must_use]
     pub const fn new(id: WorkerId) -> Self {
         Self {
@@ -70,38 +70,40 @@ impl WorkerSpec {
         }
     }
 
-    /// Reads `[ID=]URL`. A path that ends in `/v1` is shortened by it.
+    /// Parses `[ID=]URL`. A trailing `/v1` is removed from the URL.
     ///
     /// # Errors
-    /// [`InvalidWorker`] with the reason.
+    /// Returns [`InvalidWorker`] if the URL or the ID is invalid.
     pub fn parse(given: &str) -> Result<Self, InvalidWorker> {
-        let fault = |why: String| InvalidWorker {
+        let invalid = |why: String| InvalidWorker {
             given: given.to_owned(),
             why,
         };
-        let (id, text) = match given.split_once('=') {
-            Some((id, text)) if !id.contains("://") => (Some(id.trim()), text.trim()),
+
+        // An `=` after the scheme belongs to the URL.
+        let (id, url_text) = match given.split_once('=') {
+            Some((id, url_text)) if !id.contains("://") => (Some(id.trim()), url_text.trim()),
             Some(_) | None => (None, given.trim()),
         };
-        let mut url =
-            Url::parse(text).map_err(|error| fault(format!("{error}; write http://HOST:PORT")))?;
-        check(&url).map_err(|why| fault(why.to_owned()))?;
-        // OpenAI's clients take a base URL with `/v1`, so operators copy it. The paths of requests contain it already.
-        if let Some(prefix) = url
-            .path()
-            .trim_end_matches('/')
-            .strip_suffix("/v1")
-            .map(str::to_owned)
-        {
+        let mut url = Url::parse(url_text)
+            .map_err(|error| invalid(format!("{error}; write http://HOST:PORT")))?;
+        validate_url(&url).map_err(|why| invalid(why.to_owned()))?;
+
+        // Operators often copy the base URL of an OpenAI client, which ends in `/v1`. Request paths already include it.
+        let without_v1 = url.path().trim_end_matches('/').strip_suffix("/v1");
+        if let Some(prefix) = without_v1.map(str::to_owned) {
             url.set_path(&prefix);
         }
+
         let canonical = url.as_str().trim_end_matches('/').to_owned();
         if canonical.parse::<Uri>().is_err() {
-            return Err(fault("the host name is invalid".to_owned()));
+            return Err(invalid("the host name is invalid".to_owned()));
         }
+
         let named = id.is_some();
         let id = WorkerId::new(id.unwrap_or(&canonical), 0)
-            .map_err(|error| fault(format!("id: {error}")))?;
+            .map_err(|error| invalid(format!("id: {error}")))?;
+
         Ok(Self {
             named,
             loopback: is_loopback(&url),
@@ -110,7 +112,7 @@ impl WorkerSpec {
         })
     }
 
-    /// Returns the data-parallel rank that requests have to name; `None` if the engine has only one.
+    /// Returns the data-parallel rank that requests must specify, or `None` if the engine has only one.
     #[must_use]
     pub fn rank(&self) -> Option<u16> {
         (self.ranks > 1).then_some(self.id.rank())
@@ -125,19 +127,19 @@ impl WorkerSpec {
     }
 }
 
-/// The part of a request that a worker computes.
+/// The phases of a request that a worker runs.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Deserialize, strum::IntoStaticStr)]
 #[serde(rename_all = "lowercase")]
 #[strum(serialize_all = "lowercase")]
 pub enum Role {
-    /// The prompt and the response.
+    /// Runs both prefill and decode.
     #[default]
     Both,
-    /// The prompt. A decode worker receives the KV blocks and generates the response.
+    /// Runs only the prefill. A decode worker receives the KV blocks and generates the response.
     Prefill,
-    /// The response, and prompts that are too short for a transfer.
+    /// Generates the response, and prefills prompts that are too short to be worth a KV transfer.
     Decode,
-    /// Images, audio and video, for a prefill worker.
+    /// Encodes images, audio and video for a prefill worker.
     Encode,
 }
 
@@ -148,30 +150,32 @@ impl Role {
         matches!(self, Self::Both | Self::Decode)
     }
 
-    /// Returns the name in settings.
+    /// Returns the name used in settings.
     #[must_use]
     pub fn name(self) -> &'static str {
         self.into()
     }
 }
 
-/// A text that does not describe a worker. Fault: the operator.
+/// An invalid worker specification, which the operator has to fix.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{given:?} is not a worker: {why}")]
 pub struct InvalidWorker {
-    /// The text.
+    /// The rejected input.
     pub given: String,
-    /// Reason for rejecting it.
+    /// Why the input was rejected.
     pub why: String,
 }
 
-fn check(url: &Url) -> Result<(), &'static str> {
+/// Checks that `url` can serve as a worker's base URL, and returns a message for the operator if not.
+fn validate_url(url: &Url) -> Result<(), &'static str> {
     if !matches!(url.scheme(), "http" | "https") {
         return Err("the scheme must be http or https");
     }
     if !url.has_host() {
         return Err("the host is missing");
     }
+
     if !url.username().is_empty() || url.password().is_some() {
         return Err(
             "it must not contain a user name or password; clients' Authorization headers are passed through",
@@ -180,11 +184,13 @@ fn check(url: &Url) -> Result<(), &'static str> {
     if url.query().is_some() || url.fragment().is_some() {
         return Err("it must not contain a query or fragment");
     }
+
     if matches!(url.host(), Some(Host::Ipv4(ip)) if ip.is_unspecified())
         || matches!(url.host(), Some(Host::Ipv6(ip)) if ip.is_unspecified())
     {
         return Err("a wildcard address cannot be connected to");
     }
+
     Ok(())
 }
 

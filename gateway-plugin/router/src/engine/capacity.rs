@@ -1,40 +1,43 @@
-//! [`Capacity`]: the tokens that a worker can have cached, from its reports and the settings.
+//! [`Capacity`] estimates how many tokens a worker can cache, from its reports and the settings.
 //!
-//! The result is rather too large. A capacity that is too small cuts placements that the engine still has, which costs
-//! cache hits, and it cannot grow within an incarnation (I4). One that is too large only makes estimates too high, and
-//! each gateway [corrects](crate::fleet::Correction) these.
+//! The estimate errs on the high side. If it is too low, the mesh forgets prompts that the engine still has, which
+//! costs cache hits, and the capacity cannot be raised until the engine restarts (I4). If it is too high, cache hit
+//! predictions are merely optimistic, and each gateway [corrects](crate::fleet::Correction) those.
 
-/// Size of an offloading tier that the engine does not report, in caches of its device. A host with eight GPUs has up
-/// to 2 or 3 TB of memory, and their weights leave 300 to 800 GB for the cache.
+/// The assumed size of an offloading tier whose size is not reported, as a multiple of the GPU cache. A host with eight
+/// GPUs has up to 2 or 3 TB of memory, and 300 to 800 GB of GPU memory left for the KV cache.
 const UNKNOWN_OFFLOAD_FACTOR: u64 = 8;
 
-/// Returns the tokens of prompts that a device can keep, from the tokens of all its blocks and vLLM's
+/// Estimates how many prompt tokens fit in the GPU cache. `all_tokens` is the block count times the block size, and
+/// `reported_tokens` is vLLM's
 /// [`kv_cache_size_tokens`](https://github.com/vllm-project/vllm/blob/v0.32.0/vllm/v1/core/kv_cache_utils.py).
 ///
-/// Both are equal for a plain model. The groups of a hybrid model share the blocks, so the first number is too large.
-/// The second one reserves a whole batch for each sliding window, although a cached prompt keeps only the window. It is
-/// too small for long conversations, so the result stays near the first one.
+/// The two are equal for a plain model. In a hybrid model, the attention groups compete for the same blocks, so
+/// `all_tokens` is too high. `reported_tokens` reserves a whole batch per sliding window, although a cached prompt
+/// keeps only the window. That is too low for long conversations, so the estimate stays closer to `all_tokens`.
 pub(super) const fn usable_tokens(all_tokens: u64, reported_tokens: u64) -> u64 {
     all_tokens - all_tokens.saturating_sub(reported_tokens) / 4
 }
 
-/// The cache of a worker outside of its device: in host memory or on disk.
+/// A worker's offloading tier: a KV cache in host memory or on disk.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Offload {
-    /// Nothing shows that it has one.
+    /// There is no sign of an offloading tier.
     #[default]
     Absent,
-    /// It has one. vLLM reports its size in bytes at most, and not the size of a token.
+    /// A tier exists, but its size in tokens is unknown. At best, vLLM reports a size in bytes.
     UnknownSize,
-    /// It has one of this size.
+    /// A tier exists and holds this many tokens.
     Tokens(u64),
 }
 
 impl Offload {
-    /// Returns the tier of two ranks together.
+    /// Combines the tiers of two data-parallel ranks.
     pub(super) fn plus(self, other: Self) -> Self {
         match (self, other) {
-            (Self::Tokens(one), Self::Tokens(other)) => Self::Tokens(one.saturating_add(other)),
+            (Self::Tokens(tokens), Self::Tokens(other)) => {
+                Self::Tokens(tokens.saturating_add(other))
+            }
             _ => self.max(other),
         }
     }
@@ -43,26 +46,31 @@ impl Offload {
 /// The sizes of a worker's caches.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Capacity {
-    /// Tokens in the memory of its GPUs.
+    /// The GPU cache size in tokens.
     pub device_tokens: Option<u64>,
-    /// Its further tier.
+    /// The offloading tier.
     pub offload: Offload,
 }
 
 impl Capacity {
-    /// Applies the settings. `capacity_tokens` replaces everything that the worker reports.
-    pub fn with_settings(self, capacity_tokens: Option<u64>, offload_tokens: Option<u64>) -> Self {
-        let base = capacity_tokens.map_or(self, |tokens| Self {
-            device_tokens: Some(tokens),
-            offload: Offload::Absent,
-        });
-        Self {
-            offload: offload_tokens.map_or(base.offload, Offload::Tokens),
-            ..base
+    /// Applies the operator's overrides. `capacity_tokens` replaces everything that the worker reports, including its
+    /// offloading tier.
+    pub fn with_settings(
+        mut self,
+        capacity_tokens: Option<u64>,
+        offload_tokens: Option<u64>,
+    ) -> Self {
+        if capacity_tokens.is_some() {
+            self.device_tokens = capacity_tokens;
+            self.offload = Offload::Absent;
         }
+        if let Some(tokens) = offload_tokens {
+            self.offload = Offload::Tokens(tokens);
+        }
+        self
     }
 
-    /// Returns the number of different tokens in all caches; `None` if the size of the device's cache is unknown.
+    /// Returns how many distinct tokens all tiers hold together, or `None` if the GPU cache size is unknown.
     pub fn tokens(self) -> Option<u64> {
         let device_tokens = self.device_tokens?;
         Some(match self.offload {

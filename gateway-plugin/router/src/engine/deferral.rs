@@ -1,11 +1,11 @@
-//! [`Deferral`]: determines how many waiting requests an engine skips although it may have free slots.
+//! [`Deferral`] determines how many waiting requests an engine skips although it may have free slots.
 //!
 //! A batch holds a limited number of LoRA adapters, by default one in vLLM. Requests for other adapters wait, and later
 //! requests overtake them. Such a queue does not show that the engine is full.
 
 use crate::fleet::Deferred;
 
-/// The metrics of one rank that explain why its requests wait.
+/// The metrics of one data-parallel rank that explain why its requests wait.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Deferral {
     /// The requests that vLLM labels `deferred`. They wait for an adapter, a grammar, streamed input or a KV transfer.
@@ -20,7 +20,8 @@ pub(super) struct Deferral {
 }
 
 impl Deferral {
-    /// Returns what the metrics say about deferred requests.
+    /// Returns the number of deferred requests if the engine reports it. Otherwise, infers from the adapter metrics
+    /// whether there can be any.
     pub(super) fn deferred(self, demand: Option<AdapterDemand>) -> Deferred {
         if let Some(reported) = self.reported {
             return Deferred::Exactly(reported.saturating_sub(self.fetching_kv));
@@ -36,6 +37,7 @@ impl Deferral {
         }
     }
 
+    /// Returns whether SGLang's batch may be at its adapter limit.
     fn may_lack_adapter_slot(self) -> bool {
         // In SGLang, the base model also takes an adapter slot, which the gauge does not count.
         let slots_used = self.adapters_running.saturating_add(1);

@@ -1,7 +1,7 @@
-//! `llama-server` of llama.cpp, build 9222. While it loads its model, it refuses requests with status 503.
+//! Support for llama.cpp's `llama-server`, as of build 9222. It responds with status 503 while it loads its model.
 //!
-//! It keeps a prompt for each slot, and further ones in host memory (`--cache-ram`). It reports neither in tokens, so
-//! the size of its cache is unknown.
+//! The server caches one prompt per slot, and more in host memory (`--cache-ram`). It reports neither in tokens, so its
+//! cache size is unknown.
 
 use serde_json::Value;
 
@@ -14,13 +14,13 @@ pub static LLAMA_CPP: EngineKind = EngineKind {
     name: "llama.cpp",
     reads_cache_salt: false,
     owner: "llamacpp",
-    // That of one slot. `n_ctx_train` is that of the model, and can be larger.
+    // `n_ctx` is the context length of one slot. `n_ctx_train` is the model's, which can be larger.
     context_fields: &["/meta/n_ctx"],
-    second_names: aliases,
+    model_aliases: aliases,
     info_routes: &[InfoRoute {
         path: "/props",
         purpose: Purpose::Description,
-        read: props,
+        read: parse_props,
     }],
     metrics: Some(("llamacpp:", read_sample)),
     boot_id_header: Some("process-start-time-unix"),
@@ -37,21 +37,27 @@ fn aliases(entry: &Value) -> Vec<&str> {
     aliases.filter_map(Value::as_str).collect()
 }
 
-fn props(document: &Value, _: &str) -> Option<ServerInfo> {
+/// Parses the `/props` response.
+fn parse_props(document: &Value, _: &str) -> Option<ServerInfo> {
     Some(ServerInfo {
         engine: Some(&LLAMA_CPP),
         slots: Some(positive(&document["total_slots"])?.try_into().ok()?),
-        // Earlier builds have it only here.
+        // Older builds report the context length only here.
         context_tokens: positive(&document["default_generation_settings"]["n_ctx"]),
         ..ServerInfo::default()
     })
 }
 
+/// Records one `llamacpp:` metric sample.
 fn read_sample(metrics: &mut Metrics, sample: &Sample<'_>) {
     match sample.name {
-        "llamacpp:requests_processing" => metrics.add_requests(sample, |it| &mut it.running),
-        "llamacpp:requests_deferred" => metrics.add_requests(sample, |it| &mut it.waiting),
-        // It counts each batch, also those of a prompt. The counters of tokens grow only at the end of a request.
+        "llamacpp:requests_processing" => {
+            metrics.add_requests(sample, |requests| &mut requests.running)
+        }
+        "llamacpp:requests_deferred" => {
+            metrics.add_requests(sample, |requests| &mut requests.waiting)
+        }
+        // This counter grows with every batch, including prefill. The token counters grow only when a request ends.
         "llamacpp:n_decode_total" => metrics.add_activity(sample).counts_tokens = true,
         _ => {}
     }

@@ -1,8 +1,8 @@
-//! [`Metrics`]: the series of an engine that routing uses, from Prometheus text.
+//! [`Metrics`] extracts the values that routing needs from an engine's Prometheus metrics.
 //!
-//! Each [`EngineKind`] reads the series with its prefix. This file combines them by data-parallel rank.
-//! Without the start time of the process, restarts cannot be detected, and the old coverage stays
-//! until it expires.
+//! Each [`EngineKind`] interprets the series with its name prefix, and this module aggregates the results per *rank*, a
+//! data-parallel replica within one engine. The process start time serves as the *boot ID*, which reveals restarts. If
+//! an engine does not report it, the gateway keeps believing in the old cache contents until they expire.
 
 use std::collections::BTreeMap;
 
@@ -21,35 +21,35 @@ pub const UNTRACKED: &str = "untracked";
 /// Metrics of an engine with one or several data-parallel ranks.
 #[derive(Clone, Debug)]
 pub struct Metrics {
-    /// Identifies its process.
+    /// Identifies the engine process, and changes when it restarts.
     pub boot_id: String,
     pub(super) block_tokens: Option<u32>,
-    /// What applies to all ranks.
+    /// The offloading tier, if it is reported for the engine as a whole.
     pub(super) offload: Offload,
     /// `None` unless the page declares vLLM's adapter gauge, which covers all ranks.
     pub(super) adapter_demand: Option<AdapterDemand>,
-    /// `None` is the key of the series that name no rank.
-    by_rank: BTreeMap<Option<u16>, Values>,
+    /// Series without a rank label are stored under `None`.
+    by_rank: BTreeMap<Option<u16>, RankMetrics>,
 }
 
-/// The values of one rank.
+/// The metrics of one data-parallel rank.
 #[derive(Clone, Copy, Debug, Default)]
-pub(super) struct Values {
+pub(super) struct RankMetrics {
     pub(super) capacity_tokens: Option<u64>,
-    /// vLLM's `kv_cache_size_tokens`: the tokens of running requests of the maximum length that fit.
+    /// vLLM's `kv_cache_size_tokens`: the cache capacity if every request had the maximum length.
     pub(super) longest_requests_tokens: Option<u64>,
     pub(super) offload: Offload,
     requests: Option<Requests>,
     pub(super) deferral: Deferral,
     hits: Hits,
     generated_tokens: u64,
-    /// Tensor-parallel and pipeline-parallel rank of the process whose `requests` are counted.
+    /// The tensor-parallel and pipeline-parallel rank of the process that `requests` is taken from.
     process: Option<(u16, u16)>,
     pub(super) is_awake: Option<bool>,
     pub(super) has_discarded_cache: bool,
-    /// Sum of the hashes of the series that change while the engine computes.
+    /// A checksum of the series that change while the engine makes progress. Used to detect stalls.
     activity: u64,
-    /// Whether one of these series changes with each generated token.
+    /// Whether `activity` includes a series that changes with every generated token.
     pub(super) counts_tokens: bool,
 }
 
@@ -57,44 +57,44 @@ pub(super) struct Values {
 pub(super) struct Sample<'a> {
     pub(super) name: &'a str,
     labels: &'a str,
+    /// The value as it was written.
     text: &'a str,
     pub(super) value: f64,
 }
 
 impl Metrics {
-    /// Reads a response. Returns `None` if it has content, but no series.
+    /// Parses a `/metrics` response. Returns `None` if the body is not in the Prometheus text format.
     #[must_use]
+    #[deprecated = "later:of_response->from_response"]
     pub fn of_response(headers: &HeaderMap, body: &[u8]) -> Option<Self> {
         let text = String::from_utf8_lossy(body);
-        let is_content = |line: &&str| !line.trim().is_empty() && !line.starts_with('#');
-        let is_name = |name: &str| {
-            !name.is_empty()
-                && name
-                    .chars()
-                    .all(|c| c.is_ascii_alphanumeric() || "_:".contains(c))
-        };
-        let mut lines = text.lines().filter(is_content).peekable();
-        let is_valid = lines.peek().is_none()
-            || lines
-                .filter_map(Sample::parse)
-                .any(|sample| is_name(sample.name));
-        let mut metrics = is_valid.then(|| Self::parse(&text))?;
-        let of_header = |kind: &&EngineKind| headers.get(kind.boot_id_header?)?.to_str().ok();
-        if let Some(text) = EngineKind::KNOWN.iter().find_map(of_header) {
-            metrics.set_boot_id(text);
+        if !is_prometheus_text(&text) {
+            return None;
         }
+        let mut metrics = Self::parse(&text);
+
+        let boot_id = EngineKind::KNOWN
+            .iter()
+            .filter_map(|kind| headers.get(kind.boot_id_header?))
+            .find_map(|value| value.to_str().ok());
+        if let Some(boot_id) = boot_id {
+            metrics.set_boot_id(boot_id);
+        }
+
         Some(metrics)
     }
 
-    /// Reads Prometheus text. Lines that cannot be read are skipped.
+    /// Parses the Prometheus text format, skipping invalid lines.
     pub fn parse(text: &str) -> Self {
-        let mut declarations = EngineKind::KNOWN
+        let has_offload = EngineKind::KNOWN
             .iter()
-            .filter_map(|kind| kind.offload_declaration);
+            .filter_map(|kind| kind.offload_declaration)
+            .any(|declaration| text.contains(declaration));
+
         let mut metrics = Self {
             boot_id: UNTRACKED.to_owned(),
             block_tokens: None,
-            offload: if declarations.any(|it| text.contains(it)) {
+            offload: if has_offload {
                 Offload::UnknownSize
             } else {
                 Offload::Absent
@@ -105,14 +105,17 @@ impl Metrics {
                 .then(AdapterDemand::default),
             by_rank: BTreeMap::new(),
         };
-        text.lines()
-            .filter_map(Sample::parse)
-            .for_each(|sample| metrics.add(&sample));
-        metrics.divide_blocks();
+
+        for sample in text.lines().filter_map(Sample::parse) {
+            metrics.add(&sample);
+        }
+
+        metrics.split_capacity();
         metrics.count_deferred();
         metrics
     }
 
+    /// Determines for each rank how many waiting requests are blocked by something other than capacity.
     fn count_deferred(&mut self) {
         for rank in self.by_rank.values_mut() {
             if let Some(requests) = &mut rank.requests {
@@ -121,14 +124,16 @@ impl Metrics {
         }
     }
 
-    /// Gives each rank of vLLM its usable part of `num_gpu_blocks`. Each series has the sum of all ranks, next to the
-    /// `kv_cache_size_tokens` of one:
-    /// <https://github.com/vllm-project/vllm/blob/v0.32.0/vllm/v1/engine/core_client.py>
-    fn divide_blocks(&mut self) {
-        let ranks = self.by_rank.values();
-        let ranks = ranks
-            .filter_map(|rank| rank.longest_requests_tokens)
+    /// Computes the usable cache size of each vLLM rank. vLLM reports `num_gpu_blocks` summed over all ranks, but
+    /// `kv_cache_size_tokens` for a single one. See
+    /// <https://github.com/vllm-project/vllm/blob/v0.32.0/vllm/v1/engine/core_client.py>.
+    fn split_capacity(&mut self) {
+        let ranks = self
+            .by_rank
+            .values()
+            .filter(|rank| rank.longest_requests_tokens.is_some())
             .count() as u64;
+
         for rank in self.by_rank.values_mut() {
             if let Some(tokens) = rank.longest_requests_tokens {
                 let by_blocks = rank.capacity_tokens.unwrap_or_default() / ranks;
@@ -137,13 +142,19 @@ impl Metrics {
         }
     }
 
+    /// Passes a sample to the engine kind whose prefix matches its name.
     fn add(&mut self, sample: &Sample<'_>) {
-        let mut readers = EngineKind::KNOWN.iter().filter_map(|kind| kind.metrics);
         if sample.name == "process_start_time_seconds" {
             self.set_boot_id(sample.text);
-        } else if let Some((_, read)) = readers.find(|(prefix, _)| sample.name.starts_with(prefix))
-        {
-            read(self, sample);
+            return;
+        }
+
+        let reader = EngineKind::KNOWN
+            .iter()
+            .filter_map(|kind| kind.metrics)
+            .find(|(prefix, _)| sample.name.starts_with(prefix));
+        if let Some((_, read_sample)) = reader {
+            read_sample(self, sample);
         }
     }
 
@@ -153,59 +164,69 @@ impl Metrics {
         }
     }
 
-    /// Adds a gauge of requests.
+    /// Adds a request gauge to the selected `field` of the sample's rank.
     pub(super) fn add_requests(
         &mut self,
         sample: &Sample<'_>,
         field: fn(&mut Requests) -> &mut u32,
     ) {
-        // The processes of a rank compute the same requests, and each can report them. The first is
-        // not always number 0: with data-parallel attention, `tp_rank` counts across all ranks.
-        let number = |name| sample.number(name).unwrap_or(0);
-        let (process, values) = ((number("tp_rank"), number("pp_rank")), self.values(sample));
+        let process = (
+            sample.numeric_label("tp_rank").unwrap_or(0),
+            sample.numeric_label("pp_rank").unwrap_or(0),
+        );
+        let values = self.rank_mut(sample);
+
+        // All processes of a rank run the same requests, and each may report them, so count only the lowest-numbered
+        // process. That is not always 0: with data-parallel attention, `tp_rank` counts across all ranks.
         if values.process.is_none_or(|counted| process < counted) {
-            (values.process, values.requests) = (Some(process), None);
+            values.process = Some(process);
+            values.requests = None;
         }
+
         if values.process == Some(process) {
             let sum = field(values.requests.get_or_insert_default());
             *sum = sum.saturating_add(sample.value as u32);
         }
     }
 
-    /// Adds a counter of cached tokens.
+    /// Adds a cache hit counter, in tokens, to the selected `field` of the sample's rank.
     pub(super) fn add_hits(&mut self, sample: &Sample<'_>, field: fn(&mut Hits) -> &mut u64) {
-        let sum = field(&mut self.values(sample).hits);
+        let sum = field(&mut self.rank_mut(sample).hits);
         *sum = sum.saturating_add(sample.value as u64);
     }
 
-    /// Adds a counter that grows with each computed token. `is_output` tells whether these are generated ones.
+    /// Records a counter that grows with every processed token. `is_output` says whether it counts generated tokens.
     pub(super) fn add_tokens(&mut self, sample: &Sample<'_>, is_output: bool) {
         let values = self.add_activity(sample);
         values.counts_tokens = true;
-        // Each process of a rank can report the same tokens.
-        values.generated_tokens = values
-            .generated_tokens
-            .max(u64::from(is_output) * sample.value as u64);
+
+        // Take the maximum, because each process of a rank may report the same tokens.
+        if is_output {
+            values.generated_tokens = values.generated_tokens.max(sample.value as u64);
+        }
     }
 
-    /// Adds a series that changes while the engine computes. Returns the values of its rank.
-    pub(super) fn add_activity(&mut self, sample: &Sample<'_>) -> &mut Values {
-        // A sum does not depend on the order of the lines.
+    /// Adds a sample to its rank's activity checksum, and returns that rank's metrics.
+    pub(super) fn add_activity(&mut self, sample: &Sample<'_>) -> &mut RankMetrics {
         let hash = xxh3_64_with_seed(sample.name.as_bytes(), sample.value.to_bits());
         let hash = xxh3_64_with_seed(sample.labels.as_bytes(), hash);
-        let values = self.values(sample);
+
+        // Summing the hashes makes the checksum independent of line order.
+        let values = self.rank_mut(sample);
         values.activity = values.activity.wrapping_add(hash);
         values
     }
 
-    /// Returns the values of the rank that a series names.
-    pub(super) fn values(&mut self, sample: &Sample<'_>) -> &mut Values {
-        let rank = sample.number("engine").or_else(|| sample.number("dp_rank"));
+    /// Returns the metrics of the rank in the sample's labels.
+    pub(super) fn rank_mut(&mut self, sample: &Sample<'_>) -> &mut RankMetrics {
+        let rank = sample
+            .numeric_label("engine")
+            .or_else(|| sample.numeric_label("dp_rank"));
         self.by_rank.entry(rank).or_default()
     }
 
-    /// Returns the values of one rank, or those of all ranks for `None`.
-    fn of(&self, rank: Option<u16>) -> impl Iterator<Item = &Values> + Clone {
+    /// Iterates over the metrics of `rank`, or of all ranks for `None`.
+    fn ranks(&self, rank: Option<u16>) -> impl Iterator<Item = &RankMetrics> {
         let selected = self
             .by_rank
             .iter()
@@ -213,86 +234,89 @@ impl Metrics {
         selected.map(|(_, values)| values)
     }
 
-    /// Returns the report of one rank, or that of all ranks together for `None`.
+    /// Summarizes the metrics of `rank`, or of all ranks together for `None`.
     pub fn report(&self, rank: Option<u16>) -> Report {
-        let values = self.of(rank);
-        let sum = |one: Requests, other: Requests| Requests {
-            running: one.running.saturating_add(other.running),
-            waiting: one.waiting.saturating_add(other.waiting),
-            deferred: one.deferred.plus(other.deferred),
-        };
-        let capacities = self.of(rank.filter(|_| !self.is_shared(rank)));
-        let is_awake = values.clone().filter_map(|values| values.is_awake).max();
-        let activity = values
-            .clone()
-            .map(|values| values.activity)
-            .fold(0, u64::wrapping_add);
+        let capacity_tokens = self
+            .ranks(self.capacity_rank(rank))
+            .filter_map(|values| values.capacity_tokens)
+            .reduce(u64::saturating_add);
+        let requests = self
+            .ranks(rank)
+            .filter_map(|values| values.requests)
+            .reduce(sum_requests);
+        let any_awake = self.ranks(rank).filter_map(|values| values.is_awake).max();
+
+        let mut hits = Hits::default();
+        let mut generated_tokens = 0_u64;
+        let mut activity = 0_u64;
+        let mut counts_tokens = false;
+        for values in self.ranks(rank) {
+            hits = hits.plus(values.hits);
+            generated_tokens = generated_tokens.saturating_add(values.generated_tokens);
+            activity = activity.wrapping_add(values.activity);
+            counts_tokens |= values.counts_tokens;
+        }
+
         Report {
             boot_id: self.boot_id.clone(),
-            capacity_tokens: capacities
-                .filter_map(|values| values.capacity_tokens)
-                .reduce(u64::saturating_add),
+            capacity_tokens,
             block_tokens: self.block_tokens,
-            requests: values
-                .clone()
-                .filter_map(|values| values.requests)
-                .reduce(sum),
-            hits: values
-                .clone()
-                .map(|values| values.hits)
-                .fold(Hits::default(), Hits::plus),
-            generated_tokens: values
-                .clone()
-                .map(|it| it.generated_tokens)
-                .fold(0, u64::saturating_add),
-            is_asleep: is_awake == Some(false),
-            progress: values
-                .clone()
-                .any(|values| values.counts_tokens)
-                .then_some(activity),
+            requests,
+            hits,
+            generated_tokens,
+            is_asleep: any_awake == Some(false),
+            // Without a per-token counter, an unchanged checksum would not prove a stall.
+            progress: counts_tokens.then_some(activity),
         }
     }
 
-    /// Completes the result of [`EngineKind::short_metrics`] from an earlier whole page. Returns `None` if it is from
-    /// another process, or lacks something.
+    /// Returns the rank whose cache sizes apply to `rank`, which is `None` if the sizes have no rank label.
+    fn capacity_rank(&self, rank: Option<u16>) -> Option<u16> {
+        if self.is_shared(rank) { None } else { rank }
+    }
+
+    /// Fills in what a filtered scrape ([`EngineKind::short_metrics`]) omits, using an earlier `full` scrape. Returns
+    /// `None` if a new full scrape is needed, because the engine restarted or the filter dropped a required series.
     #[must_use]
-    pub fn completed_by(self, whole: &Self) -> Option<Self> {
-        // The short page omits the adapter gauge, which gains a series for each combination of adapters. Only versions
-        // that do not report deferred requests need it.
-        let reports_deferred = self.of(None).any(|rank| rank.deferral.reported.is_some());
-        if whole.adapter_demand.is_some() && self.adapter_demand.is_none() && !reports_deferred {
+    pub fn completed_by(self, full: &Self) -> Option<Self> {
+        // The filter omits the adapter gauge, which gains a series for each combination of adapters. Only engine
+        // versions that do not report deferred requests need that gauge.
+        let reports_deferred = self
+            .ranks(None)
+            .any(|rank| rank.deferral.reported.is_some());
+        if full.adapter_demand.is_some() && self.adapter_demand.is_none() && !reports_deferred {
             return None;
         }
 
-        let shape = |it: &Values| {
-            (
-                it.capacity_tokens,
-                it.requests.is_some(),
-                it.is_awake.is_some(),
-                it.counts_tokens,
-            )
-        };
-        let is_alike =
-            self.boot_id == whole.boot_id && self.of(None).map(shape).eq(whole.of(None).map(shape));
-        is_alike.then_some(Self {
-            offload: whole.offload,
+        let has_same_series = self.by_rank.len() == full.by_rank.len()
+            && self
+                .ranks(None)
+                .zip(full.ranks(None))
+                .all(|(filtered, full)| filtered.has_same_series(full));
+        if self.boot_id != full.boot_id || !has_same_series {
+            return None;
+        }
+
+        Some(Self {
+            offload: full.offload,
             ..self
         })
     }
 
     /// Returns the offloading tier of one rank, or that of all ranks together for `None`.
     pub fn offload(&self, rank: Option<u16>) -> Offload {
-        let values = self.of(rank.filter(|_| !self.is_shared(rank)));
+        let values = self.ranks(self.capacity_rank(rank));
         values.fold(self.offload, |sum, values| sum.plus(values.offload))
     }
 
-    /// Returns whether a rank sleeps and has discarded its cache.
+    /// Returns whether `rank` discarded its cache to sleep. For `None`, all ranks that report a sleep state must have.
     pub fn has_discarded_cache(&self, rank: Option<u16>) -> bool {
-        let states = self.of(rank).filter(|values| values.is_awake.is_some());
+        let states = self.ranks(rank).filter(|values| values.is_awake.is_some());
         states.map(|values| values.has_discarded_cache).min() == Some(true)
     }
 
-    /// Returns whether a rank gets the cache size of all ranks, because no size names a rank.
+    /// Returns whether `rank` falls back to the engine-wide cache size, because no reported size has a rank label.
+    #[deprecated = "later:is_shared->lacks_rank_capacity"]
     pub fn is_shared(&self, rank: Option<u16>) -> bool {
         let with_size = self
             .by_rank
@@ -302,20 +326,33 @@ impl Metrics {
     }
 }
 
+impl RankMetrics {
+    /// Returns whether both have the same cache size and the same kinds of metrics.
+    fn has_same_series(&self, other: &Self) -> bool {
+        self.capacity_tokens == other.capacity_tokens
+            && self.requests.is_some() == other.requests.is_some()
+            && self.is_awake.is_some() == other.is_awake.is_some()
+            && self.counts_tokens == other.counts_tokens
+    }
+}
+
 impl<'a> Sample<'a> {
-    /// Reads a line of the [text format](https://prometheus.io/docs/instrumenting/exposition_formats/).
+    /// Parses one line of the [text format](https://prometheus.io/docs/instrumenting/exposition_formats/). Returns
+    /// `None` unless the value is finite and non-negative.
     fn parse(line: &'a str) -> Option<Self> {
         let (name, rest) = line.split_at(line.find(['{', ' '])?);
         let (labels, rest) = match rest.strip_prefix('{') {
             Some(labelled) => labelled.rsplit_once('}')?,
             None => ("", rest),
         };
+
         // A timestamp can follow the value.
         let text = rest.split_whitespace().next()?;
         let value = text
             .parse()
             .ok()
             .filter(|value: &f64| value.is_finite() && *value >= 0.0)?;
+
         Some(Self {
             name,
             labels,
@@ -324,7 +361,8 @@ impl<'a> Sample<'a> {
         })
     }
 
-    pub(super) fn number<T: std::str::FromStr>(&self, name: &str) -> Option<T> {
+    /// Parses the value of the label `name` as a number.
+    pub(super) fn numeric_label<T: std::str::FromStr>(&self, name: &str) -> Option<T> {
         self.label(name)?.parse().ok()
     }
 
@@ -339,6 +377,34 @@ impl<'a> Sample<'a> {
             }
             rest = after;
         }
+    }
+}
+
+/// Returns whether `text` has at least one valid sample, or consists only of comments and blank lines.
+fn is_prometheus_text(text: &str) -> bool {
+    let mut lines = text
+        .lines()
+        .filter(|line| !line.trim().is_empty() && !line.starts_with('#'))
+        .peekable();
+
+    lines.peek().is_none()
+        || lines
+            .filter_map(Sample::parse)
+            .any(|sample| is_metric_name(sample.name))
+}
+
+fn is_metric_name(name: &str) -> bool {
+    !name.is_empty()
+        && name
+            .bytes()
+            .all(|byte| byte.is_ascii_alphanumeric() || b"_:".contains(&byte))
+}
+
+fn sum_requests(sum: Requests, next: Requests) -> Requests {
+    Requests {
+        running: sum.running.saturating_add(next.running),
+        waiting: sum.waiting.saturating_add(next.waiting),
+        deferred: sum.deferred.plus(next.deferred),
     }
 }
 

@@ -1,8 +1,8 @@
-//! [`EngineKind`]: what Covey knows about the program that a worker runs, and the parsers of its pages.
+//! [`EngineKind`] describes an inference engine, such as vLLM or SGLang: its endpoints, metrics and quirks.
 //!
-//! Each kind is one module with one [`EngineKind`]. To add one, write its module and put it into [`EngineKind::KNOWN`].
-//! Nothing else in Covey asks for the kind. Any other OpenAI server is [`OTHER`]: it gets cache routing by placements,
-//! and all probes are tried on it.
+//! To support a new engine, add a module that defines its [`EngineKind`], and list it in [`EngineKind::KNOWN`]. No
+//! other code branches on the kind. Any other OpenAI-compatible server is treated as [`OTHER`]. Covey tries all probes
+//! on such a server, and predicts its cache from the prompts that were routed to it.
 
 mod capacity;
 mod deferral;
@@ -33,48 +33,48 @@ type ReadSample = fn(&mut Metrics, &Sample<'_>);
 
 /// The probes, metrics, refusals and advice of one kind of engine.
 pub struct EngineKind {
-    /// Name for operators.
+    /// The display name.
     pub name: &'static str,
-    /// How it renders a chat to tokens. This matters only for KV events.
+    /// How the engine renders a chat into tokens. This matters only for KV events.
     pub dialect: EngineDialect,
-    /// Whether the field `cache_salt` separates prompts in its cache.
+    /// Whether the `cache_salt` field partitions the engine's prefix cache.
     pub reads_cache_salt: bool,
-    /// `owned_by` in its `/v1/models`.
+    /// The `owned_by` value in `/v1/models` that identifies the engine.
     owner: &'static str,
-    /// JSON pointers to the context length in an entry of that list.
+    /// JSON pointers to the context length in a `/v1/models` entry.
     context_fields: &'static [&'static str],
-    /// Returns the further names that it accepts for an entry of that list.
-    second_names: fn(&Value) -> Vec<&str>,
-    /// The routes at which it describes itself, in the order in which they are tried.
+    /// Returns the model aliases that the engine accepts for a `/v1/models` entry.
+    model_aliases: fn(&Value) -> Vec<&str>,
+    /// The endpoints at which the engine describes itself, in the order in which they are tried.
     info_routes: &'static [InfoRoute],
-    /// Start of the names of its metrics, and the function that reads one of them.
+    /// The engine's metric name prefix, and the function that records a sample with that prefix.
     metrics: Option<(&'static str, ReadSample)>,
-    /// A route with only the metrics that Covey reads, if that is cheaper than `/metrics`.
+    /// A cheaper alternative to `/metrics` that returns only the series that Covey reads.
     pub short_metrics: Option<&'static str>,
-    /// A route that shows with status 200 that it is healthy, if that is cheaper than `/health` while it is idle.
+    /// A cheaper alternative to `/health` for an idle engine. Status 200 means healthy.
     pub idle_health: Option<&'static str>,
-    /// A text in its metrics that shows a cache outside of the device, of unknown size.
+    /// A substring of `/metrics` that reveals an offloading tier of unknown size.
     offload_declaration: Option<&'static str>,
-    /// Header of `/metrics` that identifies its process.
+    /// A `/metrics` response header that identifies the engine process.
     boot_id_header: Option<&'static str>,
-    /// How it refuses requests, besides a status for overload.
+    /// How the engine refuses requests without using an overload status.
     pub refusals: Refusals,
     /// What `covey doctor` tells operators.
     pub advice: Advice,
 }
 
-/// Clauses for operators, in the terms of one engine.
+/// Engine-specific hints, which are embedded in messages to operators.
 #[derive(Clone, Copy, Debug)]
 pub struct Advice {
     /// What to do if `/metrics` cannot be read.
     pub metrics: &'static str,
     /// What to do if no response contains cached tokens.
     pub cached_tokens: &'static str,
-    /// A property that limits the gain of cache routing.
+    /// A limitation that reduces the benefit of cache-aware routing.
     pub caveat: Option<&'static str>,
 }
 
-/// Any other server with OpenAI's API. Most follow vLLM.
+/// Any other OpenAI-compatible server. Most of them behave like vLLM.
 pub static OTHER: EngineKind = EngineKind {
     refusals: Refusals {
         can_be_empty: false,
@@ -93,7 +93,7 @@ impl EngineKind {
         reads_cache_salt: true,
         owner: "",
         context_fields: &["/context_length", "/max_context_length", "/context_window"],
-        second_names: |_| Vec::new(),
+        model_aliases: |_| Vec::new(),
         info_routes: &[],
         metrics: None,
         short_metrics: None,
@@ -105,7 +105,7 @@ impl EngineKind {
             can_be_empty: false,
         },
         advice: Advice {
-            metrics: "enable the metrics of the engine",
+            metrics: "enable the engine's metrics",
             cached_tokens: "nothing was cached, or its usage lacks prompt_tokens_details.cached_tokens",
             caveat: Some(
                 "requests follow their prompts, but Covey cannot tell whether it has a prefix cache",
@@ -116,9 +116,10 @@ impl EngineKind {
     /// Returns the routes at which an engine of this kind may describe itself. For [`OTHER`], these are all routes,
     /// because a proxy in front of an engine can hide its kind.
     pub fn info_routes(&'static self) -> impl Iterator<Item = &'static InfoRoute> {
-        let known = Self::KNOWN.into_iter();
-        let kinds = known.filter(move |kind| *kind == self || *self == OTHER);
-        kinds.flat_map(|kind| kind.info_routes)
+        Self::KNOWN
+            .into_iter()
+            .filter(move |kind| *kind == self || *self == OTHER)
+            .flat_map(|kind| kind.info_routes)
     }
 }
 

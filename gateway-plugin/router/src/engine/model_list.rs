@@ -1,10 +1,11 @@
-//! [`ModelList`]: the response of `/v1/models`. It is untrusted input.
+//! [`ModelList`] parses an engine's `/v1/models` response, which is untrusted input. Each model name becomes a
+//! [`ModelCard`] that points to the base model whose KV cache it uses.
 //!
-//! The fields are those of
-//! [vLLM](https://github.com/vllm-project/vllm/blob/v0.32.0/vllm/entrypoints/openai/models/serving.py)
-//! and `available_models` in
-//! [SGLang](https://github.com/sgl-project/sglang/blob/v0.5.23/python/sglang/srt/entrypoints/http_server.py).
-//! Other servers need only the field `id`.
+//! The fields follow
+//! [vLLM](https://github.com/vllm-project/vllm/blob/v0.32.0/vllm/entrypoints/openai/models/serving.py) and
+//! `available_models` in
+//! [SGLang](https://github.com/sgl-project/sglang/blob/v0.5.23/python/sglang/srt/entrypoints/http_server.py). Other
+//! servers need to provide only `id`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -17,23 +18,25 @@ use super::{EngineKind, OTHER};
 use crate::config::ANY_MODEL;
 use crate::fleet::ModelCard;
 
-/// Maximum number of base models with their second names, and of adapters. Further ones are ignored.
+/// The most base models, and the most model aliases, that are read. The rest are ignored.
 const BASES_MAX: usize = 256;
+/// The most LoRA adapters that are read. The rest are ignored.
 const ADAPTERS_MAX: usize = 4_096;
-/// Maximum size of an entry that is kept.
+/// The largest entry that is kept for the gateway's `/v1/models` response.
 const ENTRY_BYTES_MAX: usize = 2 << 10;
 
 /// The models of an engine.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ModelList {
-    /// Base models and their second names, then adapters.
+    /// The base models and their aliases, followed by the adapters.
     pub cards: Vec<ModelCard>,
-    /// The longest context of its models; `None` if that of one is unknown.
+    /// The longest context length among the base models, or `None` if any is unknown.
     pub context_tokens: Option<u64>,
-    /// The kind that the owner of a model shows.
+    /// The engine kind, if an `owned_by` field reveals it.
     pub engine: Option<&'static EngineKind>,
 }
 
+/// One entry of the response.
 struct ListedModel<'a> {
     value: &'a Value,
     name: ModelName,
@@ -44,12 +47,14 @@ struct ListedModel<'a> {
 }
 
 impl ModelList {
-    /// Reads a response. Returns `None` if it lists no usable model.
+    /// Parses a response body. Returns `None` if it lists no usable model.
     pub fn parse(body: &[u8]) -> Option<Self> {
         let document: Value = serde_json::from_slice(body).ok()?;
         let list = [&document["data"], &document["models"], &document]
             .into_iter()
             .find_map(Value::as_array)?;
+
+        // Drop duplicates. Entries with a parent are LoRA adapters.
         let mut seen = BTreeSet::new();
         let entries = list
             .iter()
@@ -62,60 +67,52 @@ impl ModelList {
             bases = std::mem::take(&mut adapters);
         }
         bases.truncate(BASES_MAX);
-        let mut by_root = BTreeMap::new();
-        let mut cards = Vec::new();
-        for entry in &bases {
-            // `--served-model-name a b` gives two entries with one root, and one cache.
-            let base = entry.root.map_or(&entry.name, |root| {
-                *by_root.entry(root).or_insert(&entry.name)
-            });
-            cards.push(ModelCard {
-                base: base.clone(),
-                entry: entry.kept(),
-                ..ModelCard::base(&entry.name)
-            });
-        }
+
+        let mut cards = base_cards(&bases);
         let first = cards.first()?.base.clone();
         for entry in adapters.iter().take(ADAPTERS_MAX) {
-            // vLLM does not check the `base_model_name` of an adapter, so it can be any text.
+            // vLLM does not validate an adapter's `base_model_name`, so fall back to the first base model.
             let parent = cards[..bases.len()]
                 .iter()
                 .find(|card| Some(&card.name) == entry.parent.as_ref());
             cards.push(ModelCard {
-                entry: entry.kept(),
+                entry: entry.forwarded_json(),
                 ..ModelCard::adapter(&entry.name, parent.map_or(&first, |card| &card.base))
             });
         }
-        // A worker has one length. The longest never rejects a request that one of its models accepts.
-        let longest =
-            |longest: u64, entry: &ListedModel<'_>| Some(longest.max(entry.context_tokens?));
+
+        // A worker has a single context length. Use the longest, so that no request is rejected that a model would accept.
+        let context_tokens = bases.iter().try_fold(0_u64, |longest, entry| {
+            Some(longest.max(entry.context_tokens?))
+        });
+
         Some(Self {
             cards,
-            context_tokens: bases.iter().try_fold(0, longest),
+            context_tokens,
             engine: bases.iter().find_map(ListedModel::engine),
         })
     }
 
-    /// Returns the cards, and the further names that an engine of this kind accepts for them.
+    /// Returns the listed cards, followed by cards for the model aliases that `engine` accepts but does not list.
     #[must_use]
+    #[deprecated = "later:cards_at->cards_with_aliases"]
     pub fn cards_at(&self, engine: &EngineKind) -> Vec<ModelCard> {
         let mut seen: BTreeSet<_> = self.cards.iter().map(|card| card.name.clone()).collect();
-        let bases = self.cards.iter().filter(|card| !card.is_adapter);
-        let further = bases.flat_map(|card| {
-            let names = card.entry.as_deref().map(engine.second_names);
-            (names.into_iter().flatten().filter_map(listed_name)).map(|name| ModelCard {
-                base: card.base.clone(),
-                ..ModelCard::base(&name)
-            })
-        });
-        let further = further.filter(|card| seen.insert(card.name.clone()));
-        (self.cards.iter().cloned().chain(further.take(BASES_MAX))).collect()
+        let aliases = self
+            .cards
+            .iter()
+            .filter(|card| !card.is_adapter)
+            .flat_map(|card| alias_cards(card, engine))
+            .filter(|alias| seen.insert(alias.name.clone()))
+            .take(BASES_MAX);
+
+        self.cards.iter().cloned().chain(aliases).collect()
     }
 }
 
 impl<'a> ListedModel<'a> {
-    /// Returns the entry for the gateway's own list, unless it is large or has another format.
-    fn kept(&self) -> Option<Arc<Value>> {
+    /// Returns the JSON to pass on in the gateway's `/v1/models`, unless it is too large or not in OpenAI's format.
+    fn forwarded_json(&self) -> Option<Arc<Value>> {
         let is_kept =
             self.value["id"].is_string() && self.value.to_string().len() <= ENTRY_BYTES_MAX;
         is_kept.then(|| Arc::new(self.value.clone()))
@@ -126,26 +123,68 @@ impl<'a> ListedModel<'a> {
         known.find(|kind| self.value["owned_by"] == kind.owner)
     }
 
+    /// Parses an entry, which is an object with an `id` or `name`, or a plain string.
     fn parse(value: &'a Value) -> Option<Self> {
         let id = [&value["id"], &value["name"], value]
             .into_iter()
             .find_map(Value::as_str)?;
         let name = listed_name(id)?;
         let parent = value["parent"].as_str().and_then(ModelCard::name_of);
+
+        // The engine kind is not known yet, so try the context length fields of all kinds.
         let kinds = EngineKind::KNOWN.into_iter().chain([&OTHER]);
-        let mut fields = kinds.flat_map(|kind| kind.context_fields);
+        let mut context_fields = kinds.flat_map(|kind| kind.context_fields);
+
         Some(Self {
             root: value["root"].as_str().filter(|root| !root.is_empty()),
             parent: parent.filter(|parent| *parent != name),
-            context_tokens: fields.find_map(|field| positive(value.pointer(field)?)),
+            context_tokens: context_fields.find_map(|field| positive(value.pointer(field)?)),
             name,
             value,
         })
     }
 }
 
+/// Creates the cards for base models. Entries with the same `root` become aliases of the first one, because
+/// `--served-model-name a b` lists two names for a single model and cache.
+fn base_cards(bases: &[ListedModel<'_>]) -> Vec<ModelCard> {
+    let mut first_name_by_root = BTreeMap::new();
+    let mut cards = Vec::new();
+
+    for entry in bases {
+        let base = match entry.root {
+            Some(root) => *first_name_by_root.entry(root).or_insert(&entry.name),
+            None => &entry.name,
+        };
+        cards.push(ModelCard {
+            base: base.clone(),
+            entry: entry.forwarded_json(),
+            ..ModelCard::base(&entry.name)
+        });
+    }
+
+    cards
+}
+
+/// Creates a card for each alias that `engine` accepts for `card`.
+fn alias_cards(card: &ModelCard, engine: &EngineKind) -> impl Iterator<Item = ModelCard> {
+    let aliases = card
+        .entry
+        .as_deref()
+        .map(engine.model_aliases)
+        .unwrap_or_default();
+
+    aliases
+        .into_iter()
+        .filter_map(listed_name)
+        .map(|name| ModelCard {
+            base: card.base.clone(),
+            ..ModelCard::base(&name)
+        })
+}
+
 fn listed_name(id: &str) -> Option<ModelName> {
-    // A worker must not claim the name that stands for all models.
+    // A worker must not claim the wildcard that matches all models.
     ModelCard::name_of(id).filter(|name| name.as_str() != ANY_MODEL)
 }
 

@@ -1,4 +1,4 @@
-//! Ollama 0.24. It has no metrics, and refuses requests with status 503 when its queue is full.
+//! Support for Ollama 0.24. It has no metrics, and responds with status 503 when its queue is full.
 
 use serde_json::Value;
 
@@ -9,13 +9,13 @@ use super::{Advice, EngineKind};
 pub static OLLAMA: EngineKind = EngineKind {
     name: "Ollama",
     reads_cache_salt: false,
-    // The default namespace of its models. If all have another one, `/api/version` shows the kind.
+    // Ollama's default model namespace. If no model uses it, `/api/version` still identifies the engine.
     owner: "library",
-    second_names: without_default_tag,
+    model_aliases: without_default_tag,
     info_routes: &[InfoRoute {
         path: "/api/version",
         purpose: Purpose::Description,
-        read: version,
+        read: parse_version,
     }],
     advice: Advice {
         metrics: "Ollama has no metrics",
@@ -28,12 +28,14 @@ pub static OLLAMA: EngineKind = EngineKind {
     ..EngineKind::DEFAULT
 };
 
+/// Returns `name` as an alias for `name:latest`.
 fn without_default_tag(entry: &Value) -> Vec<&str> {
     let id = entry["id"].as_str();
     Vec::from_iter(id.and_then(|id| id.strip_suffix(":latest")))
 }
 
-fn version(document: &Value, _: &str) -> Option<ServerInfo> {
+/// Recognizes Ollama by its `/api/version` response.
+fn parse_version(document: &Value, _: &str) -> Option<ServerInfo> {
     document["version"].is_string().then(|| ServerInfo {
         engine: Some(&OLLAMA),
         ..ServerInfo::default()

@@ -1,7 +1,8 @@
-//! [`ServerInfo`]: what an engine reports at the routes of its [kind](EngineKind), such as the endpoints of its events.
+//! [`ServerInfo`] holds what an engine reports about itself, such as its KV event endpoints and cache size. The routes
+//! that provide it depend on the [`EngineKind`].
 //!
-//! Only ports are taken from the response. The host is always that of the worker's URL, so a worker
-//! cannot make the gateway connect to another host.
+//! Only port numbers are taken from the response. The host always comes from the worker's URL, so a worker cannot make
+//! the gateway connect to another host.
 
 use std::collections::BTreeMap;
 
@@ -14,25 +15,25 @@ use crate::event_source::{Endpoint, Source};
 
 /// Maximum number of data-parallel ranks.
 pub(super) const RANKS_MAX: u16 = 1_024;
-/// Maximum size of a topic.
+/// The longest accepted KV event topic, in bytes.
 const TOPIC_BYTES_MAX: usize = 256;
 
 /// What an engine reports about its events, its cache and its limits.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ServerInfo {
-    /// Its kind, if the response shows it.
+    /// The engine kind, if the response reveals it.
     pub engine: Option<&'static EngineKind>,
-    /// By data-parallel rank. `None`: the rank has no endpoint that can be used.
+    /// The KV event endpoints per data-parallel rank, or `None` for a rank without a usable endpoint.
     pub(super) sources: BTreeMap<u16, Option<Source>>,
     /// Cache size of one rank, and the number of ranks.
     pub(super) capacity: Option<(u64, u16)>,
-    /// Tokens in a block of its events.
+    /// The block size of the KV events, in tokens.
     pub block_tokens: Option<u32>,
-    /// Its cache outside of the device.
+    /// The offloading tier.
     pub offload: Offload,
-    /// Number of requests that it runs at the same time.
+    /// The number of requests that the engine runs concurrently.
     pub slots: Option<u32>,
-    /// Maximum length of a prompt with its output.
+    /// The context length in tokens, which covers both prompt and output.
     pub context_tokens: Option<u64>,
 }
 
@@ -41,9 +42,9 @@ pub struct ServerInfo {
 pub struct InfoRoute {
     /// The path of a GET request.
     pub path: &'static str,
-    /// Some routes are costly, so they are read only for a purpose.
+    /// What the route provides. Some routes are expensive, so they are requested only when this is needed.
     pub purpose: Purpose,
-    /// Reads the response of the engine at a URL. Returns `None` if it has another format.
+    /// Parses the response, given the worker's URL. Returns `None` if the format is not recognized.
     pub read: fn(&Value, &str) -> Option<ServerInfo>,
 }
 
@@ -52,7 +53,7 @@ pub struct InfoRoute {
 pub enum Purpose {
     /// The endpoints of KV events.
     Events,
-    /// These, and the cache size if the metrics lack it.
+    /// The KV event endpoints, and the cache size if the metrics lack it.
     EventsAndCapacity,
     /// The kind, the slots or the context length.
     Description,
@@ -64,13 +65,13 @@ impl ServerInfo {
         self.sources.len()
     }
 
-    /// Returns the endpoints of a rank. `None` for `rank` means that requests cannot name one.
+    /// Returns the KV event endpoints of a data-parallel rank. Pass `None` if the gateway does not choose the rank.
     pub fn events(&self, rank: Option<u16>) -> Option<Source> {
         match rank {
             Some(rank) => self.sources.get(&rank)?.clone(),
             // Behind an external load balancer, a server lists only its own rank, with any number.
             None if self.ranks() == 1 => self.sources.values().next()?.clone(),
-            // The engine selects the rank, so the events of one do not describe the worker's cache.
+            // The engine chooses the rank itself, so no single rank's events describe the worker's cache.
             None => None,
         }
     }
@@ -90,21 +91,24 @@ pub(super) fn positive(value: &Value) -> Option<u64> {
     value.as_u64().filter(|number| *number > 0)
 }
 
-/// Returns the source with these ports for events and replays, at the host of `url`.
-pub(super) fn source(
+/// Builds a KV event source on the host of `url`. Returns `None` if the URL, event port or topic is invalid.
+pub(super) fn event_source(
     url: &str,
-    (events, replay): (u16, Option<u16>),
+    events_port: u16,
+    replay_port: Option<u16>,
     topic: &Value,
 ) -> Option<Source> {
     let url = Url::parse(url).ok()?;
     let endpoint = |port: u16| Endpoint::parse(&format!("tcp://{}:{port}", url.host_str()?)).ok();
+
     let topic = topic.as_str().unwrap_or_default();
     if topic.len() > TOPIC_BYTES_MAX {
         return None;
     }
+
     Some(Source {
-        events: endpoint(events)?,
-        replay: replay.and_then(endpoint),
+        events: endpoint(events_port)?,
+        replay: replay_port.and_then(endpoint),
         topic: topic.to_owned(),
     })
 }

@@ -1,4 +1,4 @@
-//! vLLM 0.32.
+//! Support for vLLM 0.32: its metrics, its KV event endpoints, and how it refuses requests during shutdown.
 
 use std::collections::BTreeSet;
 
@@ -8,8 +8,9 @@ use serde_json::Value;
 use super::capacity::Offload;
 use super::deferral::AdapterDemand;
 use super::metrics::{Metrics, Sample};
-use super::server_info::{InfoRoute, Purpose, RANKS_MAX, ServerInfo, source};
+use super::server_info::{InfoRoute, Purpose, RANKS_MAX, ServerInfo, event_source};
 use super::{Advice, EngineKind};
+use crate::event_source::Source;
 
 /// [vLLM](https://github.com/vllm-project/vllm/tree/v0.32.0).
 pub static VLLM: EngineKind = EngineKind {
@@ -19,10 +20,10 @@ pub static VLLM: EngineKind = EngineKind {
     info_routes: &[InfoRoute {
         path: "/kv_event_sources",
         purpose: Purpose::Events,
-        read: event_sources,
+        read: parse_event_sources,
     }],
     metrics: Some(("vllm:", read_sample)),
-    // The whole page takes 10 ms in the process that streams all tokens. Only the path with a slash has this filter.
+    // A full scrape takes 10 ms in the process that streams all tokens. The filter works only with the trailing slash.
     short_metrics: Some(concat!(
         "/metrics/?name[]=process_start_time_seconds",
         "&name[]=vllm:cache_config_info",
@@ -41,8 +42,8 @@ pub static VLLM: EngineKind = EngineKind {
     )),
     // Only the `OffloadingConnector` has these metrics. Most have no series before their first use.
     offload_declaration: Some("# TYPE vllm:kv_offload_"),
-    // After SIGTERM with `--shutdown-timeout`, its `/health` stays 200. A request with text then gets status 500, because
-    // the threads of the tokenizer have ended. One with token IDs gets status 200 and no output, from
+    // After SIGTERM with `--shutdown-timeout`, `/health` keeps returning 200. A text request then gets status 500,
+    // because the tokenizer threads are gone. A request with token IDs gets status 200 and no output. See
     // `_reject_add_in_shutdown` in https://github.com/vllm-project/vllm/blob/v0.32.0/vllm/v1/engine/core.py
     refusals: Refusals {
         messages: &["cannot schedule new futures after shutdown"],
@@ -56,69 +57,80 @@ pub static VLLM: EngineKind = EngineKind {
     ..EngineKind::DEFAULT
 };
 
-/// Reads [`/kv_event_sources`](https://github.com/vllm-project/vllm/blob/v0.32.0/vllm/entrypoints/serve/instrumentator/basic.py).
-fn event_sources(document: &Value, url: &str) -> Option<ServerInfo> {
-    // Other transports, such as `ipc://`, cannot be reached from here.
-    let port = |endpoint: &Value| {
-        endpoint
-            .as_str()?
-            .strip_prefix("tcp://")?
-            .rsplit_once(':')?
-            .1
-            .parse()
-            .ok()
-    };
-    let of_rank = |(rank, config): (&String, &Value)| {
-        let is_on = config["enable_kv_cache_events"] != false && config["publisher"] != "null";
-        // The ports already include the offset of the rank.
-        let ports = port(&config["endpoint"])
-            .filter(|_| is_on)
-            .map(|events| (events, port(&config["replay_endpoint"])));
-        Some((
-            rank.parse().ok()?,
-            ports.and_then(|ports| source(url, ports, &config["topic"])),
-        ))
-    };
-    let ranks = document.as_object()?.iter().take(RANKS_MAX.into());
-    Some(ServerInfo {
-        sources: ranks.map(of_rank).collect::<Option<_>>()?,
-        ..ServerInfo::default()
-    })
+/// Parses
+/// [`/kv_event_sources`](https://github.com/vllm-project/vllm/blob/v0.32.0/vllm/entrypoints/serve/instrumentator/basic.py),
+/// which maps each data-parallel rank to its KV event configuration.
+fn parse_event_sources(document: &Value, url: &str) -> Option<ServerInfo> {
+    let mut info = ServerInfo::default();
+    for (rank, config) in document.as_object()?.iter().take(RANKS_MAX.into()) {
+        info.sources
+            .insert(rank.parse().ok()?, rank_source(config, url));
+    }
+    Some(info)
 }
 
-/// Reads one of its [metrics](https://github.com/vllm-project/vllm/blob/v0.32.0/vllm/v1/metrics/loggers.py).
+/// Returns a rank's KV event endpoints, or `None` if it does not publish events over TCP.
+fn rank_source(config: &Value, url: &str) -> Option<Source> {
+    if config["enable_kv_cache_events"] == false || config["publisher"] == "null" {
+        return None;
+    }
+
+    // The ports already include the rank's offset.
+    let events_port = tcp_port(&config["endpoint"])?;
+    let replay_port = tcp_port(&config["replay_endpoint"]);
+    event_source(url, events_port, replay_port, &config["topic"])
+}
+
+/// Returns the port of a `tcp://` endpoint. The gateway cannot reach other transports, such as `ipc://`.
+fn tcp_port(endpoint: &Value) -> Option<u16> {
+    let address = endpoint.as_str()?.strip_prefix("tcp://")?;
+    let (_, port) = address.rsplit_once(':')?;
+    port.parse().ok()
+}
+
+/// Records one sample of [vLLM's
+/// metrics](https://github.com/vllm-project/vllm/blob/v0.32.0/vllm/v1/metrics/loggers.py). Series that routing does not
+/// use are ignored.
 fn read_sample(metrics: &mut Metrics, sample: &Sample<'_>) {
     match sample.name {
         "vllm:cache_config_info" => read_cache_config(metrics, sample),
-        "vllm:num_requests_running" => metrics.add_requests(sample, |it| &mut it.running),
-        "vllm:num_requests_waiting" => metrics.add_requests(sample, |it| &mut it.waiting),
+
+        "vllm:num_requests_running" => {
+            metrics.add_requests(sample, |requests| &mut requests.running)
+        }
+        "vllm:num_requests_waiting" => {
+            metrics.add_requests(sample, |requests| &mut requests.waiting)
+        }
         "vllm:num_requests_waiting_by_reason" if sample.label("reason") == Some("deferred") => {
-            metrics.values(sample).deferral.reported = Some(sample.value as u32);
+            metrics.rank_mut(sample).deferral.reported = Some(sample.value as u32);
         }
         "vllm:num_requests_kv_fetch_by_stage" => {
             if let Some("in_progress" | "completed_waiting") = sample.label("stage") {
-                let deferral = &mut metrics.values(sample).deferral;
+                let deferral = &mut metrics.rank_mut(sample).deferral;
                 deferral.fetching_kv = deferral.fetching_kv.saturating_add(sample.value as u32);
             }
         }
         "vllm:lora_requests_info" => read_adapter_demand(metrics, sample),
-        "vllm:prefix_cache_hits_total" => metrics.add_hits(sample, |it| &mut it.device_tokens),
+
+        "vllm:prefix_cache_hits_total" => metrics.add_hits(sample, |hits| &mut hits.device_tokens),
         "vllm:external_prefix_cache_hits_total" => {
-            metrics.add_hits(sample, |it| &mut it.loaded_tokens)
+            metrics.add_hits(sample, |hits| &mut hits.loaded_tokens)
         }
+
         "vllm:engine_sleep_state" => match sample.label("sleep_state") {
-            Some("awake") => metrics.values(sample).is_awake = Some(sample.value > 0.0),
-            // Levels 1 and 2 discard the cache. Level 0 only pauses, and sets neither series:
+            Some("awake") => metrics.rank_mut(sample).is_awake = Some(sample.value > 0.0),
+            // Sleep levels 1 and 2 discard the cache. Level 0 only pauses, and sets neither series:
             // https://github.com/vllm-project/vllm/blob/v0.32.0/vllm/v1/engine/core.py
             Some("weights_offloaded" | "discard_all") => {
-                metrics.values(sample).has_discarded_cache |= sample.value > 0.0;
+                metrics.rank_mut(sample).has_discarded_cache |= sample.value > 0.0;
             }
             _ => {}
         },
+
         "vllm:generation_tokens_total" => metrics.add_tokens(sample, true),
-        // vLLM counts a prompt with its first output token. During a long chunked prefill, only
-        // the cache usage moves. The numbers of requests are left out: they also move in a
-        // stalled engine.
+        // These series show progress, for stall detection. vLLM counts a prompt only at its first output token, so only
+        // the cache usage changes during a long chunked prefill. Request counts are excluded, because they change in a
+        // stalled engine too.
         "vllm:prompt_tokens_total"
         | "vllm:iteration_tokens_total_count"
         | "vllm:kv_cache_usage_perc"
@@ -129,8 +141,10 @@ fn read_sample(metrics: &mut Metrics, sample: &Sample<'_>) {
     }
 }
 
+/// Records whether the engine has requests for more LoRA adapters than fit in a batch. The sample's value is a
+/// timestamp, and only the newest sample is valid.
 fn read_adapter_demand(metrics: &mut Metrics, sample: &Sample<'_>) {
-    let Some(adapters_max) = sample.number::<usize>("max_lora") else {
+    let Some(adapters_max) = sample.numeric_label::<usize>("max_lora") else {
         return;
     };
     let newest = metrics.adapter_demand.get_or_insert_default();
@@ -150,23 +164,35 @@ fn read_adapter_demand(metrics: &mut Metrics, sample: &Sample<'_>) {
     };
 }
 
+/// Extracts the block size, the cache size and the offloading tier from the labels of `vllm:cache_config_info`.
 fn read_cache_config(metrics: &mut Metrics, sample: &Sample<'_>) {
-    let positive = |name| sample.number::<u32>(name).filter(|number| *number > 0);
-    // This is the smallest size of all groups. It usually divides the others, and is then that of the feed.
-    let block_tokens = positive("block_size");
+    let positive_label = |name| {
+        sample
+            .numeric_label::<u32>(name)
+            .filter(|number| *number > 0)
+    };
+
+    // `block_size` is the smallest among all attention groups. It usually divides the others, and is then the block
+    // size at which KV events are indexed.
+    let block_tokens = positive_label("block_size");
     metrics.block_tokens = metrics.block_tokens.or(block_tokens);
-    // The blocks of full attention hold the prompts. They can be larger, also with decode context parallelism.
-    let full_tokens = positive("effective_attention_block_size").or(block_tokens);
-    let values = metrics.values(sample);
-    if let (Some(size), Some(blocks)) = (full_tokens, positive("num_gpu_blocks")) {
+
+    // Prompts are stored in the full attention blocks, which can be larger, for example with decode context
+    // parallelism.
+    let full_attention_block_tokens =
+        positive_label("effective_attention_block_size").or(block_tokens);
+    let values = metrics.rank_mut(sample);
+    if let (Some(size), Some(blocks)) = (
+        full_attention_block_tokens,
+        positive_label("num_gpu_blocks"),
+    ) {
         let capacity = values.capacity_tokens.get_or_insert(0);
         *capacity = capacity.saturating_add(u64::from(blocks) * u64::from(size));
     }
-    values.longest_requests_tokens = positive("kv_cache_size_tokens").map(u64::from);
-    if sample
-        .number::<f64>("kv_offloading_size")
-        .is_some_and(|gib| gib > 0.0)
-    {
+    values.longest_requests_tokens = positive_label("kv_cache_size_tokens").map(u64::from);
+
+    let offload_gib = sample.numeric_label::<f64>("kv_offloading_size");
+    if offload_gib.is_some_and(|gib| gib > 0.0) {
         metrics.offload = Offload::UnknownSize;
     }
 }

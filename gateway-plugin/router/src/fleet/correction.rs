@@ -74,8 +74,8 @@ impl Corrections {
         }
     }
 
-    pub(crate) fn of(&self, client: u64) -> Correction {
-        let group = self.group(client);
+    pub(crate) fn get(&self, tenant: u64) -> Correction {
+        let group = self.group(tenant);
         Correction {
             lowered_percent: self.lowered_percents[group].load(Ordering::Relaxed),
             is_lost: self.are_lost[group].load(Ordering::Relaxed),
@@ -94,7 +94,7 @@ impl Corrections {
         let mut counts = [0; GROUPS];
         window.prune(|old| {
             estimated_and_reported(old, block_tokens).is_some() && {
-                let count = &mut counts[self.group(old.client)];
+                let count = &mut counts[self.group(old.tenant)];
                 *count += 1;
                 *count <= REPORTS
             }
@@ -106,7 +106,7 @@ impl Corrections {
         if estimated_and_reported(seen, block_tokens).is_none() {
             return;
         }
-        let group = self.group(seen.client);
+        let group = self.group(seen.tenant);
         let (percent, count) = lowered_percent(self.reports(group, window, block_tokens));
         let is_lost = percent >= LOST_PERCENT_MIN
             && count == REPORTS
@@ -123,7 +123,7 @@ impl Corrections {
     ) -> impl Iterator<Item = [u64; 2]> {
         let of_group = window
             .newest()
-            .filter(move |seen| self.group(seen.client) == group);
+            .filter(move |seen| self.group(seen.tenant) == group);
         of_group
             .filter_map(move |seen| estimated_and_reported(seen, block_tokens))
             .take(REPORTS)
@@ -137,8 +137,8 @@ impl Corrections {
         }
     }
 
-    fn group(&self, client: u64) -> usize {
-        mix(client ^ self.seed) as usize % GROUPS
+    fn group(&self, tenant: u64) -> usize {
+        mix(tenant ^ self.seed) as usize % GROUPS
     }
 }
 

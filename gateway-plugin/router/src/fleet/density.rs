@@ -1,4 +1,4 @@
-//! [`Density`]: the tokens that the texts of a pool have for each four bytes, learned from the reported usage.
+//! [`TokenDensity`]: the tokens that the texts of a pool have for each four bytes, learned from the reported usage.
 //!
 //! English has about 1, code and Chinese have more. The value is local: it never enters hashes or the capacity cut.
 
@@ -17,12 +17,12 @@ const PEAK_WEIGHT: f64 = 0.02;
 
 /// Bits of `f64` values, which are 0 before the first report. If two threads update one, an update may be lost.
 #[derive(Debug, Default)]
-pub(crate) struct Density {
+pub(crate) struct TokenDensity {
     mean: AtomicU64,
     peak: AtomicU64,
 }
 
-impl Density {
+impl TokenDensity {
     /// Returns the mean of recent prompts, for predictions and load.
     pub(crate) fn mean(&self) -> f64 {
         learned(&self.mean).unwrap_or(1.0)

@@ -141,7 +141,7 @@ pub struct Observation {
     /// The part of the prediction that events have shown.
     pub known_tokens: u64,
     /// ID of the client.
-    pub client: u64,
+    pub tenant: u64,
     /// Class of the request.
     pub kind: RequestKind,
 }

@@ -31,11 +31,15 @@ impl Drain {
 
     /// Returns the drain in a record.
     #[must_use]
+    #[deprecated = "later:of->from_record"]
     pub fn of(record: &WorkerView) -> Option<Self> {
-        record.labels.iter().find_map(|label| Self::of_label(label))
+        record
+            .labels
+            .iter()
+            .find_map(|label| Self::from_label(label))
     }
 
-    pub(crate) fn of_label(label: &str) -> Option<Self> {
+    pub(crate) fn from_label(label: &str) -> Option<Self> {
         let grace_until_ms = match label.strip_prefix(DRAINED)? {
             "" => None,
             rest => rest.strip_prefix('=')?.parse().ok(),

@@ -58,10 +58,10 @@ impl Ejection {
     }
 
     /// Records a failure of a client's request. Returns the scope for which the worker should be ejected.
-    pub(crate) fn failed(&self, client: u64, now_us: u64) -> Option<u64> {
+    pub(crate) fn failed(&self, tenant: u64, now_us: u64) -> Option<u64> {
         let before = self.failures.fetch_add(1, Ordering::Relaxed);
-        let is_alone = before == 0 || self.failing.load(Ordering::Relaxed) == client;
-        let scope = if is_alone { client } else { ALL_CLIENTS };
+        let is_alone = before == 0 || self.failing.load(Ordering::Relaxed) == tenant;
+        let scope = if is_alone { tenant } else { ALL_CLIENTS };
         self.failing.store(scope, Ordering::Relaxed);
         let until_us = self.until_us(scope);
         let is_on_trial = until_us > 0 && (until_us..until_us + RAMP_US).contains(&now_us);
@@ -79,11 +79,11 @@ impl Ejection {
     }
 
     /// Records that another worker has served a request that has failed here. Returns the same as [`Self::failed`].
-    pub(crate) fn confirm(&self, client: u64, now_us: u64) -> Option<u64> {
+    pub(crate) fn confirm(&self, tenant: u64, now_us: u64) -> Option<u64> {
         self.suspect_request.store(0, Ordering::Relaxed);
         // After a success, the worker has recovered. After an ejection, late results must not start the next one.
-        let counts = self.failures.load(Ordering::Relaxed) > 0 && self.until_us(client) == 0;
-        counts.then(|| self.failed(client, now_us))?
+        let counts = self.failures.load(Ordering::Relaxed) > 0 && self.until_us(tenant) == 0;
+        counts.then(|| self.failed(tenant, now_us))?
     }
 
     /// Ejects the worker. Returns the duration in microseconds.
@@ -135,8 +135,8 @@ impl Ejection {
     }
 
     /// Returns whether the worker can get a request. `random` is a random number for this request and worker.
-    pub(crate) fn admits(&self, client: u64, now_us: u64, random: u64) -> bool {
-        let until_us = self.until_us(client);
+    pub(crate) fn admits(&self, tenant: u64, now_us: u64, random: u64) -> bool {
+        let until_us = self.until_us(tenant);
         // Slow start: an engine that has just recovered gets a growing share of its requests.
         until_us == 0 || now_us.saturating_sub(until_us) > mix(random) % RAMP_US
     }
@@ -188,7 +188,7 @@ mod tests {
         );
         ejection.eject(7, 3);
         assert_eq!(
-            [7, 8, ALL_CLIENTS].map(|client| ejection.admits(client, 4, 0)),
+            [7, 8, ALL_CLIENTS].map(|tenant| ejection.admits(tenant, 4, 0)),
             [false, true, true]
         );
         assert_eq!(ejection.confirm(7, 2 * FIRST_US), None, "a late result");

@@ -28,7 +28,7 @@ pub(crate) struct Needs<'a> {
     /// Whether the request administers the engine, for example to wake it.
     pub(crate) is_administrative: bool,
     /// ID of its client, for which a worker can be ejected.
-    pub(crate) client: u64,
+    pub(crate) tenant: u64,
     /// Whether unhealthy workers are eligible, because no worker is healthy. Health checks can be wrong. Envoy calls
     /// this [panic
     /// mode](https://www.envoyproxy.io/docs/envoy/latest/intro/arch_overview/upstream/load_balancing/panic_threshold).
@@ -123,7 +123,7 @@ pub(crate) fn eligibility(
         reject_if(
             !worker
                 .ejection
-                .admits(needs.client, needs.now_us, needs.random ^ worker.id_hash()),
+                .admits(needs.tenant, needs.now_us, needs.random ^ worker.id_hash()),
             Ineligible::Ejected,
         )?;
     }

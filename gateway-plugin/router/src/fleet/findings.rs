@@ -1,4 +1,4 @@
-//! [`Findings`]: what an owner of a worker publishes about it, and the register with the worker's [`Description`].
+//! [`ProbeResults`]: what an owner of a worker publishes about it, and the register with the worker's [`Description`].
 //!
 //! The findings about an idle worker do not change, so they cause no traffic. They count while their writer is live.
 
@@ -17,7 +17,7 @@ use crate::registers::{VALUE_BYTES_MAX, encode};
 
 /// The register of one owner. Its existence is the claim to be an owner.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-pub(crate) struct Findings {
+pub(crate) struct ProbeResults {
     /// A random number of the gateway and the engine. The highest ones are the owners.
     pub(crate) rank: u64,
     /// Whether its health checks pass; `None` before its first one as an owner.
@@ -29,7 +29,7 @@ pub(crate) struct Findings {
     pub(crate) results: BTreeMap<OptionalProbe, Option<String>>,
 }
 
-impl Findings {
+impl ProbeResults {
     pub(crate) fn is_failing(&self) -> bool {
         self.is_up == Some(false)
     }

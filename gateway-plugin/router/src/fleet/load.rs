@@ -11,7 +11,7 @@ use parking_lot::Mutex;
 use super::adapter_load::AdapterLoad;
 use super::decoding::Decoding;
 use super::external_load::ExternalLoad;
-use super::progress::{Pace, Progress};
+use super::progress::{PrefillRate, Progress};
 use super::report::Requests;
 use super::slots::Slots;
 
@@ -55,7 +55,7 @@ impl WorkerLoad {
 
     /// Returns the load that the worker reports beyond that of all connected gateways, whose queued tokens are
     /// `accounted`.
-    pub(crate) fn external(&self, accounted: u64, pool: &Pace, now_us: u64) -> Load {
+    pub(crate) fn external(&self, accounted: u64, pool: &PrefillRate, now_us: u64) -> Load {
         self.external
             .remaining(accounted, now_us, |us| self.progress.tokens_in(us, pool))
     }

@@ -70,7 +70,9 @@ pub use self::drain::{DRAINED, Drain};
 pub(crate) use self::ejection::ALL_CLIENTS;
 pub use self::eligibility::Ineligible;
 pub(crate) use self::eligibility::{Needs, eligibility};
-pub(crate) use self::findings::{Findings, Measurement, decode_description, encode_description};
+pub(crate) use self::findings::{
+    Measurement, ProbeResults, decode_description, encode_description,
+};
 pub(crate) use self::health::Transition;
 pub use self::health::{Check, Health};
 pub use self::models::{Model, Models};
@@ -78,7 +80,7 @@ pub use self::optional_probe::{OptionalProbe, ProbeFailures};
 pub use self::pool::Pool;
 pub use self::probing::Probe;
 pub(crate) use self::probing::{Probing, REQUESTED_PAUSE_US, Situation};
-pub(crate) use self::queue::{Applicant, Offer, Place, Queue, Room, Turns};
+pub(crate) use self::queue::{Aging, Headroom, Offer, Queue, QueueEntry, QueueHandle};
 pub use self::report::{Deferred, Hits, Report, Requests};
 pub use self::roster::Roster;
 pub(crate) use self::signal::Signal;
@@ -105,6 +107,7 @@ pub struct Fleet {
 impl Fleet {
     /// Returns the current workers and pools.
     #[must_use]
+    #[deprecated = "later:roster->snapshot"]
     pub fn roster(&self) -> Arc<Roster> {
         self.roster.load_full()
     }

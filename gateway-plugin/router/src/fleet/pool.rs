@@ -16,9 +16,9 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use super::check_results::{CheckResult, CheckResults};
 use super::curve::{CacheCurve, Curve};
-use super::density::Density;
+use super::density::TokenDensity;
 use super::external_load::Averages;
-use super::progress::Pace;
+use super::progress::PrefillRate;
 use super::queue::Queue;
 use super::retry_budget::RetryBudget;
 use super::worker::{Worker, WorkerNo};
@@ -128,8 +128,8 @@ impl Pool {
     }
 
     /// Returns the account of the work of a key in this pool.
-    pub(crate) fn account(&self, client: u64) -> u64 {
-        mix(client ^ self.id)
+    pub(crate) fn account(&self, tenant: u64) -> u64 {
+        mix(tenant ^ self.id)
     }
 
     /// Returns its workers in ascending order.
@@ -177,7 +177,7 @@ impl Pool {
     /// Returns the prompt tokens that one of its workers computes per second; `None` until a long prompt has shown it.
     #[must_use]
     pub fn prefill_tokens_per_s(&self) -> Option<f64> {
-        self.state.pace.tokens_per_s()
+        self.state.prefill_rate.tokens_per_s()
     }
 
     /// Returns its cache curve at a time of the router's clock; `None` if its capacity is unknown, or there were too
@@ -201,6 +201,7 @@ impl Pool {
 
     /// Returns how many of them need room in a cache.
     #[must_use]
+    #[deprecated = "later:waiting_for_room->waiting_for_headroom"]
     pub fn waiting_for_room(&self) -> usize {
         self.state.queue.waiting_for_room()
     }
@@ -213,12 +214,12 @@ pub(crate) struct PoolState {
     /// Held from the lookup of a request until it is load, so that simultaneous requests see each other.
     pub(crate) selecting: Mutex<()>,
     /// Whether its last request had one of several keys.
-    pub(crate) is_shared: AtomicBool,
+    pub(crate) is_multi_tenant: AtomicBool,
     pub(crate) working_set: WorkingSet,
     pub(crate) retries: RetryBudget,
-    pub(crate) pace: Arc<Pace>,
+    pub(crate) prefill_rate: Arc<PrefillRate>,
     pub(crate) averages: Averages,
-    pub(crate) density: Density,
+    pub(crate) density: TokenDensity,
     pub(crate) checks: CheckResults,
     pub(crate) curve: Mutex<CacheCurve>,
     /// Number of decisions, for round robin. With one counter for all pools, alternating models would skip workers.
@@ -251,7 +252,8 @@ impl PoolState {
         match self.service_us.load(Ordering::Relaxed) {
             0 => CONTEXT_COST_FIRST,
             us => {
-                us as f64 * self.decoding_share() * self.pace.tokens_per_us() / STEP_CONTEXT_TOKENS
+                us as f64 * self.decoding_share() * self.prefill_rate.tokens_per_us()
+                    / STEP_CONTEXT_TOKENS
             }
         }
     }
@@ -278,7 +280,7 @@ impl PoolState {
             (old + (new - old) * SERVICE_WEIGHT) as u64,
             Ordering::Relaxed,
         );
-        if self.is_shared.load(Ordering::Relaxed) {
+        if self.is_multi_tenant.load(Ordering::Relaxed) {
             self.working_set.set_service_us(self.service_us());
         }
     }

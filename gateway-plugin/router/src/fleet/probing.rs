@@ -1,6 +1,6 @@
 //! [`Probing`]: whether this gateway owns a worker, and when it sends each [`Probe`].
 //!
-//! A gateway is an owner unless two others with higher ranks publish [`Findings`] that agree with its own view of the
+//! A gateway is an owner unless two others with higher ranks publish [`ProbeResults`] that agree with its own view of the
 //! worker's health. This one rule has no leader and needs no list of members:
 //!
 //! - An owner that alone cannot reach the worker no longer counts for the others, so the next one replaces it.
@@ -13,7 +13,7 @@ use covey_crdt::id::ReplicaId;
 use strum::EnumCount as _;
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::findings::Findings;
+use super::findings::ProbeResults;
 use super::health::Health;
 use crate::clock::micros;
 use crate::config::Config;
@@ -73,7 +73,7 @@ pub(crate) struct Situation<'a> {
 pub(crate) struct Probing {
     /// Identifies its registers. Gateways share probes only if they would send the same ones.
     pub(crate) topic: u64,
-    pub(crate) own: Findings,
+    pub(crate) own: ProbeResults,
     pub(crate) is_owner: bool,
     pub(crate) is_first_owner: bool,
     /// Whether this gateway has read a description that it has not published.
@@ -139,7 +139,7 @@ impl Probing {
     /// boot ID in them. If not, their writers may be unable to publish it.
     pub(crate) fn decide<'a>(
         &mut self,
-        peers: impl Iterator<Item = (ReplicaId, &'a Findings)> + Clone,
+        peers: impl Iterator<Item = (ReplicaId, &'a ProbeResults)> + Clone,
         is_confirmed: bool,
         at: Situation<'_>,
     ) {
@@ -151,9 +151,9 @@ impl Probing {
         // Further owners would not help against two engines with one ID.
         if ahead >= if is_confirmed { OWNERS } else { 2 * OWNERS } {
             (self.is_owner, self.takeover_us) = (false, None);
-            self.own = Findings {
+            self.own = ProbeResults {
                 rank,
-                ..Findings::default()
+                ..ProbeResults::default()
             };
         } else if !self.is_owner {
             let delay_us = part(

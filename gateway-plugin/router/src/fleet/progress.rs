@@ -56,7 +56,7 @@ impl Sums {
 
 /// The speed of a worker, or of the workers of a pool.
 #[derive(Debug, Default)]
-pub(crate) struct Pace {
+pub(crate) struct PrefillRate {
     /// Of prompts with at least [`TOKENS_MIN`], and of the others.
     long: Sums,
     short: Sums,
@@ -64,7 +64,7 @@ pub(crate) struct Pace {
     has_streams_until_us: AtomicU64,
 }
 
-impl Pace {
+impl PrefillRate {
     /// Returns the number of tokens that are computed in this time.
     pub(crate) fn tokens_in(&self, us: u64) -> u64 {
         (self.tokens_per_us() * us as f64) as u64
@@ -97,12 +97,12 @@ pub(crate) struct Progress {
     moved_us: AtomicU64,
     /// Time at which the prompts of non-streaming requests should be computed.
     non_streaming_until_us: AtomicU64,
-    own: Pace,
+    own: PrefillRate,
 }
 
 impl Progress {
     /// Records that a gateway has added queued tokens to the load `before`.
-    pub(crate) fn added(&self, before: Load, added: Load, pool: &Pace, now_us: u64) {
+    pub(crate) fn added(&self, before: Load, added: Load, pool: &PrefillRate, now_us: u64) {
         if before.queued_tokens == 0
             || (before.streaming_tokens() == 0 && added.streaming_tokens() > 0)
         {
@@ -128,13 +128,13 @@ impl Progress {
     }
 
     /// Returns the queued tokens of a load that are not computed yet.
-    pub(crate) fn left(&self, load: Load, pool: &Pace, now_us: u64) -> u64 {
+    pub(crate) fn left(&self, load: Load, pool: &PrefillRate, now_us: u64) -> u64 {
         let streaming = load.streaming_tokens();
         streaming.saturating_sub(self.computed_of(streaming, pool, now_us))
             + self.non_streaming_left(load, pool, now_us)
     }
 
-    fn non_streaming_left(&self, load: Load, pool: &Pace, now_us: u64) -> u64 {
+    fn non_streaming_left(&self, load: Load, pool: &PrefillRate, now_us: u64) -> u64 {
         let us = self
             .non_streaming_until_us
             .load(Ordering::Relaxed)
@@ -152,7 +152,7 @@ impl Progress {
     /// A prompt can stay in the queue much longer than expected. That time must not count
     /// for the new tokens. So if the queue is overdue, its start advances until the part that is not computed has grown
     /// by exactly these tokens.
-    fn grew(&self, before_tokens: u64, added_tokens: u64, pool: &Pace, now_us: u64) {
+    fn grew(&self, before_tokens: u64, added_tokens: u64, pool: &PrefillRate, now_us: u64) {
         let since_us = now_us.saturating_sub(self.moved_us());
         let possible = self.tokens_in(since_us, pool);
         if possible <= before_tokens || added_tokens == 0 {
@@ -172,7 +172,7 @@ impl Progress {
     }
 
     /// Records the first token of a stream, whose queued tokens were computed.
-    pub(crate) fn done(&self, tokens: u64, pool: &Pace, now_us: u64) {
+    pub(crate) fn done(&self, tokens: u64, pool: &PrefillRate, now_us: u64) {
         if tokens >= TOKENS_MIN {
             pool.has_streams_until_us
                 .store(now_us + STREAMS_US, Ordering::Relaxed);
@@ -182,13 +182,13 @@ impl Progress {
 
     /// Records that tokens have left the queue with the end of their request. It has also decoded in this time, or it
     /// was aborted. So this shows the speed only roughly, and counts only in a pool without streams.
-    pub(crate) fn ended(&self, tokens: u64, pool: &Pace, now_us: u64) {
+    pub(crate) fn ended(&self, tokens: u64, pool: &PrefillRate, now_us: u64) {
         if now_us >= pool.has_streams_until_us.load(Ordering::Relaxed) {
             self.measure(tokens, pool, now_us);
         }
     }
 
-    fn measure(&self, tokens: u64, pool: &Pace, now_us: u64) {
+    fn measure(&self, tokens: u64, pool: &PrefillRate, now_us: u64) {
         let before_us = self.moved_us.swap(now_us, Ordering::Relaxed);
         let seconds = now_us.saturating_sub(before_us) as f64 / 1e6;
         if tokens >= TOKENS_MIN {
@@ -200,7 +200,7 @@ impl Progress {
     }
 
     /// Returns the part of `queued_tokens` that is computed by now.
-    fn computed_of(&self, queued_tokens: u64, pool: &Pace, now_us: u64) -> u64 {
+    fn computed_of(&self, queued_tokens: u64, pool: &PrefillRate, now_us: u64) -> u64 {
         let since_us = now_us.saturating_sub(self.moved_us.load(Ordering::Relaxed));
         let (queued, possible) = (queued_tokens as f64, self.tokens_in(since_us, pool) as f64);
         // A prompt that takes longer than expected is not complete: it has missed the cache, or its context is long. So
@@ -209,11 +209,11 @@ impl Progress {
     }
 
     /// Returns the number of tokens that the worker computes in this time.
-    pub(crate) fn tokens_in(&self, us: u64, pool: &Pace) -> u64 {
-        self.pace(pool).tokens_in(us)
+    pub(crate) fn tokens_in(&self, us: u64, pool: &PrefillRate) -> u64 {
+        self.prefill_rate(pool).tokens_in(us)
     }
 
-    fn pace<'a>(&'a self, pool: &'a Pace) -> &'a Pace {
+    fn prefill_rate<'a>(&'a self, pool: &'a PrefillRate) -> &'a PrefillRate {
         if self.own.tokens_per_s().is_some() {
             &self.own
         } else {
@@ -222,7 +222,7 @@ impl Progress {
     }
 
     /// Returns the time for a token relative to the average of its pool; 1 if it is similar or unknown.
-    pub(crate) fn slowness(&self, pool: &Pace) -> f64 {
+    pub(crate) fn slowness(&self, pool: &PrefillRate) -> f64 {
         let own = self
             .own
             .tokens_per_s()
@@ -244,7 +244,7 @@ mod tests {
 
     #[test]
     fn the_computed_part_of_a_queue_is_estimated_from_measured_speeds() {
-        let (progress, pool) = (Progress::default(), Pace::default());
+        let (progress, pool) = (Progress::default(), PrefillRate::default());
         progress.began(1_000_000);
         assert_eq!(
             progress.computed_of(50_000, &pool, 2_000_000),
@@ -263,7 +263,7 @@ mod tests {
 
     #[test]
     fn prompts_computed_at_the_same_time_count_together() {
-        let (progress, pool) = (Progress::default(), Pace::default());
+        let (progress, pool) = (Progress::default(), PrefillRate::default());
         progress.began(0);
         progress.done(10_000, &pool, 2_000_000);
         progress.done(10_000, &pool, 2_010_000);
@@ -280,7 +280,7 @@ mod tests {
 
     #[test]
     fn a_new_worker_has_the_average_speed() {
-        let pool = Pace::default();
+        let pool = PrefillRate::default();
         let (known, new) = (Progress::default(), Progress::default());
         known.began(0);
         known.done(30_000, &pool, 1_000_000);
@@ -296,7 +296,7 @@ mod tests {
 
     #[test]
     fn slowness_is_relative_to_all_workers_and_bounded() {
-        let pool = Pace::default();
+        let pool = PrefillRate::default();
         let workers: Vec<Progress> = (0..4).map(|_| Progress::default()).collect();
         let work = |worker: &Progress, rounds: u64, tokens_per_s: u64| {
             worker.began(0);

@@ -22,9 +22,9 @@ use parking_lot::Mutex;
 
 use self::head::{HEAD_LEN, Head, remember};
 use self::intervals::Intervals;
-use self::lines::{Lines, Ticket};
+use self::lines::{FairQueue, Ticket};
 use self::offer::Assignment;
-pub(crate) use self::offer::{Offer, Room, Turns};
+pub(crate) use self::offer::{Aging, Headroom, Offer};
 use super::worker::WorkerNo;
 use super::working_set::WorkingSet;
 use crate::accounts::WORK_DECAY_S;
@@ -44,8 +44,8 @@ const UNFAIR_RATIO: f64 = 1.1;
 
 /// A request that has to wait.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Applicant {
-    pub(crate) client: Client,
+pub(crate) struct QueueEntry {
+    pub(crate) tenant: Client,
     pub(crate) priority: i32,
     /// Room that it needs in a cache; 0 if it only needs a slot.
     pub(crate) tokens: u64,
@@ -76,8 +76,8 @@ pub(crate) struct Queue {
 #[derive(Debug, Default)]
 struct State {
     /// The requests of this gateway, and the same with the first ones of its peers.
-    own: Lines,
-    all: Lines,
+    own: FairQueue,
+    all: FairQueue,
     waiters: Table<u64, Waiter>,
     deadlines: BTreeSet<(u64, u64)>,
     /// Number of the waiters that await a worker.
@@ -86,7 +86,7 @@ struct State {
     is_closed: bool,
     /// Requests that were admitted and do not count as load yet, and their sums for each worker.
     admitted: Table<u64, (WorkerNo, u32)>,
-    promised: Table<WorkerNo, Promised>,
+    promised: Table<WorkerNo, Reservation>,
     /// The places that retries can inherit, by fingerprint.
     abandoned: Table<u64, Abandoned>,
     peers: BTreeMap<ReplicaId, Peer>,
@@ -114,7 +114,7 @@ struct Waiter {
 }
 
 #[derive(Debug, Default)]
-struct Promised {
+struct Reservation {
     slots: u32,
     tokens: i64,
 }
@@ -139,7 +139,7 @@ struct Peer {
 
 /// A request in a queue. It leaves the queue when this is dropped.
 #[derive(Debug)]
-pub(crate) struct Place {
+pub(crate) struct QueueHandle {
     queue: Arc<Queue>,
     id: u64,
     pub(crate) deadline_us: u64,
@@ -192,72 +192,72 @@ impl Queue {
     }
 
     /// Returns whether a new request of a key with this recent work would be before all that wait.
-    pub(crate) fn would_lead(&self, client: Client, priority: i32, work: f64, now: Now) -> bool {
+    pub(crate) fn would_lead(&self, tenant: Client, priority: i32, work: f64, now: Now) -> bool {
         let state = &mut *self.state.lock();
-        let rank = Some(rank(work, state.stamp(now)));
+        let virtual_time = Some(virtual_time(work, state.stamp(now)));
         let leads = |first: &Ticket| {
-            let is_peer = first.priority_min == client.priority_min;
+            let is_peer = first.priority_min == tenant.priority_min;
             let priority = if is_peer {
                 first.priority
             } else {
-                priority.max(client.priority_min)
+                priority.max(tenant.priority_min)
             };
-            (priority, rank) < (first.priority, state.all.rank(first.client))
+            (priority, virtual_time) < (first.priority, state.all.virtual_time(first.tenant))
         };
-        state.all.rank(client.id).is_none() && state.all.in_order().next().is_none_or(leads)
+        state.all.virtual_time(tenant.id).is_none() && state.all.in_order().next().is_none_or(leads)
     }
 
     /// Returns whether a conversation of a key with this recent work gives its room to a key with less. That happens only if
     /// no request has got room for `still_us`, as with conversations that never end.
-    pub(crate) fn displaces(&self, client: Client, work: f64, still_us: u64, now: Now) -> bool {
+    pub(crate) fn preempts(&self, tenant: Client, work: f64, still_us: u64, now: Now) -> bool {
         let state = &mut *self.state.lock();
-        let rank = Some(rank(work / UNFAIR_RATIO, state.stamp(now)));
+        let virtual_time = Some(virtual_time(work / UNFAIR_RATIO, state.stamp(now)));
         let is_short_of_share = |first: &Ticket| {
             first.tokens > 0
-                && first.client != client.id
-                && first.priority_min <= client.priority_min
-                && state.all.rank(first.client) < rank
+                && first.tenant != tenant.id
+                && first.priority_min <= tenant.priority_min
+                && state.all.virtual_time(first.tenant) < virtual_time
         };
-        let displaces = now.us.saturating_sub(state.moved_us) >= still_us
+        let preempts = now.us.saturating_sub(state.moved_us) >= still_us
             && state.all.in_order().next().is_some_and(is_short_of_share);
-        if displaces {
+        if preempts {
             (state.moved_us, state.head.moves) = (now.us, state.head.moves + 1);
         }
-        displaces
+        preempts
     }
 
-    /// Updates the ranks of the first keys of this gateway from their recent work. The others follow when they come first.
-    pub(crate) fn update_ranks(&self, work_of: impl Fn(u64) -> f64, now: Now) {
+    /// Updates the virtual times of this gateway's leading tenants from their recent work. Others follow when they lead.
+    pub(crate) fn update_virtual_times(&self, work_of: impl Fn(u64) -> f64, now: Now) {
         let state = &mut *self.state.lock();
         let (at, mut updated) = (state.stamp(now), BTreeSet::new());
         loop {
-            let Some(client) = state
+            let Some(tenant) = state
                 .own
                 .in_order()
                 .take(HEAD_LEN)
-                .map(|it| it.client)
+                .map(|it| it.tenant)
                 .find(|it| updated.insert(*it))
             else {
                 return;
             };
-            state.raise(client, rank(work_of(client), at));
+            state.raise(tenant, virtual_time(work_of(tenant), at));
         }
     }
 
     /// Adds a request, unless its client has used its share of the places.
     pub(crate) fn join(
         self: &Arc<Self>,
-        applicant: Applicant,
+        applicant: QueueEntry,
         places: Limit,
         now: Now,
-    ) -> Option<Place> {
+    ) -> Option<QueueHandle> {
         let id = self.change(|state| {
             state
                 .shares
-                .take(applicant.client.id, 1, places)
+                .take(applicant.tenant.id, 1, places)
                 .then(|| state.insert(applicant, now))
         })?;
-        Some(Place {
+        Some(QueueHandle {
             queue: Arc::clone(self),
             id,
             deadline_us: applicant.deadline_us,
@@ -280,7 +280,7 @@ impl Queue {
     /// this gateway's requests at the workers.
     pub(crate) fn expected_wait_us(
         &self,
-        client: Client,
+        tenant: Client,
         priority: i32,
         in_flight: impl FnOnce() -> u64,
         now_us: u64,
@@ -288,9 +288,9 @@ impl Queue {
         let state = self.state.lock();
         let interval_us = state.intervals.mean_us(in_flight, now_us)?;
         let ahead = state.own.ahead(
-            client.id,
-            client.priority_min,
-            priority.max(client.priority_min),
+            tenant.id,
+            tenant.priority_min,
+            priority.max(tenant.priority_min),
         );
         Some(interval_us.saturating_mul(ahead as u64))
     }
@@ -403,10 +403,10 @@ impl Queue {
             .filter(|it| !state.waiters[&it.id].awaits_worker)
             .copied()
             .collect();
-        let clients: BTreeSet<u64> = state.head.tickets.iter().map(|it| it.client).collect();
-        state.head.ranks = clients
+        let clients: BTreeSet<u64> = state.head.tickets.iter().map(|it| it.tenant).collect();
+        state.head.virtual_times = clients
             .into_iter()
-            .filter_map(|it| Some((it, state.all.rank(it)?)))
+            .filter_map(|it| Some((it, state.all.virtual_time(it)?)))
             .collect();
         let estimates = working_set.estimates();
         // Repeating those of a peer would multiply the frames by the number of gateways.
@@ -453,10 +453,10 @@ impl State {
         self.clock
     }
 
-    fn insert(&mut self, applicant: Applicant, now: Now) -> u64 {
+    fn insert(&mut self, applicant: QueueEntry, now: Now) -> u64 {
         let (
-            Applicant {
-                client,
+            QueueEntry {
+                tenant,
                 deadline_us,
                 fingerprint,
                 ..
@@ -468,13 +468,13 @@ impl State {
             remember(&mut self.head.abandoned, fingerprint, None);
         }
         let ticket = Ticket {
-            priority: applicant.priority.max(client.priority_min),
+            priority: applicant.priority.max(tenant.priority_min),
             since: inherited
                 .unwrap_or(arrival)
                 .min(arrival.saturating_sub_unsigned(applicant.head_start_us)),
             id: mix(mix(applicant.seed) ^ arrival as u64),
-            client: client.id,
-            priority_min: client.priority_min,
+            tenant: tenant.id,
+            priority_min: tenant.priority_min,
             scope: applicant.scope,
             tokens: u32::try_from(applicant.tokens).unwrap_or(u32::MAX),
         };
@@ -484,7 +484,7 @@ impl State {
         self.cold += usize::from(applicant.awaits_worker);
         self.own.insert(ticket);
         self.all.insert(ticket);
-        self.raise(client.id, rank(applicant.work, arrival));
+        self.raise(tenant.id, virtual_time(applicant.work, arrival));
         self.deadlines.insert((deadline_us, ticket.id));
         self.waiters.insert(
             ticket.id,
@@ -500,11 +500,13 @@ impl State {
         ticket.id
     }
 
-    /// Raises the rank of a key that waits. Ranks never fall, so all gateways arrive at the same ones.
-    fn raise(&mut self, client: u64, rank: i64) {
-        self.all.raise(client, rank);
-        self.own
-            .raise(client, self.all.rank(client).unwrap_or(rank));
+    /// Advances a waiting tenant's virtual time. Virtual times never fall, so all gateways arrive at the same ones.
+    fn raise(&mut self, tenant: u64, virtual_time: i64) {
+        self.all.raise(tenant, virtual_time);
+        self.own.raise(
+            tenant,
+            self.all.virtual_time(tenant).unwrap_or(virtual_time),
+        );
     }
 
     fn remove(&mut self, id: u64) -> Option<Waiter> {
@@ -513,7 +515,7 @@ impl State {
         self.own.remove(&waiter.ticket);
         self.all.remove(&waiter.ticket);
         self.deadlines.remove(&(waiter.deadline_us, id));
-        self.shares.release(waiter.ticket.client, 1);
+        self.shares.release(waiter.ticket.tenant, 1);
         Some(waiter)
     }
 
@@ -628,20 +630,20 @@ impl State {
             &peer.head.tickets
         };
         if tickets != peer.listed {
-            // In this order, a line does not become empty, which would forget its rank.
+            // In this order, a line does not become empty, which would forget its virtual time.
             tickets.iter().for_each(|ticket| self.all.insert(*ticket));
             peer.listed.iter().for_each(|old| self.all.remove(old));
             peer.listed = tickets.to_vec();
         }
-        for &(client, rank) in &peer.head.ranks {
-            self.raise(client, rank);
+        for &(tenant, virtual_time) in &peer.head.virtual_times {
+            self.raise(tenant, virtual_time);
         }
     }
 }
 
-/// Returns the rank of a key: the time at which its recent work will have decayed to one token. Unlike the work, it stays
+/// Returns a tenant's virtual time: when its recent work will have decayed to one token. Unlike the work, it stays
 /// the same while the key gets nothing.
-fn rank(work: f64, at: i64) -> i64 {
+fn virtual_time(work: f64, at: i64) -> i64 {
     if work <= 1.0 {
         return i64::MIN;
     }
@@ -672,7 +674,7 @@ impl Peer {
     }
 }
 
-impl Place {
+impl QueueHandle {
     /// Completes when the request is admitted, with the worker that has room for it, or when its deadline has passed.
     pub(crate) fn poll(&self, cx: &mut Context<'_>) -> Poll<Option<WorkerNo>> {
         let state = &mut *self.queue.state.lock();
@@ -704,7 +706,7 @@ impl Place {
     }
 }
 
-impl Drop for Place {
+impl Drop for QueueHandle {
     fn drop(&mut self) {
         self.queue.change(|state| state.leave(self.id));
     }

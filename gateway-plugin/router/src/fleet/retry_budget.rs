@@ -42,18 +42,18 @@ impl RetryBudget {
     }
 
     /// Counts a retry of a client, if the budget allows it. `in_flight` is the number of the pool's running requests.
-    pub(crate) fn withdraw(&self, client: u64, in_flight: u64, now_us: u64) -> bool {
+    pub(crate) fn withdraw(&self, tenant: u64, in_flight: u64, now_us: u64) -> bool {
         let mut periods = self.0.lock();
         periods.advance(now_us);
         let requests = in_flight.max(periods.requests.iter().sum());
         let (mut all, mut busiest) = (0, 0);
         for (other, [now, before]) in &periods.retries {
             all += now + before;
-            busiest = busiest.max(if *other == client { 0 } else { now + before });
+            busiest = busiest.max(if *other == tenant { 0 } else { now + before });
         }
         let is_allowed = all - busiest < RETRIES_MIN + requests / REQUESTS_PER_RETRY;
         if is_allowed {
-            periods.retries.entry(client).or_default()[0] += 1;
+            periods.retries.entry(tenant).or_default()[0] += 1;
         }
         is_allowed
     }
@@ -77,8 +77,8 @@ impl Periods {
 mod tests {
     use super::*;
 
-    fn retries(budget: &RetryBudget, client: u64, in_flight: u64, now_us: u64) -> usize {
-        let allowed = (0..10_000).filter(|_| budget.withdraw(client, in_flight, now_us));
+    fn retries(budget: &RetryBudget, tenant: u64, in_flight: u64, now_us: u64) -> usize {
+        let allowed = (0..10_000).filter(|_| budget.withdraw(tenant, in_flight, now_us));
         allowed.count()
     }
 
@@ -97,7 +97,7 @@ mod tests {
     #[test]
     fn one_client_cannot_use_up_the_retries_of_the_others() {
         let budget = RetryBudget::default();
-        let by_client = [1, 2, 1, 3].map(|client| retries(&budget, client, 0, 0));
-        assert_eq!(by_client, [100, 100, 0, 0]);
+        let by_tenant = [1, 2, 1, 3].map(|tenant| retries(&budget, tenant, 0, 0));
+        assert_eq!(by_tenant, [100, 100, 0, 0]);
     }
 }

@@ -14,6 +14,7 @@ use crate::worker_spec::Role;
 
 /// An immutable list of workers, with their pools.
 #[derive(Clone, Debug, Default)]
+#[deprecated = "later:Roster->FleetSnapshot"]
 pub struct Roster {
     by_no: Vec<Option<Arc<Worker>>>,
     /// The workers of this gateway's configuration, in its order, and as a set.
@@ -30,6 +31,7 @@ impl Roster {
     }
 
     /// Returns the workers with these numbers.
+    #[deprecated = "later:of->resolve"]
     pub fn of<'a>(
         &'a self,
         numbers: &'a [WorkerNo],
@@ -38,6 +40,7 @@ impl Roster {
     }
 
     /// Returns the listed workers at one URL: the data-parallel ranks of an engine.
+    #[deprecated = "later:at->workers_at_url"]
     pub fn at<'a>(&'a self, url: &'a str) -> impl Iterator<Item = &'a Arc<Worker>> {
         self.workers()
             .filter(move |worker| worker.peek_spec().url == url)
@@ -144,7 +147,7 @@ impl Roster {
         let models = Models::new(&described, &self.models, config);
         for (worker, description) in &described {
             if let Some(pool) = description.base().and_then(|base| models.pool(base)) {
-                worker.join(&pool.state.pace);
+                worker.join(&pool.state.prefill_rate);
             }
         }
         self.models = Arc::new(models);

@@ -46,7 +46,7 @@ pub(crate) struct Slots {
     fair: AtomicU32,
     fair_until_us: AtomicU64,
     /// Reports in a row without a longer queue than that.
-    calm: AtomicU32,
+    uncongested_reports: AtomicU32,
     /// Requests of the gateways that the engine deferred in its last report.
     deferred: AtomicU32,
 }
@@ -131,14 +131,15 @@ impl Slots {
         is_awaited: bool,
         now_us: u64,
     ) {
-        let calm = if waiting <= tolerated {
-            (self.calm.load(Ordering::Relaxed) + 1).min(6)
+        let uncongested_reports = if waiting <= tolerated {
+            (self.uncongested_reports.load(Ordering::Relaxed) + 1).min(6)
         } else {
             0
         };
-        self.calm.store(calm, Ordering::Relaxed);
+        self.uncongested_reports
+            .store(uncongested_reports, Ordering::Relaxed);
         // The step doubles, so that an engine with free capacity soon gets a whole burst.
-        let growth = calm
+        let growth = uncongested_reports
             .checked_sub(1)
             .map_or(0, |doublings| (started / 32).max(2) << doublings);
         self.fair.store(
@@ -160,7 +161,7 @@ impl Slots {
 
     /// Returns how many more requests that limit allows. One that `leads` the queue can exceed it a little, so a key below
     /// its share does not wait at all.
-    pub(crate) fn free_fairly(&self, requests: u32, leads: bool, now_us: u64) -> u32 {
+    pub(crate) fn free_under_limit(&self, requests: u32, leads: bool, now_us: u64) -> u32 {
         let limit = self.fair.load(Ordering::Relaxed);
         if self.has_fair_limit(now_us) {
             limit

@@ -23,7 +23,7 @@ use super::health::Health;
 use super::load::WorkerLoad;
 use super::optional_probe::{OptionalProbe, ProbeFailures};
 use super::probing::{Probe, Probing};
-use super::progress::Pace;
+use super::progress::PrefillRate;
 use super::report::Report;
 use super::signal::Signal;
 use crate::config::Config;
@@ -56,7 +56,7 @@ pub struct Worker {
     /// Size of its cache without host memory; the largest number if it is unknown.
     pub(crate) device_tokens: AtomicU64,
     /// Speed of its pool.
-    pace: ArcSwap<Pace>,
+    prefill_rate: ArcSwap<PrefillRate>,
     health: Health,
     pub(crate) ejection: Ejection,
     pub(crate) load: WorkerLoad,
@@ -105,7 +105,7 @@ impl Worker {
             description: ArcSwap::default(),
             context_tokens: AtomicU64::new(u64::MAX),
             device_tokens: AtomicU64::new(u64::MAX),
-            pace: ArcSwap::default(),
+            prefill_rate: ArcSwap::default(),
             health: Health::default(),
             ejection: Ejection::default(),
             load: WorkerLoad::default(),
@@ -185,6 +185,7 @@ impl Worker {
 
     /// Returns whether this gateway is one of those that probe it for all.
     #[must_use]
+    #[deprecated = "later:is_owned->is_probe_owner"]
     pub fn is_owned(&self) -> bool {
         self.probing.lock().is_owner
     }
@@ -194,12 +195,14 @@ impl Worker {
     }
 
     /// Makes this gateway send a probe now, also if it is no owner.
+    #[deprecated = "later:want->request_probe"]
     pub fn want(&self, probe: Probe) {
         self.probing.lock().want(probe, 0);
         self.probing_changed.raise();
     }
 
     /// Makes its first owner read its metrics soon, if that is this gateway.
+    #[deprecated = "later:want_report->request_report"]
     pub fn want_report(&self) {
         if self.is_first_owner() && !self.is_report_wanted.swap(true, Ordering::Relaxed) {
             self.probing_changed.raise();
@@ -244,6 +247,7 @@ impl Worker {
 
     /// Returns the load that this gateway has at the worker.
     #[must_use]
+    #[deprecated = "later:own_load->local_load"]
     pub fn own_load(&self) -> Load {
         self.load.own()
     }
@@ -354,8 +358,8 @@ impl Worker {
         now_us < self.restarted_until_us.load(Ordering::Relaxed)
     }
 
-    pub(crate) fn pace(&self) -> Guard<Arc<Pace>> {
-        self.pace.load()
+    pub(crate) fn prefill_rate(&self) -> Guard<Arc<PrefillRate>> {
+        self.prefill_rate.load()
     }
 
     pub(crate) fn probed_us(&self) -> Option<u64> {
@@ -403,9 +407,9 @@ impl Worker {
         self.description()
     }
 
-    pub(super) fn join(&self, pace: &Arc<Pace>) {
-        if !Arc::ptr_eq(&self.pace.load(), pace) {
-            self.pace.store(Arc::clone(pace));
+    pub(super) fn join(&self, prefill_rate: &Arc<PrefillRate>) {
+        if !Arc::ptr_eq(&self.prefill_rate.load(), prefill_rate) {
+            self.prefill_rate.store(Arc::clone(prefill_rate));
         }
     }
 

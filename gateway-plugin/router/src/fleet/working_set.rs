@@ -48,7 +48,7 @@ const PROBE_GROWTH: f64 = 1.0005;
 /// The next turn of a live conversation at its worker.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct LiveReuse {
-    pub(crate) client: u64,
+    pub(crate) tenant: u64,
     /// The working set of the worker as a share of its stated size.
     pub(crate) fill: f64,
     pub(crate) is_hit: bool,
@@ -150,15 +150,15 @@ impl WorkingSet {
 
     /// Records whether a live conversation was still cached.
     pub(crate) fn record_reuse(&self, reuse: LiveReuse, tuning: &Tuning, now_us: u64) {
-        let (state, client) = (&mut *self.state.lock(), reuse.client);
+        let (state, tenant) = (&mut *self.state.lock(), reuse.tenant);
         let usable = state.estimates.usable();
         if reuse.is_hit {
             let other = state
                 .last_hits
                 .into_iter()
                 .flatten()
-                .find(|(key, _)| *key != client);
-            state.last_hits = [Some((client, now_us)), other];
+                .find(|(key, _)| *key != tenant);
+            state.last_hits = [Some((tenant, now_us)), other];
             return state.estimates.record_hit(reuse.fill, tuning);
         }
         state.estimates.hits_until_probe = tuning.hits_before_probe;
@@ -166,15 +166,15 @@ impl WorkingSet {
         let is_costly = reuse.prefill_share >= PREFILL_SHARE_MIN || usable > 1.0;
         // Some engines always report 0. And a key can cause its own misses, which must not delay others (I14).
         let mut hits = state.last_hits.iter().flatten();
-        let others_hit = hits.any(|(key, at_us)| *key != client && now_us < at_us + HIT_US);
+        let others_hit = hits.any(|(key, at_us)| *key != tenant && now_us < at_us + HIT_US);
         let is_credible = ((state.last_hits[0].is_some() && is_costly) || reuse.has_engine_queue)
-            && !(others_hit && state.last_miss == Some(client));
+            && !(others_hit && state.last_miss == Some(tenant));
         // Misses in an overfull cache are expected. So are single ones, for example after a template has changed: a
         // cache that is too small loses many conversations in a row.
         let is_expected =
             (reuse.fill > usable * tuning.overfull || !reuse.follows_miss) && usable <= 1.0;
         if is_credible && !is_expected && now_us >= state.ignores_misses_until_us {
-            state.last_miss = Some(client);
+            state.last_miss = Some(tenant);
             state
                 .estimates
                 .set_usable(usable * (1.0 - tuning.miss_step));
@@ -311,10 +311,10 @@ mod tests {
     /// Returns the usable share after reports, each with its key and whether it is a hit.
     fn usable_after(fill: f64, reports: impl IntoIterator<Item = (u64, bool)>) -> f64 {
         let (set, mut follows_miss) = (WorkingSet::default(), false);
-        for (client, is_hit) in reports {
+        for (tenant, is_hit) in reports {
             set.record_reuse(
                 LiveReuse {
-                    client,
+                    tenant,
                     fill,
                     is_hit,
                     follows_miss,

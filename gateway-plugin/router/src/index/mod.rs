@@ -1,7 +1,8 @@
-//! The index: which workers have how much of a prompt.
+//! The prefix index, which finds the workers that have a prefix of a prompt cached.
 //!
-//! It is derived from the changes of the replica, the load registers and the pending prompts. Readers ([`Index::load`])
-//! take no lock. Each replica ID of the node has one [`IndexWriter`].
+//! The index is a read-optimized view of the mesh's replicated state, the other gateways' load, and their prompts in
+//! flight. Readers take a snapshot with [`Index::load`], without locking. The mesh thread applies changes through an
+//! [`IndexWriter`].
 
 mod op;
 mod overlap;

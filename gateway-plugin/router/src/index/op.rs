@@ -1,6 +1,8 @@
-//! Changes of the index: those of the replica with the numbers of workers, load registers and pending prompts.
+//! [`Op`] is one update to the prefix index.
 //!
-//! Each op is applied to both copies of the index, so its effect depends on the copy only.
+//! Most variants mirror a [`Change`] of the replicated state, with worker IDs resolved to local [`Worker`] handles. The
+//! others carry the load, prompts in flight and registers of peer gateways. The index is double-buffered and each op is
+//! applied to both copies, so an op's effect must depend only on the copy that it is applied to.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -14,7 +16,7 @@ use covey_mesh::input::{Load, PendingHashes, Register};
 
 use crate::fleet::{Fleet, Worker};
 
-/// A change of the index.
+/// An update to the index. See [`Change`] for the variants with the same name.
 #[derive(Clone, Debug)]
 pub(super) enum Op {
     Run {
@@ -64,10 +66,10 @@ pub(super) enum Op {
         worker: Arc<Worker>,
         view: Arc<WorkerView>,
     },
-    /// A worker is removed, or its record is dropped. Neither needs a number.
+    /// A worker was removed, or its record was dropped. Neither case allocates a local worker number.
     WorkerGone {
         id: WorkerId,
-        /// `None` if it has no number, so that no copy of the index refers to it.
+        /// `None` if the worker has no local handle, in which case no copy of the index refers to it.
         worker: Option<Arc<Worker>>,
         tombstone: Option<Arc<WorkerView>>,
     },
@@ -88,12 +90,15 @@ pub(super) enum Op {
 }
 
 impl Op {
-    /// Converts a change of the replica. `None`: it does not affect lookups.
-    pub(super) fn of(change: Change, workers: &Fleet) -> Option<Self> {
+    /// Converts a change of the replicated state, resolving worker IDs through `workers`. Returns `None` if the change
+    /// does not affect lookups.
+    pub(super) fn from_change(change: Change, workers: &Fleet) -> Option<Self> {
         Some(match change {
             Change::Unused { .. } | Change::RunMerged { .. } | Change::Touched(_) => return None,
+
             Change::Run { run, start, hashes } => Self::Run { run, start, hashes },
             Change::RunFreed { run } => Self::RunFreed { run },
+
             Change::Holder {
                 slot,
                 key,
@@ -134,6 +139,7 @@ impl Op {
                 depths,
                 is_held,
             },
+
             Change::Layout { worker, layout } => Self::Layout {
                 worker: workers.intern(&worker),
                 layout,

@@ -1,44 +1,46 @@
-//! [`Overlap`]: the result of a lookup.
+//! [`Overlap`] is the result of a prefix lookup: how much of a prompt each worker has cached.
 //!
-//! Its size depends on the number of different depths, not on the number of workers.
+//! A worker's *depth* is the number of leading prompt blocks that it has. Workers with the same depth form a [`Step`],
+//! so the result grows with the number of distinct depths rather than with the fleet. A step stores its workers as a
+//! bitset of *seats*, which are compact worker numbers that [`Seats`] translates back.
 
 use std::sync::Arc;
 
 use smallvec::SmallVec;
 
 use super::seats::{Seat, Seats};
-use crate::bits::{Bits, elements};
+use crate::bits::{Bits, elements, word_and_bit};
 use crate::fleet::WorkerNo;
 
-/// A version of the index. All parts of a result are from the same version (I8).
+/// Identifies an index snapshot. A lookup reads a single snapshot, so its result is consistent (I8).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Version {
-    /// Number of replica IDs of the node in this process; 0 before the first.
+    /// How many index writers this process has created. Each new writer starts with an empty index.
     pub replica_id: u64,
-    /// Number of changes since the start of the replica ID.
+    /// The number of changes that the current writer has applied.
     pub changes: u64,
 }
 
-/// The seats of the workers of a step.
+/// The seats in a step.
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum StepWorkers {
     One(Seat),
     Many(Bits),
 }
 
-/// Workers that have the same number of blocks from the start of the prompt.
+/// A group of workers that have the same prefix of the prompt cached.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Step {
-    /// Number of blocks, at least 1.
+    /// The prefix length in blocks, at least 1.
     pub depth: u32,
-    /// The workers. Each is in one step only.
+    /// Each worker appears in only one step of a result.
     workers: StepWorkers,
-    /// `None` if each seat is the number of its worker.
+    /// Translates seats to worker numbers, or `None` if the two are identical.
     seats: Option<Arc<Seats>>,
 }
 
 impl Step {
-    pub(super) const fn of(depth: u32, workers: Bits) -> Self {
+    pub(super) const fn new(depth: u32, workers: Bits) -> Self {
         Self {
             depth,
             workers: StepWorkers::Many(workers),
@@ -46,9 +48,9 @@ impl Step {
         }
     }
 
-    /// Returns a step of the workers in one word of a bitset. A single one needs no bitset, which saves an allocation
-    /// in large fleets.
-    pub(super) fn of_word(depth: u32, word: usize, bits: u64) -> Self {
+    /// Creates a step from `bits`, the bitset word at index `word`. A single worker is stored without a bitset, which
+    /// saves an allocation in large fleets.
+    pub(super) fn from_word(depth: u32, word: usize, bits: u64) -> Self {
         if bits.is_power_of_two() {
             return Self {
                 depth,
@@ -56,60 +58,62 @@ impl Step {
                 seats: None,
             };
         }
+
         let mut workers = Bits::default();
         workers.insert_word(word, bits);
-        Self::of(depth, workers)
+        Self::new(depth, workers)
     }
 
+    /// Adds the seats in `bits`, the bitset word at index `word`.
     pub(super) fn insert_word(&mut self, word: usize, bits: u64) {
         match &mut self.workers {
-            StepWorkers::One(one) => {
-                let mut many = Bits::from_iter([one.0]);
-                many.insert_word(word, bits);
-                self.workers = StepWorkers::Many(many);
+            StepWorkers::One(seat) => {
+                let mut bitset = Bits::from_iter([seat.0]);
+                bitset.insert_word(word, bits);
+                self.workers = StepWorkers::Many(bitset);
             }
-            StepWorkers::Many(many) => many.insert_word(word, bits),
+            StepWorkers::Many(bitset) => bitset.insert_word(word, bits),
         }
     }
 
-    /// Removes workers. Returns `false` if none is left. The step must then be dropped.
+    /// Removes `workers`. Returns `false` if none are left, in which case the caller must drop the step.
     pub(super) fn subtract(&mut self, workers: &Bits) -> bool {
         match &mut self.workers {
-            StepWorkers::One(one) => !workers.contains(one.0),
-            StepWorkers::Many(many) => {
-                many.subtract(workers);
-                !many.is_empty()
+            StepWorkers::One(seat) => !workers.contains(seat.0),
+            StepWorkers::Many(bitset) => {
+                bitset.subtract(workers);
+                !bitset.is_empty()
             }
         }
     }
 
-    /// Makes the step return the workers in these seats. It must not change afterwards.
+    /// Makes the step translate its seats to worker numbers. The step must not be modified afterwards.
     pub(super) fn resolve(&mut self, seats: &Arc<Seats>) {
         match &mut self.workers {
-            StepWorkers::One(one) => *one = Seat(seats.worker(*one).0),
+            StepWorkers::One(seat) => *seat = Seat(seats.worker(*seat).0),
             StepWorkers::Many(_) => self.seats = Some(Arc::clone(seats)),
         }
     }
 
-    /// Returns the seats as words of a bitset, with their positions.
+    /// Returns the seats as pairs of a word index and a bitset word.
     #[inline]
     pub(super) fn words(&self) -> impl Iterator<Item = (usize, u64)> + '_ {
-        let (one, many) = match &self.workers {
-            StepWorkers::One(one) => (Some((one.0 as usize / 64, 1 << (one.0 % 64))), &[][..]),
-            StepWorkers::Many(many) => (None, many.words()),
+        let (seat, bitset) = match &self.workers {
+            StepWorkers::One(seat) => (Some(word_and_bit(seat.0)), &[][..]),
+            StepWorkers::Many(bitset) => (None, bitset.words()),
         };
-        one.into_iter().chain(many.iter().copied().enumerate())
+        seat.into_iter().chain(bitset.iter().copied().enumerate())
     }
 
     /// Returns whether the step contains the worker.
     #[must_use]
     pub fn contains(&self, worker: WorkerNo) -> bool {
         match (&self.workers, &self.seats) {
-            (StepWorkers::One(one), _) => one.0 == worker.0,
-            (StepWorkers::Many(many), None) => many.contains(worker.0),
-            (StepWorkers::Many(many), Some(seats)) => {
-                seats.of(worker).is_some_and(|seat| many.contains(seat.0))
-            }
+            (StepWorkers::One(seat), _) => seat.0 == worker.0,
+            (StepWorkers::Many(bitset), None) => bitset.contains(worker.0),
+            (StepWorkers::Many(bitset), Some(seats)) => seats
+                .get(worker)
+                .is_some_and(|seat| bitset.contains(seat.0)),
         }
     }
 
@@ -118,7 +122,7 @@ impl Step {
     pub fn len(&self) -> u32 {
         match &self.workers {
             StepWorkers::One(_) => 1,
-            StepWorkers::Many(many) => many.len(),
+            StepWorkers::Many(bitset) => bitset.len(),
         }
     }
 
@@ -135,11 +139,11 @@ impl Step {
             .map(|seat| self.worker_in(seat))
     }
 
-    /// Returns the worker at a position of [`Self::iter`]. It skips 64 seats at a time.
+    /// Returns the `nth` worker of [`Self::iter`], skipping 64 seats at a time.
     pub(crate) fn nth(&self, nth: u32) -> Option<WorkerNo> {
         let seat = match &self.workers {
-            StepWorkers::One(one) => (nth == 0).then_some(one.0),
-            StepWorkers::Many(many) => many.nth(nth),
+            StepWorkers::One(seat) => (nth == 0).then_some(seat.0),
+            StepWorkers::Many(bitset) => bitset.nth(nth),
         };
         seat.map(|seat| self.worker_in(seat))
     }
@@ -150,8 +154,8 @@ impl Step {
     }
 }
 
-/// Most results have two steps, which need no allocation: the holders of the conversation, and those of its system
-/// prompt.
+/// Two steps are stored inline, which covers the usual result: the workers that have the conversation, and those that
+/// have only its system prompt.
 pub(super) type Steps = SmallVec<[Step; 2]>;
 
 /// The workers that have a prefix of a prompt.
@@ -163,38 +167,42 @@ pub struct Overlap {
 }
 
 impl Overlap {
-    /// Creates a result from depths and workers, deepest first.
+    /// Creates a result from pairs of a depth and its workers, deepest first.
     #[cfg(test)]
-    pub(crate) fn of(steps: &[(u32, &[u32])]) -> Self {
+    pub(crate) fn from_steps(steps: &[(u32, &[u32])]) -> Self {
         let step =
-            |(depth, workers): &(u32, &[u32])| Step::of(*depth, workers.iter().copied().collect());
+            |(depth, workers): &(u32, &[u32])| Step::new(*depth, workers.iter().copied().collect());
         Self {
             steps: steps.iter().map(step).collect(),
             ..Self::default()
         }
     }
 
-    /// Adds a worker, unless it is in a step already. Call it with the largest depths first.
+    /// Adds a worker, unless it is already present. Calls must be in order of decreasing depth.
     pub(crate) fn push(&mut self, depth: u32, worker: WorkerNo) {
         if self.depth_of(worker) > 0 {
             return;
         }
-        let (word, bit) = (worker.0 as usize / 64, 1 << (worker.0 % 64));
+
+        let (word, bit) = word_and_bit(worker.0);
         match self.steps.last_mut().filter(|last| last.depth == depth) {
             Some(last) => last.insert_word(word, bit),
-            None => self.steps.push(Step::of_word(depth, word, bit)),
+            None => self.steps.push(Step::from_word(depth, word, bit)),
         }
     }
 
-    /// Adds a worker that is in no step, unless `depth` is 0.
+    /// Adds a worker that is not present yet, keeping the steps sorted. Does nothing if `depth` is 0.
     pub(super) fn insert(&mut self, depth: u32, worker: WorkerNo) {
-        let (word, bit) = (worker.0 as usize / 64, 1 << (worker.0 % 64));
-        let nth = self.steps.partition_point(|step| step.depth > depth);
-        match self.steps.get_mut(nth) {
+        let (word, bit) = word_and_bit(worker.0);
+        let index = self.steps.partition_point(|step| step.depth > depth);
+
+        match self.steps.get_mut(index) {
             Some(step) if step.depth == depth && step.seats.is_none() => {
                 step.insert_word(word, bit)
             }
-            Some(_) | None if depth > 0 => self.steps.insert(nth, Step::of_word(depth, word, bit)),
+            Some(_) | None if depth > 0 => {
+                self.steps.insert(index, Step::from_word(depth, word, bit))
+            }
             Some(_) | None => {}
         }
     }
@@ -211,33 +219,36 @@ impl Overlap {
         &self.steps
     }
 
-    /// Appends each worker with its number of blocks, deepest first.
+    /// Appends each worker and its depth to `pairs`, deepest first.
     pub fn list(&self, pairs: &mut Vec<(WorkerNo, u32)>) {
         for step in &self.steps {
             if step.seats.is_some() {
                 pairs.extend(step.iter().map(|worker| (worker, step.depth)));
                 continue;
             }
+
             for (word, mut bits) in step.words() {
-                // Most workers have the system prompt. Consecutive numbers are written as a range, which the compiler
-                // vectorizes.
+                // Long runs of set bits are common, because most workers have the system prompt. Emitting each run as a
+                // range lets the compiler vectorize the writes.
                 while bits != 0 {
                     let first = word as u32 * 64 + bits.trailing_zeros();
                     let count = (bits >> bits.trailing_zeros()).trailing_ones();
-                    pairs.extend((first..first + count).map(|no| (WorkerNo(no), step.depth)));
+                    pairs.extend(
+                        (first..first + count).map(|number| (WorkerNo(number), step.depth)),
+                    );
                     bits &= u64::MAX.unbounded_shl(bits.trailing_zeros() + count);
                 }
             }
         }
     }
 
-    /// Returns whether workers that are removed or have no record also have blocks.
+    /// Returns whether matching workers were left out because they are removed or have no replicated record.
     #[must_use]
     pub const fn is_partly_hidden(&self) -> bool {
         self.is_partly_hidden
     }
 
-    /// Returns the number of blocks that the worker has.
+    /// Returns how many leading blocks of the prompt `worker` has.
     #[must_use]
     pub fn depth_of(&self, worker: WorkerNo) -> u32 {
         self.steps

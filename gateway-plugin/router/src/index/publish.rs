@@ -1,8 +1,8 @@
-//! Two copies of the index, for readers and for the writer.
+//! Double buffering for the prefix index, so that readers and the writer never wait for each other.
 //!
-//! The writer applies its ops to its copy and exchanges it for the published one. It can use the old copy when the last
-//! reader has released it. Until then, it queues its ops. Writer and readers therefore never wait for each other, and a
-//! reader sees one version (I8). If a reader keeps its copy for long, the writer creates a third one, so the queue is
+//! The writer applies its updates (*ops*) to a spare copy, and swaps that copy with the published one. It can reuse the
+//! retired copy once the last reader releases it, and queues new ops until then. A reader therefore always sees one
+//! consistent version (I8). If a reader holds a copy for too long, the writer clones a third one, which keeps the queue
 //! bounded (I9).
 
 use std::collections::BTreeMap;
@@ -24,18 +24,18 @@ use super::reuse_ages::ReuseAges;
 use super::tables::Tables;
 use crate::fleet::{Fleet, Worker, WorkerNo};
 
-/// Delay before publishing is tried again, if readers use the old copy.
+/// How long to wait before publishing again while readers still hold the spare copy.
 pub const PUBLISH_RETRY: Duration = Duration::from_millis(2);
-/// Maximum number of queued ops. If there are more, the published copy is cloned.
+/// The number of queued ops above which the writer clones the published copy instead of waiting for readers.
 pub const LOG_OPS_MAX: usize = 1 << 18;
 
-/// The index.
+/// The shared handle to the prefix index.
 #[derive(Debug)]
 pub struct Index {
     published: ArcSwap<Tables>,
     workers: Arc<Fleet>,
-    /// Number of the replica ID that can publish. Only writers lock it.
-    replica_id: Mutex<u64>,
+    /// The epoch of the only writer that may publish. Readers never take this lock.
+    writer_epoch: Mutex<u64>,
 }
 
 impl Index {
@@ -45,39 +45,41 @@ impl Index {
         Self {
             published: ArcSwap::default(),
             workers,
-            replica_id: Mutex::new(0),
+            writer_epoch: Mutex::new(0),
         }
     }
 
-    /// Returns the current version. Keep it only for one decision, because it delays the version after the next.
+    /// Returns a snapshot of the index. Hold it for only one decision, because the writer needs to reuse its memory.
     #[must_use]
     pub fn load(&self) -> Reading {
         Reading(self.published.load())
     }
 
-    /// Returns the writer of a new replica ID. The index is empty from now on, and the writers of earlier replica IDs
-    /// have no effect.
+    /// Clears the index and returns a writer for a new mesh node. Earlier writers are fenced off, and have no further
+    /// effect.
     #[must_use]
     pub fn writer(self: &Arc<Self>, replica_id: ReplicaId) -> IndexWriter {
-        let number = {
-            let mut current = self.replica_id.lock();
+        let epoch = {
+            let mut current = self.writer_epoch.lock();
             *current += 1;
             self.published.store(Arc::new(Tables::new(*current)));
             *current
         };
-        let spare = Some(Arc::new(Tables::new(number)));
+
+        let spare = Some(Arc::new(Tables::new(epoch)));
         IndexWriter {
             index: Arc::clone(self),
             replica_id,
-            number,
+            epoch,
             spare,
-            published: Vec::new(),
-            waiting: Vec::new(),
+            replay_ops: Vec::new(),
+            new_ops: Vec::new(),
         }
     }
 }
 
-/// A version of the index.
+/// An immutable snapshot of the index.
+#[deprecated = "later:Reading->IndexSnapshot"]
 pub struct Reading(Guard<Arc<Tables>>);
 
 impl Reading {
@@ -87,14 +89,14 @@ impl Reading {
         self.0.version()
     }
 
-    /// Returns the workers that have a prefix of `chain`. For the KV events of workers with several groups or tiers,
-    /// see [`Self::reuse`].
+    /// Returns the workers that have a prefix of `chain`, according to routed prompts or KV events. For workers with
+    /// several attention groups or memory tiers, KV events are evaluated by [`Self::reuse`] instead.
     #[must_use]
     pub fn lookup(&self, keyspace: &Arc<Keyspace>, chain: &[BlockHash]) -> Overlap {
         self.0.lookup(None, keyspace, chain)
     }
 
-    /// Does the same for placements or for KV events alone.
+    /// Like [`Self::lookup`], but uses only routed prompts or only KV events, as selected by `coverage`.
     #[must_use]
     pub fn lookup_in(
         &self,
@@ -105,7 +107,7 @@ impl Reading {
         self.0.lookup(Some(coverage), keyspace, chain)
     }
 
-    /// Looks a prompt of `prompt_tokens` tokens up in the KV events of all workers. `chain` has its whole blocks.
+    /// Predicts cache hits from the KV events of all workers. `chain` holds the hashes of the prompt's complete blocks.
     #[must_use]
     pub fn reuse(
         &self,
@@ -117,32 +119,33 @@ impl Reading {
         self.0.reuse(keyspace, chain, prompt_tokens, settings)
     }
 
-    /// Returns the feed of a worker; `None` without events of the current incarnation.
+    /// Returns the state of a worker's KV event feed, or `None` if there were no events since the worker last
+    /// restarted.
     #[must_use]
     pub fn feed(&self, worker: WorkerNo) -> Option<&FeedView> {
         self.0.feed(worker)
     }
 
-    /// Returns the ID of a worker.
+    /// Returns a worker's ID.
     #[must_use]
     pub fn id(&self, worker: WorkerNo) -> Option<&WorkerId> {
         self.0.id(worker)
     }
 
-    /// Returns the record of a worker, unless it is removed.
+    /// Returns a worker's replicated record, unless the worker was removed.
     #[must_use]
     pub fn worker(&self, worker: WorkerNo) -> Option<&WorkerView> {
         self.0.view(worker)
     }
 
-    /// Returns the record of a worker, also if it is removed.
+    /// Returns a worker's replicated record, even if the worker was removed.
     #[must_use]
     pub fn record(&self, worker: &Worker) -> Option<&WorkerView> {
         self.worker(worker.no())
             .or_else(|| self.tombstone(worker.id()))
     }
 
-    /// Returns the record of a removed worker, which can have lost its number.
+    /// Returns a removed worker's record. It is looked up by ID, because the worker may no longer have a number.
     pub(crate) fn tombstone(&self, worker: &WorkerId) -> Option<&WorkerView> {
         self.0.tombstone(worker)
     }
@@ -152,13 +155,15 @@ impl Reading {
         self.0.views()
     }
 
-    /// Returns the load of all other live gateways at a worker.
+    /// Returns the total load that the other live gateways put on a worker.
     #[must_use]
+    #[deprecated = "later:others->peer_load"]
     pub fn others(&self, worker: WorkerNo) -> Load {
-        self.0.others(worker)
+        self.0.peer_load(worker)
     }
 
-    /// Returns the ages of a worker's blocks, and those at which blocks are reused; `None` if its capacity is unknown.
+    /// Returns the age profile of a worker's blocks, and the keyspace's reuse statistics. Returns `None` if the
+    /// worker's cache size is unknown.
     pub(crate) fn ages(
         &self,
         worker: WorkerNo,
@@ -175,14 +180,14 @@ impl Reading {
         self.0.profiles(worker)
     }
 
-    /// Returns the values that the other live gateways have in their registers of this name.
+    /// Returns each live peer's value for the register `name`.
     pub(crate) fn registers(&self, name: &str) -> Option<&BTreeMap<ReplicaId, Arc<[u8]>>> {
         self.0.registers.get(name)
     }
 
-    /// Returns the workers at which other live gateways have a pending prompt with this hash, each once.
+    /// Returns the distinct workers at which live peers have a pending prompt that contains `hash`.
     pub fn pending_at(&self, hash: BlockHash) -> impl Iterator<Item = WorkerNo> {
-        self.0.pending.at(hash)
+        self.0.pending.workers_with(hash)
     }
 
     /// Returns whether any other live gateway has a pending prompt.
@@ -198,33 +203,34 @@ impl Reading {
     }
 }
 
-/// Writer of the index for one replica ID of the node.
+/// Applies one mesh node's changes to the index.
 #[derive(Debug)]
 pub struct IndexWriter {
     index: Arc<Index>,
     replica_id: ReplicaId,
-    number: u64,
-    /// The copy of the writer. If it was published before, readers may still use it. `None`: a later replica ID has
-    /// started.
+    /// The fencing token. This writer may publish only while it equals the index's writer epoch.
+    epoch: u64,
+    /// The copy to update next. Readers may still hold it from when it was published. `None` once a newer writer has
+    /// taken over.
     spare: Option<Arc<Tables>>,
-    /// Ops that only the published copy has.
-    published: Vec<Op>,
-    /// Ops that neither copy has.
-    waiting: Vec<Op>,
+    /// The ops that were applied to the published copy, but not yet to the spare.
+    replay_ops: Vec<Op>,
+    /// The ops that were applied to neither copy.
+    new_ops: Vec<Op>,
 }
 
 impl IndexWriter {
-    /// Adds a change of the replica. Readers see it after the next [`Self::publish`].
+    /// Queues a change of the replicated state. Readers see it after the next [`Self::publish`].
     pub fn changed(&mut self, change: Change) {
-        if let Some(op) = Op::of(change, &self.index.workers) {
-            self.waiting.push(op);
+        if let Some(op) = Op::from_change(change, &self.index.workers) {
+            self.new_ops.push(op);
         }
     }
 
-    /// Sets the load of a gateway. That of this gateway is ignored, because it is counted in `load`.
+    /// Sets the load that a peer puts on a worker. This gateway's load is ignored, because it is tracked locally.
     pub fn load(&mut self, replica_id: ReplicaId, worker: &WorkerId, load: Load) {
         if replica_id != self.replica_id {
-            self.waiting.push(Op::Load {
+            self.new_ops.push(Op::Load {
                 replica_id,
                 worker: self.index.workers.intern(worker),
                 load,
@@ -237,8 +243,11 @@ impl IndexWriter {
     /// # Panics
     /// If `hashes` is not sorted or has duplicates.
     pub fn pending(&mut self, replica_id: ReplicaId, worker: &WorkerId, hashes: PendingHashes) {
-        assert!(hashes.is_sorted_by(|one, next| one < next), "a sorted set");
-        self.waiting.push(Op::Pending {
+        assert!(
+            hashes.is_sorted_by(|hash, next| hash < next),
+            "a sorted set"
+        );
+        self.new_ops.push(Op::Pending {
             replica_id,
             worker: self.index.workers.intern(worker),
             hashes,
@@ -247,56 +256,73 @@ impl IndexWriter {
 
     /// Sets a named register of another gateway.
     pub fn register(&mut self, replica_id: ReplicaId, register: Register) {
-        self.waiting.push(Op::Register {
+        self.new_ops.push(Op::Register {
             replica_id,
             register,
         });
     }
 
-    /// Sets the replica ID of this gateway. The contents are kept.
+    /// Changes this gateway's replica ID without clearing the index.
     pub const fn set_replica_id(&mut self, replica_id: ReplicaId) {
         self.replica_id = replica_id;
     }
 
-    /// Publishes all changes. If readers use the old copy, this returns the time after which it must be called again.
+    /// Makes all queued changes visible to readers. If readers still hold the spare copy, publishes nothing and returns
+    /// the delay after which to try again.
     pub fn publish(&mut self) -> Option<Duration> {
-        if self.waiting.is_empty() {
+        if self.new_ops.is_empty() {
             return None;
         }
-        if self.waiting() > LOG_OPS_MAX
-            && self
-                .spare
-                .as_ref()
-                .is_some_and(|spare| Arc::strong_count(spare) > 1)
-        {
-            let current = self.index.published.load();
-            self.spare = (current.version().replica_id == self.number)
-                .then(|| Arc::new(Tables::clone(&current)));
-            self.published.clear();
+        if self.waiting() > LOG_OPS_MAX {
+            self.replace_spare_if_held();
         }
+
         let Some(spare) = &mut self.spare else {
-            (self.published, self.waiting) = (Vec::new(), Vec::new());
+            // A newer writer took over, so these ops will never be published.
+            self.replay_ops = Vec::new();
+            self.new_ops = Vec::new();
             return None;
         };
         let Some(tables) = Arc::get_mut(spare) else {
             return Some(PUBLISH_RETRY);
         };
-        self.published.drain(..).for_each(|op| tables.apply(op));
-        self.waiting.iter().for_each(|op| tables.apply(op.clone()));
-        std::mem::swap(&mut self.published, &mut self.waiting);
-        let (tables, mut retired) = (self.spare.take()?, None);
-        self.if_current(|| retired = Some(self.index.published.swap(tables)));
+
+        // Catch up with the published copy, then apply the new ops and keep them for replay on the other copy.
+        self.replay_ops.drain(..).for_each(|op| tables.apply(op));
+        self.new_ops.iter().for_each(|op| tables.apply(op.clone()));
+        std::mem::swap(&mut self.replay_ops, &mut self.new_ops);
+
+        let updated = self.spare.take()?;
+        let mut retired = None;
+        self.if_current(|| retired = Some(self.index.published.swap(updated)));
         self.spare = retired;
+
         None
     }
 
-    /// Runs `then` if no later replica ID has started, and prevents one from starting during this. `then` must not
-    /// block.
-    pub fn if_current(&self, then: impl FnOnce()) -> bool {
-        let current = self.index.replica_id.lock();
-        let is_current = *current == self.number;
+    /// If readers still hold the spare copy, leaves it to them and clones the published copy instead.
+    fn replace_spare_if_held(&mut self) {
+        let is_held = self
+            .spare
+            .as_ref()
+            .is_some_and(|spare| Arc::strong_count(spare) > 1);
+        if !is_held {
+            return;
+        }
+
+        let published = self.index.published.load();
+        let is_current_writer = published.version().replica_id == self.epoch;
+        self.spare = is_current_writer.then(|| Arc::new(Tables::clone(&published)));
+        self.replay_ops.clear();
+    }
+
+    /// Runs `action` and returns `true`, unless a newer writer has taken over. A lock prevents a takeover in the
+    /// meantime, so `action` must not block.
+    pub fn if_current(&self, action: impl FnOnce()) -> bool {
+        let current = self.index.writer_epoch.lock();
+        let is_current = *current == self.epoch;
         if is_current {
-            then();
+            action();
         }
         is_current
     }
@@ -304,6 +330,6 @@ impl IndexWriter {
     /// Returns the number of queued ops.
     #[must_use]
     pub fn waiting(&self) -> usize {
-        self.published.len() + self.waiting.len()
+        self.replay_ops.len() + self.new_ops.len()
     }
 }

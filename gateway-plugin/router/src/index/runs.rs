@@ -1,9 +1,10 @@
-//! The runs of the chain store as lookups need them: found by their first block, each with the workers that have its
-//! prefix.
+//! [`Runs`] is the index's prefix tree. A *run* is an unbranched sequence of block hashes, and records how many of its
+//! blocks each worker has.
 //!
-//! A chained hash identifies all blocks before it. A run is therefore found without its parent, and compared by one
-//! hash. If two chains have the same 64-bit hash at the same depth, a lookup can confuse them. The replica never does
-//! (P2).
+//! A prompt is a *chain* of block hashes, in which each hash also covers all earlier blocks. A run can therefore be
+//! found by its first hash without visiting its parent, and a prefix can be compared by its last hash alone. If two
+//! chains have the same 64-bit hash at the same depth, a lookup can confuse them. The replicated state cannot, because
+//! it identifies blocks by their path (P2).
 
 use covey_crdt::chain::Hashes;
 use covey_crdt::change::RunId;
@@ -16,17 +17,19 @@ use smallvec::SmallVec;
 use super::reuse::Path;
 use super::seats::Seat;
 
-/// Number of a keyspace, lane and kind of coverage.
+/// Identifies a *space*: one combination of keyspace, cache lane, and source (routed prompts or KV events).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(super) struct SpaceNo(pub(super) u32);
 
-/// Workers that have the same number of blocks from the start of a run: one word of a bitset of seats. Empty words are
-/// left out, so the size of a run does not depend on the size of the fleet.
+/// Up to 64 workers that have exactly the first `blocks` blocks of a run.
+///
+/// `bits` is one word of a bitset of [`Seat`]s, which are compact worker numbers. Empty words are not stored, so a
+/// run's size does not depend on the fleet size.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Reach {
     pub(super) space: SpaceNo,
     pub(super) blocks: u16,
-    /// Position of the word in the bitset.
+    /// The word's index in the bitset.
     pub(super) word: u16,
     pub(super) bits: u64,
 }
@@ -37,57 +40,56 @@ const _: () = assert!(RUN_BLOCKS_MAX <= u16::MAX as u32);
 #[derive(Clone, Debug)]
 pub(super) struct Run {
     hashes: Hashes,
-    /// A copy of the last hash. A lookup that matches the whole run reads none of its pages.
+    /// A copy of the last hash, so that a lookup that matches the whole run does not touch the memory behind `hashes`.
     last: BlockHash,
     /// Sorted by space, blocks and word.
     pub(super) reaches: SmallVec<[Reach; 2]>,
 }
 
 impl Run {
-    /// Returns the number of its blocks that `chain` starts with. The first one is equal.
+    /// Returns the length of the common prefix of this run and `chain`. Their first blocks must be equal.
     #[inline(always)]
-    pub(super) fn common(&self, chain: &[BlockHash]) -> usize {
+    pub(super) fn common_prefix_len(&self, chain: &[BlockHash]) -> usize {
         let len = self.hashes.len();
         if chain.get(len - 1) == Some(&self.last) {
             return len;
         }
-        let (mut least, mut most) = (1, len.min(chain.len()));
-        while least < most {
-            let middle = (least + most).div_ceil(2);
+
+        // Binary search works because equal hashes imply that all earlier blocks are equal too.
+        let mut low = 1;
+        let mut high = len.min(chain.len());
+        while low < high {
+            let middle = (low + high).div_ceil(2);
             if self.hashes[middle - 1] == chain[middle - 1] {
-                least = middle;
+                low = middle;
             } else {
-                most = middle - 1;
+                high = middle - 1;
             }
         }
-        least
+        low
     }
 
-    /// Changes the number of blocks that a worker has.
+    /// Records that the worker in `seat` now has the first `after` blocks of this run, instead of the first `before`.
     pub(super) fn set_reach(&mut self, space: SpaceNo, seat: Seat, before: u32, after: u32) {
-        let (word, bit) = (
-            u16::try_from(seat.0 / 64).expect("workers are bounded"),
-            1 << (seat.0 % 64),
-        );
-        let find = |reaches: &[Reach], blocks: u32| {
-            reaches.binary_search_by_key(&(space, blocks as u16, word), |reach| {
-                (reach.space, reach.blocks, reach.word)
-            })
-        };
-        if let Ok(nth) = find(&self.reaches, before) {
-            self.reaches[nth].bits &= !bit;
-            if self.reaches[nth].bits == 0 {
-                self.reaches.remove(nth);
+        let word = u16::try_from(seat.0 / 64).expect("workers are bounded");
+        let bit = 1 << (seat.0 % 64);
+
+        if let Ok(index) = self.find_reach(space, before as u16, word) {
+            self.reaches[index].bits &= !bit;
+            if self.reaches[index].bits == 0 {
+                self.reaches.remove(index);
             }
         }
+
         if after > 0 {
-            match find(&self.reaches, after) {
-                Ok(nth) => self.reaches[nth].bits |= bit,
-                Err(nth) => self.reaches.insert(
-                    nth,
+            let blocks = after as u16;
+            match self.find_reach(space, blocks, word) {
+                Ok(index) => self.reaches[index].bits |= bit,
+                Err(index) => self.reaches.insert(
+                    index,
                     Reach {
                         space,
-                        blocks: after as u16,
+                        blocks,
                         word,
                         bits: bit,
                     },
@@ -95,9 +97,18 @@ impl Run {
             }
         }
     }
+
+    /// Returns the index of the matching entry in `reaches`, or the index at which to insert it.
+    #[inline]
+    fn find_reach(&self, space: SpaceNo, blocks: u16, word: u16) -> Result<usize, usize> {
+        self.reaches
+            .binary_search_by_key(&(space, blocks, word), |reach| {
+                (reach.space, reach.blocks, reach.word)
+            })
+    }
 }
 
-/// The first block of a run.
+/// The hash table entry that maps a run's first block and its depth to the run.
 #[derive(Clone, Copy, Debug)]
 struct Head {
     hash: BlockHash,
@@ -105,7 +116,7 @@ struct Head {
     run: RunId,
 }
 
-/// All runs.
+/// All runs, indexed by ID and by first block.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Runs {
     runs: Vec<Option<Run>>,
@@ -113,7 +124,7 @@ pub(super) struct Runs {
 }
 
 impl Runs {
-    /// Returns the run that starts with the block of `chain` after `start` others.
+    /// Returns the run that begins at depth `start` with the block `chain[start]`.
     #[inline]
     pub(super) fn find(&self, chain: &[BlockHash], start: u32) -> Option<&Run> {
         self.runs[self.find_id(chain, start)?.0 as usize].as_ref()
@@ -130,11 +141,13 @@ impl Runs {
 
     /// Returns the runs that a chain follows, each with the depth at which the chain leaves it.
     pub(super) fn path(&self, chain: &[BlockHash]) -> Path {
-        let (mut path, mut depth) = (Path::new(), 0);
+        let mut path = Path::new();
+        let mut depth = 0;
+
         while let Some(id) = self.find_id(chain, depth)
             && let Some(run) = &self.runs[id.0 as usize]
         {
-            depth += run.common(&chain[depth as usize..]) as u32;
+            depth += run.common_prefix_len(&chain[depth as usize..]) as u32;
             path.push((id, depth));
         }
         path
@@ -146,14 +159,17 @@ impl Runs {
             .expect("only a stored run changes")
     }
 
-    /// Adds a run, or changes its length.
+    /// Adds a run that begins at depth `start`, or replaces the hashes of an existing run whose length changed.
     pub(super) fn set(&mut self, id: RunId, start: u32, hashes: Hashes) {
-        let (nth, last) = (id.0 as usize, hashes[hashes.len() - 1]);
-        if nth >= self.runs.len() {
-            self.runs.resize(nth + 1, None);
+        let index = id.0 as usize;
+        let last = hashes[hashes.len() - 1];
+        if index >= self.runs.len() {
+            self.runs.resize(index + 1, None);
         }
-        if let Some(run) = &mut self.runs[nth] {
-            (run.hashes, run.last) = (hashes, last);
+
+        if let Some(run) = &mut self.runs[index] {
+            run.hashes = hashes;
+            run.last = last;
         } else {
             let head = Head {
                 hash: hashes[0],
@@ -162,7 +178,7 @@ impl Runs {
             };
             self.heads
                 .insert_unique(mix(head.hash.0), head, |head| mix(head.hash.0));
-            self.runs[nth] = Some(Run {
+            self.runs[index] = Some(Run {
                 hashes,
                 last,
                 reaches: SmallVec::new(),
@@ -170,6 +186,7 @@ impl Runs {
         }
     }
 
+    /// Removes a run.
     pub(super) fn free(&mut self, id: RunId) {
         let run = self.runs[id.0 as usize]
             .take()

@@ -1,40 +1,40 @@
-//! [`Seats`]: small numbers for the workers of one keyspace.
+//! [`Seats`] assigns compact numbers, called *seats*, to the workers of one keyspace.
 //!
-//! The bitsets of the index contain seats, so the cost of a lookup depends on the workers of its keyspace and not on
-//! the fleet.
+//! The index's bitsets hold seats instead of fleet-wide worker numbers. The cost of a lookup therefore depends on how
+//! many workers serve the model, and not on the fleet size.
 
 use covey_crdt::table::Table;
 
 use crate::bits::Bits;
 use crate::fleet::WorkerNo;
 
-/// Number of a worker within a keyspace.
+/// A worker's number within one keyspace.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Seat(pub(super) u32);
 
-/// The seats of one keyspace. In fleets of up to [`Bits::INLINE`] workers, each seat is the number of its worker.
+/// A two-way map between workers and seats. In fleets of up to [`Bits::INLINE`] workers, it is the identity.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Seats {
     by_worker: Table<WorkerNo, Seat>,
     by_seat: Vec<Option<WorkerNo>>,
-    /// Number of workers whose seat is not their number.
+    /// The number of workers whose seat differs from their worker number.
     moved: usize,
 }
 
 impl Seats {
-    /// Returns the seat of a worker.
-    pub(super) fn of(&self, worker: WorkerNo) -> Option<Seat> {
+    /// Returns a worker's seat.
+    pub(super) fn get(&self, worker: WorkerNo) -> Option<Seat> {
         self.by_worker.get(&worker).copied()
     }
 
-    /// Returns the worker in a seat that is taken.
+    /// Returns the worker in `seat`, which must be occupied.
     #[inline]
     pub(super) fn worker(&self, seat: Seat) -> WorkerNo {
         self.by_seat[seat.0 as usize].expect("a seat with coverage is taken")
     }
 
-    /// Returns whether any seat differs from the number of its worker.
-    pub(super) const fn has_moved(&self) -> bool {
+    /// Returns whether any seat differs from its worker's number.
+    pub(super) const fn needs_translation(&self) -> bool {
         self.moved > 0
     }
 
@@ -42,27 +42,29 @@ impl Seats {
         self.by_worker.is_empty()
     }
 
-    /// Returns the seat of a worker. A new worker gets its own number if that is small and free, or else the lowest
-    /// free seat.
-    pub(super) fn take(&mut self, worker: WorkerNo) -> Seat {
-        if let Some(seat) = self.of(worker) {
+    /// Returns a worker's seat, assigning one if necessary. The worker's number is preferred if it is small and free,
+    /// because it needs no translation. Otherwise, the lowest free seat is used.
+    pub(super) fn assign(&mut self, worker: WorkerNo) -> Seat {
+        if let Some(seat) = self.get(worker) {
             return seat;
         }
+
         let is_free = |seat: &u32| self.by_seat.get(*seat as usize).is_none_or(Option::is_none);
-        let own = (worker.0 < Bits::INLINE).then_some(worker.0);
-        let mut candidates = own.into_iter().chain(0..=u32::MAX);
+        let preferred = (worker.0 < Bits::INLINE).then_some(worker.0);
+        let mut candidates = preferred.into_iter().chain(0..=u32::MAX);
         let seat = Seat(candidates.find(is_free).expect("workers are bounded"));
-        let at = seat.0 as usize;
-        if at >= self.by_seat.len() {
-            self.by_seat.resize(at + 1, None);
+
+        let index = seat.0 as usize;
+        if index >= self.by_seat.len() {
+            self.by_seat.resize(index + 1, None);
         }
-        self.by_seat[at] = Some(worker);
+        self.by_seat[index] = Some(worker);
         self.by_worker.insert(worker, seat);
         self.moved += usize::from(seat.0 != worker.0);
         seat
     }
 
-    /// Frees the seat of a worker.
+    /// Frees a worker's seat.
     pub(super) fn free(&mut self, worker: WorkerNo) {
         if let Some(seat) = self.by_worker.remove(&worker) {
             self.by_seat[seat.0 as usize] = None;

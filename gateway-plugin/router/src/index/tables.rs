@@ -1,7 +1,14 @@
-//! [`Tables`]: one version of the index.
+//! [`Tables`] is one copy of the prefix index. A published copy never changes, so lookups are consistent (I8).
 //!
-//! Placed and stored coverage are looked up together or separately. Workers with several groups or tiers have their
-//! stored coverage in `reuse` instead. Upholds I8: a published version does not change.
+//! - *Coverage* is the knowledge of which blocks a worker has. It is *placed* if inferred from routed prompts, and
+//!   *stored* if reported by KV events.
+//! - A *keyspace* is a set of comparable block hashes, for one model and block size. Each of its workers has a *seat*,
+//!   a compact number for use in bitsets.
+//! - A *lane* is one independently evicted cache of a worker.
+//! - A *space* is one kind of coverage in one keyspace and lane, and a *holder* is one worker in a space.
+//! - A *run* is an unbranched stretch of the prefix tree.
+//!
+//! The stored coverage of workers with several lanes is kept separately, in the `reuse` module.
 
 mod entries;
 
@@ -16,7 +23,7 @@ use covey_crdt::lane::LaneId;
 use covey_mesh::input::{Load, Register};
 use smallvec::SmallVec;
 
-use self::entries::{Ages, Holder, Known, Members, Space};
+use self::entries::{Ages, Holder, Members, Space, WorkerEntry};
 use super::op::Op;
 use super::overlap::{Overlap, Version};
 use super::pending::Pending;
@@ -27,7 +34,7 @@ use super::walk::{keep_deepest, walk};
 use crate::bits::Bits;
 use crate::fleet::{Worker, WorkerNo};
 
-/// A version of the index.
+/// One copy of the index. Its vectors are slabs, in which `None` marks a free slot.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Tables {
     version: Version,
@@ -35,8 +42,9 @@ pub(super) struct Tables {
     members: Vec<Option<Members>>,
     spaces: Vec<Option<Space>>,
     holders: Vec<Option<Holder>>,
-    workers: Vec<Option<Known>>,
-    /// The records of removed workers. The replica keeps thousands, so they must not keep a [`Worker`] alive (I9).
+    workers: Vec<Option<WorkerEntry>>,
+    /// The records of removed workers. There can be thousands, so they must not keep a [`Worker`] alive (I9: memory is
+    /// bounded).
     tombstones: BTreeMap<WorkerId, Arc<WorkerView>>,
     lanes: Lanes,
     pub(super) pending: Pending,
@@ -45,11 +53,11 @@ pub(super) struct Tables {
 }
 
 impl Tables {
-    /// Creates an empty version for a new replica ID.
-    pub(super) fn new(replica_id: u64) -> Self {
+    /// Creates an empty index for the writer with the given epoch.
+    pub(super) fn new(writer_epoch: u64) -> Self {
         Self {
             version: Version {
-                replica_id,
+                replica_id: writer_epoch,
                 changes: 0,
             },
             ..Self::default()
@@ -60,7 +68,8 @@ impl Tables {
         self.version
     }
 
-    /// Returns the workers that have a prefix of `chain`, by one kind of coverage or by the deeper of both.
+    /// Returns the workers that have a prefix of `chain`. `only` restricts the lookup to one kind of coverage. Without
+    /// it, each worker gets the longer of its two prefixes.
     pub(super) fn lookup(
         &self,
         only: Option<Coverage>,
@@ -76,7 +85,7 @@ impl Tables {
         }
     }
 
-    /// Looks a prompt up in the stored coverage of all workers.
+    /// Starts a cache hit prediction that uses the stored coverage of all workers.
     pub(super) fn reuse(
         &self,
         keyspace: &Arc<Keyspace>,
@@ -95,8 +104,10 @@ impl Tables {
         )
     }
 
-    /// Returns the steps of placed and stored coverage. If it were inlined, a prompt without coverage would pay for its
-    /// stack frame.
+    /// Completes a [`Self::lookup`] whose first block matched the run `first`. Walks the prefix tree once per relevant
+    /// space, and merges the results.
+    ///
+    /// This is never inlined, so that a lookup without any match does not pay for the large stack frame.
     #[inline(never)]
     fn follow(
         &self,
@@ -114,59 +125,66 @@ impl Tables {
             is_partly_hidden,
             ..
         } = &mut overlap;
-        let mut found = None;
-        // Only spaces with the first block can have a prefix, so other keyspaces cost nothing.
-        for reaches in first.reaches.chunk_by(|a, b| a.space == b.space) {
-            let no = reaches[0].space;
-            let Some(space) = self.spaces[no.0 as usize]
-                .as_ref()
-                .filter(|space| space.is_read() && only.is_none_or(|only| only == space.coverage))
-            else {
+
+        let mut matched = None;
+        // Only spaces that have the first block can match, so unrelated keyspaces cost nothing.
+        for reaches in first
+            .reaches
+            .chunk_by(|reach, next| reach.space == next.space)
+        {
+            let space_no = reaches[0].space;
+            let Some(space) = self.spaces[space_no.0 as usize].as_ref().filter(|space| {
+                space.is_searched() && only.is_none_or(|only| only == space.coverage)
+            }) else {
                 continue;
             };
             let members = self.members[space.members].as_ref();
             let Some(members) = members.filter(|members| members.keyspace == *keyspace) else {
                 continue;
             };
+
+            // A walk yields the shortest prefix first, but the result lists the longest first.
             let is_first = steps.is_empty();
-            walk(&self.runs, first, no, &space.seats, chain, steps);
+            walk(&self.runs, first, space_no, &space.seats, chain, steps);
             if is_first {
                 steps.reverse();
             } else {
                 keep_deepest(steps);
             }
-            found = Some(members);
+            matched = Some(members);
         }
-        if let Some(Members { seats, hidden, .. }) = found {
+
+        // Leave out removed workers, and translate seats into worker numbers.
+        if let Some(Members { seats, hidden, .. }) = matched {
             if !hidden.is_empty() {
                 steps.retain_mut(|step| {
-                    let before = step.len();
-                    let has_any = step.subtract(hidden);
-                    *is_partly_hidden |= !has_any || step.len() < before;
-                    has_any
+                    let count_before = step.len();
+                    let has_workers = step.subtract(hidden);
+                    *is_partly_hidden |= !has_workers || step.len() < count_before;
+                    has_workers
                 });
             }
-            if seats.has_moved() {
+            if seats.needs_translation() {
                 steps.iter_mut().for_each(|step| step.resolve(seats));
             }
         }
         overlap
     }
 
-    /// Returns the feed of a worker.
+    /// Returns the state of a worker's KV event feed.
     pub(super) fn feed(&self, worker: WorkerNo) -> Option<&FeedView> {
-        self.known(worker)?.feed.as_deref()
+        self.worker_entry(worker)?.feed.as_deref()
     }
 
-    /// Returns the ID of a worker.
+    /// Returns a worker's ID.
     pub(super) fn id(&self, worker: WorkerNo) -> Option<&WorkerId> {
-        self.known(worker).map(|known| known.worker.id())
+        self.worker_entry(worker).map(|entry| entry.worker.id())
     }
 
-    /// Returns all records, also tombstones.
+    /// Returns the records of all workers, including removed ones.
     pub(super) fn views(&self) -> impl Iterator<Item = &WorkerView> {
-        let known = self.workers.iter().flatten();
-        let views = known.filter_map(|known| known.view.as_ref());
+        let entry = self.workers.iter().flatten();
+        let views = entry.filter_map(|entry| entry.view.as_ref());
         views.chain(self.tombstones.values()).map(Arc::as_ref)
     }
 
@@ -175,39 +193,41 @@ impl Tables {
         self.tombstones.get(worker).map(Arc::as_ref)
     }
 
-    /// Returns the record of a worker, unless it is removed.
+    /// Returns a worker's record, unless the worker was removed.
     pub(super) fn view(&self, worker: WorkerNo) -> Option<&WorkerView> {
-        self.known(worker)?.view.as_deref()
+        self.worker_entry(worker)?.view.as_deref()
     }
 
-    /// Returns the load of all other live gateways at a worker.
-    pub(super) fn others(&self, worker: WorkerNo) -> Load {
-        self.known(worker)
-            .map_or_else(Load::default, |known| known.others)
+    /// Returns the total load that the other live gateways put on a worker.
+    pub(super) fn peer_load(&self, worker: WorkerNo) -> Load {
+        self.worker_entry(worker)
+            .map_or_else(Load::default, |entry| entry.peer_load)
     }
 
+    /// Returns the age profile of a worker's blocks in `keyspace`, and that keyspace's reuse statistics.
     pub(super) fn ages(
         &self,
         worker: WorkerNo,
         keyspace: &Arc<Keyspace>,
     ) -> Option<(&AgeProfile, &ReuseAges)> {
-        self.known(worker)?.ages.iter().find_map(|ages| {
+        self.worker_entry(worker)?.ages.iter().find_map(|ages| {
             let members = self.members[ages.members].as_ref()?;
             (members.keyspace == *keyspace).then(|| (&*ages.profile, &members.reuse_ages))
         })
     }
 
+    /// Returns the age profile of a worker's blocks in each keyspace.
     pub(super) fn profiles(
         &self,
         worker: WorkerNo,
     ) -> impl Iterator<Item = (&Keyspace, &AgeProfile)> {
-        let all = self.known(worker).into_iter().flat_map(|known| &known.ages);
-        all.filter_map(|ages| {
-            Some((
-                &*self.members[ages.members].as_ref()?.keyspace,
-                &*ages.profile,
-            ))
-        })
+        self.worker_entry(worker)
+            .into_iter()
+            .flat_map(|entry| &entry.ages)
+            .filter_map(|ages| {
+                let members = self.members[ages.members].as_ref()?;
+                Some((&*members.keyspace, &*ages.profile))
+            })
     }
 
     /// Returns the numbers of runs and holders.
@@ -215,11 +235,14 @@ impl Tables {
         (self.runs.len(), self.holders.iter().flatten().count())
     }
 
+    /// Applies one update and advances the version.
     pub(super) fn apply(&mut self, op: Op) {
         self.version.changes += 1;
+
         match op {
             Op::Run { run, start, hashes } => self.runs.set(run, start, hashes),
             Op::RunFreed { run } => self.runs.free(run),
+
             Op::Holder {
                 slot,
                 worker,
@@ -227,16 +250,18 @@ impl Tables {
                 lane,
                 coverage,
             } => {
-                self.holder(slot.0 as usize, &worker, &keyspace, lane, coverage);
+                self.add_holder(slot.0 as usize, &worker, &keyspace, lane, coverage);
             }
             Op::Feed { worker, feed } => {
-                self.known_mut(&worker).feed = feed;
+                self.worker_entry_mut(&worker).feed = feed;
                 self.forget_unused(worker.no());
             }
             Op::HolderFreed { slot } => {
                 self.set_ages(self.holder_in(slot), None);
-                self.holder_freed(slot.0 as usize);
+                self.remove_holder(slot.0 as usize);
             }
+
+            // Changes to a holder's cached blocks.
             Op::Reach {
                 slot,
                 run,
@@ -260,22 +285,26 @@ impl Tables {
                 self.lanes
                     .set(worker, lane, run, run_start, depths, is_held);
             }
+
+            // Changes to a worker.
             Op::Layout { worker, layout } => self.lanes.set_layout(worker.no(), layout),
             Op::Worker { worker, view } => {
                 self.tombstones.remove(worker.id());
                 self.set_hidden(worker.no(), false);
-                self.known_mut(&worker).view = Some(view);
+                self.worker_entry_mut(&worker).view = Some(view);
             }
             Op::WorkerGone {
                 id,
                 worker,
                 tombstone,
-            } => self.worker_gone(id, worker.as_ref(), tombstone),
+            } => self.remove_worker(id, worker.as_ref(), tombstone),
+
+            // Soft state from the other gateways.
             Op::Load {
                 replica_id,
                 worker,
                 load,
-            } => self.load(replica_id, &worker, load),
+            } => self.set_peer_load(replica_id, &worker, load),
             Op::Pending {
                 replica_id,
                 worker,
@@ -288,7 +317,8 @@ impl Tables {
         }
     }
 
-    fn worker_gone(
+    /// Hides a removed worker from lookups. Stores its `tombstone`, or drops the stored one if that is `None`.
+    fn remove_worker(
         &mut self,
         id: WorkerId,
         worker: Option<&Arc<Worker>>,
@@ -298,19 +328,22 @@ impl Tables {
             Some(tombstone) => self.tombstones.insert(id, tombstone),
             None => self.tombstones.remove(&id),
         };
+
         if let Some(worker) = worker {
-            self.known_mut(worker).view = None;
+            self.worker_entry_mut(worker).view = None;
             self.set_hidden(worker.no(), true);
             self.forget_unused(worker.no());
         }
     }
 
+    /// Stores a peer's register value. An empty value removes the register.
     fn set_register(&mut self, replica_id: ReplicaId, Register { name, value }: Register) {
         let values = self.registers.entry(name.to_string()).or_default();
         if !value.is_empty() {
             values.insert(replica_id, value);
             return;
         }
+
         values.remove(&replica_id);
         if values.is_empty() {
             self.registers.remove(name.as_str());
@@ -322,7 +355,8 @@ impl Tables {
         holder.expect("only a live holder has coverage")
     }
 
-    fn holder(
+    /// Adds a holder in `slot`, and creates its keyspace entry, seat and space if they do not exist yet.
+    fn add_holder(
         &mut self,
         slot: usize,
         worker: &Arc<Worker>,
@@ -330,8 +364,9 @@ impl Tables {
         lane: LaneId,
         coverage: Coverage,
     ) {
+        // A worker stays hidden from lookups until its record arrives.
         let is_hidden = self.view(worker.no()).is_none();
-        let (members_at, members) = find_or_insert(
+        let (members_index, members) = find_or_insert(
             &mut self.members,
             |members| members.keyspace == *keyspace,
             || Members {
@@ -341,86 +376,98 @@ impl Tables {
                 reuse_ages: ReuseAges::NONE,
             },
         );
-        let seat = Arc::make_mut(&mut members.seats).take(worker.no());
+        let seat = Arc::make_mut(&mut members.seats).assign(worker.no());
         if is_hidden {
             members.hidden.insert(seat.0);
         }
-        let (space_at, space) = find_or_insert(
+
+        let (space_index, space) = find_or_insert(
             &mut self.spaces,
-            |space| (space.members, space.lane, space.coverage) == (members_at, lane, coverage),
+            |space| (space.members, space.lane, space.coverage) == (members_index, lane, coverage),
             || Space {
-                members: members_at,
+                members: members_index,
                 lane,
                 coverage,
                 seats: Bits::default(),
             },
         );
         space.seats.insert(seat.0);
-        let space = SpaceNo(u32::try_from(space_at).expect("keyspaces are bounded"));
-        self.known_mut(worker).holders += 1;
+        let space = SpaceNo(u32::try_from(space_index).expect("keyspaces are bounded"));
+
+        self.worker_entry_mut(worker).holders += 1;
         if slot >= self.holders.len() {
             self.holders.resize(slot + 1, None);
         }
-        let before = self.holders[slot].replace(Holder {
+        let previous = self.holders[slot].replace(Holder {
             worker: worker.no(),
             lane,
             seat,
             space,
         });
         assert!(
-            before.is_none(),
+            previous.is_none(),
             "a holder slot is reused only after it was freed"
         );
     }
 
-    fn holder_freed(&mut self, slot: usize) {
+    /// Removes the holder in `slot`, along with any space, seat or worker entry that only this holder used.
+    fn remove_holder(&mut self, slot: usize) {
         let holder = self
             .holders
             .get_mut(slot)
             .and_then(Option::take)
             .expect("a holder is freed once, after it was made");
+
         let space = &mut self.spaces[holder.space.0 as usize];
         let entry = space
             .as_mut()
             .expect("a holder's space exists as long as the holder");
-        let members_at = entry.members;
+        let members_index = entry.members;
         entry.seats.remove(holder.seat.0);
         if entry.seats.is_empty() {
             *space = None;
         }
-        self.free_unused_seat(members_at, holder);
-        let known = self.workers[holder.worker.0 as usize]
+        self.free_unused_seat(members_index, holder);
+
+        let entry = self.workers[holder.worker.0 as usize]
             .as_mut()
             .expect("a holder's worker is known");
-        known.holders -= 1;
+        entry.holders -= 1;
         self.forget_unused(holder.worker);
     }
 
-    /// Replaces or removes the profile of a holder.
+    /// Replaces or removes the age profile of a holder's blocks, and updates the keyspace's reuse statistics. Only
+    /// placed coverage has ages.
     fn set_ages(&mut self, holder: Holder, profile: Option<Arc<AgeProfile>>) {
         let space = self.spaces[holder.space.0 as usize].as_ref();
-        let Some(&Space { members, .. }) = space.filter(|it| it.coverage == Coverage::Placed)
+        let Some(&Space { members, .. }) = space.filter(|space| space.coverage == Coverage::Placed)
         else {
             return;
         };
-        let known = self.workers[holder.worker.0 as usize].as_mut();
-        let ages = &mut known.expect("a holder's worker is known").ages;
+
+        let entry = self.workers[holder.worker.0 as usize].as_mut();
+        let ages = &mut entry.expect("a holder's worker is known").ages;
         ages.retain(|ages| ages.members != members);
-        if let (Some(profile), Some(all)) = (profile, &mut self.members[members]) {
-            all.reuse_ages.record(&profile);
+
+        if let Some(profile) = profile
+            && let Some(keyspace_members) = &mut self.members[members]
+        {
+            keyspace_members.reuse_ages.record(&profile);
             ages.push(Ages { members, profile });
         }
     }
 
-    fn load(&mut self, replica_id: ReplicaId, worker: &Arc<Worker>, load: Load) {
-        let known = self.known_mut(worker);
+    /// Sets the load that one peer puts on a worker, and recomputes the total over all peers.
+    fn set_peer_load(&mut self, replica_id: ReplicaId, worker: &Arc<Worker>, load: Load) {
+        let entry = self.worker_entry_mut(worker);
         if load == Load::default() {
-            known.registers.remove(&replica_id);
+            entry.load_by_peer.remove(&replica_id);
         } else {
-            known.registers.insert(replica_id, load);
+            entry.load_by_peer.insert(replica_id, load);
         }
-        known.others = known
-            .registers
+
+        entry.peer_load = entry
+            .load_by_peer
             .values()
             .copied()
             .fold(Load::default(), Load::plus);
@@ -428,12 +475,14 @@ impl Tables {
     }
 
     /// Frees the seat of a former holder, unless its worker has other coverage in the keyspace.
-    fn free_unused_seat(&mut self, members_at: usize, holder: Holder) {
+    fn free_unused_seat(&mut self, members_index: usize, holder: Holder) {
         let mut spaces = self.spaces.iter().flatten();
-        if spaces.any(|space| space.members == members_at && space.seats.contains(holder.seat.0)) {
+        if spaces.any(|space| space.members == members_index && space.seats.contains(holder.seat.0))
+        {
             return;
         }
-        let slot = &mut self.members[members_at];
+
+        let slot = &mut self.members[members_index];
         let members = slot
             .as_mut()
             .expect("a holder's keyspace exists as long as the holder");
@@ -444,9 +493,10 @@ impl Tables {
         }
     }
 
+    /// Hides a worker from lookups in all keyspaces, or makes it visible again.
     fn set_hidden(&mut self, worker: WorkerNo, is_hidden: bool) {
         for members in self.members.iter_mut().flatten() {
-            match members.seats.of(worker) {
+            match members.seats.get(worker) {
                 Some(seat) if is_hidden => members.hidden.insert(seat.0),
                 Some(seat) => members.hidden.remove(seat.0),
                 None => {}
@@ -454,37 +504,38 @@ impl Tables {
         }
     }
 
-    fn known(&self, worker: WorkerNo) -> Option<&Known> {
+    fn worker_entry(&self, worker: WorkerNo) -> Option<&WorkerEntry> {
         self.workers.get(worker.0 as usize)?.as_ref()
     }
 
-    fn known_mut(&mut self, worker: &Arc<Worker>) -> &mut Known {
-        let at = worker.no().0 as usize;
-        if at >= self.workers.len() {
-            self.workers.resize(at + 1, None);
+    /// Returns a worker's entry, creating an empty one if necessary.
+    fn worker_entry_mut(&mut self, worker: &Arc<Worker>) -> &mut WorkerEntry {
+        let index = worker.no().0 as usize;
+        if index >= self.workers.len() {
+            self.workers.resize(index + 1, None);
         }
-        self.workers[at].get_or_insert_with(|| Known {
+
+        self.workers[index].get_or_insert_with(|| WorkerEntry {
             worker: Arc::clone(worker),
             holders: 0,
             view: None,
             feed: None,
-            registers: BTreeMap::new(),
-            others: Load::default(),
+            load_by_peer: BTreeMap::new(),
+            peer_load: Load::default(),
             ages: SmallVec::new(),
         })
     }
 
+    /// Drops a worker's entry if it is empty, which releases the index's reference to the [`Worker`].
     fn forget_unused(&mut self, worker: WorkerNo) {
         let slot = &mut self.workers[worker.0 as usize];
-        if slot.as_ref().is_some_and(|k| {
-            k.holders == 0 && k.view.is_none() && k.feed.is_none() && k.registers.is_empty()
-        }) {
+        if slot.as_ref().is_some_and(WorkerEntry::is_empty) {
             *slot = None;
         }
     }
 }
 
-/// Returns the matching entry with its position. If there is none, a new one takes the first free slot.
+/// Returns the index of the matching entry, and the entry. If none matches, creates one in the first free slot.
 fn find_or_insert<T>(
     slots: &mut Vec<Option<T>>,
     matches: impl Fn(&T) -> bool,
@@ -493,11 +544,12 @@ fn find_or_insert<T>(
     let found = slots
         .iter()
         .position(|slot| slot.as_ref().is_some_and(&matches));
-    let at = found
+    let index = found
         .or_else(|| slots.iter().position(Option::is_none))
         .unwrap_or(slots.len());
-    if at == slots.len() {
+
+    if index == slots.len() {
         slots.push(None);
     }
-    (at, slots[at].get_or_insert_with(new))
+    (index, slots[index].get_or_insert_with(new))
 }

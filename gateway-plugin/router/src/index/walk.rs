@@ -1,7 +1,9 @@
-//! A lookup of one kind of coverage. It follows the runs from the root and removes workers that do not have the next
-//! blocks.
+//! Walks the prefix tree to find the longest cached prefix of a prompt at every worker.
 //!
-//! Workers are handled 64 at a time, by their seats.
+//! The tree consists of *runs*, which are unbranched sequences of blocks. A run's *reaches* say how many of its blocks
+//! each worker has. The walk starts with all workers as candidates, and drops each one at its first missing block.
+//! Workers that drop out at the same depth form a [`Step`]. Candidates are kept in a bitset, so they are processed 64
+//! at a time.
 
 use covey_crdt::hash::BlockHash;
 
@@ -9,8 +11,10 @@ use super::overlap::{Step, Steps};
 use super::runs::{Run, Runs, SpaceNo};
 use crate::bits::Bits;
 
-/// Appends the depths of those of `workers` that have a prefix of `chain` in a space, shallowest first. `first` is the
-/// run at which it starts.
+/// Appends to `steps` how many leading blocks of `chain` each of `workers` has, shortest prefix first. Workers without
+/// any block are omitted.
+///
+/// `first` is the run that matches the start of `chain`. Only reaches that belong to `space` are considered.
 pub(super) fn walk(
     runs: &Runs,
     first: &Run,
@@ -19,54 +23,72 @@ pub(super) fn walk(
     chain: &[BlockHash],
     steps: &mut Steps,
 ) {
-    // `alive`: the workers that have all blocks up to `depth`.
-    let (mut alive, mut depth, mut next) = (workers.clone(), 0, Some(first));
-    while let Some(run) = next {
-        let common = run.common(&chain[depth as usize..]) as u32;
-        let (mut passed, first_inside) = (alive.emptied(), steps.len());
-        let (stopped, passing) = (alive.words_mut(), passed.words_mut());
+    // The workers that have all blocks up to `depth`.
+    let mut candidates = workers.clone();
+    let mut depth = 0;
+    let mut next_run = Some(first);
+
+    while let Some(run) = next_run {
+        let matched_blocks = run.common_prefix_len(&chain[depth as usize..]) as u32;
+        let mut survivors = candidates.empty_like();
+        let first_new_step = steps.len();
+
+        // A candidate with blocks in this run either has all matching blocks and survives, or drops out partway.
+        let candidate_words = candidates.words_mut();
+        let survivor_words = survivors.words_mut();
         for reach in run.reaches.iter().filter(|reach| reach.space == space) {
-            let (word, blocks) = (usize::from(reach.word), u32::from(reach.blocks));
-            let bits = stopped[word] & reach.bits;
-            stopped[word] &= !bits;
-            if blocks >= common {
-                passing[word] |= bits;
+            let word = usize::from(reach.word);
+            let blocks = u32::from(reach.blocks);
+            let bits = candidate_words[word] & reach.bits;
+            candidate_words[word] &= !bits;
+
+            if blocks >= matched_blocks {
+                survivor_words[word] |= bits;
             } else if bits != 0 {
                 match steps.last_mut().filter(|last| last.depth == depth + blocks) {
                     Some(last) => last.insert_word(word, bits),
-                    None => steps.push(Step::of_word(depth + blocks, word, bits)),
+                    None => steps.push(Step::from_word(depth + blocks, word, bits)),
                 }
             }
         }
-        // The workers that are left have no block of this run.
-        if depth > 0 && !alive.is_empty() {
-            steps.insert(first_inside, Step::of(depth, alive));
+
+        // The remaining candidates have no block in this run, so their prefix ends before it.
+        if depth > 0 && !candidates.is_empty() {
+            steps.insert(first_new_step, Step::new(depth, candidates));
         }
-        if passed.is_empty() {
+        if survivors.is_empty() {
             return;
         }
-        (alive, depth) = (passed, depth + common);
-        next = runs.find(chain, depth);
+
+        candidates = survivors;
+        depth += matched_blocks;
+        next_run = runs.find(chain, depth);
     }
-    steps.push(Step::of(depth, alive));
+
+    steps.push(Step::new(depth, candidates));
 }
 
-/// Combines the steps of several walks: each worker keeps its largest depth. The result is deepest first.
+/// Merges the steps of several walks, so that each worker appears once, at its greatest depth. The result is sorted
+/// deepest first.
 pub(super) fn keep_deepest(steps: &mut Steps) {
     steps.sort_by_key(|step| std::cmp::Reverse(step.depth));
+
+    // Merge steps of equal depth.
     steps.dedup_by(|step, kept| {
-        let is_equal = step.depth == kept.depth;
-        if is_equal {
+        let is_same_depth = step.depth == kept.depth;
+        if is_same_depth {
             step.words()
                 .for_each(|(word, bits)| kept.insert_word(word, bits));
         }
-        is_equal
+        is_same_depth
     });
-    let mut done = Bits::default();
+
+    // Remove the workers that already appear in a deeper step.
+    let mut seen = Bits::default();
     steps.retain_mut(|step| {
-        let has_any = step.subtract(&done);
+        let has_workers = step.subtract(&seen);
         step.words()
-            .for_each(|(word, bits)| done.insert_word(word, bits));
-        has_any
+            .for_each(|(word, bits)| seen.insert_word(word, bits));
+        has_workers
     });
 }

@@ -19,7 +19,9 @@ use super::mesh_link::MeshLink;
 use super::reserve::Reserve;
 use crate::clock::{Clock, Now, micros};
 use crate::config::Config;
-use crate::fleet::{Model, Needs, Offer, Pool, Room, Roster, Turns, Worker, WorkerNo, eligibility};
+use crate::fleet::{
+    Aging, Headroom, Model, Needs, Offer, Pool, Roster, Worker, WorkerNo, eligibility,
+};
 use crate::index::Reading;
 use crate::registers::Topic;
 use crate::shares::Limit;
@@ -134,20 +136,22 @@ impl Admission<'_> {
         has_slot: bool,
         clock: &Clock,
     ) -> Gate {
-        let (state, client, now_us) = (&self.pool.state, request.client, clock.now_us());
-        state.is_shared.store(!client.is_alone, Ordering::Relaxed);
+        let (state, tenant, now_us) = (&self.pool.state, request.client, clock.now_us());
+        state
+            .is_multi_tenant
+            .store(!tenant.is_alone, Ordering::Relaxed);
         let leads = !state.queue.is_awaited()
-            || (!client.is_alone
+            || (!tenant.is_alone
                 && state.queue.would_lead(
-                    client,
+                    tenant,
                     request.priority,
-                    self.reserve.work(client.id, now_us),
-                    Now::of(clock),
+                    self.reserve.work(tenant.id, now_us),
+                    Now::from_clock(clock),
                 ));
 
         let standing = match leads {
             false => Standing::Behind,
-            true if self.reserve.is_light(client, now_us) => Standing::Light,
+            true if self.reserve.is_light(tenant, now_us) => Standing::Light,
             true => Standing::First,
         };
         Gate::Arrival {
@@ -157,29 +161,31 @@ impl Admission<'_> {
     }
 
     /// Returns whether a warm conversation with these tokens has to give its room to another key.
-    pub(super) fn displaces(
+    pub(super) fn preempts(
         self,
-        client: Client,
+        tenant: Client,
         tokens: u64,
         horizon_us: u64,
         clock: &Clock,
     ) -> bool {
         let queue = &self.pool.state.queue;
-        !client.is_alone && queue.is_awaited() && {
+        !tenant.is_alone && queue.is_awaited() && {
             // Its room becomes free only after the horizon.
             let still_us = horizon_us
                 .max((self.turn_us_per_token(self.pool.workers().len()) * tokens as f64) as u64);
-            queue.displaces(
-                client,
-                self.reserve.work(client.id, clock.now_us()),
+            queue.preempts(
+                tenant,
+                self.reserve.work(tenant.id, clock.now_us()),
                 still_us,
-                Now::of(clock),
+                Now::from_clock(clock),
             )
         }
     }
 
     fn turn_us_per_token(self, workers: usize) -> f64 {
-        (self.pool.tuning.turn_share * self.pool.state.pace.tokens_per_us() * workers as f64)
+        (self.pool.tuning.turn_share
+            * self.pool.state.prefill_rate.tokens_per_us()
+            * workers as f64)
             .recip()
     }
 
@@ -220,16 +226,19 @@ impl Admission<'_> {
         state
             .working_set
             .conclude(&self.pool.tuning, state.queue.is_room_awaited(), || {
-                Some(1e6 * self.mean_cache_tokens(&reading)? / state.pace.least_tokens_per_s())
+                Some(
+                    1e6 * self.mean_cache_tokens(&reading)?
+                        / state.prefill_rate.least_tokens_per_s(),
+                )
             });
         if self.pool.waiting() > 0 {
             self.offer(&reading, config, now);
         }
-        // Peers get the new ranks before the next offer uses them.
-        if self.pool.waiting() > 0 && state.is_shared.load(Ordering::Relaxed) {
+        // Peers get the new virtual times before the next offer uses them.
+        if self.pool.waiting() > 0 && state.is_multi_tenant.load(Ordering::Relaxed) {
             state
                 .queue
-                .update_ranks(|client| self.reserve.work(client, now.us), now);
+                .update_virtual_times(|tenant| self.reserve.work(tenant, now.us), now);
         }
         if state.queue.publish(&state.working_set, now) {
             self.link
@@ -276,7 +285,7 @@ impl Admission<'_> {
     /// Returns the working set as a share of the caches; `None` if they are not protected.
     pub(super) fn working_set_share(self, now_us: u64) -> Option<f64> {
         let reading = self.link.reading();
-        let caches = Caches::of(self.pool, &reading, self.link.view(), now_us)?;
+        let caches = Caches::new(self.pool, &reading, self.link.view(), now_us)?;
         let all = self
             .eligible(self.pool.cache_role, &reading, now_us)
             .filter_map(|worker| caches.at(worker));
@@ -294,7 +303,7 @@ impl Admission<'_> {
                 .iter()
                 .any(|model| model.has_admission && model.pool().name() == self.pool.name())
         };
-        let caches = Caches::of(self.pool, reading, self.link.view(), now_us)
+        let caches = Caches::new(self.pool, reading, self.link.view(), now_us)
             .filter(|_| !self.link.is_stale() && is_on());
         let room_at = |worker: &Arc<Worker>| {
             let tokens = caches
@@ -318,8 +327,8 @@ impl Admission<'_> {
         }
         let is_in_scope = &|scope, worker| self.roster.models().is_in_scope(scope, worker);
         queue.release(|scope| rooms.iter().any(|room| is_in_scope(scope, room.worker)));
-        let turns = Turns {
-            after_us: patience_us(config),
+        let turns = Aging {
+            after_us: starvation_limit_us(config),
             us_per_token: self.turn_us_per_token(rooms.len()),
         };
         queue.admit(
@@ -332,8 +341,8 @@ impl Admission<'_> {
         );
     }
 
-    fn room(self, worker: &Worker, reading: &Reading, tokens: i64, now_us: u64) -> Room {
-        Room {
+    fn room(self, worker: &Worker, reading: &Reading, tokens: i64, now_us: u64) -> Headroom {
+        Headroom {
             tokens,
             id_hash: worker.id_hash(),
             worker: worker.no(),
@@ -353,7 +362,7 @@ impl Admission<'_> {
             worker.own_load().requests,
             self.link.view(),
         );
-        let is_shared = self.pool.state.is_shared.load(Ordering::Relaxed);
+        let is_shared = self.pool.state.is_multi_tenant.load(Ordering::Relaxed);
         let free_with = |sent| {
             let requests = slots.competing(sent);
             let free = slots.free(requests, now_us);
@@ -363,7 +372,7 @@ impl Admission<'_> {
                 } else {
                     worker.load.unreserved(requests)
                 };
-                free.min(unreserved).min(slots.free_fairly(
+                free.min(unreserved).min(slots.free_under_limit(
                     requests,
                     standing > Standing::Behind,
                     now_us,
@@ -413,7 +422,7 @@ impl Admission<'_> {
 }
 
 /// Returns the rooms of prefill workers with the slots of the decode workers, because a request needs both.
-fn with_slots_of(mut prefill: Vec<Room>, decode: Vec<Room>) -> Vec<Room> {
+fn with_slots_of(mut prefill: Vec<Headroom>, decode: Vec<Headroom>) -> Vec<Headroom> {
     if prefill.is_empty() {
         return decode;
     }
@@ -431,17 +440,17 @@ fn with_slots_of(mut prefill: Vec<Room>, decode: Vec<Room>) -> Vec<Room> {
 }
 
 /// Returns the time for which warm requests can keep a cold one waiting, in microseconds.
-pub(super) fn patience_us(config: &Config) -> u64 {
+pub(super) fn starvation_limit_us(config: &Config) -> u64 {
     micros(config.queue_timeout / 4)
 }
 
 /// Returns the number of requests that can wait for one pool.
-pub(super) fn places(roster: &Roster, config: &Config, client: Client) -> Limit {
+pub(super) fn places(roster: &Roster, config: &Config, tenant: Client) -> Limit {
     // An overloaded pool must leave room for the requests of the others.
     let parts = roster.models().pools().len().clamp(1, 2);
     Limit {
         amount: config.waiting_max.div_ceil(parts) as u64,
-        is_shared: !client.is_alone,
+        is_shared: !tenant.is_alone,
     }
 }
 

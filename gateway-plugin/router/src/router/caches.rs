@@ -43,7 +43,7 @@ pub(super) struct Cache {
 
 impl<'a> Caches<'a> {
     /// Returns `None` if the pool's caches are not protected.
-    pub(super) fn of(
+    pub(super) fn new(
         pool: &'a Pool,
         reading: &'a Reading,
         view: &View,

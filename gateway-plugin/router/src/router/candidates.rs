@@ -86,7 +86,7 @@ impl<'a> Candidates<'a> {
             subset: request.subset.as_ref(),
             tried: attempt.tried,
             is_administrative: request.work == Work::Administration,
-            client: request.client.id,
+            tenant: request.client.id,
             ignores_health: false,
             now_us: moment.now_us,
             random: moment.random,
@@ -195,7 +195,7 @@ impl Workers for Candidates<'_> {
         Trust {
             events_overrule: self.check == Some(CheckState::Passed)
                 && has_exact_feed(worker, self.model.pool(), self.reading),
-            correction: worker.corrections.of(self.needs.client),
+            correction: worker.corrections.get(self.needs.tenant),
         }
     }
 
@@ -214,7 +214,7 @@ impl Workers for Candidates<'_> {
     fn external_load(&self, worker: WorkerNo, accounted: u64) -> Load {
         self.worker(worker).load.external(
             accounted,
-            &self.model.pool().state.pace,
+            &self.model.pool().state.prefill_rate,
             self.needs.now_us,
         )
     }
@@ -222,7 +222,7 @@ impl Workers for Candidates<'_> {
     fn uncomputed(&self, worker: WorkerNo, load: Load) -> u64 {
         self.worker(worker).load.progress.left(
             load,
-            &self.model.pool().state.pace,
+            &self.model.pool().state.prefill_rate,
             self.needs.now_us,
         )
     }
@@ -231,7 +231,7 @@ impl Workers for Candidates<'_> {
         let (load, pool) = (&self.worker(worker).load, &self.model.pool().state);
         let waiting_us = load.slots.excess(requests) * pool.service_us() as f64;
         // With the worker's own speed, an equal wait would cost more at a worker that seems faster.
-        pool.pace.tokens_in(waiting_us as u64)
+        pool.prefill_rate.tokens_in(waiting_us as u64)
     }
 
     fn evicted(&self, worker: WorkerNo, after_tokens: u64, tokens: u64) -> f64 {
@@ -252,7 +252,7 @@ impl Workers for Candidates<'_> {
         } else {
             let max = self.tuning().slowness_max;
             progress
-                .slowness(&self.model.pool().state.pace)
+                .slowness(&self.model.pool().state.prefill_rate)
                 .min(max)
                 .max(max.recip())
         }

@@ -33,6 +33,7 @@ pub struct Decision {
     /// How the cached tokens of the selected worker were predicted.
     pub prediction: Prediction,
     /// Where its prompt was computed before; `None` without a lookup.
+    #[deprecated = "later:origin->miss_evidence"]
     pub origin: Option<Origin>,
     /// Class of the request.
     pub kind: RequestKind,
@@ -85,6 +86,7 @@ pub struct Candidate {
 
 /// The costs of a request at one worker, in tokens. They include their weights, so their sum is the score.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[deprecated = "later:Terms->ScoreTerms"]
 pub struct Terms {
     /// Tokens of other requests that the worker computes first.
     pub queued: u64,

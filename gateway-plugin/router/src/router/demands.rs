@@ -38,18 +38,18 @@ impl Demands {
         self: &Arc<Self>,
         model: ModelName,
         is_known: bool,
-        client: Client,
+        tenant: Client,
     ) -> Option<Demand> {
         let entries = &mut *self.0.lock();
         if !is_known && !entries.demand.contains_key(&model) {
-            let (amount, is_shared) = (UNKNOWN_MODELS_MAX, !client.is_alone);
+            let (amount, is_shared) = (UNKNOWN_MODELS_MAX, !tenant.is_alone);
             if !entries
                 .unknown_shares
-                .take(client.id, 1, Limit { amount, is_shared })
+                .take(tenant.id, 1, Limit { amount, is_shared })
             {
                 return None;
             }
-            entries.unknown.insert(model.clone(), client.id);
+            entries.unknown.insert(model.clone(), tenant.id);
         }
         *entries.demand.entry(model.clone()).or_default() += 1;
         Some(Demand {
@@ -71,8 +71,8 @@ impl Drop for Demand {
             Some(count) if *count > 1 => *count -= 1,
             Some(_) | None => {
                 entries.demand.remove(&self.model);
-                if let Some(client) = entries.unknown.remove(&self.model) {
-                    entries.unknown_shares.release(client, 1);
+                if let Some(tenant) = entries.unknown.remove(&self.model) {
+                    entries.unknown_shares.release(tenant, 1);
                 }
             }
         }

@@ -26,7 +26,9 @@ use super::retry::{Failure, Retries};
 use super::selection::{Unselected, in_grace, select, select_or_hold};
 use super::{Router, admission};
 use crate::clock::{Now, micros};
-use crate::fleet::{Applicant, Model, ModelCard, Place, Pool, Queue, Roster, Worker, WorkerNo};
+use crate::fleet::{
+    Model, ModelCard, Pool, Queue, QueueEntry, QueueHandle, Roster, Worker, WorkerNo,
+};
 use crate::random::mix;
 use crate::worker_spec::Role;
 
@@ -43,7 +45,7 @@ pub struct Dispatch {
     router: Arc<Router>,
     request: Arc<Request>,
     arrived_us: u64,
-    place: Option<Place>,
+    place: Option<QueueHandle>,
     /// Time from the arrival to the end of the last wait.
     waited: Duration,
     waited_for: Option<Wait>,
@@ -495,7 +497,7 @@ impl Dispatch {
     }
 
     /// Lets the request wait until it looks for a worker again. It keeps its `place`, also in a full queue.
-    fn await_worker(&mut self, mut place: Option<Place>) -> Result<(), Rejection> {
+    fn await_worker(&mut self, mut place: Option<QueueHandle>) -> Result<(), Rejection> {
         let (roster, now_us) = (self.router.roster(), self.router.clock.now_us());
         let deadline_us =
             now_us + (now_us.saturating_sub(self.arrived_us) / 8).clamp(PAUSE_US_MIN, PAUSE_US_MAX);
@@ -513,7 +515,7 @@ impl Dispatch {
         if self.place.is_none() {
             self.join(
                 &queue,
-                Applicant {
+                QueueEntry {
                     awaits_worker: true,
                     ..self.applicant(deadline_us)
                 },
@@ -550,7 +552,7 @@ impl Dispatch {
             .pool
             .clone()
             .expect("only the gate of a pool holds requests");
-        let mut applicant = Applicant {
+        let mut applicant = QueueEntry {
             tokens,
             work: self
                 .router
@@ -560,7 +562,7 @@ impl Dispatch {
         };
         if is_warm {
             // Behind the new conversations, it would lose its cache.
-            applicant.head_start_us = admission::patience_us(&config);
+            applicant.head_start_us = admission::starvation_limit_us(&config);
         } else if !pool.state.queue.has_place_of(applicant.fingerprint)
             && self.expected_wait() > Some(config.queue_timeout)
         {
@@ -571,11 +573,11 @@ impl Dispatch {
     }
 
     /// Describes the request as one that needs only a slot.
-    fn applicant(&self, deadline_us: u64) -> Applicant {
+    fn applicant(&self, deadline_us: u64) -> QueueEntry {
         let (request, key) = (&self.request, &self.request.prompt.key);
         let tip = key.chain().last().map_or(0, |hash| hash.0);
-        Applicant {
-            client: request.client,
+        QueueEntry {
+            tenant: request.client,
             priority: request.priority,
             tokens: 0,
             work: 0.0,
@@ -594,16 +596,16 @@ impl Dispatch {
         }
     }
 
-    fn join(&mut self, queue: &Arc<Queue>, applicant: Applicant) -> Result<(), Rejection> {
+    fn join(&mut self, queue: &Arc<Queue>, applicant: QueueEntry) -> Result<(), Rejection> {
         let router = &self.router;
         let places = admission::places(
             &router.fleet.peek(),
             &router.config.load(),
-            applicant.client,
+            applicant.tenant,
         );
         self.place = Some(
             queue
-                .join(applicant, places, Now::of(&router.clock))
+                .join(applicant, places, Now::from_clock(&router.clock))
                 .ok_or(Rejection::QueueFull)?,
         );
         router.want_tick();
@@ -668,9 +670,9 @@ impl Dispatch {
             ),
         };
         if self.demand.is_none() {
-            let client = self.request.client;
+            let tenant = self.request.client;
             self.demand =
-                name.and_then(|name| self.router.demands.add(name, model.is_some(), client));
+                name.and_then(|name| self.router.demands.add(name, model.is_some(), tenant));
         } else if name.is_none() {
             self.demand = None;
         }

@@ -115,7 +115,7 @@ impl Lease {
         };
         if sequences > 0 {
             load.progress
-                .added(before, added, &pool.state.pace, started_us);
+                .added(before, added, &pool.state.prefill_rate, started_us);
         }
         load.add(added);
         worker.record_requests(requests, started_us);
@@ -198,17 +198,20 @@ impl Lease {
             Role::Decode => output_tokens,
             Role::Encode => 0,
         };
-        let (client, before) = (self.request.client, self.work.replace(work));
-        if client.is_alone {
+        let (tenant, before) = (self.request.client, self.work.replace(work));
+        if tenant.is_alone {
             return;
         }
-        let (reserve, now) = (self.router.reserve(&self.pool), Now::of(&self.router.clock));
+        let (reserve, now) = (
+            self.router.reserve(&self.pool),
+            Now::from_clock(&self.router.clock),
+        );
         let added = work as f64 - before.unwrap_or(0) as f64;
         // Only as much of an estimate is returned as has not decayed.
         let left = (now.us.saturating_sub(self.started_us) as f64 / -1e6 / WORK_DECAY_S).exp();
-        reserve.charge(client, added.max(added * left), now);
+        reserve.charge(tenant, added.max(added * left), now);
         if before.is_none() {
-            reserve.count(client, added, now);
+            reserve.count(tenant, added, now);
         }
     }
 
@@ -533,11 +536,12 @@ impl Lease {
             }
         }
         if self.load.requests > 0 {
-            let (progress, pace) = (&self.worker.load.progress, &self.pool.state.pace);
+            let (progress, prefill_rate) =
+                (&self.worker.load.progress, &self.pool.state.prefill_rate);
             if self.load.non_streaming_tokens == 0 {
-                progress.done(tokens, pace, now_us);
+                progress.done(tokens, prefill_rate, now_us);
             } else {
-                progress.ended(tokens, pace, now_us);
+                progress.ended(tokens, prefill_rate, now_us);
             }
             self.worker.feed_lag.computed(tokens, now_us);
             self.unqueue();
@@ -598,11 +602,11 @@ impl Lease {
 
     /// Returns the clients for which the failures of this request can eject a worker.
     fn ejection_scope(&self) -> u64 {
-        let client = self.request.client;
-        if client.is_alone {
+        let tenant = self.request.client;
+        if tenant.is_alone {
             ALL_CLIENTS
         } else {
-            client.id
+            tenant.id
         }
     }
 

@@ -61,6 +61,7 @@ enum Kind {
 
 impl Kind {
     /// Returns the values of the reason label, in variant order. A kind without reasons has a single empty value.
+    #[expect(clippy::wildcard_enum_match_arm, reason = "most kinds have no reasons")]
     fn reasons(self) -> &'static [&'static str] {
         match self {
             Self::SentFrames | Self::SentBytes => Class::VARIANTS,
@@ -111,6 +112,7 @@ pub struct MeshEventCounts {
 impl MeshEventCounts {
     /// Returns the value of the counter with these labels, or 0 if there is none.
     #[must_use]
+    #[deprecated = "later:of->get"]
     pub fn of(&self, kind: &str, reason: &str) -> u64 {
         self.counts
             .iter()

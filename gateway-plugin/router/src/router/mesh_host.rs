@@ -174,8 +174,8 @@ impl MeshHost {
             self.new_loads.push(Arc::clone(&worker));
         }
         let (progress, now_us) = (&worker.load.progress, self.clock.now_us());
-        let (pace, computed) = (
-            worker.pace(),
+        let (prefill_rate, computed) = (
+            worker.prefill_rate(),
             old.streaming_tokens()
                 .saturating_sub(load.streaming_tokens()),
         );
@@ -186,9 +186,9 @@ impl MeshHost {
         if is_live && removed > 0 {
             // At a first token, the request goes on. Otherwise, it was aborted, or it has also decoded.
             if computed > 0 && (load.requests >= old.requests || worker.role() == Role::Prefill) {
-                progress.done(computed, &pace, now_us);
+                progress.done(computed, &prefill_rate, now_us);
             } else {
-                progress.ended(removed, &pace, now_us);
+                progress.ended(removed, &prefill_rate, now_us);
             }
             worker.feed_lag.computed(removed, now_us);
         }
@@ -205,13 +205,18 @@ impl MeshHost {
                 non_streaming_tokens,
                 ..Load::default()
             };
-            progress.added(others_before.plus(worker.own_load()), added, &pace, now_us);
+            progress.added(
+                others_before.plus(worker.own_load()),
+                added,
+                &prefill_rate,
+                now_us,
+            );
         }
     }
 
     /// Passes a register of another gateway to the part that reads its topic.
     fn register(&mut self, peer: ReplicaId, register: Register) {
-        let (topic, value) = (Topic::of(&register.name), &register.value);
+        let (topic, value) = (Topic::parse(&register.name), &register.value);
         match topic.filter(|_| self.writer.if_current(|| ())) {
             // It is in the index, so that an offer sees a queue and the load of the same moment.
             Some(Topic::Queue(_)) => {
@@ -219,12 +224,13 @@ impl MeshHost {
                 self.has_new_queue = true;
             }
             Some(Topic::Account(id)) => {
-                self.accounts.receive(id, peer, value, Now::of(&self.clock));
+                self.accounts
+                    .receive(id, peer, value, Now::from_clock(&self.clock));
                 if value.is_empty() {
                     self.fleet.tick_wanted.raise();
                 }
             }
-            Some(Topic::Probe(id)) => self.owners.receive_findings(id, peer, value),
+            Some(Topic::Probe(id)) => self.owners.receive_probe_results(id, peer, value),
             Some(Topic::Description(id)) => self.owners.receive_description(id, peer, value),
             Some(Topic::WebSockets(_)) => self.writer.register(peer, register),
             Some(Topic::Stalled) => {

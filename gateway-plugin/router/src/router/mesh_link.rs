@@ -53,6 +53,7 @@ impl MeshLink {
 
     /// Returns the current version of the index.
     #[must_use]
+    #[deprecated = "later:reading->index_snapshot"]
     pub fn reading(&self) -> Reading {
         self.index.load()
     }
@@ -144,7 +145,7 @@ impl MeshLink {
     pub fn set_drain(&self, worker: &WorkerId, drain: Option<Drain>) -> bool {
         let labels = self.with_record(worker, |record| record.labels.clone());
         let mut labels = labels.unwrap_or_default();
-        labels.retain(|label| Drain::of_label(label).is_none());
+        labels.retain(|label| Drain::from_label(label).is_none());
         labels.extend(drain.map(Drain::label));
         let worker = worker.clone();
         self.submit(Local::Labelled { worker, labels })
@@ -174,6 +175,7 @@ impl MeshLink {
 
     /// Returns the load that all connected gateways have at the worker.
     #[must_use]
+    #[deprecated = "later:accounted->mesh_load"]
     pub fn accounted(&self, worker: &Worker) -> Load {
         worker.own_load().plus(self.reading().others(worker.no()))
     }

@@ -98,7 +98,7 @@ use self::self_checks::SelfChecks;
 pub use self::sink::Sink;
 pub use self::subscriptions::Subscriptions;
 pub use self::view::{VIEW_AGE_MAX, View};
-use covey_prompt::{Api, Client, Object, PromptFormat, Request, RequestKey, Unscorable};
+use covey_prompt::{Api, Client, Object, PromptFormat, Request, RequestKey, TokenizeError};
 
 use self::demands::Demands;
 use crate::accounts::Accounts;
@@ -150,7 +150,7 @@ pub struct Router {
     listed_us: AtomicU64,
     mesh_events: Arc<MeshEventCounters>,
     predictions: Predictions,
-    untokenized: [AtomicU64; Unscorable::COUNT],
+    untokenized: [AtomicU64; TokenizeError::COUNT],
 }
 
 impl Router {
@@ -322,7 +322,11 @@ impl Router {
             self.link.load_changed();
         }
         self.self_checks.poll(&self.link, now_us);
-        let (roster, config, now) = (self.roster(), self.config.load(), Now::of(&self.clock));
+        let (roster, config, now) = (
+            self.roster(),
+            self.config.load(),
+            Now::from_clock(&self.clock),
+        );
         for pool in roster.models().pools() {
             self.admission(pool, &roster).tick(&config, now);
         }
@@ -425,6 +429,7 @@ impl Router {
 
     /// Returns the current workers, models and pools.
     #[must_use]
+    #[deprecated = "later:roster->fleet_snapshot"]
     pub fn roster(&self) -> Arc<Roster> {
         self.fleet.roster()
     }
@@ -487,7 +492,7 @@ impl Router {
     pub fn external_load(&self, worker: &Worker) -> Load {
         worker.load.external(
             self.link.accounted(worker).queued_tokens,
-            &worker.pace(),
+            &worker.prefill_rate(),
             self.clock.now_us(),
         )
     }
@@ -495,6 +500,7 @@ impl Router {
     /// Returns the tokens of a pool's live conversations as a share of its caches. `None`: their sizes are unknown, or
     /// too few conversations return soon.
     #[must_use]
+    #[deprecated = "later:working_set_share->working_set_ratio"]
     pub fn working_set_share(&self, pool: &Pool) -> Option<f64> {
         self.admission(pool, &self.fleet.peek())
             .working_set_share(self.clock.now_us())
@@ -502,6 +508,7 @@ impl Router {
 
     /// Returns the tokens of the requests in flight as a share of a pool's caches; `None` if their sizes are unknown.
     #[must_use]
+    #[deprecated = "later:pinned_share->pinned_ratio"]
     pub fn pinned_share(&self, pool: &Pool) -> Option<f64> {
         let (roster, reading, mut pinned, mut size) =
             (self.roster(), self.link.reading(), 0.0, 0.0);
@@ -545,7 +552,7 @@ impl Router {
             .untokenized
             .iter()
             .map(|count| count.load(Ordering::Relaxed));
-        Unscorable::VARIANTS
+        TokenizeError::VARIANTS
             .iter()
             .map(|why| why.name())
             .zip(counts)
@@ -565,7 +572,7 @@ impl Router {
             let roster = self.fleet.peek();
             if let Some(worker) = roster.worker(worker) {
                 self.admission(pool, &roster)
-                    .offer_slots(worker, Now::of(&self.clock));
+                    .offer_slots(worker, Now::from_clock(&self.clock));
             }
         }
     }
@@ -580,19 +587,19 @@ impl Router {
     }
 
     /// Returns the key of the record that a client has created a stored response. Other clients cannot find it.
-    fn response_key(&self, client: Client, id: &str) -> RequestKey {
+    fn response_key(&self, tenant: Client, id: &str) -> RequestKey {
         let block = format!("{:032x}", xxh3_128(id.as_bytes()));
         RequestKey::of_bytes(
             &self.responses,
             &self.config.load().mesh.hash_key,
-            &client.id.to_le_bytes(),
+            &tenant.id.to_le_bytes(),
             block.as_bytes(),
         )
     }
 
     /// Returns the worker that has a stored response, also if the view is stale.
-    fn holder_of_response(&self, client: Client, id: &str) -> Option<Arc<Worker>> {
-        let (key, reading) = (self.response_key(client, id), self.link.reading());
+    fn holder_of_response(&self, tenant: Client, id: &str) -> Option<Arc<Worker>> {
+        let (key, reading) = (self.response_key(tenant, id), self.link.reading());
         let holder = reading
             .lookup(key.keyspace(), key.chain())
             .steps()

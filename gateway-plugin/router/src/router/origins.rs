@@ -22,6 +22,7 @@ const ERROR_TOKENS: f64 = 64.0;
 
 /// Where the start of a prompt was computed before, at the time of a decision.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[deprecated = "later:Origin->MissEvidence"]
 pub struct Origin {
     /// The most tokens that another eligible worker has.
     pub elsewhere_tokens: u64,
@@ -37,6 +38,7 @@ pub struct Origin {
 
 /// The computed tokens of a prompt by their cause.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[deprecated = "later:Causes->MissesByCause"]
 pub struct Causes {
     /// No earlier request had them.
     pub new: u64,
@@ -51,6 +53,7 @@ pub struct Causes {
 impl Causes {
     /// Explains the numbers that a worker has reported for a prompt, whose length the decision had estimated.
     #[must_use]
+    #[deprecated = "later:of->attribute"]
     pub fn of(
         origin: Origin,
         estimated_tokens: u64,

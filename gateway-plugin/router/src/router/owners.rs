@@ -8,7 +8,7 @@ use std::sync::Arc;
 use covey_crdt::id::ReplicaId;
 use parking_lot::Mutex;
 
-use crate::fleet::{Findings, Signal};
+use crate::fleet::{ProbeResults, Signal};
 
 /// Time without a tick after which the others should not rely on the probes of this gateway, in microseconds.
 const STALLED_US: u64 = 2_000_000;
@@ -16,7 +16,7 @@ const STALLED_US: u64 = 2_000_000;
 /// The registers of one gateway about one worker. Versions grow with each change that arrives from any gateway.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Owner {
-    pub(super) findings: Option<Arc<Findings>>,
+    pub(super) findings: Option<Arc<ProbeResults>>,
     pub(super) measurement_version: u64,
     pub(super) description: Arc<[u8]>,
     pub(super) description_version: u64,
@@ -40,8 +40,8 @@ struct State {
 }
 
 impl Owners {
-    pub(super) fn receive_findings(&self, topic: u64, peer: ReplicaId, register: &[u8]) {
-        let new = rmp_serde::from_slice::<Findings>(register)
+    pub(super) fn receive_probe_results(&self, topic: u64, peer: ReplicaId, register: &[u8]) {
+        let new = rmp_serde::from_slice::<ProbeResults>(register)
             .ok()
             .map(Arc::new);
         self.change(topic, peer, |owner, version| {

@@ -43,7 +43,7 @@ pub(super) struct PendingId(u64);
 #[derive(Debug)]
 struct PendingPrompt {
     id: PendingId,
-    client: u64,
+    tenant: u64,
     hashes: SmallVec<[BlockHash; POINTS]>,
     /// `None` while the request is in flight and has no placement.
     until_us: Option<u64>,
@@ -73,7 +73,7 @@ pub(super) struct Table {
     by_worker: Map<WorkerNo, AtWorker>,
     /// A worker is listed once for each of its prompts with the hash.
     by_hash: Map<BlockHash, SmallVec<[WorkerNo; 2]>>,
-    by_client: Map<u64, usize>,
+    by_tenant: Map<u64, usize>,
     deadlines: BTreeSet<(u64, WorkerNo, PendingId)>,
     next_id: u64,
     counts: PendingCounts,
@@ -114,7 +114,7 @@ impl Table {
         &mut self,
         worker: &Arc<Worker>,
         incarnation: &Incarnation,
-        client: u64,
+        tenant: u64,
         chain: &[BlockHash],
         is_new: impl Fn(u32) -> bool,
     ) -> Option<PendingId> {
@@ -127,13 +127,13 @@ impl Table {
         }
         let new = points(chain).take(POINTS).filter(|(at, _)| is_new(*at));
         let hashes: SmallVec<_> = new.map(|(_, hash)| hash).collect();
-        if hashes.is_empty() || !self.make_room(worker.no(), client) {
+        if hashes.is_empty() || !self.make_room(worker.no(), tenant) {
             return None;
         }
         for hash in &hashes {
             self.by_hash.entry(*hash).or_default().push(worker.no());
         }
-        *self.by_client.entry(client).or_default() += 1;
+        *self.by_tenant.entry(tenant).or_default() += 1;
         self.counts.current += 1;
         self.next_id += 1;
         let id = PendingId(self.next_id);
@@ -147,7 +147,7 @@ impl Table {
             });
         at.entries.push(PendingPrompt {
             id,
-            client,
+            tenant,
             hashes,
             until_us: None,
         });
@@ -201,9 +201,9 @@ impl Table {
                 self.by_hash.remove(hash);
             }
         }
-        match self.count_of(entry.client) {
-            1 => self.by_client.remove(&entry.client),
-            count => self.by_client.insert(entry.client, count - 1),
+        match self.count_of(entry.tenant) {
+            1 => self.by_tenant.remove(&entry.tenant),
+            count => self.by_tenant.insert(entry.tenant, count - 1),
         };
         if let Some(until_us) = entry.until_us {
             self.deadlines.remove(&(until_us, worker, id));
@@ -212,22 +212,22 @@ impl Table {
     }
 
     /// Removes a prompt if a bound is reached. Returns whether the client can add one at the worker.
-    fn make_room(&mut self, worker: WorkerNo, client: u64) -> bool {
+    fn make_room(&mut self, worker: WorkerNo, tenant: u64) -> bool {
         let entries = self
             .by_worker
             .get(&worker)
             .map_or(&[][..], |at| &at.entries);
         // Each client leaves as many places free as it takes, so no client can exclude another one.
-        let has_share = self.count_of(client) < PROMPTS_MAX - self.counts.current;
+        let has_share = self.count_of(tenant) < PROMPTS_MAX - self.counts.current;
         if has_share && entries.len() < PROMPTS_PER_WORKER_MAX {
             return true;
         }
         // The client with the most prompts loses its oldest one, first among those whose requests need none any more.
         let victim = entries
             .iter()
-            .filter(|entry| has_share || entry.client == client)
+            .filter(|entry| has_share || entry.tenant == tenant)
             .rev()
-            .max_by_key(|entry| (self.count_of(entry.client), entry.until_us.is_some()))
+            .max_by_key(|entry| (self.count_of(entry.tenant), entry.until_us.is_some()))
             .map(|entry| entry.id);
         self.counts.dropped += 1;
         victim.inspect(|id| self.remove(worker, *id)).is_some()
@@ -243,8 +243,8 @@ impl Table {
             .is_some_and(|at| at.incarnation == now)
     }
 
-    fn count_of(&self, client: u64) -> usize {
-        self.by_client.get(&client).copied().unwrap_or_default()
+    fn count_of(&self, tenant: u64) -> usize {
+        self.by_tenant.get(&tenant).copied().unwrap_or_default()
     }
 }
 

@@ -14,7 +14,7 @@ use covey_prompt::{Client, Request, Work};
 use parking_lot::Mutex;
 
 use super::Router;
-use crate::accounts::{Account, Charge, Rates, Use, WINDOW_S};
+use crate::accounts::{Account, Charge, Rates, TenantUsage, WINDOW_S};
 use crate::clock::Now;
 
 /// The tolerance for rounding errors in a bucket's level, in requests or tokens.
@@ -26,6 +26,7 @@ const CHARGE_MINUTES_MAX: u64 = 60;
 
 /// The limits of an API key, for all connected gateways together. `None` is no limit.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[deprecated = "later:KeyLimits->RateLimits"]
 pub struct KeyLimits {
     /// Requests in flight, including those that wait.
     pub requests_max: Option<NonZeroU64>,
@@ -76,14 +77,14 @@ impl Allowance {
 impl KeyLimits {
     /// Returns the state of the tenant's request bucket and of its token bucket. Each is `None` without such a limit.
     #[must_use]
-    pub fn allowances(&self, router: &Router, client: Client) -> [Option<Allowance>; 2] {
+    pub fn allowances(&self, router: &Router, tenant: Client) -> [Option<Allowance>; 2] {
         if self.rates() == Rates::default() {
             return [None, None];
         }
 
         router
             .accounts
-            .inspect(client.id, router.clock.now_us(), |account| {
+            .inspect(tenant.id, router.clock.now_us(), |account| {
                 let rates = self.rates().in_effect(account);
                 let level = account.level();
                 [
@@ -98,10 +99,10 @@ impl KeyLimits {
     }
 
     /// Applies changed limits to the tenant's buckets now. Otherwise, they take effect with the tenant's next request.
-    pub fn apply(&self, router: &Router, client: Client) {
+    pub fn apply(&self, router: &Router, tenant: Client) {
         router
             .accounts
-            .set_rates(client.id, self.rates(), Now::of(&router.clock));
+            .set_rates(tenant.id, self.rates(), Now::from_clock(&router.clock));
         router.link.load_changed();
     }
 
@@ -115,9 +116,9 @@ impl KeyLimits {
     /// Returns the charge for a request that has just arrived. Only what has a limit is counted.
     fn arrival_charge(&self) -> Charge {
         Charge {
-            used: Use {
+            used: TenantUsage {
                 requests: self.requests_per_minute.is_some().into(),
-                ..Use::default()
+                ..TenantUsage::default()
             },
             in_flight: self.requests_max.is_some().into(),
             rates: self.rates(),
@@ -127,9 +128,9 @@ impl KeyLimits {
     /// Returns a charge for tokens, or a refund if `tokens` is negative.
     fn token_charge(&self, tokens: f64) -> Charge {
         Charge {
-            used: Use {
+            used: TenantUsage {
                 tokens,
-                ..Use::default()
+                ..TenantUsage::default()
             },
             in_flight: 0,
             rates: self.rates(),
@@ -163,7 +164,7 @@ impl KeyLimits {
 /// Counts a request against its tenant's limits until it is dropped.
 pub struct Permit {
     router: Arc<Router>,
-    client: u64,
+    tenant: u64,
     limits: KeyLimits,
     tokens: Mutex<Tokens>,
 }
@@ -183,22 +184,22 @@ impl Permit {
     /// [`LimitReached`] for the first limit that is used up.
     pub fn new(
         router: &Arc<Router>,
-        client: Client,
+        tenant: Client,
         limits: KeyLimits,
     ) -> Result<Self, LimitReached> {
-        let now = Now::of(&router.clock);
-        router.accounts.set_rates(client.id, limits.rates(), now);
+        let now = Now::from_clock(&router.clock);
+        router.accounts.set_rates(tenant.id, limits.rates(), now);
 
         router
             .accounts
-            .try_add(client.id, limits.arrival_charge(), now, |account| {
+            .try_add(tenant.id, limits.arrival_charge(), now, |account| {
                 limits.check_arrival(router, account)
             })?;
         router.link.load_changed();
 
         Ok(Self {
             router: Arc::clone(router),
-            client: client.id,
+            tenant: tenant.id,
             limits,
             tokens: Mutex::default(),
         })
@@ -219,11 +220,11 @@ impl Permit {
         let estimate = request.expected_prompt_tokens() + request.expected_output_tokens();
         let tokens = estimate.min(limit.get());
         let charge = self.limits.token_charge(tokens as f64);
-        let now = Now::of(&self.router.clock);
+        let now = Now::from_clock(&self.router.clock);
         let result = self
             .router
             .accounts
-            .try_add(self.client, charge, now, |account| {
+            .try_add(self.tenant, charge, now, |account| {
                 let rate = charge.rates.in_effect(account).tokens;
                 check_bucket(
                     rate,
@@ -238,9 +239,9 @@ impl Permit {
         } else {
             // A refused request does not count against the request rate either.
             let arrival = self.limits.arrival_charge();
-            let refund = Use {
+            let refund = TenantUsage {
                 requests: -arrival.used.requests,
-                ..Use::default()
+                ..TenantUsage::default()
             };
             self.add(Charge {
                 used: refund,
@@ -288,7 +289,7 @@ impl Permit {
         let now_us = self.router.clock.now_us();
         self.router
             .accounts
-            .inspect(self.client, now_us, |account| {
+            .inspect(self.tenant, now_us, |account| {
                 self.limits.rates().in_effect(account).tokens
             })
     }
@@ -296,7 +297,7 @@ impl Permit {
     fn add(&self, charge: Charge) {
         self.router
             .accounts
-            .add(self.client, charge, Now::of(&self.router.clock));
+            .add(self.tenant, charge, Now::from_clock(&self.router.clock));
         self.router.link.load_changed();
     }
 }
@@ -308,7 +309,7 @@ impl Drop for Permit {
 
         if self.limits.requests_max.is_some() {
             self.add(Charge {
-                used: Use::default(),
+                used: TenantUsage::default(),
                 in_flight: -1,
                 rates: self.limits.rates(),
             });

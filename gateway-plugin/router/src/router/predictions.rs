@@ -14,6 +14,7 @@ pub const ERROR_BUCKETS_TOKENS: [u64; 7] = [0, 16, 64, 256, 1_024, 4_096, 16_384
 
 /// Results of all comparisons.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[deprecated = "later:Outcomes->PredictionStats"]
 pub struct Outcomes {
     /// Numbers of requests with an exact, a too high and a too low prediction.
     pub requests: [u64; 3],

@@ -85,7 +85,7 @@ impl Prefixes {
     }
 
     /// Returns the past of a prompt, of which the deepest holder has `held_blocks`.
-    pub(super) fn of(&self, chain: &[BlockHash], held_blocks: u32, now_us: u64) -> History {
+    pub(super) fn lookup(&self, chain: &[BlockHash], held_blocks: u32, now_us: u64) -> History {
         let hash = |depth: u32| chain.get(depth.checked_sub(1)? as usize).copied();
         self.history(hash, chain.len() as u32, held_blocks, now_us)
     }

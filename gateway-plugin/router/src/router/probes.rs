@@ -18,8 +18,8 @@ use super::owners::Owner;
 use super::view::unreachable_share;
 use crate::clock::{Now, micros};
 use crate::fleet::{
-    ALL_CLIENTS, Check, Description, FeedState, Findings, Hits, Measurement, OptionalProbe, Pool,
-    Probe, Probing, REQUESTED_PAUSE_US, Report, Requests, Situation, Transition, Worker,
+    ALL_CLIENTS, Check, Description, FeedState, Hits, Measurement, OptionalProbe, Pool, Probe,
+    ProbeResults, Probing, REQUESTED_PAUSE_US, Report, Requests, Situation, Transition, Worker,
     decode_description, encode_description,
 };
 use crate::random::mix;
@@ -94,7 +94,7 @@ impl Probes<'_> {
             described.is_some_and(|owner| self.follow_description(worker, probing, owner));
         let measured = agreeing().filter(|(_, it)| it.measurement.is_some() && !is_failing);
         // An owner that cannot read the metrics publishes a substitute.
-        let has_read = |it: &Findings| {
+        let has_read = |it: &ProbeResults| {
             it.results
                 .get(&OptionalProbe::Metrics)
                 .is_none_or(Option::is_none)
@@ -185,11 +185,12 @@ impl Probes<'_> {
     }
 
     /// Applies the metrics that an owner has read. Returns `false` if the replica has another process of the engine.
+    #[deprecated = "later:follow_findings->apply_probe_results"]
     fn follow_findings(
         self,
         worker: &Worker,
         probing: &mut Probing,
-        findings: &Findings,
+        findings: &ProbeResults,
         version: u64,
     ) -> bool {
         let (link, Some(new)) = (&self.0.link, &findings.measurement) else {
@@ -406,7 +407,7 @@ impl Probes<'_> {
         if hits.loaded_tokens > 0
             && let Some((pool, before)) = roster.pool_of(worker).zip(worker.last_report())
             && let Some(caches) =
-                Caches::of(pool, &link.reading(), link.view(), self.0.clock.now_us())
+                Caches::new(pool, &link.reading(), link.view(), self.0.clock.now_us())
         {
             caches.record_hits(worker, hits.since(before.hits));
         }
@@ -479,7 +480,9 @@ impl Probes<'_> {
         for load in roster.of(pool.workers()).map(|worker| &worker.load) {
             let (at_worker, counts) = (load.own(), load.external.counts(now_us));
             own = own.plus(Load {
-                queued_tokens: load.progress.left(at_worker, &pool.state.pace, now_us),
+                queued_tokens: load
+                    .progress
+                    .left(at_worker, &pool.state.prefill_rate, now_us),
                 ..at_worker
             });
             (reported, external) = (
@@ -533,7 +536,7 @@ impl Probes<'_> {
         if !gone.is_empty() {
             self.0
                 .accounts
-                .repeat_for(|peer| gone.contains(&peer), Now::of(&self.0.clock));
+                .republish_for(|peer| gone.contains(&peer), Now::from_clock(&self.0.clock));
             self.0.link.load_changed();
         }
         self.0.link.registers.set_silent(silent)

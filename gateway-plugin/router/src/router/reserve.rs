@@ -42,22 +42,22 @@ pub(super) struct Reserve<'a> {
 
 impl<'a> Reserve<'a> {
     /// Charges a key with tokens of work, or returns some.
-    pub(super) fn charge(self, client: Client, tokens: f64, now: Now) {
-        self.add(client.id, tokens / client.weight, now);
+    pub(super) fn charge(self, tenant: Client, tokens: f64, now: Now) {
+        self.add(tenant.id, tokens / tenant.weight, now);
     }
 
     /// Adds the estimated tokens of a request to the accounts of the pool.
-    pub(super) fn count(self, client: Client, tokens: f64, now: Now) {
-        if self.is_light(client, now.us) {
+    pub(super) fn count(self, tenant: Client, tokens: f64, now: Now) {
+        if self.is_light(tenant, now.us) {
             self.add(LIGHT, tokens, now);
         }
         self.add(ALL, tokens, now);
-        self.add(BY_WORK, tokens * self.work(client.id, now.us), now);
+        self.add(BY_WORK, tokens * self.work(tenant.id, now.us), now);
     }
 
-    pub(super) fn is_light(self, client: Client, now_us: u64) -> bool {
-        !client.is_alone
-            && self.work(client.id, now_us) * self.work(ALL, now_us)
+    pub(super) fn is_light(self, tenant: Client, now_us: u64) -> bool {
+        !tenant.is_alone
+            && self.work(tenant.id, now_us) * self.work(ALL, now_us)
                 < LIGHT_RATIO * self.work(BY_WORK, now_us)
     }
 

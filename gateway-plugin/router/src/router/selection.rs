@@ -173,7 +173,7 @@ impl<'a> Selection<'a> {
         );
         let sources = Sources::new(&request.prompt, looked_up.as_ref().ok(), pool, is_checked);
         let held_blocks = sources.placed.steps.first().map_or(0, |step| step.depth);
-        let history = router.prefixes.of(
+        let history = router.prefixes.lookup(
             request.prompt.key.chain(),
             held_blocks,
             workers.needs.now_us,
@@ -281,7 +281,7 @@ impl<'a> Selection<'a> {
         let is_measured = gate != Gate::Open && self.looked_up.is_ok() && is_whole && is_valid;
         let (view, now_us) = (self.router.link.view(), workers.needs.now_us);
         let caches = is_measured
-            .then(|| Caches::of(pool, workers.reading, view, now_us))
+            .then(|| Caches::new(pool, workers.reading, view, now_us))
             .flatten();
         let protected = caches.filter(|_| workers.model.has_admission);
         if gate != Gate::Open && !self.request.client.is_alone {
@@ -298,7 +298,7 @@ impl<'a> Selection<'a> {
                     ..
                 }
             ) && footprint.is_warm()
-                && admission.displaces(
+                && admission.preempts(
                     self.request.client,
                     footprint.own,
                     caches.protection.horizon_us,

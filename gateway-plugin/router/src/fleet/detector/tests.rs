@@ -11,7 +11,7 @@ fn seen(predicted: u64, reported: u64) -> Observation {
         block_tokens: 16,
         is_estimate: false,
         known_tokens: 0,
-        client: 0,
+        tenant: 0,
         kind: RequestKind::Chat,
     }
 }

@@ -20,8 +20,8 @@ pub(super) struct Head {
     pub(super) written: i64,
     /// The first requests of the gateway.
     pub(super) tickets: Vec<Ticket>,
-    /// Their keys, each with its rank. All gateways order by these, because their accounts differ a little.
-    pub(super) ranks: Vec<(u64, i64)>,
+    /// Their tenants' virtual times. All gateways order by these, because their accounts differ a little.
+    pub(super) virtual_times: Vec<(u64, i64)>,
     /// The fingerprints of the last requests whose clients have given up, each with its [`Ticket::since`], or with
     /// `None` if a retry has inherited that place there.
     pub(super) abandoned: VecDeque<(u64, Option<i64>)>,
@@ -37,7 +37,11 @@ impl Head {
         let skew = now.saturating_sub(head.written);
         if skew.unsigned_abs() > SKEW_US_MAX {
             let abandoned = head.abandoned.iter_mut().filter_map(|(_, at)| at.as_mut());
-            let listed = head.ranks.iter_mut().map(|(_, at)| at).chain(abandoned);
+            let listed = head
+                .virtual_times
+                .iter_mut()
+                .map(|(_, at)| at)
+                .chain(abandoned);
             for at in head
                 .tickets
                 .iter_mut()

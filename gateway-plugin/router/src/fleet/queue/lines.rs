@@ -1,4 +1,4 @@
-//! [`Lines`]: the order of waiting requests: by priority, then by the recent work of their key, then by waiting time.
+//! [`FairQueue`]: the order of waiting requests: by priority, then by the recent work of their key, then by waiting time.
 //!
 //! Among keys that may claim the same priority, the one with the least work goes first, whatever they do claim. So none
 //! can starve another (I14). This is [VTC](https://arxiv.org/abs/2401.00588) with counters that decay. The order depends
@@ -17,7 +17,7 @@ pub(super) struct Ticket {
     pub(super) since: i64,
     /// A random number that identifies it in the mesh.
     pub(super) id: u64,
-    pub(super) client: u64,
+    pub(super) tenant: u64,
     pub(super) priority_min: i32,
     /// Room that it needs in a cache; 0 if it only needs a slot.
     pub(super) tokens: u32,
@@ -31,11 +31,11 @@ impl Ticket {
     }
 }
 
-/// One line of requests for each key.
+/// A weighted fair queue, with one line of requests per tenant.
 #[derive(Debug, Default)]
-pub(super) struct Lines {
+pub(super) struct FairQueue {
     /// Lines are never empty.
-    by_client: BTreeMap<u64, Line>,
+    by_tenant: BTreeMap<u64, TenantQueue>,
     /// The keys by the most urgent priority that they may claim. Classes are never empty.
     classes: BTreeMap<i32, Class>,
     len: usize,
@@ -48,21 +48,21 @@ pub(super) struct Lines {
 }
 
 #[derive(Debug)]
-struct Line {
+struct TenantQueue {
     priority_min: i32,
     /// A time that grows with the recent work of the key. Without any, it is the arrival of its first request.
-    rank: i64,
+    virtual_time: i64,
     tickets: BTreeSet<Ticket>,
 }
 
 #[derive(Debug, Default)]
 struct Class {
-    /// The rank and the key of each line.
+    /// The virtual time and the ID of each waiting tenant.
     lines: BTreeSet<(i64, u64)>,
     tickets: BTreeSet<Ticket>,
 }
 
-impl Lines {
+impl FairQueue {
     pub(super) const fn len(&self) -> usize {
         self.len
     }
@@ -81,14 +81,17 @@ impl Lines {
     }
 
     pub(super) fn insert(&mut self, ticket: Ticket) {
-        let line = self.by_client.entry(ticket.client).or_insert_with(|| Line {
-            priority_min: ticket.priority_min,
-            rank: ticket.since,
-            tickets: BTreeSet::new(),
-        });
+        let line = self
+            .by_tenant
+            .entry(ticket.tenant)
+            .or_insert_with(|| TenantQueue {
+                priority_min: ticket.priority_min,
+                virtual_time: ticket.since,
+                tickets: BTreeSet::new(),
+            });
         if line.tickets.insert(ticket) {
             let class = self.classes.entry(line.priority_min).or_default();
-            class.lines.insert((line.rank, ticket.client));
+            class.lines.insert((line.virtual_time, ticket.tenant));
             class.tickets.insert(ticket);
             self.len += 1;
             *self.needs.entry(ticket.need()).or_default() += 1;
@@ -105,7 +108,7 @@ impl Lines {
                 .copies
                 .extend((copies > 1).then_some((*ticket, copies - 1)));
         }
-        let Some(line) = self.by_client.get_mut(&ticket.client) else {
+        let Some(line) = self.by_tenant.get_mut(&ticket.tenant) else {
             return;
         };
         let class = self
@@ -121,43 +124,44 @@ impl Lines {
             self.slot_only.remove(ticket);
         }
         if line.tickets.is_empty() {
-            class.lines.remove(&(line.rank, ticket.client));
+            class.lines.remove(&(line.virtual_time, ticket.tenant));
             if class.lines.is_empty() {
                 self.classes.remove(&line.priority_min);
             }
-            self.by_client.remove(&ticket.client);
+            self.by_tenant.remove(&ticket.tenant);
         }
     }
 
-    /// Returns the rank of a key, if it waits.
-    pub(super) fn rank(&self, client: u64) -> Option<i64> {
-        self.by_client.get(&client).map(|line| line.rank)
+    /// Returns a tenant's virtual time, if it has queued requests.
+    pub(super) fn virtual_time(&self, tenant: u64) -> Option<i64> {
+        self.by_tenant.get(&tenant).map(|line| line.virtual_time)
     }
 
-    pub(super) fn raise(&mut self, client: u64, rank: i64) {
+    pub(super) fn raise(&mut self, tenant: u64, virtual_time: i64) {
         if let Some(line) = self
-            .by_client
-            .get_mut(&client)
-            .filter(|line| line.rank < rank)
+            .by_tenant
+            .get_mut(&tenant)
+            .filter(|line| line.virtual_time < virtual_time)
         {
             let class = self
                 .classes
                 .get_mut(&line.priority_min)
                 .expect("each line has one");
-            class
-                .lines
-                .remove(&(std::mem::replace(&mut line.rank, rank), client));
-            class.lines.insert((rank, client));
+            class.lines.remove(&(
+                std::mem::replace(&mut line.virtual_time, virtual_time),
+                tenant,
+            ));
+            class.lines.insert((virtual_time, tenant));
         }
     }
 
     /// Returns the tickets in the order of their admission. The first ones cost the same with any number of keys.
     pub(super) fn in_order(&self) -> impl Iterator<Item = &Ticket> {
-        let of_line = |&(rank, client): &(i64, u64)| {
-            self.by_client[&client]
+        let of_line = |&(virtual_time, tenant): &(i64, u64)| {
+            self.by_tenant[&tenant]
                 .tickets
                 .iter()
-                .map(move |it| (rank, it))
+                .map(move |it| (virtual_time, it))
         };
         // A class is as urgent as its requests, whichever of its keys comes first.
         let classes = self.classes.values().map(|class| {
@@ -182,26 +186,26 @@ impl Lines {
 
     /// Returns the number of tickets that would probably be admitted before a new one. A key is not charged with the
     /// whole line of another one, because each has its share (I14).
-    pub(super) fn ahead(&self, client: u64, priority_min: i32, priority: i32) -> usize {
+    pub(super) fn ahead(&self, tenant: u64, priority_min: i32, priority: i32) -> usize {
         let own = self
-            .by_client
-            .get(&client)
+            .by_tenant
+            .get(&tenant)
             .map_or(0, |line| line.up_to(priority));
         if own == 0 && self.classes.keys().all(|it| *it == priority_min) {
             return 0;
         }
-        let ahead = |line: &Line| {
+        let ahead = |line: &TenantQueue| {
             if line.priority_min == priority_min {
                 line.tickets.len().min(own)
             } else {
                 priority.checked_sub(1).map_or(0, |more| line.up_to(more))
             }
         };
-        self.by_client.values().map(ahead).sum()
+        self.by_tenant.values().map(ahead).sum()
     }
 }
 
-impl Line {
+impl TenantQueue {
     /// Returns the number of its tickets that have this priority, or a more urgent one.
     fn up_to(&self, priority: i32) -> usize {
         match self.tickets.last() {

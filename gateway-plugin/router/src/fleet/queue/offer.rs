@@ -5,7 +5,7 @@
 
 use std::collections::BTreeSet;
 
-use super::lines::{Lines, Ticket};
+use super::lines::{FairQueue, Ticket};
 use crate::fleet::worker::WorkerNo;
 
 /// Requests without room after which the others get slots by their waiting time alone. It bounds the work of a tick.
@@ -13,7 +13,7 @@ const PASSED_MAX: usize = 256;
 
 /// What one worker can take. The order of the fields makes all gateways prefer the same one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct Room {
+pub(crate) struct Headroom {
     /// Tokens that fit into its cache without evicting live conversations; negative if it is overfull.
     pub(crate) tokens: i64,
     pub(crate) id_hash: u64,
@@ -23,7 +23,7 @@ pub(crate) struct Room {
 
 /// When the first request gets in although there is no room, so that conversations take turns.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Turns {
+pub(crate) struct Aging {
     /// Time that it must have waited.
     pub(crate) after_us: u64,
     /// Time for which the queue must have stood still, for each of its tokens. It bounds the cost of all turns.
@@ -32,11 +32,11 @@ pub(crate) struct Turns {
 
 /// What the workers of a pool can take now.
 pub(crate) struct Offer<'a> {
-    pub(crate) rooms: Vec<Room>,
+    pub(crate) rooms: Vec<Headroom>,
     /// Returns whether a worker is in the scope of a request.
     pub(crate) is_in_scope: &'a dyn Fn(u32, WorkerNo) -> bool,
     /// `None` if the caches were not looked at. Requests are then admitted until the first one needs room.
-    pub(crate) turns: Option<Turns>,
+    pub(crate) turns: Option<Aging>,
 }
 
 /// A request that can go to a worker.
@@ -51,10 +51,10 @@ impl Offer<'_> {
     /// Assigns workers to the first requests. `has_turn` tells whether a request gets in without room.
     pub(super) fn assign(
         self,
-        lines: &Lines,
+        lines: &FairQueue,
         has_turn: impl Fn(&Ticket) -> bool,
     ) -> Vec<Assignment> {
-        let mut open: BTreeSet<Room> = self
+        let mut open: BTreeSet<Headroom> = self
             .rooms
             .into_iter()
             .filter(|room| room.slots > 0)
@@ -62,7 +62,7 @@ impl Offer<'_> {
         let (mut reserved, mut assigned) = (BTreeSet::new(), Vec::new());
         let (mut passed, mut is_first) = (0, true);
         // A request that needs no room leaves the slots of the largest rooms to those that do.
-        let take_slot = |rooms: &mut BTreeSet<Room>, scope| {
+        let take_slot = |rooms: &mut BTreeSet<Headroom>, scope| {
             let smallest = *rooms
                 .iter()
                 .find(|it| (self.is_in_scope)(scope, it.worker))?;
@@ -133,9 +133,9 @@ impl Offer<'_> {
 }
 
 /// Takes a slot and tokens of one of `rooms`.
-fn take(rooms: &mut BTreeSet<Room>, room: Room, tokens: u32) -> WorkerNo {
+fn take(rooms: &mut BTreeSet<Headroom>, room: Headroom, tokens: u32) -> WorkerNo {
     rooms.remove(&room);
-    let rest = Room {
+    let rest = Headroom {
         tokens: room.tokens.saturating_sub(tokens.into()),
         slots: room.slots - 1,
         ..room

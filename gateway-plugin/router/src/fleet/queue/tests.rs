@@ -2,23 +2,23 @@
 
 use super::*;
 
-const A: Client = client(1, -9);
-const B: Client = client(2, -9);
-const LOW: Client = client(3, 0);
-const TURNS: Turns = Turns {
+const A: Client = tenant(1, -9);
+const B: Client = tenant(2, -9);
+const LOW: Client = tenant(3, 0);
+const TURNS: Aging = Aging {
     after_us: 100_000_000,
     us_per_token: 1_000.0,
 };
 
-const fn client(id: u64, priority_min: i32) -> Client {
-    let mut client = Client::new(id);
-    client.priority_min = priority_min;
-    client
+const fn tenant(id: u64, priority_min: i32) -> Client {
+    let mut tenant = Client::new(id);
+    tenant.priority_min = priority_min;
+    tenant
 }
 
-const fn request(client: Client, priority: i32, tokens: u64) -> Applicant {
-    Applicant {
-        client,
+const fn request(tenant: Client, priority: i32, tokens: u64) -> QueueEntry {
+    QueueEntry {
+        tenant,
         priority,
         tokens,
         scope: 0,
@@ -31,7 +31,7 @@ const fn request(client: Client, priority: i32, tokens: u64) -> Applicant {
     }
 }
 
-fn has_left(place: &Place) -> bool {
+fn has_left(place: &QueueHandle) -> bool {
     place
         .poll(&mut Context::from_waker(Waker::noop()))
         .is_ready()
@@ -48,7 +48,7 @@ struct Mesh {
     /// The key of each request.
     clients: Vec<u64>,
     /// All requests so far; `None` if one has left.
-    places: Vec<Option<Place>>,
+    places: Vec<Option<QueueHandle>>,
 }
 
 impl Mesh {
@@ -59,14 +59,14 @@ impl Mesh {
         }
     }
 
-    fn join(&mut self, gateway: usize, applicant: Applicant) -> bool {
+    fn join(&mut self, gateway: usize, applicant: QueueEntry) -> bool {
         self.ms += 1;
         let places = Limit {
             amount: 100,
             is_shared: true,
         };
         let place = self.queues[gateway].join(
-            Applicant {
+            QueueEntry {
                 seed: gateway as u64,
                 ..applicant
             },
@@ -74,7 +74,7 @@ impl Mesh {
             self.now(gateway),
         );
         self.clients
-            .extend(place.is_some().then_some(applicant.client.id));
+            .extend(place.is_some().then_some(applicant.tenant.id));
         place.map(|place| self.places.push(Some(place))).is_some()
     }
 
@@ -82,16 +82,16 @@ impl Mesh {
     fn offer(&mut self, slots: u32, rooms: &[i64]) -> Vec<usize> {
         self.ms += 20;
         let (set, all) = (WorkingSet::default(), || self.queues.iter().enumerate());
-        let served = |client| {
+        let served = |tenant| {
             self.places
                 .iter()
                 .zip(&self.clients)
-                .filter(|it| it.0.is_none() && *it.1 == client)
+                .filter(|it| it.0.is_none() && *it.1 == tenant)
                 .count()
         };
         all().for_each(|(nth, queue)| {
-            queue.update_ranks(
-                |client| (100 * served(client) as u64 * (100 + client)) as f64,
+            queue.update_virtual_times(
+                |tenant| (100 * served(tenant) as u64 * (100 + tenant)) as f64,
                 self.now(nth),
             )
         });
@@ -102,7 +102,7 @@ impl Mesh {
                 peers.filter_map(|(other, it)| Some((ReplicaId(other as u128), it.register()?)));
             queue.expire(self.now(nth).us);
             queue.read_peers(&registers.collect(), &set, self.now(nth));
-            let rooms = (0..).zip(rooms).map(|(no, &tokens)| Room {
+            let rooms = (0..).zip(rooms).map(|(no, &tokens)| Headroom {
                 tokens,
                 id_hash: no.into(),
                 worker: WorkerNo(no),
@@ -143,8 +143,8 @@ fn admitted(requests: &[(Client, i32)]) -> Vec<usize> {
             ahead_ms: [0, ahead_ms, 0],
             ..Mesh::default()
         };
-        for (nth, (client, priority)) in requests.iter().enumerate() {
-            mesh.join(nth % gateways, request(*client, *priority, 0));
+        for (nth, (tenant, priority)) in requests.iter().enumerate() {
+            mesh.join(nth % gateways, request(*tenant, *priority, 0));
         }
         mesh.drain()
     });
@@ -223,7 +223,7 @@ fn one_retry_within_30_seconds_inherits_the_place_at_any_gateway() {
     ] {
         let (mut mesh, retried) = (
             Mesh::default(),
-            Applicant {
+            QueueEntry {
                 fingerprint: 7,
                 ..request(A, 0, 0)
             },
@@ -247,7 +247,7 @@ fn a_client_gets_its_share_of_the_places_until_its_deadlines() {
     let mut mesh = Mesh::default();
     mesh.join(
         0,
-        Applicant {
+        QueueEntry {
             deadline_us: 10,
             ..request(A, 0, 0)
         },
@@ -303,14 +303,14 @@ fn the_largest_head_fits_a_register() {
         priority: i32::MIN,
         since: i64::MIN,
         id: u64::MAX,
-        client: u64::MAX,
+        tenant: u64::MAX,
         priority_min: i32::MIN,
         tokens: u32::MAX,
         scope: u32::MAX,
     };
     let head = Head {
         tickets: vec![ticket; HEAD_LEN],
-        ranks: [(u64::MAX, i64::MIN); HEAD_LEN].into(),
+        virtual_times: [(u64::MAX, i64::MIN); HEAD_LEN].into(),
         abandoned: [(u64::MAX, Some(i64::MIN)); HEAD_LEN].into(),
         ..Head::default()
     };
@@ -336,7 +336,7 @@ fn a_warm_request_gets_a_slot_behind_any_number_of_requests_without_room() {
     };
     let (cold, warm) = ([100; 500].map(join), join(0));
     // The room of a worker without a slot is of no use.
-    let rooms = [(0, 0, 9), (1, i64::MAX, 0)].map(|(no, tokens, slots)| Room {
+    let rooms = [(0, 0, 9), (1, i64::MAX, 0)].map(|(no, tokens, slots)| Headroom {
         tokens,
         id_hash: 0,
         worker: WorkerNo(no),
@@ -373,7 +373,7 @@ fn an_adapter_gets_only_the_room_of_its_workers_and_blocks_no_others() {
     for (nth, scope) in [1, 1, 1, 0].into_iter().enumerate() {
         mesh.join(
             nth % 3,
-            Applicant {
+            QueueEntry {
                 scope,
                 ..request(A, 0, 100)
             },

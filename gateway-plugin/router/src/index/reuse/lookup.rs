@@ -1,4 +1,10 @@
-//! [`ReuseLookup`]: one prompt in the stored coverage of all workers.
+//! [`ReuseLookup`] predicts one prompt's cache hit at each worker, based on KV events.
+//!
+//! For a worker with a single cache, the hit is simply the longest cached prefix. A worker with several attention
+//! groups or memory tiers has a *layout*, and its hit has to be computed with the engine's rule. That is too expensive
+//! to do for every worker, so a branch-and-bound search evaluates only the most promising ones.
+//!
+//! A *holder* is a worker that has part of the prompt. Depths are measured in *positions* of `unit_tokens` tokens.
 
 use covey_crdt::keyspace::Keyspace;
 use covey_crdt::lane::Tier;
@@ -14,38 +20,40 @@ use crate::fleet::WorkerNo;
 use crate::index::Overlap;
 use crate::random::mix;
 
-/// Maximum number of evaluations of the rule in a search: of workers with equal bounds, and of all. A holder is missed
-/// only behind this many workers whose sparsest group promises as much, and whose other groups do not have it.
-const EQUAL_PROBES_MAX: usize = 32;
-const PROBES_MAX: usize = 2 * EQUAL_PROBES_MAX;
-/// Savings are whole multiples of this part of a token, so that a bound and the result that reaches it are equal.
-const PARTS: u64 = 1_024;
+/// The most workers with the same upper bound that a search evaluates. A holder is missed only if this many workers
+/// with an equally good bound turn out to fall short of it.
+const CLASS_EVALUATIONS_MAX: usize = 32;
+/// The most workers that a search evaluates in total.
+const EVALUATIONS_MAX: usize = 2 * CLASS_EVALUATIONS_MAX;
+/// The fixed-point scale for savings. Integer arithmetic makes a result that reaches its bound compare equal to it.
+const SAVINGS_SCALE: u64 = 1_024;
 
-/// Workers with equal upper bounds.
+/// A group of workers with the same upper bound.
 #[derive(Clone, Debug)]
-struct Class {
+struct BoundClass {
     depth: u32,
-    /// Saved positions, in [`PARTS`].
+    /// The most positions that these workers can save, multiplied by [`SAVINGS_SCALE`].
     saved: u64,
     workers: Bits,
 }
 
-/// A prompt in one version of the index.
+/// The lookup of one prompt in one index snapshot.
 #[derive(Debug)]
 pub struct ReuseLookup<'a> {
     pub(super) lanes: &'a Lanes,
-    /// The holders among the workers with one cache. [`Self::find_holders`] adds others.
+    /// The holders found so far. Initially, these are only the workers with a single cache.
     holders: Overlap,
     path: Path,
     unit_tokens: u32,
-    /// The position before the last token, which engines always compute.
+    /// The deepest possible hit. It excludes the last token, which engines always compute.
     limit: u32,
     settings: ReuseSettings,
     evaluated: SmallVec<[(WorkerNo, Reuse); 3]>,
 }
 
 impl<'a> ReuseLookup<'a> {
-    /// Creates a lookup. `path` returns the runs of the prompt. It is not called in a fleet without layouts.
+    /// Creates a lookup. `path` computes the prompt's path through the prefix tree, and is called only if some worker
+    /// has a layout.
     pub(in crate::index) fn new(
         lanes: &'a Lanes,
         holders: Overlap,
@@ -71,10 +79,11 @@ impl<'a> ReuseLookup<'a> {
         }
     }
 
-    /// Returns the tokens that a worker reuses.
+    /// Returns the predicted cache hit at `worker`.
     #[must_use]
     pub fn at(&self, worker: WorkerNo) -> Reuse {
-        let Some(lanes) = self.lanes.of(worker) else {
+        let Some(lanes) = self.lanes.get(worker) else {
+            // A worker with a single cache reuses its whole cached prefix.
             let depth = self.holders.depth_of(worker).min(self.limit);
             let tokens = self.tokens(depth);
             return Reuse {
@@ -85,20 +94,26 @@ impl<'a> ReuseLookup<'a> {
                 ..Reuse::default()
             };
         };
-        let known = self.evaluated.iter().find(|(no, _)| *no == worker);
-        known.map_or_else(|| self.evaluate(lanes), |(_, reuse)| *reuse)
+
+        let memoized = self
+            .evaluated
+            .iter()
+            .find(|(evaluated, _)| *evaluated == worker);
+        memoized.map_or_else(|| self.evaluate(lanes), |(_, reuse)| *reuse)
     }
 
-    /// Returns the holders by the blocks that they save: all workers with one cache, and those of
-    /// [`Self::find_holders`].
+    /// Returns the holders, ordered by the blocks that they save. Workers with a layout are included only if
+    /// [`Self::find_holders`] evaluated them.
     #[must_use]
     pub const fn holders(&self) -> &Overlap {
         &self.holders
     }
 
-    /// Finds the `count` eligible workers with a layout that save the most. `random` selects among equal ones.
+    /// Finds the `count` eligible workers with a layout that save the most, and adds them to the holders. `random`
+    /// breaks ties.
     ///
-    /// Workers are evaluated in the order of their upper bounds, until `count` of them have reached the next bound.
+    /// Workers are evaluated in order of decreasing upper bound, until `count` results are at least as good as the next
+    /// bound.
     pub fn find_holders(
         &mut self,
         count: usize,
@@ -108,72 +123,91 @@ impl<'a> ReuseLookup<'a> {
         if self.path.is_empty() {
             return;
         }
+
         for mut class in self.classes() {
-            let bound = class.saved * u64::from(self.unit_tokens) / PARTS;
-            let probes_max = PROBES_MAX.min(self.evaluated.len() + EQUAL_PROBES_MAX);
-            let reaches = |(_, reuse): &&(WorkerNo, Reuse)| reuse.saved_tokens >= bound;
-            while self.evaluated.len() < probes_max
-                && self.evaluated.iter().filter(reaches).count() < count
+            let bound = class.saved * u64::from(self.unit_tokens) / SAVINGS_SCALE;
+            let evaluations_max = EVALUATIONS_MAX.min(self.evaluated.len() + CLASS_EVALUATIONS_MAX);
+            let reaches_bound = |(_, reuse): &&(WorkerNo, Reuse)| reuse.saved_tokens >= bound;
+
+            while self.evaluated.len() < evaluations_max
+                && self.evaluated.iter().filter(reaches_bound).count() < count
             {
                 random = mix(random.wrapping_add(1));
-                let Some(worker) = class.workers.take_any(random).map(WorkerNo) else {
+                let Some(worker) = class.workers.take_random(random).map(WorkerNo) else {
                     break;
                 };
-                if let Some(lanes) = self.lanes.of(worker).filter(|_| is_eligible(worker)) {
+
+                if let Some(lanes) = self.lanes.get(worker)
+                    && is_eligible(worker)
+                {
                     self.evaluated.push((worker, self.evaluate(lanes)));
                 }
             }
         }
+
         for (worker, reuse) in &self.evaluated {
             let blocks = reuse.saved_tokens.div_ceil(self.unit_tokens.into());
             self.holders.insert(blocks as u32, *worker);
         }
     }
 
-    /// Returns the workers by the most that they can save, in descending order.
-    fn classes(&self) -> SmallVec<[Class; 4]> {
-        let mut classes: SmallVec<[Class; 4]> = SmallVec::new();
+    /// Groups the workers by an upper bound on their savings, best first. Each memory tier contributes the positions
+    /// that it has beyond the faster tiers, discounted by its loading cost.
+    fn classes(&self) -> SmallVec<[BoundClass; 4]> {
+        let mut classes: SmallVec<[BoundClass; 4]> = SmallVec::new();
         let steps = self.lanes.marks.deepest(&self.path, self.limit);
+
         for (tier, steps) in Tier::ALL.into_iter().zip(steps) {
-            let (value, faster) = (self.value(tier), classes.len());
+            let saving = self.saving_per_token(tier);
+            let faster_classes = classes.len();
+
             for (depth, mut workers) in steps {
-                for nth in 0..faster {
-                    let mut both = classes[nth].clone();
-                    both.workers.keep(&workers);
-                    workers.subtract(&both.workers);
-                    if depth > both.depth && !both.workers.is_empty() {
-                        classes[nth].workers.subtract(&both.workers);
-                        both.saved += u64::from(depth - both.depth) * value;
-                        classes.push(Class { depth, ..both });
+                // Workers that also have a hit in a faster tier move to a new class if this tier extends that hit.
+                for index in 0..faster_classes {
+                    let mut in_both = classes[index].clone();
+                    in_both.workers.keep(&workers);
+                    workers.subtract(&in_both.workers);
+
+                    if depth > in_both.depth && !in_both.workers.is_empty() {
+                        classes[index].workers.subtract(&in_both.workers);
+                        in_both.saved += u64::from(depth - in_both.depth) * saving;
+                        classes.push(BoundClass { depth, ..in_both });
                     }
                 }
-                let saved = u64::from(depth) * value;
-                classes.extend((!workers.is_empty()).then_some(Class {
-                    depth,
-                    saved,
-                    workers,
-                }));
+
+                // The remaining workers load their whole hit from this tier.
+                if !workers.is_empty() {
+                    let saved = u64::from(depth) * saving;
+                    classes.push(BoundClass {
+                        depth,
+                        saved,
+                        workers,
+                    });
+                }
             }
         }
+
         classes.sort_unstable_by_key(|class| std::cmp::Reverse(class.saved));
         classes
     }
 
-    /// Returns the [`PARTS`] of a token that are saved by loading it from a tier.
-    fn value(&self, tier: Tier) -> u64 {
+    /// Returns the fraction of a token's prefill cost that a hit in `tier` saves, multiplied by [`SAVINGS_SCALE`].
+    fn saving_per_token(&self, tier: Tier) -> u64 {
         let cost = match tier {
-            Tier::Device => return PARTS,
+            Tier::Device => return SAVINGS_SCALE,
             Tier::Host => self.settings.host_cost,
-            // The bounds rely on this order.
+            // The upper bounds assume that a slower tier is never cheaper.
             Tier::Storage => self.settings.storage_cost.max(self.settings.host_cost),
         };
-        ((1.0 - cost.clamp(0.0, 1.0)) * PARTS as f64) as u64
+        ((1.0 - cost.clamp(0.0, 1.0)) * SAVINGS_SCALE as f64) as u64
     }
 
     fn tokens(&self, depth: u32) -> u64 {
         u64::from(depth) * u64::from(self.unit_tokens)
     }
 
+    /// Computes the exact cache hit of a worker with a layout. Starts with the GPU cache, and lets each slower tier
+    /// extend the hit. Predicts no hit if the engine's rule is unknown.
     fn evaluate(&self, WorkerLanes { layout, rule, runs }: &WorkerLanes) -> Reuse {
         let mut reuse = Reuse {
             unknown: if rule.is_known {
@@ -186,39 +220,51 @@ impl<'a> ReuseLookup<'a> {
         if reuse.unknown.is_some() || layout.unit_tokens() != self.unit_tokens {
             return reuse;
         }
-        let in_run = |(run, depth): &(_, u32)| Some((*depth, runs.get(run)?));
-        let runs: SmallVec<[_; 4]> = self.path.iter().filter_map(in_run).collect();
+
+        // Collect the worker's cached blocks along the prompt's path.
+        let runs: SmallVec<[_; 4]> = self
+            .path
+            .iter()
+            .filter_map(|(run, depth)| Some((*depth, runs.get(run)?)))
+            .collect();
         let held = OnPath(&runs);
         let chunk = self
             .settings
             .chunk_tokens
             .map_or(1, |tokens| tokens.get().div_ceil(self.unit_tokens));
-        let (mut from, mut prefix, mut saved) = (0, 0, 0);
+
+        let mut depth = 0;
+        let mut prefix = 0;
+        let mut saved = 0;
         for stage in &rule.stages {
-            let hit = stage.hit(
-                Search {
-                    held: &held,
-                    from,
-                    chunk,
-                },
-                self.limit,
-            );
-            let tokens = self.tokens(hit.depth - from);
+            let search = Search {
+                held: &held,
+                from: depth,
+                chunk,
+            };
+            let hit = stage.hit(search, self.limit);
+
+            let tokens = self.tokens(hit.depth - depth);
             match stage.tier {
                 Tier::Device => {}
                 Tier::Host => reuse.host_tokens = tokens,
                 Tier::Storage => reuse.storage_tokens = tokens,
             }
+            saved += tokens * self.saving_per_token(stage.tier);
+            depth = hit.depth;
+
+            // Remember what full attention alone would allow, to explain a shorter hit.
             if hit.prefix >= prefix {
-                (prefix, reuse.limited_by) = (hit.prefix, hit.limited_by);
+                prefix = hit.prefix;
+                reuse.limited_by = hit.limited_by;
             }
-            (from, saved) = (hit.depth, saved + tokens * self.value(stage.tier));
         }
+
         Reuse {
-            tokens: self.tokens(from),
-            saved_tokens: saved / PARTS,
+            tokens: self.tokens(depth),
+            saved_tokens: saved / SAVINGS_SCALE,
             prefix_tokens: self.tokens(prefix),
-            is_whole: prefix >= self.limit - self.limit % rule.whole,
+            is_whole: prefix >= self.limit - self.limit % rule.common_stride,
             ..reuse
         }
     }

@@ -1,7 +1,9 @@
-//! [`Marks`]: for each run, the positions at which workers can have a hit.
+//! [`Marks`] gives fast upper bounds on the cache hits of workers with several attention groups or memory tiers.
 //!
-//! They are the positions that the sparsest group of each worker accepts, so they are upper bounds of the rule. Workers
-//! with equal positions share an entry, so a system prompt of all workers costs one entry for each 64 of them.
+//! For each *run*, an unbranched stretch of the prefix tree, it records the prompt positions at which a worker's
+//! sparsest attention group could end a hit. A real hit needs all groups to agree, so it cannot be any deeper. Workers
+//! with identical positions are stored as a bitset, so a system prompt that every worker has costs one entry per 64
+//! workers.
 
 use covey_crdt::change::RunId;
 use covey_crdt::lane::Tier;
@@ -11,7 +13,7 @@ use smallvec::SmallVec;
 use crate::bits::Bits;
 use crate::fleet::WorkerNo;
 
-/// The multiples of `alignment` from `first` to `last`. The order of the fields is the order of the entries.
+/// The multiples of `alignment` in `first..=last`. The field order determines how marks are sorted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Positions {
     pub(super) tier: Tier,
@@ -20,7 +22,7 @@ pub(super) struct Positions {
     pub(super) alignment: u32,
 }
 
-/// One word of a bitset of workers that have the same positions.
+/// Up to 64 workers that have the same positions. `bits` is the word at index `word` in a bitset of workers.
 #[derive(Clone, Copy, Debug)]
 struct Mark {
     positions: Positions,
@@ -28,10 +30,13 @@ struct Mark {
     bits: u64,
 }
 
-/// The runs of a prompt, each with the depth at which the prompt leaves it.
+/// The runs that a prompt passes through, each with the depth at which the prompt leaves it.
 pub(in crate::index) type Path = SmallVec<[(RunId, u32); 4]>;
 
-/// The marks of all runs that have any.
+/// Pairs of a depth and the workers that can reach it.
+type WorkersByDepth = SmallVec<[(u32, Bits); 2]>;
+
+/// The sorted marks of each run that has any.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Marks(Table<RunId, Vec<Mark>>);
 
@@ -41,7 +46,7 @@ impl Marks {
         self.0.is_empty()
     }
 
-    /// Adds or removes positions of a worker.
+    /// Adds (`is_held`) or removes a worker's positions in `run`. Marks and runs that become empty are dropped.
     pub(super) fn set(
         &mut self,
         run: RunId,
@@ -49,17 +54,18 @@ impl Marks {
         positions: Positions,
         is_held: bool,
     ) {
-        let (marks, word, bit) = (
-            self.0.entry(run).or_default(),
-            worker.0 / 64,
-            1 << (worker.0 % 64),
-        );
+        let marks = self.0.entry(run).or_default();
+        let word = worker.0 / 64;
+        let bit = 1 << (worker.0 % 64);
+
         match marks.binary_search_by_key(&(positions, word), |mark| (mark.positions, mark.word)) {
-            Ok(nth) if is_held => marks[nth].bits |= bit,
-            Ok(nth) if marks[nth].bits == bit => drop(marks.remove(nth)),
-            Ok(nth) => marks[nth].bits &= !bit,
-            Err(nth) if is_held => marks.insert(
-                nth,
+            Ok(index) if is_held => marks[index].bits |= bit,
+            Ok(index) if marks[index].bits == bit => {
+                marks.remove(index);
+            }
+            Ok(index) => marks[index].bits &= !bit,
+            Err(index) if is_held => marks.insert(
+                index,
                 Mark {
                     positions,
                     word,
@@ -68,41 +74,45 @@ impl Marks {
             ),
             Err(_) => {}
         }
+
         if marks.is_empty() {
             self.0.remove(&run);
         }
     }
 
-    /// Returns the workers by their last position on a path up to `limit`, for each tier.
-    pub(super) fn deepest(&self, path: &Path, limit: u32) -> [SmallVec<[(u32, Bits); 2]>; 3] {
-        let mut steps: [SmallVec<[(u32, Bits); 2]>; 3] = Default::default();
-        let mut done: [Bits; 3] = Default::default();
+    /// For each memory tier, groups the workers by their deepest marked position on `path`, up to `limit`.
+    pub(super) fn deepest(&self, path: &Path, limit: u32) -> [WorkersByDepth; Tier::ALL.len()] {
+        let mut groups: [WorkersByDepth; Tier::ALL.len()] = Default::default();
+        let mut seen: [Bits; Tier::ALL.len()] = Default::default();
+
+        // Walk backwards, so that the first usable mark of each worker is its deepest.
         for (run, depth) in path.iter().rev() {
-            for Mark {
-                positions,
-                word,
-                bits,
-            } in self.0.get(run).into_iter().flatten().rev()
-            {
-                let (tier, word) = (positions.tier as usize, *word as usize);
-                let new = bits & !done[tier].words().get(word).unwrap_or(&0);
-                if new == 0 {
+            for mark in self.0.get(run).into_iter().flatten().rev() {
+                let positions = &mark.positions;
+                let tier = positions.tier as usize;
+                let word = mark.word as usize;
+
+                let new_workers = mark.bits & !seen[tier].words().get(word).unwrap_or(&0);
+                if new_workers == 0 {
                     continue;
                 }
+
+                // Clip the mark to the part of the run that matches the prompt.
                 let last = positions.last.min(*depth).min(limit);
                 let last = last - last % positions.alignment;
                 if last < positions.first {
                     continue;
                 }
-                done[tier].insert_word(word, new);
-                if steps[tier].last().is_none_or(|(depth, _)| *depth != last) {
-                    steps[tier].push((last, Bits::default()));
+
+                seen[tier].insert_word(word, new_workers);
+                if groups[tier].last().is_none_or(|(depth, _)| *depth != last) {
+                    groups[tier].push((last, Bits::default()));
                 }
-                if let Some((_, workers)) = steps[tier].last_mut() {
-                    workers.insert_word(word, new);
+                if let Some((_, workers)) = groups[tier].last_mut() {
+                    workers.insert_word(word, new_workers);
                 }
             }
         }
-        steps
+        groups
     }
 }

@@ -1,13 +1,14 @@
-//! Reuse: the tokens of a prompt that an engine takes from its caches, by its KV events.
+//! Predicts from KV events how many prompt tokens an engine will reuse from its caches.
 //!
-//! A worker with one cache reuses the longest prefix that it has. A hybrid worker reuses a prefix only where all its
-//! attention groups accept the same position (`rule`), and continues it from host memory and storage. That is not the
-//! minimum of the groups' own hits: a window or a checkpoint is useless unless it ends exactly at the position.
+//! A worker with a single cache reuses its longest cached prefix. A hybrid model has several attention groups, and can
+//! reuse a prefix only if all groups accept the same end position (see `rule`). This is not simply the minimum of the
+//! groups' individual hits, because a sliding window or a recurrent checkpoint is useless unless it ends exactly at
+//! that position. Host memory and storage can then extend the hit. One group in one memory tier is called a *lane*.
 //!
-//! The rule is evaluated for single workers, on their intervals of blocks (`spans`). The workers that are worth it are
-//! found by upper bounds, 64 workers at a time (`marks`, `lookup`).
+//! The rule is evaluated per worker, on intervals of cached blocks (`spans`). Upper bounds select the workers that are
+//! worth evaluating, 64 workers at a time (`marks`, `lookup`).
 //!
-//! The rules for EAGLE are left out, because vLLM 0.35 has removed them.
+//! The special cases for EAGLE speculative decoding are omitted, because vLLM 0.35 removed them.
 
 mod lanes;
 mod lookup;
@@ -26,14 +27,14 @@ pub(super) use self::lanes::Lanes;
 pub use self::lookup::ReuseLookup;
 pub(super) use self::marks::Path;
 
-/// What events do not contain about the workers of a model.
+/// The parameters for predicting a model's cache hits that KV events do not provide.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct ReuseSettings {
-    /// Size of a chunk of chunked local attention, in tokens.
+    /// The chunk size of chunked local attention, in tokens.
     pub chunk_tokens: Option<NonZeroU32>,
-    /// Cost of loading a token from host memory, as a part of computing it: 0 to 1.
+    /// The cost of loading a token from host memory, relative to recomputing it, from 0 to 1.
     pub host_cost: f64,
-    /// The same for storage. It counts as at least `host_cost`.
+    /// The relative cost of loading a token from storage. Treated as at least `host_cost`.
     pub storage_cost: f64,
 }
 
@@ -48,14 +49,14 @@ impl Default for ReuseSettings {
 }
 
 impl ReuseSettings {
-    /// Returns why the rule cannot be applied to a worker with these lanes; `None` if it can.
+    /// Returns what is missing to predict cache hits for `layout`, or `None` if everything is known.
     #[must_use]
+    #[deprecated = "later:lacks->missing_for"]
     pub fn lacks(&self, layout: &Layout) -> Option<UnknownRule> {
-        let lacks_chunk = |kind| kind == LaneKind::ChunkedLocal && self.chunk_tokens.is_none();
         layout.lanes().iter().find_map(|meta| match meta.kind {
             LaneKind::Unknown(_) => Some(UnknownRule::Kind),
             LaneKind::SlidingWindow if meta.window_tokens == 0 => Some(UnknownRule::Window),
-            kind if lacks_chunk(kind) => Some(UnknownRule::Chunk),
+            LaneKind::ChunkedLocal if self.chunk_tokens.is_none() => Some(UnknownRule::Chunk),
             LaneKind::Full
             | LaneKind::SlidingWindow
             | LaneKind::ChunkedLocal
@@ -64,22 +65,22 @@ impl ReuseSettings {
     }
 }
 
-/// Why the KV events of a worker cannot be used. Its requests are routed by placements.
+/// The reason why a worker's KV events cannot be used. Its cache is then predicted from routed prompts alone.
 #[derive(
     Clone, Copy, Debug, PartialEq, Eq, strum::EnumCount, strum::IntoStaticStr, strum::VariantArray,
 )]
 #[strum(serialize_all = "snake_case")]
 pub enum UnknownRule {
-    /// A group has a kind that this version does not support, or the engine has several groups and does not name them.
+    /// An attention group has an unsupported kind, or the engine has several groups and does not report their kinds.
     Kind,
     /// The engine does not report the size of a sliding window.
     Window,
-    /// No setting has the size of a chunk.
+    /// The chunk size of chunked local attention is not configured.
     Chunk,
 }
 
 impl UnknownRule {
-    /// Returns the name in metrics.
+    /// Returns the name used in metrics.
     #[must_use]
     pub fn name(self) -> &'static str {
         self.into()
@@ -101,68 +102,70 @@ impl UnknownRule {
     }
 }
 
-/// The tokens of a prompt that one worker reuses.
+/// The predicted cache hit for one prompt at one worker.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Reuse {
-    /// In all tiers. The engine reports this number as cached.
+    /// The reused tokens from all tiers. The engine reports this number as cached.
     pub tokens: u64,
-    /// Those of them that are loaded from host memory.
+    /// The part of `tokens` that is loaded from host memory.
     pub host_tokens: u64,
-    /// Those of them that are loaded from storage.
+    /// The part of `tokens` that is loaded from storage.
     pub storage_tokens: u64,
     /// `tokens` minus the cost of loading.
     pub saved_tokens: u64,
-    /// The tokens that the groups with full attention would accept alone.
+    /// The hit that the full attention groups alone would allow.
     pub prefix_tokens: u64,
-    /// Whether these groups have all whole blocks before the last token.
+    /// Whether the full attention groups have every complete block before the last token.
     pub is_whole: bool,
-    /// Kind of the lane because of which `tokens` is less than `prefix_tokens`.
+    /// The kind of attention group that keeps `tokens` below `prefix_tokens`.
     pub limited_by: Option<LaneKind>,
-    /// Why the rule of the worker is unknown. All numbers are then 0.
+    /// Why no prediction is possible. If set, all token counts are 0.
     pub unknown: Option<UnknownRule>,
 }
 
 impl Reuse {
-    /// Returns the lanes and tiers that have less of the prompt than the worker as a whole.
+    /// Explains what limits the hit, for operators. Yields the attention group that shortens the hit, if any, and then
+    /// a breakdown by memory tier if some tokens have to be loaded.
     pub fn limits(&self) -> impl Iterator<Item = ReuseLimit> + use<> {
         let lane = self.limited_by.map(|kind| ReuseLimit {
             name: kind.name(),
             tokens: self.tokens,
-            of_tokens: self.prefix_tokens,
+            total_tokens: self.prefix_tokens,
         });
-        let on_device = self.tokens - self.host_tokens - self.storage_tokens;
+
+        let total_tokens = self.tokens;
+        let device_tokens = total_tokens - self.host_tokens - self.storage_tokens;
+        let needs_loading = device_tokens < total_tokens;
+
+        // Always list device memory, even if it has nothing, because it is the limiting tier.
         let tiers = Tier::ALL
             .into_iter()
-            .zip([on_device, self.host_tokens, self.storage_tokens]);
-        let of_tokens = self.tokens;
-        // Device memory is the limit, also if it has nothing.
-        let is_shown = move |(tier, tokens): &(Tier, u64)| {
-            on_device < of_tokens && (*tier == Tier::Device || *tokens > 0)
-        };
-        lane.into_iter().chain(
-            tiers
-                .filter(is_shown)
-                .map(move |(tier, tokens)| ReuseLimit {
-                    name: tier.name(),
-                    tokens,
-                    of_tokens,
-                }),
-        )
+            .zip([device_tokens, self.host_tokens, self.storage_tokens])
+            .filter(move |&(tier, tokens)| needs_loading && (tier == Tier::Device || tokens > 0))
+            .map(move |(tier, tokens)| ReuseLimit {
+                name: tier.name(),
+                tokens,
+                total_tokens,
+            });
+
+        lane.into_iter().chain(tiers)
     }
 }
 
-/// The part of a prefix that a lane accepts or a tier has. It is shown as `sliding window: 1,024 of 8,192 tokens`.
+/// How much of a prefix one attention group or memory tier provides. Displayed as `sliding window: 1,024 of 8,192
+/// tokens`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ReuseLimit {
     name: &'static str,
     tokens: u64,
-    of_tokens: u64,
+    total_tokens: u64,
 }
 
 impl fmt::Display for ReuseLimit {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let [tokens, of_tokens] = [self.tokens, self.of_tokens].map(with_commas);
-        write!(f, "{}: {tokens} of {of_tokens} tokens", self.name)
+        let tokens = with_commas(self.tokens);
+        let total_tokens = with_commas(self.total_tokens);
+        write!(f, "{}: {tokens} of {total_tokens} tokens", self.name)
     }
 }
 

@@ -1,11 +1,16 @@
-//! [`Rule`]: how the engine of one worker combines its lanes.
+//! [`Rule`] reproduces how an engine finds the longest cache hit across attention groups and memory tiers.
 //!
-//! It follows vLLM 0.32: the [coordinator] for the device, the [finders] of the kinds, and the [offloading connector]
-//! for the other tiers. All lengths are positions: multiples of the layout's unit.
+//! A *lane* is one attention group in one memory tier, and a worker's *layout* lists its lanes. Lengths are measured in
+//! *positions*, the layout's unit, which divides the block size of every lane. A group *accepts* a position if it has
+//! everything cached that it needs to resume from there. A hit must end at a position that all groups accept.
 //!
-//! [coordinator]: https://github.com/vllm-project/vllm/blob/v0.32.0/vllm/v1/core/kv_cache_coordinator.py
-//! [finders]: https://github.com/vllm-project/vllm/blob/v0.32.0/vllm/v1/core/single_type_kv_cache_manager.py
-//! [offloading connector]: https://github.com/vllm-project/vllm/blob/v0.32.0/vllm/distributed/kv_transfer/kv_connector/v1/offloading/scheduler.py
+//! The logic mirrors vLLM 0.32: the
+//! [coordinator](https://github.com/vllm-project/vllm/blob/v0.32.0/vllm/v1/core/kv_cache_coordinator.py) for GPU
+//! memory, the [cache
+//! managers](https://github.com/vllm-project/vllm/blob/v0.32.0/vllm/v1/core/single_type_kv_cache_manager.py) for each
+//! attention kind, and the [offloading
+//! connector](https://github.com/vllm-project/vllm/blob/v0.32.0/vllm/distributed/kv_transfer/kv_connector/v1/offloading/scheduler.py)
+//! for the slower tiers.
 
 use std::ops::Range;
 
@@ -14,32 +19,34 @@ use covey_crdt::lane::{LaneId, LaneKind, LaneMeta, Layout, Tier, lcm};
 use super::ReuseSettings;
 use super::spans::{OnPath, Track};
 
-/// An attention group in the lookup of one tier.
+/// An attention group, as seen by the lookup in one memory tier.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Group {
     kind: LaneKind,
+    /// Identifies the list of this lane's cached blocks.
     pub(super) track: Track,
-    /// The group's blocks in host memory, in the lookup of storage: an engine loads each block from either.
-    faster: Option<Track>,
+    /// In the storage tier, the group's blocks in host memory. The engine can load each block from either tier.
+    host_track: Option<Track>,
     /// Number of positions in a block.
     pub(super) stride: u32,
-    /// Number of blocks that a window or a recurrent state needs before a position; 1 for other kinds.
+    /// How many blocks a sliding window needs right before a position. Always 1 for other kinds.
     pub(super) window: u32,
 }
 
 impl Group {
-    /// Returns the group of the `nth` lane.
-    pub(super) fn of(layout: &Layout, nth: usize) -> Self {
-        let meta = layout.lanes()[nth];
+    /// Creates the group for the lane at `lane_index` in `layout`.
+    pub(super) fn new(layout: &Layout, lane_index: usize) -> Self {
+        let meta = layout.lanes()[lane_index];
         let (stride, window) = match meta.kind {
-            // A checkpoint is a position, whatever the size of the block that contains it.
+            // A recurrent checkpoint marks a single position, regardless of the block size.
             LaneKind::Recurrent => (1, 1),
             LaneKind::SlidingWindow => {
-                // The window includes the token that is computed next. Only the lookup on the device leaves it out.
-                let left_out = u32::from(meta.lane.tier() == Tier::Device);
+                // The window size includes the token that is computed next. Only vLLM's GPU lookup subtracts that
+                // token.
+                let excluded_tokens = u32::from(meta.lane.tier() == Tier::Device);
                 let blocks = meta
                     .window_tokens
-                    .saturating_sub(left_out)
+                    .saturating_sub(excluded_tokens)
                     .div_ceil(meta.block_tokens);
                 (meta.block_tokens / layout.unit_tokens(), blocks.max(1))
             }
@@ -47,53 +54,60 @@ impl Group {
                 (meta.block_tokens / layout.unit_tokens(), 1)
             }
         };
+
         Self {
             kind: meta.kind,
-            track: Track::whole(nth),
-            faster: None,
+            track: Track::whole(lane_index),
+            host_track: None,
             stride,
             window,
         }
     }
 
+    /// Returns the end of the group's last cached block among the first `limit` blocks, or 0 if there is none.
     fn last(&self, held: &OnPath<'_>, limit: u32) -> u32 {
         let last = |track| held.last(track, self.stride, limit);
-        last(self.track).max(self.faster.map_or(0, last))
+        last(self.track).max(self.host_track.map_or(0, last))
     }
 
-    fn extent(&self, held: &OnPath<'_>, mut blocks: Range<u32>) -> u32 {
+    /// Returns the index of the first block in `blocks` that the group lacks, or `blocks.end` if it has them all.
+    fn first_gap(&self, held: &OnPath<'_>, mut blocks: Range<u32>) -> u32 {
         loop {
-            let own = held.extent(self.track, self.stride, blocks.clone());
-            match self
-                .faster
-                .map(|track| held.extent(track, self.stride, own..blocks.end))
-            {
-                Some(further) if further > own => blocks.start = further,
-                Some(_) | None => return own,
+            let gap = held.first_gap(self.track, self.stride, blocks.clone());
+            let Some(host_track) = self.host_track else {
+                return gap;
+            };
+
+            // Host memory may bridge the gap.
+            let host_gap = held.first_gap(host_track, self.stride, gap..blocks.end);
+            if host_gap <= gap {
+                return gap;
             }
+            blocks.start = host_gap;
         }
     }
 }
 
-/// The lookup in one tier.
+/// The lookup in one memory tier.
 #[derive(Clone, Debug)]
 pub(super) struct Stage {
     pub(super) tier: Tier,
-    /// Those with full attention come first, and equal ones are adjacent.
+    /// The full attention groups come first. Groups with the same kind and block size are adjacent.
     groups: Vec<Group>,
-    /// Number of groups with full attention.
-    full: usize,
+    /// The number of full attention groups.
+    full_attention_groups: usize,
     /// Hits are multiples of this number.
     pub(super) alignment: u32,
 }
 
-/// The question to one stage.
+/// The inputs for the lookup in one tier.
 #[derive(Clone, Copy)]
 pub(super) struct Search<'a> {
+    /// The worker's cached blocks along the prompt.
     pub(super) held: &'a OnPath<'a>,
-    /// The hit in faster tiers.
+    /// The position that the faster tiers already reached.
     pub(super) from: u32,
-    /// Number of positions in a chunk of chunked local attention.
+    /// The chunk size of chunked local attention, in positions.
     pub(super) chunk: u32,
 }
 
@@ -101,182 +115,226 @@ pub(super) struct Search<'a> {
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Hit {
     pub(super) depth: u32,
-    /// The hit of the groups with full attention; that of all if there are none.
+    /// The hit that the full attention groups alone would allow. Equals `depth` if there are no such groups.
     pub(super) prefix: u32,
+    /// The kind of group that keeps `depth` below `prefix`.
     pub(super) limited_by: Option<LaneKind>,
 }
 
 impl Stage {
-    /// Returns `None` if a group has no lane in the tier: it then accepts nothing more.
+    /// Builds the lookup for `tier`. Returns `None` if some group has no lane there, because the tier can then never
+    /// extend a hit.
     fn new(layout: &Layout, tier: Tier) -> Option<Self> {
         let lanes = layout.lanes();
-        let find = |device: &LaneMeta, tier| {
-            let lane = LaneId::of(device.lane.group(), tier)?;
-            lanes.iter().position(|meta| meta.lane == lane)
-        };
-        let device = || lanes.iter().filter(|meta| meta.lane.tier() == Tier::Device);
-        let (mut groups, mut sizes) = (Vec::new(), Vec::new());
-        for meta in device() {
-            let nth = find(meta, tier)?;
-            let host = find(meta, Tier::Host).filter(|_| tier == Tier::Storage);
-            let host = host.filter(|host| lanes[*host].block_tokens == lanes[nth].block_tokens);
-            groups.push(Group {
-                faster: host.map(Track::whole),
-                ..Group::of(layout, nth)
-            });
-            sizes.push(lanes[nth].block_tokens);
+        let mut groups = Vec::new();
+        let mut block_sizes = Vec::new();
+
+        for device_lane in device_lanes(layout) {
+            let index = find_lane(layout, device_lane, tier)?;
+            let mut group = Group::new(layout, index);
+
+            if tier == Tier::Storage
+                && let Some(host_index) = find_lane(layout, device_lane, Tier::Host)
+                && lanes[host_index].block_tokens == lanes[index].block_tokens
+            {
+                group.host_track = Some(Track::whole(host_index));
+            }
+
+            groups.push(group);
+            block_sizes.push(lanes[index].block_tokens);
         }
-        let has_device_sizes = device()
+
+        // A hit must end on a block boundary of every group, unless the engine supports partial blocks.
+        let has_device_sizes = device_lanes(layout)
             .map(|meta| meta.block_tokens)
-            .eq(sizes.iter().copied());
+            .eq(block_sizes.iter().copied());
         let alignment = if has_device_sizes && has_partial_hits(layout) {
             1
         } else {
-            sizes
+            block_sizes
                 .iter()
                 .map(|size| size / layout.unit_tokens())
                 .reduce(lcm)?
         };
+
+        // Put full attention first, and move groups with the same kind and block size next to each other.
         let unsorted = groups.clone();
         groups.sort_by_key(|group| {
-            let is_equal = |other: &Group| (other.kind, other.stride) == (group.kind, group.stride);
-            (
-                group.kind != LaneKind::Full,
-                unsorted.iter().position(is_equal),
-            )
+            let first_alike = unsorted
+                .iter()
+                .position(|other| other.kind == group.kind && other.stride == group.stride);
+            (group.kind != LaneKind::Full, first_alike)
         });
+
         Some(Self {
             tier,
-            full: groups.partition_point(|group| group.kind == LaneKind::Full),
+            full_attention_groups: groups.partition_point(|group| group.kind == LaneKind::Full),
             groups,
             alignment,
         })
     }
 
-    /// Returns the hit, which is at least `search.from` and otherwise at most `limit`.
+    /// Returns the longest hit that this tier allows, between `search.from` and `limit`.
     pub(super) fn hit(&self, search: Search<'_>, limit: u32) -> Hit {
-        let (full, others) = self.groups.split_at(self.full);
-        // Full attention accepts every position before its hit, so it is asked only once.
+        let (full, others) = self.groups.split_at(self.full_attention_groups);
+
+        // Full attention accepts every position before its hit, so it needs no second check after other groups shorten
+        // the hit.
         let prefix = full
-            .chunk_by(|one, next| one.stride == next.stride)
-            .fold(limit, |limit, equal| self.settle(equal, search, limit).0);
-        let (depth, limited_by) = self.settle(others, search, prefix);
+            .chunk_by(|group, next| group.stride == next.stride)
+            .fold(limit, |limit, alike| {
+                self.longest_common_hit(alike, search, limit).0
+            });
+        let (depth, limited_by) = self.longest_common_hit(others, search, prefix);
+
         Hit {
             depth,
             prefix: if full.is_empty() { depth } else { prefix },
-            limited_by: limited_by.filter(|_| !full.is_empty()),
+            limited_by: if full.is_empty() { None } else { limited_by },
         }
     }
 
-    /// Returns the largest position up to `limit` that all groups accept, and the kind of the group that lowered it
-    /// last.
-    fn settle(
+    /// Returns the largest position up to `limit` that all `groups` accept, and the kind of the last group that lowered
+    /// it.
+    ///
+    /// This is a fixed-point iteration: whenever one group lowers the position, all others have to be checked again.
+    fn longest_common_hit(
         &self,
         groups: &[Group],
         search: Search<'_>,
         mut limit: u32,
     ) -> (u32, Option<LaneKind>) {
-        let (mut agreeing, mut limited_by) = (0, None);
+        let mut agreeing = 0;
+        let mut limited_by = None;
+
         for group in groups.iter().cycle() {
             if agreeing == groups.len() || limit <= search.from {
                 break;
             }
-            let found = self.find(group, search, limit);
-            if found < limit {
-                (limit, agreeing, limited_by) = (found, 0, Some(group.kind));
+
+            let accepted = self.longest_hit(group, search, limit);
+            if accepted < limit {
+                limit = accepted;
+                limited_by = Some(group.kind);
+                agreeing = 0;
             }
             agreeing += 1;
         }
+
         (limit.max(search.from), limited_by)
     }
 
-    /// Returns the largest position up to `limit` that one group accepts. Any position up to `search.from` means none.
-    fn find(&self, group: &Group, search: Search<'_>, limit: u32) -> u32 {
-        let (Search { held, from, chunk }, stride) = (search, group.stride);
+    /// Returns the largest position up to `limit` that `group` accepts. A result at or below `search.from` means that
+    /// the group cannot extend the hit.
+    fn longest_hit(&self, group: &Group, search: Search<'_>, limit: u32) -> u32 {
+        let Search { held, from, chunk } = search;
+        let stride = group.stride;
         let aligned = |position: u32| position - position % self.alignment;
+
         match group.kind {
+            // Full attention needs every block before the position.
             LaneKind::Full => {
-                let whole = group.extent(held, from / stride..limit / stride) * stride;
+                let whole_blocks_end =
+                    group.first_gap(held, from / stride..limit / stride) * stride;
                 if self.alignment >= stride {
-                    return aligned(whole);
+                    return aligned(whole_blocks_end);
                 }
-                // A partial block counts only directly after the whole ones.
-                let partial =
-                    |track: Track| held.last(track.partial(), 1, limit.min(whole + stride - 1));
-                whole
-                    .max(partial(group.track))
-                    .max(group.faster.map_or(0, partial))
+
+                // A partial block counts only if it directly follows the complete blocks.
+                let partial_block_end = |track: Track| {
+                    held.last(track.partial(), 1, limit.min(whole_blocks_end + stride - 1))
+                };
+                whole_blocks_end
+                    .max(partial_block_end(group.track))
+                    .max(group.host_track.map_or(0, partial_block_end))
             }
+
+            // These kinds need only the window before the position. Search backwards for a window without gaps.
             LaneKind::SlidingWindow | LaneKind::Recurrent => {
                 let mut end = aligned(limit);
                 while end > from {
                     let last = end / stride;
                     let first = last.saturating_sub(group.window).max(from / stride);
-                    match group.extent(held, first..last) {
-                        reached if reached == last => break,
-                        // Every window between the gap and this one contains the gap.
-                        reached => end = aligned(group.last(held, reached) * stride),
+                    let gap = group.first_gap(held, first..last);
+                    if gap == last {
+                        break;
                     }
+
+                    // Every window that ends between the gap and here contains the gap, so skip them all.
+                    end = aligned(group.last(held, gap) * stride);
                 }
                 end
             }
+
             LaneKind::ChunkedLocal => {
                 // Attention does not reach into earlier chunks.
                 let start = (limit - limit % chunk).max(from);
-                aligned(group.extent(held, start / stride..limit / stride) * stride)
+                aligned(group.first_gap(held, start / stride..limit / stride) * stride)
             }
             LaneKind::Unknown(_) => 0,
         }
     }
 }
 
-/// Returns whether the engine also reuses prefixes that end within its blocks.
+/// Returns whether the engine also reuses prefixes that end inside a block. That requires a recurrent group with blocks
+/// larger than one position, and no other such group except for full attention.
 fn has_partial_hits(layout: &Layout) -> bool {
-    let is_large = |meta: &&LaneMeta| {
-        meta.lane.tier() == Tier::Device && meta.block_tokens > layout.unit_tokens()
-    };
-    let large = || layout.lanes().iter().filter(is_large).map(|meta| meta.kind);
-    large().any(|kind| kind == LaneKind::Recurrent)
-        && large().all(|kind| matches!(kind, LaneKind::Full | LaneKind::Recurrent))
+    let mut large_block_kinds = device_lanes(layout)
+        .filter(|meta| meta.block_tokens > layout.unit_tokens())
+        .map(|meta| meta.kind);
+
+    large_block_kinds
+        .clone()
+        .any(|kind| kind == LaneKind::Recurrent)
+        && large_block_kinds.all(|kind| matches!(kind, LaneKind::Full | LaneKind::Recurrent))
 }
 
-/// The rule of one worker.
+/// Iterates over the lanes in GPU memory.
+fn device_lanes(layout: &Layout) -> impl Iterator<Item = &LaneMeta> + Clone {
+    layout
+        .lanes()
+        .iter()
+        .filter(|meta| meta.lane.tier() == Tier::Device)
+}
+
+/// Returns the index of the lane in `tier` that belongs to the same attention group as `device_lane`.
+fn find_lane(layout: &Layout, device_lane: &LaneMeta, tier: Tier) -> Option<usize> {
+    let lane = LaneId::of(device_lane.lane.group(), tier)?;
+    layout.lanes().iter().position(|meta| meta.lane == lane)
+}
+
+/// The cache hit rule for one worker's layout.
 #[derive(Clone, Debug)]
 pub(super) struct Rule {
-    /// One for each tier in which the worker can continue a prefix, the fastest first.
+    /// One stage for each memory tier that can extend a hit, fastest first.
     pub(super) stages: Vec<Stage>,
-    /// Distance between the positions at which the device blocks of all groups end.
-    pub(super) whole: u32,
-    /// The group that has the fewest acceptable positions. Every hit ends with one of its blocks.
+    /// The distance between the positions at which all groups have a block boundary in GPU memory.
+    pub(super) common_stride: u32,
+    /// The group that accepts the fewest positions. Every hit ends with one of its blocks.
     pub(super) sparsest: Option<u8>,
-    /// Whether the events have shown all that the rule needs.
+    /// Whether the KV events provide every parameter that the rule needs.
     pub(super) is_known: bool,
 }
 
 impl Rule {
+    /// Derives the rule from a worker's layout.
     pub(super) fn new(layout: &Layout) -> Self {
-        let device = || {
-            layout
-                .lanes()
-                .iter()
-                .filter(|meta| meta.lane.tier() == Tier::Device)
-        };
-        let of_kind = |kind| {
-            device()
-                .find(|meta| meta.kind == kind)
-                .map(|meta| meta.lane.group())
-        };
-        let strides = device().map(|meta| meta.block_tokens / layout.unit_tokens());
+        let stages = Tier::ALL
+            .into_iter()
+            .filter_map(|tier| Stage::new(layout, tier))
+            .collect();
+        let strides = device_lanes(layout).map(|meta| meta.block_tokens / layout.unit_tokens());
+
+        // The kinds are ordered from the fewest acceptable positions to the most.
+        let sparsest_lane = [LaneKind::Recurrent, LaneKind::SlidingWindow, LaneKind::Full]
+            .into_iter()
+            .find_map(|kind| device_lanes(layout).find(|meta| meta.kind == kind));
+
         Self {
-            stages: Tier::ALL
-                .into_iter()
-                .filter_map(|tier| Stage::new(layout, tier))
-                .collect(),
+            stages,
             is_known: ReuseSettings::default().lacks(layout).is_none(),
-            whole: strides.fold(1, lcm),
-            sparsest: [LaneKind::Recurrent, LaneKind::SlidingWindow, LaneKind::Full]
-                .into_iter()
-                .find_map(of_kind),
+            common_stride: strides.fold(1, lcm),
+            sparsest: sparsest_lane.map(|meta| meta.lane.group()),
         }
     }
 }

@@ -1,20 +1,21 @@
-//! [`Spans`]: the blocks of one worker in one run, as intervals. [`OnPath`] reads them along a prompt.
+//! [`Spans`] stores a worker's cached blocks as sorted intervals, and [`OnPath`] queries them along a prompt.
 //!
-//! All lanes of a worker are adjacent. Blocks are counted in the block size of their lane, so that blocks which
-//! follow each other form one interval, however many positions lie between their ends.
+//! There is one `Spans` per worker and *run*, an unbranched stretch of the prefix tree. It holds the intervals of all
+//! *lanes* (attention group × memory tier) in one vector. Intervals are measured in the lane's block size, so
+//! consecutive blocks always merge. Prompt depths are measured in *positions*, and a block is `stride` positions long.
 
 use std::ops::Range;
 
 use covey_crdt::limits::CHAIN_BLOCKS_MAX;
 
-/// Number of a list of intervals: the whole blocks of a lane, or its partial ones.
+/// Identifies one interval list: either a lane's complete blocks or its partial blocks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Track(u8);
 
 impl Track {
-    /// Returns the track of the whole blocks of the `nth` lane of a layout.
-    pub(super) const fn whole(nth: usize) -> Self {
-        Self(nth as u8 * 2)
+    /// Returns the track for the complete blocks of the lane at `lane_index` in the layout.
+    pub(super) const fn whole(lane_index: usize) -> Self {
+        Self(lane_index as u8 * 2)
     }
 
     /// Returns the track of the lane's partial blocks, which are counted in positions.
@@ -22,16 +23,16 @@ impl Track {
         Self(self.0 | 1)
     }
 
-    /// Returns the key of an interval that starts after `block`, which is at most [`CHAIN_BLOCKS_MAX`].
+    /// Returns the sort key of an interval that starts at `block`, which is at most [`CHAIN_BLOCKS_MAX`].
     const fn key(self, block: u32) -> u32 {
         (self.0 as u32) << START_BITS | block
     }
 }
 
-/// The blocks after number `start`, up to number `end`.
+/// The half-open interval of blocks `start..end`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Span {
-    /// Track and start in one number, which halves the instructions of a search.
+    /// The track and the start packed into one integer, which halves the instruction count of a binary search.
     key: u32,
     pub(super) end: u32,
 }
@@ -49,7 +50,7 @@ impl Span {
     }
 }
 
-/// Intervals by track and start, with a gap between any two of a track.
+/// Intervals sorted by track and start. Intervals on the same track never overlap or touch.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Spans(Vec<Span>);
 
@@ -58,7 +59,8 @@ impl Spans {
         self.0.is_empty()
     }
 
-    /// Adds or removes blocks. Calls `changed` with each interval that disappears (`false`), then with each new one.
+    /// Adds (`is_held`) or removes `blocks`, merging or splitting intervals as needed. Calls `changed` with `false` for
+    /// each replaced interval, and then with `true` for each new one.
     pub(super) fn set(
         &mut self,
         track: Track,
@@ -69,6 +71,8 @@ impl Spans {
         if blocks.is_empty() {
             return;
         }
+
+        // Find the intervals that overlap or touch `blocks`, and their combined extent.
         let from = self
             .0
             .partition_point(|span| (span.track(), span.end) < (track, blocks.start));
@@ -82,19 +86,25 @@ impl Spans {
         let end = touched
             .last()
             .map_or(blocks.end, |last| last.end.max(blocks.end));
-        let new = if is_held {
+
+        // Adding merges them into one interval. Removing keeps whatever lies on either side of `blocks`.
+        let ranges = if is_held {
             [start..end, 0..0]
         } else {
             [start..blocks.start, blocks.end..end]
         };
-        let new = new.into_iter().filter(|blocks| !blocks.is_empty());
-        let new = new.map(|Range { start, end }| Span {
-            key: track.key(start),
-            end,
-        });
+        let replacements =
+            ranges
+                .into_iter()
+                .filter(|range| !range.is_empty())
+                .map(|Range { start, end }| Span {
+                    key: track.key(start),
+                    end,
+                });
+
         touched.iter().for_each(|span| changed(*span, false));
         self.0
-            .splice(from..to, new.inspect(|span| changed(*span, true)));
+            .splice(from..to, replacements.inspect(|span| changed(*span, true)));
     }
 
     /// Returns the last interval that starts before block number `block`.
@@ -106,37 +116,45 @@ impl Spans {
     }
 }
 
-/// The blocks of one worker in the runs of a prompt.
+/// One worker's cached blocks along a prompt's path through the prefix tree.
 #[derive(Debug)]
 pub(super) struct OnPath<'a>(
-    /// For each run with blocks: the depth at which the prompt leaves it, ascending.
+    /// For each run with cached blocks, in path order: the depth at which the prompt leaves the run, and its intervals.
     pub(super) &'a [(u32, &'a Spans)],
 );
 
 impl OnPath<'_> {
-    /// Returns the number of the last block up to `limit`; 0 if there is none. A block has `stride` positions.
+    /// Returns the end of the last cached block among the first `limit` blocks, or 0 if there is none.
     pub(super) fn last(&self, track: Track, stride: u32, limit: u32) -> u32 {
-        let last_in = |(depth, spans): &(u32, &Spans)| {
-            let limit = limit.min(depth / stride);
-            spans.before(track, limit).map(|span| span.end.min(limit))
-        };
-        self.0.iter().rev().find_map(last_in).unwrap_or(0)
+        self.0
+            .iter()
+            .rev()
+            .find_map(|(depth, spans)| {
+                let limit = limit.min(depth / stride);
+                spans.before(track, limit).map(|span| span.end.min(limit))
+            })
+            .unwrap_or(0)
     }
 
-    /// Returns the number of the block before the first gap in `blocks`, or the end of `blocks`.
+    /// Returns the index of the first block in `blocks` that is not cached, or `blocks.end` if all are.
     #[inline]
-    pub(super) fn extent(&self, track: Track, stride: u32, blocks: Range<u32>) -> u32 {
+    pub(super) fn first_gap(&self, track: Track, stride: u32, blocks: Range<u32>) -> u32 {
         let mut reached = blocks.start;
+
         for (depth, spans) in self.0 {
-            let limit = blocks.end.min(depth / stride);
-            if limit > reached {
-                let end = spans.before(track, reached + 1).map_or(0, |span| span.end);
-                reached = end.min(limit).max(reached);
-                if reached < limit || reached == blocks.end {
-                    break;
-                }
+            let run_end = blocks.end.min(depth / stride);
+            if run_end <= reached {
+                continue;
+            }
+
+            // Advance to the end of the interval that contains the next block, if there is one.
+            let span_end = spans.before(track, reached + 1).map_or(0, |span| span.end);
+            reached = span_end.min(run_end).max(reached);
+            if reached < run_end || reached == blocks.end {
+                break;
             }
         }
+
         reached
     }
 }

@@ -1,4 +1,5 @@
-//! The entries of a [`Tables`](super::Tables) for keyspaces, holders and workers.
+//! The entries that [`Tables`](super::Tables) stores for keyspaces, spaces, holders and workers. The parent module
+//! defines these terms.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -20,9 +21,9 @@ use crate::index::seats::{Seat, Seats};
 #[derive(Clone, Debug)]
 pub(super) struct Members {
     pub(super) keyspace: Arc<Keyspace>,
-    /// Results of lookups share them, so they are copied if they change while one exists.
+    /// Copy-on-write, because lookup results keep a reference to the seats.
     pub(super) seats: Arc<Seats>,
-    /// Seats of the workers that have no record or a tombstone. Lookups do not return these.
+    /// The seats of workers that were removed or have no record yet. Lookups leave these workers out.
     pub(super) hidden: Bits,
     pub(super) reuse_ages: ReuseAges,
 }
@@ -30,7 +31,7 @@ pub(super) struct Members {
 /// The workers with one kind of coverage in a keyspace and lane.
 #[derive(Clone, Debug)]
 pub(super) struct Space {
-    /// Position of the keyspace in the `members` of the model.
+    /// The keyspace's index in `Tables::members`.
     pub(super) members: usize,
     pub(super) lane: LaneId,
     pub(super) coverage: Coverage,
@@ -38,8 +39,8 @@ pub(super) struct Space {
 }
 
 impl Space {
-    /// Returns whether lookups read this space.
-    pub(super) fn is_read(&self) -> bool {
+    /// Returns whether plain prefix lookups search this space.
+    pub(super) fn is_searched(&self) -> bool {
         match self.coverage {
             Coverage::Placed => self.lane == LaneId::PLAIN,
             Coverage::Stored => self.lane.tier() == Tier::Device,
@@ -47,7 +48,7 @@ impl Space {
     }
 }
 
-/// A holder: worker, keyspace and lane.
+/// One worker in one space.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Holder {
     pub(super) worker: WorkerNo,
@@ -56,22 +57,33 @@ pub(super) struct Holder {
     pub(super) space: SpaceNo,
 }
 
-/// The last profile of a placed holder.
+/// The latest age profile of a worker's placed blocks in one keyspace.
 #[derive(Clone, Debug)]
 pub(super) struct Ages {
-    /// Position of the keyspace in the `members` of the model.
+    /// The keyspace's index in `Tables::members`.
     pub(super) members: usize,
     pub(super) profile: Arc<AgeProfile>,
 }
 
-/// A worker in this version. The reference keeps the number of the worker valid.
+/// Everything that the index knows about a worker. Holding the [`Worker`] keeps its number from being reused.
 #[derive(Clone, Debug)]
-pub(super) struct Known {
+pub(super) struct WorkerEntry {
     pub(super) worker: Arc<Worker>,
     pub(super) holders: u32,
     pub(super) view: Option<Arc<WorkerView>>,
     pub(super) feed: Option<Arc<FeedView>>,
-    pub(super) registers: BTreeMap<ReplicaId, Load>,
-    pub(super) others: Load,
+    pub(super) load_by_peer: BTreeMap<ReplicaId, Load>,
+    /// The sum of `load_by_peer`.
+    pub(super) peer_load: Load,
     pub(super) ages: SmallVec<[Ages; 1]>,
+}
+
+impl WorkerEntry {
+    /// Returns whether the index has no information left about the worker.
+    pub(super) fn is_empty(&self) -> bool {
+        self.holders == 0
+            && self.view.is_none()
+            && self.feed.is_none()
+            && self.load_by_peer.is_empty()
+    }
 }

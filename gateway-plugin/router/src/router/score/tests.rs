@@ -175,7 +175,7 @@ fn queued(queued_tokens: u64) -> Load {
 
 #[test]
 fn the_deepest_holder_is_selected_unless_its_queue_exceeds_the_saved_tokens() {
-    let overlap = Overlap::of(&[(90, &[3]), (40, &[5])]);
+    let overlap = Overlap::from_steps(&[(90, &[3]), (40, &[5])]);
     let mut fleet = Numbers::idle(16);
     for random in 0..200 {
         let choice = rank(Policy::CacheAware, &query(Some(&overlap)), &fleet, random)
@@ -213,7 +213,7 @@ fn the_deepest_holder_is_selected_unless_its_queue_exceeds_the_saved_tokens() {
 
 #[test]
 fn requests_spill_over_from_a_worker_without_free_slots() {
-    let overlap = Overlap::of(&[(90, &[3])]);
+    let overlap = Overlap::from_steps(&[(90, &[3])]);
     let mut fleet = Numbers {
         slots: 4,
         ..Numbers::idle(2)
@@ -235,7 +235,7 @@ fn requests_spill_over_from_a_worker_without_free_slots() {
 
 #[test]
 fn computed_tokens_are_subtracted_from_the_queue() {
-    let overlap = Overlap::of(&[(50, &[3])]);
+    let overlap = Overlap::from_steps(&[(50, &[3])]);
     let mut fleet = Numbers::idle(8);
     fleet.others[3] = queued(40_000);
     let chosen = |fleet: &Numbers| {
@@ -264,7 +264,7 @@ fn computed_tokens_are_subtracted_from_the_queue() {
 
 #[test]
 fn no_policy_selects_an_unusable_worker() {
-    let overlap = Overlap::of(&[(90, &[3]), (40, &[1, 2, 5])]);
+    let overlap = Overlap::from_steps(&[(90, &[3]), (40, &[1, 2, 5])]);
     let mut fleet = Numbers::idle(6);
     fleet.down = vec![0, 3, 5];
     for policy in POLICIES {
@@ -345,7 +345,7 @@ fn gateways_with_the_same_stale_view_do_not_select_the_same_worker() {
 #[test]
 fn load_decides_for_a_prefix_that_all_workers_have() {
     let all: Vec<u32> = (0..8).collect();
-    let overlap = Overlap::of(&[(30, &all)]);
+    let overlap = Overlap::from_steps(&[(30, &all)]);
     let mut fleet = Numbers::idle(8);
     fleet.others[0] = queued(1_000_000);
     for random in 0..700 {
@@ -368,7 +368,7 @@ fn load_decides_for_a_prefix_that_all_workers_have() {
 
 #[test]
 fn a_small_part_of_the_prompt_does_not_attract_requests() {
-    let overlap = Overlap::of(&[(9, &[4])]);
+    let overlap = Overlap::from_steps(&[(9, &[4])]);
     let mut fleet = Numbers::idle(8);
     for random in 0..800 {
         let choice = rank(
@@ -395,7 +395,7 @@ fn a_small_part_of_the_prompt_does_not_attract_requests() {
 #[test]
 fn two_random_ones_of_many_equal_holders_are_compared() {
     let holders = [1u32, 2, 200, 250];
-    let overlap = Overlap::of(&[(50, &holders)]);
+    let overlap = Overlap::from_steps(&[(50, &holders)]);
     let fleet = Numbers::idle(256);
     let mut seen = [0u32; 256];
     for random in 0..4_000 {

@@ -8,10 +8,11 @@ use super::*;
 /// Time between two requests in microseconds.
 const PAUSE_US: u64 = 20_000;
 
-/// Returns the number of requests for each worker, if the workers compute `pace` tokens per second.
-fn arrived(router: &Arc<Router>, now_us: &AtomicU64, pace: &[u64], count: u64) -> Vec<u64> {
-    let mut queues: Vec<VecDeque<(Lease, u64)>> = pace.iter().map(|_| VecDeque::new()).collect();
-    let mut arrived = vec![0; pace.len()];
+/// Returns the number of requests for each worker, if the workers compute `prefill_rate` tokens per second.
+fn arrived(router: &Arc<Router>, now_us: &AtomicU64, prefill_rate: &[u64], count: u64) -> Vec<u64> {
+    let mut queues: Vec<VecDeque<(Lease, u64)>> =
+        prefill_rate.iter().map(|_| VecDeque::new()).collect();
+    let mut arrived = vec![0; prefill_rate.len()];
     for nth in 0..count {
         let key = long_prompt(nth);
         let lease = route(router, &key);
@@ -19,7 +20,10 @@ fn arrived(router: &Arc<Router>, now_us: &AtomicU64, pace: &[u64], count: u64) -
         arrived[at] += 1;
         let now = now_us.load(Ordering::Relaxed);
         let begins = queues[at].back().map_or(now, |(_, ends)| *ends).max(now);
-        queues[at].push_back((lease, begins + key.prompt_tokens() * 1_000_000 / pace[at]));
+        queues[at].push_back((
+            lease,
+            begins + key.prompt_tokens() * 1_000_000 / prefill_rate[at],
+        ));
         for step in 1..=20 {
             let later = now + step * PAUSE_US / 20;
             now_us.store(later, Ordering::Relaxed);
@@ -37,9 +41,9 @@ fn arrived(router: &Arc<Router>, now_us: &AtomicU64, pace: &[u64], count: u64) -
 #[test]
 fn a_slow_worker_gets_fewer_requests_until_it_is_fast_again() {
     let (router, now_us) = on_a_clock(config(&["a", "b", "c", "d"]));
-    let share = |pace: &[u64]| {
-        arrived(&router, &now_us, pace, 2_000);
-        let arrived = arrived(&router, &now_us, pace, 1_000);
+    let share = |prefill_rate: &[u64]| {
+        arrived(&router, &now_us, prefill_rate, 2_000);
+        let arrived = arrived(&router, &now_us, prefill_rate, 1_000);
         arrived[3] as f64 / (arrived.iter().sum::<u64>() as f64 / 4.0)
     };
     // The load is 100,000 tokens per second, and the workers compute 148,000.
@@ -55,7 +59,7 @@ fn a_slow_worker_gets_fewer_requests_until_it_is_fast_again() {
 #[test]
 fn a_slow_worker_that_has_long_been_idle_gets_a_request_again() {
     let (router, now_us) = on_a_clock(config(&["a", "b"]));
-    let pace = [400_000, 150_000];
+    let prefill_rate = [400_000, 150_000];
     for _ in 0..40 {
         // Two at a time, so that both workers are measured.
         let mut leases = [1, 2].map(|seed| {
@@ -71,8 +75,8 @@ fn a_slow_worker_that_has_long_been_idle_gets_a_request_again() {
         }
     }
     now_us.fetch_add(2_000_000, Ordering::Relaxed);
-    assert_eq!(arrived(&router, &now_us, &pace, 100), [100, 0]);
-    assert!(arrived(&router, &now_us, &pace, 1_500)[1] > 0);
+    assert_eq!(arrived(&router, &now_us, &prefill_rate, 100), [100, 0]);
+    assert!(arrived(&router, &now_us, &prefill_rate, 1_500)[1] > 0);
 }
 
 /// Hazard: a long prompt counts as queued until its response starts, although most of it is computed before.
@@ -235,7 +239,7 @@ fn aborts_and_long_non_streaming_responses_of_a_peer_change_neither_speed_nor_qu
         host.load(ReplicaId(9), a.id(), Some(load));
         a.load
             .progress
-            .left(load, &a.pace(), now_us.load(Ordering::Relaxed))
+            .left(load, &a.prefill_rate(), now_us.load(Ordering::Relaxed))
     };
     after_ms(0, 1, 8_000, 0);
     after_ms(1_000, 1, 0, 0);
@@ -246,5 +250,5 @@ fn aborts_and_long_non_streaming_responses_of_a_peer_change_neither_speed_nor_qu
         [8_000, 4_000, 0]
     );
     after_ms(30_000, 1, 0, 0);
-    assert_eq!(a.pace().tokens_in(1_000_000), 8_000);
+    assert_eq!(a.prefill_rate().tokens_in(1_000_000), 8_000);
 }

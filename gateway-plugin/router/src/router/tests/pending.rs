@@ -131,9 +131,9 @@ fn each_key_has_a_share_of_the_bounded_table() {
         let names: Vec<_> = (0..workers).map(|nth| format!("w{nth}")).collect();
         let names: Vec<_> = names.iter().map(String::as_str).collect();
         let rig = Rig::with_workers(Policy::CacheAware, &names);
-        let of = |client, seed| {
+        let of = |tenant, seed| {
             let mut request = Request::hashed(key(&prompt(seed)[..160]));
-            request.client.id = client;
+            request.client.id = tenant;
             rig.router.route(&Arc::new(request)).expect("eligible")
         };
         let flood = |seeds: std::ops::Range<u32>| seeds.for_each(|seed| drop(of(1, seed)));

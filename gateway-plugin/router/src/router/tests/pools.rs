@@ -349,10 +349,10 @@ fn a_key_that_floods_a_full_pool_leaves_places_for_another_one() {
         ..serving(&[("a", "m")])
     });
     let _running = fill(&router);
-    let flood = |client| {
+    let flood = |tenant| {
         let waiting = (0..8).filter_map(|_| {
             let mut request = request(&router, "m", 10);
-            request.client = covey_prompt::Client::new(client);
+            request.client = covey_prompt::Client::new(tenant);
             let mut dispatch = router.dispatch(request);
             poll(&mut dispatch).is_pending().then_some(dispatch)
         });

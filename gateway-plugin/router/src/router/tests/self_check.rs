@@ -298,7 +298,7 @@ fn reports_do_not_correct_predictions_from_events() {
         reported_tokens: Some(0),
         block_tokens: 0,
         known_tokens: 0,
-        client: 0,
+        tenant: 0,
         kind: covey_prompt::RequestKind::Chat,
     };
     let holder = worker(&fleet.rig.router, WORKERS[holder]);

@@ -22,7 +22,7 @@ struct Job {
 struct Simulation {
     fleet: Numbers,
     /// Tokens per step of each worker.
-    pace: Vec<u64>,
+    prefill_rate: Vec<u64>,
     queues: Vec<VecDeque<Job>>,
     /// Cached blocks by session and worker.
     held: Vec<Vec<u32>>,
@@ -34,11 +34,11 @@ struct Simulation {
 }
 
 impl Simulation {
-    fn new(pace: &[u64]) -> Self {
-        let count = pace.len();
+    fn new(prefill_rate: &[u64]) -> Self {
+        let count = prefill_rate.len();
         Self {
             fleet: Numbers::idle(count as u32),
-            pace: pace.to_vec(),
+            prefill_rate: prefill_rate.to_vec(),
             queues: (0..count).map(|_| VecDeque::new()).collect(),
             held: vec![vec![0; count]; SESSIONS],
             length: (0..SESSIONS as u32)
@@ -50,13 +50,13 @@ impl Simulation {
     }
 
     /// Adds a worker with an empty cache.
-    fn join(&mut self, pace: u64) {
-        let no = self.pace.len() as u32;
+    fn join(&mut self, prefill_rate: u64) {
+        let no = self.prefill_rate.len() as u32;
         self.fleet.workers.push(WorkerNo(no));
         self.fleet.own.push(Load::default());
         self.fleet.others.push(Load::default());
         self.fleet.slowness.push(1.0);
-        self.pace.push(pace);
+        self.prefill_rate.push(prefill_rate);
         self.queues.push(VecDeque::new());
         self.held.iter_mut().for_each(|held| held.push(0));
         self.work.push(0);
@@ -87,7 +87,7 @@ impl Simulation {
             .iter()
             .map(|(depth, workers)| (*depth, &workers[..]))
             .collect();
-        let overlap = Overlap::of(&steps);
+        let overlap = Overlap::from_steps(&steps);
         let prompt = prompt(u64::from(blocks));
         let query = Query {
             sources: placed(Some(&overlap), blocks.into()),
@@ -116,7 +116,7 @@ impl Simulation {
     /// Simulates one step on all workers.
     fn compute(&mut self) {
         for (at, queue) in self.queues.iter_mut().enumerate() {
-            let mut left = self.pace[at];
+            let mut left = self.prefill_rate[at];
             while let Some(job) = queue.front_mut() {
                 let done = left.min(job.left_tokens);
                 left -= done;
@@ -156,7 +156,7 @@ fn mean(work: &[u64]) -> f64 {
 #[test]
 fn gateways_with_the_same_stale_view_do_not_select_the_same_holder() {
     let holders: Vec<u32> = (0..16).collect();
-    let overlap = Overlap::of(&[(80, &holders)]);
+    let overlap = Overlap::from_steps(&[(80, &holders)]);
     let mut fleet = Numbers::idle(32);
     fleet.others = vec![queued(30_000); 32];
     fleet.others[5] = Load::default();
@@ -188,7 +188,7 @@ fn gateways_with_the_same_stale_view_do_not_select_the_same_holder() {
 fn one_block_more_of_a_common_prefix_does_not_attract_requests() {
     for deep in [1, 12, 30] {
         let others = [0, 1, 2, 4, 5, 6, 7];
-        let overlap = Overlap::of(&[(deep + 1, &[3]), (deep, &others)]);
+        let overlap = Overlap::from_steps(&[(deep + 1, &[3]), (deep, &others)]);
         let mut fleet = Numbers::idle(8);
         for random in 0..800 {
             let choice = rank(
@@ -242,9 +242,9 @@ fn a_new_worker_with_an_empty_cache_gets_its_share_of_requests() {
 
 #[test]
 fn a_slow_worker_gets_fewer_tokens() {
-    let pace = [200, 200, 200, 100];
+    let prefill_rate = [200, 200, 200, 100];
     let share = |slowness: [f64; 4]| {
-        let mut simulation = Simulation::new(&pace);
+        let mut simulation = Simulation::new(&prefill_rate);
         simulation.fleet.slowness = slowness.to_vec();
         simulation.run(500, 4);
         let work = simulation.run(4_000, 4);

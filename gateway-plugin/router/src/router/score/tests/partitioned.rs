@@ -41,7 +41,7 @@ fn the_fallback_is_selected_if_it_is_expected_to_have_more_than_the_holders() {
     let mut fleet = Numbers::idle(16);
     let fallback = fallback_of(&fleet);
     let holder = WorkerNo((fallback.0 + 1) % 16);
-    let overlap = Overlap::of(&[(60, &[holder.0])]);
+    let overlap = Overlap::from_steps(&[(60, &[holder.0])]);
     assert_eq!(
         choice(&fleet, Some(&overlap), 0.5, 3).chosen.worker,
         holder,
@@ -72,7 +72,7 @@ fn the_fallback_is_selected_if_it_is_expected_to_have_more_than_the_holders() {
 
 #[test]
 fn reported_requests_of_unreachable_gateways_count_as_load() {
-    let overlap = Overlap::of(&[(50, &[3])]);
+    let overlap = Overlap::from_steps(&[(50, &[3])]);
     let mut fleet = Numbers::idle(8);
     fleet.external_load = vec![Load::default(); 8];
     fleet.external_load[3] = queued(40_000);

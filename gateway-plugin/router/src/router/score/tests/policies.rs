@@ -55,7 +55,7 @@ fn the_session_breaks_ties_and_nothing_else() {
         "other sessions have other workers"
     );
     let other = (fallback.0 + 1) % 16;
-    let overlap = Overlap::of(&[(90, &[other])]);
+    let overlap = Overlap::from_steps(&[(90, &[other])]);
     assert_eq!(
         chosen(&fleet, Some(&overlap), 5, 1),
         (WorkerNo(other), Reason::CacheHit),

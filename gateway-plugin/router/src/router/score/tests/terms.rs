@@ -36,7 +36,7 @@ fn a_prefill_avoids_the_worker_with_more_streams() {
 
 #[test]
 fn a_restarted_worker_gets_requests_with_a_shared_prefix() {
-    let overlap = Overlap::of(&[(8, &[3])]);
+    let overlap = Overlap::from_steps(&[(8, &[3])]);
     let query = Query {
         sources: placed(Some(&overlap), 10),
         ..query(None)
@@ -50,7 +50,7 @@ fn a_restarted_worker_gets_requests_with_a_shared_prefix() {
         WorkerNo(3),
         "an idle holder is the fastest"
     );
-    let system_prompt = Overlap::of(&[(7, &[3])]);
+    let system_prompt = Overlap::from_steps(&[(7, &[3])]);
     let shared = Query {
         sources: placed(Some(&system_prompt), 10),
         shared_tokens: 7 * 64,
