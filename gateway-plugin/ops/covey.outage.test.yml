@@ -13,8 +13,8 @@ tests:
       - {series: 'covey_incident_active{job="covey", instance="b", kind="no_worker", severity="critical"}', values: '0 0 1x58'}
       - {series: 'covey_incident_active{job="covey", instance="a", kind="gateway_silent", severity="warning"}', values: '0 0 1x58'}
       - {series: 'covey_incident_active{job="covey", instance="b", kind="gateway_silent", severity="warning"}', values: '0 0 1x58'}
-      - {series: 'covey_serving_verdict{job="covey", instance="a", word="outage"}', values: '0 0 1x58'}
-      - {series: 'covey_serving_verdict{job="covey", instance="b", word="outage"}', values: '0 0 1x58'}
+      - {series: 'covey_serving_verdict{job="covey", instance="a", verdict="outage"}', values: '0 0 1x58'}
+      - {series: 'covey_serving_verdict{job="covey", instance="b", verdict="outage"}', values: '0 0 1x58'}
       - {series: 'covey_incident_start_timestamp_seconds{job="covey", instance="a", kind="no_worker", where="w0, w1"}', values: '_ _ 11x58'}
       - {series: 'covey_incident_start_timestamp_seconds{job="covey", instance="b", kind="no_worker", where="w0, w1"}', values: '_ _ 11x58'}
     promql_expr_test:
@@ -37,9 +37,9 @@ tests:
     interval: 10s
     input_series:
       - {series: 'covey_incident_active{job="covey", instance="a", kind="requests_failing", severity="critical"}', values: '0 0 1x9'}
-      - {series: 'covey_serving_verdict{job="covey", instance="a", word="outage"}', values: '0 0 1x9'}
+      - {series: 'covey_serving_verdict{job="covey", instance="a", verdict="outage"}', values: '0 0 1x9'}
       - {series: 'covey_incident_active{job="covey", instance="b", kind="requests_failing", severity="critical"}', values: '0 0 1x9'}
-      - {series: 'covey_serving_verdict{job="covey", instance="b", word="outage"}', values: '0 0 1x9'}
+      - {series: 'covey_serving_verdict{job="covey", instance="b", verdict="outage"}', values: '0 0 1x9'}
     promql_expr_test:
       - {expr: *firing, eval_time: 30s, exp_samples: []}
       - {expr: *firing, eval_time: 40s, exp_samples: [{labels: '{alertname="CoveyRequestsFailing", severity="critical"}', value: 1}]}

@@ -20,7 +20,7 @@ tests:
       - {series: 'covey_incident_active{job="covey", instance="a", kind="no_worker", severity="critical"}', values: '0x60'}
       - {series: 'covey_incident_active{job="covey", instance="a", kind="partition", severity="critical"}', values: '0x60'}
       - {series: 'covey_gateway_ready{job="covey", instance="a"}', values: '1x60'}
-      - {series: 'covey_mesh_verdict{job="covey", instance="a", word="unknown"}', values: '0x60'}
+      - {series: 'covey_mesh_verdict{job="covey", instance="a", verdict="unknown"}', values: '0x60'}
       - {series: 'covey_mesh_propagation_seconds_bucket{job="covey", instance="a", le="0.01"}', values: '0+100x60'}
       - {series: 'covey_mesh_propagation_seconds_bucket{job="covey", instance="a", le="+Inf"}', values: '0+100x60'}
       - {series: 'covey_mesh_sent_bytes_total{job="covey", instance="a", class="push"}', values: '0+400000x60'}
@@ -113,7 +113,7 @@ tests:
       - {series: 'covey_mesh_enabled{job="covey", instance="c"}', values: '1x20'}
       - {series: 'covey_gateway_uptime_seconds{job="covey", instance="c"}', values: '9000+60x20'}
       - {series: 'covey_gateway_ready{job="covey", instance="a"}', values: '0x15 1x4'}
-      - {series: 'covey_serving_verdict{job="covey", instance="a", word="waiting"}', values: '1x15 0x4'}
+      - {series: 'covey_serving_verdict{job="covey", instance="a", verdict="waiting"}', values: '1x15 0x4'}
     promql_expr_test:
       - {expr: 'count_over_time(ALERTS{alertstate="firing"}[20m])', eval_time: 20m, exp_samples: []}
 
@@ -215,7 +215,7 @@ tests:
       - {series: 'covey_incident_active{job="covey", instance="a", kind="mesh_thread_stalled", severity="warning"}', values: '1x10'}
       - {series: 'covey_incident_active{job="covey", instance="a", kind="placements_lost", severity="warning"}', values: '1x10'}
       - {series: 'covey_incident_active{job="covey", instance="b", kind="gateway_silent", severity="warning"}', values: '1x10'}
-      - {series: 'covey_mesh_verdict{job="covey", instance="a", word="unknown"}', values: '1x10'}
+      - {series: 'covey_mesh_verdict{job="covey", instance="a", verdict="unknown"}', values: '1x10'}
     promql_expr_test:
       - {expr: *firing, eval_time: 10m, exp_samples: [{labels: '{alertname="CoveyMeshThreadStalled", severity="warning"}', value: 1}]}
   - name: clients abandon requests in an overload
@@ -281,7 +281,7 @@ tests:
     input_series:
       - {series: 'covey_incident_active{job="covey", instance="a", kind="overload", severity="critical"}', values: '1x5'}
       - {series: 'covey_incident_active{job="covey", instance="b", kind="overload", severity="critical"}', values: '1x5'}
-      - {series: 'covey_serving_verdict{job="covey", instance="a", word="slow"}', values: '1x5'}
+      - {series: 'covey_serving_verdict{job="covey", instance="a", verdict="slow"}', values: '1x5'}
     promql_expr_test:
       - {expr: *firing, eval_time: 4m, exp_samples: []}
       - {expr: *firing, eval_time: 5m, exp_samples: [{labels: '{alertname="CoveyOverload", severity="critical"}', value: 1}]}
@@ -523,8 +523,8 @@ tests:
       - {series: 'up{job="covey", instance="c"}', values: '1x5'}
       - {series: 'covey_mesh_enabled{job="covey", instance="c"}', values: '1x5'}
       - {series: 'covey_gateway_uptime_seconds{job="covey", instance="c"}', values: '9000+60x5'}
-      - {series: 'covey_mesh_verdict{job="covey", instance="a", word="unknown"}', values: '0 1x4'}
-      - {series: 'covey_mesh_verdict{job="covey", instance="b", word="unknown"}', values: '0 1x4'}
+      - {series: 'covey_mesh_verdict{job="covey", instance="a", verdict="unknown"}', values: '0 1x4'}
+      - {series: 'covey_mesh_verdict{job="covey", instance="b", verdict="unknown"}', values: '0 1x4'}
     promql_expr_test:
       - {expr: *firing, eval_time: 2m, exp_samples: []}
       - {expr: *firing, eval_time: 5m, exp_samples: [{labels: '{alertname="CoveyVerdictUnknown", severity="warning"}', value: 1}]}

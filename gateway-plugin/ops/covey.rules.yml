@@ -26,14 +26,14 @@ groups:
         expr: histogram_quantile(0.99, sum by (job, le) (rate(covey_mesh_propagation_seconds_bucket[5m])))
       - record: covey:lookup_seconds:p99
         expr: histogram_quantile(0.99, sum by (job, le) (rate(covey_gateway_lookup_seconds_bucket[5m])))
-      - record: covey:time_to_first_token_seconds:p99
-        expr: histogram_quantile(0.99, sum by (job, model, le) (rate(covey_model_time_to_first_token_seconds_bucket[5m])))
+      - record: covey:ttft_seconds:p99
+        expr: histogram_quantile(0.99, sum by (job, model, le) (rate(covey_model_ttft_seconds_bucket[5m])))
       # Shares of prompt tokens that were predicted and reported as cached.
-      - record: covey:predicted_share:ratio5m
+      - record: covey:predicted_cache_hit:ratio5m
         expr: >-
           sum by (job) (rate(covey_cache_predicted_tokens_total[5m]))
           / sum by (job) (rate(covey_cache_prompt_tokens_total[5m]))
-      - record: covey:reported_share:ratio5m
+      - record: covey:reported_cache_hit:ratio5m
         expr: >-
           sum by (job) (rate(covey_cache_reported_tokens_total[5m]))
           / sum by (job) (rate(covey_cache_prompt_tokens_total[5m]))
@@ -98,7 +98,7 @@ groups:
         # Unless all requests fail, it waits for another minute.
         expr: >-
           covey:incidents:max{kind="requests_failing"}
-          and on (job) (covey_serving_verdict{word="outage"} == 1 or covey:incidents:max{kind="requests_failing"} offset 1m)
+          and on (job) (covey_serving_verdict{verdict="outage"} == 1 or covey:incidents:max{kind="requests_failing"} offset 1m)
           unless on (job) covey:incidents:max{kind="no_worker"}
         for: 15s
         labels: {severity: critical}
@@ -498,7 +498,7 @@ groups:
         expr: >-
           count by (job) (max_over_time(covey_gateway_ready[5m]) == 0 and covey_gateway_uptime_seconds > 300)
           unless on (job) (covey:mesh_incidents:max or covey:incidents:max{kind=~"no_worker|requests_failing|worker_down|discovery_failed|lagging"})
-          unless on (job) covey_serving_verdict{word="waiting"} == 1
+          unless on (job) covey_serving_verdict{verdict="waiting"} == 1
         for: 2m
         labels: {severity: warning}
         annotations:
@@ -509,7 +509,7 @@ groups:
       - alert: CoveyVerdictUnknown
         expr: >-
           count by (job) (
-            min_over_time(covey_mesh_verdict{word="unknown"}[2m]) == 1 and on (job, instance) covey_gateway_uptime_seconds > 300
+            min_over_time(covey_mesh_verdict{verdict="unknown"}[2m]) == 1 and on (job, instance) covey_gateway_uptime_seconds > 300
           )
           unless on (job) covey:mesh_incidents:max
         for: 1m

@@ -367,15 +367,15 @@ export interface RequestView {
   id: string;
   unix_ms: number;
   model: string;
-  key: string | null;
+  tenant: string | null;
   worker: string;
   /** `null` while the request is in flight. */
   ending: string | null;
   prompt_tokens: number;
   cached_tokens: number | null;
-  waited_ms: number;
-  /** Excludes `waited_ms`. */
-  first_token_ms: number | null;
+  queue_ms: number;
+  /** Excludes `queue_ms`. */
+  ttft_ms: number | null;
   reason: string;
 }
 
@@ -388,9 +388,9 @@ export interface FoundRequests {
 
 const REQUEST = fields({
   ...NAMED(['gateway', 'id', 'model', 'worker', 'reason'], text),
-  ...NAMED(['key', 'ending'], maybe(text)),
-  ...NAMED(['unix_ms', 'prompt_tokens', 'waited_ms'], amount),
-  ...NAMED(['cached_tokens', 'first_token_ms'], maybe(amount)),
+  ...NAMED(['tenant', 'ending'], maybe(text)),
+  ...NAMED(['unix_ms', 'prompt_tokens', 'queue_ms'], amount),
+  ...NAMED(['cached_tokens', 'ttft_ms'], maybe(amount)),
 });
 
 /** Parses the response of `/api/requests`. Returns the reason if it is invalid. */

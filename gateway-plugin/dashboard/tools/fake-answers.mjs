@@ -62,8 +62,8 @@ function key(mesh, at) {
 export function requests(mesh, order) {
   const request = (_, at) => ({
     gateway: mesh.pieces[at % mesh.n].name, id: at === 1 ? '<img src=x>/?#' : `${order}-${mesh.seq}-${at}`, unix_ms: mesh.start_ms + mesh.t - 130 * at,
-    model: NAMES[0], key: KEYS[at % 4] ?? null, worker: `w${at % mesh.workers.length}`, reason: 'cache', ending: at === 0 ? null : 'completed',
-    prompt_tokens: 2000 + 90 * at, cached_tokens: at === 0 ? null : 1600, waited_ms: order === 'slow' ? 9000 - 100 * at : 0, first_token_ms: at === 0 ? null : 180 + at,
+    model: NAMES[0], tenant: KEYS[at % 4] ?? null, worker: `w${at % mesh.workers.length}`, reason: 'cache', ending: at === 0 ? null : 'completed',
+    prompt_tokens: 2000 + 90 * at, cached_tokens: at === 0 ? null : 1600, queue_ms: order === 'slow' ? 9000 - 100 * at : 0, ttft_ms: at === 0 ? null : 180 + at,
   });
   return { requests: Array.from({ length: 50 }, request), unanswered: mesh.isCut(mesh.lonely) ? [mesh.pieces[mesh.lonely].name] : [] };
 }

@@ -14,13 +14,13 @@ const COLUMNS: Column<RequestView>[] = [
   { name: 'time', label: 'Time', value: ({ unix_ms }) => unix_ms, text: ({ unix_ms }) => moment(unix_ms, false, false) },
   { name: 'gateway', label: 'Gateway', text: ({ gateway }) => gateway },
   { name: 'model', label: 'Model', text: ({ model }) => modelName(model) },
-  { name: 'key', label: 'Key', text: ({ key }) => key ?? '–' },
+  { name: 'key', label: 'Key', text: ({ tenant }) => tenant ?? '–' },
   { name: 'worker', label: 'Worker', text: ({ worker }) => worker },
   { name: 'reason', label: 'Reason', text: ({ reason }) => reason },
   { name: 'prompt', label: 'Prompt', note: 'tokens', ...numeric(({ prompt_tokens }) => prompt_tokens, count) },
   { name: 'cached', label: 'Cached', ...numeric(cachedShare, wholePercent) },
-  { name: 'waited', label: 'Queue', note: 'in gateway', ...numeric(({ waited_ms }) => waited_ms, duration) },
-  { name: 'first', label: 'First token', note: 'after queue', ...numeric(({ first_token_ms }) => first_token_ms, duration) },
+  { name: 'waited', label: 'Queue', note: 'in gateway', ...numeric(({ queue_ms }) => queue_ms, duration) },
+  { name: 'first', label: 'First token', note: 'after queue', ...numeric(({ ttft_ms }) => ttft_ms, duration) },
   { name: 'ending', label: 'Result', text: ({ ending }) => ending ?? 'in flight', isAlarm: ({ ending }) => ending === 'failed' || ending === 'refused' },
 ];
 

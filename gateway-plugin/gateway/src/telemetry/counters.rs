@@ -73,7 +73,7 @@ metric_set! {
         #[name = "covey_gateway_client_aborts"]
         client_aborts: Counter,
         /// Responses in a compression that the gateway cannot read
-        #[name = "covey_gateway_answers_unread"]
+        #[name = "covey_gateway_unreadable_responses"]
         unread_responses: Counter,
         /// Decisions in shadow mode: the mesh would select the same worker, or another one
         #[name = "covey_gateway_shadow_requests"]
@@ -88,7 +88,7 @@ metric_set! {
         #[name = "covey_gateway_tokenize_seconds"]
         tokenize: Histogram = Histogram::new(TOKENIZE_BOUNDS),
         /// Waiting time of requests that had to wait in the gateway
-        #[name = "covey_gateway_waited_seconds"]
+        #[name = "covey_gateway_queue_time_seconds"]
         waited: Histogram = Histogram::new(WAITED_BOUNDS),
         /// Requests whose worker reported cached tokens
         #[name = "covey_cache_measured_requests"]
@@ -109,22 +109,22 @@ metric_set! {
     /// The metrics of one API key. Its limits update the first three.
     pub(crate) struct KeyCounters {
         /// Accepted requests by API key
-        #[name = "covey_gateway_key_requests"]
+        #[name = "covey_gateway_tenant_requests"]
         requests: Counter,
         /// Requests beyond the limits of their API key
-        #[name = "covey_gateway_key_rejected"]
+        #[name = "covey_gateway_tenant_rejected"]
         rejected: Counter,
         /// Requests in flight by API key
-        #[name = "covey_gateway_key_requests_in_flight"]
+        #[name = "covey_gateway_tenant_requests_in_flight"]
         in_flight: Gauge,
         /// Prompt tokens by API key: reported by workers, or estimated
-        #[name = "covey_gateway_key_prompt_tokens"]
+        #[name = "covey_gateway_tenant_prompt_tokens"]
         prompt_tokens: CounterBy = CounterBy::new("source", SOURCES),
         /// Prompt tokens that workers reported as cached, by API key
-        #[name = "covey_gateway_key_cached_tokens"]
+        #[name = "covey_gateway_tenant_cached_tokens"]
         cached_tokens: Counter,
         /// Output tokens by API key: reported by workers, or estimated
-        #[name = "covey_gateway_key_output_tokens"]
+        #[name = "covey_gateway_tenant_output_tokens"]
         output_tokens: CounterBy = CounterBy::new("source", SOURCES),
     }
 }
@@ -142,10 +142,10 @@ metric_set! {
     /// The other metrics of one model.
     pub(super) struct ModelResults {
         /// Time from the arrival of a streaming request to its first generated token
-        #[name = "covey_model_time_to_first_token_seconds"]
+        #[name = "covey_model_ttft_seconds"]
         first_token: Histogram = Histogram::new(FIRST_TOKEN_BOUNDS),
         /// Mean time between the output tokens of a streaming request
-        #[name = "covey_model_time_per_output_token_seconds"]
+        #[name = "covey_model_tpot_seconds"]
         per_output_token: Histogram = Histogram::new(PER_TOKEN_BOUNDS),
         /// Prompt tokens by model: reported by workers, or estimated
         #[name = "covey_model_prompt_tokens"]

@@ -16,7 +16,8 @@ use arc_swap::ArcSwapOption;
 
 pub(crate) use self::view::RequestRow;
 pub use self::view::{
-    AnswerView, CandidateView, DecisionView, DecisionsReport, IndexVersion, ShadowView, SourcesView,
+    CandidateView, DecisionView, DecisionsReport, IndexVersion, ResponseView, ShadowView,
+    SourcesView,
 };
 use super::attempt::Attempt;
 

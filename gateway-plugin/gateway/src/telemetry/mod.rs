@@ -22,7 +22,7 @@ pub(crate) mod summary;
 
 pub use counters::Counters;
 pub use decisions::{
-    AnswerView, CandidateView, DecisionView, Decisions, IndexVersion, ShadowView, SourcesView,
+    CandidateView, DecisionView, Decisions, IndexVersion, ResponseView, ShadowView, SourcesView,
 };
 pub use metric_set::{CounterBy, Latency};
 

@@ -215,7 +215,7 @@ impl RequestRecord {
             target: ACCESS_TARGET,
             parent: None,
             id = self.id.as_str(),
-            key = self.key.as_ref().map(|key| &*key.name),
+            tenant = self.key.as_ref().map(|key| &*key.name),
             route = self.route,
             model = summary.facts.model.as_deref(),
             worker = decision.map(|decision| display(&decision.chosen.worker)),
@@ -227,8 +227,8 @@ impl RequestRecord {
             cached_tokens = summary.tokens.cached,
             output_tokens = summary.tokens.output,
             tokens_estimated = summary.tokens.is_estimated.then_some(true),
-            waited_ms = decision.map(|decision| milliseconds(decision.waited)),
-            first_token_ms = summary.first_token.map(milliseconds),
+            queue_ms = decision.map(|decision| milliseconds(decision.waited)),
+            ttft_ms = summary.first_token.map(milliseconds),
             duration_ms = milliseconds(summary.duration()),
             "request"
         );

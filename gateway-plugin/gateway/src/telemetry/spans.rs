@@ -69,7 +69,7 @@ impl Spans {
 
     /// Starts the span for the rest of the response.
     pub(crate) fn answer(&self) -> Span {
-        debug_span!(target: DECISION_TARGET, parent: &self.request, "answer", otel.status_code = Empty, covey.fault = Empty)
+        debug_span!(target: DECISION_TARGET, parent: &self.request, "response", otel.status_code = Empty, covey.fault = Empty)
     }
 
     /// Adds the result to the span of the request.

@@ -91,8 +91,8 @@ async fn clients_need_a_key_and_workers_never_get_it() {
     );
     let page = gateway.page("/metrics").await;
     for line in [
-        "covey_gateway_key_requests_total{key=\"a\"} 2",
-        "covey_gateway_key_rejected_total{key=\"b\"} 1",
+        "covey_gateway_tenant_requests_total{tenant=\"a\"} 2",
+        "covey_gateway_tenant_rejected_total{tenant=\"b\"} 1",
     ] {
         assert!(page.contains(line), "{line} is missing: {page}");
     }

@@ -54,7 +54,7 @@ async fn requests_and_tokens_are_counted_by_model_and_key_and_clients_create_no_
         [200.0, 128.0, 10.0]
     );
     assert_eq!(
-        tokens(&gateway, "covey_gateway_key", &[("key", "team")]).await,
+        tokens(&gateway, "covey_gateway_tenant", &[("tenant", "team")]).await,
         [300.0, 192.0, 15.0]
     );
     for (name, value) in [
@@ -95,10 +95,7 @@ async fn the_head_of_a_stream_is_not_its_first_token_and_missing_usage_is_estima
     engines[0].release(1);
     response.text().await.expect("the rest");
     until_metric(&gateway, REQUESTS, &[("status", "200")], 1.0).await;
-    for (name, least) in [
-        ("time_to_first_token", 0.2),
-        ("time_per_output_token", 0.05),
-    ] {
+    for (name, least) in [("ttft", 0.2), ("tpot", 0.05)] {
         let sum = metric(
             &gateway,
             &format!("covey_model_{name}_seconds_sum"),

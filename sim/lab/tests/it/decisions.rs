@@ -99,7 +99,7 @@ async fn a_decision_is_stored_with_its_result() {
             && rival["score"].as_u64() > one["chosen"]["score"].as_u64(),
         "{one}"
     );
-    let answer = &one["answer"];
+    let answer = &one["response"];
     assert_eq!(
         (&answer["state"], &answer["reported_cached_tokens"]),
         (&json!("completed"), &json!(64))
@@ -160,16 +160,16 @@ async fn a_rejection_and_the_retry_are_two_decisions_about_one_request() {
         (
             one["chosen"]["worker"].clone(),
             one["attempt"].clone(),
-            one["answer"]["state"].clone(),
+            one["response"]["state"].clone(),
         )
     };
     assert_eq!(of(&both[0]), (json!("w0"), json!(1), json!("refused")));
-    assert_eq!(both[0]["answer"]["status"], 503);
+    assert_eq!(both[0]["response"]["status"], 503);
     assert_eq!(of(&both[1]), (json!("w1"), json!(2), json!("completed")));
     assert_eq!(
         (
-            &both[1]["answer"]["fault"],
-            both[1]["answer"]["ttft_ms"].is_u64()
+            &both[1]["response"]["fault"],
+            both[1]["response"]["ttft_ms"].is_u64()
         ),
         (&Value::Null, true)
     );
@@ -187,7 +187,7 @@ async fn a_decision_is_available_before_the_response_and_after_a_disconnect() {
     })
     .await;
     assert_eq!(
-        decisions(&gateway, "/decisions/r").await[0]["answer"]["state"],
+        decisions(&gateway, "/decisions/r").await[0]["response"]["state"],
         "waiting"
     );
     sent.abort();
@@ -199,7 +199,7 @@ async fn a_decision_is_available_before_the_response_and_after_a_disconnect() {
     .await;
     let one = decisions(&gateway, "/decisions/r").await.remove(0);
     assert_eq!(
-        (&one["answer"]["state"], &one["answer"]["ttft_ms"]),
+        (&one["response"]["state"], &one["response"]["ttft_ms"]),
         (&json!("aborted"), &Value::Null)
     );
 }

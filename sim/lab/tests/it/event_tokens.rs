@@ -200,7 +200,7 @@ async fn a_failed_self_check_is_named_by_the_doctor_the_metrics_and_the_decision
     let mut setup = Setup::start(Dialect::Vllm).await;
     setup.store(&text(1), |_| json!({})).await;
     // The engine counts four bytes as a token.
-    let labels = [("model", "a"), ("kind", "chat"), ("why", "tokenization")];
+    let labels = [("model", "a"), ("kind", "chat"), ("reason", "tokenization")];
     let read = async || {
         setup.predicted("a", &text(2), json!({})).await;
         metric(&setup.gateway, "covey_model_self_check_passed", &labels).await
@@ -252,7 +252,7 @@ async fn explain_names_the_limiting_lane_and_the_doctor_a_missing_chunk_size() {
     );
     let name = "covey_gateway_unknown_lanes_requests_total";
     assert_eq!(
-        metric(&setup.gateway, name, &[("why", "chunk")]).await,
+        metric(&setup.gateway, name, &[("reason", "chunk")]).await,
         Some(1.0)
     );
 }

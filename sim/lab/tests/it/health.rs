@@ -274,7 +274,7 @@ async fn the_time_to_first_token_does_not_end_at_the_head_of_a_stream() {
     response.chunk().await.expect("the first token");
     let seen_s = sent.elapsed().as_secs_f64();
     response.text().await.expect("the rest");
-    let (name, labels) = ("covey_model_time_to_first_token_seconds", [("model", "a")]);
+    let (name, labels) = ("covey_model_ttft_seconds", [("model", "a")]);
     until_metric(&gateway, &format!("{name}_count"), &labels, 1.0).await;
     let measured_s = metric(&gateway, &format!("{name}_sum"), &labels)
         .await

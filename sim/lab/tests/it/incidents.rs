@@ -159,7 +159,7 @@ async fn results_and_the_causes_of_misses_cover_the_requests_of_both_gateways() 
     // The worker reports 64 cached tokens, which is less than the prediction.
     let labels = [("model", MODEL)];
     until_metric(&one, "covey_model_cached_tokens_total", &labels, 64.0).await;
-    until_metric(&one, "covey_fleet_model_cached_ratio", &labels, 0.1).await;
+    until_metric(&one, "covey_fleet_model_cache_hit_ratio", &labels, 0.1).await;
     let has_both = |it: &MeshSnapshot| {
         it.results
             .miss_causes

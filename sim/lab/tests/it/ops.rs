@@ -25,7 +25,6 @@ const LABELS: &[&str] = &[
     "cause",
     "class",
     "direction",
-    "key",
     "kind",
     "le",
     "model",
@@ -45,12 +44,11 @@ const LABELS: &[&str] = &[
     "source",
     "state",
     "status",
+    "tenant",
     "use",
+    "verdict",
     "version",
-    "what",
     "where",
-    "why",
-    "word",
     "worker",
 ];
 
@@ -137,8 +135,8 @@ const WITHOUT_SAMPLE: [&str; 4] = [
 /// Returns whether a metric is one of those, or needs keys or streams.
 fn can_lack_samples(name: &str) -> bool {
     WITHOUT_SAMPLE.contains(&name)
-        || name.starts_with("covey_fleet_key_")
-        || name.contains("_first_token_p")
+        || name.starts_with("covey_fleet_tenant_")
+        || name.contains("_ttft_p")
 }
 
 /// Returns the metrics that occur in queries or descriptions.
@@ -277,8 +275,8 @@ fn the_first_row_has_the_answers_and_all_other_rows_are_collapsed() {
         "covey_mesh_verdict",
         "covey_incident_start_timestamp_seconds",
         "covey_fleet_model_requests_per_second",
-        "covey_fleet_model_first_token_p99_seconds",
-        "covey_fleet_model_cached_ratio",
+        "covey_fleet_model_ttft_p99_seconds",
+        "covey_fleet_model_cache_hit_ratio",
         "covey_fleet_model_waiting_requests",
     ] {
         assert!(named(&all).contains(metric), "{metric} is missing");

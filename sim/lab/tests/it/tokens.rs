@@ -183,8 +183,8 @@ async fn a_worker_with_another_template_is_reported_in_metrics_and_by_the_doctor
     );
     let metrics = gateway.page("/metrics").await;
     for sample in [
-        "covey_worker_prediction_mismatch{worker=\"w0\",why=\"tokenization\"} 1",
-        "covey_worker_prediction_mismatch{worker=\"w0\",why=\"events\"} 0",
+        "covey_worker_prediction_mismatch{worker=\"w0\",reason=\"tokenization\"} 1",
+        "covey_worker_prediction_mismatch{worker=\"w0\",reason=\"events\"} 0",
     ] {
         assert!(
             metrics.lines().any(|line| line.starts_with(sample)),

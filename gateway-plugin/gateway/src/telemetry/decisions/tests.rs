@@ -120,13 +120,13 @@ fn the_last_decisions_are_found_in_order_by_request_and_by_worker() {
 fn each_part_of_the_result_is_shown_immediately() {
     let ring = Decisions::new(4);
     let attempt = store(&ring, "r1", "a");
-    let answer = || ring.of_request("r1").remove(0).answer;
+    let response = || ring.of_request("r1").remove(0).response;
     assert_eq!(
-        (answer().state.as_str(), answer().ttft_ms),
+        (response().state.as_str(), response().ttft_ms),
         ("waiting", None)
     );
     attempt.first_token.get_or_init(Instant::now);
-    assert!(answer().state == "answering" && answer().ttft_ms.is_some());
+    assert!(response().state == "responding" && response().ttft_ms.is_some());
     attempt.result.get_or_init(|| AttemptResult {
         ending: Ending::Failed(Fault::Broken),
         ended: Instant::now(),
@@ -139,13 +139,16 @@ fn each_part_of_the_result_is_shown_immediately() {
         tokens: Tokens::default(),
         is_unread: false,
     });
-    let answer = answer();
+    let response = response();
     assert_eq!(
-        (answer.state.as_str(), answer.fault.as_deref()),
+        (response.state.as_str(), response.fault.as_deref()),
         ("failed", Some("broken"))
     );
     assert_eq!(
-        (answer.reported_prompt_tokens, answer.reported_cached_tokens),
+        (
+            response.reported_prompt_tokens,
+            response.reported_cached_tokens
+        ),
         (Some(1_000), Some(896))
     );
 }

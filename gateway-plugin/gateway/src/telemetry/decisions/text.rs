@@ -4,7 +4,7 @@ use std::fmt::Write as _;
 
 use covey_router::index::with_commas as number;
 
-use super::view::{AnswerView, CandidateView, DecisionView, DecisionsReport, SourcesView};
+use super::view::{CandidateView, DecisionView, DecisionsReport, ResponseView, SourcesView};
 
 pub(crate) fn text(report: &DecisionsReport) -> String {
     let decisions: Vec<String> = report
@@ -70,7 +70,7 @@ fn decision(gateway: &str, decision: &DecisionView) -> String {
     }
     rows.extend([
         ("KV events", events_text(&decision.sources)),
-        ("response", response_text(&decision.answer)),
+        ("response", response_text(&decision.response)),
         ("reported", reported_text(decision)),
         (
             "index",
@@ -90,8 +90,8 @@ fn decision(gateway: &str, decision: &DecisionView) -> String {
 /// Returns the rows that most decisions do not have.
 fn unusual_rows(decision: &DecisionView) -> Vec<(&'static str, String)> {
     let mut rows = Vec::new();
-    if decision.waited_ms > 0 {
-        let ms = number(decision.waited_ms);
+    if decision.queue_ms > 0 {
+        let ms = number(decision.queue_ms);
         let cause = match decision.waited_for.as_deref() {
             Some("room") => "live conversations filled the caches or the engines",
             Some("worker") => "no worker could serve it yet",
@@ -241,25 +241,31 @@ fn coverage_text(outcome: &str) -> &'static str {
     }
 }
 
-fn response_text(answer: &AnswerView) -> String {
-    let state = match answer.state.as_str() {
+fn response_text(response: &ResponseView) -> String {
+    let state = match response.state.as_str() {
         "waiting" => "not started".to_owned(),
-        "answering" => "in progress".to_owned(),
+        "responding" => "in progress".to_owned(),
         "aborted" => "the client disconnected".to_owned(),
         "unread" => "completed, but compressed, so its token counts are unknown".to_owned(),
-        "refused" => format!("rejected with status {}", answer.status.unwrap_or_default()),
-        "failed" => format!("failed ({})", answer.fault.as_deref().unwrap_or("unknown")),
+        "refused" => format!(
+            "rejected with status {}",
+            response.status.unwrap_or_default()
+        ),
+        "failed" => format!(
+            "failed ({})",
+            response.fault.as_deref().unwrap_or("unknown")
+        ),
         other => other.to_owned(),
     };
-    let first = answer
+    let first = response
         .ttft_ms
         .map(|ms| format!(", first part {} ms after the decision", number(ms)));
     state + &first.unwrap_or_default()
 }
 
 fn reported_text(decision: &DecisionView) -> String {
-    let answer = &decision.answer;
-    let Some(cached) = answer.reported_cached_tokens else {
+    let response = &decision.response;
+    let Some(cached) = response.reported_cached_tokens else {
         return "no cached tokens reported (vLLM reports them with --enable-prompt-tokens-details)"
             .to_owned();
     };
@@ -276,7 +282,7 @@ fn reported_text(decision: &DecisionView) -> String {
             number(predicted - cached)
         )
     };
-    let of = answer
+    let of = response
         .reported_prompt_tokens
         .map(|prompt| format!(" of {}", number(prompt)))
         .unwrap_or_default();

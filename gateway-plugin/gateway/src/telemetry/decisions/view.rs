@@ -88,8 +88,8 @@ pub struct IndexVersion {
 
 /// Result of the request.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct AnswerView {
-    /// `waiting`, `answering`, `completed`, `aborted` (by the client), `failed`, `refused`, or `unread` (complete, but
+pub struct ResponseView {
+    /// `waiting`, `responding`, `completed`, `aborted` (by the client), `failed`, `refused`, or `unread` (complete, but
     /// the gateway could not read all of it).
     pub state: String,
     /// Kind of failure in state `failed`.
@@ -134,7 +134,7 @@ pub struct DecisionView {
     pub prompt_tokens: u64,
     /// Time in the gateway's queue, in milliseconds.
     #[serde(default)]
-    pub waited_ms: u64,
+    pub queue_ms: u64,
     /// What it has waited for: `slot`, `room` or `worker`.
     #[serde(default)]
     pub waited_for: Option<String>,
@@ -153,7 +153,7 @@ pub struct DecisionView {
     /// Time for hashing, lookup and selection, in microseconds.
     pub lookup_us: u64,
     /// Result of the request.
-    pub answer: AnswerView,
+    pub response: ResponseView,
 }
 
 /// Response of `/decisions` and `/decisions/ID`.
@@ -172,15 +172,15 @@ pub(crate) struct RequestRow {
     id: String,
     pub(crate) unix_ms: u64,
     model: String,
-    key: Option<String>,
+    tenant: Option<String>,
     worker: String,
     /// `None` while it is in flight.
     ending: Option<String>,
     prompt_tokens: u64,
     cached_tokens: Option<u64>,
-    waited_ms: u64,
+    queue_ms: u64,
     /// From the end of that wait.
-    first_token_ms: Option<u64>,
+    ttft_ms: Option<u64>,
     /// Time for which its client has seen nothing.
     pub(crate) silence_ms: u64,
     reason: String,
@@ -188,21 +188,21 @@ pub(crate) struct RequestRow {
 
 impl RequestRow {
     pub(super) fn of(gateway: &str, attempt: &Attempt) -> Self {
-        let (decision, answer) = (&attempt.decision, answer(attempt));
+        let (decision, response) = (&attempt.decision, response(attempt));
         Self {
             gateway: gateway.to_owned(),
             id: attempt.request_id.to_string(),
             unix_ms: attempt.unix_ms,
             model: ModelCard::base(&decision.model).id(),
-            key: attempt.key.as_deref().map(str::to_owned),
+            tenant: attempt.key.as_deref().map(str::to_owned),
             worker: decision.chosen.worker.to_string(),
             ending: attempt.ending().map(|it| it.name().to_owned()),
-            prompt_tokens: answer
+            prompt_tokens: response
                 .reported_prompt_tokens
                 .unwrap_or(decision.prompt_tokens),
-            cached_tokens: answer.reported_cached_tokens,
-            waited_ms: millis(decision.waited),
-            first_token_ms: answer.ttft_ms,
+            cached_tokens: response.reported_cached_tokens,
+            queue_ms: millis(decision.waited),
+            ttft_ms: response.ttft_ms,
             silence_ms: millis(attempt.silence()),
             reason: decision.reason.name().to_owned(),
         }
@@ -243,7 +243,7 @@ pub(super) fn of(attempt: &Attempt) -> DecisionView {
         .to_owned(),
         sources: sources(attempt),
         prompt_tokens: decided.prompt_tokens,
-        waited_ms: millis(decided.waited),
+        queue_ms: millis(decided.waited),
         waited_for: decided.waited_for.map(|wait| <&str>::from(wait).to_owned()),
         chosen: view(&decided.chosen),
         role: decided.role.name().to_owned(),
@@ -259,7 +259,7 @@ pub(super) fn of(attempt: &Attempt) -> DecisionView {
             age_ms: millis(decided.view_age),
         },
         lookup_us: decided.lookup_us,
-        answer: answer(attempt),
+        response: response(attempt),
     }
 }
 
@@ -288,11 +288,11 @@ fn sources(attempt: &Attempt) -> SourcesView {
     }
 }
 
-fn answer(attempt: &Attempt) -> AnswerView {
+fn response(attempt: &Attempt) -> ResponseView {
     let (first_token, result) = (attempt.first_token.get(), attempt.result.get());
     let (ending, usage) = (attempt.ending(), result.and_then(|result| result.usage));
-    let pending = first_token.map_or("waiting", |_| "answering");
-    AnswerView {
+    let pending = first_token.map_or("waiting", |_| "responding");
+    ResponseView {
         state: ending.map_or(pending, Ending::name).to_owned(),
         fault: ending
             .and_then(Ending::fault)

@@ -26,7 +26,7 @@ const RESULTS: [(&str, &str, Value); 8] = [
     ("goodput_ratio", "Requests within the SLO", |it| {
         it.goodput_ratio
     }),
-    ("cached_ratio", "Prompt tokens that were cached", |it| {
+    ("cache_hit_ratio", "Prompt tokens that were cached", |it| {
         it.cache_hit_ratio
     }),
     (
@@ -34,17 +34,15 @@ const RESULTS: [(&str, &str, Value); 8] = [
         "Mean number of requests that wait or run",
         |it| Some(it.concurrency),
     ),
+    ("ttft_p50_seconds", "Median time to first token", |it| {
+        Some(it.ttft_p50_ms? / 1e3)
+    }),
     (
-        "first_token_p50_seconds",
-        "Median time to first token",
-        |it| Some(it.ttft_p50_ms? / 1e3),
-    ),
-    (
-        "first_token_p99_seconds",
+        "ttft_p99_seconds",
         "99th percentile of the time to first token",
         |it| Some(it.ttft_p99_ms? / 1e3),
     ),
-    ("output_token_seconds", "Mean time per output token", |it| {
+    ("tpot_seconds", "Mean time per output token", |it| {
         Some(it.tpot_ms? / 1e3)
     }),
 ];
@@ -54,17 +52,19 @@ pub(super) fn write(page: &mut Page<'_>, snapshot: &MeshSnapshot) -> Result<(), 
         .models
         .iter()
         .map(|it| (vec![("model", &*it.name)], &it.results));
-    let keys = snapshot
-        .tenants
-        .iter()
-        .map(|it| (vec![("key", &*it.name), ("model", &*it.model)], &it.results));
+    let keys = snapshot.tenants.iter().map(|it| {
+        (
+            vec![("tenant", &*it.name), ("model", &*it.model)],
+            &it.results,
+        )
+    });
     let workers = snapshot
         .workers
         .iter()
         .filter_map(|it| Some((vec![("worker", &*it.view.id)], it.results.as_ref()?)));
     for (subject, rows) in [
         ("model", models.collect::<Vec<_>>()),
-        ("key", keys.collect()),
+        ("tenant", keys.collect()),
     ] {
         results(page, subject, &rows)?;
         parts(page, subject, &rows)?;
@@ -109,7 +109,7 @@ fn parts(page: &mut Page<'_>, subject: &str, rows: &[Row<'_>]) -> Result<(), Err
         }
     }
     page.labelled(
-        &format!("covey_fleet_{subject}_computed_ratio"),
+        &format!("covey_fleet_{subject}_cache_miss_cause_ratio"),
         "Computed prompt tokens by cause; whole mesh, last minute",
         causes,
     )?;

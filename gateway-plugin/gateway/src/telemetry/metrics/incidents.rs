@@ -19,7 +19,7 @@ pub(super) fn write(page: &mut Page<'_>, recent: Option<&MeshSnapshot>) -> Resul
     page.one_of(
         "covey_serving_verdict",
         "1 for the verdict about the requests of the whole mesh",
-        "word",
+        "verdict",
         words.map(|each| (each.name(), *each == serving)),
     )?;
     let Some(snapshot) = recent else {
@@ -102,7 +102,7 @@ mod tests {
         assert_eq!(samples.len(), all);
         samples.retain(|sample| !sample.ends_with(" 0"));
         let expected = [
-            r#"covey_serving_verdict{word="outage"} 1"#,
+            r#"covey_serving_verdict{verdict="outage"} 1"#,
             r#"covey_incident_active{kind="no_worker",severity="critical"} 2"#,
             r#"covey_incident_active{kind="lagging",severity="warning"} 1"#,
             r#"covey_incident_start_timestamp_seconds{kind="no_worker",where="w0"} 1.5"#,
@@ -115,6 +115,6 @@ mod tests {
     fn without_a_recent_snapshot_incidents_are_unknown_and_not_zero() {
         let samples = samples(None);
         assert_eq!(samples.len(), Serving::VARIANTS.len());
-        assert!(samples.contains(&r#"covey_serving_verdict{word="unknown"} 1"#.to_owned()));
+        assert!(samples.contains(&r#"covey_serving_verdict{verdict="unknown"} 1"#.to_owned()));
     }
 }

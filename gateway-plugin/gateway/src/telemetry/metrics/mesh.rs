@@ -114,7 +114,7 @@ pub(super) fn write(
     page.one_of(
         "covey_mesh_verdict",
         "1 for the verdict about the mesh",
-        "word",
+        "verdict",
         Verdict::VARIANTS
             .iter()
             .map(|each| (each.name(), *each == verdict)),
@@ -312,7 +312,7 @@ fn other_events(page: &mut Page<'_>, mesh_events: &MeshEventCounts) -> Result<()
     page.counters_by_two(
         "covey_mesh_events",
         "Events of the mesh without a separate counter, by kind and reason",
-        ["what", "why"],
+        ["kind", "reason"],
         others,
     )?;
     let bounds = DELAY_BOUNDS_MS

@@ -67,7 +67,10 @@ pub(crate) fn text(scrape: Scrape) -> String {
         }
         Counters::write(page, [([], &*telemetry.counters)].into_iter())?;
         let keys = scrape.keys.iter();
-        KeyCounters::write(page, keys.map(|key| ([("key", &*key.name)], &key.counters)))?;
+        KeyCounters::write(
+            page,
+            keys.map(|key| ([("tenant", &*key.name)], &key.counters)),
+        )?;
         models::requests(page, router, &telemetry.models)?;
         models::demand(page, router)?;
         predictions::write(page, router)?;
@@ -202,7 +205,7 @@ mod tests {
         let fresh = text(&two_equal(), Duration::ZERO, Some(snapshot(500)));
         for sample in [
             "covey_mesh_converged 0",
-            "covey_mesh_verdict{word=\"degraded\"} 1",
+            "covey_mesh_verdict{verdict=\"degraded\"} 1",
             "covey_mesh_state_groups 2",
             "covey_incident_active{kind=\"partition\",severity=\"critical\"} 0",
             "covey_mesh_last_converged_timestamp_seconds 5.5",
@@ -211,7 +214,7 @@ mod tests {
         }
         let old = text(&two_equal(), Duration::ZERO, Some(snapshot(4_000)));
         assert!(
-            has(&old, "covey_mesh_verdict{word=\"unknown\"} 1")
+            has(&old, "covey_mesh_verdict{verdict=\"unknown\"} 1")
                 && !has(&old, "covey_mesh_converged"),
             "{old}"
         );
@@ -223,7 +226,7 @@ mod tests {
         let silent = text(&two_equal(), Duration::from_secs(10), Some(snapshot(0)));
         assert!(has(&silent, "covey_incident_active{"), "{silent}");
         assert!(
-            has(&silent, "covey_mesh_verdict{word=\"unknown\"} 1"),
+            has(&silent, "covey_mesh_verdict{verdict=\"unknown\"} 1"),
             "{silent}"
         );
     }
@@ -236,8 +239,8 @@ mod tests {
         let now = text(&status, Duration::ZERO, Some(converged));
         for sample in [
             "covey_mesh_converged 1",
-            "covey_mesh_verdict{word=\"converged\"} 1",
-            "covey_mesh_verdict{word=\"unknown\"} 0",
+            "covey_mesh_verdict{verdict=\"converged\"} 1",
+            "covey_mesh_verdict{verdict=\"unknown\"} 0",
             "covey_mesh_lag_seconds{peer=\"b\"} 0",
             "covey_mesh_peer_linked{peer=\"b\"} 1",
         ] {
@@ -257,7 +260,7 @@ mod tests {
         );
         let late = text(&status, Duration::from_secs(10), None);
         assert!(
-            has(&late, "covey_mesh_verdict{word=\"unknown\"} 1")
+            has(&late, "covey_mesh_verdict{verdict=\"unknown\"} 1")
                 && !has(&late, "covey_mesh_converged"),
             "{late}"
         );

@@ -113,7 +113,7 @@ fn queues(page: &mut Page<'_>, router: &Router) -> Result<(), Error> {
             .zip(roster.models().pools())
     };
     page.gauges(
-        "covey_model_waiting_for_room_requests",
+        "covey_model_waiting_for_headroom_requests",
         "Requests that wait because they would evict live conversations",
         "model",
         pools().map(|(model, pool)| (model, pool.waiting_for_room() as f64)),

@@ -47,7 +47,7 @@ fn write_accuracy(page: &mut Page<'_>, router: &Router) -> Result<(), Error> {
         "covey_gateway_unknown_lanes_requests",
         "Requests routed without KV events because the lanes of their worker \
          are not fully known, by what is missing",
-        "why",
+        "reason",
         missing.zip(outcomes.unknown_rules),
     )?;
     page.counters(
@@ -94,7 +94,7 @@ fn write_accuracy(page: &mut Page<'_>, router: &Router) -> Result<(), Error> {
     page.gauges_by_two(
         "covey_worker_prediction_mismatch",
         "1 for the probable cause of wrong predictions",
-        ["worker", "why"],
+        ["worker", "reason"],
         gauges,
     )
 }
@@ -127,7 +127,7 @@ fn write_pools(page: &mut Page<'_>, roster: &Roster) -> Result<(), Error> {
         "covey_model_self_check_passed",
         "1 if KV events overrule placements for this kind of request; else 0, \
          with the likely cause",
-        ["model", "kind", "why"],
+        ["model", "kind", "reason"],
         checks,
     )
 }

@@ -223,7 +223,7 @@ fn agents(args: &SoakArgs, number: usize) -> Load {
 
 async fn until_requests_wait(client: &Client, metrics: &str) {
     let shows_queue = |line: &str| {
-        let count = line.strip_prefix("covey_model_waiting_for_room_requests");
+        let count = line.strip_prefix("covey_model_waiting_for_headroom_requests");
         count.and_then(|it| it.rsplit(' ').next()?.parse().ok()) > Some(0.0)
     };
     while !client

@@ -173,7 +173,7 @@ async fn measure(gateway: &Api, engine: &Engine, case: &Case) -> Measurement {
     assert_eq!(output, f64::from(OUTPUT_TOKENS), "{}", case.name);
 
     let key_output = gateway
-        .metric("covey_gateway_key_output_tokens_total")
+        .metric("covey_gateway_tenant_output_tokens_total")
         .await;
     let ballast_output = f64::from(meter.ballast_requests * (BALLAST_TOKENS - 1));
     Measurement {

@@ -61,7 +61,7 @@ async fn a_request_counts_until_its_prompt_is_tokenized_also_if_its_client_has_l
     )
     .await;
     let body = chat_body(&"a.".repeat(250_000), false).to_string();
-    let accepted = "covey_gateway_key_requests_total{key=\"a\"}";
+    let accepted = "covey_gateway_tenant_requests_total{tenant=\"a\"}";
     for _ in 0..15 {
         let _stream = send_raw(
             &gateway.process.listen,
@@ -200,7 +200,7 @@ async fn unfinished_uploads_of_one_key_leave_requests_and_memory_for_others() {
     let upload = |_| send_raw(&gateway.process.listen, A, CHAT, &start, 250_000);
     let _streams = join_all((0..40).map(upload)).await;
     gateway
-        .until_metric("covey_gateway_key_requests_total{key=\"a\"}", 40)
+        .until_metric("covey_gateway_tenant_requests_total{tenant=\"a\"}", 40)
         .await;
     gateway.until_metric(IN_FLIGHT, 8).await;
     assert!(gateway.process.metric(MEMORY).await <= f64::from(2 << 20));

@@ -97,7 +97,7 @@ async fn a_request_is_a_child_of_the_clients_trace_with_the_decision() {
         "lookup",
         "policy",
         "first_byte",
-        "answer",
+        "response",
     ]
     .map(|name| &named(&spans, name).span);
     assert_eq!(spans.len(), order.len() + 2, "{spans:?}");

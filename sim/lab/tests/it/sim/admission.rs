@@ -24,7 +24,10 @@ async fn gateways_keep_the_cache_from_thrashing_and_show_who_waits() {
     }
     for gateway in &gateways {
         gateway
-            .until_above("covey_model_waiting_for_room_requests{model=\"a\"}", 0.0)
+            .until_above(
+                "covey_model_waiting_for_headroom_requests{model=\"a\"}",
+                0.0,
+            )
             .await;
         gateway
             .until_above("covey_model_working_set_ratio{model=\"a\"}", 0.5)

@@ -11,7 +11,7 @@ use tokio::time::sleep;
 use crate::kit::*;
 
 /// Number of requests that have waited in a gateway.
-pub(crate) const WAITED: &str = "covey_gateway_waited_seconds_count";
+pub(crate) const WAITED: &str = "covey_gateway_queue_time_seconds_count";
 /// Requests that must wait in each engine while gateways hold others. They fill a free slot before a gateway can react.
 const WAITING_MIN: usize = 2;
 

@@ -105,7 +105,7 @@ async fn an_overloaded_pool_makes_no_request_of_other_pools_wait() {
     }
     let during = medians_ms(&client, &urls, SAMPLES).await;
 
-    let (mut backlog, mut waited_ms) = (0.0, Vec::new());
+    let (mut backlog, mut queue_ms) = (0.0, Vec::new());
     for gateway in &gateways {
         backlog += gateway.metric(waiting).await;
         let report = gateway.json("/decisions?last=4096").await;
@@ -114,7 +114,7 @@ async fn an_overloaded_pool_makes_no_request_of_other_pools_wait() {
                 .iter()
                 .any(|worker| decision["chosen"]["worker"] == *worker.engine.args.id)
             {
-                waited_ms.push(decision["waited_ms"].as_u64().unwrap_or_default());
+                queue_ms.push(decision["queue_ms"].as_u64().unwrap_or_default());
             }
         }
     }
@@ -127,5 +127,5 @@ async fn an_overloaded_pool_makes_no_request_of_other_pools_wait() {
     }
     eprintln!("pool a: {backlog} requests wait in the gateways");
     assert!(backlog > 0.0, "the pool is not overloaded");
-    assert_eq!(waited_ms, [0; 4 * SAMPLES]);
+    assert_eq!(queue_ms, [0; 4 * SAMPLES]);
 }

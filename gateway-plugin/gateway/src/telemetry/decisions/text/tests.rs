@@ -39,7 +39,7 @@ fn hit() -> DecisionView {
             ..SourcesView::default()
         },
         prompt_tokens: 12_040,
-        waited_ms: 0,
+        queue_ms: 0,
         waited_for: None,
         chosen: candidate("w1", 11_264, 1_200),
         runners_up: vec![candidate("w0", 4_096, 300), candidate("w3", 0, 0)],
@@ -50,7 +50,7 @@ fn hit() -> DecisionView {
             age_ms: 2,
         },
         lookup_us: 31,
-        answer: AnswerView {
+        response: ResponseView {
             state: "completed".to_owned(),
             fault: None,
             status: None,
@@ -96,29 +96,29 @@ compared   WORKER    CACHED    QUEUED  UNCACHED   EVICTED     DELAY      BUSY   
 #[test]
 fn other_results_are_described() {
     let cases: [(Change, &str); 9] = [
-        (|d| d.waited_ms = 1_200, "waited     1,200 ms, because"),
+        (|d| d.queue_ms = 1_200, "waited     1,200 ms, because"),
         (
             |d| d.looked_up_by = "bytes".into(),
             "cached: the prediction is an estimate",
         ),
         (
-            |d| d.answer.reported_cached_tokens = Some(10_000),
+            |d| d.response.reported_cached_tokens = Some(10_000),
             "1,264 fewer than predicted; if this persists",
         ),
         (
-            |d| d.answer.reported_cached_tokens = Some(12_000),
+            |d| d.response.reported_cached_tokens = Some(12_000),
             "736 more than predicted",
         ),
         (
-            |d| d.answer.reported_cached_tokens = None,
+            |d| d.response.reported_cached_tokens = None,
             "reported   no cached tokens reported (vLLM",
         ),
         (
-            |d| (d.answer.state, d.answer.fault) = ("failed".into(), Some("cut".into())),
+            |d| (d.response.state, d.response.fault) = ("failed".into(), Some("cut".into())),
             "response   failed (cut), first",
         ),
         (
-            |d| (d.answer.state, d.answer.status) = ("refused".into(), Some(503)),
+            |d| (d.response.state, d.response.status) = ("refused".into(), Some(503)),
             "rejected with status 503",
         ),
         (
@@ -145,7 +145,7 @@ fn escape_sequences_in_a_decision_do_not_reach_the_terminal() {
     (decision.request_id, decision.chosen.worker, decision.policy) =
         (hostile(), hostile(), hostile());
     (decision.reason, decision.outcome, decision.looked_up_by) = (hostile(), hostile(), hostile());
-    (decision.answer.state, decision.runners_up[0].worker) = (hostile(), hostile());
+    (decision.response.state, decision.runners_up[0].worker) = (hostile(), hostile());
     let report = DecisionsReport {
         gateway: hostile(),
         decisions: vec![decision],

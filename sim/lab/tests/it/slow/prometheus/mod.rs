@@ -104,7 +104,7 @@ async fn every_panel_has_data(prometheus: &Prometheus) {
         }
         // A gateway reports a cache curve only after a minute of traffic, and this mesh has no keys and one worker.
         // So these queries must only be valid.
-        if !["cache_curve", "covey_fleet_key_", "cheapest_worker"]
+        if !["cache_curve", "covey_fleet_tenant_", "cheapest_worker"]
             .iter()
             .any(|it| expr.contains(it))
         {
