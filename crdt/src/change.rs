@@ -1,6 +1,9 @@
-//! Changes of a replica as the read index receives them. The index is built only from these.
+//! The change stream that a replica emits. The router builds its read index, which serves prefix lookups, from this
+//! stream alone.
 //!
-//! Runs and slots are local numbers of one replica. They are never sent and never compared between replicas.
+//! Changes refer to *runs*, which are sequences of consecutive blocks in the replica's prefix tree, and to *holders*,
+//! which are the caches that contain the blocks. Run IDs and holder slots are local to one replica, and are never sent
+//! to peers.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -15,22 +18,22 @@ use crate::state::hashes::Hashes;
 use crate::state::stored::StoredKey;
 pub use crate::state::touched::Touched;
 
-/// A local number for one holder. It is reused after [`Change::HolderFreed`].
+/// A holder's index in this replica. The slot may be reused after [`Change::HolderFreed`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct HolderSlot(pub u32);
 
-/// The unit for which coverage is recorded: worker × keyspace × lane.
+/// Identifies a holder, the unit for which coverage is recorded: worker × keyspace × lane.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct HolderKey {
-    /// The worker.
+    /// The worker that owns the cache.
     pub worker: WorkerId,
-    /// Keyspace of its block hashes.
+    /// The keyspace of the block hashes.
     pub keyspace: Arc<Keyspace>,
-    /// One of the worker's caches.
+    /// Which of the worker's caches this is.
     pub lane: LaneId,
 }
 
-/// Kind of coverage that a slot stands for. A holder with both kinds has two slots.
+/// The source of a holder's coverage. A holder with both kinds occupies two slots.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Coverage {
     /// Chains that gateways sent to the worker.
@@ -42,115 +45,119 @@ pub enum Coverage {
 /// The part of a worker record that lookups use.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct WorkerView {
-    /// The worker.
+    /// The worker's ID.
     pub worker: WorkerId,
-    /// Lifetime of its cache.
+    /// The current lifetime of the worker's cache.
     pub incarnation: Incarnation,
     /// Cache capacity in tokens; `None` while it is unknown.
     pub capacity_tokens: Option<u64>,
-    /// Labels, as the last update in this incarnation set them.
+    /// The labels from the latest update in this incarnation.
     pub labels: Vec<Arc<str>>,
 }
 
-/// One change of a replica. Applied in order, the changes rebuild its coverage exactly.
+/// One change to a replica. Applying all changes in order reproduces the replica's coverage exactly.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Change {
-    /// A run is new or has another length: 1 to [`RUN_BLOCKS_MAX`](crate::limits::RUN_BLOCKS_MAX) blocks. It keeps all
-    /// blocks that have holders.
+    /// A run was created, extended or truncated. It has 1 to [`RUN_BLOCKS_MAX`](crate::limits::RUN_BLOCKS_MAX) blocks.
+    /// Truncation never removes a block that has a holder.
     Run {
-        /// Number of the run.
+        /// The run's ID.
         run: RunId,
-        /// Number of blocks before its first one.
+        /// The number of blocks that precede the run in its chain.
         start: u32,
-        /// All its block hashes.
+        /// All block hashes in the run.
         hashes: Hashes,
     },
-    /// The end of a run has no holder, so peers will soon remove it, too. Lookups are not affected.
+    /// The tail of a run no longer has a holder, so peers will soon discard it too. Lookups are not affected.
     Unused {
-        /// Number of the run.
+        /// The run's ID.
         run: RunId,
         /// The blocks after this depth have no holder.
         after: u32,
     },
-    /// The blocks of a run were appended to its parent. Further changes move its holders and free it. Lookups need only
-    /// those.
+    /// A run's blocks were appended to its parent run. The following changes move its holders and free it, so lookups
+    /// can ignore this change.
     RunMerged {
-        /// Number of the run.
+        /// The run that was merged.
         run: RunId,
-        /// The block that it continued.
+        /// The block in the parent run that precedes the appended blocks.
         after: BlockRef,
     },
-    /// The run is removed. It had no holder.
+    /// A run without holders was removed.
     RunFreed {
-        /// Number of the run.
+        /// The run's ID, which may now be reused.
         run: RunId,
     },
-    /// `slot` stands for this holder from now on. The holder covers nothing yet.
+    /// A slot was assigned to a new holder, which covers nothing yet.
     Holder {
-        /// Number of the holder.
+        /// The slot by which later changes refer to the holder.
         slot: HolderSlot,
         /// The holder.
         key: HolderKey,
         /// Kind of coverage.
         coverage: Coverage,
     },
-    /// The holder is removed. It covered nothing when it was removed.
+    /// A holder was removed. Earlier changes already removed its coverage.
     HolderFreed {
-        /// Number of the holder, free for reuse.
+        /// The holder's slot, which may now be reused.
         slot: HolderSlot,
     },
-    /// The holder covers exactly the first `after` blocks of the run from now on. 0: none. A holder of stored blocks
-    /// can have others behind a gap, which no prompt can use. If its worker has a [`Layout`], [`Change::Span`] replaces
-    /// this change.
+    /// A holder's *reach* in a run changed: it now covers exactly the first `after` blocks.
+    ///
+    /// Stored coverage may include more blocks beyond a gap, but no prompt can reuse those. For the stored coverage of
+    /// a worker with a [`Layout`], the replica emits [`Change::Span`] instead.
     Reach {
-        /// Number of the holder.
+        /// The holder's slot.
         slot: HolderSlot,
-        /// Number of the run.
+        /// The run's ID.
         run: RunId,
-        /// Number of blocks that it covered until now.
+        /// The number of blocks covered before this change.
         before: u32,
-        /// Number of blocks that it covers.
+        /// The number of blocks covered now, possibly 0.
         after: u32,
     },
-    /// The ages of the blocks of a placed holder. They are reported when about 1/32 of its capacity has changed, and
-    /// only if the capacity is known.
+    /// A new summary of the block ages in a holder's placed coverage. Emitted whenever about 1/32 of the holder's
+    /// capacity has changed, provided that the capacity is known.
     Ages {
-        /// Number of the holder.
+        /// The holder's slot.
         slot: HolderSlot,
-        /// Its ages now.
+        /// The current block ages.
         profile: Arc<AgeProfile>,
     },
-    /// A placement of a log was applied. Lookups need only the other changes that it has caused.
+    /// A placement from a gateway's log was applied. This change serves traffic statistics, and lookups can ignore it.
     Touched(Box<Touched>),
-    /// A lane of a worker with a [`Layout`] gains or loses blocks of a run. Blocks behind a gap count, because a window
-    /// or a checkpoint needs no earlier block, and another tier can fill the gap.
+    /// A holder whose worker has a [`Layout`] gained or lost a range of blocks.
+    ///
+    /// Blocks beyond a gap matter for such workers: a sliding window or a checkpoint does not need all earlier blocks,
+    /// and another memory tier may fill the gap.
     Span {
-        /// Number of the holder.
+        /// The holder's slot.
         slot: HolderSlot,
-        /// Number of the run.
+        /// The run that contains the blocks.
         run: RunId,
-        /// Number of blocks before the first one of the run.
+        /// The number of blocks that precede the run in its chain.
         run_start: u32,
-        /// The blocks after depth `start`, up to depth `end`.
+        /// The blocks after depth `start`, up to and including depth `end`.
         depths: Range<u32>,
-        /// Whether the holder has them from now on.
+        /// Whether the holder gained the blocks, rather than lost them.
         is_held: bool,
     },
-    /// The lanes of a worker have changed. It has no stored coverage now: the following changes report all of it again.
+    /// A worker's lanes changed. The preceding changes withdrew all of its stored coverage, and the following changes
+    /// report it again.
     Layout {
         /// The worker.
         worker: WorkerId,
-        /// Its lanes; `None` if it has one cache.
+        /// The new lanes, or `None` if the worker has a single cache.
         layout: Option<Arc<Layout>>,
     },
-    /// The feed of a worker started, advanced or ended.
+    /// A worker's feed of KV events started, advanced or ended.
     Feed {
         /// The worker.
         worker: WorkerId,
-        /// The new state; `None`: the present incarnation has no feed.
+        /// The new state, or `None` if the current incarnation has no feed.
         feed: Option<Arc<FeedView>>,
     },
-    /// A worker record is new or changed. The incarnation shows whether the worker is removed.
+    /// A worker record was created or updated. Its incarnation tells whether the worker has been removed.
     Worker(Arc<WorkerView>),
     /// A worker record no longer exists.
     WorkerFreed {
@@ -159,21 +166,22 @@ pub enum Change {
     },
 }
 
-/// State of a worker's feed as readers see it.
+/// A read-only summary of a worker's feed of KV events.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct FeedView {
     /// Position in the event stream.
     pub key: StoredKey,
-    /// Whether the engine's cache was in this state. Between the ops of one batch it was not.
+    /// Whether the latest op completed its batch. In the middle of a batch, the feed does not match any real state of
+    /// the engine's cache.
     pub is_last: bool,
-    /// Whether it has all blocks of the cache.
+    /// Whether the feed contains every block in the engine's cache.
     pub is_complete: bool,
-    /// Number of blocks.
+    /// The number of blocks across all lanes.
     pub blocks: usize,
     /// The first keyspace with blocks; `None` while there are none.
     pub keyspace: Option<Arc<Keyspace>>,
-    /// The lanes of the worker; `None` if it has one cache.
+    /// The worker's lanes, or `None` if it has a single cache.
     pub layout: Option<Arc<Layout>>,
-    /// Digest of the sets and the layout: equal for equal sets, independent of the key.
+    /// A digest of the blocks and the layout. It does not depend on `key`.
     pub contents: Digest,
 }

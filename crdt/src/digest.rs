@@ -1,6 +1,7 @@
-//! Additive 128-bit hashes of state. An update costs O(1). Equal content has equal digests, independent of its history.
+//! Incremental 128-bit hashes of replicated state.
 //!
-//! Digests are compared only between clean replicas at equal vectors.
+//! A digest is an additive set hash, so adding or removing an element costs O(1), and equal content has equal digests
+//! regardless of its history. Replicas that have applied the same ops compare digests to detect divergence.
 
 use std::fmt;
 
@@ -11,9 +12,10 @@ use xxhash_rust::xxh3::xxh3_128;
 pub struct Digest(pub u128);
 
 impl Digest {
-    /// Returns the hash of one canonical byte string.
+    /// Hashes one set element, given as its canonical bytes.
     #[inline]
     #[must_use]
+    #[deprecated = "later:of->from_content"]
     pub fn of(bytes: &[u8]) -> Self {
         Self(xxh3_128(bytes))
     }
@@ -29,15 +31,17 @@ impl Digest {
     }
 }
 
-/// Returns fields of `N` bytes in total as one byte string, without an allocation.
+/// Concatenates `fields` without allocating. Panics unless their lengths add up to `N`.
 #[inline]
-pub(crate) fn joined<const N: usize>(fields: &[&[u8]]) -> [u8; N] {
-    let (mut bytes, mut at) = ([0; N], 0);
+pub(crate) fn concat_fields<const N: usize>(fields: &[&[u8]]) -> [u8; N] {
+    let mut bytes = [0; N];
+    let mut offset = 0;
     for field in fields {
-        bytes[at..at + field.len()].copy_from_slice(field);
-        at += field.len();
+        bytes[offset..offset + field.len()].copy_from_slice(field);
+        offset += field.len();
     }
-    assert_eq!(at, N, "the fields fill the bytes");
+
+    assert_eq!(offset, N, "the fields must fill the array");
     bytes
 }
 

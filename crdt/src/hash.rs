@@ -1,14 +1,16 @@
-//! Keyed chained block hashing, and the 128-bit identity of a path of hashes.
+//! Chained hashing of prompt blocks.
 //!
-//! A [`BlockHash`] identifies a block and all blocks before it. It is the XXH3-64 of the block's little-endian bytes,
-//! hashed again with the previous hash as seed. The seed of the first block depends on the hash key, the keyspace and
-//! the salt. A [`PathId`] is folded over the hashes of a whole chain. Coverage is keyed by it (P2). XXH3 is a frozen
-//! specification, so both values are the same for all builds and platforms. Golden vectors in the tests check this.
+//! A prompt is divided into fixed-size blocks, and the blocks from its start (the *root*) form a *chain*. Two kinds of
+//! hashes identify a prefix:
 //!
-//! Hashing takes two steps because XXH3 builds a secret for each seeded input above 240 bytes, and
-//! text blocks have 256 bytes.
+//! - A 64-bit [`BlockHash`] covers one block and all blocks before it. It is the XXH3-64 of the block's little-endian
+//!   bytes, hashed again with the previous block's hash as the seed. The first block's seed depends on the hash key,
+//!   the keyspace and the salt.
+//! - A 128-bit [`PathId`] is folded over all block hashes in a chain. Coverage is keyed by path ID, so a collision
+//!   between two block hashes cannot merge two chains (P2).
 //!
-//! The key provides obfuscation, not encryption.
+//! The XXH3 specification is frozen, so both values are the same across builds and platforms. The tests check this
+//! against golden vectors. XXH3 is not a cryptographic hash: the key provides obfuscation, not encryption.
 
 use std::fmt;
 
@@ -30,7 +32,7 @@ impl PathId {
     /// The empty chain.
     pub const ROOT: Self = Self(0);
 
-    /// Returns the id of the chain with one more block.
+    /// Returns the path ID of this chain extended by one block.
     #[must_use]
     pub fn child(self, block: BlockHash) -> Self {
         let mut bytes = [0; 24];
@@ -39,7 +41,7 @@ impl PathId {
         Self(xxh3_128(&bytes))
     }
 
-    /// Returns the id of the chain with more blocks.
+    /// Returns the path ID of this chain extended by `blocks`.
     #[must_use]
     pub fn extend(self, blocks: &[BlockHash]) -> Self {
         blocks.iter().fold(self, |path, block| path.child(*block))
@@ -52,16 +54,16 @@ impl fmt::Debug for PathId {
     }
 }
 
-/// Key of a mesh for block hashes. The golden vectors use the zero key.
+/// The key that all gateways in a mesh use for block hashes. The golden vectors use the zero key.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub struct HashKey([u8; 32]);
 
 impl HashKey {
-    /// Key of a gateway without a mesh.
+    /// The key that a standalone gateway uses.
     pub const ZERO: Self = Self([0; 32]);
 
-    /// Marks a mesh in which blocks have the hashes that engines report, for clients that compute these. Nothing is
-    /// hashed with it.
+    /// A sentinel that makes KV event subscribers keep the engines' own block hashes instead of rehashing the tokens.
+    /// Nothing is ever hashed with this key.
     pub const OF_ENGINES: Self = Self([0xff; 32]);
 
     /// Creates a key from 32 bytes of key material.
@@ -70,7 +72,7 @@ impl HashKey {
         Self(bytes)
     }
 
-    /// Returns an id that does not reveal the key; 0 for the zero key.
+    /// Returns an ID that does not reveal the key. The zero key has ID 0.
     #[must_use]
     pub fn id(&self) -> HashKeyId {
         if self == &Self::ZERO {
@@ -92,16 +94,20 @@ impl fmt::Debug for HashKey {
 #[derive(Clone, Debug)]
 pub struct BlockHasher {
     block_bytes: usize,
+    /// The seed for the next block, normally the previous block's hash.
     previous: u64,
+    /// The bytes of a block that is not complete yet.
     pending: Vec<u8>,
 }
 
 impl BlockHasher {
-    /// Creates a hasher at the root of `keyspace`. `salt` separates prompts if the engine separates their cache entries
-    /// (LoRA adapter, cache namespace). It is empty if there are none.
+    /// Creates a hasher for the start of a prompt in `keyspace`.
+    ///
+    /// `salt` separates prompts that the engine caches separately, such as those for different LoRA adapters or cache
+    /// namespaces. Pass an empty salt otherwise.
     ///
     /// # Panics
-    /// If `keyspace` has another key: the coverage of two keys would be mixed.
+    /// If `keyspace` belongs to a different key, because coverage under the two keys would get mixed up.
     #[must_use]
     pub fn new(keyspace: &Keyspace, key: &HashKey, salt: &[u8]) -> Self {
         assert_eq!(
@@ -109,26 +115,30 @@ impl BlockHasher {
             keyspace.key_id,
             "a keyspace is hashed with its own key"
         );
+
+        let mut seed_input = b"covey/root/1\0".to_vec();
+        seed_input.extend_from_slice(&key.0);
+        seed_input.push(keyspace.unit.to_byte());
+        seed_input.extend_from_slice(&keyspace.block_units.to_le_bytes());
+        seed_input.extend_from_slice(&(keyspace.model.as_str().len() as u64).to_le_bytes());
+        seed_input.extend_from_slice(keyspace.model.as_str().as_bytes());
+        seed_input.extend_from_slice(salt);
+
         let unit_bytes = match keyspace.unit {
-            Unit::Tokens => 4,
+            Unit::Tokens => size_of::<u32>(),
             Unit::Bytes => 1,
         };
-        let mut root = b"covey/root/1\0".to_vec();
-        root.extend_from_slice(&key.0);
-        root.push(keyspace.unit.to_byte());
-        root.extend_from_slice(&keyspace.block_units.to_le_bytes());
-        root.extend_from_slice(&(keyspace.model.as_str().len() as u64).to_le_bytes());
-        root.extend_from_slice(keyspace.model.as_str().as_bytes());
-        root.extend_from_slice(salt);
         Self {
             block_bytes: keyspace.block_units as usize * unit_bytes,
-            previous: xxh3_64_with_seed(&root, 0),
+            previous: xxh3_64_with_seed(&seed_input, 0),
             pending: Vec::new(),
         }
     }
 
-    /// Adds UTF-8 bytes of a byte keyspace. Appends the hash of each completed block to `out`.
+    /// Hashes the next UTF-8 bytes of a prompt in a byte keyspace, and appends the hash of each completed block to
+    /// `out`. An incomplete block is buffered for the next call.
     pub fn bytes(&mut self, mut bytes: &[u8], out: &mut Vec<BlockHash>) {
+        // Finish the block that the previous call left incomplete.
         if !self.pending.is_empty() {
             let missing = self.block_bytes - self.pending.len();
             let (head, rest) = bytes.split_at(missing.min(bytes.len()));
@@ -137,38 +147,42 @@ impl BlockHasher {
             if self.pending.len() < self.block_bytes {
                 return;
             }
-            self.previous = chained(&self.pending, self.previous);
+
+            self.previous = chained_hash(&self.pending, self.previous);
             self.pending.clear();
             out.push(BlockHash(self.previous));
         }
+
         let blocks = bytes.chunks_exact(self.block_bytes);
         self.pending.extend_from_slice(blocks.remainder());
-        // The usual sizes of engines are constants, so that XXH3 has no branches. The processor then hashes the next
-        // blocks while it chains this one.
+
+        // Specialize for the most common block sizes. With a constant length, XXH3 has no branches, so the CPU can hash
+        // the next blocks while it chains the current one.
         match self.block_bytes {
-            64 => self.blocks(bytes.as_chunks::<64>().0, out),
-            128 => self.blocks(bytes.as_chunks::<128>().0, out),
-            _ => self.blocks(blocks, out),
+            64 => self.hash_blocks(bytes.as_chunks::<64>().0, out),
+            128 => self.hash_blocks(bytes.as_chunks::<128>().0, out),
+            _ => self.hash_blocks(blocks, out),
         }
     }
 
-    fn blocks(
+    /// Appends the chained hashes of complete blocks to `out`.
+    fn hash_blocks(
         &mut self,
         blocks: impl IntoIterator<Item = impl AsRef<[u8]>>,
         out: &mut Vec<BlockHash>,
     ) {
         let mut previous = self.previous;
         out.extend(blocks.into_iter().map(|block| {
-            previous = chained(block.as_ref(), previous);
+            previous = chained_hash(block.as_ref(), previous);
             BlockHash(previous)
         }));
         self.previous = previous;
     }
 
-    /// Adds token ids of a token keyspace, 4 little-endian bytes each. Appends the hash of each completed block to
-    /// `out`.
+    /// Hashes the next token IDs of a prompt in a token keyspace, as 4 little-endian bytes each, and appends the hash
+    /// of each completed block to `out`.
     pub fn tokens(&mut self, tokens: &[u32], out: &mut Vec<BlockHash>) {
-        // Most platforms have the ids in this form already. Hashing them in place is 12 times as fast as one by one.
+        // On little-endian platforms, the IDs can be hashed in place, which is 12 times as fast as converting each one.
         if cfg!(target_endian = "little") {
             self.bytes(tokens.as_bytes(), out);
         } else {
@@ -177,7 +191,7 @@ impl BlockHasher {
         }
     }
 
-    /// Returns a hasher of the same keyspace that continues after `block`.
+    /// Returns a hasher for the same keyspace that continues the chain after `block`.
     #[must_use]
     pub fn resume(&self, block: BlockHash) -> Self {
         Self {
@@ -187,17 +201,19 @@ impl BlockHasher {
         }
     }
 
-    /// Adds 64 bits that the next block depends on besides its tokens (a salt, multimodal input). All later blocks
-    /// depend on them through the chain.
+    /// Mixes extra input, such as a cache salt or an image hash, into the next block's hash. Through chaining, all
+    /// later hashes depend on it too.
     pub fn fold(&mut self, extra: u64) {
         self.previous = xxh3_64_with_seed(&extra.to_le_bytes(), self.previous);
     }
 }
 
-/// Returns the hash of a block after the block with hash `previous`. XXH3 derives a secret for each seeded input above
-/// 240 bytes. Seeding only the short second step halves the cost of a 256-byte block (from 8.6 to 3.8 µs per 48 KiB).
+/// Returns the chained hash of `block`, given the previous block's hash.
+///
+/// Hashing takes two steps because XXH3 derives a new secret for every seeded input longer than 240 bytes. Seeding only
+/// the short second step halves the cost for 256-byte text blocks (from 8.6 to 3.8 µs per 48 KiB).
 #[inline(always)]
-fn chained(block: &[u8], previous: u64) -> u64 {
+fn chained_hash(block: &[u8], previous: u64) -> u64 {
     xxh3_64_with_seed(&xxh3_64(block).to_le_bytes(), previous)
 }
 

@@ -1,7 +1,7 @@
-//! Identifiers of gateways, replica IDs, models, workers and incarnations.
+//! Identifiers for gateways, replicas, models, workers and worker incarnations.
 //!
-//! Every text has at most [`NAME_BYTES_MAX`] printable bytes, so logs and metrics can contain it unchanged. Each op
-//! copies and compares several names, so short ones are stored inline.
+//! Every name is printable and at most [`NAME_BYTES_MAX`] bytes long, so it can appear unescaped in logs and metrics.
+//! Short names are stored inline, because applying an op copies and compares several of them.
 
 use std::borrow::Borrow;
 use std::fmt;
@@ -12,59 +12,62 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use crate::limits::NAME_BYTES_MAX;
 
-/// Reason why a text is not a valid name. Fault: the source of the text, to which the caller reports it.
+/// The reason why a string is not a valid name. The caller should report it to whoever supplied the string.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum NameError {
-    /// The text is empty.
+    /// The string is empty.
     #[error("a name must not be empty")]
     Empty,
-    /// The text has more than [`NAME_BYTES_MAX`] bytes.
-    #[error("a name has at most {NAME_BYTES_MAX} bytes, this one has {bytes}")]
+    /// The string is longer than [`NAME_BYTES_MAX`] bytes.
+    #[error("a name must be at most {NAME_BYTES_MAX} bytes long, but this one has {bytes} bytes")]
     TooLong {
-        /// Number of bytes.
+        /// The string's length.
         bytes: usize,
     },
-    /// The text has a control character or white space.
-    #[error("a name has no white space or control characters, found one at byte {at}")]
+    /// The string contains a control character or whitespace.
+    #[error("a name must not contain whitespace or control characters (found one at byte {at})")]
     Unprintable {
         /// Byte offset of the character.
         at: usize,
     },
 }
 
-fn checked(text: SmolStr) -> Result<SmolStr, NameError> {
-    check(&text).map(|()| text)
+fn validated(text: SmolStr) -> Result<SmolStr, NameError> {
+    validate(&text).map(|()| text)
 }
 
-/// Returns whether a text is a valid name.
+/// Returns whether `text` is a valid name.
 #[must_use]
 pub fn is_name(text: &str) -> bool {
-    check(text).is_ok()
+    validate(text).is_ok()
 }
 
-fn check(text: &str) -> Result<(), NameError> {
+/// Checks that `text` is neither empty nor too long, and contains no whitespace or control characters.
+fn validate(text: &str) -> Result<(), NameError> {
     if text.is_empty() {
         return Err(NameError::Empty);
     }
     if text.len() > NAME_BYTES_MAX {
         return Err(NameError::TooLong { bytes: text.len() });
     }
-    // Each received op has three names. Nearly all are ASCII, which needs no decoding.
-    if text
+
+    // Fast path: a received op carries up to three names, and nearly all are ASCII, which needs no UTF-8 decoding.
+    let is_printable_ascii = text
         .bytes()
-        .fold(true, |all, byte| all & byte.is_ascii_graphic())
-    {
+        .fold(true, |all, byte| all & byte.is_ascii_graphic());
+    if is_printable_ascii {
         return Ok(());
     }
-    if let Some((at, _)) = text
-        .char_indices()
-        .find(|(_, c)| c.is_control() || c.is_whitespace())
-    {
-        return Err(NameError::Unprintable { at });
+
+    for (at, character) in text.char_indices() {
+        if character.is_control() || character.is_whitespace() {
+            return Err(NameError::Unprintable { at });
+        }
     }
     Ok(())
 }
 
+/// Defines a newtype for a validated name.
 macro_rules! name {
     ($(#[$doc:meta])* $type:ident) => {
         $(#[$doc])*
@@ -77,10 +80,10 @@ macro_rules! name {
             /// # Errors
             /// [`NameError`] if the text is empty, too long or unprintable.
             pub fn new(text: &str) -> Result<Self, NameError> {
-                checked(text.into()).map(Self)
+                validated(text.into()).map(Self)
             }
 
-            /// Returns the text.
+            /// Returns the name as a string.
             #[must_use]
             pub fn as_str(&self) -> &str {
                 &self.0
@@ -108,7 +111,7 @@ macro_rules! name {
 }
 
 name! {
-    /// Configured name of a gateway. It remains the same after a restart, unlike a [`ReplicaId`].
+    /// A gateway's configured name. Unlike a [`ReplicaId`], it stays the same across restarts.
     GatewayName
 }
 name! {
@@ -118,18 +121,20 @@ name! {
 
 impl ModelName {
     pub(crate) fn decoded(text: SmolStr) -> Result<Self, NameError> {
-        checked(text).map(Self)
+        validated(text).map(Self)
     }
 }
 
-/// One start of one gateway: 48 bits of its start time in milliseconds, then 80 random bits (P14). Ids are ordered by
-/// start time.
+/// The identity under which a gateway writes. The gateway takes a new ID at every start.
+///
+/// An ID consists of a 48-bit start time in milliseconds, followed by 80 random bits. IDs therefore sort by start time,
+/// which lets version vectors keep only the newest ones (P14).
 #[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ReplicaId(pub u128);
 
 impl ReplicaId {
-    /// Creates the id of a replica ID that started at `started_ms`, with the lower 80 bits of `random`. A time beyond
-    /// 48 bits is replaced by the largest one.
+    /// Creates an ID from a start time in Unix milliseconds and the low 80 bits of `random`. The time saturates at 48
+    /// bits.
     #[must_use]
     pub const fn new(started_ms: u64, random: u128) -> Self {
         let ms = if started_ms > STARTED_MS_MAX {
@@ -158,17 +163,18 @@ impl fmt::Display for ReplicaId {
 
 impl fmt::Debug for ReplicaId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        // The first digits are the start time, which is similar for all replica IDs of a test.
+        // Show the random low bits. The high bits hold the start time, which is similar for all replicas in a test.
         write!(f, "{:08x}", self.0 as u32)
     }
 }
 
-/// One inference engine rank with a KV cache: its given id (or canonical URL) and data-parallel rank.
+/// Identifies a worker: one data-parallel rank of an inference engine, which has its own KV cache. The name is the
+/// engine's configured ID or its canonical URL.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct WorkerId {
     name: SmolStr,
     rank: u16,
-    /// Hash of name and rank. Each op looks its worker up in several tables.
+    /// A precomputed hash of the name and rank, because each op looks up its worker in several tables.
     hashed: u64,
 }
 
@@ -179,7 +185,7 @@ impl Hash for WorkerId {
 }
 
 impl WorkerId {
-    fn of(name: SmolStr, rank: u16) -> Self {
+    fn new_unchecked(name: SmolStr, rank: u16) -> Self {
         Self {
             hashed: xxh3_64_with_seed(name.as_bytes(), rank.into()),
             name,
@@ -187,30 +193,31 @@ impl WorkerId {
         }
     }
 
-    /// Returns a hash of the id that is equal on all gateways.
+    /// Returns a hash of the ID that is the same on all gateways.
     pub(crate) const fn hashed(&self) -> u64 {
         self.hashed
     }
 
-    /// Creates the id of the data-parallel rank `rank` of an engine (0 if it has only one).
+    /// Creates the ID for one data-parallel rank of an engine. Use rank 0 for an engine without data parallelism.
     ///
     /// # Errors
-    /// [`NameError`] if the text is empty, too long or unprintable.
+    /// [`NameError`] if the name is empty, too long or unprintable.
     pub fn new(name: &str, rank: u16) -> Result<Self, NameError> {
         Self::decoded(name.into(), rank)
     }
 
     pub(crate) fn decoded(name: SmolStr, rank: u16) -> Result<Self, NameError> {
-        Ok(Self::of(checked(name)?, rank))
+        Ok(Self::new_unchecked(validated(name)?, rank))
     }
 
-    /// Returns the id of another data-parallel rank of the same engine.
+    /// Returns the ID for another data-parallel rank of the same engine.
     #[must_use]
+    #[deprecated = "later:of_rank->with_rank"]
     pub fn of_rank(&self, rank: u16) -> Self {
-        Self::of(self.name.clone(), rank)
+        Self::new_unchecked(self.name.clone(), rank)
     }
 
-    /// Returns the given id or canonical URL, without the rank.
+    /// Returns the engine's configured ID or canonical URL, without the rank.
     #[must_use]
     pub fn name(&self) -> &str {
         &self.name
@@ -239,9 +246,10 @@ impl fmt::Debug for WorkerId {
     }
 }
 
-/// A value that changes when an engine restarts (boot id, process start time…). Boot IDs are compared for equality
-/// only. Their order only selects one of two incarnations with equal counters. The empty boot ID marks a removed worker
-/// (R5).
+/// A value that changes whenever an engine restarts, such as its process start time.
+///
+/// A larger boot ID does not imply a later start: the ordering only breaks ties between incarnations with equal
+/// counters. The empty boot ID marks a removed worker (R5).
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct BootId(SmolStr);
 
@@ -257,19 +265,19 @@ impl BootId {
     /// # Errors
     /// [`NameError`] if the text is empty, too long or unprintable.
     pub fn new(text: &str) -> Result<Self, NameError> {
-        checked(text.into()).map(Self)
+        validated(text.into()).map(Self)
     }
 
-    /// As [`Self::new`], but accepts the boot ID of a removed worker.
+    /// Like [`Self::new`], but also accepts the empty boot ID of a removed worker.
     pub(crate) fn decoded(text: SmolStr) -> Result<Self, NameError> {
         if text.is_empty() {
             Ok(Self::removed())
         } else {
-            checked(text).map(Self)
+            validated(text).map(Self)
         }
     }
 
-    /// Returns the text; empty for a removed worker.
+    /// Returns the boot ID as a string, which is empty for a removed worker.
     #[must_use]
     pub fn as_str(&self) -> &str {
         &self.0
@@ -286,7 +294,9 @@ impl fmt::Debug for BootId {
     }
 }
 
-/// One lifetime of a worker's cache. The larger counter wins. At equal counters, the larger boot ID wins (P12).
+/// One lifetime of a worker's cache. When replicas merge, the higher counter wins, and the boot ID breaks ties.
+///
+/// A gateway raises the incarnation when a fresh probe of the worker finds a different boot ID (P12).
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Incarnation {
     /// Number of observed boot ID changes.
@@ -296,7 +306,7 @@ pub struct Incarnation {
 }
 
 impl Incarnation {
-    /// Returns the incarnation of a worker that has not been probed: the lowest one.
+    /// Returns the lowest incarnation, which a worker has until it is probed.
     #[must_use]
     pub fn unknown() -> Self {
         Self {
@@ -314,7 +324,8 @@ impl Incarnation {
         }
     }
 
-    /// Returns whether the worker is removed: the counter was raised with the empty boot ID.
+    /// Returns whether this incarnation marks the worker as removed: it has an empty boot ID, and is not
+    /// [`Self::unknown`].
     #[must_use]
     pub fn is_removed(&self) -> bool {
         self.counter > 0 && self.boot_id.as_str().is_empty()

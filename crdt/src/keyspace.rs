@@ -1,26 +1,27 @@
-//! Keyspaces: sets of blocks with comparable hashes. Gateways with a difference in any field have disjoint hashes.
+//! Keyspaces: namespaces within which block hashes can be compared.
 //!
-//! Block size and hash scheme are part of the keyspace, so different settings of two gateways never mix coverage.
+//! A keyspace contains every setting that affects a block hash. If two gateways disagree on one of them, such as the
+//! block size, they record coverage in separate keyspaces, and their hashes never mix.
 
 use crate::id::ModelName;
 use crate::limits::{
     BLOCK_UNITS_MAX, BYTES_PER_TOKEN, CAPACITY_BLOCKS_UNKNOWN, STORED_RESPONSES_MAX,
 };
 
-/// Model name of the keyspace for the IDs of responses that workers have stored.
+/// The model name of a special keyspace, which tracks the IDs of the Responses API responses that each worker stores.
 pub const RESPONSES_MODEL: &str = "responses-api";
 
-/// Unit of a prompt.
+/// The unit in which a prompt is measured and divided into blocks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Unit {
-    /// Token ids of the engine, 4 little-endian bytes each.
+    /// The engine's token IDs, as 4 little-endian bytes each.
     Tokens,
     /// UTF-8 bytes of the canonically rendered prompt.
     Bytes,
 }
 
 impl Unit {
-    /// Returns the encoded byte.
+    /// Returns the wire encoding.
     #[must_use]
     pub const fn to_byte(self) -> u8 {
         match self {
@@ -29,7 +30,7 @@ impl Unit {
         }
     }
 
-    /// Returns the unit of an encoded byte; `None`: the byte is unknown.
+    /// Decodes a unit. Returns `None` for an unknown byte.
     #[must_use]
     pub const fn from_byte(byte: u8) -> Option<Self> {
         match byte {
@@ -40,7 +41,7 @@ impl Unit {
     }
 }
 
-/// The function that computes block hashes. The numbers are encoded and never reused.
+/// Identifies the block hash function. These numbers are part of the wire format, and must never be reused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct HashScheme(pub u8);
 
@@ -53,44 +54,48 @@ impl HashScheme {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct HashKeyId(pub u64);
 
-/// Model, unit, block size, hash scheme and key: all that a block hash depends on besides the prompt.
+/// Everything besides the prompt that a block hash depends on: model, unit, block size, hash scheme and hash key.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Keyspace {
     /// Name under which the engine serves the model.
     pub model: ModelName,
-    /// Unit of the prompt.
+    /// Whether blocks consist of tokens or bytes.
     pub unit: Unit,
-    /// Units in one block, 1 to [`BLOCK_UNITS_MAX`].
+    /// The block size in units, from 1 to [`BLOCK_UNITS_MAX`].
     pub block_units: u32,
-    /// Function that computes the hashes.
+    /// The block hash function.
     pub scheme: HashScheme,
-    /// Key of the hashes.
+    /// Identifies the hash key.
     pub key_id: HashKeyId,
 }
 
 impl Keyspace {
-    /// Creates a keyspace with the present hash scheme. `None`: the block size is 0 or above [`BLOCK_UNITS_MAX`].
+    /// Creates a keyspace with the current hash scheme. Returns `None` if the block size is 0 or above
+    /// [`BLOCK_UNITS_MAX`].
     #[must_use]
     pub fn new(model: ModelName, unit: Unit, block_units: u32, key_id: HashKeyId) -> Option<Self> {
-        (1..=BLOCK_UNITS_MAX)
-            .contains(&block_units)
-            .then_some(Self {
-                model,
-                unit,
-                block_units,
-                scheme: HashScheme::CHAINED_XXH3,
-                key_id,
-            })
+        if !(1..=BLOCK_UNITS_MAX).contains(&block_units) {
+            return None;
+        }
+        Some(Self {
+            model,
+            unit,
+            block_units,
+            scheme: HashScheme::CHAINED_XXH3,
+            key_id,
+        })
     }
 
-    /// Returns whether the blocks describe a KV cache. An engine keeps its stored responses when it clears that cache,
-    /// and no other worker can continue them.
+    /// Returns whether the keyspace tracks a KV cache, rather than stored responses. Stored responses survive when the
+    /// engine clears its KV cache, and only the worker that stores a response can continue it.
     #[must_use]
     pub fn is_kv_cache(&self) -> bool {
         self.model.as_str() != RESPONSES_MODEL
     }
 
-    /// Returns the capacity in blocks for a capacity in tokens, at least 1 (R6). Stored responses have their own bound.
+    /// Converts a worker's cache capacity from tokens to this keyspace's blocks, with a minimum of one block (R6).
+    ///
+    /// An unknown capacity is treated as very large. The keyspace for stored responses has a fixed capacity.
     #[must_use]
     pub fn capacity_blocks(&self, capacity_tokens: Option<u64>) -> u32 {
         if !self.is_kv_cache() {
@@ -99,6 +104,7 @@ impl Keyspace {
         let Some(tokens) = capacity_tokens else {
             return CAPACITY_BLOCKS_UNKNOWN;
         };
+
         let units = match self.unit {
             Unit::Tokens => tokens,
             Unit::Bytes => tokens.saturating_mul(BYTES_PER_TOKEN),

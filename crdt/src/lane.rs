@@ -1,16 +1,19 @@
-//! Lanes: the independently evicted caches of one worker, and their kinds.
+//! Lanes: the caches within one worker that evict independently of each other.
 //!
-//! Placements apply to the plain lane only. The other lanes exist only in token keyspaces.
+//! A hybrid model has several *attention groups*, such as its full-attention layers and its sliding-window layers. An
+//! engine may also offload blocks to slower memory *tiers*. Each combination of a group and a tier is a lane.
 //!
-//! A lane holds positions: each of its blocks or checkpoints is the block of the chain at which it *ends*.
-//! The gateway's `index::reuse` combines the lanes into one reusable prefix.
+//! Lanes can have different block sizes. To describe them all with one hash chain, each block or checkpoint is recorded
+//! at the *position* in the chain where it ends. The router combines the lanes into one reusable prefix.
+//!
+//! Only KV events reveal lanes, so they exist only in token keyspaces. Placements always use [`LaneId::PLAIN`].
 
 use std::fmt;
 
 use crate::digest::Digest;
 use crate::limits::{BLOCK_UNITS_MAX, LANES_MAX};
 
-/// Memory that contains a lane. The engine copies blocks to device memory before it uses them.
+/// The kind of memory that holds a lane. The engine copies blocks to device memory before it uses them.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Tier {
     /// Device memory.
@@ -26,7 +29,7 @@ impl Tier {
     /// All tiers, the fastest first.
     pub const ALL: [Self; 3] = [Self::Device, Self::Host, Self::Storage];
 
-    /// Returns the name that people read.
+    /// Returns a human-readable name.
     #[must_use]
     pub const fn name(self) -> &'static str {
         match self {
@@ -37,17 +40,20 @@ impl Tier {
     }
 }
 
-/// A lane of a worker: an attention group (the low 6 bits) in one tier (the high 2 bits). 0 is the plain lane, which
-/// placements and engines with a single cache use.
+/// Identifies a lane within a worker. The low 6 bits hold the attention group, and the high 2 bits hold the tier.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct LaneId(pub u8);
 
 impl LaneId {
-    /// The lane of placements.
+    /// The default lane: group 0 in device memory. Placements and engines with a single cache use this lane.
     pub const PLAIN: Self = Self(0);
 
-    /// Creates the id of an attention group in a tier. `None`: the group number exceeds the bound.
+    const GROUP_BITS: u32 = 6;
+    const GROUP_MASK: u8 = (1 << Self::GROUP_BITS) - 1;
+
+    /// Creates the ID for an attention group in a tier. Returns `None` unless `group` is below [`LANES_MAX`].
     #[must_use]
+    #[deprecated = "later:of->new"]
     pub const fn of(group: u8, tier: Tier) -> Option<Self> {
         if group as usize >= LANES_MAX {
             return None;
@@ -57,19 +63,19 @@ impl LaneId {
             Tier::Host => 1,
             Tier::Storage => 2,
         };
-        Some(Self(group | tier << 6))
+        Some(Self(group | tier << Self::GROUP_BITS))
     }
 
     /// Returns the attention group.
     #[must_use]
     pub const fn group(self) -> u8 {
-        self.0 & 0x3f
+        self.0 & Self::GROUP_MASK
     }
 
     /// Returns the tier. An unknown value counts as storage.
     #[must_use]
     pub const fn tier(self) -> Tier {
-        match self.0 >> 6 {
+        match self.0 >> Self::GROUP_BITS {
             0 => Tier::Device,
             1 => Tier::Host,
             _ => Tier::Storage,
@@ -77,26 +83,27 @@ impl LaneId {
     }
 }
 
-/// Kind of a cache. Encoded values are never reused.
+/// A lane's attention type, which determines what must be cached before a prefix can be reused. The wire encodings must
+/// never be reassigned.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum LaneKind {
-    /// Full attention, also multi-head latent attention: a prefix from the root.
+    /// Full attention, including multi-head latent attention: needs the entire prefix.
     Full,
     /// Sliding window: needs the last `window` tokens before the reused position.
     SlidingWindow,
     /// Chunked local attention: needs the current chunk only.
     ChunkedLocal,
-    /// Recurrent state: a checkpoint is a position.
+    /// Recurrent state: needs a checkpoint at exactly the reused position.
     Recurrent,
-    /// A kind that this version does not support. The events of its worker are not used for routing.
+    /// A kind that this version does not support. The worker's KV events are then not used for routing.
     Unknown(u8),
 }
 
 impl LaneKind {
-    /// The kind of a group that the engine has not described, or by a name that this version does not know.
+    /// Used when the engine has not described a group, or has reported a kind that this version does not recognize.
     pub const UNKNOWN: Self = Self::Unknown(u8::MAX);
 
-    /// Returns the name that people read.
+    /// Returns a human-readable name.
     #[must_use]
     pub const fn name(self) -> &'static str {
         match self {
@@ -108,7 +115,7 @@ impl LaneKind {
         }
     }
 
-    /// Returns the encoded byte.
+    /// Returns the wire encoding.
     #[must_use]
     pub const fn to_byte(self) -> u8 {
         match self {
@@ -120,7 +127,7 @@ impl LaneKind {
         }
     }
 
-    /// Returns the kind of an encoded byte.
+    /// Decodes a kind from its wire encoding.
     #[must_use]
     pub const fn from_byte(byte: u8) -> Self {
         match byte {
@@ -133,21 +140,38 @@ impl LaneKind {
     }
 }
 
-/// Metadata of one lane.
+/// Describes one lane.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct LaneMeta {
-    /// Id of the lane.
+    /// The lane's attention group and tier.
     pub lane: LaneId,
-    /// Kind of the cache.
+    /// The lane's attention type.
     pub kind: LaneKind,
-    /// Size of a sliding window in tokens; 0 for other kinds, or if it is unknown.
+    /// The sliding window size in tokens. 0 for other kinds, or if the size is unknown.
     pub window_tokens: u32,
-    /// Tokens in one block.
+    /// The block size in tokens.
     pub block_tokens: u32,
 }
 
-/// All lanes of a worker that has more than one cache with full attention in device memory. It is part of the worker's
-/// feed, so a replica never has the blocks without it.
+impl LaneMeta {
+    /// Returns whether the lane ID is well-formed, and the block size is a supported multiple of `unit_tokens`.
+    fn is_valid(&self, unit_tokens: u32) -> bool {
+        (1..=BLOCK_UNITS_MAX).contains(&self.block_tokens)
+            && self.block_tokens.is_multiple_of(unit_tokens)
+            && LaneId::of(self.lane.group(), self.lane.tier()) == Some(self.lane)
+    }
+
+    /// Returns whether two lanes have the same human-readable description.
+    fn displays_like(&self, other: &Self) -> bool {
+        self.lane.tier() == other.lane.tier()
+            && self.kind == other.kind
+            && self.window_tokens == other.window_tokens
+    }
+}
+
+/// Describes all of a worker's lanes. A worker with just one full-attention cache in device memory has no layout.
+///
+/// The layout is replicated together with the worker's KV events, so a replica never has the blocks without it.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Layout {
     unit_tokens: u32,
@@ -161,24 +185,19 @@ impl Layout {
     /// of `unit_tokens` up to [`BLOCK_UNITS_MAX`].
     #[must_use]
     pub fn new(unit_tokens: u32, lanes: Vec<LaneMeta>) -> Option<Self> {
-        let is_valid = |meta: &LaneMeta| {
-            (1..=BLOCK_UNITS_MAX).contains(&meta.block_tokens)
-                && meta.block_tokens.is_multiple_of(unit_tokens)
-                && LaneId::of(meta.lane.group(), meta.lane.tier()) == Some(meta.lane)
-        };
         let is_valid = (1..=LANES_MAX).contains(&lanes.len())
-            && lanes.iter().all(is_valid)
-            && lanes.is_sorted_by(|one, next| one.lane < next.lane);
+            && lanes.iter().all(|meta| meta.is_valid(unit_tokens))
+            && lanes.is_sorted_by(|previous, next| previous.lane < next.lane);
         is_valid.then_some(Self { unit_tokens, lanes })
     }
 
-    /// Returns the number of tokens between two positions.
+    /// Returns the number of tokens between two consecutive positions.
     #[must_use]
     pub const fn unit_tokens(&self) -> u32 {
         self.unit_tokens
     }
 
-    /// Returns the lanes, ordered by tier and group. A lane without coverage is listed, too.
+    /// Returns all lanes, including empty ones, ordered by tier and then by group.
     #[must_use]
     pub fn lanes(&self) -> &[LaneMeta] {
         &self.lanes
@@ -196,30 +215,31 @@ impl Layout {
     }
 }
 
-/// Lists equal lanes together: `5 × sliding window of 64 tokens, full attention, full attention in host memory`.
+/// Groups similar lanes, as in `5 × sliding window of 64 tokens, full attention, full attention in host memory`.
 impl fmt::Display for Layout {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let shown = |meta: &LaneMeta| (meta.lane.tier(), meta.kind, meta.window_tokens);
-        let equal = self.lanes.chunk_by(|one, next| shown(one) == shown(next));
-        for (nth, lanes) in equal.enumerate() {
-            let (tier, kind, window_tokens) = shown(&lanes[0]);
-            f.write_str(if nth > 0 { ", " } else { "" })?;
-            if lanes.len() > 1 {
-                write!(f, "{} × ", lanes.len())?;
+        for (index, similar_lanes) in self.lanes.chunk_by(LaneMeta::displays_like).enumerate() {
+            if index > 0 {
+                f.write_str(", ")?;
             }
-            f.write_str(kind.name())?;
-            if window_tokens > 0 {
-                write!(f, " of {window_tokens} tokens")?;
+            if similar_lanes.len() > 1 {
+                write!(f, "{} × ", similar_lanes.len())?;
             }
-            if tier != Tier::Device {
-                write!(f, " in {}", tier.name())?;
+
+            let meta = &similar_lanes[0];
+            f.write_str(meta.kind.name())?;
+            if meta.window_tokens > 0 {
+                write!(f, " of {} tokens", meta.window_tokens)?;
+            }
+            if meta.lane.tier() != Tier::Device {
+                write!(f, " in {}", meta.lane.tier().name())?;
             }
         }
         Ok(())
     }
 }
 
-/// Returns the greatest common divisor. That of 0 and a number is the number.
+/// Returns the greatest common divisor, using Euclid's algorithm. `gcd(0, n)` is `n`.
 #[must_use]
 pub const fn gcd(mut one: u32, mut other: u32) -> u32 {
     while other > 0 {
@@ -228,7 +248,7 @@ pub const fn gcd(mut one: u32, mut other: u32) -> u32 {
     one
 }
 
-/// Returns the least common multiple of two positive numbers, at most [`u32::MAX`].
+/// Returns the least common multiple of two positive numbers, saturating at [`u32::MAX`].
 #[must_use]
 pub const fn lcm(one: u32, other: u32) -> u32 {
     (one / gcd(one, other)).saturating_mul(other)

@@ -1,14 +1,15 @@
-//! Join-semilattices: the interface of all replicated values.
+//! Join-semilattices, the basis of state-based CRDTs.
 //!
-//! `tests/it/laws.rs` checks the laws generically.
+//! Replicated values merge by a *join*, which is idempotent, commutative and associative. Replicas therefore converge
+//! even if updates are reordered or duplicated. The property tests in `tests/it/laws.rs` check these laws.
 
-/// Whether a merge changed the receiver. Forwarding and dirty tracking use this result.
+/// Whether a merge changed the value that it was applied to.
 #[must_use]
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Merged {
-    /// The receiver did not change.
+    /// The value already contained everything that was merged in.
     Unchanged,
-    /// The receiver changed. A join only adds information.
+    /// The value gained new information.
     Changed,
 }
 
@@ -22,14 +23,14 @@ impl Merged {
     }
 }
 
-/// Join-semilattice: idempotent, commutative, associative. Returns `Unchanged` iff `self` did not change.
+/// A value whose merge is idempotent, commutative and associative.
 pub trait Lattice: Clone + Eq {
-    /// Joins `other` into `self`.
+    /// Joins `other` into `self`. Returns [`Merged::Unchanged`] if and only if `self` did not change.
     fn merge(&mut self, other: &Self) -> Merged;
 }
 
 /// Joins two values by keeping the larger one.
-pub(crate) fn raise<T: Ord + Clone>(value: &mut T, other: &T) -> Merged {
+pub(crate) fn merge_max<T: Ord + Clone>(value: &mut T, other: &T) -> Merged {
     if other > value {
         *value = other.clone();
         Merged::Changed

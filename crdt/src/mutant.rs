@@ -1,6 +1,7 @@
-//! Switches for mutants: deliberate bugs in the protocol, which the simulator lists and must find.
+//! Switches for mutation testing. A *mutant* is a deliberate protocol bug that the simulator must detect.
 //!
-//! Only a build with the feature `mutants` can activate one. In other builds, each switch is the constant `false`.
+//! Mutants can be activated only in builds with the `mutants` feature. In all other builds, [`is_active`] compiles to
+//! `false`.
 
 use std::cell::Cell;
 
@@ -18,10 +19,10 @@ pub fn is_active(name: &str) -> bool {
     COMPILED_IN && ACTIVE.get() == Some(name)
 }
 
-/// Runs `then` with a mutant active in the current thread.
+/// Runs `body` with a mutant active in the current thread.
 #[cfg(feature = "mutants")]
-pub fn with<T>(name: &'static str, then: impl FnOnce() -> T) -> T {
-    /// Restores the previous mutant, also after a panic.
+pub fn with<T>(name: &'static str, body: impl FnOnce() -> T) -> T {
+    /// Restores the previous mutant, even after a panic.
     struct Restore(Option<&'static str>);
 
     impl Drop for Restore {
@@ -31,7 +32,7 @@ pub fn with<T>(name: &'static str, then: impl FnOnce() -> T) -> T {
     }
 
     let _restore = Restore(ACTIVE.replace(Some(name)));
-    then()
+    body()
 }
 
 #[cfg(all(test, feature = "mutants"))]

@@ -1,7 +1,9 @@
-//! Ops of gateway logs. Ops of engine feeds have their own type (`stored`).
+//! Ops: the updates that a gateway appends to its log and replicates to its peers. KV events have a separate op type,
+//! [`StoredOp`](crate::stored::StoredOp).
 //!
-//! An op with an older incarnation has no effect but counts as applied (R1). A newer incarnation is adopted from the op
-//! itself, so no op waits for another log.
+//! Every op carries the worker's *incarnation*, which identifies one lifetime of its cache. An op for an older
+//! incarnation has no effect, but counts as applied (R1). A replica adopts a newer incarnation from the op itself, so
+//! an op never has to wait for another gateway's log.
 
 use std::sync::Arc;
 
@@ -11,68 +13,69 @@ use crate::state::address::Tip;
 use crate::state::record::WorkerMeta;
 use crate::timestamp::{Timestamp, Watermark};
 
-/// One update of the replicated state.
+/// One update to the replicated state.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Op {
-    /// A gateway sent a chain to a worker.
+    /// A gateway sent a prompt to a worker.
     Touch(Touch),
-    /// The watermark of a holder rises: idle expiry or reset.
+    /// A worker's older blocks expired, or its cache was reset.
     Watermark(WatermarkRaise),
-    /// The record of a worker changes.
+    /// A worker's record changed.
     Worker(WorkerUpdate),
 }
 
-/// A placement.
+/// A placement: a worker accepted a prompt, so the prompt's blocks become the most recently used in its cache.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Touch {
     /// The worker that accepted the request.
     pub worker: WorkerId,
     /// Keyspace of the block hashes.
     pub keyspace: Arc<Keyspace>,
-    /// Lifetime of the worker's cache.
+    /// The worker incarnation that the op applies to.
     pub incarnation: Incarnation,
-    /// End of the chain.
+    /// The last block of the placed chain.
     pub tip: Tip,
-    /// Number of leading blocks that a request has looked up, at most the depth of the tip. It excludes output, and is
-    /// 0 if the prompt of the request was placed before. Only statistics use it: it is not part of the state.
+    /// The number of leading blocks that the request looked up, at most the tip's depth. Generated output is excluded,
+    /// and the count is 0 if the request's prompt was already placed. Used only for statistics, and not part of the
+    /// replicated state.
     pub prompt_blocks: u32,
     /// Time of the placement.
     pub timestamp: Timestamp,
 }
 
-/// A watermark raise of a plain holder.
+/// Removes old blocks from a worker's placed coverage by raising its eviction watermark.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct WatermarkRaise {
     /// The worker.
     pub worker: WorkerId,
-    /// Keyspace of the holder.
+    /// The keyspace whose blocks are removed.
     pub keyspace: Arc<Keyspace>,
-    /// Lifetime of the worker's cache.
+    /// The worker incarnation that the op applies to.
     pub incarnation: Incarnation,
     /// Blocks at or below this rank are removed. Never later than `timestamp`.
     pub watermark: Watermark,
-    /// Time of the op.
+    /// When the op was created.
     pub timestamp: Timestamp,
 }
 
-/// An update of a worker record. A higher incarnation removes all coverage of the worker.
+/// An update to a worker record. A higher incarnation removes all of the worker's coverage.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct WorkerUpdate {
     /// The worker.
     pub worker: WorkerId,
-    /// Lifetime of its cache. The incarnation of a removed worker removes it.
+    /// The worker incarnation that the op applies to. If [`Incarnation::is_removed`] is true, the op removes the
+    /// worker.
     pub incarnation: Incarnation,
     /// Capacity in tokens, if the update sets it. Within an incarnation, capacity only shrinks.
     pub capacity_tokens: Option<u64>,
-    /// Labels, if the update sets them. The last timestamp wins.
+    /// Labels, if the update sets them. The last writer wins.
     pub meta: Option<WorkerMeta>,
-    /// Time of the op.
+    /// When the op was created.
     pub timestamp: Timestamp,
 }
 
 impl Op {
-    /// Returns the timestamp of the op. A replica holds the op back while it lies beyond the tolerance of the local
-    /// clock.
+    /// Returns the op's timestamp. A gateway holds the op back while this is too far ahead of its local clock.
     #[must_use]
     pub const fn timestamp(&self) -> Timestamp {
         match self {
@@ -101,11 +104,11 @@ impl Op {
         }
     }
 
-    /// Returns whether the op is valid in the log of `replica_id`: the replica ID issued its timestamp, and nothing in
-    /// the op is later.
+    /// Returns whether the op is valid in the log of `replica_id`. That replica must have issued the op's timestamp,
+    /// and the op must not contain a later one.
     #[must_use]
     pub fn belongs_to(&self, replica_id: ReplicaId) -> bool {
-        let fits = match self {
+        let has_valid_timestamps = match self {
             Self::Touch(_) => true,
             Self::Watermark(raise) => raise.watermark.timestamp <= raise.timestamp,
             Self::Worker(update) => update
@@ -113,6 +116,6 @@ impl Op {
                 .as_ref()
                 .is_none_or(|meta| meta.timestamp == update.timestamp),
         };
-        fits && self.timestamp().replica_id == replica_id
+        has_valid_timestamps && self.timestamp().replica_id == replica_id
     }
 }

@@ -1,9 +1,11 @@
-//! Hashes of blocks in token keyspaces. Requests (`RequestKey`) and events (`EngineCache`) share this code, because
-//! different hashes would make every lookup fail silently.
+//! How LoRA adapters and cache salts affect the block hashes in token keyspaces.
 //!
-//! The inputs of a hash follow `hash_block_tokens` and its extra keys in
-//! [vLLM](https://github.com/vllm-project/vllm/blob/v0.32.0/vllm/v1/core/kv_cache_utils.py).
-//! Keys of images in later blocks are left out here, because only events contain them.
+//! Request hashing and KV event processing share this code. If they ever hashed differently, every lookup would
+//! silently miss.
+//!
+//! The hash inputs mirror `hash_block_tokens` and its *extra keys* in
+//! [vLLM](https://github.com/vllm-project/vllm/blob/v0.32.0/vllm/v1/core/kv_cache_utils.py). The extra keys for images
+//! are not handled here, because only KV events contain them.
 
 use std::num::NonZeroU64;
 
@@ -12,21 +14,22 @@ use xxhash_rust::xxh3::Xxh3;
 use crate::hash::{BlockHasher, HashKey};
 use crate::keyspace::Keyspace;
 
-/// Properties that separate prompts with equal tokens in an engine's cache.
+/// The request properties that make an engine cache identical tokens separately.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Scope<'a> {
-    /// Name of the LoRA adapter. It starts another chain, because all blocks depend on it.
+    /// The LoRA adapter's name. Every block depends on it, so each adapter has separate chains.
     pub adapter: Option<&'a str>,
-    /// Cache salt of the request. It is part of the first block, as in engines. An empty one counts as none.
+    /// The request's cache salt. As in the engines, it is mixed into the first block. An empty salt is ignored.
     pub salt: Option<&'a str>,
 }
 
 impl Scope<'_> {
-    /// Returns a hasher before the first token of a prompt.
+    /// Returns a hasher for the start of a prompt in this scope.
     ///
     /// # Panics
-    /// If `keyspace` belongs to another key than `key`.
+    /// If `keyspace` does not belong to `key`.
     #[must_use]
+    #[deprecated = "later:begin->hasher"]
     pub fn begin(&self, keyspace: &Keyspace, key: &HashKey) -> BlockHasher {
         let mut hasher = chain_of(keyspace, key, self.adapter);
         if let Some(salt) = self.salt.filter(|salt| !salt.is_empty()) {
@@ -42,16 +45,17 @@ impl Scope<'_> {
     }
 }
 
-/// Returns a hasher at the start of the chains of an adapter.
+/// Returns a hasher for the start of a prompt that uses `adapter`, without a cache salt.
 #[must_use]
+#[deprecated = "later:chain_of->adapter_hasher"]
 pub fn chain_of(keyspace: &Keyspace, key: &HashKey, adapter: Option<&str>) -> BlockHasher {
     BlockHasher::new(keyspace, key, adapter.unwrap_or_default().as_bytes())
 }
 
-/// Returns the extra key of a block that depends only on a cache salt.
+/// Returns the hash of a block's extra keys when they consist of only a cache salt.
 #[must_use]
 pub fn salt_key(salt: &str) -> NonZeroU64 {
-    // Type, length and content: the decoder of events hashes each extra key in this form.
+    // Hash a type tag, the length and the content, exactly as the KV event decoder does for each extra key.
     let mut state = Xxh3::new();
     state.update(b"t");
     state.update(&(salt.len() as u64).to_be_bytes());

@@ -1,19 +1,21 @@
-//! Hash tables that behave equally in every run.
+//! Deterministic hash tables, which behave identically in every process.
 //!
-//! The hash function has no secret. Keys are local numbers, keyed block hashes, or come from members and engines, which
-//! are trusted. Use a [`SortedTable`] or sort the entries.
+//! The hash function has no random seed, so it offers no protection against hash flooding. This is acceptable because
+//! all keys are local IDs, keyed block hashes, or input from trusted peers and engines.
+//!
+//! Iteration order still depends on a table's history. Where order matters, use a [`SortedTable`] or sort the entries.
 
 use std::collections::BTreeSet;
 use std::hash::{BuildHasherDefault, Hash, Hasher};
 use std::ops::RangeBounds;
 
-/// A hash table.
+/// A hash map with a deterministic hasher.
 pub type Table<K, V> = hashbrown::HashMap<K, V, BuildHasherDefault<Mix>>;
 
-/// A hash set.
+/// A hash set with a deterministic hasher.
 pub type Set<K> = hashbrown::HashSet<K, BuildHasherDefault<Mix>>;
 
-/// Returns a hash of one word.
+/// Hashes one word with a folded multiply: the XOR of the two halves of a 128-bit product.
 #[inline]
 #[must_use]
 pub const fn mix(word: u64) -> u64 {
@@ -21,7 +23,7 @@ pub const fn mix(word: u64) -> u64 {
     product as u64 ^ (product >> 64) as u64
 }
 
-/// The hash function of the tables: one multiplication per word.
+/// The hasher for [`Table`] and [`Set`], which costs one multiplication per word.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Mix(u64);
 
@@ -32,9 +34,9 @@ impl Hasher for Mix {
     }
 
     fn write(&mut self, bytes: &[u8]) {
-        bytes
-            .iter()
-            .for_each(|byte| self.write_u64(u64::from(*byte)));
+        for &byte in bytes {
+            self.write_u64(u64::from(byte));
+        }
     }
 
     #[inline]
@@ -54,7 +56,7 @@ impl Hasher for Mix {
     }
 }
 
-/// A hash table that lists its entries in the order of their keys. For keys that are often looked up and seldom added.
+/// A hash map that iterates in key order. It suits keys that are looked up often and inserted rarely.
 #[derive(Clone, Debug)]
 pub struct SortedTable<K, V> {
     values: Table<K, V>,
@@ -71,17 +73,17 @@ impl<K, V> Default for SortedTable<K, V> {
 }
 
 impl<K: Clone + Hash + Ord, V> SortedTable<K, V> {
-    /// Returns the value of a key.
+    /// Returns the value for `key`.
     pub fn get(&self, key: &K) -> Option<&V> {
         self.values.get(key)
     }
 
-    /// Returns the value of a key.
+    /// Returns a mutable reference to the value for `key`.
     pub fn get_mut(&mut self, key: &K) -> Option<&mut V> {
         self.values.get_mut(key)
     }
 
-    /// Sets the value of a key.
+    /// Inserts or replaces the value for `key`.
     pub fn insert(&mut self, key: K, value: V) {
         self.order.insert(key.clone());
         self.values.insert(key, value);

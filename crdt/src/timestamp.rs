@@ -1,18 +1,19 @@
-//! Timestamps of a hybrid logical clock, ranks and watermarks.
+//! Hybrid logical clock (HLC) timestamps, and the LRU eviction order that is derived from them.
 //!
-//! A timestamp contains the replica ID that issued it. Timestamps are totally ordered by their canonical bytes:
-//! big-endian milliseconds, counter, replica ID (R4).
+//! Timestamps are totally ordered: by milliseconds, then by a logical counter, and finally by the ID of the replica
+//! that issued them. Every replica therefore agrees on which of two blocks was used more recently.
 
 use crate::id::ReplicaId;
 
-/// Largest time of a timestamp in milliseconds: 48 bits.
+/// The latest time that fits in a timestamp's 48 bits of milliseconds.
 pub(crate) const TIMESTAMP_MS_MAX: u64 = (1 << 48) - 1;
 
-/// A reading of a wall clock in milliseconds since the Unix epoch.
+/// A wall clock reading, in milliseconds since the Unix epoch.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct WallMs(pub u64);
 
-/// A reading of a hybrid logical clock: milliseconds and a counter in one ordered word.
+/// A hybrid logical clock reading: 48 bits of milliseconds and a 16-bit counter, packed so that later readings compare
+/// greater.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Hlc(u64);
 
@@ -40,37 +41,38 @@ impl Hlc {
         (self.0 & 0xffff) as u16
     }
 
-    /// Returns the next reading, not before `wall`. A counter overflow increments the milliseconds.
+    /// Returns the next reading, which is later than `self` and no earlier than `wall`. If the counter overflows, it
+    /// carries into the milliseconds.
     #[must_use]
     pub fn tick(self, wall: WallMs) -> Self {
-        let fresh = Self::new(wall.0, 0);
-        if fresh > self {
-            fresh
+        let wall_reading = Self::new(wall.0, 0);
+        if wall_reading > self {
+            wall_reading
         } else {
             Self(self.0.saturating_add(1))
         }
     }
 
-    /// Returns the reading as one ordered word.
+    /// Returns the packed representation, which sorts like the readings.
     #[must_use]
     pub const fn to_bits(self) -> u64 {
         self.0
     }
 
-    /// Creates a reading from its ordered word.
+    /// Creates a reading from its packed representation.
     #[must_use]
     pub const fn from_bits(bits: u64) -> Self {
         Self(bits)
     }
 }
 
-/// Time of an op: clock reading and replica ID. Timestamps are totally ordered, and unique unless a gateway was cloned
-/// (P16).
+/// When an op was created, and by which replica. Timestamps are totally ordered. They are also unique, unless a running
+/// gateway was cloned and two processes share a replica ID (P16).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Timestamp {
-    /// Reading of the hybrid logical clock.
+    /// The hybrid logical clock reading.
     pub hlc: Hlc,
-    /// Replica ID that issued the timestamp.
+    /// The replica that issued the timestamp.
     pub replica_id: ReplicaId,
 }
 
@@ -81,8 +83,8 @@ impl Timestamp {
         replica_id: ReplicaId(0),
     };
 
-    /// Returns the canonical bytes, big-endian: 6 of milliseconds, 2 of counter, 16 of replica ID. They have the order
-    /// of timestamps.
+    /// Returns the canonical big-endian encoding: milliseconds (6 bytes), counter (2 bytes) and replica ID (16 bytes).
+    /// The encodings sort like the timestamps.
     #[must_use]
     pub fn to_bytes(self) -> [u8; 24] {
         let mut bytes = [0; 24];
@@ -92,13 +94,16 @@ impl Timestamp {
     }
 }
 
-/// Recency of a placed block: a newer timestamp has a higher rank, and within one touch, a smaller depth. Blocks of the
-/// lowest rank are cut first.
+/// A placed block's position in LRU order. The block with the lowest rank is evicted first.
+///
+/// A newer timestamp ranks higher. For equal timestamps, the shallower block ranks higher, so a chain is evicted from
+/// its tip towards its root.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[deprecated = "later:Rank->LruRank"]
 pub struct Rank {
-    /// Timestamp of the touch.
+    /// When the block was last touched.
     pub timestamp: Timestamp,
-    /// Depth of the block; the first block has depth 1.
+    /// The block's position in its chain, counted from 1.
     pub depth: u32,
 }
 
@@ -109,8 +114,10 @@ impl Rank {
         depth: u32::MAX,
     };
 
-    /// Returns the watermark that removes all blocks of `timestamp` and of older timestamps (expiry and reset, R4).
+    /// Returns the watermark that removes all blocks touched at or before `timestamp`, at any depth. Idle expiry and
+    /// cache resets use such watermarks (R4).
     #[must_use]
+    #[deprecated = "later:whole->through"]
     pub const fn whole(timestamp: Timestamp) -> Self {
         Self {
             timestamp,
@@ -133,7 +140,7 @@ impl PartialOrd for Rank {
     }
 }
 
-/// A grow-only rank of a holder. All blocks at or below it are removed.
+/// A cache's eviction threshold, which only ever rises. All blocks that rank at or below it are removed.
 pub type Watermark = Rank;
 
 #[cfg(test)]

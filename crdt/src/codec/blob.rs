@@ -1,6 +1,7 @@
-//! Repair messages as blobs: tables of texts and replica IDs, followed by rows that refer to them.
+//! Dictionary encoding for repair messages, which repeat the same strings and replica IDs many times.
 //!
-//! A table has at most 65,536 entries. Senders bound their messages far below that.
+//! A *blob* consists of a string dictionary, a replica ID dictionary, and a body that refers to their entries by 16-bit
+//! index. Senders keep their messages far below the resulting limit of 65,536 entries.
 
 use std::collections::BTreeMap;
 
@@ -10,29 +11,33 @@ use super::bytes::{ByteReader, ByteWriter, Decoded};
 use super::names::{ReadNames, WriteNames};
 use crate::id::ReplicaId;
 
-/// Texts in one blob: far above the number of names in a message, and few enough to bound the memory for empty texts.
+/// The maximum number of strings in a blob. Real messages have far fewer. The limit bounds memory use, because an empty
+/// string takes much more space in memory than on the wire.
 const TEXTS_MAX: usize = 8_192;
 
-/// A table under construction.
+/// The encoded size of an empty string, which is just its length prefix.
+const TEXT_BYTES_MIN: usize = size_of::<u16>();
+
+/// A dictionary under construction.
 #[derive(Default)]
-struct Entries<T> {
-    numbers: BTreeMap<T, u16>,
+struct Dictionary<T> {
+    indices: BTreeMap<T, u16>,
     encoded: ByteWriter,
 }
 
-impl<T: Ord> Entries<T> {
-    /// Returns the number of an entry. A new entry is appended by `write`.
-    fn number(&mut self, entry: T, write: impl FnOnce(&mut ByteWriter)) -> u16 {
-        let next =
-            u16::try_from(self.numbers.len()).expect("messages have far fewer than 65,536 names");
-        *self.numbers.entry(entry).or_insert_with(|| {
+impl<T: Ord> Dictionary<T> {
+    /// Returns the index of `entry`. If the entry is new, calls `write` to append its encoding.
+    fn intern(&mut self, entry: T, write: impl FnOnce(&mut ByteWriter)) -> u16 {
+        let next_index =
+            u16::try_from(self.indices.len()).expect("messages have far fewer than 65,536 names");
+        *self.indices.entry(entry).or_insert_with(|| {
             write(&mut self.encoded);
-            next
+            next_index
         })
     }
 
     fn append_to(&self, blob: &mut ByteWriter) {
-        blob.count(self.numbers.len());
+        blob.count(self.indices.len());
         blob.bytes.extend_from_slice(&self.encoded.bytes);
     }
 }
@@ -40,67 +45,75 @@ impl<T: Ord> Entries<T> {
 /// A blob under construction.
 #[derive(Default)]
 pub(super) struct BlobWriter {
-    pub(super) rows: ByteWriter,
-    texts: Entries<SmolStr>,
-    replica_ids: Entries<ReplicaId>,
+    pub(super) body: ByteWriter,
+    texts: Dictionary<SmolStr>,
+    replica_ids: Dictionary<ReplicaId>,
 }
 
 impl BlobWriter {
     pub(super) fn with_capacity(bytes: usize) -> Self {
         Self {
-            rows: ByteWriter::with_capacity(bytes),
+            body: ByteWriter::with_capacity(bytes),
             ..Self::default()
         }
     }
 
-    /// Returns the tables, followed by the rows.
+    /// Returns the encoded blob: both dictionaries, followed by the body.
     pub(super) fn finish(&self) -> Vec<u8> {
         let mut blob = ByteWriter::default();
         self.texts.append_to(&mut blob);
         self.replica_ids.append_to(&mut blob);
-        blob.bytes.extend_from_slice(&self.rows.bytes);
+        blob.bytes.extend_from_slice(&self.body.bytes);
         blob.bytes
     }
 }
 
 impl WriteNames for BlobWriter {
-    fn rows(&mut self) -> &mut ByteWriter {
-        &mut self.rows
+    fn body(&mut self) -> &mut ByteWriter {
+        &mut self.body
     }
 
     fn text(&mut self, text: &str) {
-        self.rows
-            .u16(self.texts.number(text.into(), |table| table.text(text)));
+        let index = self.texts.intern(text.into(), |writer| writer.text(text));
+        self.body.u16(index);
     }
 
     fn replica_id(&mut self, replica_id: ReplicaId) {
-        self.rows.u16(
-            self.replica_ids
-                .number(replica_id, |table| table.replica_id(replica_id)),
-        );
+        let index = self
+            .replica_ids
+            .intern(replica_id, |writer| writer.replica_id(replica_id));
+        self.body.u16(index);
     }
 }
 
-/// A blob after its tables were read. `rows` reads the rest.
+/// Reads a blob's body, and resolves its dictionary references.
 pub(super) struct BlobReader<'a> {
-    pub(super) rows: ByteReader<'a>,
+    pub(super) body: ByteReader<'a>,
     texts: Vec<SmolStr>,
     replica_ids: Vec<ReplicaId>,
 }
 
 impl<'a> BlobReader<'a> {
+    /// Reads both dictionaries, and returns a reader positioned at the start of the body.
     pub(super) fn new(bytes: &'a [u8]) -> Decoded<Self> {
-        let mut rows = ByteReader::new(bytes);
-        let (at, texts) = (rows.error(), rows.count(2)?);
-        if texts > TEXTS_MAX {
-            return Err(at);
+        let mut reader = ByteReader::new(bytes);
+
+        let too_many_texts = reader.error_here();
+        let text_count = reader.count(TEXT_BYTES_MIN)?;
+        if text_count > TEXTS_MAX {
+            return Err(too_many_texts);
         }
-        let texts = (0..texts).map(|_| rows.text()).collect::<Decoded<_>>()?;
-        let replica_ids = (0..rows.count(16)?)
-            .map(|_| rows.replica_id())
+        let texts = (0..text_count)
+            .map(|_| reader.text())
             .collect::<Decoded<_>>()?;
+
+        let replica_id_count = reader.count(size_of::<u128>())?;
+        let replica_ids = (0..replica_id_count)
+            .map(|_| reader.replica_id())
+            .collect::<Decoded<_>>()?;
+
         Ok(Self {
-            rows,
+            body: reader,
             texts,
             replica_ids,
         })
@@ -108,23 +121,19 @@ impl<'a> BlobReader<'a> {
 }
 
 impl<'a> ReadNames<'a> for BlobReader<'a> {
-    fn rows(&mut self) -> &mut ByteReader<'a> {
-        &mut self.rows
+    fn body(&mut self) -> &mut ByteReader<'a> {
+        &mut self.body
     }
 
     fn text(&mut self) -> Decoded<SmolStr> {
-        let at = self.rows.error();
-        self.texts
-            .get(usize::from(self.rows.u16()?))
-            .cloned()
-            .ok_or(at)
+        let invalid_index = self.body.error_here();
+        let index = usize::from(self.body.u16()?);
+        self.texts.get(index).cloned().ok_or(invalid_index)
     }
 
     fn replica_id(&mut self) -> Decoded<ReplicaId> {
-        let at = self.rows.error();
-        self.replica_ids
-            .get(usize::from(self.rows.u16()?))
-            .copied()
-            .ok_or(at)
+        let invalid_index = self.body.error_here();
+        let index = usize::from(self.body.u16()?);
+        self.replica_ids.get(index).copied().ok_or(invalid_index)
     }
 }

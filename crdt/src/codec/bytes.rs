@@ -1,11 +1,11 @@
-//! Reading and writing of packed little-endian values.
+//! A bounds-checked reader and a writer for packed little-endian values.
 
 use crate::hash::{BlockHash, PathId};
 use crate::limits::{CHAIN_BLOCKS_MAX, NAME_BYTES_MAX};
 use crate::state::address::{Tags, Tip};
 
-/// Bytes that do not parse, exceed a bound or contain an impossible value. Fault: the peer, or corruption. Nothing was
-/// changed. Close the link.
+/// The input is malformed, exceeds a limit or contains an invalid value. The cause is a faulty peer or data corruption.
+/// No state has changed, and the caller should close the link.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("cannot parse the bytes at offset {offset}")]
 pub struct DecodeError {
@@ -15,7 +15,7 @@ pub struct DecodeError {
 
 pub(super) type Decoded<T> = Result<T, DecodeError>;
 
-/// Reads values, and reports the offset of the first that is missing.
+/// A cursor over encoded bytes. Errors report the offset of the truncated or invalid value.
 pub(super) struct ByteReader<'a> {
     bytes: &'a [u8],
     offset: usize,
@@ -26,19 +26,21 @@ impl<'a> ByteReader<'a> {
         Self { bytes, offset: 0 }
     }
 
-    /// Returns an error at the present offset.
-    pub(super) const fn error(&self) -> DecodeError {
+    /// Creates an error for the current offset. Call this before reading a value that needs validation, so that the
+    /// error points to the value's start.
+    pub(super) const fn error_here(&self) -> DecodeError {
         DecodeError {
             offset: self.offset,
         }
     }
 
+    /// Reads the next `len` bytes.
     pub(super) fn take(&mut self, len: usize) -> Decoded<&'a [u8]> {
         let end = self
             .offset
             .checked_add(len)
             .filter(|end| *end <= self.bytes.len())
-            .ok_or(self.error())?;
+            .ok_or(self.error_here())?;
         let taken = &self.bytes[self.offset..end];
         self.offset = end;
         Ok(taken)
@@ -71,27 +73,26 @@ impl<'a> ByteReader<'a> {
         self.array().map(u128::from_le_bytes)
     }
 
+    /// Reads a boolean, which must be encoded as 0 or 1.
     pub(super) fn flag(&mut self) -> Decoded<bool> {
-        let at = self.error();
+        let invalid_flag = self.error_here();
         match self.u8()? {
             0 => Ok(false),
             1 => Ok(true),
-            _ => Err(at),
+            _ => Err(invalid_flag),
         }
     }
 
-    /// Reads a number of elements of at least `element_bytes` each. Rejects a number that exceeds the remaining bytes.
+    /// Reads the length of a list whose elements take at least `element_bytes` each. Fails if the list cannot fit in
+    /// the remaining input, so the result is safe to allocate for.
     pub(super) fn count(&mut self, element_bytes: usize) -> Decoded<usize> {
-        let at = self.error();
+        let too_long = self.error_here();
         let count = self.u32()? as usize;
-        let left = self.bytes.len() - self.offset;
-        if count
-            .checked_mul(element_bytes)
-            .is_none_or(|bytes| bytes > left)
-        {
-            Err(at)
-        } else {
-            Ok(count)
+
+        let remaining_bytes = self.bytes.len() - self.offset;
+        match count.checked_mul(element_bytes) {
+            Some(list_bytes) if list_bytes <= remaining_bytes => Ok(count),
+            _ => Err(too_long),
         }
     }
 
@@ -106,27 +107,28 @@ impl<'a> ByteReader<'a> {
         })
     }
 
-    /// Reads a tip that is not the root.
+    /// Reads the tip of a placed chain, which must be neither empty nor too long.
     pub(super) fn placed_tip(&mut self) -> Decoded<Tip> {
-        let (at, tip) = (self.error(), self.tip()?);
-        if (1..=CHAIN_BLOCKS_MAX).contains(&tip.depth) {
-            Ok(tip)
-        } else {
-            Err(at)
+        let invalid_depth = self.error_here();
+        let tip = self.tip()?;
+        if !(1..=CHAIN_BLOCKS_MAX).contains(&tip.depth) {
+            return Err(invalid_depth);
         }
+        Ok(tip)
     }
 
-    /// Reads a text with its length.
+    /// Reads a length-prefixed UTF-8 string of at most [`NAME_BYTES_MAX`] bytes.
     pub(super) fn str(&mut self) -> Decoded<&'a str> {
-        let (at, len) = (self.error(), usize::from(self.u16()?));
+        let invalid_string = self.error_here();
+        let len = usize::from(self.u16()?);
         if len > NAME_BYTES_MAX {
-            return Err(at);
+            return Err(invalid_string);
         }
-        std::str::from_utf8(self.take(len)?).map_err(|_| at)
+        std::str::from_utf8(self.take(len)?).map_err(|_| invalid_string)
     }
 
     pub(super) fn hashes(&mut self, count: usize) -> Decoded<Vec<BlockHash>> {
-        let (words, _) = self.take(8 * count)?.as_chunks();
+        let (words, _) = self.take(size_of::<BlockHash>() * count)?.as_chunks();
         Ok(words
             .iter()
             .map(|word| BlockHash(u64::from_le_bytes(*word)))
@@ -137,16 +139,17 @@ impl<'a> ByteReader<'a> {
         self.offset == self.bytes.len()
     }
 
-    pub(super) const fn end(&self) -> Decoded<()> {
+    /// Fails if any input remains.
+    pub(super) const fn expect_end(&self) -> Decoded<()> {
         if self.is_at_end() {
             Ok(())
         } else {
-            Err(self.error())
+            Err(self.error_here())
         }
     }
 }
 
-/// Writes values.
+/// Appends values to a buffer, in the format that [`ByteReader`] reads.
 #[derive(Default)]
 pub(super) struct ByteWriter {
     pub(super) bytes: Vec<u8>,
@@ -185,9 +188,9 @@ impl ByteWriter {
 
     pub(super) fn tip(&mut self, tip: Tip) {
         self.u128(tip.path.0);
-        [tip.depth, tip.tags.block, tip.tags.anchor]
-            .into_iter()
-            .for_each(|word| self.u32(word));
+        self.u32(tip.depth);
+        self.u32(tip.tags.block);
+        self.u32(tip.tags.anchor);
     }
 
     pub(super) fn hashes(&mut self, hashes: &[BlockHash]) {
@@ -195,6 +198,7 @@ impl ByteWriter {
             .extend(hashes.iter().flat_map(|hash| hash.0.to_le_bytes()));
     }
 
+    /// Writes the length of a list.
     pub(super) fn count(&mut self, count: usize) {
         self.u32(u32::try_from(count).expect("blobs have far fewer than 4 Gi elements"));
     }

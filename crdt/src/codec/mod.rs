@@ -1,9 +1,10 @@
-//! Byte encoding of ops, chain content, repair messages and feeds: packed little-endian columns.
+//! The wire format for ops, block hashes, repair messages and KV event feeds. Values are packed in little-endian order,
+//! without padding.
 //!
-//! Every length is checked against the available bytes before anything is allocated. Decoding therefore takes at most a
-//! small multiple of the size of its input. Every value is checked against its bound. Trailing bytes are rejected.
+//! Decoders check every length against the remaining input before they allocate, so their memory use is at most a small
+//! multiple of the input size. They also reject out-of-range values and trailing bytes.
 //!
-//! Golden bytes in the tests fix the layout.
+//! Golden files in the tests guard against accidental changes to the format.
 
 mod blob;
 mod bytes;

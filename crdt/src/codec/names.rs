@@ -1,6 +1,7 @@
-//! Encoding of the values that contain texts or replica IDs: workers, incarnations, keyspaces and timestamps.
+//! The wire format for values that contain strings or replica IDs: worker IDs, incarnations, keyspaces and timestamps.
 //!
-//! An op contains its texts and replica IDs. A repair message repeats them often, so it refers to tables (`blob`).
+//! Ops encode strings and replica IDs inline. Repair messages repeat them often, and use dictionary encoding instead.
+//! The traits in this file let both formats share the rest of the code.
 
 use std::sync::Arc;
 
@@ -10,31 +11,32 @@ use super::bytes::{ByteReader, ByteWriter, Decoded};
 use crate::id::{BootId, Incarnation, ModelName, ReplicaId, WorkerId};
 use crate::keyspace::{HashKeyId, HashScheme, Keyspace, Unit};
 use crate::limits::BLOCK_UNITS_MAX;
-use crate::timestamp::{Hlc, Rank, Timestamp};
+use crate::timestamp::{Hlc, Timestamp, Watermark};
 
-/// Writes values that contain texts or replica IDs.
+/// Writes composite values. The implementation decides how strings and replica IDs are encoded.
 pub(super) trait WriteNames {
-    fn rows(&mut self) -> &mut ByteWriter;
+    /// Returns the underlying writer, for plain integers.
+    fn body(&mut self) -> &mut ByteWriter;
     fn text(&mut self, text: &str);
     fn replica_id(&mut self, replica_id: ReplicaId);
 
     fn worker(&mut self, worker: &WorkerId) {
         self.text(worker.name());
-        self.rows().u16(worker.rank());
+        self.body().u16(worker.rank());
     }
 
     fn incarnation(&mut self, incarnation: &Incarnation) {
-        self.rows().u64(incarnation.counter);
+        self.body().u64(incarnation.counter);
         self.text(incarnation.boot_id.as_str());
     }
 
     fn keyspace(&mut self, keyspace: &Keyspace) {
         self.text(keyspace.model.as_str());
-        let rows = self.rows();
-        rows.u8(keyspace.unit.to_byte());
-        rows.u32(keyspace.block_units);
-        rows.u8(keyspace.scheme.0);
-        rows.u64(keyspace.key_id.0);
+        let body = self.body();
+        body.u8(keyspace.unit.to_byte());
+        body.u32(keyspace.block_units);
+        body.u8(keyspace.scheme.0);
+        body.u64(keyspace.key_id.0);
     }
 
     fn holder(&mut self, worker: &WorkerId, incarnation: &Incarnation, keyspace: &Keyspace) {
@@ -44,53 +46,59 @@ pub(super) trait WriteNames {
     }
 
     fn timestamp(&mut self, timestamp: Timestamp) {
-        self.rows().u64(timestamp.hlc.to_bits());
+        self.body().u64(timestamp.hlc.to_bits());
         self.replica_id(timestamp.replica_id);
     }
 
     fn optional_timestamp(&mut self, timestamp: Option<Timestamp>) {
-        self.rows().flag(timestamp.is_some());
+        self.body().flag(timestamp.is_some());
         if let Some(timestamp) = timestamp {
             self.timestamp(timestamp);
         }
     }
 
-    fn rank(&mut self, rank: Rank) {
-        self.timestamp(rank.timestamp);
-        self.rows().u32(rank.depth);
+    fn watermark(&mut self, watermark: Watermark) {
+        self.timestamp(watermark.timestamp);
+        self.body().u32(watermark.depth);
     }
 }
 
-/// Reads the values of [`WriteNames`].
+/// Reads and validates the values that [`WriteNames`] writes.
 pub(super) trait ReadNames<'a> {
-    fn rows(&mut self) -> &mut ByteReader<'a>;
+    /// Returns the underlying reader, for plain integers.
+    fn body(&mut self) -> &mut ByteReader<'a>;
     fn text(&mut self) -> Decoded<SmolStr>;
     fn replica_id(&mut self) -> Decoded<ReplicaId>;
 
     fn worker(&mut self) -> Decoded<WorkerId> {
-        let at = self.rows().error();
-        WorkerId::decoded(self.text()?, self.rows().u16()?).map_err(|_| at)
+        let invalid_name = self.body().error_here();
+        let name = self.text()?;
+        let rank = self.body().u16()?;
+        WorkerId::decoded(name, rank).map_err(|_| invalid_name)
     }
 
     fn incarnation(&mut self) -> Decoded<Incarnation> {
-        let (at, counter) = (self.rows().error(), self.rows().u64()?);
-        Ok(Incarnation {
-            counter,
-            boot_id: BootId::decoded(self.text()?).map_err(|_| at)?,
-        })
+        let invalid_incarnation = self.body().error_here();
+        let counter = self.body().u64()?;
+        let boot_id = BootId::decoded(self.text()?).map_err(|_| invalid_incarnation)?;
+        Ok(Incarnation { counter, boot_id })
     }
 
+    /// Reads a keyspace, which holds the settings that block hashes depend on. Rejects an invalid model name, unit or
+    /// block size.
     fn keyspace(&mut self) -> Decoded<Arc<Keyspace>> {
-        let at = self.rows().error();
-        let (model, rows) = (
-            ModelName::decoded(self.text()?).map_err(|_| at)?,
-            self.rows(),
-        );
-        let (unit, block_units) = (Unit::from_byte(rows.u8()?).ok_or(at)?, rows.u32()?);
+        let invalid_keyspace = self.body().error_here();
+        let model = ModelName::decoded(self.text()?).map_err(|_| invalid_keyspace)?;
+
+        let body = self.body();
+        let unit = Unit::from_byte(body.u8()?).ok_or(invalid_keyspace)?;
+        let block_units = body.u32()?;
         if !(1..=BLOCK_UNITS_MAX).contains(&block_units) {
-            return Err(at);
+            return Err(invalid_keyspace);
         }
-        let (scheme, key_id) = (HashScheme(rows.u8()?), HashKeyId(rows.u64()?));
+
+        let scheme = HashScheme(body.u8()?);
+        let key_id = HashKeyId(body.u64()?);
         Ok(Arc::new(Keyspace {
             model,
             unit,
@@ -106,29 +114,29 @@ pub(super) trait ReadNames<'a> {
 
     fn timestamp(&mut self) -> Decoded<Timestamp> {
         Ok(Timestamp {
-            hlc: Hlc::from_bits(self.rows().u64()?),
+            hlc: Hlc::from_bits(self.body().u64()?),
             replica_id: self.replica_id()?,
         })
     }
 
     fn optional_timestamp(&mut self) -> Decoded<Option<Timestamp>> {
-        if self.rows().flag()? {
+        if self.body().flag()? {
             self.timestamp().map(Some)
         } else {
             Ok(None)
         }
     }
 
-    fn rank(&mut self) -> Decoded<Rank> {
-        Ok(Rank {
+    fn watermark(&mut self) -> Decoded<Watermark> {
+        Ok(Watermark {
             timestamp: self.timestamp()?,
-            depth: self.rows().u32()?,
+            depth: self.body().u32()?,
         })
     }
 }
 
 impl WriteNames for ByteWriter {
-    fn rows(&mut self) -> &mut ByteWriter {
+    fn body(&mut self) -> &mut ByteWriter {
         self
     }
 
@@ -143,7 +151,7 @@ impl WriteNames for ByteWriter {
 }
 
 impl<'a> ReadNames<'a> for ByteReader<'a> {
-    fn rows(&mut self) -> &mut Self {
+    fn body(&mut self) -> &mut Self {
         self
     }
 

@@ -1,55 +1,60 @@
-//! Encoding of an op of a replica ID's log.
+//! The wire format for the ops in a gateway's log.
+//!
+//! An op consists of its timestamp, a one-byte type tag, and the fields for that type. A *touch* records that a prompt
+//! was placed on a worker, a *watermark* op evicts old blocks, and a *worker* op updates a worker's record.
 
 use super::bytes::{ByteReader, ByteWriter, DecodeError, Decoded};
 use super::names::{ReadNames, WriteNames};
-use super::record::{read_details, write_details};
+use super::record::{read_capacity_and_meta, write_capacity_and_meta};
 use crate::id::ReplicaId;
 use crate::limits::OP_BYTES_MAX;
 use crate::op::{Op, Touch, WatermarkRaise, WorkerUpdate};
 
-const TOUCH: u8 = 1;
-const WATERMARK: u8 = 2;
-const WORKER: u8 = 3;
-/// A placement with a number of prompt blocks above 0.
-const PROMPT_TOUCH: u8 = 4;
+const TAG_TOUCH: u8 = 1;
+const TAG_WATERMARK: u8 = 2;
+const TAG_WORKER: u8 = 3;
+/// A touch that also carries a non-zero `prompt_blocks` count.
+const TAG_PROMPT_TOUCH: u8 = 4;
 
-/// Size of a placement or a watermark without the texts of its names.
+/// The encoded size of a touch or watermark op, excluding its strings and `prompt_blocks`.
 const FIXED_BYTES: usize = 83;
 
 /// Encodes an op.
 #[must_use]
 pub fn encode_op(op: &Op) -> Vec<u8> {
-    // Logs retain the allocation, so it has the exact size.
+    // Logs retain the returned buffer, so compute its size up front to avoid wasting memory.
     let has_prompt = matches!(op, Op::Touch(touch) if touch.prompt_blocks > 0);
     let prompt_bytes = usize::from(has_prompt) * size_of::<u32>();
-    let mut rows = ByteWriter::with_capacity(FIXED_BYTES + prompt_bytes + text_bytes(op));
-    rows.timestamp(op.timestamp());
+    let mut writer = ByteWriter::with_capacity(FIXED_BYTES + prompt_bytes + text_bytes(op));
+
+    writer.timestamp(op.timestamp());
     match op {
         Op::Touch(touch) => {
             if touch.prompt_blocks == 0 {
-                rows.u8(TOUCH);
+                writer.u8(TAG_TOUCH);
             } else {
-                rows.u8(PROMPT_TOUCH);
-                rows.u32(touch.prompt_blocks);
+                writer.u8(TAG_PROMPT_TOUCH);
+                writer.u32(touch.prompt_blocks);
             }
-            rows.holder(&touch.worker, &touch.incarnation, &touch.keyspace);
-            rows.tip(touch.tip);
+            writer.holder(&touch.worker, &touch.incarnation, &touch.keyspace);
+            writer.tip(touch.tip);
         }
         Op::Watermark(raise) => {
-            rows.u8(WATERMARK);
-            rows.holder(&raise.worker, &raise.incarnation, &raise.keyspace);
-            rows.rank(raise.watermark);
+            writer.u8(TAG_WATERMARK);
+            writer.holder(&raise.worker, &raise.incarnation, &raise.keyspace);
+            writer.watermark(raise.watermark);
         }
         Op::Worker(update) => {
-            rows.u8(WORKER);
-            rows.worker(&update.worker);
-            rows.incarnation(&update.incarnation);
-            write_details(&mut rows, update.capacity_tokens, update.meta.as_ref());
+            writer.u8(TAG_WORKER);
+            writer.worker(&update.worker);
+            writer.incarnation(&update.incarnation);
+            write_capacity_and_meta(&mut writer, update.capacity_tokens, update.meta.as_ref());
         }
     }
-    rows.bytes
+    writer.bytes
 }
 
+/// Returns the total length of the op's worker name, boot ID and model name.
 fn text_bytes(op: &Op) -> usize {
     let (incarnation, model) = match op {
         Op::Touch(Touch {
@@ -64,17 +69,19 @@ fn text_bytes(op: &Op) -> usize {
         }) => (incarnation, keyspace.model.as_str()),
         Op::Worker(update) => (&update.incarnation, ""),
     };
+
     op.worker().name().len() + incarnation.boot_id.as_str().len() + model.len()
 }
 
-/// Decodes an op of the log of `replica_id`.
+/// Decodes an op from the log written by `replica_id`.
 ///
 /// # Errors
-/// [`DecodeError`] if the bytes are not one op, or the op is not valid in this log.
+/// [`DecodeError`] if the input is not exactly one op, or if the op is too large or does not belong in this log.
 pub fn decode_op(bytes: &[u8], replica_id: ReplicaId) -> Result<Op, DecodeError> {
-    let mut rows = ByteReader::new(bytes);
-    let op = read_op(&mut rows)?;
-    rows.end()?;
+    let mut reader = ByteReader::new(bytes);
+    let op = read_op(&mut reader)?;
+    reader.expect_end()?;
+
     if op.belongs_to(replica_id) && bytes.len() <= OP_BYTES_MAX {
         Ok(op)
     } else {
@@ -82,46 +89,53 @@ pub fn decode_op(bytes: &[u8], replica_id: ReplicaId) -> Result<Op, DecodeError>
     }
 }
 
-fn read_op(rows: &mut ByteReader<'_>) -> Decoded<Op> {
-    let (timestamp, at) = (rows.timestamp()?, rows.error());
-    Ok(match rows.u8()? {
-        kind @ (TOUCH | PROMPT_TOUCH) => {
-            let prompt_blocks = if kind == TOUCH { 0 } else { rows.u32()? };
-            let (worker, incarnation, keyspace) = rows.holder()?;
-            let tip = rows.placed_tip()?;
-            if kind == PROMPT_TOUCH && !(1..=tip.depth).contains(&prompt_blocks) {
-                return Err(at);
+/// Reads an op's timestamp and type tag, followed by the fields for that type.
+fn read_op(reader: &mut ByteReader<'_>) -> Decoded<Op> {
+    let timestamp = reader.timestamp()?;
+    let invalid_op = reader.error_here();
+
+    match reader.u8()? {
+        tag @ (TAG_TOUCH | TAG_PROMPT_TOUCH) => {
+            let prompt_blocks = if tag == TAG_TOUCH { 0 } else { reader.u32()? };
+            let (worker, incarnation, keyspace) = reader.holder()?;
+            let tip = reader.placed_tip()?;
+
+            // The prompt is a prefix of the placed chain, and a count of 0 must use the plain tag.
+            if tag == TAG_PROMPT_TOUCH && !(1..=tip.depth).contains(&prompt_blocks) {
+                return Err(invalid_op);
             }
-            Op::Touch(Touch {
+            Ok(Op::Touch(Touch {
                 worker,
                 keyspace,
                 incarnation,
                 tip,
                 prompt_blocks,
                 timestamp,
-            })
+            }))
         }
-        WATERMARK => {
-            let (worker, incarnation, keyspace) = rows.holder()?;
-            Op::Watermark(WatermarkRaise {
+        TAG_WATERMARK => {
+            let (worker, incarnation, keyspace) = reader.holder()?;
+            let watermark = reader.watermark()?;
+            Ok(Op::Watermark(WatermarkRaise {
                 worker,
                 keyspace,
                 incarnation,
-                watermark: rows.rank()?,
+                watermark,
                 timestamp,
-            })
+            }))
         }
-        WORKER => {
-            let (worker, incarnation) = (rows.worker()?, rows.incarnation()?);
-            let (capacity_tokens, meta) = read_details(rows)?;
-            Op::Worker(WorkerUpdate {
+        TAG_WORKER => {
+            let worker = reader.worker()?;
+            let incarnation = reader.incarnation()?;
+            let (capacity_tokens, meta) = read_capacity_and_meta(reader)?;
+            Ok(Op::Worker(WorkerUpdate {
                 worker,
                 incarnation,
                 capacity_tokens,
                 meta,
                 timestamp,
-            })
+            }))
         }
-        _ => return Err(at),
-    })
+        _ => Err(invalid_op),
+    }
 }

@@ -1,68 +1,79 @@
-//! Encoding of the parts of a worker record that ops and repair share.
+//! The wire format for a worker record's optional fields: its cache capacity and its labels (the *metadata*). Ops and
+//! repair replies share this format.
 
 use super::bytes::{ByteReader, ByteWriter, Decoded};
 use super::names::{ReadNames, WriteNames};
 use crate::state::record::WorkerMeta;
 
-/// Labels in the metadata of one worker.
+/// The maximum number of labels per worker.
 const LABELS_MAX: usize = 64;
 
 const HAS_CAPACITY: u8 = 1;
 const HAS_META: u8 = 2;
 
-/// Capacity in tokens and metadata, if there are any.
-type Details = (Option<u64>, Option<WorkerMeta>);
-
-pub(super) fn write_details(
-    rows: &mut ByteWriter,
+/// Writes a flags byte that says which fields are present, followed by those fields.
+pub(super) fn write_capacity_and_meta(
+    writer: &mut ByteWriter,
     capacity_tokens: Option<u64>,
     meta: Option<&WorkerMeta>,
 ) {
-    rows.u8(if capacity_tokens.is_some() {
-        HAS_CAPACITY
-    } else {
-        0
-    } | if meta.is_some() { HAS_META } else { 0 });
-    if let Some(tokens) = capacity_tokens {
-        rows.u64(tokens);
+    let mut flags = 0;
+    if capacity_tokens.is_some() {
+        flags |= HAS_CAPACITY;
     }
-    let Some(meta) = meta else { return };
-    rows.timestamp(meta.timestamp);
-    rows.u8(u8::try_from(meta.labels.len()).expect("labels are bounded"));
-    for label in &meta.labels {
-        rows.text(label);
+    if meta.is_some() {
+        flags |= HAS_META;
+    }
+    writer.u8(flags);
+
+    if let Some(tokens) = capacity_tokens {
+        writer.u64(tokens);
+    }
+    if let Some(meta) = meta {
+        writer.timestamp(meta.timestamp);
+        writer.u8(u8::try_from(meta.labels.len()).expect("labels are bounded"));
+        for label in &meta.labels {
+            writer.text(label);
+        }
     }
 }
 
-pub(super) fn read_details(rows: &mut ByteReader<'_>) -> Decoded<Details> {
-    let at = rows.error();
-    let flags = rows.u8()?;
+/// Reads the capacity in tokens and the metadata, either of which may be absent. Rejects unknown flags.
+pub(super) fn read_capacity_and_meta(
+    reader: &mut ByteReader<'_>,
+) -> Decoded<(Option<u64>, Option<WorkerMeta>)> {
+    let unknown_flags = reader.error_here();
+    let flags = reader.u8()?;
     if flags & !(HAS_CAPACITY | HAS_META) != 0 {
-        return Err(at);
+        return Err(unknown_flags);
     }
+
     let capacity_tokens = if flags & HAS_CAPACITY == 0 {
         None
     } else {
-        Some(rows.u64()?)
+        Some(reader.u64()?)
     };
     let meta = if flags & HAS_META == 0 {
         None
     } else {
-        Some(read_meta(rows)?)
+        Some(read_meta(reader)?)
     };
     Ok((capacity_tokens, meta))
 }
 
-fn read_meta(rows: &mut ByteReader<'_>) -> Decoded<WorkerMeta> {
-    let timestamp = rows.timestamp()?;
-    let at = rows.error();
-    let labels_len = usize::from(rows.u8()?);
-    if labels_len > LABELS_MAX {
-        return Err(at);
+/// Reads a worker's labels and the timestamp at which they were set.
+fn read_meta(reader: &mut ByteReader<'_>) -> Decoded<WorkerMeta> {
+    let timestamp = reader.timestamp()?;
+
+    let too_many_labels = reader.error_here();
+    let label_count = usize::from(reader.u8()?);
+    if label_count > LABELS_MAX {
+        return Err(too_many_labels);
     }
-    let mut labels = Vec::with_capacity(labels_len);
-    for _ in 0..labels_len {
-        labels.push(rows.str()?.into());
+
+    let mut labels = Vec::with_capacity(label_count);
+    for _ in 0..label_count {
+        labels.push(reader.str()?.into());
     }
     Ok(WorkerMeta { timestamp, labels })
 }

@@ -1,18 +1,25 @@
-//! The receiver's side: describes its own workers and holders, so that the donor sends only what is missing.
+//! The receiver's side of anti-entropy repair: describes the local state, so that the donor sends only what is missing.
+//!
+//! A *window* describes a range of workers with one fingerprint each. For a worker that differs, the donor returns an
+//! *outline* of each cache (*holder*). The outline groups the holder's *segments* (consecutive blocks with one last-use
+//! timestamp) into *buckets* by timestamp, and has the sum of the segment fingerprints in each bucket.
+//!
+//! The receiver responds with a *question* that covers the same buckets. It confirms a matching bucket by repeating the
+//! sum. For a bucket that differs, it lists the segments that it has, and the donor sends the others.
 
 use super::answer::{HolderRef, holders_by_hash};
 use super::fingerprint::{
-    holder_fingerprint, incarnation_hash, seed, segment_fingerprint, short, watermark_hash,
-    worker_fingerprint,
+    BucketEntry, fingerprint_seed, fingerprint_sum, holder_fingerprint, incarnation_hash,
+    take_bucket, watermark_hash, worker_fingerprint,
 };
 use super::reply::Outline;
-use super::request::{Held, Question, Window};
+use super::request::{Held, Question, QuestionBucket, Window};
 use crate::id::WorkerId;
 use crate::state::names::worker_hash;
 use crate::state::replica::Replica;
 use crate::timestamp::Timestamp;
 
-/// A donor's holder that differs from the own one.
+/// An unfinished comparison with one of the donor's holders, whose outline differs from the local state.
 #[derive(Clone, Debug)]
 pub(super) struct Comparison {
     pub(super) outline: Outline,
@@ -20,12 +27,12 @@ pub(super) struct Comparison {
     pub(super) after: Option<Timestamp>,
 }
 
-/// The remaining size of a request.
+/// Limits how many more questions fit in a request.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct RequestBudget {
-    /// Bytes of questions.
+    /// The remaining bytes for the questions themselves.
     pub(super) request_bytes: usize,
-    /// Bytes of the answers if the receiver has none of the segments in question.
+    /// The remaining bytes for the donor's replies, assuming that it sends every mismatched bucket in full.
     pub(super) reply_bytes: usize,
 }
 
@@ -40,64 +47,75 @@ impl RequestBudget {
     }
 }
 
-/// Approximate encoded sizes in a request.
+// Approximate encoded sizes in a request.
 const QUESTION_BYTES: usize = 60;
 const BUCKET_BYTES: usize = 19;
-const LISTED_BYTES: usize = 5;
-/// Approximate encoded sizes in a reply.
+const LISTED_SEGMENT_BYTES: usize = 5;
+
+// Approximate encoded sizes in a reply.
 const HOLDER_BYTES: usize = 96;
 const SEGMENT_BYTES: usize = 38;
 
-/// Largest number of equal buckets that a request combines. If one of them changes at the donor, it sends all of them.
-const COMBINED_MAX: usize = 4;
+/// How many adjacent matching buckets may be combined into one. Combining shrinks the request, but if one of the
+/// buckets changes at the donor in the meantime, the donor has to send them all.
+const COMBINED_BUCKETS_MAX: usize = 4;
 
-/// Returns the description of at most `workers_max` workers after `after`.
-pub(super) fn window(
+/// Fingerprints the next `workers_max` workers whose IDs are greater than `after`. If more workers follow, the window
+/// also records where it ends.
+pub(super) fn build_window(
     replica: &Replica,
     after: Option<&WorkerId>,
     workers_max: usize,
     salt: u64,
 ) -> Window {
     let mut window = Window::default();
-    let mut last: Option<&WorkerId> = None;
+    let mut last_included: Option<&WorkerId> = None;
+
     for (id, worker) in replica.entries(after) {
         if window.workers.len() >= workers_max.max(1) {
-            window.until = last.cloned();
+            window.until = last_included.cloned();
             break;
         }
-        window
-            .workers
-            .push((worker_hash(id), worker_fingerprint(worker, salt)));
-        last = Some(id);
+
+        let fingerprint = worker_fingerprint(worker, salt);
+        window.workers.push((worker_hash(id), fingerprint));
+        last_included = Some(id);
     }
     window
 }
 
-/// Returns the described holders that differ from the own ones.
-pub(super) fn differing(replica: &Replica, outlines: Vec<Outline>, salt: u64) -> Vec<Comparison> {
+/// Starts a comparison for each of the donor's outlines whose holder is missing or different in the local replica.
+pub(super) fn start_comparisons(
+    replica: &Replica,
+    outlines: Vec<Outline>,
+    salt: u64,
+) -> Vec<Comparison> {
     if outlines.is_empty() {
         return Vec::new();
     }
+
     let holders = holders_by_hash(replica);
-    let differs = |outline: &Outline| {
-        holders.get(&outline.holder).is_none_or(|own| {
-            let seed = seed(&own.worker.record.incarnation, salt);
-            outline.fingerprint != holder_fingerprint(seed, &own.holder.placed)
-        })
-    };
-    outlines
-        .into_iter()
-        .filter(differs)
-        .map(|outline| Comparison {
-            outline,
-            after: None,
-        })
-        .collect()
+    let mut comparisons = Vec::new();
+    for outline in outlines {
+        let is_identical = holders.get(&outline.holder).is_some_and(|local| {
+            let seed = fingerprint_seed(&local.worker.record.incarnation, salt);
+            outline.fingerprint == holder_fingerprint(seed, &local.holder.placed)
+        });
+        if !is_identical {
+            comparisons.push(Comparison {
+                outline,
+                after: None,
+            });
+        }
+    }
+    comparisons
 }
 
-/// Returns questions about the first of the holders, as many as the budget allows, at least one about one bucket or
-/// segment. The last question can end before the end of its holder.
-pub(super) fn questions<'a>(
+/// Builds one question per comparison, in order, until the budget is exhausted.
+///
+/// The last question may cover only part of its holder. To guarantee progress, the first question covers at least one
+/// bucket or segment, however small the budget is.
+pub(super) fn build_questions<'a>(
     replica: &Replica,
     comparisons: impl IntoIterator<Item = &'a Comparison>,
     mut budget: RequestBudget,
@@ -105,13 +123,10 @@ pub(super) fn questions<'a>(
 ) -> Vec<Question> {
     let holders = holders_by_hash(replica);
     let mut questions = Vec::new();
+
     for comparison in comparisons {
-        questions.push(question(
-            holders.get(&comparison.outline.holder),
-            comparison,
-            &mut budget,
-            salt,
-        ));
+        let local = holders.get(&comparison.outline.holder);
+        questions.push(build_question(local, comparison, &mut budget, salt));
         if budget.is_spent() {
             break;
         }
@@ -119,113 +134,151 @@ pub(super) fn questions<'a>(
     questions
 }
 
-fn question(
-    own: Option<&HolderRef<'_>>,
+/// Builds the question for one holder, and charges it to `budget`. `local` is the receiver's copy of the holder, if it
+/// has one.
+fn build_question(
+    local: Option<&HolderRef<'_>>,
     comparison: &Comparison,
     budget: &mut RequestBudget,
     salt: u64,
 ) -> Question {
     let outline = &comparison.outline;
-    let usual = SEGMENT_BYTES * (outline.segments as usize).div_ceil(outline.buckets.len().max(1));
     budget.spend(QUESTION_BYTES, HOLDER_BYTES);
-    let mut question = Question {
+
+    let buckets = match local {
+        Some(local) => describe_buckets(local, comparison, budget, salt),
+        None => {
+            // Request everything, using one open-ended bucket that lists no segments.
+            budget.spend(
+                BUCKET_BYTES,
+                average_bucket_bytes(outline) * outline.buckets.len(),
+            );
+            vec![(None, Held::List(Vec::new()))]
+        }
+    };
+
+    Question {
         worker: outline.worker,
         holder: outline.holder,
-        incarnation: own.map_or(0, |own| incarnation_hash(&own.worker.record.incarnation)),
-        watermark: own.map_or(0, |own| watermark_hash(own.holder.placed.watermark())),
+        incarnation: local.map_or(0, |local| {
+            incarnation_hash(&local.worker.record.incarnation)
+        }),
+        watermark: local.map_or(0, |local| watermark_hash(local.holder.placed.watermark())),
         after: comparison.after,
-        buckets: Vec::new(),
-    };
-    let Some(own) = own else {
-        budget.spend(BUCKET_BYTES, usual * outline.buckets.len());
-        question.buckets.push((None, Held::List(Vec::new())));
-        return question;
-    };
-    let seed = seed(&own.worker.record.incarnation, salt);
-    let mut segments = own.holder.placed.segments(comparison.after).peekable();
-    let ends = outline
-        .buckets
-        .iter()
-        .filter(|(end, _)| comparison.after.is_none_or(|after| *end > after));
-    let ends = ends
-        .map(|(end, sum)| (Some(*end), *sum))
-        .chain(std::iter::once((None, 0)));
-    let mut combined = 0;
-    for (end, theirs) in ends {
-        if budget.is_spent() && !question.buckets.is_empty() {
-            break;
-        }
-        let mut held: Vec<(Timestamp, u64)> = Vec::new();
-        while let Some(segment) =
-            segments.next_if(|segment| end.is_none_or(|end| segment.timestamp <= end))
-        {
-            held.push((segment.timestamp, segment_fingerprint(seed, &segment)));
-        }
-        if end.is_some()
-            && held
-                .iter()
-                .fold(0u64, |sum, (_, fingerprint)| sum.wrapping_add(*fingerprint))
-                == theirs
-        {
-            combined = push_equal(&mut question.buckets, combined, end, theirs);
-            budget.spend(if combined > 1 { 0 } else { BUCKET_BYTES }, 0);
-            continue;
-        }
-        combined = 0;
-        budget.spend(BUCKET_BYTES, if end.is_some() { usual } else { 0 });
-        if !push_list(&mut question.buckets, end, &held, usual, budget) {
-            break;
-        }
+        buckets,
     }
-    question
 }
 
-/// Adds a bucket that is equal on both sides, to the previous one if that is equal, too. Returns the number of buckets
-/// that are combined now.
-fn push_equal(
-    buckets: &mut Vec<(Option<Timestamp>, Held)>,
+/// Describes the local segments in each bucket of the donor's outline, oldest first, until the budget is exhausted.
+fn describe_buckets(
+    local: &HolderRef<'_>,
+    comparison: &Comparison,
+    budget: &mut RequestBudget,
+    salt: u64,
+) -> Vec<QuestionBucket> {
+    let seed = fingerprint_seed(&local.worker.record.incarnation, salt);
+    let mut segments = local.holder.placed.segments(comparison.after).peekable();
+    let donor_bucket_bytes = average_bucket_bytes(&comparison.outline);
+
+    // Skip the buckets that earlier requests covered. A final open-ended bucket catches any segments that the donor has
+    // gained since it built the outline.
+    let donor_buckets = comparison
+        .outline
+        .buckets
+        .iter()
+        .filter(|(end, _)| comparison.after.is_none_or(|after| *end > after))
+        .map(|(end, sum)| (Some(*end), *sum))
+        .chain(std::iter::once((None, 0)));
+
+    let mut buckets = Vec::new();
+    let mut combined = 0;
+    for (end, donor_sum) in donor_buckets {
+        if budget.is_spent() && !buckets.is_empty() {
+            break;
+        }
+
+        let held = take_bucket(&mut segments, end, seed);
+        if end.is_some() && fingerprint_sum(&held) == donor_sum {
+            combined = push_matching_bucket(&mut buckets, combined, end, donor_sum);
+            let is_new_entry = combined == 1;
+            if is_new_entry {
+                budget.spend(BUCKET_BYTES, 0);
+            }
+            continue;
+        }
+
+        combined = 0;
+        let expected_reply_bytes = if end.is_some() { donor_bucket_bytes } else { 0 };
+        budget.spend(BUCKET_BYTES, expected_reply_bytes);
+        if !push_differing_bucket(&mut buckets, end, &held, donor_bucket_bytes, budget) {
+            break;
+        }
+    }
+    buckets
+}
+
+/// Estimates how many bytes the donor needs to send one of the outline's buckets in full.
+fn average_bucket_bytes(outline: &Outline) -> usize {
+    SEGMENT_BYTES * (outline.segments as usize).div_ceil(outline.buckets.len().max(1))
+}
+
+/// Adds a bucket that is the same on both sides, combining it with the previous entry if possible.
+///
+/// `combined` is the number of matching buckets in the last entry, or 0 if that entry did not match. Returns the
+/// updated number.
+fn push_matching_bucket(
+    buckets: &mut Vec<QuestionBucket>,
     combined: usize,
     end: Option<Timestamp>,
-    theirs: u64,
+    sum: u64,
 ) -> usize {
-    if (1..COMBINED_MAX).contains(&combined)
-        && let Some((before, Held::Sum(sum))) = buckets.last_mut()
+    if (1..COMBINED_BUCKETS_MAX).contains(&combined)
+        && let Some((previous_end, Held::Sum(previous_sum))) = buckets.last_mut()
     {
-        (*before, *sum) = (end, sum.wrapping_add(theirs));
+        *previous_end = end;
+        *previous_sum = previous_sum.wrapping_add(sum);
         return combined + 1;
     }
-    buckets.push((end, Held::Sum(theirs)));
+
+    buckets.push((end, Held::Sum(sum)));
     1
 }
 
-/// Adds a bucket that differs. Returns whether all of it fits into the budget.
-fn push_list(
-    buckets: &mut Vec<(Option<Timestamp>, Held)>,
+/// Adds a bucket that differs, as a list of the segments that are `held` locally.
+///
+/// Returns whether the whole list fit in the budget. If not, the bucket ends at the last listed segment, and the budget
+/// is marked as exhausted.
+fn push_differing_bucket(
+    buckets: &mut Vec<QuestionBucket>,
     end: Option<Timestamp>,
-    held: &[(Timestamp, u64)],
-    usual: usize,
+    held: &[BucketEntry],
+    donor_bucket_bytes: usize,
     budget: &mut RequestBudget,
 ) -> bool {
-    if end.is_some() && LISTED_BYTES * held.len() > usual {
-        // The list would be larger than the segments of the donor.
+    // If the list would be larger than the donor's segments, it is cheaper to request all of them.
+    if end.is_some() && LISTED_SEGMENT_BYTES * held.len() > donor_bucket_bytes {
         buckets.push((end, Held::List(Vec::new())));
         return true;
     }
-    let mut fit = held.len().min((budget.request_bytes / LISTED_BYTES).max(1));
-    // Segments with one timestamp stay together.
-    while fit < held.len() && held[fit].0 == held[fit - 1].0 {
-        fit += 1;
+
+    // Bucket boundaries are timestamps, so the list must not end between segments that share a timestamp.
+    let affordable = (budget.request_bytes / LISTED_SEGMENT_BYTES).max(1);
+    let mut count = held.len().min(affordable);
+    while count < held.len() && held[count].timestamp == held[count - 1].timestamp {
+        count += 1;
     }
-    budget.spend(LISTED_BYTES * fit, 0);
-    let list = held[..fit]
+    budget.spend(LISTED_SEGMENT_BYTES * count, 0);
+
+    let fingerprints = held[..count]
         .iter()
-        .map(|(_, fingerprint)| short(*fingerprint))
+        .map(BucketEntry::short_fingerprint)
         .collect();
-    if fit < held.len() {
-        buckets.push((Some(held[fit - 1].0), Held::List(list)));
+    if count < held.len() {
+        buckets.push((Some(held[count - 1].timestamp), Held::List(fingerprints)));
         budget.request_bytes = 0;
         return false;
     }
-    buckets.push((end, Held::List(list)));
+
+    buckets.push((end, Held::List(fingerprints)));
     true
 }

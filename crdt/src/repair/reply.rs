@@ -1,4 +1,8 @@
-//! The message of a donor: state that the receiver is missing, and short descriptions of holders to compare.
+//! The reply that a donor sends during anti-entropy repair.
+//!
+//! A reply carries state that the receiver lacks, and *outlines* of the caches (*holders*) that need a closer
+//! comparison. A holder's state consists of an eviction watermark and of *segments*, which are consecutive blocks with
+//! the same last-use timestamp. See [`crate::repair`] for the whole exchange.
 
 use std::sync::Arc;
 
@@ -9,81 +13,80 @@ use crate::state::address::Tip;
 use crate::state::record::WorkerRecord;
 use crate::timestamp::{Timestamp, Watermark};
 
-/// A part of the coverage of one holder.
+/// Part of one holder's placed coverage.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct HolderSlice {
     /// The worker.
     pub(crate) worker: WorkerId,
-    /// Keyspace of the holder.
+    /// The keyspace of the block hashes.
     pub(crate) keyspace: Arc<Keyspace>,
     /// Lifetime of the worker's cache.
     pub(crate) incarnation: Incarnation,
-    /// Watermark of the holder. It is merged before the segments.
+    /// The holder's eviction watermark, which is merged before the segments.
     pub(crate) watermark: Watermark,
-    /// Touches, and the deepest block that each still covers. Merging one raises the whole path. That is exact once the
-    /// newer segments are merged, and prefix-closed before.
+    /// Each segment's timestamp and deepest block. Merging a segment touches its whole chain from the root. The
+    /// coverage is thus always prefix-closed, and becomes exact once the newer segments have been merged too.
     pub(crate) segments: Vec<(Timestamp, Tip)>,
 }
 
-/// Short description of a donor's holder.
+/// A compact summary of one of the donor's holders.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Outline {
-    /// Hash of the worker id.
+    /// A hash of the worker ID.
     pub(crate) worker: u32,
-    /// Hash of the holder's name.
+    /// A hash of the holder's worker, keyspace and lane.
     pub(crate) holder: u64,
-    /// Fingerprint of watermark and segments.
+    /// A fingerprint of the watermark and all segments.
     pub(crate) fingerprint: u64,
     /// Number of segments.
     pub(crate) segments: u32,
-    /// Segments grouped by timestamp, least recent first: last timestamp and sum of the fingerprints of each bucket.
+    /// The segments grouped into buckets, oldest first. Each entry has the bucket's last timestamp and the sum of its
+    /// segment fingerprints.
     pub(crate) buckets: Vec<(Timestamp, u64)>,
 }
 
-/// The answer to a part of a request. [`Walk::merge`](super::Walk::merge) joins it into a replica.
+/// The reply to all or part of a request. [`Walk::merge`](super::Walk::merge) merges it into a replica.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct DiffReply {
-    /// Watermark of the donor's tombstones.
+    /// The timestamp up to which the donor has garbage-collected worker removals.
     pub(crate) tombstone_watermark: Timestamp,
     /// Worker records.
     pub(crate) workers: Vec<(WorkerId, WorkerRecord)>,
-    /// Coverage.
+    /// Placed coverage that the receiver may lack.
     pub(crate) holders: Vec<HolderSlice>,
-    /// Start of the next part of the walk over workers; `None`: the walk is complete, or was not requested.
+    /// Where the walk over workers resumes. `None` if the walk is complete or was not requested.
     pub(crate) next: Option<Cursor>,
-    /// Number of questions that are answered completely.
+    /// How many of the request's questions this reply answers completely.
     pub(crate) answered: u32,
-    /// The next question is answered up to this timestamp.
+    /// If the next question is partly answered, the timestamp at which the answer stops.
     pub(crate) answered_to: Option<Timestamp>,
     /// Holders that the receiver must compare.
     pub(crate) outlines: Vec<Outline>,
 }
 
 impl DiffReply {
-    /// Returns the latest timestamp or watermark. A receiver must not merge a reply from beyond the tolerance of its
-    /// clock.
+    /// Returns the latest timestamp in the state that this reply carries, or `None` if there is none. The receiver must
+    /// not merge a reply that is too far ahead of its clock.
     #[must_use]
     pub fn newest(&self) -> Option<Timestamp> {
-        let records = self.workers.iter().flat_map(|(_, record)| {
-            record
-                .meta
-                .as_ref()
-                .map(|meta| meta.timestamp)
-                .into_iter()
-                .chain(record.removed_at)
-        });
-        let holders = self.holders.iter().flat_map(|holder| {
-            holder
-                .segments
-                .iter()
-                .map(|(timestamp, _)| *timestamp)
-                .chain(std::iter::once(holder.watermark.timestamp))
-        });
-        records
-            .chain(holders)
-            .chain([self.tombstone_watermark])
-            .max()
-            .filter(|newest| *newest > Timestamp::ZERO)
+        let mut newest = self.tombstone_watermark;
+        for (_, record) in &self.workers {
+            if let Some(meta) = &record.meta {
+                newest = newest.max(meta.timestamp);
+            }
+            if let Some(removed_at) = record.removed_at {
+                newest = newest.max(removed_at);
+            }
+        }
+
+        for holder in &self.holders {
+            newest = newest.max(holder.watermark.timestamp);
+            for &(timestamp, _) in &holder.segments {
+                newest = newest.max(timestamp);
+            }
+        }
+
+        (newest > Timestamp::ZERO).then_some(newest)
     }
 
     /// Returns the incarnation of each worker whose record the reply contains.
@@ -93,28 +96,28 @@ impl DiffReply {
             .map(|(worker, record)| (worker, &record.incarnation))
     }
 
-    /// Returns whether the reply contains no state, only comparisons.
+    /// Returns whether the reply contains neither worker records nor coverage.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.workers.is_empty() && self.holders.is_empty()
     }
 
-    /// Removes the segments of all holders. For tests that need an incomplete donor.
+    /// Removes all segments, so that tests can simulate a donor that sends incomplete state.
     #[cfg(feature = "mutants")]
     pub fn drop_coverage(&mut self) {
-        self.holders
-            .iter_mut()
-            .for_each(|holder| holder.segments.clear());
+        for holder in &mut self.holders {
+            holder.segments.clear();
+        }
     }
 }
 
-/// Sizes of replies.
+/// Size limits for a donor's replies.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ReplySizes {
-    /// Smallest number of segments in one bucket of a holder's description.
+    /// The preferred number of segments in an outline's newest buckets. Older buckets are larger.
     pub bucket_segments: usize,
-    /// Largest number of buckets in one description.
+    /// The maximum number of buckets in one outline.
     pub buckets: usize,
-    /// Bytes of one reply with its chain content, approximately.
+    /// The approximate byte budget for one reply, including the block hashes that it refers to.
     pub bytes: usize,
 }

@@ -1,4 +1,7 @@
-//! The message of a receiver: which workers and segments it has, so that the donor sends the others.
+//! The request that a receiver sends during anti-entropy repair. It describes the workers and segments that the
+//! receiver has, so that the donor can send the rest.
+//!
+//! See [`crate::repair`] for the whole exchange and its terms.
 
 use std::sync::Arc;
 
@@ -7,26 +10,26 @@ use crate::keyspace::Keyspace;
 use crate::lane::LaneId;
 use crate::timestamp::Timestamp;
 
-/// Position of a walk over workers. It is valid for every donor.
+/// Where to resume the walk over all workers. A cursor contains no donor-specific state, so it works with any donor.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Cursor {
-    /// After this worker. `None`: at the first worker.
+    /// After this worker, or at the first worker if `None`.
     Worker(Option<WorkerId>),
-    /// Inside a worker. Its record was sent.
+    /// Partway through a worker whose record has already been sent.
     Holder {
         /// The worker.
         worker: WorkerId,
-        /// Keyspace of the holder.
+        /// The keyspace of the holder to resume with.
         keyspace: Arc<Keyspace>,
-        /// Lane of the holder.
+        /// The lane of the holder to resume with.
         lane: LaneId,
-        /// Segments up to this timestamp were sent. `None`: no segment of the holder was sent.
+        /// The timestamp of the holder's last sent segment, or `None` if no segment has been sent.
         after: Option<Timestamp>,
     },
 }
 
 impl Cursor {
-    /// Returns the worker of the last record that was sent.
+    /// Returns the last worker that the walk has reached.
     pub(crate) const fn worker(&self) -> Option<&WorkerId> {
         match self {
             Self::Worker(worker) => worker.as_ref(),
@@ -35,50 +38,54 @@ impl Cursor {
     }
 }
 
-/// Workers of the receiver after the cursor.
+/// A summary of the receiver's next workers after the cursor.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Window {
-    /// Hash of the id and fingerprint of the content of each worker.
+    /// The ID hash and content fingerprint of each worker.
     pub(crate) workers: Vec<(u32, u64)>,
     /// The last worker in the window if the receiver has more.
     pub(crate) until: Option<WorkerId>,
 }
 
-/// Segments of a receiver in one bucket.
+/// Describes the segments that the receiver has in one bucket.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Held {
-    /// Segments with this sum of fingerprints.
+    /// The sum of the segment fingerprints. The donor sends the whole bucket unless its sum is the same.
     Sum(u64),
-    /// Segments with these short fingerprints. Empty: the donor sends the whole bucket.
+    /// The truncated fingerprint of each segment. The donor sends all unlisted segments, so an empty list requests the
+    /// whole bucket.
     List(Vec<u64>),
 }
 
-/// A question about one holder that differs.
+/// A bucket's last timestamp (`None` if it is open-ended), and the segments that the receiver has in it.
+pub(crate) type QuestionBucket = (Option<Timestamp>, Held);
+
+/// Asks for the segments that the receiver lacks in one holder.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Question {
-    /// Hash of the worker id.
+    /// A hash of the worker ID.
     pub(crate) worker: u32,
-    /// Hash of the holder's name.
+    /// A hash of the holder's worker, keyspace and lane.
     pub(crate) holder: u64,
-    /// Hash of the worker's incarnation at the receiver; 0: unknown.
+    /// A hash of the worker's incarnation at the receiver, or 0 if the receiver lacks the holder.
     pub(crate) incarnation: u32,
     /// Hash of the holder's watermark at the receiver.
     pub(crate) watermark: u64,
     /// Only segments after this timestamp are requested.
     pub(crate) after: Option<Timestamp>,
-    /// Buckets in ascending order: last timestamp (`None`: no limit) and the segments of the receiver.
-    pub(crate) buckets: Vec<(Option<Timestamp>, Held)>,
+    /// The buckets, oldest first. Only the last one may be open-ended.
+    pub(crate) buckets: Vec<QuestionBucket>,
 }
 
-/// A request for missing state. [`Walk::request`](super::Walk::request) creates it, `Replica::reply` answers it.
+/// A request for missing state. [`Walk::request`](super::Walk::request) creates it, and `Replica::reply` handles it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct DiffRequest {
-    /// Number of the session, which seeds the fingerprints.
+    /// The session number, which seeds the fingerprints.
     pub(crate) salt: u64,
     /// Questions about holders that differ. They are answered first.
     pub(crate) questions: Vec<Question>,
-    /// Start of the next part of the walk over workers; `None`: only questions.
+    /// Where to resume the walk over workers, or `None` if the request contains only questions.
     pub(crate) cursor: Option<Cursor>,
-    /// Workers of the receiver after the cursor.
+    /// The receiver's next workers after the cursor.
     pub(crate) window: Window,
 }

@@ -1,9 +1,11 @@
-//! [`Section`]: a part of a saved replica. It is the reply of a donor to a receiver that has nothing.
+//! Saves and restores a replica piece by piece, for warm restarts.
 //!
-//! A section contains whole workers and all their chain content, so the replica can change between two sections.
+//! Each [`Section`] is the anti-entropy reply that the replica would send to an empty peer, so saving needs no separate
+//! format. A section contains whole workers and all the block hashes that they refer to. Because sections are
+//! self-contained, the replica may keep changing between them.
 
-use super::answer::Draft;
-use super::merge::merge;
+use super::answer::ReplyBuilder;
+use super::merge::merge_reply;
 use super::reply::{DiffReply, ReplySizes};
 use super::request::DiffRequest;
 use crate::id::WorkerId;
@@ -13,58 +15,70 @@ use crate::state::replica::Replica;
 /// The records and the placed coverage of consecutive workers.
 #[derive(Clone, Debug)]
 pub struct Section {
-    /// Chain content. The base of each chunk is the root, or is in an earlier chunk.
+    /// The block hashes. Each chunk starts either at the root or at a block in an earlier chunk.
     pub chunks: Vec<ChainChunk>,
     /// Records, watermarks and segments.
     pub reply: DiffReply,
 }
 
-/// A section names chains that it does not contain. Fault: its writer. Records and coverage are unchanged.
+/// A section refers to chains that it does not contain. Its writer is at fault. The replica's records and coverage are
+/// unchanged.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct IncompleteSection;
 
 impl Replica {
-    /// Returns the workers after `after`, up to the first one with which the section has about `bytes`. Also returns
-    /// that worker, unless none follows.
+    /// Builds a section from the workers whose IDs are greater than `after`, adding whole workers until it reaches
+    /// about `bytes`.
+    ///
+    /// Also returns the value of `after` for the next section, or `None` if no workers remain.
     #[must_use]
     pub fn section(&self, after: Option<&WorkerId>, bytes: usize) -> (Section, Option<WorkerId>) {
-        let (request, sizes) = (
-            DiffRequest::default(),
-            ReplySizes {
-                bucket_segments: 1,
-                buckets: 1,
-                bytes: usize::MAX,
-            },
-        );
-        let mut draft = Draft::new(self, &request, sizes, &|_| 0);
-        let (mut workers, mut last) = (self.entries(after), None);
-        for (id, worker) in workers.by_ref() {
-            draft.record(id, &worker.record);
-            let _never_full = draft.holders(id, worker, None);
-            if draft.spent() >= bytes {
-                last = Some(id.clone());
+        // An unlimited budget ensures that the builder never stops in the middle of a worker.
+        let sizes = ReplySizes {
+            bucket_segments: 1,
+            buckets: 1,
+            bytes: usize::MAX,
+        };
+        let empty_request = DiffRequest::default();
+        let mut builder = ReplyBuilder::new(self, &empty_request, sizes, &|_| 0);
+
+        let mut workers = self.entries(after).peekable();
+        let mut resume_after = None;
+        while let Some((id, worker)) = workers.next() {
+            builder.add_record(id, &worker.record);
+            let flow = builder.add_holders(id, worker, None);
+            debug_assert!(flow.is_continue(), "the budget is unlimited");
+
+            if builder.spent_bytes() >= bytes && workers.peek().is_some() {
+                resume_after = Some(id.clone());
                 break;
             }
         }
+
         let section = Section {
-            chunks: draft.chunks.into_iter().map(|(_, chunk)| chunk).collect(),
-            reply: draft.reply,
+            chunks: builder.chunks.into_iter().map(|(_, chunk)| chunk).collect(),
+            reply: builder.reply,
         };
-        (section, last.filter(|_| workers.next().is_some()))
+        (section, resume_after)
     }
 
-    /// Joins a section into the replica.
+    /// Merges a saved section into the replica.
     ///
     /// # Errors
-    /// [`IncompleteSection`] if chain content is missing.
+    /// [`IncompleteSection`] if the section lacks block hashes that its coverage refers to.
     pub fn merge_section(&mut self, section: &Section) -> Result<(), IncompleteSection> {
-        let learned = section
-            .chunks
-            .iter()
-            .filter_map(|chunk| self.learn(chunk).ok().flatten());
-        let chains: Vec<_> = learned.collect();
-        let merged = merge(self, &section.reply);
-        chains.into_iter().for_each(|end| self.release(end));
-        merged.map(drop).map_err(|_| IncompleteSection)
+        // Invalid chunks are skipped. If the coverage needs one of them, the merge fails.
+        let mut pinned = Vec::new();
+        for chunk in &section.chunks {
+            if let Ok(Some(end)) = self.learn(chunk) {
+                pinned.push(end);
+            }
+        }
+
+        let result = merge_reply(self, &section.reply);
+        for end in pinned {
+            self.release(end);
+        }
+        result.map(drop).map_err(|_| IncompleteSection)
     }
 }

@@ -1,15 +1,19 @@
-//! Ways to name a block of the chain store: within one replica ([`BlockRef`]), in placements ([`Tip`]) and in feeds
-//! ([`Address`]).
+//! Three ways to refer to a block in the chain store, the replica's prefix tree of block hashes.
 //!
-//! A table of all blocks would double the memory. The store therefore lists only *anchors* (every [`ANCHOR_BLOCKS`]th
-//! block of a chain) and the blocks of a run before its first anchor. Each block is listed, or is in one run with its
-//! anchor. Tips and addresses contain 32 bits of both hashes, so every replica finds the block, however its runs are
-//! divided.
+//! - [`BlockRef`] points into a *run*, a sequence of consecutive blocks. It is valid only within one replica, because
+//!   replicas may divide the same chain into different runs.
+//! - [`Tip`] identifies a block across replicas, in placements.
+//! - [`Address`] identifies a block across replicas, in KV event feeds.
+//!
+//! Indexing every block by hash would double the store's memory use. The store therefore indexes only *anchors* (every
+//! [`ANCHOR_BLOCKS`]th block in a chain) and the blocks that precede a run's first anchor. So each block is either
+//! indexed itself, or lies in the same run as its anchor. Tips and addresses provide a 32-bit *tag* for both the block
+//! and its anchor, which lets any replica find the block.
 
 use crate::hash::{BlockHash, PathId};
 use crate::limits::ANCHOR_BLOCKS;
 
-/// A run of chained block hashes in the chain store of one replica. The number is reused after `Change::RunFreed`.
+/// Identifies a run in one replica's chain store. The ID may be reused after `Change::RunFreed`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct RunId(pub u32);
 
@@ -18,10 +22,10 @@ impl RunId {
     pub const ROOT: Self = Self(0);
 }
 
-/// A block in the chain store of one replica.
+/// A block's location in one replica's chain store.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct BlockRef {
-    /// The run that contains it.
+    /// The run that contains the block.
     pub run: RunId,
     /// Number of blocks from the root up to and including this one.
     pub depth: u32,
@@ -35,35 +39,35 @@ impl BlockRef {
     };
 }
 
-/// Returns the depth of the last anchor that is not deeper than `depth`. The root is an anchor.
+/// Returns the depth of the last anchor at or before `depth`. The root counts as an anchor.
 #[must_use]
 pub const fn anchor_depth(depth: u32) -> u32 {
     depth - depth % ANCHOR_BLOCKS
 }
 
-/// Returns the 32 bits of a hash by which its block is listed.
+/// Folds a block hash into the 32-bit tag by which the chain store indexes the block.
 #[must_use]
 pub const fn tag(hash: BlockHash) -> u32 {
     (hash.0 ^ hash.0 >> 32) as u32
 }
 
-/// The tags by which a block is found.
+/// The two keys under which the chain store may have indexed a block.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Tags {
-    /// Tag of the block.
+    /// The block's tag.
     pub block: u32,
-    /// Tag of its anchor.
+    /// The tag of the last anchor at or before the block.
     pub anchor: u32,
 }
 
-/// A block as feeds name it. It is identified by its chained hash, as in the engine.
+/// Identifies a block in a KV event feed by its chained hash, as the engine does.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Address {
     /// Number of blocks from the root up to and including this one.
     pub depth: u32,
-    /// Its hash.
+    /// The block's chained hash.
     pub hash: BlockHash,
-    /// Tag of its anchor.
+    /// The tag of the last anchor at or before the block.
     pub anchor: u32,
 }
 
@@ -75,17 +79,20 @@ impl Address {
         anchor: 0,
     };
 
-    /// Returns the address of the last of `hashes`, which follow this block.
+    /// Returns the address that is reached by appending `hashes` to this block.
     #[must_use]
     pub fn extend(self, hashes: &[BlockHash]) -> Self {
         let depth = self.depth + hashes.len() as u32;
-        let anchor = anchor_depth(depth)
-            .checked_sub(self.depth + 1)
-            .map(|nth| tag(hashes[nth as usize]));
+
+        // The anchor changes only if one of the appended blocks is an anchor.
+        let anchor = match anchor_depth(depth).checked_sub(self.depth + 1) {
+            Some(index) => tag(hashes[index as usize]),
+            None => self.anchor,
+        };
         Self {
             depth,
             hash: hashes.last().copied().unwrap_or(self.hash),
-            anchor: anchor.unwrap_or(self.anchor),
+            anchor,
         }
     }
 
@@ -97,14 +104,15 @@ impl Address {
     }
 }
 
-/// The last block of a chain as placements name it. It is identified by its path id (P2).
+/// Identifies the last block of a placed chain by its 128-bit path ID, so that chains with colliding block hashes stay
+/// distinct (P2).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Tip {
-    /// Identity of the chain.
+    /// The chain's path ID.
     pub path: PathId,
-    /// Number of its blocks.
+    /// The chain's length in blocks.
     pub depth: u32,
-    /// Tags of its last block.
+    /// The keys for finding the last block in a chain store.
     pub tags: Tags,
 }
 
@@ -118,8 +126,9 @@ impl Tip {
     /// Encoded size.
     pub const BYTES: usize = 28;
 
-    /// Returns the tip of a chain.
+    /// Computes a chain's tip from all of its block hashes.
     #[must_use]
+    #[deprecated = "later:of->from_chain"]
     pub fn of(chain: &[BlockHash]) -> Self {
         Self {
             path: PathId::ROOT.extend(chain),

@@ -1,30 +1,34 @@
-//! [`AgeProfile`]: when the blocks of a holder were last used, from which the router estimates the cost of evicting them.
+//! [`AgeProfile`]: a summary of when the blocks in a cache were last used. The router uses it to estimate the cost of
+//! evicting them.
 //!
-//! Profiles are local and derived. They depend on the order of arrival, and are neither sent nor part of a digest.
+//! A profile is computed from the placed coverage of one cache (a *holder*). That coverage consists of *segments*:
+//! consecutive blocks that were last *touched* by the same request. Profiles depend on the order in which ops arrive,
+//! so they are neither replicated nor included in digests.
 
 use crate::limits::CAPACITY_BLOCKS_UNKNOWN;
 use crate::timestamp::Timestamp;
 
-/// A new profile is due when one in this many blocks of the capacity was added, raised or removed.
-const BLOCKS_PER_CHANGED: u64 = 32;
-/// Segments that a profile may visit for each touch and each removed segment, so that both cost O(1) amortized.
+/// How many profiles are computed while a whole cache's worth of blocks is added, reused or removed.
+const PROFILES_PER_TURNOVER: u64 = 32;
+/// Computing a profile visits every segment. Each touch or segment removal pays for this many visits, which keeps the
+/// amortized cost at O(1).
 const SEGMENTS_PER_UPDATE: u64 = 32;
-/// Highest age that counts for a reuse, in milliseconds. It limits the effect of a clock that steps forward.
+/// Reuse ages are capped at this value, to limit the effect of a clock that jumps forward.
 const REUSE_AGE_MS_MAX: u64 = 600_000;
 
-/// Summary of the placed coverage of a holder, in the order of eviction.
+/// A summary of a holder's placed coverage, in eviction order.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct AgeProfile {
-    /// Number of blocks that fit in before the first one is evicted.
+    /// How many more blocks fit before eviction starts.
     pub free_blocks: u32,
     /// Number of covered blocks.
     pub blocks: u32,
-    /// The covered blocks in slices of equal size, least recent first: the time of the middle block of each, in Unix
-    /// milliseconds.
+    /// Quantiles of the blocks' last use, in Unix milliseconds. The blocks are divided into equal slices, least
+    /// recently used first, and each entry is the median of one slice.
     pub used_ms: [u64; Self::SLICES],
     /// Time of the latest touch, in Unix milliseconds.
     pub newest_ms: u64,
-    /// The blocks that were used again since the previous profile.
+    /// Statistics on the blocks that were reused since the previous profile.
     pub reuses: Reuses,
 }
 
@@ -33,32 +37,34 @@ impl AgeProfile {
     pub const SLICES: usize = 16;
 }
 
-/// Sums over the blocks that a touch has raised. The age of a block is the time since its previous touch.
+/// Statistics on reused blocks. A block's age at reuse is the time since its previous touch.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Reuses {
     /// Sum of the ages, in milliseconds.
     pub ages_ms: u64,
-    /// Sum of their squares.
+    /// Sum of the squared ages, in square milliseconds.
     pub squared_ages: u64,
 }
 
-/// The changes of a holder since its last profile.
+/// Tracks how much a holder has changed since its last profile.
 #[derive(Clone, Copy, Debug, Default)]
-pub(super) struct Unprofiled {
+pub(super) struct AgeTracker {
+    /// The number of blocks added, reused or removed.
     blocks: u64,
+    /// The number of touches and segment removals.
     updates: u64,
     reuses: Reuses,
 }
 
-impl Unprofiled {
-    /// Returns the changes of a new holder, whose first profile is due at once.
-    pub(super) fn all() -> Self {
-        let mut all = Self::default();
-        all.invalidate();
-        all
+impl AgeTracker {
+    /// Creates the tracker for a new holder, whose first profile is due immediately.
+    pub(super) fn already_due() -> Self {
+        let mut tracker = Self::default();
+        tracker.invalidate();
+        tracker
     }
 
-    /// Counts blocks that were added, raised or removed.
+    /// Counts blocks that were added, reused or removed.
     pub(super) const fn count_blocks(&mut self, blocks: u32) {
         self.blocks = self.blocks.saturating_add(blocks as u64);
     }
@@ -68,50 +74,62 @@ impl Unprofiled {
         self.updates = self.updates.saturating_add(updates as u64);
     }
 
-    /// Counts blocks that a touch raises from `before` to `after`.
+    /// Counts reused blocks whose timestamp advances from `before` to `after`.
     pub(super) fn count_reuse(&mut self, blocks: u32, before: Timestamp, after: Timestamp) {
         let age_ms = (after.hlc.ms() - before.hlc.ms()).min(REUSE_AGE_MS_MAX);
-        let (sums, ages_ms) = (&mut self.reuses, u64::from(blocks) * age_ms);
-        sums.ages_ms = sums.ages_ms.saturating_add(ages_ms);
-        sums.squared_ages = sums.squared_ages.saturating_add(ages_ms * age_ms);
+        let total_age_ms = u64::from(blocks) * age_ms;
+
+        let reuses = &mut self.reuses;
+        reuses.ages_ms = reuses.ages_ms.saturating_add(total_age_ms);
+        reuses.squared_ages = reuses.squared_ages.saturating_add(total_age_ms * age_ms);
     }
 
-    /// Makes a profile due at once.
+    /// Makes the next profile due immediately.
     pub(super) const fn invalidate(&mut self) {
-        (self.blocks, self.updates) = (u64::MAX, u64::MAX);
+        self.blocks = u64::MAX;
+        self.updates = u64::MAX;
     }
 
-    /// Returns whether a holder with this capacity in blocks and this number of segments needs a new profile.
+    /// Returns whether the holder needs a new profile, given its capacity in blocks and its segment count. A holder of
+    /// unknown capacity never does.
     pub(super) const fn is_due(&self, capacity: u32, segments: usize) -> bool {
         capacity < CAPACITY_BLOCKS_UNKNOWN
-            && self.blocks.saturating_mul(BLOCKS_PER_CHANGED) >= capacity as u64
+            && self.blocks.saturating_mul(PROFILES_PER_TURNOVER) >= capacity as u64
             && self.updates.saturating_mul(SEGMENTS_PER_UPDATE) >= segments as u64
     }
 
-    /// Returns the profile of a holder. `segments` has the time and the number of blocks of each segment, least recent
-    /// first.
+    /// Computes the profile of a holder that covers `blocks` out of `capacity` blocks.
+    ///
+    /// `segments` yields each segment's last use in Unix milliseconds and its length in blocks, oldest first.
     pub(super) fn into_profile(
         self,
         capacity: u32,
         blocks: u32,
         mut segments: impl DoubleEndedIterator<Item = (u64, u32)>,
     ) -> AgeProfile {
-        let (mut at_ms, mut passed) = (0, 0);
+        let mut current_ms = 0;
+        let mut blocks_seen = 0;
         let used_ms = std::array::from_fn(|slice| {
-            // The capacity has at most 24 bits, so the product fits.
-            let middle = blocks * (2 * slice as u32 + 1) / (2 * AgeProfile::SLICES as u32);
-            while passed <= middle
-                && let Some((ms, length)) = segments.next()
+            // The capacity is at most 2^24 blocks, so the product cannot overflow.
+            let median_block = blocks * (2 * slice as u32 + 1) / (2 * AgeProfile::SLICES as u32);
+
+            // Advance to the segment that contains this slice's median block.
+            while blocks_seen <= median_block
+                && let Some((segment_ms, length)) = segments.next()
             {
-                (at_ms, passed) = (ms, passed + length);
+                current_ms = segment_ms;
+                blocks_seen += length;
             }
-            at_ms
+            current_ms
         });
+
         AgeProfile {
             free_blocks: capacity - blocks,
             blocks,
             used_ms,
-            newest_ms: segments.next_back().map_or(at_ms, |(ms, _)| ms),
+            newest_ms: segments
+                .next_back()
+                .map_or(current_ms, |(segment_ms, _)| segment_ms),
             reuses: self.reuses,
         }
     }

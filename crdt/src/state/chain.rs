@@ -1,8 +1,25 @@
-//! The chain store: the blocks of all placed and stored coverage, each stored once.
+//! The chain store: a compressed prefix tree that holds every block hash in the replica exactly once.
 //!
-//! Chains share their prefixes. A *run* is a list of up to [`RUN_BLOCKS_MAX`] block hashes that continues a block of
-//! another run. A run grows when its chain grows. It is never split: a branch is a new run. Chains are inserted by
-//! comparing all their hashes, so two chains that share a 64-bit hash remain two chains (P2).
+//! A *chain* is a prompt's sequence of block hashes. A block's *depth* is its position in the chain, counted from 1.
+//! The tree's nodes are *runs* of up to [`RUN_BLOCKS_MAX`] consecutive blocks:
+//!
+//! ```text
+//! depth     1   2   3   4   5   6
+//! run 1     A ─ B ─ C ─ D ─ E          starts after depth 0 (the root), ends at depth 5
+//!                   │
+//! run 2             └── X ─ Y ─ Z      starts after depth 3, ends at depth 6
+//! ```
+//!
+//! A run grows in place when its chain is extended. Unlike a radix tree node, it is never split: a branch becomes a new
+//! run that points to a block in its parent. Insertion compares every hash along the way, so two chains stay distinct
+//! even if they share a 64-bit hash (P2).
+//!
+//! A block is kept while a *holder* (a worker's cache) covers it, a child run depends on it, or a caller has *pinned*
+//! it. Compaction removes all other blocks. Each change to the tree is appended to a `changes` list, from which the
+//! router updates its read index.
+//!
+//! Run IDs are local, so peers refer to blocks by [`Tip`] or [`Address`]. To resolve these, a directory indexes the
+//! *anchors* (every [`ANCHOR_BLOCKS`]th block) and the blocks that precede each run's first anchor.
 
 mod directory;
 mod run;
@@ -22,41 +39,58 @@ use crate::hash::{BlockHash, PathId};
 use crate::limits::{ANCHOR_BLOCKS, CHAIN_BLOCKS_MAX, RUN_BLOCKS_MAX};
 use crate::mutant;
 
-/// The queue has room for this number of blocks, and for one more per [`BLOCKS_PER_UNUSED`] stored ones.
+/// The base allowance for unused blocks that wait for removal.
 const UNUSED_BLOCKS_MIN: u64 = 16_384;
+/// The allowance for unused blocks grows by one for every this many blocks in the store.
 const BLOCKS_PER_UNUSED: u64 = 32;
-/// Number of holders and branches up to which a run is merged. Each of them has to be moved.
+/// A run with more holders and children than this is not merged into its parent, because each would have to be moved.
 const MOVED_USERS_MAX: usize = 64;
 
-/// The chain would have more than [`CHAIN_BLOCKS_MAX`] blocks. Fault: the sender. Nothing was stored.
+/// The chain would exceed [`CHAIN_BLOCKS_MAX`] blocks. The sender is at fault, and nothing was stored.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct TooDeep;
 
-/// Blocks of a run: those after the depth `start`, up to the depth `end`.
+/// A range of blocks: those after depth `start`, up to and including depth `end`.
 pub(crate) type Depths = Range<u32>;
 
-/// All chains of one replica. A [`BlockRef`] is valid until the changes of the replica are taken, or as long as it is
-/// pinned.
+/// All chains in one replica.
+///
+/// Taking the replica's changes compacts the store, which invalidates every [`BlockRef`] that is not pinned.
 #[derive(Clone, Debug)]
 pub struct Chains {
-    /// Runs by their numbers. The first is the root.
+    /// All runs, indexed by [`RunId`]. The first one is the root.
     runs: Vec<Run>,
-    free: Vec<RunId>,
+    /// The IDs of freed runs, available for reuse.
+    free_ids: Vec<RunId>,
     directory: Directory,
     compaction: Compaction,
-    /// The last chain that was prepared. Its op follows at once and needs the tip several times.
-    prepared: (BlockRef, Tip),
+    last_prepared: PreparedChain,
+    /// The total number of blocks in all runs.
     blocks: u64,
+}
+
+/// The memoized result of [`Chains::prepare`]. The placement that follows needs the same tip several times.
+#[derive(Clone, Copy, Debug)]
+struct PreparedChain {
+    end: BlockRef,
+    tip: Tip,
+}
+
+impl PreparedChain {
+    const ROOT: Self = Self {
+        end: BlockRef::ROOT,
+        tip: Tip::ROOT,
+    };
 }
 
 impl Default for Chains {
     fn default() -> Self {
         Self {
             runs: vec![Run::default()],
-            free: Vec::new(),
+            free_ids: Vec::new(),
             directory: Directory::default(),
             compaction: Compaction::default(),
-            prepared: (BlockRef::ROOT, Tip::ROOT),
+            last_prepared: PreparedChain::ROOT,
             blocks: 0,
         }
     }
@@ -71,7 +105,7 @@ impl Chains {
         &mut self.runs[id.0 as usize]
     }
 
-    /// Stores `hashes` after `from`, without those stored already. Returns the last block.
+    /// Inserts `hashes` after the block `from`, reusing any blocks that are already stored. Returns the last block.
     pub(crate) fn insert(
         &mut self,
         from: BlockRef,
@@ -81,53 +115,70 @@ impl Chains {
         if hashes.len() > (CHAIN_BLOCKS_MAX - from.depth) as usize {
             return Err(TooDeep);
         }
-        let (mut at, mut rest) = (from, hashes);
-        while let Some(&next) = rest.first() {
-            let run = self.run(at.run);
-            let done = if run.hash(at.depth + 1) == Some(next) {
-                run.hashes.common((at.depth - run.start()) as usize, rest)
-            } else if let Some(child) = self.child(at, next) {
-                at = BlockRef {
+
+        let mut cursor = from;
+        let mut remaining = hashes;
+        while let Some(&next) = remaining.first() {
+            let run = self.run(cursor.run);
+            let consumed = if run.hash(cursor.depth + 1) == Some(next) {
+                // Follow the current run for as long as it matches.
+                let offset = (cursor.depth - run.start()) as usize;
+                run.hashes.common_prefix_len(offset, remaining)
+            } else if let Some(child) = self.find_child(cursor, next) {
+                // Enter an existing branch. The next iteration follows it.
+                cursor = BlockRef {
                     run: child,
                     depth: self.start(child),
                 };
                 0
             } else {
-                let mut room = if at.depth == run.end() { run.room() } else { 0 };
-                if room == 0 {
-                    (at.run, room) = (self.add_run(at), RUN_BLOCKS_MAX as usize);
+                // The remaining blocks are new. Append them to the current run if possible, or else start a new run.
+                let mut spare = if cursor.depth == run.end() {
+                    run.spare_capacity()
+                } else {
+                    0
+                };
+                if spare == 0 {
+                    cursor.run = self.add_run(cursor);
+                    spare = RUN_BLOCKS_MAX as usize;
                 }
-                let new = &rest[..room.min(rest.len())];
-                self.grow(at.run, new, changes);
-                new.len()
+                let appended = &remaining[..spare.min(remaining.len())];
+                self.append(cursor.run, appended, changes);
+                appended.len()
             };
-            at.depth += done as u32;
-            rest = &rest[done..];
+
+            cursor.depth += consumed as u32;
+            remaining = &remaining[consumed..];
         }
-        Ok(at)
+        Ok(cursor)
     }
 
-    /// Returns the run that continues `at` with the hash `next`.
-    fn child(&self, at: BlockRef, next: BlockHash) -> Option<RunId> {
+    /// Returns the run that branches off at `parent` and starts with the hash `next`.
+    fn find_child(&self, parent: BlockRef, next: BlockHash) -> Option<RunId> {
+        // A deliberate bug for mutation testing: match on the hash alone, regardless of the parent.
         if mutant::is_active("paths-by-alias") {
             let alias = self
                 .runs
                 .iter()
                 .position(|run| run.hash(run.start() + 1) == Some(next));
-            return alias.map(|nth| RunId(nth as u32));
+            return alias.map(|index| RunId(index as u32));
         }
-        // The end of a conversation has no branches, which saves a cache miss in the directory.
-        self.run(at.run)
-            .children
-            .deepest()
-            .filter(|(depth, _)| *depth >= at.depth)?;
-        self.directory.find(at.depth + 1, tag(next), |id| {
-            self.run(id).parent == at && self.run(id).hashes[0] == next
+
+        // Nothing branches off the end of a conversation. Checking this first avoids a CPU cache miss in the directory.
+        let (deepest_branch, _) = self.run(parent.run).children.deepest()?;
+        if deepest_branch < parent.depth {
+            return None;
+        }
+
+        self.directory.find(parent.depth + 1, tag(next), |id| {
+            let candidate = self.run(id);
+            candidate.parent == parent && candidate.hashes[0] == next
         })
     }
 
+    /// Creates an empty run that branches off at `parent`.
     fn add_run(&mut self, parent: BlockRef) -> RunId {
-        let id = self.free.pop().unwrap_or_else(|| {
+        let id = self.free_ids.pop().unwrap_or_else(|| {
             self.runs.push(Run::default());
             RunId(self.runs.len() as u32 - 1)
         });
@@ -136,93 +187,117 @@ impl Chains {
         id
     }
 
-    fn grow(&mut self, id: RunId, hashes: &[BlockHash], changes: &mut Vec<Change>) {
+    /// Appends `hashes` to a run, and indexes the new blocks.
+    fn append(&mut self, id: RunId, hashes: &[BlockHash], changes: &mut Vec<Change>) {
         let run = &mut self.runs[id.0 as usize];
-        let end = run.end();
+        let old_end = run.end();
         run.hashes.extend(hashes);
-        self.directory.insert(id, run.listed(end));
+        debug_assert!(run.hashes.len() <= RUN_BLOCKS_MAX as usize);
+
+        self.directory.insert(id, run.indexed_blocks(old_end));
         self.blocks += hashes.len() as u64;
+
         changes.push(Change::Run {
             run: id,
             start: run.start(),
             hashes: run.hashes.clone(),
         });
-        self.examine_later(id);
+        self.schedule_compaction(id);
     }
 
-    /// Records that the deepest block of a holder in a run has changed. The start of the run stands for no block.
-    pub(crate) fn set_holder(&mut self, id: RunId, slot: HolderSlot, before: u32, after: u32) {
+    /// Records that a holder's deepest block in a run moved from depth `before` to depth `after`. A depth equal to the
+    /// run's start means that the holder has no block in the run.
+    pub(crate) fn set_holder_depth(
+        &mut self,
+        id: RunId,
+        slot: HolderSlot,
+        before: u32,
+        after: u32,
+    ) {
         if before == after {
             return;
         }
+
         let run = self.run_mut(id);
-        run.has_lost |= after < before;
+        run.has_lost_user |= after < before;
         run.holders.remove(before, slot);
         if after > run.start() {
             run.holders.insert(after, slot);
         }
-        self.examine_later(id);
+        self.schedule_compaction(id);
     }
 
-    /// Keeps the chain of a block in the store until [`Self::unpin`].
-    pub(crate) fn pin(&mut self, at: BlockRef) {
-        self.run_mut(at.run).pins += 1;
+    /// Keeps `block` and its ancestors in the store until the matching call to [`Self::unpin`].
+    pub(crate) fn pin(&mut self, block: BlockRef) {
+        self.run_mut(block.run).pins += 1;
     }
 
-    pub(crate) fn unpin(&mut self, at: BlockRef) {
-        let run = self.run_mut(at.run);
-        (run.pins, run.has_lost) = (run.pins - 1, true);
-        self.examine_later(at.run);
+    /// Releases one pin that was taken with [`Self::pin`].
+    pub(crate) fn unpin(&mut self, block: BlockRef) {
+        let run = self.run_mut(block.run);
+        run.pins -= 1;
+        run.has_lost_user = true;
+        self.schedule_compaction(block.run);
     }
 
-    /// Returns the block that a run continues.
+    /// Returns the block that precedes a run.
     pub(crate) fn parent(&self, run: RunId) -> BlockRef {
         self.run(run).parent
     }
 
-    /// Returns the depth before the first block of a run.
+    /// Returns the depth of the block that precedes a run.
     pub(crate) fn start(&self, run: RunId) -> u32 {
         self.run(run).start()
     }
 
-    /// Returns the last block of a chain in each of its runs, from its tip to the root.
-    pub fn ascend(&self, at: BlockRef) -> impl Iterator<Item = BlockRef> + '_ {
-        std::iter::successors(Some(at), |at| Some(self.parent(at.run)))
-            .take_while(|at| at.run != RunId::ROOT)
+    /// Walks from `end` towards the root, and yields the chain's last block in each run along the way.
+    pub fn ascend(&self, end: BlockRef) -> impl Iterator<Item = BlockRef> + '_ {
+        std::iter::successors(Some(end), |block| Some(self.parent(block.run)))
+            .take_while(|block| block.run != RunId::ROOT)
     }
 
-    /// Returns the blocks of a chain that are deeper than `after`, run by run, shallowest first.
+    /// Walks a chain from depth `after` down to `end`, and yields the range of blocks in each run along the way. The
+    /// iterator does not borrow the store.
     pub(crate) fn descend(
         &self,
         after: u32,
         end: BlockRef,
     ) -> impl Iterator<Item = (RunId, Depths)> + use<> {
-        let deeper = self.ascend(end).take_while(|at| at.depth > after);
+        let deeper = self.ascend(end).take_while(|block| block.depth > after);
         let parts: SmallVec<[_; 4]> = deeper
-            .map(|at| (at.run, after.max(self.start(at.run))..at.depth))
+            .map(|block| (block.run, after.max(self.start(block.run))..block.depth))
             .collect();
         parts.into_iter().rev()
     }
 
-    /// Returns the ancestor of `at` at a depth, or `at` itself if it is not deeper.
+    /// Returns the ancestor of `end` at `depth`, or `end` itself if the chain is no longer than that.
     #[must_use]
-    pub(crate) fn ancestor(&self, at: BlockRef, depth: u32) -> BlockRef {
-        let found = self.ascend(at).find(|at| self.start(at.run) < depth);
-        found.map_or(BlockRef::ROOT, |at| BlockRef {
-            run: at.run,
-            depth: at.depth.min(depth),
-        })
+    pub(crate) fn ancestor(&self, end: BlockRef, depth: u32) -> BlockRef {
+        match self.ascend(end).find(|block| self.start(block.run) < depth) {
+            Some(block) => BlockRef {
+                run: block.run,
+                depth: block.depth.min(depth),
+            },
+            None => BlockRef::ROOT,
+        }
     }
 
-    /// Returns the depth of the last block that two chains share.
-    pub(crate) fn fork(&self, one: BlockRef, other: BlockRef) -> u32 {
-        let runs: BTreeMap<RunId, u32> = self.ascend(one).map(|at| (at.run, at.depth)).collect();
-        self.ascend(other)
-            .find_map(|at| Some(at.depth.min(*runs.get(&at.run)?)))
-            .unwrap_or(0)
+    /// Returns the length of the common prefix of the chains that end at `left` and `right`.
+    pub(crate) fn common_depth(&self, left: BlockRef, right: BlockRef) -> u32 {
+        let left_depths: BTreeMap<RunId, u32> = self
+            .ascend(left)
+            .map(|block| (block.run, block.depth))
+            .collect();
+
+        for block in self.ascend(right) {
+            if let Some(&left_depth) = left_depths.get(&block.run) {
+                return block.depth.min(left_depth);
+            }
+        }
+        0
     }
 
-    /// Returns hashes of a run.
+    /// Returns the hashes for a range of blocks within one run.
     pub(crate) fn hashes(
         &self,
         run: RunId,
@@ -231,19 +306,20 @@ impl Chains {
         self.run(run).slices(depths).flatten().copied()
     }
 
-    /// Returns all hashes of a run, without copying them.
-    pub(crate) fn share(&self, run: RunId) -> Hashes {
+    /// Returns a reference-counted handle to all of a run's hashes.
+    pub(crate) fn shared_hashes(&self, run: RunId) -> Hashes {
         self.run(run).hashes.clone()
     }
 
-    /// Returns the hashes of a chain that are deeper than `after`.
+    /// Returns a chain's hashes after depth `after`, up to and including the block `end`.
     #[must_use]
+    #[deprecated = "later:since->hashes_after"]
     pub fn since(&self, after: u32, end: BlockRef) -> Vec<BlockHash> {
         let mut hashes = Vec::with_capacity(end.depth.saturating_sub(after) as usize);
         for (run, depths) in self.descend(after, end) {
-            self.run(run)
-                .slices(depths)
-                .for_each(|slice| hashes.extend_from_slice(slice));
+            for slice in self.run(run).slices(depths) {
+                hashes.extend_from_slice(slice);
+            }
         }
         hashes
     }
@@ -257,145 +333,160 @@ impl Chains {
     /// Returns the number of stored runs.
     #[must_use]
     pub const fn runs(&self) -> usize {
-        self.runs.len() - 1 - self.free.len()
+        self.runs.len() - 1 - self.free_ids.len()
     }
 }
 
-/// Conversion between blocks of the chain store and their tips and addresses.
+/// Conversions between local block references and the tips and addresses that peers exchange.
 ///
-/// A run stores the path ids of its anchors once a placement needs them. Any other path id is folded from the last
-/// anchor.
+/// A tip contains a *path ID*, a 128-bit hash over the whole chain. To avoid rehashing from the root, runs cache the
+/// path IDs of their anchors once a placement needs them. Other path IDs are computed from the nearest cached one.
 impl Chains {
-    /// Returns the last block of a chain, if the chain is stored.
+    /// Returns the block that `tip` identifies, or `None` if its chain is not stored.
     #[must_use]
     pub fn resolve(&self, tip: Tip) -> Option<BlockRef> {
-        if self.prepared.1 == tip {
-            return Some(self.prepared.0);
+        if self.last_prepared.tip == tip {
+            return Some(self.last_prepared.end);
         }
-        self.find(tip.depth, tip.tags, |at| self.path(at) == tip.path)
+        self.find(tip.depth, tip.tags, |block| self.path(block) == tip.path)
     }
 
-    /// Returns the block with an address, if it is in a run for which `is_searched` holds.
+    /// Returns the block at `address`, considering only the runs that `accepts_run` allows.
     pub(crate) fn locate(
         &self,
         address: Address,
-        is_searched: impl Fn(RunId) -> bool,
+        accepts_run: impl Fn(RunId) -> bool,
     ) -> Option<BlockRef> {
-        self.find(address.depth, address.tags(), |at| {
-            self.hash(at) == address.hash && is_searched(at.run)
+        self.find(address.depth, address.tags(), |block| {
+            self.hash(block) == address.hash && accepts_run(block.run)
         })
     }
 
+    /// Searches the directory for the block at `depth`. `tags` holds 32 bits of the block's hash and of its anchor's
+    /// hash. Tags can collide, so `is_match` must confirm each candidate.
     fn find(
         &self,
         depth: u32,
         tags: Tags,
-        is_right: impl Fn(BlockRef) -> bool,
+        is_match: impl Fn(BlockRef) -> bool,
     ) -> Option<BlockRef> {
         if depth == 0 {
-            return Some(BlockRef::ROOT).filter(|root| is_right(*root));
+            return is_match(BlockRef::ROOT).then_some(BlockRef::ROOT);
         }
-        let has_block = |run| {
+
+        let contains_block = |run| {
             self.run(run).hash(depth).map(tag) == Some(tags.block)
-                && is_right(BlockRef { run, depth })
+                && is_match(BlockRef { run, depth })
         };
-        let with_anchor = self
+
+        // Most blocks are in the same run as their anchor. All others have their own directory entry.
+        let run = self
             .directory
-            .find(anchor_depth(depth), tags.anchor, has_block);
-        let run = with_anchor.or_else(|| self.directory.find(depth, tags.block, has_block))?;
+            .find(anchor_depth(depth), tags.anchor, contains_block)
+            .or_else(|| self.directory.find(depth, tags.block, contains_block))?;
         Some(BlockRef { run, depth })
     }
 
-    fn hash(&self, at: BlockRef) -> BlockHash {
-        self.run(at.run)
-            .hash(at.depth)
+    fn hash(&self, block: BlockRef) -> BlockHash {
+        self.run(block.run)
+            .hash(block.depth)
             .unwrap_or(Address::ROOT.hash)
     }
 
     /// Returns the address of a block.
-    pub(crate) fn address(&self, at: BlockRef) -> Address {
-        let anchor = self.ancestor(at, anchor_depth(at.depth));
+    pub(crate) fn address(&self, block: BlockRef) -> Address {
+        let anchor = self.ancestor(block, anchor_depth(block.depth));
         Address {
-            depth: at.depth,
-            hash: self.hash(at),
+            depth: block.depth,
+            hash: self.hash(block),
             anchor: tag(self.hash(anchor)),
         }
     }
 
-    /// Returns the tip of the chain that ends with a block.
+    /// Returns the tip of the chain that ends at `block`.
     #[must_use]
-    pub fn tip(&self, at: BlockRef) -> Tip {
-        if self.prepared.0 == at {
-            return self.prepared.1;
+    pub fn tip(&self, block: BlockRef) -> Tip {
+        if self.last_prepared.end == block {
+            return self.last_prepared.tip;
         }
         Tip {
-            path: self.path(at),
-            depth: at.depth,
-            tags: self.address(at).tags(),
+            path: self.path(block),
+            depth: block.depth,
+            tags: self.address(block).tags(),
         }
     }
 
-    fn path(&self, at: BlockRef) -> PathId {
-        let (known, path) = self.last_path(at);
-        self.descend(known, at).fold(path, |path, (run, depths)| {
-            self.run(run).slices(depths).fold(path, PathId::extend)
-        })
+    /// Computes the path ID of the chain that ends at `block`, starting from the nearest cached path ID.
+    fn path(&self, block: BlockRef) -> PathId {
+        let (cached_depth, cached_path) = self.last_cached_path(block);
+        self.descend(cached_depth, block)
+            .fold(cached_path, |path, (run, depths)| {
+                self.run(run).slices(depths).fold(path, PathId::extend)
+            })
     }
 
-    /// Returns depth and path id of the deepest anchor of a chain that has one.
-    fn last_path(&self, end: BlockRef) -> (u32, PathId) {
+    /// Returns the depth and path ID of the chain's deepest anchor with a cached path ID, falling back to the root.
+    fn last_cached_path(&self, end: BlockRef) -> (u32, PathId) {
         self.ascend(end)
-            .find_map(|at| self.run(at.run).last_path(at.depth))
+            .find_map(|block| self.run(block.run).last_cached_path(block.depth))
             .unwrap_or((0, PathId::ROOT))
     }
 
-    /// Prepares a chain for a placement: stores the path ids of its anchors. Returns its tip.
+    /// Prepares the chain that ends at `end` for a placement, by caching the path IDs of all its anchors. Returns the
+    /// chain's tip.
     pub(crate) fn prepare(&mut self, end: BlockRef) -> Tip {
-        if self.prepared.0 == end {
-            return self.prepared.1;
+        if self.last_prepared.end == end {
+            return self.last_prepared.tip;
         }
-        let (mut depth, mut path) = self.last_path(end);
+
+        let (mut depth, mut path) = self.last_cached_path(end);
         for (id, depths) in self.descend(depth, end) {
+            // Move the cache out of the run, so that it can grow while the run's hashes are borrowed.
             let run = self.run_mut(id);
-            let mut paths = std::mem::take(&mut run.paths);
-            paths.reserve_exact(run.anchors(depths.end).saturating_sub(paths.len()));
+            let mut anchor_paths = std::mem::take(&mut run.anchor_paths);
+            let uncached_anchors = run
+                .anchor_count(depths.end)
+                .saturating_sub(anchor_paths.len());
+            anchor_paths.reserve_exact(uncached_anchors);
+
             for mut hashes in run.slices(depths) {
-                while let Some(to_anchor) =
-                    hashes.split_off(..(ANCHOR_BLOCKS - depth % ANCHOR_BLOCKS) as usize)
-                {
-                    (depth, path) = (depth + to_anchor.len() as u32, path.extend(to_anchor));
-                    paths.push(path);
+                while let Some(up_to_anchor) = hashes.split_off(..blocks_to_next_anchor(depth)) {
+                    depth += up_to_anchor.len() as u32;
+                    path = path.extend(up_to_anchor);
+                    anchor_paths.push(path);
                 }
-                (depth, path) = (depth + hashes.len() as u32, path.extend(hashes));
+
+                // The rest of this slice ends before the next anchor.
+                depth += hashes.len() as u32;
+                path = path.extend(hashes);
             }
-            run.paths = paths;
+            run.anchor_paths = anchor_paths;
         }
-        self.prepared = (
-            end,
-            Tip {
-                path,
-                depth: end.depth,
-                tags: self.address(end).tags(),
-            },
-        );
-        self.prepared.1
+
+        let tip = Tip {
+            path,
+            depth: end.depth,
+            tags: self.address(end).tags(),
+        };
+        self.last_prepared = PreparedChain { end, tip };
+        tip
     }
 }
 
-/// Hashes that continue a chain.
+/// A piece of a chain, in the form in which it is sent to a peer.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ChainChunk {
-    /// A chain that the receiver has.
+    /// The tip of a prefix that the peer already has.
     pub base: Tip,
-    /// The hashes after it, from one run.
+    /// The hashes that follow `base`. They all come from one run.
     pub hashes: Vec<BlockHash>,
 }
 
 impl ChainChunk {
-    /// Returns the encoded size.
+    /// Returns the encoded size: the base, a length prefix and the hashes.
     #[must_use]
     pub const fn bytes(&self) -> usize {
-        Tip::BYTES + 2 + 8 * self.hashes.len()
+        Tip::BYTES + size_of::<u16>() + size_of::<BlockHash>() * self.hashes.len()
     }
 }
 
@@ -408,50 +499,62 @@ pub struct MissingContent {
     pub is_complete: bool,
 }
 
-/// Chain content for peers: the hashes that a peer needs before it can apply a placement.
+/// Sending chains to peers. A placement carries only a tip, so a peer needs the chain's hashes (its *content*) before
+/// it can apply the placement.
 impl Chains {
-    /// Returns the last block of a chain that a peer has. `known` returns the depth up to which it has a run, or 0.
+    /// Returns the deepest block on the path to `end` that a peer already has.
+    ///
+    /// `peer_depth` returns the depth up to which the peer has a run, or 0 if it has none of the run.
     #[must_use]
-    pub fn last_known(&self, end: BlockRef, known: &dyn Fn(RunId) -> u32) -> BlockRef {
-        let mut shared = self.ascend(end).map(|at| BlockRef {
-            run: at.run,
-            depth: at.depth.min(known(at.run)),
-        });
-        shared
-            .find(|at| at.depth > self.start(at.run))
-            .unwrap_or(BlockRef::ROOT)
+    pub fn last_known(&self, end: BlockRef, peer_depth: &dyn Fn(RunId) -> u32) -> BlockRef {
+        for block in self.ascend(end) {
+            let depth = block.depth.min(peer_depth(block.run));
+            if depth > self.start(block.run) {
+                return BlockRef {
+                    run: block.run,
+                    depth,
+                };
+            }
+        }
+        BlockRef::ROOT
     }
 
-    /// Returns the content of a chain that a peer does not have: up to about `bytes_max`, but at least one chunk if any
-    /// is missing.
+    /// Returns the part of the chain up to `end` that a peer lacks, as one chunk per run. See [`Self::last_known`] for
+    /// `peer_depth`.
+    ///
+    /// The result is limited to `bytes_max`, except that the first chunk is always included to guarantee progress.
     #[must_use]
     pub fn missing(
         &self,
         end: BlockRef,
-        known: &dyn Fn(RunId) -> u32,
+        peer_depth: &dyn Fn(RunId) -> u32,
         bytes_max: usize,
     ) -> MissingContent {
-        let mut base = self.last_known(end, known);
-        let (mut chunks, mut left) = (Vec::new(), bytes_max);
+        let mut base = self.last_known(end, peer_depth);
+        let mut chunks = Vec::new();
+        let mut remaining_bytes = bytes_max;
+
         for (run, depths) in self.descend(base.depth, end) {
-            let last = BlockRef {
+            let chunk_end = BlockRef {
                 run,
                 depth: depths.end,
             };
             let chunk = ChainChunk {
                 base: self.tip(base),
-                hashes: self.since(base.depth, last),
+                hashes: self.since(base.depth, chunk_end),
             };
-            if chunk.bytes() > left && !chunks.is_empty() {
+            if chunk.bytes() > remaining_bytes && !chunks.is_empty() {
                 return MissingContent {
                     chunks,
                     is_complete: false,
                 };
             }
-            left = left.saturating_sub(chunk.bytes());
-            chunks.push((last, chunk));
-            base = last;
+
+            remaining_bytes = remaining_bytes.saturating_sub(chunk.bytes());
+            chunks.push((chunk_end, chunk));
+            base = chunk_end;
         }
+
         MissingContent {
             chunks,
             is_complete: true,
@@ -459,20 +562,44 @@ impl Chains {
     }
 }
 
-/// Work that is due.
+/// Pending compaction work.
 #[derive(Clone, Debug, Default)]
 struct Compaction {
-    /// Runs that have changed.
-    due: Vec<RunId>,
-    /// Runs with unused blocks, oldest first. An entry can be obsolete. It then shortens the wait of its run.
-    queue: VecDeque<RunId>,
-    /// Unused blocks of the runs in the queue.
-    unused: u64,
+    /// Runs that have changed since the last compaction.
+    changed_runs: Vec<RunId>,
+    /// Runs whose unused blocks wait for removal, oldest first. An entry may be stale, which at worst shortens that
+    /// run's grace period.
+    removal_queue: VecDeque<RunId>,
+    /// The total number of unused blocks in the queued runs.
+    unused_blocks: u64,
+    /// The configured upper bound for `unused_blocks`.
     unused_max: u64,
+    /// Whether to drain the whole queue, regardless of the allowance.
     is_flushing: bool,
 }
 
-/// The blocks of `from` were appended to `into`. The holders must move their coverage, then `from` is freed.
+impl Compaction {
+    /// Dequeues the oldest run if the removal queue exceeds its allowance or is being flushed. The allowance depends on
+    /// `total_blocks`, the size of the whole store.
+    fn next_run_to_trim(&mut self, total_blocks: u64) -> Option<RunId> {
+        if self.removal_queue.is_empty() {
+            self.is_flushing = false;
+            return None;
+        }
+
+        let allowance = (UNUSED_BLOCKS_MIN + total_blocks / BLOCKS_PER_UNUSED).min(self.unused_max);
+        let exceeds_allowance =
+            self.unused_blocks > allowance || self.removal_queue.len() as u64 > allowance;
+        if self.is_flushing || exceeds_allowance {
+            self.removal_queue.pop_front()
+        } else {
+            None
+        }
+    }
+}
+
+/// A run merge in progress: the blocks in `from` have been appended to `into`. To complete it, the caller moves each
+/// holder's coverage and then calls [`Chains::free`] on `from`.
 #[derive(Debug)]
 pub(crate) struct Merge {
     pub(crate) from: RunId,
@@ -480,18 +607,16 @@ pub(crate) struct Merge {
     pub(crate) holders: Vec<HolderSlot>,
 }
 
-/// Compaction: removing blocks that have no holder, and merging a run into the run that ends before it.
+/// Compaction keeps the store's memory bounded (I9). It runs whenever the replica's changes are taken, and has two
+/// jobs:
 ///
-/// Unused blocks wait in a short queue before they are removed. An op that is in transit, or that a peer pulls a moment
-/// later, therefore still finds its chain. The queue has a small share of all blocks, however many ops are retained.
-///
-/// Compaction runs when the changes are taken. The queue has room for 16,384 blocks plus 3 % of
-/// all, a million at most. A run that continues the end of its parent is merged into it only if
-/// both have few holders and the run has few branches.
-///
-/// Upholds I9.
+/// - **Garbage collection.** Blocks without a holder wait in a FIFO queue before they are removed. During this grace
+///   period, an op that is still in transit, or that a peer pulls a moment later, can find its chain. The queue holds
+///   16,384 blocks plus about 3 % of the store, up to a configured maximum, regardless of how many ops the logs retain.
+/// - **Path compression.** A run that starts exactly at its parent's end is merged into the parent, provided that both
+///   have few holders and the run has few children.
 impl Chains {
-    /// Sets an upper bound on the number of unused blocks that wait.
+    /// Limits the number of unused blocks that may wait for removal.
     pub(crate) const fn set_unused_max(&mut self, blocks: u64) {
         self.compaction.unused_max = blocks;
     }
@@ -501,105 +626,125 @@ impl Chains {
         self.compaction.is_flushing = true;
     }
 
-    fn examine_later(&mut self, id: RunId) {
-        if id != RunId::ROOT && !std::mem::replace(&mut self.run_mut(id).is_due, true) {
-            self.compaction.due.push(id);
+    /// Schedules a run for the next compaction, unless it is already scheduled.
+    fn schedule_compaction(&mut self, id: RunId) {
+        if id == RunId::ROOT {
+            return;
+        }
+        let run = self.run_mut(id);
+        if !run.needs_compaction {
+            run.needs_compaction = true;
+            self.compaction.changed_runs.push(id);
         }
     }
 
-    /// Compacts the runs that have changed, up to the next merge. The caller completes the merge and calls this again.
+    /// Compacts the store, and returns `None` once no work is left.
+    ///
+    /// Stops early when it merges two runs, because the store cannot update the holders itself. The caller must
+    /// complete the returned [`Merge`], and then call this method again.
     pub(crate) fn compact(&mut self, changes: &mut Vec<Change>) -> Option<Merge> {
         loop {
-            while let Some(id) = self.compaction.due.pop() {
-                // A run that was freed in the meantime is not due.
-                if !std::mem::take(&mut self.run_mut(id).is_due) {
+            while let Some(id) = self.compaction.changed_runs.pop() {
+                // The flag is already clear if the run was freed after it was scheduled.
+                if !std::mem::take(&mut self.run_mut(id).needs_compaction) {
                     continue;
                 }
                 if self.can_merge(id) {
-                    return Some(self.merge(id, changes));
+                    return Some(self.merge_into_parent(id, changes));
                 }
-                self.count_unused(id, changes);
+                self.queue_unused_blocks(id, changes);
             }
-            let Compaction {
-                queue,
-                unused,
-                unused_max,
-                is_flushing,
-                ..
-            } = &mut self.compaction;
-            let room = (UNUSED_BLOCKS_MIN + self.blocks / BLOCKS_PER_UNUSED).min(*unused_max);
-            *is_flushing &= !queue.is_empty();
-            if !*is_flushing && *unused <= room && queue.len() as u64 <= room {
-                return None;
-            }
-            let oldest = queue.pop_front()?;
+
+            // Trimming can make another run mergeable, so check the changed runs again afterwards.
+            let oldest = self.compaction.next_run_to_trim(self.blocks)?;
             self.set_unused(oldest, 0);
             self.trim(oldest, changes);
         }
     }
 
-    fn count_unused(&mut self, id: RunId, changes: &mut Vec<Change>) {
+    /// Recounts the blocks at the end of a run that have no holder, and queues the run if it has any. The blocks in a
+    /// pinned run always count as used.
+    fn queue_unused_blocks(&mut self, id: RunId, changes: &mut Vec<Change>) {
         let run = self.run_mut(id);
-        if std::mem::take(&mut run.has_lost) && run.covered() < run.end() {
+        let has_lost_user = std::mem::take(&mut run.has_lost_user);
+        if has_lost_user && run.covered_depth() < run.end() {
             changes.push(Change::Unused {
                 run: id,
-                after: run.covered(),
+                after: run.covered_depth(),
             });
         }
-        let unused = if run.pins > 0 {
+
+        let unused_blocks = if run.pins > 0 {
             0
         } else {
-            run.end() - run.covered()
+            run.end() - run.covered_depth()
         };
-        if unused > 0 && run.unused == 0 {
-            self.compaction.queue.push_back(id);
+        let is_queued = run.unused_blocks > 0;
+        if unused_blocks > 0 && !is_queued {
+            self.compaction.removal_queue.push_back(id);
         }
-        self.set_unused(id, unused);
+        self.set_unused(id, unused_blocks);
     }
 
+    /// Sets a run's unused block count, and adjusts the total.
     fn set_unused(&mut self, id: RunId, blocks: u32) {
-        let before = std::mem::replace(&mut self.run_mut(id).unused, blocks);
-        self.compaction.unused = self.compaction.unused + u64::from(blocks) - u64::from(before);
+        let previous = std::mem::replace(&mut self.run_mut(id).unused_blocks, blocks);
+        self.compaction.unused_blocks += u64::from(blocks);
+        self.compaction.unused_blocks -= u64::from(previous);
     }
 
-    /// Removes the blocks of a run that nothing needs, and those of its ancestors that only this run needed.
+    /// Removes the blocks in a run that no holder or child needs. If that frees the whole run, continues with its
+    /// parent.
     fn trim(&mut self, mut id: RunId, changes: &mut Vec<Change>) {
         loop {
             let run = self.run(id);
-            if run.pins > 0 || run.unused > 0 || needed(run) == run.end() {
+            let is_in_grace_period = run.unused_blocks > 0;
+            if run.pins > 0 || is_in_grace_period {
                 return;
             }
-            if needed(run) > run.start() {
-                return self.cut(id, needed(run), changes);
+
+            let needed_depth = run.needed_depth();
+            if needed_depth == run.end() {
+                return;
             }
+            if needed_depth > run.start() {
+                self.truncate(id, needed_depth, changes);
+                return;
+            }
+
             let parent = run.parent.run;
             self.free(id, changes);
             id = parent;
         }
     }
 
-    fn cut(&mut self, id: RunId, depth: u32, changes: &mut Vec<Change>) {
-        self.unlist(id, depth);
+    /// Shortens a run so that it ends at `depth`. At least one block must remain.
+    fn truncate(&mut self, id: RunId, depth: u32, changes: &mut Vec<Change>) {
+        debug_assert!(depth > self.start(id), "an empty run must be freed instead");
+        self.unindex(id, depth);
+
         let run = self.run_mut(id);
         run.hashes.truncate((depth - run.start()) as usize);
-        run.paths.truncate(run.anchors(depth));
-        run.paths.shrink_to(2 * run.paths.len());
+        run.anchor_paths.truncate(run.anchor_count(depth));
+        run.anchor_paths.shrink_to(2 * run.anchor_paths.len());
+
         changes.push(Change::Unused {
             run: id,
-            after: run.covered(),
+            after: run.covered_depth(),
         });
         changes.push(Change::Run {
             run: id,
             start: run.start(),
             hashes: run.hashes.clone(),
         });
-        self.examine_last_child(id);
+        self.schedule_deepest_child(id);
     }
 
-    /// Frees a run that has no users.
+    /// Removes a run from the tree, and recycles its ID. The run must have no holders or children.
     pub(crate) fn free(&mut self, id: RunId, changes: &mut Vec<Change>) {
-        self.unlist(id, self.start(id));
+        self.unindex(id, self.start(id));
         self.set_unused(id, 0);
+
         let Run {
             parent,
             holders,
@@ -611,91 +756,103 @@ impl Chains {
             0,
             "a freed run has no users"
         );
+
         self.run_mut(parent.run).children.remove(parent.depth, id);
-        self.free.push(id);
+        self.free_ids.push(id);
         changes.push(Change::RunFreed { run: id });
     }
 
-    /// Forgets the blocks of a run that are deeper than `after`.
-    fn unlist(&mut self, id: RunId, after: u32) {
+    /// Removes a run's blocks deeper than `after` from the directory and the block count, before they are dropped.
+    fn unindex(&mut self, id: RunId, after: u32) {
         let run = &self.runs[id.0 as usize];
-        self.directory.remove(id, run.listed(after));
+        self.directory.remove(id, run.indexed_blocks(after));
         self.blocks -= u64::from(run.end() - after);
-        self.prepared = (BlockRef::ROOT, Tip::ROOT);
+
+        // The memoized chain may end at one of the dropped blocks.
+        self.last_prepared = PreparedChain::ROOT;
     }
 
-    /// A run has a new end, at which another one may start.
-    fn examine_last_child(&mut self, id: RunId) {
+    /// Schedules a run's deepest child for compaction after the run's end has moved. If the child starts exactly at the
+    /// new end, the two may now be mergeable.
+    fn schedule_deepest_child(&mut self, id: RunId) {
         if let Some((_, child)) = self.run(id).children.deepest() {
-            self.examine_later(child);
+            self.schedule_compaction(child);
         }
     }
 
+    /// Returns whether a run can be appended to its parent, and is both in use and cheap to move.
     fn can_merge(&self, id: RunId) -> bool {
-        let (run, parent) = (self.run(id), self.run(self.parent(id).run));
-        let fits = run.start() == parent.end() && run.hashes.len() <= parent.room();
-        fits && run.pins == 0
+        let run = self.run(id);
+        let parent = self.run(run.parent.run);
+        let fits_in_parent =
+            run.start() == parent.end() && run.hashes.len() <= parent.spare_capacity();
+
+        fits_in_parent
+            && run.pins == 0
             && run.holders.len() > 0
             && run.holders.len() + run.children.len() <= MOVED_USERS_MAX
     }
 
-    fn merge(&mut self, from: RunId, changes: &mut Vec<Change>) -> Merge {
+    /// Appends the run `from` to its parent, and moves its cached path IDs and its children there. The returned
+    /// [`Merge`] lists the holders, which the caller still has to move.
+    fn merge_into_parent(&mut self, from: RunId, changes: &mut Vec<Change>) -> Merge {
         let run = self.run(from);
-        let (into, hashes) = (
-            run.parent.run,
-            self.since(
-                run.start(),
-                BlockRef {
-                    run: from,
-                    depth: run.end(),
-                },
-            ),
-        );
-        self.grow(into, &hashes, changes);
+        let into = run.parent.run;
+        let last_block = BlockRef {
+            run: from,
+            depth: run.end(),
+        };
+        let hashes = self.since(run.start(), last_block);
+
+        self.append(into, &hashes, changes);
         changes.push(Change::RunMerged {
             run: from,
             after: self.parent(from),
         });
-        self.run_mut(into).has_lost |= self.run(from).has_lost;
-        // If a run has path ids, all anchors before it have them, too.
-        let paths = std::mem::take(&mut self.run_mut(from).paths);
-        self.run_mut(into).paths.extend(paths);
-        for (depth, child) in std::mem::take(&mut self.run_mut(from).children).to_vec() {
+        self.run_mut(into).has_lost_user |= self.run(from).has_lost_user;
+
+        // Path IDs are cached from the root down. If `from` has any, the parent's list is complete, so appending them
+        // leaves no gap.
+        let anchor_paths = std::mem::take(&mut self.run_mut(from).anchor_paths);
+        self.run_mut(into).anchor_paths.extend(anchor_paths);
+
+        let children = std::mem::take(&mut self.run_mut(from).children);
+        for (depth, child) in children.to_vec() {
             self.run_mut(child).parent.run = into;
             self.run_mut(into).children.insert(depth, child);
         }
-        self.examine_last_child(into);
+        self.schedule_deepest_child(into);
+
+        let holders = self.run(from).holders.to_vec();
         Merge {
             from,
             into,
-            holders: self
-                .run(from)
-                .holders
-                .to_vec()
-                .into_iter()
-                .map(|(_, slot)| slot)
-                .collect(),
+            holders: holders.into_iter().map(|(_, slot)| slot).collect(),
         }
     }
 
-    /// Returns whether all counts are right and each block is needed or will be removed (I9). For tests and the
-    /// simulator.
+    /// Returns whether all counters are correct and no block has leaked: each one is either needed or scheduled for
+    /// removal (I9). Intended for tests and the simulator.
     pub(crate) fn is_consistent(&self) -> bool {
-        let sum = |of: fn(&Run) -> usize| self.runs.iter().map(of).sum::<usize>() as u64;
-        self.runs
-            .iter()
-            .all(|run| run.is_due || run.pins > 0 || run.unused > 0 || needed(run) == run.end())
-            && sum(|run| run.hashes.len()) == self.blocks
-            && sum(|run| run.unused as usize) == self.compaction.unused
-            && sum(|run| run.children.len()) == self.runs() as u64
-            && sum(|run| run.listed(run.start()).count()) == self.directory.len() as u64
+        let has_no_leaks = self.runs.iter().all(|run| {
+            run.needs_compaction
+                || run.pins > 0
+                || run.unused_blocks > 0
+                || run.needed_depth() == run.end()
+        });
+        let total = |count: fn(&Run) -> usize| self.runs.iter().map(count).sum::<usize>() as u64;
+
+        has_no_leaks
+            && total(|run| run.hashes.len()) == self.blocks
+            && total(|run| run.unused_blocks as usize) == self.compaction.unused_blocks
+            && total(|run| run.children.len()) == self.runs() as u64
+            && total(|run| run.indexed_blocks(run.start()).count()) == self.directory.len() as u64
     }
 }
 
-/// Returns the depth of the last block that a holder or another run needs.
-fn needed(run: &Run) -> u32 {
-    run.covered()
-        .max(run.children.deepest().map_or(0, |(depth, _)| depth))
+/// Returns the distance from `depth` to the next deeper anchor.
+const fn blocks_to_next_anchor(depth: u32) -> usize {
+    (ANCHOR_BLOCKS - depth % ANCHOR_BLOCKS) as usize
 }
 
 #[cfg(test)]

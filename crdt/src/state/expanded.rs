@@ -1,4 +1,8 @@
-//! The content of a replica, block by block, for comparison in tests and in the simulator.
+//! An uncompressed copy of a replica's state that lists every block individually.
+//!
+//! Equal replicas can differ in their internal representation, so tests and the simulator compare this form instead.
+//! *Placed* coverage is inferred from routed requests, while a *feed* holds the blocks reported by an engine's KV
+//! events. A *holder* is one of a worker's caches.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -16,7 +20,7 @@ use crate::id::WorkerId;
 use crate::lane::{LaneId, Layout};
 use crate::timestamp::{Timestamp, Watermark};
 
-/// Timestamp and depth of blocks, by path.
+/// Maps each block's path ID to its timestamp and depth.
 pub type Blocks = BTreeMap<PathId, (Timestamp, u32)>;
 
 /// The whole content of a replica, block by block.
@@ -26,7 +30,7 @@ pub struct Expanded {
     pub records: BTreeMap<WorkerId, WorkerRecord>,
     /// Removals at or below this timestamp are no longer stored.
     pub tombstone_watermark: Timestamp,
-    /// Watermark and covered blocks of every holder that has either.
+    /// The eviction watermark and placed blocks of every holder that has either.
     pub coverage: BTreeMap<HolderKey, (Watermark, Blocks)>,
     /// State of every feed.
     pub feeds: BTreeMap<WorkerId, ExpandedFeed>,
@@ -39,16 +43,16 @@ pub struct ExpandedFeed {
     pub key: StoredKey,
     /// Whether the last applied op was the last of its batch.
     pub is_last: bool,
-    /// Whether it has all blocks of the cache.
+    /// Whether the feed contains every block in the engine's cache.
     pub is_complete: bool,
-    /// The lanes of the worker; `None` if it has one cache.
+    /// The worker's lanes, or `None` if it has a single cache.
     pub layout: Option<Arc<Layout>>,
-    /// Blocks of each holder that has any.
+    /// The blocks in each non-empty lane.
     pub lanes: BTreeMap<LaneKey, BTreeSet<BlockHash>>,
 }
 
 impl FeedState {
-    /// Returns the state, block by block. Costs O(blocks); for tests and the simulator.
+    /// Lists every block in the feed. Costs O(blocks).
     #[must_use]
     pub fn expand(&self, chains: &Chains) -> ExpandedFeed {
         let lanes = self
@@ -66,51 +70,55 @@ impl FeedState {
 }
 
 impl Placed {
-    /// Returns timestamp and depth of every covered block, by path. Costs O(blocks); for tests and the simulator.
+    /// Lists every covered block with its timestamp and depth. Costs O(blocks).
     #[must_use]
     pub fn expand(&self, chains: &Chains) -> Blocks {
-        let mut all = BTreeMap::new();
+        let mut blocks = BTreeMap::new();
         for segment in self.segments(None) {
-            let base = chains.ancestor(segment.end, segment.start - 1);
-            let mut path = chains.tip(base).path;
-            for (depth, block) in (segment.start..).zip(chains.since(base.depth, segment.end)) {
-                path = path.child(block);
-                all.insert(path, (segment.timestamp, depth));
+            let parent = chains.ancestor(segment.end, segment.start - 1);
+            let hashes = chains.since(parent.depth, segment.end);
+
+            let mut path = chains.tip(parent).path;
+            for (depth, hash) in (segment.start..).zip(hashes) {
+                path = path.child(hash);
+                blocks.insert(path, (segment.timestamp, depth));
             }
         }
-        all
+        blocks
     }
 }
 
 impl Replica {
-    /// Returns the whole content, block by block. Costs O(blocks).
+    /// Returns an uncompressed copy of the entire state. Costs O(blocks).
     #[must_use]
     pub fn expand(&self) -> Expanded {
-        let is_used =
-            |watermark: Watermark, blocks: u32| blocks > 0 || watermark > Watermark::LOWEST;
-        let coverage = self
-            .holders()
-            .filter(|(_, _, placed)| is_used(placed.watermark(), placed.blocks()))
-            .map(|(worker, keyspace, placed)| {
+        let mut coverage = BTreeMap::new();
+        for (worker, keyspace, placed) in self.holders() {
+            // A holder with neither blocks nor a watermark is equivalent to one that does not exist.
+            if placed.blocks() > 0 || placed.watermark() > Watermark::LOWEST {
                 let key = HolderKey {
                     worker: worker.clone(),
                     keyspace: Arc::clone(keyspace),
                     lane: LaneId::PLAIN,
                 };
-                (key, (placed.watermark(), placed.expand(self.chains())))
-            })
+                coverage.insert(key, (placed.watermark(), placed.expand(self.chains())));
+            }
+        }
+
+        let records = self
+            .entries(None)
+            .map(|(id, worker)| (id.clone(), worker.record.clone()))
             .collect();
+        let feeds = self
+            .feeds()
+            .map(|(id, feed)| (id.clone(), feed.expand(self.chains())))
+            .collect();
+
         Expanded {
-            records: self
-                .entries(None)
-                .map(|(id, worker)| (id.clone(), worker.record.clone()))
-                .collect(),
+            records,
             tombstone_watermark: self.tombstone_watermark(),
             coverage,
-            feeds: self
-                .feeds()
-                .map(|(worker, state)| (worker.clone(), state.expand(self.chains())))
-                .collect(),
+            feeds,
         }
     }
 }

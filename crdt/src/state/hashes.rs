@@ -1,7 +1,8 @@
-//! [`Hashes`]: the block hashes of a run, shared by the replica and both copies of the read index.
+//! [`Hashes`]: a copy-on-write list of block hashes, which the replica shares with the router's read index.
 //!
-//! The hashes are stored in immutable pages. A longer or shorter version shares all pages but the last one, so a change
-//! copies at most one page. Pages have one size, so their memory is reused exactly.
+//! The hashes are stored in immutable, reference-counted pages. Extending or truncating the list copies at most one
+//! page, and shares the others with the previous version. All full pages have the same size, so the allocator can reuse
+//! their memory without fragmentation.
 
 use std::ops::{Index, Range};
 use std::sync::Arc;
@@ -10,40 +11,42 @@ use zerocopy::IntoBytes;
 
 use crate::hash::BlockHash;
 
-/// Hashes in a page. With its two reference counts, a page has 2 KiB.
-const PAGE: usize = 254;
+/// The number of hashes in a full page. Together with the two `Arc` reference counts, they take exactly 2 KiB.
+const PAGE_LEN: usize = 254;
 
 type Page = Arc<[BlockHash]>;
 
-/// A list of block hashes. A clone shares them.
+/// A list of block hashes that is cheap to clone.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Hashes {
-    /// The pages before the last one. All are full.
-    full: Option<Arc<[Page]>>,
-    last: Option<Page>,
+    /// All pages except the last one. Each of them is full.
+    full_pages: Option<Arc<[Page]>>,
+    last_page: Option<Page>,
 }
 
 impl Hashes {
     #[inline]
-    fn full(&self) -> &[Page] {
-        self.full.as_deref().unwrap_or_default()
+    fn full_pages(&self) -> &[Page] {
+        self.full_pages.as_deref().unwrap_or_default()
     }
 
     #[inline]
-    fn last(&self) -> &[BlockHash] {
-        self.last.as_deref().unwrap_or_default()
+    fn last_page(&self) -> &[BlockHash] {
+        self.last_page.as_deref().unwrap_or_default()
     }
 
     #[inline]
-    fn page(&self, nth: usize) -> &[BlockHash] {
-        self.full().get(nth).map_or(self.last(), |page| page)
+    fn page(&self, index: usize) -> &[BlockHash] {
+        self.full_pages()
+            .get(index)
+            .map_or(self.last_page(), |page| page)
     }
 
     /// Returns the number of hashes.
     #[inline]
     #[must_use]
     pub fn len(&self) -> usize {
-        self.full().len() * PAGE + self.last().len()
+        self.full_pages().len() * PAGE_LEN + self.last_page().len()
     }
 
     /// Returns whether there are no hashes.
@@ -54,73 +57,84 @@ impl Hashes {
 
     /// Returns the hashes in a range, one slice for each page.
     pub fn slices(&self, range: Range<usize>) -> impl Iterator<Item = &[BlockHash]> {
-        let mut from = range.start;
+        let mut position = range.start;
         std::iter::from_fn(move || {
-            let count = (range.end - from).min(PAGE - from % PAGE);
-            let slice = (count > 0).then(|| &self.page(from / PAGE)[from % PAGE..][..count]);
-            from += count;
-            slice
+            let offset = position % PAGE_LEN;
+            let count = (range.end - position).min(PAGE_LEN - offset);
+            if count == 0 {
+                return None;
+            }
+
+            let page = self.page(position / PAGE_LEN);
+            position += count;
+            Some(&page[offset..][..count])
         })
     }
 
-    /// Returns the same slices from the last to the first, each with the position of its first hash.
+    /// Like [`Self::slices`], but starts with the last slice, and also yields the index of each slice's first hash.
     pub(crate) fn slices_backwards(
         &self,
         range: Range<usize>,
     ) -> impl Iterator<Item = (usize, &[BlockHash])> {
         let mut end = range.end;
         std::iter::from_fn(move || {
-            let last = end.checked_sub(1).filter(|last| *last >= range.start)?;
-            end = range.start.max(last - last % PAGE);
-            Some((end, &self.page(last / PAGE)[end % PAGE..=last % PAGE]))
+            if end <= range.start {
+                return None;
+            }
+
+            let last = end - 1;
+            let page_start = last - last % PAGE_LEN;
+            let first = range.start.max(page_start);
+            end = first;
+            Some((
+                first,
+                &self.page(last / PAGE_LEN)[first % PAGE_LEN..=last % PAGE_LEN],
+            ))
         })
     }
 
-    /// Returns the number of hashes from position `from` on that equal the start of `other`.
-    pub(super) fn common(&self, from: usize, other: &[BlockHash]) -> usize {
-        let mut same = 0;
-        for slice in self.slices(from..self.len().min(from + other.len())) {
-            let other = &other[same..][..slice.len()];
-            // Most pages are equal. Bytes are compared with the widest instructions of the processor.
-            if slice.as_bytes() != other.as_bytes() {
-                return same
-                    + slice
-                        .iter()
-                        .zip(other)
-                        .take_while(|(one, other)| one == other)
-                        .count();
+    /// Returns the length of the common prefix of `self[from..]` and `other`.
+    pub(super) fn common_prefix_len(&self, from: usize, other: &[BlockHash]) -> usize {
+        let mut matched = 0;
+        for ours in self.slices(from..self.len().min(from + other.len())) {
+            let theirs = &other[matched..][..ours.len()];
+
+            // Most pages match entirely. Comparing them as bytes uses the CPU's widest vector instructions.
+            if ours.as_bytes() != theirs.as_bytes() {
+                let pairs = ours.iter().zip(theirs);
+                return matched + pairs.take_while(|(left, right)| left == right).count();
             }
-            same += slice.len();
+            matched += ours.len();
         }
-        same
+        matched
     }
 
-    /// Appends hashes.
+    /// Appends `hashes`, filling up the last page before adding new pages.
     pub fn extend(&mut self, hashes: &[BlockHash]) {
-        let (head, rest) = hashes.split_at(hashes.len().min(PAGE - self.last().len()));
-        let filled = joined(self.last(), head);
-        let mut pages = rest.chunks(PAGE).map(Page::from);
-        let Some(last) = pages.next_back() else {
-            self.last = Some(filled);
+        let spare = PAGE_LEN - self.last_page().len();
+        let (head, overflow) = hashes.split_at(hashes.len().min(spare));
+        let extended_page = concat_page(self.last_page(), head);
+
+        let mut new_pages = overflow.chunks(PAGE_LEN).map(Page::from);
+        let Some(new_last) = new_pages.next_back() else {
+            self.last_page = Some(extended_page);
             return;
         };
-        self.full = Some(
-            self.full()
-                .iter()
-                .cloned()
-                .chain([filled])
-                .chain(pages)
-                .collect(),
-        );
-        self.last = Some(last);
+
+        let old_pages = self.full_pages().iter().cloned();
+        self.full_pages = Some(old_pages.chain([extended_page]).chain(new_pages).collect());
+        self.last_page = Some(new_last);
     }
 
-    /// Keeps the first `len` hashes, at least one.
+    /// Keeps only the first `len` hashes. `len` must be at least 1.
     pub(super) fn truncate(&mut self, len: usize) {
-        let full = (len - 1) / PAGE;
-        self.last = Some(Page::from(&self.page(full)[..len - full * PAGE]));
-        if full < self.full().len() {
-            self.full = (full > 0).then(|| Arc::from(&self.full()[..full]));
+        debug_assert!((1..=self.len()).contains(&len));
+
+        let full_count = (len - 1) / PAGE_LEN;
+        let last_len = len - full_count * PAGE_LEN;
+        self.last_page = Some(Page::from(&self.page(full_count)[..last_len]));
+        if full_count < self.full_pages().len() {
+            self.full_pages = (full_count > 0).then(|| Arc::from(&self.full_pages()[..full_count]));
         }
     }
 }
@@ -129,14 +143,14 @@ impl Index<usize> for Hashes {
     type Output = BlockHash;
 
     #[inline]
-    fn index(&self, nth: usize) -> &BlockHash {
-        &self.page(nth / PAGE)[nth % PAGE]
+    fn index(&self, index: usize) -> &BlockHash {
+        &self.page(index / PAGE_LEN)[index % PAGE_LEN]
     }
 }
 
-/// Returns a page with both lists. Copying them into a page of zeros needs one allocation, and is faster than chaining
-/// them.
-fn joined(first: &[BlockHash], second: &[BlockHash]) -> Page {
+/// Concatenates two slices into a new page. Copying them into a zeroed page takes one allocation, and is faster than
+/// collecting chained iterators.
+fn concat_page(first: &[BlockHash], second: &[BlockHash]) -> Page {
     if first.is_empty() {
         return second.into();
     }

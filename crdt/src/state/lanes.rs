@@ -1,44 +1,46 @@
-//! [`Lanes`]: the holders of one worker, by keyspace and lane.
+//! [`Lanes`]: a small sorted map with one entry for each of a worker's caches (its *holders*).
 //!
-//! Most workers have one holder. A list finds it with fewer cache misses than a tree, and without a copy of its key.
+//! Most workers have a single holder. A linear search finds it with fewer CPU cache misses than a tree would, and
+//! without cloning the key.
 
 use std::sync::Arc;
 
 use crate::keyspace::Keyspace;
 use crate::lane::LaneId;
 
-/// A holder within one worker.
+/// Identifies a holder within one worker.
 pub type LaneKey = (Arc<Keyspace>, LaneId);
 
-/// A value for each holder of a worker, in canonical order.
+/// One value per holder, sorted by keyspace and lane.
 #[derive(Clone, Debug)]
 pub(crate) struct Lanes<T>(Vec<(LaneKey, T)>);
 
 impl<T> Lanes<T> {
     fn position(&self, keyspace: &Arc<Keyspace>, lane: LaneId) -> Option<usize> {
-        self.0
-            .iter()
-            .position(|(key, _)| key.1 == lane && key.0 == *keyspace)
+        self.0.iter().position(|((entry_keyspace, entry_lane), _)| {
+            *entry_lane == lane && entry_keyspace == keyspace
+        })
     }
 
     pub(crate) fn get(&self, keyspace: &Arc<Keyspace>, lane: LaneId) -> Option<&T> {
-        self.position(keyspace, lane).map(|nth| &self.0[nth].1)
+        self.position(keyspace, lane).map(|index| &self.0[index].1)
     }
 
     pub(crate) fn get_mut(&mut self, keyspace: &Arc<Keyspace>, lane: LaneId) -> Option<&mut T> {
-        self.position(keyspace, lane).map(|nth| &mut self.0[nth].1)
+        self.position(keyspace, lane)
+            .map(|index| &mut self.0[index].1)
     }
 
-    /// Adds the value of a new holder.
+    /// Inserts the value for a holder that is not in the map yet.
     pub(crate) fn insert(&mut self, key: LaneKey, value: T) -> &mut T {
-        let nth = self.0.partition_point(|(other, _)| *other < key);
+        let index = self.0.partition_point(|(other, _)| *other < key);
         self.0.reserve_exact(1);
-        &mut self.0.insert_mut(nth, (key, value)).1
+        &mut self.0.insert_mut(index, (key, value)).1
     }
 
     pub(crate) fn remove(&mut self, keyspace: &Arc<Keyspace>, lane: LaneId) -> Option<T> {
         self.position(keyspace, lane)
-            .map(|nth| self.0.remove(nth).1)
+            .map(|index| self.0.remove(index).1)
     }
 
     /// Removes and returns all entries.

@@ -1,4 +1,15 @@
-//! The replicated state. `replica` is the entry point; the other modules are its parts, from the chain store up.
+//! The replicated state. Start at [`replica`], which contains the other parts:
+//!
+//! ```text
+//! Replica
+//! ├── Worker (one per worker)
+//! │   ├── WorkerRecord   incarnation, capacity and labels
+//! │   ├── Placed         coverage inferred from requests (one per keyspace)
+//! │   └── FeedState      coverage reported by KV events (one StoredSet per lane)
+//! ├── Tombstones         removed workers
+//! └── Shared             root digest, counters and pending changes
+//!     └── Chains         the prefix tree of block hashes that all coverage refers to
+//! ```
 
 pub(crate) mod address;
 pub(crate) mod ages;

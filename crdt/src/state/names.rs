@@ -1,24 +1,24 @@
-//! Canonical bytes and hashes of workers, keyspaces and holders. Digests and repair use them.
+//! Canonical encodings and hashes that identify workers and their caches (*holders*) in digests and repair messages.
 //!
-//! The bytes are part of the digest format, so a change is a new wire version.
+//! Peers compare the resulting hashes, so any change to these encodings requires a new wire version.
 
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::lanes::LaneKey;
 use crate::id::WorkerId;
 
-/// Appends a text with its length.
+/// Appends a length-prefixed string.
 pub(crate) fn push_text(bytes: &mut Vec<u8>, text: &str) {
     bytes.extend_from_slice(&(text.len() as u32).to_be_bytes());
     bytes.extend_from_slice(text.as_bytes());
 }
 
-/// Bytes that most canonical texts need. Digests are computed often, so one allocation must suffice.
-const USUAL_BYTES: usize = 256;
+/// A buffer size that fits most encodings. Digests are computed often, so reallocation is worth avoiding.
+const INITIAL_BUFFER_BYTES: usize = 256;
 
-/// Returns the canonical bytes of a worker id.
+/// Returns the canonical bytes of a worker ID.
 pub(crate) fn worker_bytes(worker: &WorkerId) -> Vec<u8> {
-    let mut bytes = Vec::with_capacity(USUAL_BYTES);
+    let mut bytes = Vec::with_capacity(INITIAL_BUFFER_BYTES);
     bytes.extend_from_slice(b"worker\0");
     push_text(&mut bytes, worker.name());
     bytes.extend_from_slice(&worker.rank().to_be_bytes());
@@ -37,7 +37,7 @@ fn push_lane(bytes: &mut Vec<u8>, (keyspace, lane): &LaneKey) {
 
 /// Returns the hash of a keyspace and lane.
 pub(crate) fn lane_hash(key: &LaneKey) -> u64 {
-    let mut bytes = Vec::with_capacity(USUAL_BYTES);
+    let mut bytes = Vec::with_capacity(INITIAL_BUFFER_BYTES);
     push_lane(&mut bytes, key);
     xxh3_64(&bytes)
 }

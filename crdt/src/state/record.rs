@@ -1,8 +1,8 @@
 //! Worker records: the replicated data that applies to a whole worker.
 //!
-//! A record belongs to one incarnation. A higher incarnation replaces capacity and metadata (P1).
-//!
-//! Upholds I4 and I5 for incarnations.
+//! A record belongs to one *incarnation*, or lifetime, of the worker's cache. In a merge, the higher incarnation wins
+//! and brings its own capacity and labels (P1). So the incarnation never decreases (I4), and data from an earlier one
+//! never returns (I5). Within an incarnation, the smallest capacity and the latest labels win.
 
 use std::cmp::Ordering;
 use std::sync::Arc;
@@ -10,14 +10,14 @@ use std::sync::Arc;
 use super::names::{push_text, worker_bytes};
 use crate::digest::Digest;
 use crate::id::{Incarnation, WorkerId};
-use crate::lattice::{Lattice, Merged, raise};
+use crate::lattice::{Lattice, Merged, merge_max};
 use crate::mutant;
 use crate::timestamp::Timestamp;
 
-/// The labels of a worker. Within an incarnation, the last timestamp wins.
+/// A worker's labels. Within an incarnation, they form a last-writer-wins register.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct WorkerMeta {
-    /// Time of the update that set it.
+    /// When the labels were set.
     pub timestamp: Timestamp,
     /// Labels in the form `key=value`.
     pub labels: Vec<Arc<str>>,
@@ -26,14 +26,14 @@ pub struct WorkerMeta {
 /// Replicated data about a whole worker.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct WorkerRecord {
-    /// Lifetime of its cache. [`Incarnation::is_removed`]: the record is a tombstone.
+    /// The current lifetime of the worker's cache. If [`Incarnation::is_removed`] is true, the record is a tombstone.
     pub incarnation: Incarnation,
     /// Capacity in tokens: the smallest value published in this incarnation; `None` while it is unknown.
     pub capacity_tokens: Option<u64>,
     /// Labels; `None` until an update sets them.
     pub meta: Option<WorkerMeta>,
-    /// Latest removal of the worker, in any incarnation; `None`: never removed, or below the watermark of the
-    /// tombstones.
+    /// When the worker was last removed, in any incarnation. `None` if it never was, or if that removal has been
+    /// garbage-collected.
     pub removed_at: Option<Timestamp>,
 }
 
@@ -49,19 +49,22 @@ impl WorkerRecord {
         }
     }
 
-    /// Returns the digest of the canonical content.
+    /// Hashes the worker's ID and all fields of the record, using an encoding that is the same on every replica.
     #[must_use]
     pub fn digest(&self, worker: &WorkerId) -> Digest {
         let mut bytes = worker_bytes(worker);
         bytes.extend_from_slice(&self.incarnation.counter.to_be_bytes());
         push_text(&mut bytes, self.incarnation.boot_id.as_str());
-        bytes.push(
-            u8::from(self.capacity_tokens.is_some()) | u8::from(self.removed_at.is_some()) << 1,
-        );
+
+        // The flags keep the encoding of the optional fields unambiguous.
+        let presence_flags =
+            u8::from(self.capacity_tokens.is_some()) | u8::from(self.removed_at.is_some()) << 1;
+        bytes.push(presence_flags);
         bytes.extend_from_slice(&self.capacity_tokens.unwrap_or(0).to_be_bytes());
         if let Some(removed_at) = self.removed_at {
             bytes.extend_from_slice(&removed_at.to_bytes());
         }
+
         if let Some(meta) = &self.meta {
             bytes.extend_from_slice(&meta.timestamp.to_bytes());
             for label in &meta.labels {
@@ -71,6 +74,8 @@ impl WorkerRecord {
         Digest::of(&bytes)
     }
 
+    /// Merges the incarnation and the fields that belong to it. `removed_at` outlives incarnations, so it is merged
+    /// separately.
     fn merge_incarnation(&mut self, other: &Self) -> Merged {
         match other.incarnation.cmp(&self.incarnation) {
             Ordering::Less => Merged::Unchanged,
@@ -83,19 +88,20 @@ impl WorkerRecord {
             }
             Ordering::Equal => self
                 .merge_capacity(other)
-                .or(raise(&mut self.meta, &other.meta)),
+                .or(merge_max(&mut self.meta, &other.meta)),
         }
     }
 
+    /// Keeps the smaller of two capacities. A known capacity always replaces an unknown one.
     fn merge_capacity(&mut self, other: &Self) -> Merged {
-        let replaces = match (self.capacity_tokens, other.capacity_tokens) {
+        let should_replace = match (self.capacity_tokens, other.capacity_tokens) {
             (None, Some(_)) => true,
-            (Some(mine), Some(theirs)) => {
-                theirs < mine || (theirs > mine && mutant::is_active("capacity-grows"))
+            (Some(ours), Some(theirs)) => {
+                theirs < ours || (theirs > ours && mutant::is_active("capacity-grows"))
             }
             (_, None) => false,
         };
-        if !replaces {
+        if !should_replace {
             return Merged::Unchanged;
         }
         self.capacity_tokens = other.capacity_tokens;
@@ -106,7 +112,7 @@ impl WorkerRecord {
 impl Lattice for WorkerRecord {
     fn merge(&mut self, other: &Self) -> Merged {
         self.merge_incarnation(other)
-            .or(raise(&mut self.removed_at, &other.removed_at))
+            .or(merge_max(&mut self.removed_at, &other.removed_at))
     }
 }
 

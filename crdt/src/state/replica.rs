@@ -1,15 +1,25 @@
-//! The replicated state of one gateway, and the only code that changes it.
+//! [`Replica`]: one gateway's copy of the replicated state, and the entry point for every update.
 //!
-//! Input: ops and repair replies. Output: [`Change`]s. Merging is total: data of an older incarnation has no effect, a
-//! newer incarnation is adopted at once. The root digest is updated with every change.
+//! A replica consumes ops and repair replies, and emits [`Change`]s for the router's read index. For each worker, it
+//! keeps a record and two kinds of *coverage*, which say what the worker's caches (its *holders*) contain:
 //!
-//! Upholds I1 to I5.
+//! - *Placed* coverage is an LRU model. Each routed request *touches* its prompt's chain of blocks, and blocks at or
+//!   below a rising *watermark* are evicted.
+//! - *Stored* coverage mirrors the engine's KV events, which arrive as a strictly ordered *feed* of ops.
+//!
+//! All coverage belongs to one *incarnation*, or lifetime, of the worker's cache. Updates for an older incarnation are
+//! ignored. A newer incarnation is adopted immediately, and discards the old coverage. A removed worker leaves a
+//! *tombstone* record, so that late ops cannot bring it back.
+//!
+//! Replicas that have applied the same ops have the same state and digest (I1). Placed coverage consists of the most
+//! recent blocks that fit (I2) and is prefix-closed (I3). State only moves forward (I4), and removed coverage never
+//! returns (I5).
 
 use std::ops::Bound;
 use std::sync::Arc;
 
 use super::address::{BlockRef, Tip};
-use super::chain::{ChainChunk, Chains, TooDeep};
+use super::chain::{ChainChunk, Chains, Merge, TooDeep};
 use super::feed::FeedState;
 use super::names::holder_hash;
 use super::placed::Placed;
@@ -32,42 +42,35 @@ use crate::op::{Op, Touch};
 use crate::table::SortedTable;
 use crate::timestamp::{Timestamp, Watermark};
 
-/// Reason why an op cannot be applied now. The replica is unchanged.
+/// The reason why an op cannot be applied yet. The replica is unchanged.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ApplyError {
-    /// The chain of the op is not stored. Request its content, then apply the op again.
+    /// The op's chain is not stored. Request its block hashes from a peer, then apply the op again.
     Unresolved(Tip),
 }
 
 /// The replicated state of one gateway.
 #[derive(Clone, Debug, Default)]
 pub struct Replica {
-    /// Present workers and tombstones.
+    /// All workers, including tombstones.
     pub(super) workers: SortedTable<WorkerId, Box<Worker>>,
     tombstones: Tombstones,
-    over_bound: u64,
+    /// The number of updates that were rejected because of a size limit.
+    rejected_updates: u64,
     pub(super) shared: Shared,
 }
 
 impl Replica {
-    /// Applies one op.
+    /// Applies one op from a gateway's log. Ops may arrive in any order, and more than once.
     ///
     /// # Errors
-    /// [`ApplyError::Unresolved`] if the chain of the op is not stored.
+    /// [`ApplyError::Unresolved`] if the op refers to a chain that is not stored.
     pub fn apply(&mut self, op: &Op) -> Result<Merged, ApplyError> {
-        Ok(match op {
+        let merged = match op {
             Op::Touch(touch) => match self.shared.chains.resolve(touch.tip) {
-                Some(end) => self.touch(touch, end),
-                // An op of an older incarnation has no effect (R1), so its chain is not needed.
-                None if self.is_replaced(&touch.worker, &touch.incarnation) => Merged::Unchanged,
-                // The chain was evicted, so peers may not have it either.
-                None if self
-                    .workers
-                    .get(&touch.worker)
-                    .is_some_and(|worker| worker.is_below_watermark(touch)) =>
-                {
-                    Merged::Unchanged
-                }
+                Some(end) => self.apply_touch(touch, end),
+                // Peers may have discarded this chain too, so do not wait for it.
+                None if self.is_obsolete(touch) => Merged::Unchanged,
                 None => return Err(ApplyError::Unresolved(touch.tip)),
             },
             Op::Watermark(raise) => self.raise_watermark(
@@ -85,26 +88,45 @@ impl Replica {
                 };
                 self.merge_record(&update.worker, &record)
             }
+        };
+        Ok(merged)
+    }
+
+    /// Returns whether a touch can have no effect, regardless of its chain: either it is for an older incarnation (R1),
+    /// or it is older than the eviction watermark.
+    fn is_obsolete(&self, touch: &Touch) -> bool {
+        self.workers.get(&touch.worker).is_some_and(|worker| {
+            worker.supersedes(&touch.incarnation) || worker.is_below_watermark(touch)
         })
     }
 
-    /// Applies a placement of a log, and reports it if it has an effect.
-    fn touch(&mut self, touch: &Touch, end: BlockRef) -> Merged {
-        let act = |placed: &mut Placed, shared: &mut Shared| {
-            let held = placed.held(&shared.chains, end);
-            let merged = placed.touch(shared, end, touch.timestamp);
-            if merged == Merged::Changed {
-                let chains = &shared.chains;
-                let part = |at: BlockRef| (chains.start(at.run)..at.depth, chains.share(at.run));
-                let touched = Touched::new(touch, chains.ascend(end).map(part), held);
-                shared.changes.push(Change::Touched(Box::new(touched)));
-            }
-            merged
-        };
-        self.change_placed(&touch.worker, &touch.keyspace, &touch.incarnation, act)
+    /// Applies a touch whose chain ends at the block `end`. If the coverage changes, also emits [`Change::Touched`] for
+    /// traffic statistics.
+    fn apply_touch(&mut self, touch: &Touch, end: BlockRef) -> Merged {
+        self.update_placed(
+            &touch.worker,
+            &touch.keyspace,
+            &touch.incarnation,
+            |placed, shared| {
+                let held_blocks = placed.covered_prefix_len(&shared.chains, end);
+                let merged = placed.touch(shared, end, touch.timestamp);
+
+                if merged == Merged::Changed {
+                    let chains = &shared.chains;
+                    let runs = chains.ascend(end).map(|last_block| {
+                        let depths = chains.start(last_block.run)..last_block.depth;
+                        (depths, chains.shared_hashes(last_block.run))
+                    });
+                    let touched = Touched::new(touch, runs, held_blocks);
+                    shared.changes.push(Change::Touched(Box::new(touched)));
+                }
+                merged
+            },
+        )
     }
 
-    /// Raises all blocks of a stored chain to `timestamp` in a worker's coverage.
+    /// Records that a worker used the chain up to `end` at `timestamp`. Unlike a [`Touch`] op, this does not count
+    /// towards traffic statistics.
     pub fn place(
         &mut self,
         worker: &WorkerId,
@@ -113,12 +135,12 @@ impl Replica {
         end: BlockRef,
         timestamp: Timestamp,
     ) -> Merged {
-        self.change_placed(worker, keyspace, incarnation, |placed, shared| {
+        self.update_placed(worker, keyspace, incarnation, |placed, shared| {
             placed.touch(shared, end, timestamp)
         })
     }
 
-    /// Raises the watermark of a holder.
+    /// Raises a worker's watermark in one keyspace, which evicts all placed blocks at or below it.
     pub fn raise_watermark(
         &mut self,
         worker: &WorkerId,
@@ -126,51 +148,61 @@ impl Replica {
         incarnation: &Incarnation,
         watermark: Watermark,
     ) -> Merged {
-        self.change_placed(worker, keyspace, incarnation, |placed, shared| {
+        self.update_placed(worker, keyspace, incarnation, |placed, shared| {
             placed.raise_watermark(shared, watermark)
         })
     }
 
-    fn change_placed(
+    /// Runs `update` on a worker's placed coverage in one keyspace, after adopting `incarnation` if it is new.
+    ///
+    /// The update is skipped if the incarnation is outdated or marks a removal, or if a size limit would be exceeded.
+    fn update_placed(
         &mut self,
         id: &WorkerId,
         keyspace: &Arc<Keyspace>,
         incarnation: &Incarnation,
-        act: impl FnOnce(&mut Placed, &mut Shared) -> Merged,
+        update: impl FnOnce(&mut Placed, &mut Shared) -> Merged,
     ) -> Merged {
-        let (worker, adopted) = match self.workers.get_mut(id) {
-            _ if incarnation.is_removed() => return Merged::Unchanged,
-            Some(worker) if worker.record.incarnation == *incarnation => {
-                (worker, Merged::Unchanged)
-            }
-            Some(worker) if worker.has_replaced(incarnation) => return Merged::Unchanged,
+        if incarnation.is_removed() {
+            return Merged::Unchanged;
+        }
+
+        let mut adopted = Merged::Unchanged;
+        let worker = match self.workers.get_mut(id) {
+            Some(worker) if worker.record.incarnation == *incarnation => worker,
+            Some(worker) if worker.supersedes(incarnation) => return Merged::Unchanged,
             _ => {
-                let adopted = self.adopt(id, incarnation);
-                // The replica can be full.
-                let worker = self
-                    .workers
-                    .get_mut(id)
-                    .filter(|worker| worker.record.incarnation >= *incarnation);
-                let Some(worker) = worker else { return adopted };
-                (worker, adopted)
+                adopted = self.adopt_incarnation(id, incarnation);
+                match self.workers.get_mut(id) {
+                    Some(worker) if worker.record.incarnation >= *incarnation => worker,
+                    // The adoption failed, because the replica is at its worker limit.
+                    _ => return adopted,
+                }
             }
         };
-        let Some(merged) = worker.change_placed(id, keyspace, &mut self.shared, act) else {
-            self.over_bound += 1;
+
+        let Some(merged) = worker.update_placed(id, keyspace, &mut self.shared, update) else {
+            // The worker is at its keyspace limit.
+            self.rejected_updates += 1;
             return adopted;
         };
         adopted.or(merged)
     }
 
-    /// Returns whether a newer incarnation of the worker replaced this one.
-    pub(crate) fn is_replaced(&self, worker: &WorkerId, incarnation: &Incarnation) -> bool {
+    /// Returns whether the worker already has a newer incarnation than the given one.
+    pub(crate) fn is_superseded(&self, worker: &WorkerId, incarnation: &Incarnation) -> bool {
         self.workers
             .get(worker)
-            .is_some_and(|worker| worker.has_replaced(incarnation))
+            .is_some_and(|worker| worker.supersedes(incarnation))
     }
 
-    /// Adopts a higher incarnation. All coverage of the lower one is removed (P1).
-    pub(crate) fn adopt(&mut self, worker: &WorkerId, incarnation: &Incarnation) -> Merged {
+    /// Adopts `incarnation` if it is newer than the worker's current one, which discards all of the worker's coverage
+    /// (P1). Creates the worker if it is unknown.
+    pub(crate) fn adopt_incarnation(
+        &mut self,
+        worker: &WorkerId,
+        incarnation: &Incarnation,
+    ) -> Merged {
         if self
             .record(worker)
             .is_some_and(|record| record.incarnation >= *incarnation)
@@ -180,66 +212,65 @@ impl Replica {
         self.merge_record(worker, &WorkerRecord::new(incarnation.clone()))
     }
 
-    /// Joins the record of a worker.
+    /// Merges a worker record into the replica. This can add, update, restart or remove the worker.
+    ///
+    /// A record that would add a worker beyond [`WORKERS_MAX`] is rejected and counted.
     pub fn merge_record(&mut self, id: &WorkerId, record: &WorkerRecord) -> Merged {
+        // Do not bring back a removal that has already been garbage-collected.
         let removed_at = record
             .removed_at
-            .filter(|at| *at > self.tombstones.watermark());
+            .filter(|timestamp| *timestamp > self.tombstones.watermark());
         let record = WorkerRecord {
             removed_at,
             ..record.clone()
         };
-        let is_removed = record.incarnation.is_removed();
-        let before = self
-            .record(id)
-            .map(|record| (record.incarnation.is_removed(), record.removed_at));
-        let adds = !is_removed
-            && before.is_none_or(|(was_removed, _)| was_removed)
-            && !self.is_replaced(id, &record.incarnation);
-        if adds && self.shared.counts.workers >= WORKERS_MAX as u64 {
-            self.over_bound += 1;
+        let incoming = RecordStatus::new(&record);
+        let before = self.record(id).map(RecordStatus::new);
+
+        let adds_worker = !incoming.is_tombstone
+            && before.is_none_or(|status| status.is_tombstone)
+            && !self.is_superseded(id, &record.incarnation);
+        if adds_worker && self.shared.counts.workers >= WORKERS_MAX as u64 {
+            self.rejected_updates += 1;
             return Merged::Unchanged;
         }
+
         if let Some(worker) = self.workers.get_mut(id) {
             if worker.merge(id, &record, &mut self.shared) == Merged::Unchanged {
                 return Merged::Unchanged;
             }
+        } else if incoming.is_expired_tombstone() {
+            return Merged::Unchanged;
         } else {
-            if is_removed && removed_at.is_none() {
-                return Merged::Unchanged;
-            }
-            self.workers.insert(
-                id.clone(),
-                Box::new(Worker::new(id, record, &mut self.shared)),
-            );
+            let worker = Worker::new(id, record, &mut self.shared);
+            self.workers.insert(id.clone(), Box::new(worker));
         }
-        self.count(id, before);
+        self.on_record_changed(id, before);
+
+        // A new tombstone may push the oldest one over the limit.
         let _ = self.raise_tombstone_watermark(self.tombstones.required_watermark());
         Merged::Changed
     }
 
-    /// Updates counters and tombstones after a record changed. `before`: whether it was a tombstone, and its removal.
-    /// A tombstone below the watermark is dropped.
-    fn count(&mut self, id: &WorkerId, before: Option<(bool, Option<Timestamp>)>) {
-        let mut after = self
-            .record(id)
-            .map(|record| (record.incarnation.is_removed(), record.removed_at));
-        if after
-            .take_if(|(is_removed, removed_at)| *is_removed && removed_at.is_none())
-            .is_some()
-        {
+    /// Updates the worker counts and the tombstone set after a record changed, and drops the record if it is an expired
+    /// tombstone. `before` is `None` for a new record.
+    fn on_record_changed(&mut self, id: &WorkerId, before: Option<RecordStatus>) {
+        let mut after = self.record(id).map(RecordStatus::new);
+        if after.is_some_and(RecordStatus::is_expired_tombstone) {
             self.drop_record(id);
+            after = None;
         }
-        let number = |of: Option<(bool, _)>, removed| {
-            u64::from(of.is_some_and(|(is_removed, _)| is_removed == removed))
-        };
-        let counts = &mut self.shared.counts;
-        counts.workers = counts.workers + number(after, false) - number(before, false);
-        counts.removed = counts.removed + number(after, true) - number(before, true);
-        let timestamp =
-            |of: Option<(bool, Option<Timestamp>)>| of.and_then(|(_, removed_at)| removed_at);
-        self.tombstones
-            .replace(id, timestamp(before), timestamp(after));
+
+        if let Some(status) = after {
+            *status.counter(&mut self.shared.counts) += 1;
+        }
+        if let Some(status) = before {
+            *status.counter(&mut self.shared.counts) -= 1;
+        }
+
+        let old_removal = before.and_then(|status| status.removed_at);
+        let new_removal = after.and_then(|status| status.removed_at);
+        self.tombstones.replace(id, old_removal, new_removal);
     }
 
     fn drop_record(&mut self, id: &WorkerId) {
@@ -248,70 +279,82 @@ impl Replica {
         }
     }
 
-    /// Returns the watermark of the tombstones: removals at or below it are no longer stored.
+    /// Returns the tombstone watermark. Worker removals at or before this timestamp have been garbage-collected.
     #[must_use]
     pub const fn tombstone_watermark(&self) -> Timestamp {
         self.tombstones.watermark()
     }
 
-    /// Raises the watermark of the tombstones.
+    /// Raises the tombstone watermark, and garbage-collects the worker removals at or before it. A worker that has been
+    /// added again stays, and loses only its removal timestamp.
     pub(crate) fn raise_tombstone_watermark(&mut self, watermark: Timestamp) -> Merged {
         if watermark <= self.tombstones.watermark() {
             return Merged::Unchanged;
         }
-        let before = self.tombstones.digest();
-        let cut = self.tombstones.raise(watermark);
-        self.shared.replace(before, self.tombstones.digest());
-        for id in cut {
+
+        let old_digest = self.tombstones.digest();
+        let expired = self.tombstones.raise(watermark);
+        self.shared
+            .replace_digest(old_digest, self.tombstones.digest());
+
+        for id in expired {
             let Some(worker) = self.workers.get_mut(&id) else {
                 continue;
             };
             worker.forget_removal(&id, &mut self.shared);
-            let is_removed = worker.record.incarnation.is_removed();
-            self.count(&id, Some((is_removed, None)));
+
+            // The tombstone set has already dropped this removal, so the status must not include it either.
+            let status = RecordStatus::new(&worker.record);
+            self.on_record_changed(&id, Some(status));
         }
         Merged::Changed
     }
 
-    /// Sets the bound on tombstones. For the simulator, which needs a smaller one.
+    /// Overrides the maximum number of tombstones. Intended for the simulator, which needs a smaller limit.
     pub fn set_tombstones_max(&mut self, max: usize) {
         self.tombstones.set_max(max);
         let _ = self.raise_tombstone_watermark(self.tombstones.required_watermark());
     }
 
-    /// Removes all workers and their coverage, and emits the matching changes. Chains that the caller retained remain
-    /// stored until it releases them.
+    /// Removes all workers and their coverage, and emits the corresponding changes. Pinned chains stay in the store
+    /// until they are released.
     pub fn clear(&mut self) {
         for id in self.workers.keys().cloned().collect::<Vec<_>>() {
             self.drop_record(&id);
         }
         self.shared.chains.flush();
         self.tombstones.reset();
-        self.shared.replace(self.shared.root(), Digest::default());
+        self.shared
+            .replace_digest(self.shared.root_digest(), Digest::default());
         self.shared.counts = Counts::default();
     }
 
-    /// Stores chain content and takes a reference to it, which the caller gives back with [`Self::release`].
+    /// Stores a chunk of block hashes from a peer, and returns its last block. The block is pinned until the caller
+    /// passes it to [`Self::release`].
+    ///
+    /// Returns `Ok(None)` if the prefix that the chunk extends is not stored.
     ///
     /// # Errors
-    /// `Ok(None)`: the base of the chunk is not stored. [`TooDeep`]: the chain would exceed its bound.
+    /// [`TooDeep`] if the chain would exceed the maximum length.
+    #[deprecated = "later:learn->insert_chunk"]
     pub fn learn(&mut self, chunk: &ChainChunk) -> Result<Option<BlockRef>, TooDeep> {
-        let Some(base) = self.shared.chains.resolve(chunk.base) else {
+        let chains = &mut self.shared.chains;
+        let Some(base) = chains.resolve(chunk.base) else {
             return Ok(None);
         };
-        let end = self
-            .shared
-            .chains
-            .insert(base, &chunk.hashes, &mut self.shared.changes)?;
-        self.shared.chains.prepare(end);
-        self.shared.chains.pin(end);
+
+        let end = chains.insert(base, &chunk.hashes, &mut self.shared.changes)?;
+        chains.prepare(end);
+        chains.pin(end);
         Ok(Some(end))
     }
 
-    /// Stores a chain from its root and takes a reference to it, which the caller gives back with [`Self::release`].
+    /// Stores a complete chain, and returns its last block and its tip. The block is pinned until the caller passes it
+    /// to [`Self::release`].
     ///
     /// # Errors
-    /// [`TooDeep`]: the chain would exceed its bound.
+    /// [`TooDeep`] if the chain exceeds the maximum length.
+    #[deprecated = "later:learn_chain->insert_chain"]
     pub fn learn_chain(&mut self, chain: &[BlockHash]) -> Result<(BlockRef, Tip), TooDeep> {
         let end = self
             .shared
@@ -321,44 +364,46 @@ impl Replica {
         Ok((end, self.shared.chains.prepare(end)))
     }
 
-    /// Takes a reference to the chain of a tip, if it is stored.
+    /// Pins the chain that ends at `tip` until [`Self::release`] is called. Returns `None` if the chain is not stored.
     pub fn retain(&mut self, tip: Tip) -> Option<BlockRef> {
         let end = self.shared.chains.resolve(tip)?;
         self.shared.chains.pin(end);
         Some(end)
     }
 
-    /// Gives back a reference to a chain.
+    /// Unpins a chain, so that it can be garbage-collected once no holder covers it.
     pub fn release(&mut self, end: BlockRef) {
         self.shared.chains.unpin(end);
     }
 
-    /// Sets an upper bound on the blocks without a holder that stay in the chain store for a while. The default is 0.
+    /// Limits how many blocks without a holder the chain store keeps for late ops. The default is 0.
     pub const fn set_unused_max(&mut self, blocks: u64) {
         self.shared.chains.set_unused_max(blocks);
     }
 
-    /// Compacts the chain store. Returns the changes since the last call, in order.
+    /// Compacts the chain store, and returns all changes since the previous call, in order. Invalidates every
+    /// [`BlockRef`] that is not pinned.
     pub fn take_changes(&mut self) -> std::vec::Drain<'_, Change> {
-        while let Some(merge) = self.shared.chains.compact(&mut self.shared.changes) {
-            for slot in merge.holders {
-                let (key, coverage) = self.shared.holder(slot).clone();
+        // Compaction pauses whenever it merges one run of blocks into another. The holders that still refer to the old
+        // run must move to the new one before the old run can be freed.
+        while let Some(Merge {
+            from,
+            into,
+            holders,
+        }) = self.shared.chains.compact(&mut self.shared.changes)
+        {
+            for slot in holders {
+                let (holder, coverage) = self.shared.holder(slot).clone();
                 let worker = self
                     .workers
-                    .get_mut(&key.worker)
+                    .get_mut(&holder.worker)
                     .expect("a holder belongs to a worker");
-                worker.move_run(
-                    &mut self.shared,
-                    &(key.keyspace, key.lane),
-                    coverage,
-                    merge.from,
-                    merge.into,
-                );
+                let lane_key = (holder.keyspace, holder.lane);
+                worker.move_run(&mut self.shared, &lane_key, coverage, from, into);
             }
-            self.shared
-                .chains
-                .free(merge.from, &mut self.shared.changes);
+            self.shared.chains.free(from, &mut self.shared.changes);
         }
+
         self.shared.changes.drain(..)
     }
 
@@ -368,43 +413,44 @@ impl Replica {
         &self.shared.chains
     }
 
-    /// Returns the digest of the whole state. Clean replicas with equal vectors have equal digests (I1).
+    /// Returns the digest of the entire state. Replicas that have applied exactly the same ops have equal digests (I1).
     #[must_use]
     pub const fn digest(&self) -> Digest {
-        self.shared.root()
+        self.shared.root_digest()
     }
 
-    /// Returns the sizes of the replica. Costs O(1).
+    /// Returns the replica's worker, holder and block counts. Costs O(1).
     #[must_use]
     pub const fn counts(&self) -> Counts {
         self.shared.counts
     }
 
-    /// Returns the number of updates that were refused because of a bound.
+    /// Returns the number of updates that were rejected because of the worker limit or the keyspace limit.
     #[must_use]
+    #[deprecated = "later:over_bound->rejected_updates"]
     pub const fn over_bound(&self) -> u64 {
-        self.over_bound
+        self.rejected_updates
     }
 
-    /// Returns the record of a present worker or of a tombstone ([`Incarnation::is_removed`]).
+    /// Returns a worker's record, which may be a tombstone (see [`Incarnation::is_removed`]).
     #[must_use]
     pub fn record(&self, worker: &WorkerId) -> Option<&WorkerRecord> {
         self.workers.get(worker).map(|worker| &worker.record)
     }
 
-    /// Returns the records of the present workers, in canonical order.
+    /// Returns all worker records except tombstones, ordered by worker ID.
     pub fn records(&self) -> impl Iterator<Item = (&WorkerId, &WorkerRecord)> {
         let records = self.workers.iter().map(|(id, worker)| (id, &worker.record));
         records.filter(|(_, record)| !record.incarnation.is_removed())
     }
 
-    /// Returns the totals of one worker. Costs O(holders of the worker).
+    /// Returns one worker's coverage totals. The cost is linear in its number of holders.
     #[must_use]
     pub fn totals(&self, worker: &WorkerId) -> Option<Totals> {
         Some(self.workers.get(worker)?.totals())
     }
 
-    /// Returns the placed coverage of all holders, in canonical order.
+    /// Returns the placed coverage of all holders, ordered by worker ID and keyspace.
     pub fn holders(&self) -> impl Iterator<Item = (&WorkerId, &Arc<Keyspace>, &Placed)> {
         self.workers.keys().flat_map(|id| {
             self.holders_in(id)
@@ -412,7 +458,7 @@ impl Replica {
         })
     }
 
-    /// Returns the placed coverage of a worker, in canonical order.
+    /// Returns one worker's placed coverage, ordered by keyspace.
     pub fn holders_in(&self, worker: &WorkerId) -> impl Iterator<Item = (&Arc<Keyspace>, &Placed)> {
         let holders = self
             .workers
@@ -426,7 +472,8 @@ impl Replica {
         self.workers.get(id).map(|worker| &**worker)
     }
 
-    /// Returns workers and tombstones after `after`, in canonical order.
+    /// Returns the workers whose IDs are greater than `after`, in order and including tombstones. Pass `None` for all
+    /// workers.
     pub(crate) fn entries(
         &self,
         after: Option<&WorkerId>,
@@ -437,12 +484,15 @@ impl Replica {
             .map(|(id, worker)| (id, &**worker))
     }
 
-    /// Returns whether all incremental digests and counts equal recomputed ones. For tests and the simulator.
+    /// Recomputes all digests and counts, and returns whether they match the incrementally maintained values. Intended
+    /// for tests and the simulator.
     #[must_use]
     pub fn is_consistent(&self) -> bool {
-        let (mut root, mut counts) = (self.tombstones.digest(), Counts::default());
+        let mut root_digest = self.tombstones.digest();
+        let mut counts = Counts::default();
         for (_, worker) in self.workers.iter() {
-            root.add(worker.digest());
+            root_digest.add(worker.digest());
+
             let totals = worker.totals();
             let is_removed = worker.record.incarnation.is_removed();
             counts.workers += u64::from(!is_removed);
@@ -451,7 +501,9 @@ impl Replica {
             counts.blocks += totals.blocks;
             counts.stored_blocks += totals.stored;
         }
-        (root, counts) == (self.shared.root(), self.shared.counts)
+
+        root_digest == self.shared.root_digest()
+            && counts == self.shared.counts
             && self
                 .entries(None)
                 .all(|(id, worker)| worker.is_consistent(id))
@@ -462,81 +514,99 @@ impl Replica {
     }
 }
 
-/// The feeds of a replica. A feed belongs to one incarnation of its worker: a higher one removes it (P1).
+/// KV event feeds. A feed belongs to one incarnation of its worker, and a newer incarnation removes it (P1).
+///
+/// Feed states are ordered by their *key*: incarnation, generation and position. A *generation* is one gapless sequence
+/// of ops. Its first op has the `begins` flag, and replaces the previous state.
 impl Replica {
-    /// Applies one op of a worker's feed. An op of an older incarnation or generation, or of a state that is already
-    /// reached, has no effect (R1).
+    /// Applies one op from a worker's feed. Duplicates and ops from an older incarnation or generation succeed without
+    /// effect (R1).
     ///
     /// # Errors
-    /// [`FeedGap`] if the op before it is missing. Nothing changed.
+    /// [`FeedGap`] if the preceding op is missing. The replica is unchanged.
     pub fn apply_feed(&mut self, op: &StoredOp) -> Result<Merged, FeedGap> {
         let worker = self.workers.get_mut(&op.worker);
-        let is_replaced = worker
+        let is_superseded = worker
             .as_ref()
-            .is_some_and(|worker| worker.has_replaced(&op.key.incarnation));
-        if is_replaced || op.key.incarnation.is_removed() {
+            .is_some_and(|worker| worker.supersedes(&op.key.incarnation));
+        if is_superseded || op.key.incarnation.is_removed() {
             return Ok(Merged::Unchanged);
         }
-        let state = worker.and_then(|worker| worker.feed.as_mut());
-        match state.filter(|state| state.key.incarnation == op.key.incarnation) {
-            Some(state) if op.key <= state.key => Ok(Merged::Unchanged),
-            Some(state)
-                if !op.begins
-                    && (state.precedes(&op.key) || mutant::is_active("feed-gap-applied")) =>
-            {
-                state.apply(&mut self.shared, op);
-                Ok(Merged::Changed)
+
+        if let Some(feed) = worker.and_then(|worker| worker.feed.as_mut())
+            && feed.key.incarnation == op.key.incarnation
+        {
+            if op.key <= feed.key {
+                return Ok(Merged::Unchanged);
             }
-            Some(state) if op.key.generation == state.key.generation => Err(FeedGap),
-            _ if op.begins => Ok(self.install_feed(op)),
-            _ => Err(FeedGap),
+            if !op.begins && (feed.precedes(&op.key) || mutant::is_active("feed-gap-applied")) {
+                feed.apply(&mut self.shared, op);
+                return Ok(Merged::Changed);
+            }
+            if op.key.generation == feed.key.generation {
+                return Err(FeedGap);
+            }
+        }
+
+        // The op belongs to a generation that is new to this replica, so it must be that generation's first op.
+        if op.begins {
+            Ok(self.install_feed(op))
+        } else {
+            Err(FeedGap)
         }
     }
 
-    /// Joins the whole state of a feed, which `op` begins: the state with the larger key remains.
+    /// Replaces a worker's feed with the full state contained in `op`, unless the current state is at least as recent.
     pub fn install_feed(&mut self, op: &StoredOp) -> Merged {
-        let StoredOp { worker, key, .. } = op;
-        if key.incarnation.is_removed() || self.is_replaced(worker, &key.incarnation) {
+        let StoredOp {
+            worker: id, key, ..
+        } = op;
+        if key.incarnation.is_removed() || self.is_superseded(id, &key.incarnation) {
             return Merged::Unchanged;
         }
-        let adopted = self.adopt(worker, &key.incarnation);
-        let is_present = self
-            .record(worker)
-            .is_some_and(|record| record.incarnation == key.incarnation);
-        if !is_present || self.feed(worker).is_some_and(|present| present.key >= *key) {
+
+        // The adoption fails if the replica is at its worker limit.
+        let adopted = self.adopt_incarnation(id, &key.incarnation);
+        let worker = match self.workers.get_mut(id) {
+            Some(worker) if worker.record.incarnation == key.incarnation => worker,
+            _ => return adopted,
+        };
+        if worker
+            .feed
+            .as_ref()
+            .is_some_and(|current| current.key >= *key)
+        {
             return adopted;
         }
-        let feed = &mut self
-            .workers
-            .get_mut(worker)
-            .expect("the worker is present")
-            .feed;
-        *feed = Some(FeedState::begin(feed.take(), &mut self.shared, op));
+
+        worker.feed = Some(FeedState::begin(worker.feed.take(), &mut self.shared, op));
         Merged::Changed
     }
 
-    /// Returns a worker's feed, if its present incarnation has one.
+    /// Returns a worker's feed, if its current incarnation has one.
     #[must_use]
     pub fn feed(&self, worker: &WorkerId) -> Option<&FeedState> {
         self.worker(worker)?.feed.as_ref()
     }
 
-    /// Returns an op that begins the present state of a worker's feed, for another replica.
+    /// Exports the full state of a worker's feed as one op, which another replica can pass to [`Self::install_feed`].
     #[must_use]
+    #[deprecated = "later:whole_feed->export_feed"]
     pub fn whole_feed(&self, worker: &WorkerId) -> Option<StoredOp> {
         self.worker(worker)?
             .feed
             .as_ref()
-            .map(|feed| feed.whole(worker, self.chains()))
+            .map(|feed| feed.export(worker, self.chains()))
     }
 
-    /// Returns all feeds, in canonical order.
+    /// Returns all feeds, ordered by worker ID.
     pub fn feeds(&self) -> impl Iterator<Item = (&WorkerId, &FeedState)> {
         self.entries(None)
             .filter_map(|(id, worker)| Some((id, worker.feed.as_ref()?)))
     }
 
-    /// Returns a feed that changed since it was last returned, with its state; `None` as its state if it has ended.
+    /// Dequeues the next worker whose feed has changed, along with the feed's current state. The state is `None` if the
+    /// feed has ended.
     pub fn next_changed_feed(&mut self) -> Option<(WorkerId, Option<&FeedState>)> {
         let id = self.shared.changed_feeds.pop_front()?;
         let state = self.feed(&id);
@@ -544,35 +614,35 @@ impl Replica {
     }
 }
 
-/// A holder with placed coverage.
+/// A read-only view of one holder's placed coverage.
 #[derive(Clone, Copy, Debug)]
 pub struct HolderView<'a> {
-    /// Hash of the name of the holder.
+    /// A hash of the holder's worker, keyspace and lane.
     pub id: u64,
-    /// Its keyspace.
+    /// The keyspace of the block hashes.
     pub keyspace: &'a Arc<Keyspace>,
-    /// One of the worker's caches.
+    /// Which of the worker's caches this is.
     pub lane: LaneId,
-    /// Its coverage.
+    /// The holder's coverage.
     pub placed: &'a Placed,
 }
 
-/// A page of the stored coverage of one holder.
+/// The part of one holder's stored coverage that falls within a result page.
 #[derive(Clone, Debug)]
 pub struct StoredPart<'a> {
-    /// Keyspace and lane of the holder.
+    /// The holder's keyspace and lane.
     pub holder: (&'a Arc<Keyspace>, LaneId),
-    /// Hash of the name of the holder.
+    /// A hash of the holder's worker, keyspace and lane.
     pub id: u64,
-    /// Digest of the whole set.
+    /// The digest of all the holder's blocks, including those on other pages.
     pub digest: Digest,
-    /// Number of blocks in the whole set.
+    /// The holder's total block count.
     pub count: usize,
-    /// Blocks of this page, ascending.
+    /// The block hashes on this page, in ascending order.
     pub blocks: Vec<BlockHash>,
 }
 
-fn views(worker: &Worker) -> impl Iterator<Item = HolderView<'_>> {
+fn holder_views(worker: &Worker) -> impl Iterator<Item = HolderView<'_>> {
     worker
         .holders
         .iter()
@@ -584,14 +654,11 @@ fn views(worker: &Worker) -> impl Iterator<Item = HolderView<'_>> {
         })
 }
 
-/// Bounded views of a replica for operators: workers with their holders, and stored coverage.
-///
-/// All views are pages of bounded size, so the owner of the replica can serve them between two inputs. A page of stored
-/// coverage reads all blocks of its holders once.
-///
-/// Upholds I9.
+/// Paginated views for operators. Pages have a bounded size (I9), so the thread that owns the replica can serve them
+/// between two inputs.
 impl Replica {
-    /// Returns the present workers after `after` in canonical order, each with its record and holders.
+    /// Returns the record and holders of each worker whose ID is greater than `after`, in order and excluding
+    /// tombstones.
     pub fn workers_after(
         &self,
         after: Option<&WorkerId>,
@@ -599,42 +666,88 @@ impl Replica {
         let present = self
             .entries(after)
             .filter(|(_, worker)| !worker.record.incarnation.is_removed());
-        present.map(|(id, worker)| (id, &worker.record, views(worker).collect()))
+        present.map(|(id, worker)| (id, &worker.record, holder_views(worker).collect()))
     }
 
-    /// Returns at most `most` blocks of a feed in canonical order, starting after `after` (id of a holder and a block).
+    /// Returns one page of up to `blocks_max` blocks from a feed, ordered by holder and then by hash.
+    ///
+    /// `after` is the pagination cursor: the holder ID and the block hash at which the previous page ended. Blocks are
+    /// not stored in hash order, so each call scans all blocks of the holders on the page.
     #[must_use]
     pub fn stored_parts<'a>(
         &self,
         worker: &WorkerId,
         feed: &'a FeedState,
         after: Option<(u64, BlockHash)>,
-        most: usize,
+        blocks_max: usize,
     ) -> Vec<StoredPart<'a>> {
-        let (mut found, mut left, mut is_reached) = (Vec::new(), most, after.is_none());
+        let mut parts = Vec::new();
+        let mut remaining = blocks_max;
+
         for (key, set) in feed.lanes() {
-            let id = holder_hash(worker, key);
-            let continues = after.filter(|(last, _)| *last == id);
-            if !(is_reached || continues.is_some()) || left == 0 {
-                continue;
+            if remaining == 0 {
+                break;
             }
-            let is_next = |block: &BlockHash| continues.is_none_or(|(_, last)| *block > last);
-            let mut blocks: Vec<_> = set.blocks(self.chains()).filter(is_next).collect();
-            if blocks.len() > left {
-                blocks.select_nth_unstable(left);
-                blocks.truncate(left);
+
+            let id = holder_hash(worker, key);
+            let resume_after = match after {
+                Some((cursor_holder, cursor_block)) if cursor_holder == id => Some(cursor_block),
+                // This holder precedes the cursor, so an earlier page covered it.
+                Some(_) if parts.is_empty() => continue,
+                _ => None,
+            };
+
+            // Select the smallest hashes first, so that only one page has to be sorted.
+            let mut blocks: Vec<_> = set
+                .blocks(self.chains())
+                .filter(|block| resume_after.is_none_or(|last| *block > last))
+                .collect();
+            if blocks.len() > remaining {
+                blocks.select_nth_unstable(remaining);
+                blocks.truncate(remaining);
             }
             blocks.sort_unstable();
-            (left, is_reached) = (left - blocks.len(), true);
-            let (digest, count) = (set.digest(), set.count());
-            found.push(StoredPart {
-                holder: (&key.0, key.1),
+            remaining -= blocks.len();
+
+            let (keyspace, lane) = key;
+            parts.push(StoredPart {
+                holder: (keyspace, *lane),
                 id,
-                digest,
-                count,
+                digest: set.digest(),
+                count: set.count(),
                 blocks,
             });
         }
-        found
+        parts
+    }
+}
+
+/// The parts of a worker record that the worker counts and the tombstone set depend on.
+#[derive(Clone, Copy)]
+struct RecordStatus {
+    is_tombstone: bool,
+    removed_at: Option<Timestamp>,
+}
+
+impl RecordStatus {
+    fn new(record: &WorkerRecord) -> Self {
+        Self {
+            is_tombstone: record.incarnation.is_removed(),
+            removed_at: record.removed_at,
+        }
+    }
+
+    /// Returns whether the record is a tombstone that the tombstone watermark has passed, and can be dropped.
+    const fn is_expired_tombstone(self) -> bool {
+        self.is_tombstone && self.removed_at.is_none()
+    }
+
+    /// Returns the counter that includes this record.
+    const fn counter(self, counts: &mut Counts) -> &mut u64 {
+        if self.is_tombstone {
+            &mut counts.removed
+        } else {
+            &mut counts.workers
+        }
     }
 }

@@ -1,25 +1,32 @@
-//! Segments: the canonical parts of placed coverage, which digests and repair use.
+//! Segments: the units in which placed coverage is hashed and repaired. Replicas with the same coverage have the same
+//! segments.
 
 use super::address::{BlockRef, Tip};
 use crate::digest::Digest;
 use crate::timestamp::Timestamp;
 
-/// Blocks last raised by one touch: the part of one path from depth `start` to `tip`.
+/// Consecutive blocks that were last used by the same request: the part of a chain from depth `start` to `tip`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Segment {
-    /// The touch.
+    /// When the blocks were last used.
     pub timestamp: Timestamp,
     /// The deepest block.
     pub tip: Tip,
-    /// Position of the deepest block in the chain store.
+    /// The deepest block's location in the local chain store.
     pub end: BlockRef,
     /// Depth of the first block.
     pub start: u32,
 }
 
 impl Segment {
-    /// Returns the element of the holder's digest.
-    pub(super) fn element(&self) -> Digest {
+    /// Returns whether the segment has lost all of its blocks.
+    pub(super) const fn is_empty(&self) -> bool {
+        self.start > self.tip.depth
+    }
+
+    /// Returns the segment's contribution to the coverage digest. `end` is left out, because it is local to this
+    /// replica.
+    pub(super) fn digest(&self) -> Digest {
         let mut bytes = [0; 48];
         bytes[..24].copy_from_slice(&self.timestamp.to_bytes());
         bytes[24..28].copy_from_slice(&self.start.to_be_bytes());

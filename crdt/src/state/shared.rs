@@ -1,4 +1,8 @@
-//! State that all workers of a replica share: chains, holder slots, root digest, counters and pending changes.
+//! The state that all workers in a replica share: the chain store, the root digest, counters, and the pending changes
+//! for the router's read index.
+//!
+//! This module also assigns *slots*: small integers by which the chain store and the read index refer to a *holder*,
+//! which is one of a worker's caches.
 
 use std::collections::VecDeque;
 
@@ -8,18 +12,18 @@ use crate::change::{Change, Coverage, HolderKey, HolderSlot};
 use crate::digest::Digest;
 use crate::id::WorkerId;
 
-/// Sizes of a replica. The replica updates them with every change, so reading them costs O(1).
+/// A replica's size. The counts are maintained incrementally, so reading them costs O(1).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Counts {
-    /// Present workers.
+    /// Workers, excluding tombstones.
     pub workers: u64,
     /// Tombstones of removed workers.
     pub removed: u64,
     /// Holders with placed coverage.
     pub holders: u64,
-    /// Blocks of placed coverage, all holders together.
+    /// Placed blocks, summed over all holders.
     pub blocks: u64,
-    /// Blocks of stored coverage, all holders together.
+    /// Blocks reported by KV events, summed over all holders.
     pub stored_blocks: u64,
 }
 
@@ -29,36 +33,38 @@ pub(crate) struct Shared {
     pub(crate) chains: Chains,
     /// Changes that the read index has not taken yet.
     pub(crate) changes: Vec<Change>,
-    /// Workers with a feed that changed since the last query.
+    /// Workers whose feed has changed since the replica's owner last asked.
     pub(crate) changed_feeds: VecDeque<WorkerId>,
     pub(crate) counts: Counts,
-    root: Digest,
-    slots_free: Vec<HolderSlot>,
-    /// The last holder of each slot.
+    /// The digest of the entire replica: the sum of its parts' digests.
+    root_digest: Digest,
+    free_slots: Vec<HolderSlot>,
+    /// The holder in each slot. A free slot keeps its stale entry until it is reused.
     slots: Vec<(HolderKey, Coverage)>,
 }
 
 impl Shared {
-    pub(crate) const fn root(&self) -> Digest {
-        self.root
+    pub(crate) const fn root_digest(&self) -> Digest {
+        self.root_digest
     }
 
-    /// Replaces an element of the root digest. The default digest stands for no element.
-    pub(crate) const fn replace(&mut self, before: Digest, after: Digest) {
-        self.root.remove(before);
-        self.root.add(after);
+    /// Replaces one part's contribution to the root digest. Pass the default digest for a part that does not exist.
+    pub(crate) const fn replace_digest(&mut self, before: Digest, after: Digest) {
+        self.root_digest.remove(before);
+        self.root_digest.add(after);
     }
 
-    /// Returns the slot for a new holder.
-    pub(crate) fn take_slot(&mut self, key: HolderKey, coverage: Coverage) -> HolderSlot {
+    /// Assigns a slot to a new holder, reusing a free one if possible, and announces the holder to the read index.
+    pub(crate) fn allocate_slot(&mut self, key: HolderKey, coverage: Coverage) -> HolderSlot {
         let slot = self
-            .slots_free
+            .free_slots
             .pop()
             .unwrap_or(HolderSlot(self.slots.len() as u32));
         match self.slots.get_mut(slot.0 as usize) {
             Some(reused) => *reused = (key.clone(), coverage),
             None => self.slots.push((key.clone(), coverage)),
         }
+
         self.changes.push(Change::Holder {
             slot,
             key,
@@ -71,8 +77,9 @@ impl Shared {
         &self.slots[slot.0 as usize]
     }
 
-    /// Reports the depth up to which a holder has a run without a gap. The start of the run stands for no block.
-    pub(crate) fn set_reach(&mut self, run: RunId, slot: HolderSlot, before: u32, after: u32) {
+    /// Tells the read index that a holder's *reach* in a run moved from depth `before` to depth `after`. The reach is
+    /// the depth up to which the holder covers the run without a gap, or the run's start if it lacks the first block.
+    pub(crate) fn report_reach(&mut self, run: RunId, slot: HolderSlot, before: u32, after: u32) {
         if before != after {
             let start = self.chains.start(run);
             self.changes.push(Change::Reach {
@@ -84,12 +91,14 @@ impl Shared {
         }
     }
 
+    /// Makes a removed holder's slot available for reuse.
     pub(crate) fn free_slot(&mut self, slot: HolderSlot) {
         self.changes.push(Change::HolderFreed { slot });
-        self.slots_free.push(slot);
+        self.free_slots.push(slot);
     }
 
-    pub(crate) fn feed_changed(&mut self, worker: &WorkerId) {
+    /// Queues a notification that a worker's feed changed. Consecutive notifications for one worker are coalesced.
+    pub(crate) fn mark_feed_changed(&mut self, worker: &WorkerId) {
         if self.changed_feeds.back() != Some(worker) {
             self.changed_feeds.push_back(worker.clone());
         }

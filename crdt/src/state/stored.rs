@@ -1,39 +1,38 @@
-//! Stored coverage: the contents of a worker's caches as its KV events report them. The engine is the only writer. Its
-//! events form a *feed*. Its states are totally ordered by [`StoredKey`].
+//! The keys and ops for stored coverage: the contents of a worker's caches, as reported by its KV events.
 //!
-//! The state is a set of blocks per holder. Join: the state with the larger key replaces the other. Equal keys have
-//! equal states, because an op is a pure function of the ingest state and the engine's batch (P3). Ops contain net
-//! effects and are applied strictly in sequence. A missing op is fetched, never guessed. An op refers only to blocks
-//! that its feed has, and to the blocks before these.
+//! The engine is the only writer. A subscribing gateway converts each batch of events into ops that carry the batch's
+//! net effect, and these ops form the worker's *feed*. A large batch is split into several ops, and the state matches
+//! the engine's cache only after the last one.
 //!
-//! An addition has the address of the block before it and the new hashes. A removal has the address
-//! of its last block and a number of blocks. A large batch is split into several ops: the state
-//! equals a state of the engine's cache only after the last one.
+//! A feed's state is one block set per *holder*, which is one of the worker's caches. States are totally ordered by
+//! [`StoredKey`], and a merge keeps the later state. Equal keys imply equal states, because an op is a pure function of
+//! the subscriber's state and the engine's batch (P3).
 //!
-//! Here: keys and ops.
+//! Ops are applied strictly in sequence: a missing op is fetched, never guessed. An op refers only to blocks that are
+//! in the feed and to their ancestors, so any replica at the same position can resolve its addresses.
 
 use std::sync::Arc;
 
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::address::Address;
-use crate::digest::{Digest, joined};
+use crate::digest::{Digest, concat_fields};
 use crate::hash::BlockHash;
 use crate::id::{Incarnation, ReplicaId, WorkerId};
 use crate::keyspace::Keyspace;
 use crate::lane::{LaneId, Layout};
 
-/// Size of an [`Added`] without its hashes and of a [`Removed`], counted in hashes.
+/// The fixed overhead of one [`Added`] or [`Removed`] entry, measured in 8-byte hashes.
 pub const ENTRY_HASHES: usize = 3;
 
-/// One continuous count of an engine's events: `(counter, replica_id)`. A gap that cannot be filled starts the next
-/// one.
+/// Identifies one gapless sequence of an engine's events. A gap that cannot be filled starts a new generation.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Generation {
-    /// Number of restarts of the count.
+    /// How many times the sequence has restarted.
     pub counter: u32,
-    /// Start of the replica ID that opened it, and a hash of its content; 0 in the first generation. Two processes with
-    /// one replica ID therefore do not open equal generations with different content.
+    /// The leading bits of the opening replica's ID, followed by a hash of the initial content, or 0 in the first
+    /// generation. The hash prevents two processes with the same replica ID from opening equal generations with
+    /// different content.
     pub replica_id: u128,
 }
 
@@ -48,14 +47,14 @@ impl Generation {
     }
 }
 
-/// Position of a state in an engine's event stream. A vector has one entry per feed: the largest key (R2).
+/// A position in an engine's event stream. A version vector records the latest applied key for each feed (R2).
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct StoredKey {
     /// Lifetime of the worker's cache.
     pub incarnation: Incarnation,
-    /// The count that `position` belongs to.
+    /// The event sequence that `position` refers to.
     pub generation: Generation,
-    /// Number of the engine's next batch: all batches before it are in the state.
+    /// The sequence number of the engine's next batch. The state reflects all earlier batches.
     pub position: u64,
     /// Index of the last applied op within its batch.
     pub part: u32,
@@ -65,7 +64,7 @@ impl StoredKey {
     /// Returns the digest of this position in a worker's feed.
     #[must_use]
     pub fn digest(&self, worker: &WorkerId) -> Digest {
-        Digest::of(&joined::<56>(&[
+        Digest::of(&concat_fields::<56>(&[
             &worker.hashed().to_be_bytes(),
             &self.incarnation.counter.to_be_bytes(),
             &xxh3_64(self.incarnation.boot_id.as_str().as_bytes()).to_be_bytes(),
@@ -77,20 +76,21 @@ impl StoredKey {
     }
 }
 
-/// Added blocks that follow each other.
+/// Adds a range of consecutive blocks.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Added {
-    /// The block before the first hash.
+    /// The block that precedes the first hash.
     pub after: Address,
-    /// The hashes up to the last added block.
+    /// The hashes that follow `after`, up to and including the last added block.
     pub hashes: Vec<BlockHash>,
-    /// Number of hashes before the first added block. They lead across a gap in the cache.
+    /// How many leading hashes are not added to the cache. They only connect `after` to the added blocks across a gap.
     pub skipped: u32,
 }
 
 impl Added {
-    /// Returns the addition of the blocks of a chain from position `from` on. The feed has the block before them.
+    /// Creates an entry that adds `chain[from..]`. The feed must already contain the preceding block.
     #[must_use]
+    #[deprecated = "later:of->from_suffix"]
     pub fn of(chain: &[BlockHash], from: usize) -> Self {
         Self {
             after: Address::ROOT.extend(&chain[..from]),
@@ -106,18 +106,19 @@ impl Added {
     }
 }
 
-/// Removed blocks that follow each other.
+/// Removes a range of consecutive blocks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Removed {
-    /// The deepest one.
+    /// The deepest removed block.
     pub last: Address,
-    /// Their number.
+    /// The number of removed blocks.
     pub blocks: u32,
 }
 
 impl Removed {
-    /// Returns the removal of the blocks of a chain from position `from` on.
+    /// Creates an entry that removes `chain[from..]`.
     #[must_use]
+    #[deprecated = "later:of->from_suffix"]
     pub fn of(chain: &[BlockHash], from: usize) -> Self {
         Self {
             last: Address::ROOT.extend(chain),
@@ -126,12 +127,12 @@ impl Removed {
     }
 }
 
-/// Changes of one holder in one op.
+/// The changes that one op makes to one holder.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct StoredLane {
-    /// Keyspace of the holder.
+    /// The keyspace of the block hashes.
     pub keyspace: Arc<Keyspace>,
-    /// One of the worker's caches.
+    /// Which of the worker's caches changes.
     pub lane: LaneId,
     /// Blocks that are added, in this order.
     pub added: Vec<Added>,
@@ -139,21 +140,23 @@ pub struct StoredLane {
     pub removed: Vec<Removed>,
 }
 
-/// One op of a feed: the net effect of one batch of an engine's KV events, or of a part of it.
+/// One op in a feed: the net effect of a batch of KV events, or of part of a batch.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct StoredOp {
     /// The worker.
     pub worker: WorkerId,
     /// Key of the resulting state.
     pub key: StoredKey,
-    /// Whether it opens its generation. The resulting state then consists of the blocks that it adds.
+    /// Whether this op starts the state from scratch, as a generation's first op does. The resulting state consists of
+    /// only the blocks that the op adds.
     pub begins: bool,
-    /// Whether it is the last op of its batch. Only then does the state match a state of the engine's cache.
+    /// Whether this op completes its batch. Only then does the resulting state match the engine's cache.
     pub is_last: bool,
-    /// Whether the state has all blocks of the cache: its history is complete since the start or a clear.
+    /// Whether the state contains every cached block, because no event has been missed since the engine started or last
+    /// cleared its cache.
     pub is_complete: bool,
-    /// The lanes of the worker from this op on. `None`: they are unchanged, or the op begins the feed of a worker with
-    /// one cache.
+    /// The worker's lanes from this op on. `None` means that they are unchanged or, if `begins` is set, that the worker
+    /// has a single cache.
     pub layout: Option<Arc<Layout>>,
     /// Changes, at most one entry per holder.
     pub lanes: Vec<StoredLane>,
@@ -181,24 +184,21 @@ impl StoredOp {
             .sum()
     }
 
-    /// Returns the size of the op, counted in hashes.
+    /// Returns the op's approximate encoded size, measured in 8-byte hashes.
     #[must_use]
+    #[deprecated = "later:hashes->size_in_hashes"]
     pub fn hashes(&self) -> usize {
-        let added = self
-            .lanes
-            .iter()
-            .flat_map(|lane| &lane.added)
-            .map(|added| ENTRY_HASHES + added.hashes.len());
-        added
-            .chain(
-                self.lanes
-                    .iter()
-                    .map(|lane| ENTRY_HASHES * lane.removed.len()),
-            )
-            .sum()
+        let mut size = 0;
+        for lane in &self.lanes {
+            size += ENTRY_HASHES * (lane.added.len() + lane.removed.len());
+            for added in &lane.added {
+                size += added.hashes.len();
+            }
+        }
+        size
     }
 }
 
-/// An op before this one is missing. Nothing changed. Fetch the missing ops and apply this one again.
+/// An earlier op in the feed is missing. The replica is unchanged: fetch the missing ops, then apply this one again.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct FeedGap;

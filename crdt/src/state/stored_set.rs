@@ -1,9 +1,13 @@
-//! The stored coverage of one holder: intervals in the runs of the chain store.
+//! The set of blocks in one cache (a *holder*), as reported by the engine's KV events.
 //!
-//! Most runs have one interval, from their start. There are more where the engine has evicted a middle block. The chain
-//! store keeps the blocks before each stored one, so that a gap can be closed again.
+//! The block hashes live in the replica's chain store, a prefix tree whose nodes are *runs* of consecutive blocks. For
+//! each run, this set records the depth intervals that the holder has. An interval `start..end` contains the blocks
+//! after depth `start`, up to and including depth `end`.
 //!
-//! Digest and count depend on the blocks only, not on the runs.
+//! Most runs have a single interval that begins at the run's start. Gaps appear when the engine evicts a block from the
+//! middle of a chain. The chain store keeps the ancestors of every held block, so a gap can be filled again later.
+//!
+//! The digest and the count depend only on the blocks, and not on how this replica divides them into runs.
 
 use smallvec::SmallVec;
 
@@ -16,16 +20,24 @@ use crate::digest::Digest;
 use crate::hash::BlockHash;
 use crate::table::Table;
 
-/// Intervals of one run in ascending order, with a gap between any two.
+/// The held intervals within one run, in ascending order. Intervals never overlap or touch.
 type Intervals = SmallVec<[Depths; 2]>;
 
-/// Stored blocks of one holder.
+/// Whether a holder has a range of blocks.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Presence {
+    Held,
+    Absent,
+}
+
+/// The blocks that one holder has, according to its engine's KV events.
 #[derive(Clone, Debug)]
 pub struct StoredSet {
     slot: HolderSlot,
     /// Hash of the holder's keyspace and lane.
     pub(super) lane_hash: u64,
-    /// Whether the worker has a layout, so that the index needs all intervals and not only the first.
+    /// Whether the router's read index needs every interval, rather than just each run's gapless prefix. This is the
+    /// case for workers with a layout (hybrid models and offloading), which can reuse blocks beyond a gap.
     pub(super) reports_spans: bool,
     runs: Table<RunId, Intervals>,
     count: usize,
@@ -44,120 +56,133 @@ impl StoredSet {
         }
     }
 
-    /// Finds a block in the holder's own runs. A faulty engine of another worker can report the same hash after other
-    /// blocks.
+    /// Finds a block within the runs that this holder uses. The search is restricted because another worker's faulty
+    /// engine could have reported the same hash under a different prefix.
     fn locate(&self, chains: &Chains, address: Address) -> Option<BlockRef> {
         chains.locate(address, |run| self.runs.contains_key(&run))
     }
 
-    /// Adds blocks. Blocks after an unknown address are ignored: only a faulty publisher sends them.
+    /// Adds a range of blocks. The entry is ignored if its parent block is unknown or the chain would be too long,
+    /// which only a faulty publisher can cause.
     pub(super) fn add(&mut self, shared: &mut Shared, added: &Added) {
-        let Some(after) = self
+        // Prefer this holder's runs, but the parent may also lie in a run in which the holder has no blocks.
+        let parent = self
             .locate(&shared.chains, added.after)
-            .or_else(|| shared.chains.locate(added.after, |_| true))
-        else {
+            .or_else(|| shared.chains.locate(added.after, |_| true));
+        let Some(parent) = parent else {
             return;
         };
         let Ok(end) = shared
             .chains
-            .insert(after, &added.hashes, &mut shared.changes)
+            .insert(parent, &added.hashes, &mut shared.changes)
         else {
             return;
         };
-        for (run, depths) in shared.chains.descend(after.depth + added.skipped, end) {
-            self.set(shared, run, depths, true);
+
+        // The skipped hashes only bridge a gap. They enter the chain store, but not this set.
+        for (run, depths) in shared.chains.descend(parent.depth + added.skipped, end) {
+            self.set_range(shared, run, depths, Presence::Held);
         }
     }
 
-    /// Removes blocks.
+    /// Removes a range of blocks. The entry is ignored if its last block is unknown.
     pub(super) fn remove(&mut self, shared: &mut Shared, removed: Removed) {
         let Some(last) = self.locate(&shared.chains, removed.last) else {
             return;
         };
-        for (run, depths) in shared
-            .chains
-            .descend(last.depth.saturating_sub(removed.blocks), last)
-        {
-            self.set(shared, run, depths, false);
+
+        let keep_depth = last.depth.saturating_sub(removed.blocks);
+        for (run, depths) in shared.chains.descend(keep_depth, last) {
+            self.set_range(shared, run, depths, Presence::Absent);
         }
     }
 
-    /// Adds or removes blocks of one run.
-    fn set(&mut self, shared: &mut Shared, run: RunId, depths: Depths, is_stored: bool) {
-        let (start, intervals) = (shared.chains.start(run), self.runs.entry(run).or_default());
-        let before = extent(intervals, start);
-        for old in take(intervals, &depths) {
-            self.count -= old.len();
+    /// Marks a range of blocks within one run as held or absent, and notifies the chain store and the read index.
+    fn set_range(&mut self, shared: &mut Shared, run: RunId, depths: Depths, presence: Presence) {
+        let run_start = shared.chains.start(run);
+        let intervals = self.runs.entry(run).or_default();
+        let before = extent(intervals, run_start);
+
+        // Clear the range even when adding, so that blocks that are already held are not counted twice.
+        for removed in remove_range(intervals, &depths) {
+            self.count -= removed.len();
             self.digest
-                .remove(digest_of(shared.chains.hashes(run, old)));
+                .remove(digest_blocks(shared.chains.hashes(run, removed)));
         }
-        if is_stored {
+        if presence == Presence::Held {
             self.count += depths.len();
             self.digest
-                .add(digest_of(shared.chains.hashes(run, depths.clone())));
-            put(intervals, depths.clone());
+                .add(digest_blocks(shared.chains.hashes(run, depths.clone())));
+            insert_range(intervals, depths.clone());
         }
-        let after = extent(intervals, start);
+
+        let after = extent(intervals, run_start);
         if intervals.is_empty() {
             self.runs.remove(&run);
         }
-        let (chains, slot) = (&mut shared.chains, self.slot);
-        chains.set_holder(run, slot, before.deepest, after.deepest);
+
+        shared
+            .chains
+            .set_holder_depth(run, self.slot, before.deepest, after.deepest);
         if self.reports_spans {
-            self.report_span(shared, run, depths, is_stored);
+            self.report_span(shared, run, depths, presence);
         } else {
-            shared.set_reach(run, slot, before.reach, after.reach);
+            shared.report_reach(run, self.slot, before.reach, after.reach);
         }
     }
 
-    fn report_span(&self, shared: &mut Shared, run: RunId, depths: Depths, is_held: bool) {
+    fn report_span(&self, shared: &mut Shared, run: RunId, depths: Depths, presence: Presence) {
         shared.changes.push(Change::Span {
             slot: self.slot,
             run,
             run_start: shared.chains.start(run),
             depths,
-            is_held,
+            is_held: presence == Presence::Held,
         });
     }
 
-    /// Reports all blocks to the index, as added or as removed.
-    pub(super) fn report_all(&self, shared: &mut Shared, is_held: bool) {
-        for (run, intervals) in self.sorted(&shared.chains) {
-            let start = shared.chains.start(run);
-            let reach = extent(intervals, start).reach;
+    /// Reports every block in the set to the read index, as either held or absent. The set itself does not change.
+    pub(super) fn report_all(&self, shared: &mut Shared, presence: Presence) {
+        for (run, intervals) in self.sorted_runs(&shared.chains) {
             if self.reports_spans {
                 for depths in intervals {
-                    self.report_span(shared, run, depths.clone(), is_held);
+                    self.report_span(shared, run, depths.clone(), presence);
                 }
-            } else if is_held {
-                shared.set_reach(run, self.slot, start, reach);
-            } else {
-                shared.set_reach(run, self.slot, reach, start);
+                continue;
+            }
+
+            let run_start = shared.chains.start(run);
+            let reach = extent(intervals, run_start).reach;
+            match presence {
+                Presence::Held => shared.report_reach(run, self.slot, run_start, reach),
+                Presence::Absent => shared.report_reach(run, self.slot, reach, run_start),
             }
         }
     }
 
-    /// Moves the blocks of a run that is merged into its parent.
+    /// Moves the intervals from the run `from` to its parent `into`, after the chain store has merged the two.
     pub(super) fn move_run(&mut self, shared: &mut Shared, from: RunId, into: RunId) {
         for depths in self.runs[&from].clone() {
-            self.set(shared, from, depths.clone(), false);
-            self.set(shared, into, depths, true);
+            self.set_range(shared, from, depths.clone(), Presence::Absent);
+            self.set_range(shared, into, depths, Presence::Held);
         }
     }
 
     /// Removes all blocks and frees the slot.
     pub(super) fn free(self, shared: &mut Shared) {
-        self.report_all(shared, false);
-        for (run, intervals) in self.sorted(&shared.chains) {
+        self.report_all(shared, Presence::Absent);
+        for (run, intervals) in self.sorted_runs(&shared.chains) {
             let start = shared.chains.start(run);
             let deepest = extent(intervals, start).deepest;
-            shared.chains.set_holder(run, self.slot, deepest, start);
+            shared
+                .chains
+                .set_holder_depth(run, self.slot, deepest, start);
         }
         shared.free_slot(self.slot);
     }
 
-    /// Returns the runs, each after its ancestors.
-    fn sorted(&self, chains: &Chains) -> Vec<(RunId, &Intervals)> {
+    /// Returns the runs in a deterministic order in which ancestors come before their descendants.
+    fn sorted_runs(&self, chains: &Chains) -> Vec<(RunId, &Intervals)> {
         let mut runs: Vec<_> = self
             .runs
             .iter()
@@ -167,38 +192,49 @@ impl StoredSet {
         runs
     }
 
-    /// Returns all blocks for another replica. `sent` has the depth up to which it has each run.
-    pub(super) fn whole(&self, chains: &Chains, sent: &mut Table<RunId, u32>) -> Vec<Added> {
-        let mut all = Vec::new();
-        for (run, intervals) in self.sorted(chains) {
-            for depths in intervals {
+    /// Exports the set as a list of additions, one per interval, from which another replica can rebuild it.
+    ///
+    /// `sent_depths` tracks the depth up to which earlier additions contain each run, and is updated along the way.
+    pub(super) fn export(
+        &self,
+        chains: &Chains,
+        sent_depths: &mut Table<RunId, u32>,
+    ) -> Vec<Added> {
+        let mut additions = Vec::new();
+        for (run, intervals) in self.sorted_runs(chains) {
+            for interval in intervals {
                 let end = BlockRef {
                     run,
-                    depth: depths.end,
+                    depth: interval.end,
                 };
-                let shared = chains
-                    .ascend(end)
-                    .find_map(|at| Some(at.depth.min(*sent.get(&at.run)?)));
-                let after = chains.ancestor(end, depths.start.min(shared.unwrap_or(0)));
-                for (run, depths) in chains.descend(after.depth, end) {
-                    let known = sent.entry(run).or_default();
-                    *known = depths.end.max(*known);
-                }
-                let hashes = chains.since(after.depth, end);
-                all.push(Added {
-                    after: chains.address(after),
-                    hashes,
-                    skipped: depths.start - after.depth,
+
+                // Attach the interval to its deepest ancestor that the receiver already knows. The blocks in between
+                // are sent too, but marked as skipped.
+                let known_depth = chains.ascend(end).find_map(|block| {
+                    let sent_depth = sent_depths.get(&block.run)?;
+                    Some(block.depth.min(*sent_depth))
                 });
+                let base = chains.ancestor(end, interval.start.min(known_depth.unwrap_or(0)));
+                additions.push(Added {
+                    after: chains.address(base),
+                    hashes: chains.since(base.depth, end),
+                    skipped: interval.start - base.depth,
+                });
+
+                for (sent_run, depths) in chains.descend(base.depth, end) {
+                    let sent_depth = sent_depths.entry(sent_run).or_default();
+                    *sent_depth = depths.end.max(*sent_depth);
+                }
             }
         }
-        all
+        additions
     }
 
     /// Returns the blocks, in no particular order.
     pub fn blocks<'a>(&'a self, chains: &'a Chains) -> impl Iterator<Item = BlockHash> + 'a {
-        self.runs.iter().flat_map(|(run, all)| {
-            all.iter()
+        self.runs.iter().flat_map(|(run, intervals)| {
+            intervals
+                .iter()
                 .flat_map(|depths| chains.hashes(*run, depths.clone()))
         })
     }
@@ -215,28 +251,30 @@ impl StoredSet {
         self.digest
     }
 
+    /// Returns whether the set is non-empty, and its incrementally maintained count and digest are correct.
     pub(super) fn is_consistent(&self, chains: &Chains) -> bool {
         self.count > 0
             && self.count == self.blocks(chains).count()
-            && self.digest == digest_of(self.blocks(chains))
+            && self.digest == digest_blocks(self.blocks(chains))
     }
 }
 
-fn digest_of(blocks: impl Iterator<Item = BlockHash>) -> Digest {
+fn digest_blocks(blocks: impl Iterator<Item = BlockHash>) -> Digest {
     let mut digest = Digest::default();
     blocks.for_each(|block| digest.add(Digest::of(&block.0.to_be_bytes())));
     digest
 }
 
-/// The depths of a holder in a run. The start of the run stands for no block.
+/// How far a holder's blocks extend into a run. A depth equal to the run's start means that there is no such block.
 #[derive(Clone, Copy)]
 struct Extent {
-    /// The last block before the first gap.
+    /// The depth of the last block before the first gap.
     reach: u32,
-    /// The last block.
+    /// The depth of the last block, regardless of gaps.
     deepest: u32,
 }
 
+/// Computes the extent of `intervals` in a run that begins after depth `start`.
 fn extent(intervals: &[Depths], start: u32) -> Extent {
     let reach = intervals
         .first()
@@ -248,32 +286,38 @@ fn extent(intervals: &[Depths], start: u32) -> Extent {
     }
 }
 
-/// Removes and returns the parts of the intervals that are within `depths`.
-fn take(intervals: &mut Intervals, depths: &Depths) -> Intervals {
-    let mut taken = Intervals::new();
-    let mut nth = intervals.partition_point(|old| old.end <= depths.start);
-    while intervals.get(nth).is_some_and(|old| old.start < depths.end) {
-        let old = intervals.remove(nth);
-        taken.push(old.start.max(depths.start)..old.end.min(depths.end));
-        for rest in [old.start..depths.start, depths.end..old.end] {
-            if !rest.is_empty() {
-                intervals.insert(nth, rest);
-                nth += 1;
+/// Removes `depths` from the intervals, splitting them where necessary. Returns the parts that were removed.
+fn remove_range(intervals: &mut Intervals, depths: &Depths) -> Intervals {
+    let mut removed = Intervals::new();
+    let mut index = intervals.partition_point(|interval| interval.end <= depths.start);
+
+    while intervals
+        .get(index)
+        .is_some_and(|interval| interval.start < depths.end)
+    {
+        let overlapping = intervals.remove(index);
+        removed.push(overlapping.start.max(depths.start)..overlapping.end.min(depths.end));
+
+        // Put back the parts that extend beyond either end of the range.
+        for remainder in [overlapping.start..depths.start, depths.end..overlapping.end] {
+            if !remainder.is_empty() {
+                intervals.insert(index, remainder);
+                index += 1;
             }
         }
     }
-    taken
+    removed
 }
 
-/// Adds an interval that overlaps no other one, and joins it with its neighbours.
-fn put(intervals: &mut Intervals, mut depths: Depths) {
-    let nth = intervals.partition_point(|old| old.end < depths.start);
+/// Inserts an interval that overlaps no existing one, and coalesces it with any adjacent intervals.
+fn insert_range(intervals: &mut Intervals, mut depths: Depths) {
+    let index = intervals.partition_point(|interval| interval.end < depths.start);
     while intervals
-        .get(nth)
-        .is_some_and(|old| old.start <= depths.end)
+        .get(index)
+        .is_some_and(|interval| interval.start <= depths.end)
     {
-        let old = intervals.remove(nth);
-        depths = old.start.min(depths.start)..old.end.max(depths.end);
+        let interval = intervals.remove(index);
+        depths = interval.start.min(depths.start)..interval.end.max(depths.end);
     }
-    intervals.insert(nth, depths);
+    intervals.insert(index, depths);
 }

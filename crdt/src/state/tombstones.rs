@@ -1,9 +1,10 @@
-//! The bound on tombstones of removed workers: the newest remain, by a shared grow-only watermark (R5).
+//! Garbage collection for the tombstones that removed workers leave behind.
 //!
-//! The watermark is the largest timestamp that does not fit, taken over the latest removal of *each* worker, even if
-//! the worker was added again since. It is therefore a function of the set of removals, independent of their order.
+//! To keep memory bounded (I9), a replica retains only the newest removals. A replicated *watermark*, which only ever
+//! rises, marks the timestamp up to which removals have been forgotten (R5).
 //!
-//! Upholds I9.
+//! Every worker's latest removal counts towards the limit, even if the worker has since been added again. The watermark
+//! therefore depends only on the set of removals, and not on their arrival order.
 
 use std::collections::BTreeSet;
 
@@ -13,7 +14,7 @@ use crate::limits::TOMBSTONES_MAX;
 use crate::mutant;
 use crate::timestamp::Timestamp;
 
-/// Removal timestamps above the watermark.
+/// The worker removals that are newer than the watermark.
 #[derive(Clone, Debug)]
 pub(crate) struct Tombstones {
     watermark: Timestamp,
@@ -40,7 +41,7 @@ impl Tombstones {
         self.max = max;
     }
 
-    /// Removes all removals and the watermark.
+    /// Forgets all removals and resets the watermark, but keeps the limit.
     pub(crate) fn reset(&mut self) {
         *self = Self {
             max: self.max,
@@ -48,7 +49,7 @@ impl Tombstones {
         };
     }
 
-    /// Replaces the removal timestamp of a worker.
+    /// Changes a worker's removal timestamp from `before` to `after`. `None` means that no removal is recorded.
     pub(crate) fn replace(
         &mut self,
         worker: &WorkerId,
@@ -58,6 +59,7 @@ impl Tombstones {
         if before == after {
             return;
         }
+
         if let Some(before) = before {
             self.removals.remove(&(before, worker.clone()));
         }
@@ -66,7 +68,7 @@ impl Tombstones {
         }
     }
 
-    /// Returns the watermark at which the removals fit: the timestamp of the newest one that does not.
+    /// Returns the lowest watermark that keeps the number of removals within the limit.
     pub(crate) fn required_watermark(&self) -> Timestamp {
         let excess = self.removals.len().saturating_sub(self.max);
         if excess == 0 || mutant::is_active("tombstones-uncut") {
@@ -78,24 +80,23 @@ impl Tombstones {
             .map_or(self.watermark, |(timestamp, _)| *timestamp)
     }
 
-    /// Raises the watermark and returns the workers with a removal at or below it.
+    /// Raises the watermark, and forgets the removals at or before it. Returns the affected workers.
     pub(crate) fn raise(&mut self, watermark: Timestamp) -> Vec<WorkerId> {
+        debug_assert!(watermark > self.watermark);
         self.watermark = watermark;
-        let mut cut = Vec::new();
-        while let Some((_, worker)) = self
-            .removals
-            .first()
-            .filter(|(timestamp, _)| *timestamp <= watermark)
-            .cloned()
+
+        let mut expired = Vec::new();
+        while let Some((removed_at, worker)) = self.removals.first()
+            && *removed_at <= watermark
         {
+            expired.push(worker.clone());
             self.removals.pop_first();
-            cut.push(worker);
         }
-        cut
+        expired
     }
 
-    /// Returns the digest of the watermark. The lowest watermark is no element, so an empty replica has the default
-    /// digest.
+    /// Returns the watermark's contribution to the root digest. The initial watermark contributes nothing, so that an
+    /// empty replica has the default digest.
     pub(crate) fn digest(&self) -> Digest {
         if self.watermark == Timestamp::ZERO {
             return Digest::default();

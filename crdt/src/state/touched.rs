@@ -1,7 +1,7 @@
-//! [`Touched`]: a placement as a replica has applied it, for statistics of the traffic.
+//! [`Touched`]: a local notification that a prompt was placed on a worker, used for traffic statistics.
 //!
-//! It is local and derived. Only ops of logs are reported: state from a repair shows what is cached, and not what was
-//! requested.
+//! Only ops from gateway logs produce this notification. State that arrives through anti-entropy repair does not,
+//! because it shows what is cached rather than what was requested.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -14,19 +14,19 @@ use crate::id::WorkerId;
 use crate::keyspace::Keyspace;
 use crate::op::Touch;
 
-/// A placement with its chain.
+/// An applied placement, together with its chain of block hashes.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Touched {
-    /// The worker that has computed the chain.
+    /// The worker that computed the chain.
     pub worker: WorkerId,
     /// Keyspace of the block hashes.
     pub keyspace: Arc<Keyspace>,
     /// See [`Touch::prompt_blocks`].
     pub prompt_blocks: u32,
-    /// Number of leading blocks that the worker had before, by its placements.
+    /// How many leading blocks the worker already had, according to earlier placements.
     pub held_blocks: u32,
-    /// The runs of the chain, deepest first, with the depths that it uses of each. They share the memory of the chain
-    /// store.
+    /// The runs that make up the chain, deepest first, each with the depth range that the chain uses. The hashes are
+    /// shared with the chain store, not copied.
     runs: SmallVec<[(Range<u32>, Hashes); 4]>,
 }
 
@@ -45,27 +45,27 @@ impl Touched {
         }
     }
 
-    /// Returns the number of blocks of the chain.
+    /// Returns the chain's length in blocks.
     #[must_use]
     pub fn blocks(&self) -> u32 {
         self.runs.first().map_or(0, |(depths, _)| depths.end)
     }
 
-    /// Returns the hash of the block at a depth, from 1.
+    /// Returns the hash of the block at `depth`, counted from 1, or `None` if the chain has no such block.
     #[must_use]
     pub fn hash(&self, depth: u32) -> Option<BlockHash> {
         let (depths, hashes) = self.runs.iter().find(|(depths, _)| depths.start < depth)?;
         (depth <= depths.end).then(|| hashes[(depth - depths.start - 1) as usize])
     }
 
-    /// Returns the hashes after the depth `depths.start` and up to the depth `depths.end`, in slices. The deepest slice
-    /// is the first. Each has the depth before its first block.
+    /// Returns the hashes after depth `depths.start`, up to and including depth `depths.end`. They come in slices,
+    /// deepest first, each paired with the depth that precedes its first block.
     pub fn slices(&self, depths: Range<u32>) -> impl Iterator<Item = (u32, &[BlockHash])> {
         self.runs.iter().flat_map(move |(run, hashes)| {
             let from = depths.start.clamp(run.start, run.end) - run.start;
             let to = depths.end.clamp(run.start, run.end) - run.start;
             let slices = hashes.slices_backwards(from as usize..to as usize);
-            slices.map(move |(nth, slice)| (run.start + nth as u32, slice))
+            slices.map(move |(offset, slice)| (run.start + offset as u32, slice))
         })
     }
 }

@@ -1,9 +1,12 @@
-//! A worker of a replica: its record and its holders.
+//! Everything that a replica knows about one worker: its record, and which blocks its caches hold.
 //!
-//! A higher incarnation removes placed and stored coverage, watermarks, capacity and metadata (P1). All lanes and
-//! watermarks of a worker therefore belong to one lifetime of its cache.
+//! *Placed* coverage is inferred from routed requests, and has one [`Holder`] per keyspace. *Stored* coverage comes
+//! from the *feed* of the engine's KV events. Every update also maintains the replica-wide digest, counters and change
+//! list in [`Shared`].
 //!
-//! Upholds I4 and I5 for incarnations.
+//! All of this state belongs to one *incarnation*, or lifetime, of the worker's cache. A higher incarnation discards
+//! the coverage, eviction watermarks, capacity and labels (P1). The incarnation never decreases (I4), so the discarded
+//! state cannot return (I5).
 
 use std::sync::Arc;
 
@@ -25,19 +28,20 @@ use crate::mutant;
 use crate::op::Touch;
 use crate::timestamp::{Timestamp, Watermark};
 
-/// A holder of a worker.
+/// A worker's placed coverage in one keyspace.
 #[derive(Clone, Debug)]
 pub(crate) struct Holder {
-    /// Hash of its name, by which digests and repair refer to it.
+    /// A hash of the worker ID, keyspace and lane, which identifies the holder in digests and repair messages.
     pub(crate) hash: u64,
     pub(crate) placed: Placed,
-    /// Digest of name and coverage as of the last change.
+    /// The holder's current contribution to the root digest.
     digest: Digest,
 }
 
 impl Holder {
-    /// Digest of name and coverage; the default digest if there is neither coverage nor a watermark.
-    fn computed_digest(&self) -> Digest {
+    /// Hashes the holder's identity and coverage. A holder with neither blocks nor a watermark has the default digest,
+    /// as if it did not exist.
+    fn compute_digest(&self) -> Digest {
         let placed = self.placed.digest();
         if placed == Digest::default() {
             return placed;
@@ -49,23 +53,29 @@ impl Holder {
     }
 
     fn is_consistent(&self) -> bool {
-        self.digest == self.computed_digest() && self.placed.is_consistent()
+        self.digest == self.compute_digest() && self.placed.is_consistent()
     }
 
-    /// Changes the coverage and updates root digest and counters.
-    fn change<T>(
+    /// Runs `update` on the coverage, then brings the block age summary, the root digest and the counters up to date.
+    fn update<T>(
         &mut self,
         shared: &mut Shared,
-        act: impl FnOnce(&mut Placed, &mut Shared) -> T,
+        update: impl FnOnce(&mut Placed, &mut Shared) -> T,
     ) -> T {
-        let blocks = u64::from(self.placed.blocks());
-        let result = act(&mut self.placed, shared);
+        let blocks_before = u64::from(self.placed.blocks());
+        let result = update(&mut self.placed, shared);
         self.placed.report_ages(shared);
-        let digest = self.computed_digest();
-        shared.replace(std::mem::replace(&mut self.digest, digest), digest);
-        let now = u64::from(self.placed.blocks());
-        shared.counts.blocks = shared.counts.blocks - blocks + now;
-        shared.counts.holders = shared.counts.holders - u64::from(blocks > 0) + u64::from(now > 0);
+
+        let digest = self.compute_digest();
+        shared.replace_digest(self.digest, digest);
+        self.digest = digest;
+
+        // Only non-empty holders are counted.
+        let blocks_after = u64::from(self.placed.blocks());
+        let counts = &mut shared.counts;
+        counts.blocks = counts.blocks - blocks_before + blocks_after;
+        counts.holders =
+            counts.holders - u64::from(blocks_before > 0) + u64::from(blocks_after > 0);
         result
     }
 }
@@ -74,14 +84,14 @@ impl Holder {
 #[derive(Clone, Debug)]
 pub(crate) struct Worker {
     pub(crate) record: WorkerRecord,
-    /// Digest of the record as of its last change.
+    /// The record's current contribution to the root digest.
     record_digest: Digest,
     pub(crate) holders: Lanes<Holder>,
-    /// Stored coverage, if the present incarnation has KV events.
+    /// Stored coverage, if the current incarnation has KV events.
     pub(crate) feed: Option<FeedState>,
 }
 
-/// Totals over the holders of one worker.
+/// One worker's coverage, summed over its holders.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Totals {
     /// Holders with placed coverage.
@@ -90,11 +100,11 @@ pub struct Totals {
     pub blocks: u64,
     /// Blocks of stored coverage, on all tiers.
     pub stored: u64,
-    /// Digest of record and holders: equal for equal content.
+    /// A digest of the worker's record and all of its coverage.
     pub digest: Digest,
-    /// The highest watermark; `None` before the first cut.
+    /// The timestamp of the highest eviction watermark, or `None` if no watermark has been raised.
     pub watermark: Option<Timestamp>,
-    /// The latest touch that still covers blocks.
+    /// The timestamp of the most recently used placed block.
     pub newest: Option<Timestamp>,
 }
 
@@ -115,21 +125,23 @@ impl Worker {
     /// Removes the worker and its coverage from the replica.
     pub(crate) fn free(mut self, id: &WorkerId, shared: &mut Shared) {
         self.clear(id, shared);
-        shared.replace(self.record_digest, Digest::default());
+        shared.replace_digest(self.record_digest, Digest::default());
         shared
             .changes
             .push(Change::WorkerFreed { worker: id.clone() });
     }
 
-    /// Forgets the last removal, because the watermark of the tombstones has reached it.
+    /// Forgets when the worker was last removed, once that removal has been garbage-collected.
     pub(crate) fn forget_removal(&mut self, id: &WorkerId, shared: &mut Shared) {
         self.record.removed_at = None;
         self.update_digest(id, shared);
     }
 
+    /// Updates the root digest after the record has changed.
     fn update_digest(&mut self, id: &WorkerId, shared: &mut Shared) {
         let digest = self.record.digest(id);
-        shared.replace(std::mem::replace(&mut self.record_digest, digest), digest);
+        shared.replace_digest(self.record_digest, digest);
+        self.record_digest = digest;
     }
 
     /// Returns whether the incremental digests equal recomputed ones.
@@ -138,26 +150,28 @@ impl Worker {
             && self.holders.values().all(Holder::is_consistent)
     }
 
-    /// Joins a record. A higher incarnation removes all coverage first.
+    /// Merges `record` into the worker's record. A higher incarnation discards all coverage, and a lower capacity
+    /// evicts the placed blocks that no longer fit.
     pub(crate) fn merge(
         &mut self,
         id: &WorkerId,
         record: &WorkerRecord,
         shared: &mut Shared,
     ) -> Merged {
-        let incarnation = self.record.incarnation.clone();
+        let old_incarnation = self.record.incarnation.clone();
         if self.record.merge(record) == Merged::Unchanged {
             return Merged::Unchanged;
         }
         self.update_digest(id, shared);
-        if self.record.incarnation != incarnation {
+
+        if self.record.incarnation != old_incarnation {
             self.clear(id, shared);
         }
-        let capacity_tokens = self.record.capacity_tokens;
         for ((keyspace, _), holder) in self.holders.iter_mut() {
-            let capacity = keyspace.capacity_blocks(capacity_tokens);
-            let _ = holder.change(shared, |placed, shared| placed.shrink(shared, capacity));
+            let capacity = keyspace.capacity_blocks(self.record.capacity_tokens);
+            let _ = holder.update(shared, |placed, shared| placed.shrink(shared, capacity));
         }
+
         shared.changes.push(Change::Worker(self.view(id)));
         Merged::Changed
     }
@@ -168,7 +182,7 @@ impl Worker {
             feed.end(shared, id);
         }
         for (key, mut holder) in self.holders.take() {
-            holder.change(shared, Placed::clear);
+            holder.update(shared, Placed::clear);
             if mutant::is_active("watermark-outlives-incarnation") {
                 self.holders.insert(key, holder);
             } else {
@@ -177,49 +191,53 @@ impl Worker {
         }
     }
 
-    /// Changes the placed coverage in a keyspace. `None`: the worker has coverage in too many keyspaces.
-    pub(crate) fn change_placed(
+    /// Runs `update` on the placed coverage in `keyspace`, creating the holder on first use. Returns `None` if that
+    /// would exceed the worker's keyspace limit.
+    pub(crate) fn update_placed(
         &mut self,
         id: &WorkerId,
         keyspace: &Arc<Keyspace>,
         shared: &mut Shared,
-        act: impl FnOnce(&mut Placed, &mut Shared) -> Merged,
+        update: impl FnOnce(&mut Placed, &mut Shared) -> Merged,
     ) -> Option<Merged> {
         if let Some(holder) = self.holders.get_mut(keyspace, LaneId::PLAIN) {
-            return Some(holder.change(shared, act));
+            return Some(holder.update(shared, update));
         }
         if self.holders.len() >= KEYSPACES_PER_WORKER_MAX {
             return None;
         }
-        let name = HolderKey {
+
+        let holder_key = HolderKey {
             worker: id.clone(),
             keyspace: Arc::clone(keyspace),
             lane: LaneId::PLAIN,
         };
-        let slot = shared.take_slot(name, Coverage::Placed);
+        let slot = shared.allocate_slot(holder_key, Coverage::Placed);
         let capacity = keyspace.capacity_blocks(self.record.capacity_tokens);
-        let key = (Arc::clone(keyspace), LaneId::PLAIN);
+
+        let lane_key = (Arc::clone(keyspace), LaneId::PLAIN);
         let holder = Holder {
-            hash: holder_hash(id, &key),
+            hash: holder_hash(id, &lane_key),
             placed: Placed::new(slot, capacity),
             digest: Digest::default(),
         };
-        Some(self.holders.insert(key, holder).change(shared, act))
+        Some(self.holders.insert(lane_key, holder).update(shared, update))
     }
 
-    /// Returns whether the worker has a newer incarnation than this one.
-    pub(crate) fn has_replaced(&self, incarnation: &Incarnation) -> bool {
+    /// Returns whether the worker's current incarnation is newer than the given one.
+    pub(crate) fn supersedes(&self, incarnation: &Incarnation) -> bool {
         self.record.incarnation > *incarnation && !mutant::is_active("dead-incarnation-applied")
     }
 
-    /// Returns whether a watermark makes a touch ineffective, whatever its chain is.
+    /// Returns whether a placement is older than the eviction watermark, and so has no effect regardless of its chain.
     pub(crate) fn is_below_watermark(&self, touch: &Touch) -> bool {
         let holder = self.holders.get(&touch.keyspace, LaneId::PLAIN);
         self.record.incarnation == touch.incarnation
             && holder.is_some_and(|holder| touch.timestamp < holder.placed.watermark().timestamp)
     }
 
-    /// Moves a holder's coverage of a run that is merged into its parent.
+    /// Updates one holder after the chain store has merged the run of blocks `from` into its parent run `into`. The
+    /// holder keeps the same blocks, but refers to them by their new location.
     pub(crate) fn move_run(
         &mut self,
         shared: &mut Shared,
@@ -230,74 +248,71 @@ impl Worker {
     ) {
         match coverage {
             Coverage::Placed => {
-                self.holders
+                let holder = self
+                    .holders
                     .get_mut(keyspace, *lane)
-                    .expect("a used slot has a holder")
-                    .placed
-                    .move_run(shared, from, into);
+                    .expect("a used slot has a holder");
+                holder.placed.move_run(shared, from, into);
             }
             Coverage::Stored => {
                 let set = self
                     .feed
                     .as_mut()
-                    .and_then(|feed| feed.lanes.get_mut(keyspace, *lane));
-                set.expect("a used slot has a holder")
-                    .move_run(shared, from, into);
+                    .and_then(|feed| feed.lanes.get_mut(keyspace, *lane))
+                    .expect("a used slot has a holder");
+                set.move_run(shared, from, into);
             }
         }
     }
 
-    /// Returns the totals of the worker. Costs O(holders).
+    /// Sums up the worker's coverage. Costs O(holders).
     pub(crate) fn totals(&self) -> Totals {
         let mut totals = Totals {
+            stored: self.feed.as_ref().map_or(0, |feed| feed.blocks() as u64),
             digest: self.digest(),
             ..Totals::default()
         };
-        for placed in self.holders.values().map(|holder| &holder.placed) {
+
+        for Holder { placed, .. } in self.holders.values() {
             totals.holders += u64::from(placed.blocks() > 0);
             totals.blocks += u64::from(placed.blocks());
-            totals.watermark = totals.watermark.max(
-                (placed.watermark() > Watermark::LOWEST).then(|| placed.watermark().timestamp),
-            );
             totals.newest = totals.newest.max(placed.newest());
+            if placed.watermark() > Watermark::LOWEST {
+                totals.watermark = totals.watermark.max(Some(placed.watermark().timestamp));
+            }
         }
-        totals.stored = self.feed.as_ref().map_or(0, |feed| feed.blocks() as u64);
         totals
     }
 
-    /// Returns the digest of record, placed coverage and feed. Costs O(holders).
+    /// Returns the combined digest of the record, the placed coverage and the feed. Costs O(holders).
     pub(crate) fn digest(&self) -> Digest {
         let mut digest = self.placed_digest();
-        digest.add(
-            self.feed
-                .as_ref()
-                .map_or_else(Digest::default, |feed| feed.digest()),
-        );
+        if let Some(feed) = &self.feed {
+            digest.add(feed.digest());
+        }
         digest
     }
 
-    /// Returns the digest of record and placed coverage: the part that a repair walk transfers.
+    /// Returns the combined digest of the record and the placed coverage, which are the parts that anti-entropy repair
+    /// compares.
     pub(crate) fn placed_digest(&self) -> Digest {
         let mut digest = self.record_digest;
-        self.holders
-            .values()
-            .for_each(|holder| digest.add(holder.digest));
+        for holder in self.holders.values() {
+            digest.add(holder.digest);
+        }
         digest
     }
 
+    /// Copies the parts of the record that the router's read index needs.
     fn view(&self, id: &WorkerId) -> Arc<WorkerView> {
-        let (incarnation, capacity_tokens) =
-            (self.record.incarnation.clone(), self.record.capacity_tokens);
-        let labels = self
-            .record
-            .meta
-            .as_ref()
-            .map(|meta| meta.labels.clone())
-            .unwrap_or_default();
+        let labels = match &self.record.meta {
+            Some(meta) => meta.labels.clone(),
+            None => Vec::new(),
+        };
         Arc::new(WorkerView {
             worker: id.clone(),
-            incarnation,
-            capacity_tokens,
+            incarnation: self.record.incarnation.clone(),
+            capacity_tokens: self.record.capacity_tokens,
             labels,
         })
     }

@@ -1,6 +1,7 @@
-//! The directory: from depth and tag of a listed block to its run.
+//! The chain store's hash index. Given a block's depth and *tag* (32 bits of its hash), the directory finds the run
+//! that contains the block.
 //!
-//! An entry has 8 bytes and can be a false match, so callers compare the block in the run.
+//! An entry takes only 8 bytes, so false positives are possible. Callers must verify each match against the run.
 
 use hashbrown::HashTable;
 
@@ -8,45 +9,51 @@ use crate::hash::BlockHash;
 use crate::state::address::{RunId, tag};
 use crate::table::mix;
 
-/// Runs by the keys of their listed blocks. The table grows without reading any run.
+/// A multimap from block keys to runs. Each entry stores its key, so the table can grow without reading any run.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Directory(HashTable<(u32, RunId)>);
 
+/// Combines a block's depth and tag into its directory key.
 fn key(depth: u32, tag: u32) -> u32 {
     mix(u64::from(depth) << 32 | u64::from(tag)) as u32
 }
 
-fn spread(key: u32) -> u64 {
+/// Widens a key to a table hash. hashbrown uses both the lowest and the highest bits, so the key fills both halves.
+fn table_hash(key: u32) -> u64 {
     u64::from(key) << 32 | u64::from(key)
 }
 
 impl Directory {
+    /// Adds entries for blocks in `run`, given as `(depth, hash)` pairs.
     pub(super) fn insert(&mut self, run: RunId, blocks: impl Iterator<Item = (u32, BlockHash)>) {
         for key in blocks.map(|(depth, hash)| key(depth, tag(hash))) {
             self.0
-                .insert_unique(spread(key), (key, run), |(key, _)| spread(*key));
+                .insert_unique(table_hash(key), (key, run), |(key, _)| table_hash(*key));
         }
     }
 
+    /// Removes entries that were added with [`Self::insert`].
     pub(super) fn remove(&mut self, run: RunId, blocks: impl Iterator<Item = (u32, BlockHash)>) {
         for key in blocks.map(|(depth, hash)| key(depth, tag(hash))) {
             self.0
-                .find_entry(spread(key), |entry| *entry == (key, run))
-                .expect("the block is listed")
+                .find_entry(table_hash(key), |entry| *entry == (key, run))
+                .expect("the block is indexed")
                 .remove();
         }
     }
 
-    /// Returns a run that lists a block with this depth and tag, and for which `is_right` holds.
+    /// Returns a run that has an entry for this depth and tag, and that `is_match` accepts.
     pub(super) fn find(
         &self,
         depth: u32,
         tag: u32,
-        is_right: impl Fn(RunId) -> bool,
+        is_match: impl Fn(RunId) -> bool,
     ) -> Option<RunId> {
         let key = key(depth, tag);
         self.0
-            .find(spread(key), |(other, run)| *other == key && is_right(*run))
+            .find(table_hash(key), |(entry_key, run)| {
+                *entry_key == key && is_match(*run)
+            })
             .map(|(_, run)| *run)
     }
 

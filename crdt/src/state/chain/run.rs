@@ -1,4 +1,8 @@
-//! One run of the chain store, and the holders and runs that use it.
+//! A *run*: a sequence of consecutive blocks, and one node in the chain store's prefix tree.
+//!
+//! A run tracks its *users*: the caches (*holders*) that cover its blocks, and the child runs that branch off it.
+//! Depths count from the start of the chain, not of the run. An *anchor* is a block whose depth is a multiple of
+//! [`ANCHOR_BLOCKS`].
 
 use std::collections::BTreeSet;
 use std::ops::Range;
@@ -11,35 +15,36 @@ use crate::hash::{BlockHash, PathId};
 use crate::limits::{ANCHOR_BLOCKS, RUN_BLOCKS_MAX};
 use crate::state::address::{BlockRef, RunId, anchor_depth};
 
-/// Number of holders up to which a run grows. A run with more is a common prefix. Most prompts leave it at its end,
-/// which a lookup finds without a search.
+/// A run with more holders than this is a common prefix, and stops growing. Most prompts then branch off exactly at its
+/// end, which a lookup finds without searching.
 const GROWING_HOLDERS_MAX: usize = 16;
-/// Number of users from which a tree is faster than a sorted list.
-const LISTED_USERS_MAX: usize = 32;
+/// Beyond this many users, a B-tree is faster than a sorted list.
+const FEW_USERS_MAX: usize = 32;
 
-/// Blocks that follow each other in a chain. A free run has none.
+/// Consecutive blocks in a chain. The root run and freed runs are empty.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Run {
-    /// The block before the first one.
+    /// The block that precedes this run.
     pub(super) parent: BlockRef,
     pub(super) hashes: Hashes,
-    /// Path ids of its first anchors. Only placements need them.
-    pub(super) paths: Vec<PathId>,
+    /// Cached path IDs for the run's leading anchors. They are computed on demand, because only placements need them.
+    pub(super) anchor_paths: Vec<PathId>,
+    /// The holders, each with the depth of its deepest block in this run.
     pub(super) holders: Users<HolderSlot>,
+    /// The child runs, each with the depth at which it branches off.
     pub(super) children: Users<RunId>,
-    /// Number of references from outside the replica. While there are any, the run is neither cut nor merged into its
-    /// parent.
+    /// The number of references from outside the replica. A pinned run is neither truncated nor merged into its parent.
     pub(super) pins: u32,
-    /// Number of blocks with which the run counts in the queue of unused blocks; 0 if it is not in the queue.
-    pub(super) unused: u32,
-    /// Whether the next compaction examines the run.
-    pub(super) is_due: bool,
-    /// Whether it has lost coverage or a reference since the last compaction.
-    pub(super) has_lost: bool,
+    /// The number of blocks that are queued for removal, or 0 if the run is not queued.
+    pub(super) unused_blocks: u32,
+    /// Whether the next compaction must examine the run.
+    pub(super) needs_compaction: bool,
+    /// Whether the run has lost coverage or a pin since the last compaction.
+    pub(super) has_lost_user: bool,
 }
 
 impl Run {
-    /// Returns the depth before the first block.
+    /// Returns the depth of the block that precedes this run.
     pub(super) const fn start(&self) -> u32 {
         self.parent.depth
     }
@@ -49,17 +54,23 @@ impl Run {
         self.start() + self.hashes.len() as u32
     }
 
-    /// Returns the depth of the last block that has a holder.
-    pub(super) fn covered(&self) -> u32 {
+    /// Returns the depth of the last block that has a holder, or [`Self::start`] if there is none.
+    pub(super) fn covered_depth(&self) -> u32 {
         self.holders
             .deepest()
             .map_or(self.start(), |(depth, _)| depth)
     }
 
+    /// Returns the depth of the last block that a holder or a child run needs.
+    pub(super) fn needed_depth(&self) -> u32 {
+        let deepest_branch = self.children.deepest().map_or(0, |(depth, _)| depth);
+        self.covered_depth().max(deepest_branch)
+    }
+
     /// Returns the number of blocks by which the run can grow.
-    pub(super) fn room(&self) -> usize {
-        let grows = !self.hashes.is_empty() && self.holders.len() <= GROWING_HOLDERS_MAX;
-        if grows {
+    pub(super) fn spare_capacity(&self) -> usize {
+        let can_grow = !self.hashes.is_empty() && self.holders.len() <= GROWING_HOLDERS_MAX;
+        if can_grow {
             RUN_BLOCKS_MAX as usize - self.hashes.len()
         } else {
             0
@@ -72,37 +83,38 @@ impl Run {
             .then(|| self.hashes[(depth - self.start() - 1) as usize])
     }
 
-    /// Returns the hashes after the depth `depths.start`, up to the depth `depths.end`.
+    /// Returns the hashes after depth `depths.start`, up to and including depth `depths.end`.
     pub(super) fn slices(&self, depths: Range<u32>) -> impl Iterator<Item = &[BlockHash]> {
-        self.hashes
-            .slices((depths.start - self.start()) as usize..(depths.end - self.start()) as usize)
+        let from = (depths.start - self.start()) as usize;
+        let to = (depths.end - self.start()) as usize;
+        self.hashes.slices(from..to)
     }
 
-    /// Returns the number of its anchors up to a depth.
-    pub(super) const fn anchors(&self, depth: u32) -> usize {
+    /// Returns the number of anchors in this run, up to and including `depth`.
+    pub(super) const fn anchor_count(&self, depth: u32) -> usize {
         (depth / ANCHOR_BLOCKS - self.start() / ANCHOR_BLOCKS) as usize
     }
 
-    /// Returns depth and path id of the last anchor up to `depth` that has one.
-    pub(super) fn last_path(&self, depth: u32) -> Option<(u32, PathId)> {
-        let known = &self.paths[..self.anchors(depth).min(self.paths.len())];
-        Some((
-            anchor_depth(self.start()) + known.len() as u32 * ANCHOR_BLOCKS,
-            *known.last()?,
-        ))
+    /// Returns the depth and path ID of the deepest anchor up to `depth` whose path ID is cached.
+    pub(super) fn last_cached_path(&self, depth: u32) -> Option<(u32, PathId)> {
+        let cached = &self.anchor_paths[..self.anchor_count(depth).min(self.anchor_paths.len())];
+        let cached_depth = anchor_depth(self.start()) + cached.len() as u32 * ANCHOR_BLOCKS;
+        Some((cached_depth, *cached.last()?))
     }
 
-    /// Returns depth and hash of the blocks deeper than `after` that the directory lists.
-    pub(super) fn listed(&self, after: u32) -> impl Iterator<Item = (u32, BlockHash)> + '_ {
-        let head = after + 1..anchor_depth(self.start()) + ANCHOR_BLOCKS;
+    /// Returns the depth and hash of each block deeper than `after` that belongs in the chain store's directory: the
+    /// blocks before the run's first anchor, and all anchors.
+    pub(super) fn indexed_blocks(&self, after: u32) -> impl Iterator<Item = (u32, BlockHash)> + '_ {
+        let before_first_anchor = after + 1..anchor_depth(self.start()) + ANCHOR_BLOCKS;
         let anchors = (anchor_depth(after) + ANCHOR_BLOCKS..).step_by(ANCHOR_BLOCKS as usize);
-        head.chain(anchors)
+        before_first_anchor
+            .chain(anchors)
             .map_while(|depth| Some((depth, self.hash(depth)?)))
     }
 }
 
-/// Users of a run, each with the depth up to which it needs the run. Most runs have one, and a system prompt has
-/// thousands.
+/// A run's users, sorted by the depth up to which each one needs the run. Most runs have a single user, but a system
+/// prompt can have thousands.
 #[derive(Clone, Debug)]
 pub(super) enum Users<T> {
     Few(SmallVec<[(u32, T); 2]>),
@@ -119,7 +131,7 @@ impl<T: Copy + Ord> Users<T> {
     pub(super) fn insert(&mut self, depth: u32, user: T) {
         let new = (depth, user);
         match self {
-            Self::Few(few) if few.len() < LISTED_USERS_MAX => {
+            Self::Few(few) if few.len() < FEW_USERS_MAX => {
                 few.insert(few.partition_point(|old| *old < new), new)
             }
             Self::Few(few) => *self = Self::Many(few.iter().copied().chain([new]).collect()),

@@ -108,7 +108,7 @@ proptest! {
             prop_assert_eq!(&(0..paged.len()).map(|nth| paged[nth]).collect::<Vec<_>>(), &list);
             prop_assert_eq!(paged.slices(len / 3..len).collect::<Vec<_>>().concat(), &list[len / 3..]);
             let other = [&list[len / 3..len / 2], &[BlockHash(u64::MAX)]].concat();
-            prop_assert_eq!(paged.common(len / 3, &other), other.len() - 1);
+            prop_assert_eq!(paged.common_prefix_len(len / 3, &other), other.len() - 1);
         }
     }
 
