@@ -1,8 +1,10 @@
-//! Histories: ops of a few gateways with inaccurate clocks about a few workers that restart often.
+//! Generates *histories*: sequences of ops written by a few gateways with skewed clocks, for a few workers that restart
+//! often.
 //!
-//! A strategy draws a list of small actions, which shrink well. [`History::build`] converts them to ops. Timestamps
-//! rise within a replica ID, but clocks are skewed, and clock readings of different replica IDs are often equal. Blocks
-//! have few different hashes, so chains branch at all kinds of positions, and one 64-bit hash occurs on many paths.
+//! A strategy draws a list of small actions, which shrink well, and [`History::build`] converts them to ops. Each
+//! replica's timestamps increase, but different replicas often have equal clock readings. A prompt is a string over a
+//! three-letter alphabet, with one letter per block. Chains therefore branch at many depths, and the same 64-bit hash
+//! can occur on many paths.
 
 use std::sync::Arc;
 
@@ -19,13 +21,13 @@ use crate::reference::Entry;
 
 const REPLICA_IDS: usize = 3;
 
-/// Parameters of histories.
+/// The parameters for generating histories.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Shape {
     pub(crate) actions_max: usize,
-    /// Blocks in a fresh chain.
+    /// The maximum length of a new chain.
     pub(crate) chain_blocks_max: usize,
-    /// Tokens of capacity an update may carry; keyspaces have 16 tokens and 32 bytes a block.
+    /// The largest capacity that a worker update may set. A block has either 16 tokens or 32 bytes.
     pub(crate) capacity_tokens_max: u64,
     pub(crate) naming: Naming,
     /// Whether some touches reuse an earlier timestamp with another chain, as a cloned gateway does (P16).
@@ -35,13 +37,13 @@ pub(crate) struct Shape {
 /// Source of the 64-bit block hashes.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Naming {
-    /// The letter of the block: all paths with the same last letter share one hash.
+    /// A block's hash is its letter, so all paths that end in the same letter collide.
     Letters,
-    /// The real keyed hash of the text so far, cut to this many bits.
+    /// The real chained hash, truncated to this many bits.
     CutHash(u32),
 }
 
-/// Small caches and short chains: most ops cause a cut.
+/// Small caches and short chains, so that most ops cause an eviction.
 pub(crate) const TIGHT: Shape = Shape {
     actions_max: 40,
     chain_blocks_max: 9,
@@ -49,7 +51,7 @@ pub(crate) const TIGHT: Shape = Shape {
     naming: Naming::Letters,
     is_cloned: false,
 };
-/// Long chains with several runs and anchors, caches of a few dozen blocks.
+/// Long chains that span several runs and anchors, in caches of a few dozen blocks.
 pub(crate) const LONG: Shape = Shape {
     actions_max: 30,
     chain_blocks_max: 70,
@@ -57,7 +59,7 @@ pub(crate) const LONG: Shape = Shape {
     naming: Naming::Letters,
     is_cloned: false,
 };
-/// Real hashes cut to 16 bits.
+/// Real hashes truncated to 16 bits.
 pub(crate) const CUT_16: Shape = Shape {
     actions_max: 40,
     chain_blocks_max: 24,
@@ -65,7 +67,7 @@ pub(crate) const CUT_16: Shape = Shape {
     naming: Naming::CutHash(16),
     is_cloned: false,
 };
-/// Real hashes cut to 3 bits: siblings collide as well.
+/// Real hashes truncated to 3 bits, so that even siblings collide.
 pub(crate) const CUT_3: Shape = Shape {
     actions_max: 40,
     chain_blocks_max: 24,
@@ -74,12 +76,12 @@ pub(crate) const CUT_3: Shape = Shape {
     is_cloned: false,
 };
 
-/// As [`TIGHT`], with reused timestamps.
+/// Like [`TIGHT`], with reused timestamps.
 pub(crate) const TIGHT_CLONED: Shape = Shape {
     is_cloned: true,
     ..TIGHT
 };
-/// As [`LONG`], with reused timestamps.
+/// Like [`LONG`], with reused timestamps.
 pub(crate) const LONG_CLONED: Shape = Shape {
     is_cloned: true,
     ..LONG
@@ -87,21 +89,21 @@ pub(crate) const LONG_CLONED: Shape = Shape {
 
 /// The kind of an op. Indices refer to earlier touches.
 #[derive(Clone, Debug)]
-enum Deed {
+enum ActionKind {
     /// A fresh chain.
     Touch(Vec<u8>),
-    /// The chain of an earlier touch, kept up to a depth and extended.
+    /// An earlier touch's chain, truncated to `keep` blocks and then extended.
     Again {
         earlier: prop::sample::Index,
         keep: u32,
         more: Vec<u8>,
     },
-    /// A watermark at the timestamp of an earlier touch: whole, or at a depth inside it.
+    /// A watermark at an earlier touch's timestamp, which evicts its blocks from `depth` on.
     Watermark {
         earlier: prop::sample::Index,
         depth: u32,
     },
-    /// A watermark at the op's own timestamp, as a reset is.
+    /// A watermark at the op's own timestamp, as after a cache reset.
     Reset,
     /// A worker update.
     Update {
@@ -119,7 +121,7 @@ struct Action {
     wait_ms: u64,
     /// Reuses the timestamp of an earlier touch.
     reuse: Option<prop::sample::Index>,
-    deed: Deed,
+    kind: ActionKind,
 }
 
 /// Ops in the order in which they were written.
@@ -136,14 +138,14 @@ fn letters(max: usize) -> impl Strategy<Value = Vec<u8>> {
     )
 }
 
-fn deed(shape: Shape) -> impl Strategy<Value = Deed> {
+fn action_kind(shape: Shape) -> impl Strategy<Value = ActionKind> {
     let again = (
         any::<prop::sample::Index>(),
         0..=shape.chain_blocks_max as u32,
         letters(4),
         any::<bool>(),
     )
-        .prop_map(|(earlier, keep, more, extend)| Deed::Again {
+        .prop_map(|(earlier, keep, more, extend)| ActionKind::Again {
             earlier,
             keep,
             more: if extend { more } else { vec![] },
@@ -152,20 +154,21 @@ fn deed(shape: Shape) -> impl Strategy<Value = Deed> {
         any::<prop::sample::Index>(),
         prop_oneof![Just(0), 1..=shape.chain_blocks_max as u32],
     )
-        .prop_map(|(earlier, depth)| Deed::Watermark { earlier, depth });
+        .prop_map(|(earlier, depth)| ActionKind::Watermark { earlier, depth });
     let update = (
         prop::option::weighted(0.7, 1..=shape.capacity_tokens_max),
         prop::option::of(0u16..4),
     )
-        .prop_map(|(capacity_tokens, labels)| Deed::Update {
+        .prop_map(|(capacity_tokens, labels)| ActionKind::Update {
             capacity_tokens,
             labels,
         });
+
     prop_oneof![
-        8 => letters(shape.chain_blocks_max).prop_map(Deed::Touch),
+        8 => letters(shape.chain_blocks_max).prop_map(ActionKind::Touch),
         8 => again,
         2 => watermark,
-        1 => Just(Deed::Reset),
+        1 => Just(ActionKind::Reset),
         3 => update,
     ]
 }
@@ -176,7 +179,8 @@ fn action(shape: Shape) -> impl Strategy<Value = Action> {
     // Most ops use one incarnation. Older ones, later ones, equal counters and removals are rare.
     let incarnation = prop_oneof![40 => Just(2usize), 2 => 0usize..2, 1 => 3usize..7];
     let reuse = prop::option::weighted(0.3, any::<prop::sample::Index>());
-    let reuse = reuse.prop_map(move |earlier| earlier.filter(|_| shape.is_cloned));
+    let reuse = reuse.prop_map(move |earlier| if shape.is_cloned { earlier } else { None });
+
     (
         0..REPLICA_IDS,
         worker,
@@ -184,22 +188,22 @@ fn action(shape: Shape) -> impl Strategy<Value = Action> {
         incarnation,
         0u64..3,
         reuse,
-        deed(shape),
+        action_kind(shape),
     )
         .prop_map(
-            |(replica_id, worker, keyspace, incarnation, wait_ms, reuse, deed)| Action {
+            |(replica_id, worker, keyspace, incarnation, wait_ms, reuse, kind)| Action {
                 replica_id,
                 worker,
                 keyspace,
                 incarnation,
                 wait_ms,
                 reuse,
-                deed,
+                kind,
             },
         )
 }
 
-/// Returns histories of a shape.
+/// Returns a strategy that generates histories with the given shape.
 pub(crate) fn history(shape: Shape) -> impl Strategy<Value = History> {
     let clocks = prop::collection::vec(
         (
@@ -208,6 +212,7 @@ pub(crate) fn history(shape: Shape) -> impl Strategy<Value = History> {
         ),
         REPLICA_IDS,
     );
+
     (
         clocks,
         prop::collection::vec(action(shape), 1..=shape.actions_max),
@@ -215,19 +220,20 @@ pub(crate) fn history(shape: Shape) -> impl Strategy<Value = History> {
         .prop_map(move |(clocks, actions)| History::build(shape.naming, &clocks, &actions))
 }
 
-/// Returns the replica ID `nth`.
-pub(crate) fn replica_id(nth: usize) -> ReplicaId {
-    ReplicaId(0x1000_0000_0000_0000_0000_0000_0000_0000 * (nth as u128 + 1) + 7)
+/// Returns the test replica ID with this index.
+pub(crate) fn replica_id(index: usize) -> ReplicaId {
+    ReplicaId(0x1000_0000_0000_0000_0000_0000_0000_0000 * (index as u128 + 1) + 7)
 }
 
-/// Returns the worker `nth`.
-pub(crate) fn worker(nth: usize) -> WorkerId {
-    WorkerId::new(&format!("http://10.0.0.{}:8000", nth + 1), nth as u16).expect("a printable name")
+/// Returns the test worker with this index.
+pub(crate) fn worker(index: usize) -> WorkerId {
+    WorkerId::new(&format!("http://10.0.0.{}:8000", index + 1), index as u16)
+        .expect("a printable name")
 }
 
-/// Returns a boot ID keyspace with 16 tokens per block, or a byte keyspace with 32 bytes per block.
-pub(crate) fn keyspace(nth: usize) -> Arc<Keyspace> {
-    let (unit, block_units) = if nth == 0 {
+/// Returns a keyspace with 16-token blocks for index 0, and one with 32-byte blocks otherwise.
+pub(crate) fn keyspace(index: usize) -> Arc<Keyspace> {
+    let (unit, block_units) = if index == 0 {
         (Unit::Tokens, 16)
     } else {
         (Unit::Bytes, 32)
@@ -237,9 +243,9 @@ pub(crate) fn keyspace(nth: usize) -> Arc<Keyspace> {
 }
 
 /// Returns an incarnation, in ascending order: unknown, two with counter 1, two with counter 2, a removal, a later one.
-pub(crate) fn incarnation(nth: usize) -> Incarnation {
+pub(crate) fn incarnation(index: usize) -> Incarnation {
     let boot_id = |text| BootId::new(text).expect("a printable boot ID");
-    let (counter, boot_id) = match nth {
+    let (counter, boot_id) = match index {
         0 => return Incarnation::unknown(),
         1 => (1, boot_id("a")),
         2 => (1, boot_id("b")),
@@ -251,15 +257,16 @@ pub(crate) fn incarnation(nth: usize) -> Incarnation {
     Incarnation { counter, boot_id }
 }
 
-/// Returns a timestamp of replica ID `nth`.
-pub(crate) fn timestamp(ms: u64, counter: u16, nth: usize) -> Timestamp {
+/// Returns a timestamp issued by the test replica with this index.
+pub(crate) fn timestamp(ms: u64, counter: u16, index: usize) -> Timestamp {
     Timestamp {
         hlc: Hlc::new(ms, counter),
-        replica_id: replica_id(nth),
+        replica_id: replica_id(index),
     }
 }
 
-fn name_blocks(naming: Naming, letters: &[u8]) -> Vec<BlockHash> {
+/// Converts a prompt's letters to block hashes.
+fn hash_blocks(naming: Naming, letters: &[u8]) -> Vec<BlockHash> {
     match naming {
         Naming::Letters => letters
             .iter()
@@ -287,36 +294,38 @@ pub(crate) fn tip(chain: &[BlockHash]) -> Tip {
     Tip::of(chain)
 }
 
-struct Building {
+/// The state needed while converting actions to ops.
+struct HistoryBuilder {
     naming: Naming,
     clocks: Vec<Hlc>,
-    walls: Vec<u64>,
+    wall_clocks_ms: Vec<u64>,
+    /// The timestamp and prompt of every touch so far.
     touched: Vec<(Timestamp, Vec<u8>)>,
     entries: Vec<Entry>,
 }
 
 impl History {
     fn build(naming: Naming, clocks: &[(u64, u16)], actions: &[Action]) -> Self {
-        let mut building = Building {
+        let mut builder = HistoryBuilder {
             naming,
             clocks: clocks
                 .iter()
                 .map(|(skew, counter)| Hlc::new(1_000 + skew, *counter))
                 .collect(),
-            walls: clocks.iter().map(|(skew, _)| 1_000 + skew).collect(),
+            wall_clocks_ms: clocks.iter().map(|(skew, _)| 1_000 + skew).collect(),
             touched: Vec::new(),
             entries: Vec::new(),
         };
         for action in actions {
-            building.act(action);
+            builder.act(action);
         }
         Self {
-            entries: building.entries,
+            entries: builder.entries,
         }
     }
 }
 
-impl Building {
+impl HistoryBuilder {
     fn push(&mut self, op: Op, chain: &[BlockHash]) {
         assert!(
             op.belongs_to(op.timestamp().replica_id),
@@ -328,21 +337,23 @@ impl Building {
         });
     }
 
+    /// Advances the acting replica's clock, and appends the op for `action`.
     fn act(&mut self, action: &Action) {
-        let nth = action.replica_id;
-        self.walls[nth] += action.wait_ms;
-        self.clocks[nth] = self.clocks[nth].tick(WallMs(self.walls[nth]));
+        let index = action.replica_id;
+        self.wall_clocks_ms[index] += action.wait_ms;
+        self.clocks[index] = self.clocks[index].tick(WallMs(self.wall_clocks_ms[index]));
         let fresh = Timestamp {
-            hlc: self.clocks[nth],
-            replica_id: replica_id(nth),
+            hlc: self.clocks[index],
+            replica_id: replica_id(index),
         };
         let timestamp = action
             .reuse
             .and_then(|earlier| self.earlier(earlier))
             .map_or(fresh, |(timestamp, _)| *timestamp);
-        match &action.deed {
-            Deed::Touch(letters) => self.touch(action, timestamp, letters.clone()),
-            Deed::Again {
+
+        match &action.kind {
+            ActionKind::Touch(letters) => self.touch(action, timestamp, letters.clone()),
+            ActionKind::Again {
                 earlier,
                 keep,
                 more,
@@ -354,22 +365,22 @@ impl Building {
                 letters.extend_from_slice(more);
                 self.touch(action, timestamp, letters);
             }
-            Deed::Watermark { earlier, depth } => {
-                let at = self
+            ActionKind::Watermark { earlier, depth } => {
+                let touched_at = self
                     .earlier(*earlier)
-                    .map_or(timestamp, |(at, _)| *at)
+                    .map_or(timestamp, |(touched_at, _)| *touched_at)
                     .min(timestamp);
                 self.watermark(
                     action,
                     timestamp,
                     Rank {
-                        timestamp: at,
+                        timestamp: touched_at,
                         depth: *depth,
                     },
                 );
             }
-            Deed::Reset => self.watermark(action, timestamp, Watermark::whole(timestamp)),
-            Deed::Update {
+            ActionKind::Reset => self.watermark(action, timestamp, Watermark::whole(timestamp)),
+            ActionKind::Update {
                 capacity_tokens,
                 labels,
             } => {
@@ -385,12 +396,13 @@ impl Building {
         }
     }
 
-    fn earlier(&self, nth: prop::sample::Index) -> Option<&(Timestamp, Vec<u8>)> {
-        (!self.touched.is_empty()).then(|| nth.get(&self.touched))
+    /// Picks one of the earlier touches, if there are any.
+    fn earlier(&self, index: prop::sample::Index) -> Option<&(Timestamp, Vec<u8>)> {
+        (!self.touched.is_empty()).then(|| index.get(&self.touched))
     }
 
     fn touch(&mut self, action: &Action, timestamp: Timestamp, letters: Vec<u8>) {
-        let chain = name_blocks(self.naming, &letters);
+        let chain = hash_blocks(self.naming, &letters);
         let op = Op::Touch(Touch {
             worker: worker(action.worker),
             keyspace: keyspace(action.keyspace),
@@ -415,12 +427,12 @@ impl Building {
     }
 }
 
-/// Returns metadata of an update at `timestamp`.
+/// Returns worker metadata with the given number of labels.
 pub(crate) fn meta(timestamp: Timestamp, labels: u16) -> WorkerMeta {
     WorkerMeta {
         timestamp,
         labels: (0..labels)
-            .map(|nth| Arc::from(format!("zone={nth}")))
+            .map(|index| Arc::from(format!("zone={index}")))
             .collect(),
     }
 }

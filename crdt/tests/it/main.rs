@@ -1,8 +1,9 @@
-//! The laws of the replicated state, as properties over generated histories.
+//! Property tests for the CRDT's laws, run on generated histories of ops.
 //!
-//! The replica is compared with a reference that keeps all ops and recomputes the state (`reference`).
+//! The tests compare the replica with a reference model (`reference`), which keeps all ops and recomputes the state.
 
-/// Like `proptest!`, for expensive properties. Each gets a test with a tenth of the cases, and a slow one with all.
+/// Like `proptest!`, but for expensive properties. Each property gets a fast test that runs a tenth of the cases, and a
+/// slow test that runs all of them.
 macro_rules! sweep {
     (cases = $cases:expr; $($(#[$doc:meta])* fn $name:ident $inputs:tt $body:block)*) => {$(
         $(#[$doc])*

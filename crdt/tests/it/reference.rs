@@ -1,7 +1,7 @@
-//! The slow reference model: keeps all ops and recomputes the state each time.
+//! A slow but obviously correct reference model, which keeps all ops and recomputes the state from scratch.
 //!
-//! It shares only names and the path hash with the replica. It has no order of application: each result is a maximum, a
-//! minimum or a sort over the *set* of ops, so all orders must produce it.
+//! The model shares only identifiers and the path hash with the real replica. Every result is a maximum, a minimum or a
+//! sort over the *set* of ops, so it is what the replica must produce in any delivery order.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -17,34 +17,33 @@ use covey_crdt::replica::Expanded;
 use covey_crdt::timestamp::{Timestamp, Watermark};
 use covey_crdt::worker::WorkerRecord;
 
-/// An op of a history, and the content of its chain if it has one.
+/// One op in a history, with its chain's block hashes if it is a touch.
 #[derive(Clone, Debug)]
 pub(crate) struct Entry {
     pub(crate) op: Op,
     pub(crate) chain: Arc<[BlockHash]>,
 }
 
-/// `(timestamp, −depth)`: of two ranks the larger is the more recent.
+/// A block's LRU rank, `(timestamp, −depth)`. A larger value is more recent.
 type Recency = (Timestamp, Reverse<u32>);
 
 /// Returns the state of a replica that applied exactly these ops.
 pub(crate) fn expected(ops: &[Entry]) -> Expanded {
     let records = records(ops);
-    let coverage = holders(ops, &records)
-        .into_iter()
-        .filter_map(|(worker, keyspace)| {
-            let held = holder(ops, &worker, &keyspace, &records[&worker]);
-            let nothing = held.0 == Watermark::LOWEST && held.1.is_empty();
-            (!nothing).then_some((
-                HolderKey {
-                    worker,
-                    keyspace,
-                    lane: LaneId::PLAIN,
-                },
-                held,
-            ))
-        })
-        .collect();
+
+    let mut coverage = BTreeMap::new();
+    for (worker, keyspace) in holders(ops, &records) {
+        let (watermark, blocks) = expected_coverage(ops, &worker, &keyspace, &records[&worker]);
+        if watermark != Watermark::LOWEST || !blocks.is_empty() {
+            let key = HolderKey {
+                worker,
+                keyspace,
+                lane: LaneId::PLAIN,
+            };
+            coverage.insert(key, (watermark, blocks));
+        }
+    }
+
     Expanded {
         records,
         tombstone_watermark: Timestamp::ZERO,
@@ -56,12 +55,10 @@ pub(crate) fn expected(ops: &[Entry]) -> Expanded {
 /// Returns the worker and incarnation of an op. Only a worker update can remove a worker.
 fn target(op: &Op) -> Option<(&WorkerId, &Incarnation)> {
     match op {
-        Op::Touch(touch) => {
-            Some((&touch.worker, &touch.incarnation)).filter(|(_, of)| !of.is_removed())
-        }
-        Op::Watermark(raise) => {
-            Some((&raise.worker, &raise.incarnation)).filter(|(_, of)| !of.is_removed())
-        }
+        Op::Touch(touch) => Some((&touch.worker, &touch.incarnation))
+            .filter(|(_, incarnation)| !incarnation.is_removed()),
+        Op::Watermark(raise) => Some((&raise.worker, &raise.incarnation))
+            .filter(|(_, incarnation)| !incarnation.is_removed()),
         Op::Worker(update) => Some((&update.worker, &update.incarnation)),
     }
 }
@@ -75,6 +72,7 @@ fn records(ops: &[Entry]) -> BTreeMap<WorkerId, WorkerRecord> {
             .or_insert_with(|| incarnation.clone());
         *known = known.clone().max(incarnation.clone());
     }
+
     let record = |worker: &WorkerId, incarnation: Incarnation| {
         let all: Vec<_> = ops.iter().filter_map(|entry| update(&entry.op)).collect();
         let updates = || {
@@ -130,12 +128,12 @@ fn holders(
     all
 }
 
-/// Returns the most recent `capacity` blocks above every published watermark. The watermark is the largest published
-/// one, or the rank of the first block that does not fit.
+/// Computes one holder's watermark and blocks. The blocks are the most recent ones that fit and rank above every
+/// published watermark. The watermark is the highest published one, or the rank of the first block that does not fit.
 ///
-/// Intermediate cuts lead to the same watermark: a block is cut if `capacity` other blocks have a higher rank. Ranks
-/// only rise, and a published watermark that removes one of the others is above the block, too.
-fn holder(
+/// Evicting along the way gives the same watermark. A block is evicted when a full cache's worth of other blocks
+/// outranks it. Ranks only rise, and a published watermark that removes one of those blocks also removes this one.
+fn expected_coverage(
     ops: &[Entry],
     worker: &WorkerId,
     keyspace: &Arc<Keyspace>,
@@ -143,12 +141,14 @@ fn holder(
 ) -> (Watermark, BTreeMap<PathId, (Timestamp, u32)>) {
     let mut watermark: Recency = (Timestamp::ZERO, Reverse(u32::MAX));
     let mut touched: BTreeMap<PathId, (Timestamp, u32)> = BTreeMap::new();
-    let here = |on: &WorkerId, at: &Arc<Keyspace>, under: &Incarnation| {
-        on == worker && at == keyspace && *under == record.incarnation
-    };
+    let is_for_holder =
+        |op_worker: &WorkerId, op_keyspace: &Arc<Keyspace>, op_incarnation: &Incarnation| {
+            op_worker == worker && op_keyspace == keyspace && *op_incarnation == record.incarnation
+        };
+
     for entry in ops {
         if let Op::Touch(touch) = &entry.op
-            && here(&touch.worker, &touch.keyspace, &touch.incarnation)
+            && is_for_holder(&touch.worker, &touch.keyspace, &touch.incarnation)
         {
             let mut path = PathId::ROOT;
             for (depth, hash) in (1..).zip(entry.chain.iter()) {
@@ -158,23 +158,25 @@ fn holder(
             }
         }
         if let Op::Watermark(raise) = &entry.op
-            && here(&raise.worker, &raise.keyspace, &raise.incarnation)
+            && is_for_holder(&raise.worker, &raise.keyspace, &raise.incarnation)
         {
             watermark = watermark.max((raise.watermark.timestamp, Reverse(raise.watermark.depth)));
         }
     }
+
     let mut blocks: Vec<(Recency, PathId)> = touched
         .into_iter()
         .map(|(path, (timestamp, depth))| ((timestamp, Reverse(depth)), path))
         .collect();
     blocks.retain(|(recency, _)| *recency > watermark);
     blocks.sort_by_key(|(recency, _)| Reverse(*recency));
-    let room = capacity_blocks(keyspace, record.capacity_tokens);
-    if let Some((first_out, _)) = blocks.get(room) {
-        watermark = *first_out;
+    let capacity = capacity_blocks(keyspace, record.capacity_tokens);
+    if let Some((first_evicted, _)) = blocks.get(capacity) {
+        watermark = *first_evicted;
         // Blocks of equal rank are removed together.
         blocks.retain(|(recency, _)| *recency > watermark);
     }
+
     let kept = blocks
         .into_iter()
         .map(|((timestamp, Reverse(depth)), path)| (path, (timestamp, depth)))
@@ -188,7 +190,7 @@ fn holder(
     )
 }
 
-/// A second implementation of R6.
+/// An independent implementation of the conversion from a capacity in tokens to blocks (R6).
 fn capacity_blocks(keyspace: &Keyspace, tokens: Option<u64>) -> usize {
     let unit_per_token = match keyspace.unit {
         Unit::Tokens => 1,

@@ -1,10 +1,10 @@
-//! Applies a history to a replica in a generated order, and provides the checks for single states.
+//! Delivers a history of ops to a replica in a generated order, and checks the invariants of the resulting states.
 
 use std::collections::BTreeMap;
 
 use covey_crdt::chain::Tip;
 use covey_crdt::change::{BlockRef, RunId};
-use covey_crdt::hash::{BlockHash, PathId};
+use covey_crdt::hash::PathId;
 use covey_crdt::lattice::Merged;
 use covey_crdt::op::Op;
 use covey_crdt::replica::{ApplyError, Expanded, Replica};
@@ -14,14 +14,14 @@ use proptest::prelude::*;
 use crate::changes::Mirror;
 use crate::reference::Entry;
 
-/// Delivery of an op and the content of its chain.
+/// How a touch and its chain's block hashes reach the replica.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Way {
     /// The whole chain, released as soon as the op is applied.
     Whole,
-    /// The whole chain, kept as by a retained log.
+    /// The whole chain, which stays pinned as if a log retained the op.
     Kept,
-    /// Only content that was not sent before, from a replica with other runs.
+    /// Only the hashes that were not sent before, from a replica that divides its chains into different runs.
     Missing,
     /// The op before its content, as after a lost push.
     OpFirst,
@@ -29,17 +29,18 @@ pub(crate) enum Way {
     Direct,
 }
 
-/// An order of delivery with repetitions.
+/// A delivery order for a history, including duplicates.
 #[derive(Clone, Debug)]
 pub(crate) struct Schedule {
-    keys: Vec<u16>,
+    sort_keys: Vec<u16>,
     ways: Vec<Way>,
+    /// Each pair selects an op to duplicate, and the position at which to insert the duplicate.
     repeats: Vec<(prop::sample::Index, prop::sample::Index)>,
 }
 
 const KEYS: usize = 64;
 
-/// Returns schedules.
+/// Returns a strategy that generates schedules.
 pub(crate) fn schedule() -> impl Strategy<Value = Schedule> {
     let way = prop_oneof![
         3 => Just(Way::Whole),
@@ -53,8 +54,8 @@ pub(crate) fn schedule() -> impl Strategy<Value = Schedule> {
         prop::collection::vec(way, KEYS),
         prop::collection::vec(any::<(prop::sample::Index, prop::sample::Index)>(), 0..12),
     )
-        .prop_map(|(keys, ways, repeats)| Schedule {
-            keys,
+        .prop_map(|(sort_keys, ways, repeats)| Schedule {
+            sort_keys,
             ways,
             repeats,
         })
@@ -64,14 +65,17 @@ impl Schedule {
     /// Returns the deliveries in order.
     pub(crate) fn deliveries<'a>(&self, entries: &'a [Entry]) -> Vec<(&'a Entry, Way)> {
         let mut order: Vec<usize> = (0..entries.len()).collect();
-        order.sort_by_key(|nth| self.keys[nth % KEYS]);
-        for (which, at) in &self.repeats {
-            order.insert(at.index(order.len() + 1), which.index(entries.len()));
+        order.sort_by_key(|index| self.sort_keys[index % KEYS]);
+        for (entry_index, position) in &self.repeats {
+            order.insert(
+                position.index(order.len() + 1),
+                entry_index.index(entries.len()),
+            );
         }
         order
             .into_iter()
             .enumerate()
-            .map(|(nth, which)| (&entries[which], self.ways[nth % KEYS]))
+            .map(|(index, entry_index)| (&entries[entry_index], self.ways[index % KEYS]))
             .collect()
     }
 }
@@ -80,10 +84,12 @@ impl Schedule {
 pub(crate) struct Subject {
     pub(crate) replica: Replica,
     pub(crate) mirror: Mirror,
+    /// The peer that supplies missing block hashes.
     source: Replica,
     source_ends: BTreeMap<Tip, BlockRef>,
+    /// The depth up to which each of the source's runs has been sent.
     sent: BTreeMap<RunId, u32>,
-    kept: Vec<BlockRef>,
+    pinned: Vec<BlockRef>,
 }
 
 impl Subject {
@@ -101,7 +107,7 @@ impl Subject {
             source,
             source_ends,
             sent: BTreeMap::new(),
-            kept: Vec::new(),
+            pinned: Vec::new(),
         }
     }
 
@@ -110,6 +116,7 @@ impl Subject {
         let Op::Touch(touch) = &entry.op else {
             return self.replica.apply(&entry.op).expect("has no chain");
         };
+
         if matches!(way, Way::OpFirst) {
             let before = self.replica.digest();
             match self.replica.apply(&entry.op) {
@@ -122,6 +129,7 @@ impl Subject {
                 "an op that cannot be applied changes nothing"
             );
         }
+
         if matches!(way, Way::Missing) {
             self.learn_missing(touch.tip);
             return self
@@ -129,6 +137,7 @@ impl Subject {
                 .apply(&entry.op)
                 .expect("its content is stored");
         }
+
         let (end, tip) = self
             .replica
             .learn_chain(&entry.chain)
@@ -147,14 +156,16 @@ impl Subject {
                 .apply(&entry.op)
                 .expect("its content is stored")
         };
+
         if matches!(way, Way::Kept) {
-            self.kept.push(end)
+            self.pinned.push(end)
         } else {
             self.replica.release(end)
         }
         merged
     }
 
+    /// Transfers the unsent part of a chain from the source, in several small steps.
     fn learn_missing(&mut self, tip: Tip) {
         loop {
             let missing = self.source.chains().missing(
@@ -163,7 +174,7 @@ impl Subject {
                 200,
             );
             for (end, chunk) in missing.chunks {
-                self.kept.push(
+                self.pinned.push(
                     self.replica
                         .learn(&chunk)
                         .expect("short enough")
@@ -179,7 +190,7 @@ impl Subject {
 
     /// Releases all chains.
     pub(crate) fn release_all(&mut self) {
-        for end in self.kept.drain(..) {
+        for end in self.pinned.drain(..) {
             self.replica.release(end);
         }
     }
@@ -193,22 +204,21 @@ impl Subject {
     }
 }
 
-/// Returns the parent of each block of the history.
+/// Maps every block in the history to its parent.
 pub(crate) fn parents(entries: &[Entry]) -> BTreeMap<PathId, PathId> {
-    let mut all = BTreeMap::new();
+    let mut parents = BTreeMap::new();
     for entry in entries {
-        entry
-            .chain
-            .iter()
-            .fold(PathId::ROOT, |path: PathId, hash: &BlockHash| {
-                all.insert(path.child(*hash), path);
-                path.child(*hash)
-            });
+        let mut parent = PathId::ROOT;
+        for &hash in entry.chain.iter() {
+            let child = parent.child(hash);
+            parents.insert(child, parent);
+            parent = child;
+        }
     }
-    all
+    parents
 }
 
-/// Checks I3, and I5 within one state: no block is at or below the watermark of its holder.
+/// Checks that each holder's coverage is prefix-closed (I3), lies above its watermark (I5), and fits its capacity.
 pub(crate) fn check_state(state: &Expanded, parents: &BTreeMap<PathId, PathId>) {
     for (key, (watermark, blocks)) in &state.coverage {
         for (path, (timestamp, depth)) in blocks {
@@ -219,19 +229,21 @@ pub(crate) fn check_state(state: &Expanded, parents: &BTreeMap<PathId, PathId>) 
                 } > *watermark,
                 "{key:?}: {path:?} is below the watermark"
             );
+
             let parent = parents[path];
             if parent == PathId::ROOT {
                 assert_eq!(*depth, 1);
                 continue;
             }
-            let above = blocks
+            let parent_block = blocks
                 .get(&parent)
                 .expect("I3: the parent of a covered block is covered");
             assert!(
-                above.0 >= *timestamp && above.1 + 1 == *depth,
+                parent_block.0 >= *timestamp && parent_block.1 + 1 == *depth,
                 "timestamps never increase with depth"
             );
         }
+
         let capacity = key
             .keyspace
             .capacity_blocks(state.records[&key.worker].capacity_tokens);
@@ -242,7 +254,7 @@ pub(crate) fn check_state(state: &Expanded, parents: &BTreeMap<PathId, PathId>) 
     }
 }
 
-/// Checks I4, and I5 between two successive states: incarnations and watermarks never regress.
+/// Checks that incarnations, capacities, labels and watermarks never regress between two successive states (I4, I5).
 pub(crate) fn check_growth(before: &Expanded, after: &Expanded) {
     for (worker, old) in &before.records {
         let new = &after.records[worker];
@@ -253,9 +265,10 @@ pub(crate) fn check_growth(before: &Expanded, after: &Expanded) {
         if new.incarnation != old.incarnation {
             continue;
         }
-        let room = |tokens: Option<u64>| tokens.unwrap_or(u64::MAX);
+
+        let capacity = |tokens: Option<u64>| tokens.unwrap_or(u64::MAX);
         assert!(
-            room(new.capacity_tokens) <= room(old.capacity_tokens),
+            capacity(new.capacity_tokens) <= capacity(old.capacity_tokens),
             "I4: {worker}'s capacity grew"
         );
         assert!(new.meta >= old.meta, "the metadata of {worker} regressed");
@@ -264,12 +277,15 @@ pub(crate) fn check_growth(before: &Expanded, after: &Expanded) {
             .range(..)
             .filter(|(key, _)| key.worker == *worker)
         {
-            let (now, _) = after
+            let (new_watermark, _) = after
                 .coverage
                 .get(key)
                 .cloned()
                 .unwrap_or((Rank::LOWEST, BTreeMap::new()));
-            assert!(now >= *watermark, "I4: the watermark of {key:?} regressed");
+            assert!(
+                new_watermark >= *watermark,
+                "I4: the watermark of {key:?} regressed"
+            );
         }
     }
 }
