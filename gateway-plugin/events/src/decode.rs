@@ -1,9 +1,12 @@
-//! Decodes messages of vLLM (arrays up to version 0.23, maps from 0.24), SGLang and TensorRT-LLM.
+//! Decodes the MessagePack KV event batches that vLLM, SGLang and TensorRT-LLM publish.
 //!
-//! Unknown fields are ignored. An event that cannot be read is counted and does not affect the others. A decoded
-//! message takes at most 12 times the memory of the message, because all lengths are checked first.
+//! A message is an array of a timestamp, a list of events and an optional data-parallel rank. Each event is either an
+//! array of positional fields (vLLM up to 0.23) or a map of named fields (vLLM 0.24 and later).
 //!
-//! The structures are those of [vLLM](https://github.com/vllm-project/vllm/blob/v0.32.0/vllm/distributed/kv_events.py)
+//! Unknown fields are ignored. An invalid event is counted and skipped without affecting the others. All lengths are
+//! checked before allocating, so a decoded message takes at most 12 times as much memory as its encoding.
+//!
+//! The schemas are defined in [vLLM](https://github.com/vllm-project/vllm/blob/v0.32.0/vllm/distributed/kv_events.py)
 //! and [SGLang](https://github.com/sgl-project/sglang/blob/v0.5.23/python/sglang/srt/disaggregation/kv_events.py).
 
 use std::num::NonZeroU64;
@@ -15,192 +18,229 @@ use super::Malformed;
 use super::event::{Event, ExtraKey, Removed, Stored};
 use super::msgpack::{Cursor, Value};
 
-/// Size of the smallest event that is kept, a removal without blocks.
+/// The encoded size of the smallest supported event, which is a removal without blocks.
 const EVENT_BYTES_MIN: usize = 15;
-/// Maximum number of tokens in a block. Hybrid models have blocks of some thousand tokens.
+/// The maximum block size in tokens. Hybrid models use blocks of several thousand tokens.
 const BLOCK_TOKENS_MAX: u32 = 1 << 16;
 
-/// Values of the field `ownership` whose blocks the engine can load: the secondary tiers of
-/// [vLLM](https://github.com/vllm-project/vllm/blob/v0.32.0/vllm/v1/kv_offload/tiering/kvcr/manager.py). The engine's
-/// own blocks have no owner.
-const OWNERS: [&str; 1] = ["kvcr"];
+/// The `ownership` values whose blocks the engine can load, namely [vLLM's secondary
+/// tiers](https://github.com/vllm-project/vllm/blob/v0.32.0/vllm/v1/kv_offload/tiering/kvcr/manager.py). Blocks that
+/// the engine manages itself have no owner.
+const SUPPORTED_OWNERS: [&str; 1] = ["kvcr"];
 
-/// Names of the fields of `BlockStored`, in the order of the array form. Later fields exist only in maps.
-const FIELDS: [&str; 11] = [
-    "block_hashes",
-    "parent_block_hash",
-    "token_ids",
-    "block_size",
-    "lora_id",
-    "medium",
-    "lora_name",
-    "extra_keys",
-    "group_idx",
-    "kv_cache_spec_kind",
-    "kv_cache_spec_sliding_window",
-];
-/// Fields of `BlockRemoved` in the order of the array form, as positions in [`FIELDS`].
-const REMOVED: [usize; 3] = [0, 5, 8];
+/// An event's type and its still undecoded fields, which are named as in vLLM. A missing field reads as nil.
+#[derive(Default)]
+struct RawEvent<'a> {
+    type_name: Option<&'a str>,
+    block_hashes: Cursor<'a>,
+    parent_block_hash: Cursor<'a>,
+    token_ids: Cursor<'a>,
+    block_size: Cursor<'a>,
+    /// Unused, but occupies a position in the array encoding.
+    lora_id: Cursor<'a>,
+    medium: Cursor<'a>,
+    lora_name: Cursor<'a>,
+    extra_keys: Cursor<'a>,
+    group_idx: Cursor<'a>,
+    kv_cache_spec_kind: Cursor<'a>,
+    kv_cache_spec_sliding_window: Cursor<'a>,
+    cache_salt: Cursor<'a>,
+    ownership: Cursor<'a>,
+}
 
-/// Values of [`FIELDS`]. A missing field is nil.
-type Fields<'a> = [Cursor<'a>; FIELDS.len()];
+impl<'a> RawEvent<'a> {
+    /// Reads the items of an array-encoded event: the type name, followed by that type's fields in a fixed order.
+    fn read_array(&mut self, mut items: Cursor<'a>) -> Result<(), Malformed> {
+        self.type_name = as_text(items.next()?);
+        let fields: &mut [&mut Cursor<'a>] = if self.type_name == Some("BlockRemoved") {
+            &mut [
+                &mut self.block_hashes,
+                &mut self.medium,
+                &mut self.group_idx,
+            ]
+        } else {
+            &mut [
+                &mut self.block_hashes,
+                &mut self.parent_block_hash,
+                &mut self.token_ids,
+                &mut self.block_size,
+                &mut self.lora_id,
+                &mut self.medium,
+                &mut self.lora_name,
+                &mut self.extra_keys,
+                &mut self.group_idx,
+                &mut self.kv_cache_spec_kind,
+                &mut self.kv_cache_spec_sliding_window,
+            ]
+        };
+
+        // The number of items depends on the engine version. Missing fields stay nil, and extra items are ignored.
+        let mut fields = fields.iter_mut();
+        while items.remaining() > 0 {
+            let item = items.take_value()?;
+            if let Some(field) = fields.next() {
+                **field = item;
+            }
+        }
+        Ok(())
+    }
+
+    /// Reads the entries of a map-encoded event, ignoring unknown keys.
+    fn read_map(&mut self, mut entries: Cursor<'a>) -> Result<(), Malformed> {
+        while entries.remaining() > 0 {
+            let key = as_text(entries.next()?).ok_or(Malformed)?;
+            let mut value = entries.take_value()?;
+
+            match key {
+                "type" => self.type_name = as_text(value.next()?),
+                "block_hashes" => self.block_hashes = value,
+                "parent_block_hash" => self.parent_block_hash = value,
+                "token_ids" => self.token_ids = value,
+                "block_size" => self.block_size = value,
+                "medium" => self.medium = value,
+                "lora_name" => self.lora_name = value,
+                "extra_keys" => self.extra_keys = value,
+                "group_idx" => self.group_idx = value,
+                "kv_cache_spec_kind" => self.kv_cache_spec_kind = value,
+                "kv_cache_spec_sliding_window" => self.kv_cache_spec_sliding_window = value,
+                "cache_salt" => self.cache_salt = value,
+                "ownership" => self.ownership = value,
+                _ => {}
+            }
+        }
+        Ok(())
+    }
+}
 
 /// A decoded message.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Decoded {
-    /// Time of the message by the engine's clock, in seconds since 1970.
+    /// When the engine created the message, in Unix seconds according to its clock.
     pub ts: f64,
-    /// Data-parallel rank of the engine, if reported.
+    /// The engine's data-parallel rank, if reported.
     pub rank: Option<u32>,
     /// Events of supported types.
     pub events: Vec<Event>,
-    /// Number of events of other types, or of an unknown owner.
+    /// The number of events that were skipped because their type or owner is unknown.
     pub unknown: u64,
-    /// Number of events that could not be read.
+    /// The number of events that were skipped because they are invalid.
     pub refused: u64,
-    /// Whether the message ended early or became invalid. `events` contains the events before.
+    /// Whether the message is truncated or corrupt. If so, `events` contains the events before the error.
     pub is_broken: bool,
 }
 
-/// Decodes the payload of a message.
+/// Decodes a message's payload. Problems are reported in the result, along with whatever could be decoded.
 #[must_use]
 pub fn decode(payload: &[u8]) -> Decoded {
     let mut decoded = Decoded::default();
-    decoded.is_broken = read(payload, &mut decoded).is_err();
+    decoded.is_broken = read_message(payload, &mut decoded).is_err();
     decoded
 }
 
-fn read(payload: &[u8], decoded: &mut Decoded) -> Result<(), Malformed> {
+/// Reads a `[timestamp, events, rank]` message into `decoded`. On error, `decoded` keeps the events read so far.
+fn read_message(payload: &[u8], decoded: &mut Decoded) -> Result<(), Malformed> {
     let mut cursor = Cursor::new(payload);
-    let Value::Array(items @ 2..) = cursor.next()? else {
+    let Value::Array(field_count @ 2..) = cursor.next()? else {
         return Err(Malformed);
     };
-    let ts = cursor.value()?.next()?;
-    decoded.ts = if let Value::Float(ts) = ts {
-        ts
+
+    let timestamp = cursor.take_value()?.next()?;
+    decoded.ts = if let Value::Float(seconds) = timestamp {
+        seconds
     } else {
-        integer(ts).unwrap_or_default().into()
+        as_u32(timestamp).unwrap_or_default().into()
     };
-    let Value::Array(count) = cursor.next()? else {
+
+    let Value::Array(event_count) = cursor.next()? else {
         return Err(Malformed);
     };
-    decoded
-        .events
-        .reserve_exact(count.min(cursor.remaining() / EVENT_BYTES_MIN));
-    for _ in 0..count {
-        match event(cursor.value()?) {
+    // The count is untrusted, so allocate only for as many events as the remaining bytes can hold.
+    let events_max = cursor.remaining() / EVENT_BYTES_MIN;
+    decoded.events.reserve_exact(event_count.min(events_max));
+    for _ in 0..event_count {
+        match read_event(cursor.take_value()?) {
             Ok(Event::Unknown) => decoded.unknown += 1,
             Ok(event) => decoded.events.push(event),
             Err(Malformed) => decoded.refused += 1,
         }
     }
-    if items > 2 {
-        decoded.rank = integer(cursor.value()?.next()?);
+
+    if field_count > 2 {
+        decoded.rank = as_u32(cursor.take_value()?.next()?);
     }
     Ok(())
 }
 
-fn event(mut cursor: Cursor<'_>) -> Result<Event, Malformed> {
-    let (mut kind, mut fields) = (None, [Cursor::NIL; FIELDS.len()]);
-    let (mut salt, mut owner) = (Cursor::NIL, Cursor::NIL);
-    let value = cursor.next()?;
-    if let Value::Array(1..) = value {
-        kind = text(cursor.next()?);
-        for nth in 0.. {
-            if cursor.remaining() == 0 {
-                break;
-            }
-            let field = cursor.value()?;
-            let at = if kind == Some("BlockRemoved") {
-                REMOVED.get(nth).copied()
-            } else {
-                Some(nth)
-            };
-            if let Some(slot) = at.and_then(|at| fields.get_mut(at)) {
-                *slot = field;
-            }
-        }
-    } else if let Value::Map(_) = value {
-        while cursor.remaining() > 0 {
-            let name = text(cursor.next()?).ok_or(Malformed)?;
-            let mut field = cursor.value()?;
-            match name {
-                "type" => kind = text(field.next()?),
-                "cache_salt" => salt = field,
-                "ownership" => owner = field,
-                _ => {
-                    if let Some(at) = FIELDS.iter().position(|known| *known == name) {
-                        fields[at] = field;
-                    }
-                }
-            }
-        }
+/// Decodes one event in either encoding. `cursor` must span exactly that event.
+fn read_event(mut cursor: Cursor<'_>) -> Result<Event, Malformed> {
+    let mut raw = RawEvent::default();
+    let header = cursor.next()?;
+    if let Value::Array(1..) = header {
+        raw.read_array(cursor)?;
+    } else if let Value::Map(_) = header {
+        raw.read_map(cursor)?;
+    } else {
+        return Err(Malformed);
     }
-    // The removals of another owner would remove the engine's own copies of the same blocks.
-    let owner = owner.next()?;
-    if owner != Value::Nil && !text(owner).is_some_and(|name| OWNERS.contains(&name)) {
+
+    // Skip events from unknown owners. Their removals would be mistaken for evictions of the engine's copies.
+    let owner = raw.ownership.next()?;
+    let is_supported_owner =
+        owner == Value::Nil || as_text(owner).is_some_and(|name| SUPPORTED_OWNERS.contains(&name));
+    if !is_supported_owner {
         return Ok(Event::Unknown);
     }
-    match kind.ok_or(Malformed)? {
-        "BlockStored" => stored(fields, salt).map(Box::new).map(Event::Stored),
-        "BlockRemoved" => {
-            let [hashes, _, _, _, _, medium, _, _, group, ..] = fields;
-            let (hashes, medium) = (list(hashes, hash)?, tier(optional(medium, text)?));
-            Ok(Event::Removed(Removed {
-                hashes,
-                medium,
-                group: optional(group, integer)?.unwrap_or_default(),
-            }))
-        }
+
+    match raw.type_name.ok_or(Malformed)? {
+        "BlockStored" => Ok(Event::Stored(Box::new(read_stored(&raw)?))),
+        "BlockRemoved" => Ok(Event::Removed(Removed {
+            hashes: read_list(raw.block_hashes, as_block_hash)?,
+            medium: parse_tier(read_optional(raw.medium, as_text)?),
+            group: read_optional(raw.group_idx, as_u32)?.unwrap_or_default(),
+        })),
         "AllBlocksCleared" => Ok(Event::Cleared),
         _ => Ok(Event::Unknown),
     }
 }
 
-fn stored(fields: Fields<'_>, salt: Cursor<'_>) -> Result<Stored, Malformed> {
-    let [
-        hashes,
-        parent,
-        tokens,
-        block_size,
-        _,
-        medium,
-        lora,
-        extra,
-        group,
-        kind,
-        window,
-    ] = fields;
-    let parent = optional(parent, hash)?;
-    let medium = tier(optional(medium, text)?);
-    // By default, vLLM reports an offloaded block by its hash alone.
-    let block_tokens_min = u32::from(medium == Tier::Device);
-    let block_tokens = optional(block_size, integer)?
-        .filter(|tokens| (block_tokens_min..=BLOCK_TOKENS_MAX).contains(tokens));
-    let (lora, old_salt) = lora_or_salt(lora)?;
-    let salt = optional(salt, text)?.map(ExtraKey::salt).or(old_salt);
-    let mut extra = extra_keys(extra, lora.as_deref())?;
+/// Decodes and validates the fields of a `BlockStored` event.
+fn read_stored(raw: &RawEvent<'_>) -> Result<Stored, Malformed> {
+    let parent = read_optional(raw.parent_block_hash, as_block_hash)?;
+    let medium = parse_tier(read_optional(raw.medium, as_text)?);
+
+    // A block size of 0 is valid only for offloaded blocks, which vLLM reports by hash alone by default.
+    let block_tokens = read_optional(raw.block_size, as_u32)?.ok_or(Malformed)?;
+    if block_tokens > BLOCK_TOKENS_MAX || (block_tokens == 0 && medium == Tier::Device) {
+        return Err(Malformed);
+    }
+
+    let (lora, embedded_salt) = read_lora_or_salt(raw.lora_name)?;
+    let salt = read_optional(raw.cache_salt, as_text)?
+        .map(ExtraKey::salt)
+        .or(embedded_salt);
+    let mut extra = read_extra_keys(raw.extra_keys, lora.as_deref())?;
     if parent.is_none() && salt.is_some() {
-        // SGLang repeats the salt in every event of a prompt. It is part of the first block only.
+        // SGLang repeats the cache salt in every event for a prompt, but it applies only to the prompt's first block.
         extra = vec![salt];
     }
+
     Ok(Stored {
-        hashes: list(hashes, hash)?,
+        hashes: read_list(raw.block_hashes, as_block_hash)?,
         parent,
-        tokens: token_ids(tokens)?,
-        block_tokens: block_tokens.ok_or(Malformed)?,
+        tokens: read_token_ids(raw.token_ids)?,
+        block_tokens,
         lora,
         medium,
         extra,
-        group: optional(group, integer)?.unwrap_or_default(),
-        kind: optional(kind, text)?.and_then(lane_kind),
-        window_tokens: optional(window, integer)?.unwrap_or_default(),
+        group: read_optional(raw.group_idx, as_u32)?.unwrap_or_default(),
+        kind: read_optional(raw.kv_cache_spec_kind, as_text)?.and_then(parse_lane_kind),
+        window_tokens: read_optional(raw.kv_cache_spec_sliding_window, as_u32)?.unwrap_or_default(),
     })
 }
 
-/// Returns the kind for a value of vLLM's
-/// [`KVCacheSpecKind`](https://github.com/vllm-project/vllm/blob/v0.32.0/vllm/v1/kv_cache_interface.py).
-fn lane_kind(name: &str) -> Option<LaneKind> {
+/// Parses vLLM's [`KVCacheSpecKind`](https://github.com/vllm-project/vllm/blob/v0.32.0/vllm/v1/kv_cache_interface.py).
+/// Returns `None` if the kind should be treated as not reported.
+fn parse_lane_kind(name: &str) -> Option<LaneKind> {
     Some(match name {
         "full_attention" | "sink_full_attention" | "mla_attention" => LaneKind::Full,
         "sliding_window" | "sliding_window_mla" => LaneKind::SlidingWindow,
@@ -212,7 +252,7 @@ fn lane_kind(name: &str) -> Option<LaneKind> {
     })
 }
 
-fn text(value: Value<'_>) -> Option<&str> {
+fn as_text(value: Value<'_>) -> Option<&str> {
     if let Value::Text(text) = value {
         Some(text)
     } else {
@@ -220,7 +260,7 @@ fn text(value: Value<'_>) -> Option<&str> {
     }
 }
 
-fn integer(value: Value<'_>) -> Option<u32> {
+fn as_u32(value: Value<'_>) -> Option<u32> {
     if let Value::Int(number) = value {
         u32::try_from(number).ok()
     } else {
@@ -228,8 +268,9 @@ fn integer(value: Value<'_>) -> Option<u32> {
     }
 }
 
-/// Returns the hash of a block as 64 bits: an integer, or the last eight bytes, as engines shorten it.
-fn hash(value: Value<'_>) -> Option<u64> {
+/// Converts a block hash to 64 bits. A binary hash is truncated to its last eight bytes, as the engines do when they
+/// report integers.
+fn as_block_hash(value: Value<'_>) -> Option<u64> {
     if let Value::Int(hash) = value {
         return Some(hash);
     }
@@ -239,7 +280,8 @@ fn hash(value: Value<'_>) -> Option<u64> {
     bytes.last_chunk().map(|last| u64::from_be_bytes(*last))
 }
 
-fn tier(medium: Option<&str>) -> Tier {
+/// Maps an event's `medium` to a memory tier. The default is device memory, and unrecognized values count as storage.
+fn parse_tier(medium: Option<&str>) -> Tier {
     match medium.map(str::to_ascii_uppercase).as_deref() {
         None | Some("GPU" | "HBM" | "DEVICE") => Tier::Device,
         Some(name) if name.starts_with("CPU") => Tier::Host,
@@ -247,138 +289,150 @@ fn tier(medium: Option<&str>) -> Tier {
     }
 }
 
-fn optional<'a, T>(
+/// Reads a field that may be nil. Fails if it has a value that `convert` rejects.
+fn read_optional<'a, T>(
     mut cursor: Cursor<'a>,
-    read: impl Fn(Value<'a>) -> Option<T>,
+    convert: impl Fn(Value<'a>) -> Option<T>,
 ) -> Result<Option<T>, Malformed> {
     let value = cursor.next()?;
     if value == Value::Nil {
         Ok(None)
     } else {
-        read(value).map(Some).ok_or(Malformed)
+        convert(value).map(Some).ok_or(Malformed)
     }
 }
 
-fn list<'a, T>(
+/// Reads an array of scalars. Fails if `convert` rejects any item.
+fn read_list<'a, T>(
     mut cursor: Cursor<'a>,
-    read: impl Fn(Value<'a>) -> Option<T>,
+    convert: impl Fn(Value<'a>) -> Option<T>,
 ) -> Result<Vec<T>, Malformed> {
     let Value::Array(count) = cursor.next()? else {
         return Err(Malformed);
     };
     let mut list = Vec::with_capacity(count);
     for _ in 0..count {
-        list.push(read(cursor.next()?).ok_or(Malformed)?);
+        list.push(convert(cursor.next()?).ok_or(Malformed)?);
     }
     Ok(list)
 }
 
-/// Reads token ids. With speculative decoding by EAGLE, SGLang reports each token with its successor.
-fn token_ids(mut cursor: Cursor<'_>) -> Result<Vec<u32>, Malformed> {
+/// Reads an array of token IDs.
+fn read_token_ids(mut cursor: Cursor<'_>) -> Result<Vec<u32>, Malformed> {
     let Value::Array(count) = cursor.next()? else {
         return Err(Malformed);
     };
+
     let mut tokens = Vec::with_capacity(count);
     for _ in 0..count {
-        let mut token = cursor.value()?;
-        let value = token.next()?;
-        let value = if value == Value::Array(2) {
-            token.next()?
-        } else {
-            value
-        };
-        tokens.push(integer(value).ok_or(Malformed)?);
+        let mut item = cursor.take_value()?;
+        let mut token = item.next()?;
+
+        // With EAGLE speculative decoding, SGLang reports `[token, next_token]` pairs. Keep the first of each.
+        if token == Value::Array(2) {
+            token = item.next()?;
+        }
+        tokens.push(as_u32(token).ok_or(Malformed)?);
     }
     Ok(tokens)
 }
 
-/// Reads the field `lora_name`. In the array form, SGLang writes a map with the cache salt in its place.
-fn lora_or_salt(field: Cursor<'_>) -> Result<(Option<String>, Option<ExtraKey>), Malformed> {
+/// Reads the `lora_name` field, and returns the adapter name and the cache salt. At most one of them is set: in the
+/// array encoding, SGLang uses this position for a map that contains the salt.
+fn read_lora_or_salt(field: Cursor<'_>) -> Result<(Option<String>, Option<ExtraKey>), Malformed> {
     let mut cursor = field;
     let Value::Map(_) = cursor.next()? else {
-        return Ok((optional(field, text)?.map(str::to_owned), None));
+        let lora = read_optional(field, as_text)?;
+        return Ok((lora.map(str::to_owned), None));
     };
+
     let mut salt = None;
     while cursor.remaining() > 0 {
-        let name = text(cursor.next()?).ok_or(Malformed)?;
-        let value = cursor.value()?.next()?;
-        if name == "cache_salt" {
-            salt = text(value).map(ExtraKey::salt);
+        let key = as_text(cursor.next()?).ok_or(Malformed)?;
+        let value = cursor.take_value()?.next()?;
+        if key == "cache_salt" {
+            salt = as_text(value).map(ExtraKey::salt);
         }
     }
     Ok((None, salt))
 }
 
-/// Reads the extra keys of the blocks. The list is empty if no block has one.
-fn extra_keys(
+/// Reads the `extra_keys` field, which lists each block's hash inputs other than tokens, such as a cache salt or an
+/// image hash. Returns one entry per block, or an empty list if no block has any.
+fn read_extra_keys(
     mut cursor: Cursor<'_>,
     lora: Option<&str>,
 ) -> Result<Vec<Option<ExtraKey>>, Malformed> {
-    let value = cursor.next()?;
-    let Value::Array(count) = value else {
-        return if value == Value::Nil {
-            Ok(Vec::new())
-        } else {
-            Err(Malformed)
-        };
+    let header = cursor.next()?;
+    if header == Value::Nil {
+        return Ok(Vec::new());
+    }
+    let Value::Array(count) = header else {
+        return Err(Malformed);
     };
+
     let mut keys = Vec::with_capacity(count);
     for _ in 0..count {
-        keys.push(ExtraKey::read(cursor.value()?, lora)?);
+        keys.push(ExtraKey::decode(cursor.take_value()?, lora)?);
     }
-    Ok(if keys.iter().all(Option::is_none) {
-        Vec::new()
-    } else {
-        keys
-    })
+
+    if keys.iter().all(Option::is_none) {
+        return Ok(Vec::new());
+    }
+    Ok(keys)
 }
 
 impl ExtraKey {
-    /// Returns the key of a block that depends on a cache salt only.
+    /// Returns the key for a block whose only extra input is a cache salt.
     #[must_use]
     pub fn salt(salt: &str) -> Self {
         Self(covey_crdt::scope::salt_key(salt))
     }
 
-    /// Reads a list of values of any type. Equal values result in equal keys, independent of their encoding.
-    fn read(mut cursor: Cursor<'_>, lora: Option<&str>) -> Result<Option<Self>, Malformed> {
+    /// Hashes one block's list of extra inputs into a key, or returns `None` if the block has none.
+    ///
+    /// The inputs can have any type. They are hashed after decoding, so different MessagePack encodings of the same
+    /// values produce the same key.
+    fn decode(mut cursor: Cursor<'_>, lora: Option<&str>) -> Result<Option<Self>, Malformed> {
         if !matches!(cursor.next()?, Value::Nil | Value::Array(_)) {
             return Err(Malformed);
         }
-        // vLLM repeats the adapter as the first key of each block. Here, the adapter starts its own chain.
-        let mut rest = cursor;
-        if lora.is_some() && rest.next().ok().and_then(text) == lora {
-            cursor = rest;
+
+        // vLLM repeats the LoRA adapter as every block's first input. Skip it, because Covey already accounts for the
+        // adapter at the start of the hash chain.
+        let mut lookahead = cursor;
+        if lora.is_some() && lookahead.next().ok().and_then(as_text) == lora {
+            cursor = lookahead;
         }
         if cursor.remaining() == 0 {
             return Ok(None);
         }
-        let mut state = Xxh3::new();
+
+        let hasher = &mut Xxh3::new();
         while cursor.remaining() > 0 {
             match cursor.next()? {
-                Value::Nil => update(&mut state, b'n', &[]),
-                Value::Bool(is) => update(&mut state, b'b', &[u8::from(is)]),
-                Value::Int(number) => update(&mut state, b'i', &number.to_be_bytes()),
-                Value::Float(number) => update(&mut state, b'f', &number.to_bits().to_be_bytes()),
-                Value::Text(text) => update(&mut state, b't', text.as_bytes()),
-                Value::Bin(bytes) => update(&mut state, b'x', bytes),
-                Value::Array(items) => update(&mut state, b'a', &(items as u64).to_be_bytes()),
-                Value::Map(pairs) => update(&mut state, b'm', &(pairs as u64).to_be_bytes()),
+                Value::Nil => hash_tagged(hasher, b'n', &[]),
+                Value::Bool(flag) => hash_tagged(hasher, b'b', &[u8::from(flag)]),
+                Value::Int(number) => hash_tagged(hasher, b'i', &number.to_be_bytes()),
+                Value::Float(number) => hash_tagged(hasher, b'f', &number.to_bits().to_be_bytes()),
+                Value::Text(text) => hash_tagged(hasher, b't', text.as_bytes()),
+                Value::Bin(bytes) => hash_tagged(hasher, b'x', bytes),
+                Value::Array(items) => hash_tagged(hasher, b'a', &(items as u64).to_be_bytes()),
+                Value::Map(pairs) => hash_tagged(hasher, b'm', &(pairs as u64).to_be_bytes()),
                 Value::Ext => return Err(Malformed),
             }
         }
-        Ok(Some(Self::digest(&state)))
-    }
 
-    fn digest(state: &Xxh3) -> Self {
-        Self(NonZeroU64::new(state.digest()).unwrap_or(NonZeroU64::MIN))
+        let key = NonZeroU64::new(hasher.digest()).unwrap_or(NonZeroU64::MIN);
+        Ok(Some(Self(key)))
     }
 }
 
-fn update(state: &mut Xxh3, kind: u8, bytes: &[u8]) {
-    state.update(&[kind]);
-    state.update(&(bytes.len() as u64).to_be_bytes());
-    state.update(bytes);
+/// Hashes a value together with its type tag and length, so that the boundaries between values are unambiguous.
+fn hash_tagged(hasher: &mut Xxh3, type_tag: u8, bytes: &[u8]) {
+    hasher.update(&[type_tag]);
+    hasher.update(&(bytes.len() as u64).to_be_bytes());
+    hasher.update(bytes);
 }
 
 #[cfg(test)]

@@ -1,4 +1,4 @@
-//! Events of engines, independent of engine, version and encoding.
+//! KV cache events in a normalized form that does not depend on the engine, its version or the wire encoding.
 
 use std::num::NonZeroU64;
 
@@ -8,43 +8,43 @@ use covey_crdt::lane::{LaneKind, Tier};
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ExtraKey(pub NonZeroU64);
 
-/// Blocks that were stored.
+/// The engine added blocks to its cache.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Stored {
-    /// The engine's hashes of the blocks, in the order of their tokens.
+    /// The engine's block hashes, in prompt order.
     pub hashes: Vec<u64>,
-    /// Hash of the block before the first one; `None` at the start of a prompt.
+    /// The hash of the preceding block, or `None` at the start of a prompt.
     pub parent: Option<u64>,
-    /// Tokens of the blocks, and of blocks between them that were not stored.
+    /// The blocks' tokens, including those of any intervening blocks that were not stored.
     pub tokens: Vec<u32>,
-    /// Number of tokens in a block; 0 if an offloaded block is reported by its hash alone.
+    /// The block size in tokens, or 0 if an offloaded block is reported by its hash alone.
     pub block_tokens: u32,
-    /// Name of the LoRA adapter.
+    /// The LoRA adapter's name, if the request used one.
     pub lora: Option<String>,
-    /// Memory that contains the blocks.
+    /// The memory tier that holds the blocks.
     pub medium: Tier,
-    /// Keys of the blocks besides their tokens. Empty if there are none.
+    /// Each block's extra key. Empty if no block has one.
     pub extra: Vec<Option<ExtraKey>>,
-    /// Number of the attention group.
+    /// The attention group's index.
     pub group: u32,
-    /// Kind of the group; `None` if the engine does not report it.
+    /// The group's attention type, or `None` if the engine does not report it.
     pub kind: Option<LaneKind>,
     /// Size of the group's sliding window in tokens; 0 if none is reported.
     pub window_tokens: u32,
 }
 
-/// Blocks of which one copy was removed.
+/// The engine evicted one physical copy of each listed block.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Removed {
-    /// The engine's hashes of the blocks.
+    /// The engine's block hashes.
     pub hashes: Vec<u64>,
-    /// Memory that contained the blocks.
+    /// The memory tier that held the copies.
     pub medium: Tier,
-    /// Number of the attention group.
+    /// The attention group's index.
     pub group: u32,
 }
 
-/// An event of an engine.
+/// A change to an engine's KV cache.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Event {
     /// Blocks were stored.
@@ -53,6 +53,6 @@ pub enum Event {
     Removed(Removed),
     /// The cache was emptied.
     Cleared,
-    /// An event of a type or an owner that this version does not support.
+    /// An event whose type or owner this version does not support.
     Unknown,
 }

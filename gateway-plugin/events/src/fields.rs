@@ -1,6 +1,7 @@
-//! Fields of the state that gateways transfer: little-endian numbers, and texts and lists after their lengths.
+//! Serialization helpers for the subscriber state that one gateway hands off to another.
 //!
-//! A length is compared with the remaining bytes before memory is allocated.
+//! Integers are little-endian, and strings and lists have a 32-bit length prefix. The `take_*` functions advance their
+//! input, and check each length against the remaining bytes before anything is allocated.
 
 use bytes::{Buf as _, BufMut as _};
 use covey_crdt::lane::LaneId;
@@ -23,45 +24,47 @@ pub(super) fn put_option(out: &mut Vec<u8>, value: Option<u64>) {
     }
 }
 
-pub(super) fn take_bool(from: &mut &[u8]) -> Result<bool, Malformed> {
-    match from.try_get_u8()? {
+pub(super) fn take_bool(input: &mut &[u8]) -> Result<bool, Malformed> {
+    match input.try_get_u8()? {
         0 => Ok(false),
         1 => Ok(true),
         _ => Err(Malformed),
     }
 }
 
-/// Reads the length of a list of at most `max` items, each of which has at least `item_bytes` bytes.
+/// Reads a list's length. Fails if it exceeds `max`, or if that many items of at least `item_bytes` each cannot fit in
+/// the remaining input.
 pub(super) fn take_count(
-    from: &mut &[u8],
+    input: &mut &[u8],
     max: usize,
     item_bytes: usize,
 ) -> Result<usize, Malformed> {
-    let count = from.try_get_u32_le()? as usize;
-    if count > max || count * item_bytes > from.len() {
+    let count = input.try_get_u32_le()? as usize;
+    if count > max || count * item_bytes > input.len() {
         Err(Malformed)
     } else {
         Ok(count)
     }
 }
 
-pub(super) fn take_text<'a>(from: &mut &'a [u8], bytes_max: usize) -> Result<&'a str, Malformed> {
-    let count = take_count(from, bytes_max, 1)?;
-    let (text, rest) = from.split_at(count);
-    *from = rest;
+pub(super) fn take_text<'a>(input: &mut &'a [u8], bytes_max: usize) -> Result<&'a str, Malformed> {
+    let count = take_count(input, bytes_max, 1)?;
+    let (text, rest) = input.split_at(count);
+    *input = rest;
     std::str::from_utf8(text).map_err(|_| Malformed)
 }
 
-pub(super) fn take_option(from: &mut &[u8]) -> Result<Option<u64>, Malformed> {
-    if take_bool(from)? {
-        Ok(Some(from.try_get_u64_le()?))
+pub(super) fn take_option(input: &mut &[u8]) -> Result<Option<u64>, Malformed> {
+    if take_bool(input)? {
+        Ok(Some(input.try_get_u64_le()?))
     } else {
         Ok(None)
     }
 }
 
-pub(super) fn take_lane(from: &mut &[u8]) -> Result<LaneId, Malformed> {
-    let lane = LaneId(from.try_get_u8()?);
+/// Reads a lane ID, and rejects one with an unknown memory tier.
+pub(super) fn take_lane(input: &mut &[u8]) -> Result<LaneId, Malformed> {
+    let lane = LaneId(input.try_get_u8()?);
     LaneId::of(lane.group(), lane.tier())
         .filter(|valid| *valid == lane)
         .ok_or(Malformed)

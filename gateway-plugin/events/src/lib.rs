@@ -1,8 +1,15 @@
-//! KV events of vLLM, SGLang and TensorRT-LLM. They are treated as untrusted input.
+//! Tracks the KV cache contents of vLLM, SGLang and TensorRT-LLM through their KV events.
 //!
-//! [`decode`] decodes a message. [`EngineCache`] derives the contents of an engine's cache from events, and names the
-//! blocks by the hashes of the mesh, because the hashes of two engines cannot be compared. [`subscriber`] follows the
-//! numbered batches of an engine and creates ops. Only the module `zmtp` (feature `zmtp`) has sockets.
+//! An engine publishes an event whenever it stores or evicts cache blocks. Events are treated as untrusted input, and
+//! pass through these stages:
+//!
+//! 1. The `zmtp` module (behind the `zmtp` feature) receives ZeroMQ messages. No other module performs I/O.
+//! 2. [`decode`] turns each message into a batch of engine-independent [`Event`]s.
+//! 3. The [`subscriber`] puts the batches in order, and recovers from lost batches and engine restarts.
+//! 4. [`EngineCache`] applies the events to a model of the engine's cache. It rehashes every block with the mesh's hash
+//!    function, because hashes from different engines are not comparable.
+//!
+//! The subscriber then publishes each batch's net effect as ops, which the mesh replicates to all gateways.
 
 mod cache;
 mod decode;
@@ -20,7 +27,7 @@ pub use self::decode::{Decoded, decode};
 pub use self::event::{Event, ExtraKey, Removed, Stored};
 pub use covey_crdt::lane::Tier as Medium;
 
-/// The bytes of an engine or a gateway do not have the expected format.
+/// Input from an engine or another gateway is not in the expected format.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Malformed;
 

@@ -1,17 +1,18 @@
-//! A cursor over MessagePack data. It allocates no memory, and compares each length with the remaining bytes.
+//! A zero-copy pull parser for [MessagePack](https://github.com/msgpack/msgpack/blob/master/spec.md).
 //!
-//! Format: the [specification](https://github.com/msgpack/msgpack/blob/master/spec.md).
+//! The parser is safe to use on untrusted input: it never allocates or recurses, and checks every length against the
+//! remaining bytes.
 
 use bytes::Buf as _;
 use rmp::Marker;
 
 use super::Malformed;
 
-/// Position in a message.
+/// The unread part of a message.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Cursor<'a>(&'a [u8]);
 
-/// A value. The items of an array or a map follow it.
+/// A scalar value, or the header of an array or map whose items follow in the input.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(super) enum Value<'a> {
     Nil,
@@ -21,15 +22,16 @@ pub(super) enum Value<'a> {
     Float(f64),
     Text(&'a str),
     Bin(&'a [u8]),
-    /// Number of items.
+    /// An array header, with the number of items.
     Array(usize),
-    /// Number of pairs.
+    /// A map header, with the number of key-value pairs.
     Map(usize),
+    /// An extension value, whose contents are skipped.
     Ext,
 }
 
 impl Value<'_> {
-    /// Returns the number of values that follow as its items.
+    /// Returns how many of the following values are direct children of this one.
     const fn items(&self) -> usize {
         if let Self::Array(items) = self {
             *items
@@ -42,9 +44,6 @@ impl Value<'_> {
 }
 
 impl<'a> Cursor<'a> {
-    /// A cursor over the value nil.
-    pub(super) const NIL: Self = Self(&[0xc0]);
-
     pub(super) const fn new(bytes: &'a [u8]) -> Self {
         Self(bytes)
     }
@@ -60,19 +59,15 @@ impl<'a> Cursor<'a> {
         Ok(head)
     }
 
-    /// Reads a length of `length_bytes` bytes, and the bytes after it.
-    fn sized(&mut self, length_bytes: usize) -> Result<&'a [u8], Malformed> {
+    /// Reads a big-endian length prefix of `length_bytes` bytes, followed by that many bytes of data.
+    fn take_prefixed(&mut self, length_bytes: usize) -> Result<&'a [u8], Malformed> {
         let length = self.0.try_get_uint(length_bytes)?;
         self.take(length as usize)
     }
 
-    /// Reads the next value. An array or a map has at most as many items as there are remaining bytes.
+    /// Reads the next scalar or container header. A container's item count never exceeds the number of remaining bytes,
+    /// so it is safe to allocate for.
     pub(super) fn next(&mut self) -> Result<Value<'a>, Malformed> {
-        let text = |bytes| {
-            std::str::from_utf8(bytes)
-                .map(Value::Text)
-                .map_err(|_| Malformed)
-        };
         let value = match Marker::from_u8(self.0.try_get_u8()?) {
             Marker::Null => Value::Nil,
             Marker::True => Value::Bool(true),
@@ -89,39 +84,31 @@ impl<'a> Cursor<'a> {
             Marker::I64 => Value::Int(self.0.try_get_int(8)? as u64),
             Marker::F32 => Value::Float(self.0.try_get_f32()?.into()),
             Marker::F64 => Value::Float(self.0.try_get_f64()?),
-            Marker::FixStr(bytes) => text(self.take(bytes.into())?)?,
-            Marker::Str8 => text(self.sized(1)?)?,
-            Marker::Str16 => text(self.sized(2)?)?,
-            Marker::Str32 => text(self.sized(4)?)?,
-            Marker::Bin8 => Value::Bin(self.sized(1)?),
-            Marker::Bin16 => Value::Bin(self.sized(2)?),
-            Marker::Bin32 => Value::Bin(self.sized(4)?),
+            Marker::FixStr(bytes) => parse_text(self.take(bytes.into())?)?,
+            Marker::Str8 => parse_text(self.take_prefixed(1)?)?,
+            Marker::Str16 => parse_text(self.take_prefixed(2)?)?,
+            Marker::Str32 => parse_text(self.take_prefixed(4)?)?,
+            Marker::Bin8 => Value::Bin(self.take_prefixed(1)?),
+            Marker::Bin16 => Value::Bin(self.take_prefixed(2)?),
+            Marker::Bin32 => Value::Bin(self.take_prefixed(4)?),
             Marker::FixArray(items) => Value::Array(items.into()),
             Marker::Array16 => Value::Array(self.0.try_get_uint(2)? as usize),
             Marker::Array32 => Value::Array(self.0.try_get_uint(4)? as usize),
             Marker::FixMap(pairs) => Value::Map(pairs.into()),
             Marker::Map16 => Value::Map(self.0.try_get_uint(2)? as usize),
             Marker::Map32 => Value::Map(self.0.try_get_uint(4)? as usize),
-            // An extension has a byte for its type before its data.
-            Marker::FixExt1 => self.take(2).map(|_| Value::Ext)?,
-            Marker::FixExt2 => self.take(3).map(|_| Value::Ext)?,
-            Marker::FixExt4 => self.take(5).map(|_| Value::Ext)?,
-            Marker::FixExt8 => self.take(9).map(|_| Value::Ext)?,
-            Marker::FixExt16 => self.take(17).map(|_| Value::Ext)?,
-            Marker::Ext8 => self
-                .sized(1)
-                .and_then(|_| self.take(1))
-                .map(|_| Value::Ext)?,
-            Marker::Ext16 => self
-                .sized(2)
-                .and_then(|_| self.take(1))
-                .map(|_| Value::Ext)?,
-            Marker::Ext32 => self
-                .sized(4)
-                .and_then(|_| self.take(1))
-                .map(|_| Value::Ext)?,
+            Marker::FixExt1 => self.skip_fixed_ext(1)?,
+            Marker::FixExt2 => self.skip_fixed_ext(2)?,
+            Marker::FixExt4 => self.skip_fixed_ext(4)?,
+            Marker::FixExt8 => self.skip_fixed_ext(8)?,
+            Marker::FixExt16 => self.skip_fixed_ext(16)?,
+            Marker::Ext8 => self.skip_ext(1)?,
+            Marker::Ext16 => self.skip_ext(2)?,
+            Marker::Ext32 => self.skip_ext(4)?,
             Marker::Reserved => return Err(Malformed),
         };
+
+        // Every item takes at least one byte.
         if value.items() > self.remaining() {
             Err(Malformed)
         } else {
@@ -129,18 +116,51 @@ impl<'a> Cursor<'a> {
         }
     }
 
-    /// Reads the next value with all its items, and returns a cursor over it.
-    pub(super) fn value(&mut self) -> Result<Self, Malformed> {
-        let whole = self.0;
-        let mut due = 1;
-        while due > 0 {
-            due = due - 1 + self.next()?.items();
-            if due > self.remaining() {
+    /// Skips an extension value with `data_bytes` of data, which are preceded by a type byte.
+    fn skip_fixed_ext(&mut self, data_bytes: usize) -> Result<Value<'a>, Malformed> {
+        self.take(1 + data_bytes)?;
+        Ok(Value::Ext)
+    }
+
+    /// Skips an extension value that starts with a length prefix of `length_bytes` bytes.
+    fn skip_ext(&mut self, length_bytes: usize) -> Result<Value<'a>, Malformed> {
+        self.take_prefixed(length_bytes)?;
+        // The length does not include the type byte.
+        self.take(1)?;
+        Ok(Value::Ext)
+    }
+
+    /// Consumes the next value, including everything nested in it, and returns a cursor over exactly those bytes.
+    pub(super) fn take_value(&mut self) -> Result<Self, Malformed> {
+        let start = self.0;
+
+        // Counting the unread values avoids recursion, so deep nesting cannot overflow the stack.
+        let mut unread_values = 1;
+        while unread_values > 0 {
+            unread_values -= 1;
+            unread_values += self.next()?.items();
+            if unread_values > self.remaining() {
                 return Err(Malformed);
             }
         }
-        Ok(Self(&whole[..whole.len() - self.remaining()]))
+
+        let consumed = start.len() - self.remaining();
+        Ok(Self(&start[..consumed]))
     }
+}
+
+impl Default for Cursor<'_> {
+    /// Returns a cursor over a single nil value.
+    fn default() -> Self {
+        const NIL: u8 = 0xc0;
+        Self(&[NIL])
+    }
+}
+
+fn parse_text(bytes: &[u8]) -> Result<Value<'_>, Malformed> {
+    std::str::from_utf8(bytes)
+        .map(Value::Text)
+        .map_err(|_| Malformed)
 }
 
 #[cfg(test)]
@@ -178,7 +198,7 @@ mod tests {
             &[0xc1],
             &[],
         ] {
-            assert!(Cursor::new(bytes).value().is_err(), "{bytes:?}");
+            assert!(Cursor::new(bytes).take_value().is_err(), "{bytes:?}");
         }
     }
 
@@ -188,7 +208,7 @@ mod tests {
         bytes.push(0xc0);
         let mut cursor = Cursor::new(&bytes);
         assert_eq!(
-            cursor.value().map(|value| value.remaining()),
+            cursor.take_value().map(|value| value.remaining()),
             Ok(bytes.len())
         );
         assert_eq!(cursor.remaining(), 0);

@@ -1,7 +1,11 @@
-//! [`Blocks`]: the blocks that an engine has reported, by its own hashes, and the names that each lane holds.
+//! [`Blocks`]: a map from an engine's block hashes to what is known about each block.
 //!
-//! Nearly every block has a unique name and one or two copies. It is stored in the node of its name. Any other block
-//! has an entry in a table. Callers see no difference.
+//! A block is *resolved* once its position in the prefix [`Tree`] is known. The block's physical copies are counted per
+//! *lane*, which is one attention group in one memory tier. A lane *holds* a tree node if any block that resolves to
+//! the node has a copy in that lane.
+//!
+//! Nearly every block has a node to itself and at most two copies. To save memory, such a block is stored *inline* in
+//! its node. All other blocks go into an *overflow* table. Callers cannot tell the difference.
 
 use std::collections::BTreeMap;
 
@@ -10,189 +14,208 @@ use covey_crdt::limits::{KEYSPACES_PER_WORKER_MAX, STORED_BLOCKS_MAX};
 use covey_crdt::table::{Table, mix};
 use hashbrown::HashTable;
 
-use super::copies::{Copies, Packed};
+use super::copies::{Copies, PackedCopies};
 use super::tree::{NodeId, Tree};
 
 /// A block that the engine has reported.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Block {
-    /// Name in the mesh, once the parent has a name. Several blocks can have one name.
-    pub(super) name: Option<NodeId>,
-    /// The engine's hash of the parent; `None` if the block starts a prompt or its parent is unknown.
+    /// The block's tree node, once it is resolved. Several blocks can resolve to the same node.
+    pub(super) node: Option<NodeId>,
+    /// The parent's engine hash, or `None` if the block starts a prompt or its parent is unknown.
     pub(super) parent: Option<u64>,
     pub(super) copies: Copies,
 }
 
-/// Names that may have entered or left a lane, each with whether the lane held it before.
+/// The nodes that may have entered or left a lane during a batch, each with whether the lane held it before the batch.
 pub(super) type Touched = Table<(LaneId, NodeId), bool>;
 
-/// The blocks of an engine.
+/// All blocks that one engine has reported.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Blocks {
     pub(super) tree: Tree,
-    /// The nodes that store a block, by the engine's hash in the node.
-    in_nodes: HashTable<NodeId>,
-    others: Table<u64, Block>,
-    /// Number of the other blocks that have a name (`None`), and of those with copies in a lane.
-    others_by_name: Table<(NodeId, Option<LaneId>), u32>,
-    /// Number of blocks with copies in each lane that has any.
-    lanes: BTreeMap<LaneId, usize>,
-    /// Changes of the current batch.
+    /// The nodes that store a block inline, indexed by the node's engine hash.
+    inline: HashTable<NodeId>,
+    /// All other blocks, by engine hash.
+    overflow: Table<u64, Block>,
+    /// Reference counts from overflow blocks to nodes. The key `(node, None)` counts all blocks that resolve to the
+    /// node, and `(node, Some(lane))` counts those with a copy in that lane.
+    overflow_refs: Table<(NodeId, Option<LaneId>), u32>,
+    /// The number of blocks in each non-empty lane.
+    lane_sizes: BTreeMap<LaneId, usize>,
+    /// The current batch's changes, from which its net effect is computed.
     pub(super) touched: Touched,
-    /// Names of blocks that were removed in the current batch. Its ops need their addresses.
-    removed: Vec<NodeId>,
+    /// Nodes that may have become unused. They stay until the batch ends, because its ops need their addresses.
+    released: Vec<NodeId>,
 }
 
 impl Blocks {
     pub(super) fn len(&self) -> usize {
-        self.in_nodes.len() + self.others.len()
+        self.inline.len() + self.overflow.len()
     }
 
-    /// Returns the engine's hashes of all blocks, in no particular order.
-    pub(super) fn hashes(&self) -> Vec<u64> {
-        self.in_nodes
+    /// Returns the engine hashes of all blocks, in no particular order.
+    pub(super) fn engine_hashes(&self) -> Vec<u64> {
+        self.inline
             .iter()
-            .map(|node| self.tree[*node].hash)
-            .chain(self.others.keys().copied())
+            .map(|node| self.tree[*node].engine_hash)
+            .chain(self.overflow.keys().copied())
             .collect()
     }
 
-    fn node_of(&self, hash: u64) -> Option<NodeId> {
-        self.in_nodes
-            .find(mix(hash), |node| self.tree[*node].hash == hash)
+    /// Returns the node that stores this block inline, if any.
+    fn inline_node(&self, engine_hash: u64) -> Option<NodeId> {
+        self.inline
+            .find(mix(engine_hash), |node| {
+                self.tree[*node].engine_hash == engine_hash
+            })
             .copied()
     }
 
-    /// Returns the parent of the block that a node stores.
-    fn parent_of(&self, node: NodeId) -> Option<u64> {
+    /// Returns the engine hash in the node's parent, which an inline block uses as its parent hash.
+    fn parent_hash(&self, node: NodeId) -> Option<u64> {
         self.tree
             .ascend(node)
             .nth(1)
-            .map(|parent| self.tree[parent].hash)
+            .map(|parent| self.tree[parent].engine_hash)
     }
 
-    pub(super) fn get(&self, hash: u64) -> Option<Block> {
-        let Some(node) = self.node_of(hash) else {
-            return self.others.get(&hash).cloned();
+    /// Returns a block by value. To change it, write it back with [`Self::insert`].
+    pub(super) fn get(&self, engine_hash: u64) -> Option<Block> {
+        let Some(node) = self.inline_node(engine_hash) else {
+            return self.overflow.get(&engine_hash).cloned();
         };
         Some(Block {
-            name: Some(node),
-            parent: self.parent_of(node),
+            node: Some(node),
+            parent: self.parent_hash(node),
             copies: self.tree[node].copies.unpack(),
         })
     }
 
-    /// Returns the name of a block.
-    pub(super) fn name(&self, hash: u64) -> Option<NodeId> {
-        self.node_of(hash).or_else(|| self.others.get(&hash)?.name)
+    /// Returns a block's node, or `None` if the block is unknown or unresolved.
+    pub(super) fn resolved_node(&self, engine_hash: u64) -> Option<NodeId> {
+        self.inline_node(engine_hash)
+            .or_else(|| self.overflow.get(&engine_hash)?.node)
     }
 
-    /// Adds or replaces a block.
-    pub(super) fn insert(&mut self, hash: u64, block: Block) {
-        self.remove(hash);
+    /// Adds or replaces a block, storing it inline if possible.
+    pub(super) fn insert(&mut self, engine_hash: u64, block: Block) {
+        self.remove(engine_hash);
         for lane in block.copies.lanes() {
-            self.touch(lane, block.name);
-            *self.lanes.entry(lane).or_default() += 1;
+            self.touch(lane, block.node);
+            *self.lane_sizes.entry(lane).or_default() += 1;
         }
-        let own = block
-            .name
-            .filter(|node| self.tree[*node].hash == hash && self.parent_of(*node) == block.parent);
-        if let (Some(node), Some(packed)) = (own, block.copies.pack()) {
+
+        // A block can be inline only if the tree alone is enough to reconstruct it.
+        if let Some(node) = block.node
+            && self.tree[node].engine_hash == engine_hash
+            && self.parent_hash(node) == block.parent
+            && let Some(packed) = block.copies.pack()
+        {
             self.tree[node].copies = packed;
-            self.in_nodes
-                .insert_unique(mix(hash), node, |node| mix(self.tree[*node].hash));
-        } else {
-            name_keys(&block).for_each(|key| *self.others_by_name.entry(key).or_default() += 1);
-            self.others.insert(hash, block);
+            self.inline.insert_unique(mix(engine_hash), node, |node| {
+                mix(self.tree[*node].engine_hash)
+            });
+            return;
         }
+
+        for key in reference_keys(&block) {
+            *self.overflow_refs.entry(key).or_default() += 1;
+        }
+        self.overflow.insert(engine_hash, block);
     }
 
-    /// Removes a block.
-    pub(super) fn remove(&mut self, hash: u64) {
-        let Some(block) = self.get(hash) else { return };
+    /// Removes a block, if it exists. Its node stays in the tree at least until the end of the batch.
+    pub(super) fn remove(&mut self, engine_hash: u64) {
+        let Some(block) = self.get(engine_hash) else {
+            return;
+        };
+
         for lane in block.copies.lanes() {
-            self.touch(lane, block.name);
-            if *self
-                .lanes
-                .entry(lane)
-                .and_modify(|count| *count -= 1)
-                .or_default()
-                == 0
-            {
-                self.lanes.remove(&lane);
+            self.touch(lane, block.node);
+            if let Some(size) = self.lane_sizes.get_mut(&lane) {
+                *size -= 1;
+                if *size == 0 {
+                    self.lane_sizes.remove(&lane);
+                }
             }
         }
-        if let Ok(entry) = self
-            .in_nodes
-            .find_entry(mix(hash), |node| self.tree[*node].hash == hash)
-        {
-            self.tree[entry.remove().0].copies = Packed::ABSENT;
+
+        let inline_entry = self.inline.find_entry(mix(engine_hash), |node| {
+            self.tree[*node].engine_hash == engine_hash
+        });
+        if let Ok(entry) = inline_entry {
+            let (node, _) = entry.remove();
+            self.tree[node].copies = PackedCopies::ABSENT;
         } else {
-            self.others.remove(&hash);
-            for key in name_keys(&block) {
-                self.others_by_name
+            self.overflow.remove(&engine_hash);
+            for key in reference_keys(&block) {
+                // Decrement the count, and delete the entry when it reaches 0.
+                self.overflow_refs
                     .entry(key)
                     .and_replace_entry_with(|_, count| (count > 1).then(|| count - 1));
             }
         }
-        self.removed.extend(block.name);
+
+        self.released.extend(block.node);
     }
 
-    /// Removes a name at the end of the batch, unless it is used then.
-    pub(super) fn release(&mut self, name: NodeId) {
-        self.removed.push(name);
+    /// Frees a node at the end of the batch, unless it is in use by then.
+    pub(super) fn release(&mut self, node: NodeId) {
+        self.released.push(node);
     }
 
-    fn touch(&mut self, lane: LaneId, name: Option<NodeId>) {
-        if let Some(name) = name {
-            let was_held = self.is_held(lane, name);
-            self.touched.entry((lane, name)).or_insert(was_held);
+    /// Remembers whether `lane` held `node` at the start of the batch. Must be called before each change.
+    fn touch(&mut self, lane: LaneId, node: Option<NodeId>) {
+        if let Some(node) = node {
+            let was_held = self.is_held(lane, node);
+            self.touched.entry((lane, node)).or_insert(was_held);
         }
     }
 
-    /// Returns whether a block with this name has a copy in the lane.
-    pub(super) fn is_held(&self, lane: LaneId, name: NodeId) -> bool {
-        self.tree[name].copies.contains(lane)
-            || self.others_by_name.contains_key(&(name, Some(lane)))
+    /// Returns whether any block that resolves to `node` has a copy in `lane`.
+    pub(super) fn is_held(&self, lane: LaneId, node: NodeId) -> bool {
+        self.tree[node].copies.contains(lane)
+            || self.overflow_refs.contains_key(&(node, Some(lane)))
     }
 
-    /// Returns whether a block has this name, or one after it.
-    pub(super) fn is_used(&self, name: NodeId) -> bool {
-        let node = &self.tree[name];
-        !node.is_leaf()
-            || node.copies != Packed::ABSENT
-            || self.others_by_name.contains_key(&(name, None))
+    /// Returns whether `node` must stay in the tree, because it is not a leaf or a block resolves to it.
+    pub(super) fn is_used(&self, node: NodeId) -> bool {
+        let entry = &self.tree[node];
+        !entry.is_leaf()
+            || entry.copies != PackedCopies::ABSENT
+            || self.overflow_refs.contains_key(&(node, None))
     }
 
     /// Returns the lanes that have copies, in ascending order.
     pub(super) fn lanes(&self) -> impl Iterator<Item = LaneId> + '_ {
-        self.lanes.keys().copied()
+        self.lane_sizes.keys().copied()
     }
 
-    /// Returns whether a feed has room for another block in a lane.
-    pub(super) fn has_room(&self, lane: LaneId) -> bool {
-        let has_lane =
-            self.lanes.len() < KEYSPACES_PER_WORKER_MAX || self.lanes.contains_key(&lane);
-        has_lane && self.lanes.values().sum::<usize>() < STORED_BLOCKS_MAX
+    /// Returns whether one more block in `lane` stays within the replica's limits on lanes and blocks.
+    pub(super) fn has_capacity(&self, lane: LaneId) -> bool {
+        let fits_lane_limit =
+            self.lane_sizes.len() < KEYSPACES_PER_WORKER_MAX || self.lane_sizes.contains_key(&lane);
+        fits_lane_limit && self.lane_sizes.values().sum::<usize>() < STORED_BLOCKS_MAX
     }
 
-    /// Forgets the changes of the batch, and the names that are no longer used.
+    /// Forgets the batch's changes, and frees the nodes that are no longer used, along with any unused ancestors.
     pub(super) fn end_batch(&mut self) {
         self.touched = Touched::default();
-        for mut name in std::mem::take(&mut self.removed) {
-            while !self.is_used(name) {
-                name = self.tree.remove(name);
+        for mut node in std::mem::take(&mut self.released) {
+            while !self.is_used(node) {
+                node = self.tree.remove(node);
             }
         }
     }
 }
 
-/// Returns the keys under which a block counts in `others_by_name`.
-fn name_keys(block: &Block) -> impl Iterator<Item = (NodeId, Option<LaneId>)> + '_ {
+/// Returns the keys in `overflow_refs` that count this block. An unresolved block has none.
+fn reference_keys(block: &Block) -> impl Iterator<Item = (NodeId, Option<LaneId>)> + '_ {
     block
         .copies
         .lanes()
         .map(Some)
         .chain([None])
-        .filter_map(|lane| Some((block.name?, lane)))
+        .filter_map(|lane| Some((block.node?, lane)))
 }

@@ -1,6 +1,8 @@
-//! Blocks that need the names of their parents.
+//! Orphans: blocks that an engine reported before their parents.
 //!
-//! The number of orphans and their tokens are bounded. A block that does not fit gets no name.
+//! The hash by which gateways identify a block (its *mesh hash*) is chained to its parent's, so an orphan cannot be
+//! hashed yet. Its tokens wait here until the parent's mesh hash is known. Storage is bounded, and a block that does
+//! not fit stays without a mesh hash.
 
 use std::collections::BTreeSet;
 
@@ -8,24 +10,27 @@ use covey_crdt::table::Table;
 
 use super::super::event::ExtraKey;
 
-/// Maximum number of orphans of an engine.
+/// The maximum number of orphans per engine.
 pub(super) const ORPHANS_MAX: usize = 1 << 16;
-/// Maximum number of tokens of all orphans: 16 MiB.
+/// The maximum number of tokens across all orphans, which amounts to 16 MiB.
 const ORPHAN_TOKENS_MAX: usize = 1 << 22;
 
-/// The data that a name is computed from.
+/// The inputs for computing a block's mesh hash later.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Orphan {
+    /// The hash that the engine reported for the parent block.
     pub(super) parent: u64,
     pub(super) tokens: Box<[u32]>,
     pub(super) extra: Option<ExtraKey>,
 }
 
-/// Orphans by the engine's hashes.
+/// One engine's orphans, keyed by the hashes that the engine reported.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Orphans {
     by_hash: Table<u64, Orphan>,
+    /// The orphans that are waiting for each parent.
     by_parent: Table<u64, BTreeSet<u64>>,
+    /// The total number of tokens in all orphans.
     tokens: usize,
 }
 
@@ -39,7 +44,7 @@ impl Orphans {
         self.by_hash.is_empty()
     }
 
-    /// Stores an orphan. Returns `false` if there is no room.
+    /// Adds or replaces an orphan. Returns `false` if it would exceed the orphan limit or the token limit.
     pub(super) fn insert(&mut self, hash: u64, orphan: Orphan) -> bool {
         self.remove(hash);
         if self.by_hash.len() >= ORPHANS_MAX
@@ -47,6 +52,7 @@ impl Orphans {
         {
             return false;
         }
+
         self.tokens += orphan.tokens.len();
         self.by_parent
             .entry(orphan.parent)
@@ -59,6 +65,7 @@ impl Orphans {
     pub(super) fn remove(&mut self, hash: u64) -> Option<Orphan> {
         let orphan = self.by_hash.remove(&hash)?;
         self.tokens -= orphan.tokens.len();
+
         if let Some(children) = self.by_parent.get_mut(&orphan.parent) {
             children.remove(&hash);
             if children.is_empty() {
@@ -68,7 +75,7 @@ impl Orphans {
         Some(orphan)
     }
 
-    /// Removes and returns the orphans with this parent, in the order of their hashes.
+    /// Removes and returns the orphans with this parent, sorted by hash.
     pub(super) fn take_children(&mut self, parent: u64) -> Vec<(u64, Orphan)> {
         let children = self.by_parent.get(&parent).cloned().unwrap_or_default();
         children
@@ -77,14 +84,14 @@ impl Orphans {
             .collect()
     }
 
-    /// Returns all orphans in the order of their hashes.
+    /// Returns all orphans, sorted by hash.
     pub(super) fn sorted(&self) -> Vec<(u64, &Orphan)> {
-        let mut all: Vec<_> = self
+        let mut orphans: Vec<_> = self
             .by_hash
             .iter()
             .map(|(hash, orphan)| (*hash, orphan))
             .collect();
-        all.sort_unstable_by_key(|(hash, _)| *hash);
-        all
+        orphans.sort_unstable_by_key(|(hash, _)| *hash);
+        orphans
     }
 }

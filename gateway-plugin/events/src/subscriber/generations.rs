@@ -1,8 +1,15 @@
-//! Starts and restarts the count of batches.
+//! Starts new *generations* of a worker's feed.
 //!
-//! A state that contains all batches of an engine is equal on all gateways, so the first generation needs no owner. All
-//! other generations belong to the replica ID of the gateway that starts them. They contain no blocks that may have
-//! been removed.
+//! The *feed* is the replicated sequence of ops that mirrors an engine's KV events. A generation is one gapless stretch
+//! of that sequence: it opens with the full known cache contents, and continues with incremental changes. When the
+//! subscriber cannot continue a generation, it starts a higher one, which replaces the old state on all replicas.
+//!
+//! All gateways that have seen every batch since the engine started have the same state, so they share the default
+//! generation without coordination. Every later generation is tagged with the gateway that started it, and leaves out
+//! any blocks that may have been evicted unnoticed.
+//!
+//! Generations belong to one *incarnation*, or lifetime, of the worker's cache. Of the gateways that subscribe to an
+//! engine, one is the *publisher*, and the others are on standby.
 
 use covey_crdt::id::ReplicaId;
 use covey_crdt::mutant;
@@ -12,14 +19,14 @@ use covey_mesh::input::MonoTime;
 use xxhash_rust::xxh3::Xxh3;
 
 use super::super::cache::{EngineCache, LaneChange};
-use super::buffer::Prints;
-use super::{Batch, Output, Start, Subscriber, SubscriberEvent, Why};
+use super::buffer::Fingerprints;
+use super::{Batch, OpKind, Output, Subscriber, SubscriberEvent, Why};
 
-/// Minimum time between two generations that a publisher starts because a higher one was replicated, in milliseconds.
-const OVERTAKE_MS_MIN: u64 = 5_000;
+/// The minimum time between two attempts by a publisher to override another gateway's generation.
+const OVERRIDE_COOLDOWN_MS: u64 = 5_000;
 
 impl Subscriber {
-    /// Returns the key of the replicated feed if it belongs to the current incarnation.
+    /// Returns the replicated feed's generation and position, unless the feed belongs to a different incarnation.
     pub(super) fn current_feed(&self) -> Option<&StoredKey> {
         let key = self.feed.as_ref().map(|feed| &feed.key);
         key.filter(|key| Some(&key.incarnation) == self.incarnation.as_ref())
@@ -29,101 +36,128 @@ impl Subscriber {
         self.current_feed().map(|key| key.position)
     }
 
-    /// Returns the highest generation of the current incarnation.
-    fn highest(&self) -> Generation {
+    /// Returns the higher of the local generation and the replicated one.
+    fn highest_generation(&self) -> Generation {
         self.current_feed()
             .map_or(self.generation, |key| key.generation.max(self.generation))
     }
 
-    /// Starts with an empty state before a batch. It is complete if `is_first`: this is the first batch of the engine.
-    pub(super) fn start_at(&mut self, position: u64, is_first: bool) {
-        (self.position, self.prints) = (position, Prints::default());
-        (self.has_state, self.is_verified) = (true, true);
-        if !is_first {
+    /// Starts tracking the cache at the batch with sequence number `position`.
+    ///
+    /// At position 0, the engine's cache is known to be empty, so the state is complete. At any later position, the
+    /// blocks from earlier batches are missing.
+    pub(super) fn start_at(&mut self, position: u64) {
+        self.position = position;
+        self.fingerprints = Fingerprints::default();
+        self.has_state = true;
+        self.is_verified = true;
+
+        if position > 0 {
             self.cache.set_incomplete();
-            return self.start_generation(Why::Late);
+            self.start_generation(Why::Late);
+            return;
         }
+
         self.cache = EngineCache::new(self.config.model.clone(), self.config.key, None);
-        if self.highest() == Generation::default() {
-            self.publish(&[], Start::Generation);
+        if self.highest_generation() == Generation::default() {
+            self.publish(&[], OpKind::NewGeneration);
         } else {
+            // Replicas have moved past the default generation, and would ignore its ops.
             self.start_generation(Why::Recovered);
         }
     }
 
-    /// Starts a generation with the current contents and position.
+    /// Starts a generation that is higher than all known ones, and publishes the current cache contents as its first
+    /// ops.
     pub(super) fn start_generation(&mut self, why: Why) {
         let contents = self.cache.contents();
-        self.generation = self.highest().next(self.generation_id(&contents));
+        self.generation = self
+            .highest_generation()
+            .next(self.generation_id(&contents));
+
         self.counters.generations += 1;
-        self.outputs
-            .push_back(Output::SubscriberEvent(SubscriberEvent::Generation {
-                why,
-                position: self.position,
-            }));
-        self.publish(&contents, Start::Generation);
+        self.report(SubscriberEvent::Generation {
+            why,
+            position: self.position,
+        });
+        self.publish(&contents, OpKind::NewGeneration);
     }
 
-    /// Returns the start of this gateway's replica ID with a hash of position and content. Copies of a machine have the
-    /// same replica ID.
+    /// Returns the tag for a new generation: the high half of this gateway's replica ID, followed by a hash of the low
+    /// half, the position and `contents`.
+    ///
+    /// The replica ID alone is not enough, because clones of a running machine share it and may have different
+    /// contents.
     fn generation_id(&self, contents: &[LaneChange]) -> ReplicaId {
-        let mut hash = Xxh3::with_seed(self.config.replica_id.0 as u64);
-        hash.update(&self.position.to_le_bytes());
+        let ReplicaId(replica_id) = self.config.replica_id;
+
+        let mut hasher = Xxh3::with_seed(replica_id as u64);
+        hasher.update(&self.position.to_le_bytes());
         for added in contents.iter().flat_map(|lane| &lane.added) {
-            hash.update(&added.after.hash.0.to_le_bytes());
-            hash.update(&added.skipped.to_le_bytes());
-            added
-                .hashes
-                .iter()
-                .for_each(|block| hash.update(&block.0.to_le_bytes()));
+            hasher.update(&added.after.hash.0.to_le_bytes());
+            hasher.update(&added.skipped.to_le_bytes());
+            for block in &added.hashes {
+                hasher.update(&block.0.to_le_bytes());
+            }
         }
-        ReplicaId(self.config.replica_id.0 >> 64 << 64 | u128::from(hash.digest()))
+
+        let high_half = replica_id & !u128::from(u64::MAX);
+        ReplicaId(high_half | u128::from(hasher.digest()))
     }
 
-    /// Starts a generation at another position.
-    pub(super) fn move_to(&mut self, position: u64, why: Why) {
-        (self.position, self.prints) = (position, Prints::default());
+    /// Jumps to the sequence number `position`, and starts a new generation there.
+    pub(super) fn start_generation_at(&mut self, position: u64, why: Why) {
+        self.position = position;
+        self.fingerprints = Fingerprints::default();
         self.start_generation(why);
     }
 
-    /// Discards the state after a restart of the engine. `batch` is a batch of the new process.
-    pub(super) fn restart(&mut self, now: MonoTime, batch: Option<Batch>) {
+    /// Starts over with an empty cache after the event stream has revealed an engine restart. `batch` is the batch from
+    /// the new process that revealed it, if any.
+    pub(super) fn on_engine_restart(&mut self, now: MonoTime, batch: Option<Batch>) {
         self.counters.restarts += 1;
         self.outputs.extend([Output::Reset, Output::Probe]);
+
+        // The new process started with an empty cache at sequence number 0, so that state needs no verification.
         self.discard_state();
-        (self.has_state, self.is_verified) = (true, true);
-        self.move_to(0, Why::Restart);
-        self.request_replay(now, 0);
+        self.has_state = true;
+        self.is_verified = true;
+        self.start_generation_at(0, Why::Restart);
+
+        self.request_replay(now);
         if let Some(batch) = batch {
             self.receive(now, batch);
         }
     }
 
-    /// Compares the generation with the replicated one. If another gateway started a higher generation, a publisher
-    /// with a complete state starts a still higher one (P15). Otherwise, this gateway adopts the state of the other
-    /// one.
+    /// Reacts if another gateway has started a higher generation, because replicas then ignore this subscriber's ops.
+    ///
+    /// A publisher whose state is complete and up to date takes the feed back by starting an even higher generation
+    /// (P15). In all other cases, the subscriber requests the other gateway's state.
     pub(super) fn check_generation(&mut self, now: MonoTime) {
-        if !self.has_state
-            || self.highest() <= self.generation
-            || mutant::is_active("overtaken-feed-continues")
-        {
+        let is_overtaken = self.has_state && self.highest_generation() > self.generation;
+        if !is_overtaken || mutant::is_active("overtaken-feed-continues") {
             return;
         }
+
         let is_behind = self
             .feed_position()
-            .is_some_and(|feed| feed > self.position);
-        let is_complete = self.cache.is_complete() && !self.has_gap() && !is_behind;
-        // Two gateways can both be the publisher for a moment. The second time, one of them gives way.
-        let is_first = self
-            .overtaken_at
-            .is_none_or(|at| now.since_ms(at) >= OVERTAKE_MS_MIN);
-        if self.role == Role::Publisher && is_complete && is_first {
-            self.overtaken_at = Some(now);
+            .is_some_and(|feed_position| feed_position > self.position);
+        let is_up_to_date = self.cache.is_complete() && !self.has_gap() && !is_behind;
+
+        // Two gateways can briefly both act as the publisher. The cooldown makes one of them yield, so that they do not
+        // keep overriding each other.
+        let has_cooled_down = self
+            .last_override_at
+            .is_none_or(|last| now.since_ms(last) >= OVERRIDE_COOLDOWN_MS);
+
+        if self.role == Role::Publisher && is_up_to_date && has_cooled_down {
+            self.last_override_at = Some(now);
             self.start_generation(Why::Outrun);
-            // The other gateway may have a batch that was lost on the way to this one.
-            self.hurry_check(now);
+            // The other gateway may have received a batch that never arrived here.
+            self.expedite_check(now);
         } else {
-            self.request_state(now, Some(Why::Outrun));
+            self.request_hand_off(now, Some(Why::Outrun));
         }
     }
 }

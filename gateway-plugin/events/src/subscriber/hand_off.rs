@@ -1,6 +1,17 @@
-//! Transfers the state of a subscriber to another gateway that reads the same engine.
+//! Hand-off: transfers a subscriber's state to another gateway that subscribes to the same engine.
 //!
-//! A state is adopted only if it belongs to the same worker and incarnation, and is newer.
+//! The *state* is a model of the engine's cache at a *position*, the sequence number of the next event batch. A
+//! subscriber requests a hand-off in three situations:
+//!
+//! - It has just started, and has no state yet.
+//! - It missed batches that the engine can no longer replay ([`Why::Gap`]).
+//! - Another gateway has started a higher generation of the feed ([`Why::Outrun`]).
+//!
+//! The *feed* is the replicated sequence of ops that mirrors the engine's events, and one gateway is its *publisher*. A
+//! *generation* is a gapless stretch of the feed. Starting a new one is the last resort if no gateway can help.
+//!
+//! A received state is adopted only if it is newer, and belongs to the same worker and *incarnation* (cache lifetime).
+//! A state is *verified* if it is known to describe the connected engine process, and not an earlier one.
 
 use bytes::{Buf as _, BufMut as _};
 use covey_crdt::id::{BootId, Incarnation};
@@ -14,63 +25,68 @@ use super::super::cache::EngineCache;
 use super::super::fields::{
     put_count, put_option, put_text, take_bool, take_count, take_option, take_text,
 };
-use super::buffer::{PRINTS_MAX, Prints};
-use super::replay::RETRY_MS;
+use super::buffer::{FINGERPRINTS_MAX, Fingerprints};
+use super::replay::RETRY_DELAY_MS;
 use super::{Output, Subscriber, SubscriberEvent, Why};
 
-/// Version of exported states.
+/// The version of the export format.
 const VERSION: u8 = 3;
-/// Number of exported hashes of batches. The receiver compares them with its buffered batches.
-const PRINTS_EXPORTED: usize = 256;
-/// Size of a number and its hash.
-const PRINT_BYTES: usize = 16;
-/// Maximum time for receiving the state of another gateway, in milliseconds.
-const HAND_OFF_MS_MAX: u64 = 2_000;
+/// How many recent batch fingerprints (payload hashes) are exported. The receiver compares them with its buffered
+/// batches to detect an engine restart.
+const EXPORTED_FINGERPRINTS: usize = 256;
+/// The exported size of a sequence number and its fingerprint.
+const FINGERPRINT_ENTRY_BYTES: usize = 16;
+/// How long to wait for another gateway's state.
+const HAND_OFF_TIMEOUT_MS: u64 = 2_000;
 
-/// A request for the state of another gateway.
+/// An outstanding request for another gateway's state.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct HandOff {
-    /// Reason for a new generation if no state is received; `None` for the first state.
+    /// The reason for the request, and for the new generation if it fails. `None` if the subscriber has just started.
     why: Option<Why>,
     deadline: MonoTime,
-    /// Time at which the request is repeated.
+    /// When to ask again, after a response without a state.
     retry_at: Option<MonoTime>,
 }
 
 impl HandOff {
-    /// Returns the time of the next action.
-    pub(super) fn next(&self) -> MonoTime {
+    /// Returns when the request must next be retried or abandoned.
+    pub(super) fn next_deadline(&self) -> MonoTime {
         self.retry_at
-            .map_or(self.deadline, |at| at.min(self.deadline))
+            .map_or(self.deadline, |retry_at| retry_at.min(self.deadline))
     }
 }
 
-/// A state of another gateway.
-struct Imported {
+/// A state received from another gateway. The fields mirror those of [`Subscriber`].
+struct ImportedState {
     incarnation: Incarnation,
     generation: Generation,
     position: u64,
     rank: Option<u32>,
     needs_history: bool,
-    prints: Prints,
+    fingerprints: Fingerprints,
     cache: EngineCache,
 }
 
 impl Subscriber {
-    /// Returns the state for another gateway. `None` if there is no state, or it may belong to an earlier process of
-    /// the engine: the receiver continues it without asking the engine.
+    /// Serializes the state for another gateway.
+    ///
+    /// Returns `None` unless there is a verified state, because the receiver continues from it without asking the
+    /// engine. Also returns `None` if a higher generation has made the state obsolete.
     #[must_use]
     pub fn export(&self) -> Option<Vec<u8>> {
         let is_overtaken = self
             .hand_off
             .is_some_and(|hand_off| hand_off.why == Some(Why::Outrun));
-        let incarnation = self
-            .incarnation
-            .as_ref()
-            .filter(|_| self.has_state && self.is_verified && !is_overtaken)?;
+        if !self.has_state || !self.is_verified || is_overtaken {
+            return None;
+        }
+        let incarnation = self.incarnation.as_ref()?;
+
         let mut out = vec![VERSION];
         put_text(&mut out, self.config.worker.name());
         out.put_u32_le(self.config.worker.rank().into());
+
         out.put_u64_le(incarnation.counter);
         put_text(&mut out, incarnation.boot_id.as_str());
         out.put_u32_le(self.generation.counter);
@@ -78,219 +94,264 @@ impl Subscriber {
         out.put_u64_le(self.position);
         put_option(&mut out, self.rank.map(u64::from));
         out.put_u8(self.needs_history.into());
-        let prints = self.prints.latest(PRINTS_EXPORTED);
-        put_count(&mut out, prints.len());
-        for (seq, print) in prints {
+
+        let fingerprints = self.fingerprints.latest(EXPORTED_FINGERPRINTS);
+        put_count(&mut out, fingerprints.len());
+        for (seq, fingerprint) in fingerprints {
             out.put_u64_le(seq);
-            out.put_u64_le(print);
+            out.put_u64_le(fingerprint);
         }
+
         self.cache.export(&mut out);
         Some(out)
     }
 
-    fn import(&self, mut from: &[u8]) -> Result<Imported, Malformed> {
-        let from = &mut from;
-        let (version, name, rank) = (
-            from.try_get_u8()?,
-            take_text(from, NAME_BYTES_MAX)?,
-            from.try_get_u32_le()?,
-        );
-        if (version, name, rank)
-            != (
-                VERSION,
-                self.config.worker.name(),
-                self.config.worker.rank().into(),
-            )
-        {
+    /// Parses the output of another gateway's [`Self::export`]. Fails if it is malformed, or has a different format
+    /// version or worker.
+    fn import(&self, mut bytes: &[u8]) -> Result<ImportedState, Malformed> {
+        let input = &mut bytes;
+
+        let worker = &self.config.worker;
+        let is_compatible = input.try_get_u8()? == VERSION
+            && take_text(input, NAME_BYTES_MAX)? == worker.name()
+            && input.try_get_u32_le()? == u32::from(worker.rank());
+        if !is_compatible {
             return Err(Malformed);
         }
-        let (counter, boot_id) = (from.try_get_u64_le()?, take_text(from, NAME_BYTES_MAX)?);
-        let boot_id = if boot_id.is_empty() {
-            BootId::removed()
-        } else {
-            BootId::new(boot_id).map_err(|_| Malformed)?
-        };
+
+        let incarnation = take_incarnation(input)?;
         let generation = Generation {
-            counter: from.try_get_u32_le()?,
-            replica_id: from.try_get_u128_le()?,
+            counter: input.try_get_u32_le()?,
+            replica_id: input.try_get_u128_le()?,
         };
-        let position = from.try_get_u64_le()?;
-        let rank = take_option(from)?
-            .map(|rank| u32::try_from(rank).map_err(|_| Malformed))
-            .transpose()?;
-        let needs_history = take_bool(from)?;
-        let mut prints = Prints::default();
-        let count = take_count(from, PRINTS_MAX, PRINT_BYTES)? as u64;
-        for seq in position.checked_sub(count).ok_or(Malformed)?..position {
-            if from.try_get_u64_le()? != seq {
-                return Err(Malformed);
-            }
-            prints.push(seq, from.try_get_u64_le()?);
+        let position = input.try_get_u64_le()?;
+        let rank = match take_option(input)? {
+            Some(rank) => Some(u32::try_from(rank).map_err(|_| Malformed)?),
+            None => None,
+        };
+        let needs_history = take_bool(input)?;
+        let fingerprints = take_fingerprints(input, position)?;
+        let cache = self.cache.import(input)?;
+
+        if !input.is_empty() {
+            return Err(Malformed);
         }
-        let cache = self.cache.import(from)?;
-        let incarnation = Incarnation { counter, boot_id };
-        let imported = Imported {
+        Ok(ImportedState {
             incarnation,
             generation,
             position,
             rank,
             needs_history,
-            prints,
+            fingerprints,
             cache,
-        };
-        if from.is_empty() {
-            Ok(imported)
-        } else {
-            Err(Malformed)
-        }
+        })
     }
 
-    /// Requests the state of another gateway unless there is a request. `why` is the reason for a new generation if
-    /// there is no state.
-    pub(super) fn request_state(&mut self, now: MonoTime, why: Option<Why>) {
+    /// Requests another gateway's state, unless a request is already outstanding. See [`HandOff::why`] for `why`.
+    pub(super) fn request_hand_off(&mut self, now: MonoTime, why: Option<Why>) {
         if self.hand_off.is_none() {
             self.hand_off = Some(HandOff {
                 why,
-                deadline: now.plus_ms(HAND_OFF_MS_MAX),
+                deadline: now.plus_ms(HAND_OFF_TIMEOUT_MS),
                 retry_at: None,
             });
             self.outputs.push_back(Output::AskHandOff);
         }
     }
 
+    /// Handles the response to a hand-off request. `state` is `None` if no gateway had a state to offer.
     pub(super) fn on_handed_off(&mut self, now: MonoTime, state: Option<&[u8]>) {
         let Some(mut hand_off) = self.hand_off.take() else {
             return;
         };
-        let Some(state) = state else {
-            hand_off.retry_at = Some(now.plus_ms(RETRY_MS));
-            return self.continue_without_state(now, hand_off);
+        let Some(bytes) = state else {
+            hand_off.retry_at = Some(now.plus_ms(RETRY_DELAY_MS));
+            self.on_hand_off_failed(now, hand_off);
+            return;
         };
-        match self.import(state) {
-            Ok(state) if self.is_newer(&state) => self.adopt(now, state),
+
+        match self.import(bytes) {
+            Ok(state) if self.should_adopt(&state) => self.adopt(now, state),
             Ok(_) | Err(Malformed) => {
-                self.outputs
-                    .push_back(Output::SubscriberEvent(SubscriberEvent::HandOffRefused));
-                self.continue_without_state(now, hand_off);
+                self.report(SubscriberEvent::HandOffRefused);
+                self.on_hand_off_failed(now, hand_off);
             }
         }
     }
 
-    /// Repeats the request, or ends it at its deadline.
+    /// Times out or retries the outstanding request, if either is due.
     pub(super) fn on_hand_off_deadline(&mut self, now: MonoTime) {
-        if let Some(hand_off) = self.hand_off.take_if(|hand_off| hand_off.deadline <= now) {
-            self.continue_without_state(now, hand_off);
+        if let Some(expired) = self.hand_off.take_if(|hand_off| hand_off.deadline <= now) {
+            self.on_hand_off_failed(now, expired);
         }
-        if self
-            .hand_off
-            .as_mut()
-            .is_some_and(|hand_off| hand_off.retry_at.take_if(|at| *at <= now).is_some())
+
+        if let Some(hand_off) = &mut self.hand_off
+            && hand_off.retry_at.is_some_and(|retry_at| retry_at <= now)
         {
+            hand_off.retry_at = None;
             self.outputs.push_back(Output::AskHandOff);
         }
     }
 
-    /// Returns whether a state belongs to the current incarnation, and is newer than the local state and the replicated
-    /// feed.
-    fn is_newer(&self, state: &Imported) -> bool {
-        let feed = self.current_feed().map(|key| key.generation);
-        self.incarnation.as_ref() == Some(&state.incarnation)
-            && feed.is_none_or(|generation| generation <= state.generation)
-            && (!self.has_state
-                || (self.generation, self.position) < (state.generation, state.position))
+    /// Returns whether a received state is worth adopting: it belongs to the current incarnation, the feed has not
+    /// moved past its generation, and it is ahead of the local state.
+    fn should_adopt(&self, state: &ImportedState) -> bool {
+        let is_same_incarnation = self.incarnation.as_ref() == Some(&state.incarnation);
+        let is_overtaken = self
+            .current_feed()
+            .is_some_and(|feed| feed.generation > state.generation);
+        let is_ahead = !self.has_state
+            || (state.generation, state.position) > (self.generation, self.position);
+
+        is_same_incarnation && !is_overtaken && is_ahead
     }
 
-    fn adopt(&mut self, now: MonoTime, state: Imported) {
-        self.counters.hand_offs += 1;
-        let lacks_batches = self.has_state && state.position < self.position;
-        (self.generation, self.position, self.cache) =
-            (state.generation, state.position, state.cache);
-        (self.prints, self.needs_history) = (state.prints, state.needs_history);
+    /// Replaces the local state with another gateway's, then applies the batches that were buffered in the meantime.
+    fn adopt(&mut self, now: MonoTime, state: ImportedState) {
+        let moves_backwards = self.has_state && state.position < self.position;
+
+        self.generation = state.generation;
+        self.position = state.position;
+        self.cache = state.cache;
+        self.fingerprints = state.fingerprints;
+        self.needs_history = state.needs_history;
         self.rank = self.config.rank.or(state.rank);
-        // Buffered batches arrived over the current connection, so they show whether the state belongs to this process
-        // of the engine. If there are none, the next check shows it.
-        (self.has_state, self.is_verified) = (true, self.is_connected);
+        self.has_state = true;
         self.replay = None;
-        self.outputs
-            .push_back(Output::SubscriberEvent(SubscriberEvent::HandedOff {
-                position: self.position,
-            }));
-        if lacks_batches {
-            self.hurry_check(now);
+
+        // Trust the state for now. If it belongs to an earlier engine process, its fingerprints will conflict with the
+        // buffered batches, which arrived over the current connection, or with the next periodic replay.
+        self.is_verified = self.is_connected;
+
+        self.counters.hand_offs += 1;
+        self.report(SubscriberEvent::HandedOff {
+            position: self.position,
+        });
+
+        if moves_backwards {
+            // The batches that this subscriber had already consumed must be replayed.
+            self.expedite_check(now);
         } else {
-            self.delay_check(now);
+            self.postpone_check(now);
         }
         self.apply_buffered(now);
     }
 
-    /// Decides how to continue if no gateway has transferred a state. A publisher starts a generation. Another gateway
-    /// repeats its request as long as the replicated feed contains all batches that it has received, because its
-    /// generation would only remove blocks.
-    fn continue_without_state(&mut self, now: MonoTime, hand_off: HandOff) {
-        let (position, feed) = (self.position.max(self.buffer.end()), self.feed_position());
-        let (is_publisher, is_early) = (self.role == Role::Publisher, hand_off.deadline > now);
-        if hand_off.why == Some(Why::Outrun) && is_early {
-            // If several gateways answered a higher generation at once, they would overtake each other without end.
-            self.hand_off = Some(hand_off);
-        } else if hand_off.why == Some(Why::Outrun)
-            && is_publisher
-            && self.can_replay()
-            && feed > Some(position)
-        {
-            // The engine may have the missing batches. The generations are compared again after the replay.
-            self.continue_state(now);
-        } else if is_publisher || feed.is_none_or(|feed| position > feed) {
+    /// Decides whether to keep waiting or to proceed alone, after a hand-off request timed out or returned no usable
+    /// state.
+    ///
+    /// The publisher must keep the feed moving, so it normally proceeds alone. A standby keeps asking for as long as
+    /// the feed includes every batch that it has received, because its own generation would only lose blocks.
+    fn on_hand_off_failed(&mut self, now: MonoTime, hand_off: HandOff) {
+        let received_position = self.position.max(self.buffer.end());
+        let feed_position = self.feed_position();
+        let is_publisher = self.role == Role::Publisher;
+        let has_time_left = now < hand_off.deadline;
+
+        if hand_off.why == Some(Why::Outrun) {
+            // Wait for the full timeout. If gateways responded to a higher generation immediately, they would overtake
+            // each other forever.
+            if has_time_left {
+                self.hand_off = Some(hand_off);
+                return;
+            }
+
+            // The engine may still have the missing batches. The generations are compared again after the replay.
+            let is_feed_ahead = feed_position.is_some_and(|position| position > received_position);
+            if is_publisher && is_feed_ahead && self.can_replay() {
+                self.resume(now);
+                return;
+            }
+        }
+
+        let is_feed_behind = feed_position.is_none_or(|position| position < received_position);
+        if is_publisher || is_feed_behind {
             self.continue_alone(now, hand_off.why);
-        } else if is_early {
+        } else if has_time_left {
             self.hand_off = Some(hand_off);
         } else {
-            self.request_state(now, hand_off.why);
+            self.request_hand_off(now, hand_off.why);
         }
     }
 
+    /// Proceeds without help from another gateway. What that takes depends on `why` the hand-off was requested.
     fn continue_alone(&mut self, now: MonoTime, why: Option<Why>) {
         match why {
+            // Build the initial state from the engine's replay or, failing that, from the live batches.
             None => {
-                self.request_replay(now, 0);
+                self.request_replay(now);
                 self.start_without_replay(now);
             }
+            // The lost batches may have evicted any block, so start an empty generation after the gap.
             Some(Why::Gap) => {
                 self.skip_gaps();
                 self.cache.remove_copies();
-                let first = self.buffer.first();
-                self.move_to(first.unwrap_or(self.position), Why::Gap);
-                // If no batch has arrived since the connection was lost, the next one starts the state.
-                self.is_verified |= first.is_some();
+                let first_buffered = self.buffer.first_seq();
+                self.start_generation_at(first_buffered.unwrap_or(self.position), Why::Gap);
+
+                // A buffered batch comes from the connected process, so it verifies the new position. If the position
+                // is still unverified, let the next batch start a new state.
+                self.is_verified |= first_buffered.is_some();
                 self.has_state = self.is_verified;
                 self.apply_buffered(now);
             }
+            // The local state is intact, and only needs a higher generation.
             Some(why) => {
                 self.start_generation(why);
-                self.continue_state(now);
+                self.resume(now);
             }
         }
     }
 
-    /// Skips the buffered batches before the last gap, unless a replay may still fill it. Otherwise each gap would take
-    /// a replay, a request for a state and a generation. Only the names of their blocks are kept.
+    /// Skips the buffered batches before the last gap, unless an outstanding replay may still fill it. Otherwise, every
+    /// gap would cost another replay, hand-off request and generation.
     fn skip_gaps(&mut self) {
-        let Some(gap) = self.buffer.last_gap().filter(|_| self.replay.is_none()) else {
+        if self.replay.is_some() {
+            return;
+        }
+        let Some(last_missing) = self.buffer.last_gap() else {
             return;
         };
-        while let Some(batch) = self.buffer.take_until(gap) {
+
+        // The skipped batches are not published. They are applied only so that later blocks can find their parents.
+        while let Some(batch) = self.buffer.take_until(last_missing) {
             if batch.rank.is_none() || batch.rank == self.rank {
                 self.cache.apply(&batch.events);
             }
         }
     }
 
-    /// Applies the buffered batches if they belong to the process of the state. Otherwise, a replay shows whether they
-    /// do.
-    fn continue_state(&mut self, now: MonoTime) {
+    /// Resumes from the local state: applies the buffered batches if the state is verified, and otherwise requests a
+    /// replay to verify it.
+    fn resume(&mut self, now: MonoTime) {
         if self.is_verified {
-            self.apply_buffered(now)
+            self.apply_buffered(now);
         } else {
-            self.request_replay(now, 0)
+            self.request_replay(now);
         }
     }
+}
+
+fn take_incarnation(input: &mut &[u8]) -> Result<Incarnation, Malformed> {
+    let counter = input.try_get_u64_le()?;
+    let boot_id = match take_text(input, NAME_BYTES_MAX)? {
+        "" => BootId::removed(),
+        text => BootId::new(text).map_err(|_| Malformed)?,
+    };
+    Ok(Incarnation { counter, boot_id })
+}
+
+/// Reads the batch fingerprints, whose sequence numbers must be consecutive and end just before `position`.
+fn take_fingerprints(input: &mut &[u8], position: u64) -> Result<Fingerprints, Malformed> {
+    let count = take_count(input, FINGERPRINTS_MAX, FINGERPRINT_ENTRY_BYTES)? as u64;
+    let first_seq = position.checked_sub(count).ok_or(Malformed)?;
+
+    let mut fingerprints = Fingerprints::default();
+    for seq in first_seq..position {
+        if input.try_get_u64_le()? != seq {
+            return Err(Malformed);
+        }
+        fingerprints.push(seq, input.try_get_u64_le()?);
+    }
+    Ok(fingerprints)
 }

@@ -1,4 +1,5 @@
-//! Configuration, inputs and outputs of a [`Subscriber`](super::Subscriber).
+//! The configuration, inputs and outputs of a [`Subscriber`](super::Subscriber). The [parent module](super) explains
+//! feeds, generations, replays and hand-offs.
 
 use bytes::Bytes;
 pub use covey_crdt::change::FeedView;
@@ -13,42 +14,43 @@ use xxhash_rust::xxh3::xxh3_64;
 use super::super::decode::decode;
 use super::super::event::Event;
 
-/// Configuration of a subscriber.
+/// The settings for subscribing to one engine.
 #[derive(Clone, Debug)]
 pub struct SubscriberConfig {
-    /// The worker of the engine.
+    /// The worker whose events are tracked.
     pub worker: WorkerId,
-    /// Model of the keyspace.
+    /// The model that the engine serves. Block hashes depend on its name.
     pub model: ModelName,
-    /// Hash key of the mesh.
+    /// The mesh's key for block hashes.
     pub key: HashKey,
-    /// Replica ID of the gateway.
+    /// This gateway's replica ID.
     pub replica_id: ReplicaId,
-    /// Data-parallel rank of the engine; `None` to use that of the first batch. Events of other ranks are rejected.
+    /// The expected data-parallel rank, or `None` to use the first one reported. Events from other ranks are rejected.
     pub rank: Option<u32>,
-    /// Whether the engine has an endpoint for replays.
+    /// Whether the engine has a replay endpoint.
     pub has_replay: bool,
 }
 
-/// A batch of events.
+/// The events in one message from the engine.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Batch {
-    /// The engine's number of the batch.
+    /// The sequence number, which each engine process counts from 0.
     pub seq: u64,
-    /// Hash of the payload. Batches with equal numbers and different hashes belong to different processes of the
-    /// engine.
+    /// A hash of the payload. Two batches with the same sequence number but different hashes come from different engine
+    /// processes.
+    #[deprecated = "later:print->fingerprint"]
     pub print: u64,
-    /// Time of the batch by the engine's clock, in seconds since 1970.
+    /// When the engine created the batch, in Unix seconds according to its clock.
     pub ts: f64,
-    /// Data-parallel rank of the engine, if reported.
+    /// The engine's data-parallel rank, if reported.
     pub rank: Option<u32>,
     /// The events.
     pub events: Vec<Event>,
-    /// Number of events that could not be read, or that have an unknown type or owner.
+    /// The number of events that were skipped because they are invalid, or have an unknown type or owner.
     pub refused: u64,
-    /// Whether a part of the batch could not be read.
+    /// Whether part of the batch could not be decoded, so that cache changes may be missing.
     pub is_damaged: bool,
-    /// Size of the payload in bytes.
+    /// The payload size.
     pub bytes: usize,
 }
 
@@ -70,12 +72,14 @@ impl Batch {
     }
 }
 
-/// Result of a replay.
+/// How a replay ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ReplayEnd {
-    /// The engine has sent all batches.
+    /// The engine sent all requested batches that it still has, followed by the end marker.
+    #[deprecated = "later:Marked->Complete"]
     Marked,
-    /// The connection failed, or the engine was silent for too long.
+    /// The connection failed or timed out.
+    #[deprecated = "later:Cut->Interrupted"]
     Cut,
 }
 
@@ -84,37 +88,42 @@ pub enum ReplayEnd {
 pub enum Input {
     /// The subscription was established.
     Connected,
-    /// The connection of the subscription was lost.
+    /// The subscription's connection was lost.
+    #[deprecated = "later:Lost->Disconnected"]
     Lost,
     /// The engine published a batch.
     Message(Box<Batch>),
     /// The engine replayed a batch.
     Replayed {
-        /// Number of the request.
+        /// The ID of the replay request.
+        #[deprecated = "later:ask->request_id"]
         ask: u64,
         /// The batch.
         batch: Box<Batch>,
     },
     /// A replay ended.
     ReplayEnded {
-        /// Number of the request.
+        /// The ID of the replay request.
+        #[deprecated = "later:ask->request_id"]
         ask: u64,
-        /// Result.
+        /// Whether the replay was complete.
+        #[deprecated = "later:how->outcome"]
         how: ReplayEnd,
     },
-    /// Incarnation of the worker in the replica, at the start and after each change.
+    /// The worker's replicated incarnation. Send this at startup and after every change.
     Incarnation(Incarnation),
-    /// Feed of the worker in the replica, at the start and after each change.
+    /// The worker's replicated feed. Send this at startup and after every change.
     Feed(Option<FeedView>),
-    /// The ops of the current generation cannot be published. A new one is needed.
+    /// The mesh cannot publish the current generation's ops, so the subscriber must start a new generation.
+    #[deprecated = "later:Restart->StartGeneration"]
     Restart,
-    /// Role of the gateway for the feed. Without this input, the gateway is not the publisher.
+    /// This gateway's role for the feed. Until it is set, the gateway is not the publisher.
     Role(Role),
-    /// New replica ID of the gateway.
+    /// The gateway has taken a new replica ID.
     ReplicaId(ReplicaId),
-    /// Exported state of another gateway; `None` if no gateway has one.
+    /// The response to a hand-off request: another gateway's exported state, or `None` if no gateway has one.
     HandedOff(Option<Bytes>),
-    /// The time of [`Subscriber::next_deadline`](super::Subscriber::next_deadline) has come.
+    /// The deadline from [`Subscriber::next_deadline`](super::Subscriber::next_deadline) has passed.
     Elapsed,
 }
 
@@ -122,59 +131,63 @@ pub enum Input {
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[must_use = "a dropped output is a lost op or request"]
 pub enum Output {
-    /// Request a replay from the engine over a new connection. Earlier replays are void.
+    /// Request a replay from the engine over a new connection, and cancel any earlier replay.
+    #[deprecated = "later:Ask->RequestReplay"]
     Ask {
-        /// Number of the request.
+        /// The ID to pass back with the replayed batches.
+        #[deprecated = "later:ask->request_id"]
         ask: u64,
-        /// Number of the first batch.
+        /// The first sequence number to replay.
         from: u64,
     },
-    /// Request the state of another gateway. [`Input::HandedOff`] is the response.
+    /// Request another gateway's state, and respond with [`Input::HandedOff`].
+    #[deprecated = "later:AskHandOff->RequestHandOff"]
     AskHandOff,
-    /// Replace the subscription, because the engine restarted.
+    /// Close and reopen the subscription, because the engine restarted.
     Reconnect,
     /// Publish an op.
     Publish(StoredOp),
-    /// Remove the placements of the worker, because the engine restarted.
+    /// Remove the worker's placements, because the engine restarted with an empty cache.
     Reset,
-    /// Request the boot ID of the worker.
+    /// Probe the worker's boot ID to find out whether it has restarted.
     Probe,
-    /// The accuracy has changed.
+    /// The subscriber's health has changed.
     State(SubscriberState),
-    /// An observation for operators.
+    /// Log an event for operators.
     SubscriberEvent(SubscriberEvent),
 }
 
-/// Accuracy of the state.
+/// A subscriber's health.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SubscriberState {
-    /// The accuracy.
+    /// How closely the subscriber's state is known to match the engine's cache.
     pub health: FeedHealth,
-    /// Time of the last change.
+    /// When `health` last changed.
     pub since: MonoTime,
 }
 
-/// Reason for a new generation.
+/// The reason for starting a new generation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, strum::IntoStaticStr)]
 #[strum(serialize_all = "snake_case")]
+#[deprecated = "later:Why->GenerationReason"]
 pub enum Why {
-    /// The first batches are not available.
+    /// The subscriber joined late, and the engine's first batches are no longer available.
     Late,
     /// Batches are missing, and neither the engine nor a gateway has them.
     Gap,
     /// The engine restarted.
     Restart,
-    /// All batches of the engine are available again.
+    /// The engine's full event history is available again.
     Recovered,
-    /// A higher generation was replicated, and this gateway publishes the feed with its complete state (P15), or no
-    /// gateway has the state of that generation.
+    /// Another gateway started a higher generation. Either this gateway is the publisher and overrides it with a
+    /// complete state (P15), or no gateway could hand off that generation's state.
     Outrun,
-    /// The ops of the previous generation cannot be published: ops before them were lost, or another gateway has a
-    /// different state with the same key.
+    /// The previous generation cannot be continued, because earlier ops were lost or another gateway published a
+    /// different state at the same position.
     Stranded,
-    /// The incarnation of the worker was raised, but the engine did not restart.
+    /// An operator raised the worker's incarnation, although the engine did not restart.
     Raised,
-    /// The engine has another block size than its first events showed.
+    /// The engine's block size differs from what its first events suggested.
     BlockSize,
 }
 
@@ -186,33 +199,33 @@ impl Why {
     }
 }
 
-/// An observation for operators.
+/// A noteworthy event, reported for logging.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum SubscriberEvent {
     /// A new generation was started.
     Generation {
-        /// Reason.
+        /// The reason for the new generation.
         why: Why,
-        /// Number of the next batch.
+        /// The next batch's sequence number.
         position: u64,
     },
     /// Batches are missing.
     Gap {
-        /// Number of the first missing batch.
+        /// The first missing sequence number.
         from: u64,
-        /// Number of the first batch after the gap.
+        /// The first sequence number after the gap.
         to: u64,
     },
-    /// The state of another gateway was adopted.
+    /// The subscriber adopted another gateway's state.
     HandedOff {
-        /// Number of the next batch.
+        /// The next batch's sequence number.
         position: u64,
     },
-    /// The state of another gateway could not be used.
+    /// Another gateway's state was rejected as malformed or outdated.
     HandOffRefused,
 }
 
-/// Counters since the start of the subscriber.
+/// Running totals since the subscriber was created.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Counters {
     /// Applied batches.
@@ -221,19 +234,19 @@ pub struct Counters {
     pub events: u64,
     /// Events that could not be read, or that have an unknown type or owner.
     pub refused_events: u64,
-    /// Batches of other data-parallel ranks. Their events were rejected.
+    /// Batches whose events were rejected because they came from a different data-parallel rank.
     pub refused_ranks: u64,
     /// Batches that the engine published twice.
     pub duplicates: u64,
-    /// Gaps in the numbers of batches.
+    /// Gaps in the sequence numbers.
     pub gaps: u64,
-    /// Requests for replays.
+    /// Replay requests.
     pub replays: u64,
     /// States that were adopted from other gateways.
     pub hand_offs: u64,
     /// Generations that were started.
     pub generations: u64,
-    /// Restarts of the engine that batches have shown.
+    /// Engine restarts that were detected from the event stream.
     pub restarts: u64,
     /// Connections after the first one.
     pub reconnects: u64,

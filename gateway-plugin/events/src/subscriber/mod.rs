@@ -1,16 +1,29 @@
-//! [`Subscriber`]: follows the numbered batches of one engine and creates ops. It has no I/O: the runtime and the
-//! simulator pass inputs and the time, and execute its outputs.
+//! [`Subscriber`]: a sans-I/O state machine that turns one engine's KV events into replicated ops. The runtime or the
+//! simulator supplies its inputs and the current time, and carries out its outputs.
 //!
-//! An op depends on the previous state and the batch only (P3), so all gateways that read an engine create equal ops.
-//! Each process of an engine numbers its batches from 0, and batches do not identify the process. Repeated batches are
-//! therefore compared by a hash of their payload, and no batch is applied to a state that may belong to another
-//! process.
+//! The engine publishes events in numbered batches. The subscriber's *state* is a model of the engine's cache at a
+//! *position*, which is the next batch's sequence number. Each batch produces one or more ops, and together these form
+//! the worker's *feed*. An op depends only on the previous state and the batch, so all gateways that subscribe to an
+//! engine produce identical ops (P3).
 //!
-//! Missing batches are requested from the engine (`replay`), then the state is requested from another gateway
-//! (`hand_off`). If neither has it, a new generation starts without the old blocks (`generations`).
+//! # Lost batches
 //!
-//! Upholds I7: the accuracy is never [`FeedHealth::Exact`] if the state may differ from the engine's cache at its
-//! position.
+//! The subscriber buffers batches that arrive after a gap, and tries three remedies in order:
+//!
+//! 1. Ask the engine to *replay* the missing batches (`replay`).
+//! 2. Ask another gateway to *hand off* its state (`hand_off`).
+//! 3. Start a new *generation* of the feed, which drops the blocks that are now in doubt (`generations`).
+//!
+//! # Engine restarts
+//!
+//! Every engine process numbers its batches from 0, and a batch does not say which process sent it. The subscriber
+//! therefore remembers a *fingerprint* (payload hash) for each recent batch. A known sequence number with a different
+//! fingerprint reveals a restart. After reconnecting, the subscriber applies nothing until it has *verified* that the
+//! same process is still running. The mesh also detects restarts by probing, and then raises the worker's
+//! *incarnation*.
+//!
+//! The subscriber never reports [`FeedHealth::Exact`] if its state may differ from the engine's cache at that position
+//! (I7).
 
 mod buffer;
 mod generations;
@@ -19,6 +32,7 @@ mod interface;
 mod replay;
 mod timing;
 
+use std::cmp::Ordering;
 use std::collections::VecDeque;
 
 use covey_crdt::id::Incarnation;
@@ -27,76 +41,84 @@ use covey_crdt::stored::{Generation, StoredKey, StoredOp};
 use covey_mesh::feed::Role;
 use covey_mesh::input::MonoTime;
 
-use self::buffer::{Buffer, Prints};
+use self::buffer::{Fingerprints, ReorderBuffer};
 use self::hand_off::HandOff;
 pub use self::interface::{
     Batch, Counters, FeedHealth, FeedView, Input, Output, ReplayEnd, SubscriberConfig,
     SubscriberEvent, SubscriberState, Why,
 };
 use self::replay::Replay;
-use super::cache::{EngineCache, LaneChange, split};
+use super::cache::{EngineCache, LaneChange, split_into_ops};
 
-/// What the ops of a batch start.
+/// How a group of published ops relates to the feed's earlier ops.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Start {
-    Nothing,
-    Layout,
-    Generation,
+enum OpKind {
+    /// The ops only add and remove blocks.
+    Incremental,
+    /// The ops also announce a new *layout*, which describes the engine's attention groups and memory tiers.
+    NewLayout,
+    /// The ops replace the feed's entire state, including its layout.
+    NewGeneration,
 }
 
-/// Subscriber of one engine's events.
+/// Tracks one engine's KV events, and produces the ops that replicate its cache contents.
 #[derive(Debug)]
 pub struct Subscriber {
     config: SubscriberConfig,
-    /// Incarnation of the worker in the mesh; `None` before the first input.
+    /// The worker's incarnation in the mesh, or `None` before the first [`Input::Incarnation`].
     incarnation: Option<Incarnation>,
     generation: Generation,
-    /// Whether there is a state at `position`.
+    /// Whether `cache` and `position` have been initialized.
     has_state: bool,
-    /// Whether the state belongs to the process of the engine that is connected.
+    /// Whether the state is known to describe the connected engine process, and not an earlier one.
     is_verified: bool,
-    /// Whether another gateway may have a state of this incarnation.
-    asks_gateways: bool,
-    /// Data-parallel rank of the engine; `None` before the first batch.
+    /// Whether to ask other gateways for the initial state, because they may have followed this incarnation for longer.
+    bootstraps_from_peers: bool,
+    /// The engine's data-parallel rank, as configured or first reported.
     rank: Option<u32>,
     cache: EngineCache,
-    /// Number of the next batch.
+    /// The next batch's sequence number.
     position: u64,
-    prints: Prints,
-    buffer: Buffer,
+    fingerprints: Fingerprints,
+    buffer: ReorderBuffer,
+    /// The outstanding replay request, if any.
     replay: Option<Replay>,
     /// Whether the engine has ever replayed a batch.
     has_replayed: bool,
-    /// Whether the last batch arrived over the current subscription.
-    is_live: bool,
-    /// Whether the engine answers replays but keeps no batches.
-    keeps_no_batches: bool,
-    /// Whether replays failed several times. They are not tried again before the next check.
-    has_given_up: bool,
-    /// Whether the first batches are missing because replays failed. They are requested again when replays work.
+    /// Whether the current subscription has delivered a batch in sequence.
+    has_live_batch: bool,
+    /// Whether the engine responds to replay requests, but retains no batches to replay.
+    retains_no_batches: bool,
+    /// Whether replays have failed repeatedly, and are suspended until the next periodic check.
+    is_replay_suspended: bool,
+    /// Whether batches may be missing only because replays failed. Once replays work again, an incomplete state is
+    /// rebuilt from the engine's history.
     needs_history: bool,
+    /// The outstanding request for another gateway's state, if any.
     hand_off: Option<HandOff>,
+    /// The feed as currently replicated, which may come from another gateway.
     feed: Option<FeedView>,
     role: Role,
-    /// Time of the last generation that was started because a higher one was replicated.
-    overtaken_at: Option<MonoTime>,
+    /// When this subscriber last overrode another gateway's generation.
+    last_override_at: Option<MonoTime>,
     is_connected: bool,
-    lost_at: Option<MonoTime>,
-    /// Time of the last message of the engine.
-    proven_at: MonoTime,
-    /// Time of the next check for lost batches.
+    disconnected_at: Option<MonoTime>,
+    /// When the engine last showed a sign of life.
+    last_seen_at: MonoTime,
+    /// When to request the next periodic replay, which checks for lost batches.
     check_at: MonoTime,
     /// Whether new batches must not delay the next check.
     is_check_urgent: bool,
-    /// Timestamp of the last batch, and the time of its arrival.
-    batch_ts: Option<(f64, MonoTime)>,
+    /// The latest live batch's creation time in Unix seconds, and its local arrival time.
+    last_batch_times: Option<(f64, MonoTime)>,
     state: SubscriberState,
     counters: Counters,
     outputs: VecDeque<Output>,
 }
 
 impl Subscriber {
-    /// Creates a subscriber without a state. It starts after [`Input::Incarnation`] and [`Input::Connected`].
+    /// Creates a subscriber without a state. It starts working once it has received both [`Input::Incarnation`] and
+    /// [`Input::Connected`].
     #[must_use]
     pub fn new(config: SubscriberConfig) -> Self {
         Self {
@@ -107,26 +129,26 @@ impl Subscriber {
             generation: Generation::default(),
             has_state: false,
             is_verified: false,
-            asks_gateways: true,
+            bootstraps_from_peers: true,
             position: 0,
-            prints: Prints::default(),
-            buffer: Buffer::default(),
+            fingerprints: Fingerprints::default(),
+            buffer: ReorderBuffer::default(),
             replay: None,
             has_replayed: false,
-            is_live: false,
-            keeps_no_batches: false,
-            has_given_up: false,
+            has_live_batch: false,
+            retains_no_batches: false,
+            is_replay_suspended: false,
             needs_history: false,
             hand_off: None,
             feed: None,
             role: Role::Off,
-            overtaken_at: None,
+            last_override_at: None,
             is_connected: false,
-            lost_at: None,
-            proven_at: MonoTime::default(),
+            disconnected_at: None,
+            last_seen_at: MonoTime::default(),
             check_at: MonoTime::default(),
             is_check_urgent: false,
-            batch_ts: None,
+            last_batch_times: None,
             state: SubscriberState {
                 health: FeedHealth::Stale,
                 since: MonoTime::default(),
@@ -136,11 +158,12 @@ impl Subscriber {
         }
     }
 
-    /// Handles an input.
+    /// Handles one input, and runs any timers that are due. Afterwards, the caller should drain [`Self::poll_output`]
+    /// and check [`Self::next_deadline`].
     pub fn handle(&mut self, now: MonoTime, input: Input) {
         match input {
             Input::Connected => self.on_connected(now),
-            Input::Lost => self.on_lost(now),
+            Input::Lost => self.on_disconnected(now),
             Input::Message(batch) => self.on_message(now, *batch),
             Input::Replayed { ask, batch } => self.on_replayed(now, ask, *batch),
             Input::ReplayEnded { ask, how } => self.on_replay_ended(now, ask, how),
@@ -158,7 +181,8 @@ impl Subscriber {
             Input::ReplicaId(replica_id) => self.config.replica_id = replica_id,
             Input::HandedOff(state) => self.on_handed_off(now, state.as_deref()),
         }
-        self.on_time(now);
+
+        self.run_timers(now);
         self.update_health(now);
     }
 
@@ -179,19 +203,23 @@ impl Subscriber {
         &self.cache
     }
 
-    /// Returns the accuracy.
+    /// Returns the subscriber's current health.
     #[must_use]
     pub const fn state(&self) -> SubscriberState {
         self.state
     }
 
-    /// Returns the key of the state; `None` if there is no state.
+    /// Returns the state's incarnation, generation and position, or `None` if there is no state yet.
     #[must_use]
     pub fn key(&self) -> Option<StoredKey> {
-        self.has_state.then(|| self.key_of(0)).flatten()
+        if !self.has_state {
+            return None;
+        }
+        self.op_key(0)
     }
 
-    fn key_of(&self, part: u32) -> Option<StoredKey> {
+    /// Returns the key for the op with index `part` at the current position, or `None` if the incarnation is unknown.
+    fn op_key(&self, part: u32) -> Option<StoredKey> {
         let incarnation = self.incarnation.clone()?;
         Some(StoredKey {
             incarnation,
@@ -201,183 +229,235 @@ impl Subscriber {
         })
     }
 
+    /// Handles a new connection. The engine may have restarted in the meantime, so an existing state must be verified
+    /// by a replay before it is used again.
     fn on_connected(&mut self, now: MonoTime) {
-        if self.lost_at.is_some() {
-            // The engine may have restarted. A probe returns its new boot ID.
+        let is_reconnect = self.disconnected_at.is_some();
+        if is_reconnect {
             self.counters.reconnects += 1;
+            // If the engine did restart, the probe finds its new boot ID.
             self.outputs.push_back(Output::Probe);
         }
-        (self.is_connected, self.lost_at) = (true, None);
-        (self.proven_at, self.has_given_up) = (now, false);
-        (self.is_verified, self.is_live) = (false, false);
+
+        self.is_connected = true;
+        self.disconnected_at = None;
+        self.last_seen_at = now;
+        self.is_replay_suspended = false;
+        self.is_verified = false;
+        self.has_live_batch = false;
+
         if self.has_state {
+            // Replace any replay that was requested before this connection.
             self.replay = None;
-            self.request_replay(now, 0);
+            self.request_replay(now);
         } else {
-            self.start(now);
+            self.bootstrap(now);
         }
     }
 
-    fn on_lost(&mut self, now: MonoTime) {
-        (self.is_connected, self.is_verified) = (false, false);
-        self.lost_at = self.lost_at.or(Some(now));
+    fn on_disconnected(&mut self, now: MonoTime) {
+        self.is_connected = false;
+        self.is_verified = false;
+        self.disconnected_at.get_or_insert(now);
         self.replay = None;
-        // The next batches may be of another process. Buffered ones can be requested again.
-        self.buffer = Buffer::default();
+
+        // The next connection may reach a different process, whose batches must not mix with the buffered ones. If the
+        // process is the same, it can replay them.
+        self.buffer = ReorderBuffer::default();
     }
 
+    /// Handles a batch from the live subscription. The batch is buffered while the state is missing, unverified or
+    /// about to be replaced by a hand-off.
     fn on_message(&mut self, now: MonoTime, batch: Batch) {
         if !self.is_connected {
             return;
         }
-        self.proven_at = now;
-        self.batch_ts = Some((batch.ts, now));
-        self.delay_check(now);
-        if self.has_state && self.is_verified && self.hand_off.is_none() {
-            self.is_live |= batch.seq == self.position;
-            self.counters.duplicates += u64::from(self.prints.of(batch.seq) == Some(batch.print));
-            self.receive(now, batch);
-        } else {
-            self.keep(now, batch);
+
+        self.last_seen_at = now;
+        self.last_batch_times = Some((batch.ts, now));
+        self.postpone_check(now);
+
+        if !self.has_state || !self.is_verified || self.hand_off.is_some() {
+            self.buffer_batch(now, batch);
             self.start_without_replay(now);
+            return;
         }
+
+        if batch.seq == self.position {
+            self.has_live_batch = true;
+        }
+        if self.fingerprints.get(batch.seq) == Some(batch.print) {
+            self.counters.duplicates += 1;
+        }
+        self.receive(now, batch);
     }
 
-    /// Handles a batch of the process that the state belongs to.
+    /// Handles a live or replayed batch once the state is verified. The next batch in sequence is applied, a later one
+    /// is buffered, and an earlier one is either a duplicate or evidence of a restart.
     fn receive(&mut self, now: MonoTime, batch: Batch) {
-        if batch.seq > self.position {
-            self.keep(now, batch);
-            self.fill_gap(now);
-        } else if batch.seq == self.position {
-            self.apply(batch);
-            self.apply_buffered(now);
-        } else {
-            match self.prints.of(batch.seq) {
-                // A replay and the subscription can both deliver a batch.
-                Some(print) if print == batch.print => {}
-                // The batch is too old to be compared. A replay shows whether the engine restarted.
-                None if self.has_replay() => self.hurry_check(now),
-                Some(_) | None => self.restart(now, Some(batch)),
+        match batch.seq.cmp(&self.position) {
+            Ordering::Equal => {
+                self.apply(batch);
+                self.apply_buffered(now);
             }
+            Ordering::Greater => {
+                self.buffer_batch(now, batch);
+                self.fill_gap(now);
+            }
+            Ordering::Less => match self.fingerprints.get(batch.seq) {
+                // Duplicates are normal, because a replay can overlap with the subscription.
+                Some(applied) if applied == batch.print => {}
+                // The batch is too old to compare. A replay will show whether the engine restarted.
+                None if self.supports_replay() => self.expedite_check(now),
+                Some(_) | None => self.on_engine_restart(now, Some(batch)),
+            },
         }
     }
 
-    /// Buffers a batch. Two different batches with the same number show that the engine restarted.
-    fn keep(&mut self, now: MonoTime, batch: Batch) {
-        if let (Some(other), true) = (self.buffer.insert(batch), self.has_state) {
-            self.restart(now, Some(other));
+    /// Buffers a batch for later. A conflict with an already buffered batch means that the engine has restarted.
+    fn buffer_batch(&mut self, now: MonoTime, batch: Batch) {
+        let conflicting = self.buffer.insert(batch);
+        if conflicting.is_some() && self.has_state {
+            self.on_engine_restart(now, conflicting);
         }
     }
 
-    /// Applies the buffered batches that follow the state.
+    /// Applies buffered batches for as long as they are in sequence, then requests a replay if a gap remains.
     fn apply_buffered(&mut self, now: MonoTime) {
         while let Some(batch) = self.buffer.take_until(self.position) {
             if batch.seq == self.position {
                 self.apply(batch);
-            } else if self
-                .prints
-                .of(batch.seq)
-                .is_some_and(|print| print != batch.print)
-            {
-                return self.restart(now, Some(batch));
+            } else if self.fingerprints.conflicts_with(&batch) {
+                self.on_engine_restart(now, Some(batch));
+                return;
             }
         }
         self.fill_gap(now);
     }
 
+    /// Applies the next batch to the cache model, and publishes its net effect.
     fn apply(&mut self, batch: Batch) {
-        self.rank = self.rank.or(batch.rank);
+        debug_assert_eq!(batch.seq, self.position);
         self.position = batch.seq + 1;
-        self.prints.push(batch.seq, batch.print);
+        self.fingerprints.push(batch.seq, batch.print);
+        self.rank = self.rank.or(batch.rank);
         self.counters.batches += 1;
         self.counters.refused_events += batch.refused;
-        let (block_tokens, layout) = (self.cache.block_tokens(), self.cache.layout().cloned());
-        let mut changes = Vec::new();
+
+        let old_block_tokens = self.cache.block_tokens();
+        let old_layout = self.cache.layout().cloned();
+
+        // Each data-parallel rank has its own cache, so events from a different rank do not apply to this worker.
         let is_other_rank = batch.rank.is_some() && batch.rank != self.rank;
-        if is_other_rank {
+        let changes = if is_other_rank {
             self.counters.refused_ranks += 1;
+            Vec::new()
         } else {
             self.counters.events += batch.events.len() as u64;
-            changes = self.cache.apply(&batch.events);
-        }
+            self.cache.apply(&batch.events)
+        };
         if is_other_rank || batch.is_damaged {
-            // The skipped events can have changed the cache, so the state is not exact (I7).
+            // The skipped events may have changed the cache, so the state can no longer be called exact (I7).
             self.cache.set_incomplete();
         }
-        if block_tokens.is_some() && block_tokens != self.cache.block_tokens() {
-            return self.start_generation(Why::BlockSize);
+
+        if old_block_tokens.is_some() && old_block_tokens != self.cache.block_tokens() {
+            // A new block size invalidates every block hash that has been published so far.
+            self.start_generation(Why::BlockSize);
+        } else if old_layout.as_ref() != self.cache.layout() {
+            self.publish(&changes, OpKind::NewLayout);
+        } else {
+            self.publish(&changes, OpKind::Incremental);
         }
-        let has_new_layout = layout.as_ref() != self.cache.layout();
-        self.publish(
-            &changes,
-            if has_new_layout {
-                Start::Layout
-            } else {
-                Start::Nothing
-            },
-        );
     }
 
-    /// Publishes the ops that lead to the current state.
-    fn publish(&mut self, changes: &[LaneChange], start: Start) {
-        let parts = split(changes, self.cache.keyspace());
-        let last = parts.len() - 1;
-        for (nth, lanes) in parts.into_iter().enumerate() {
-            let Some(key) = self.key_of(nth as u32) else {
+    /// Publishes `changes` at the current position, split into as many ops as their size requires.
+    fn publish(&mut self, changes: &[LaneChange], kind: OpKind) {
+        let parts = split_into_ops(changes, self.cache.keyspace());
+        let last_index = parts.len() - 1;
+
+        for (index, lanes) in parts.into_iter().enumerate() {
+            let Some(key) = self.op_key(index as u32) else {
                 return;
             };
+
+            // Only the first op announces a new layout or generation. The others build on it.
+            let kind = if index == 0 {
+                kind
+            } else {
+                OpKind::Incremental
+            };
+            let layout = match kind {
+                OpKind::Incremental => None,
+                OpKind::NewLayout | OpKind::NewGeneration => self.cache.layout().cloned(),
+            };
+
             self.outputs.push_back(Output::Publish(StoredOp {
                 worker: self.config.worker.clone(),
                 key,
-                begins: start == Start::Generation && nth == 0,
-                is_last: nth == last,
+                begins: kind == OpKind::NewGeneration,
+                is_last: index == last_index,
                 is_complete: self.cache.is_complete(),
-                layout: self
-                    .cache
-                    .layout()
-                    .filter(|_| start != Start::Nothing && nth == 0)
-                    .cloned(),
+                layout,
                 lanes,
             }));
         }
     }
 
+    /// Queues an event for the gateway's log.
+    fn report(&mut self, event: SubscriberEvent) {
+        self.outputs.push_back(Output::SubscriberEvent(event));
+    }
+
+    /// Handles the worker's initial or changed incarnation. A higher incarnation has erased the feed on all replicas,
+    /// either because the engine restarted or because an operator requested it.
     fn on_incarnation(&mut self, now: MonoTime, incarnation: Incarnation) {
-        let Some(old) = &self.incarnation else {
+        let Some(current) = &self.incarnation else {
             self.incarnation = Some(incarnation);
-            return self.start(now);
+            self.bootstrap(now);
+            return;
         };
-        if incarnation <= *old {
+        if incarnation <= *current {
             return;
         }
-        let is_same_engine = incarnation.boot_id == old.boot_id;
+
+        let is_same_process = incarnation.boot_id == current.boot_id;
         self.incarnation = Some(incarnation);
-        if is_same_engine {
-            // An operator has discarded the coverage. The cache is unchanged, so it is published again.
+        if is_same_process {
+            // An operator raised the incarnation. The engine's cache is unchanged, so publish its contents again.
             if self.has_state && !mutant::is_active("raised-continues") {
                 self.start_generation(Why::Raised);
             }
             return;
         }
-        // The engine has restarted. The connection can still hold batches of the old process.
+
+        // The engine has restarted, so forget everything about the old process.
         self.discard_state();
-        (self.generation, self.asks_gateways) = (Generation::default(), false);
-        (self.has_replayed, self.keeps_no_batches, self.is_live) = (false, false, false);
-        (self.is_connected, self.lost_at) = (false, Some(now));
+        self.generation = Generation::default();
+        self.bootstraps_from_peers = false;
+        self.has_replayed = false;
+        self.retains_no_batches = false;
+        self.has_live_batch = false;
+
+        // Reconnect, because batches from the old process may still be queued in the current connection.
+        self.is_connected = false;
+        self.disconnected_at = Some(now);
         self.outputs.push_back(Output::Reconnect);
     }
 
+    /// Drops the cache model, along with all buffered batches and outstanding requests.
     fn discard_state(&mut self) {
+        self.has_state = false;
+        self.is_verified = false;
         self.cache = EngineCache::new(self.config.model.clone(), self.config.key, None);
+        self.position = 0;
         self.rank = self.config.rank;
-        (
-            self.has_state,
-            self.is_verified,
-            self.has_given_up,
-            self.position,
-        ) = (false, false, false, 0);
-        (self.prints, self.buffer) = (Prints::default(), Buffer::default());
-        (self.replay, self.hand_off) = (None, None);
+        self.fingerprints = Fingerprints::default();
+
+        self.buffer = ReorderBuffer::default();
+        self.replay = None;
+        self.is_replay_suspended = false;
+        self.hand_off = None;
     }
 }
 

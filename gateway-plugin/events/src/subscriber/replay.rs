@@ -1,9 +1,15 @@
-//! Requests missing batches from the engine.
+//! Replays: recovers missed event batches from the engine, which retains its most recent ones.
 //!
-//! A replay starts with the last batch that was applied, not with the next one: if the engine has the same batch, it
-//! did not restart. Engines keep a limited number of batches, so a replay can start later than requested.
+//! The subscriber's *state* is a model of the engine's cache at a *position*, the next batch's sequence number. A
+//! replay starts one batch earlier, at the last batch that was applied. If the engine returns the same payload for it,
+//! the engine has not restarted, and the state is *verified*. If the engine has already dropped that batch, the replay
+//! starts later than requested.
 //!
-//! Each request has a deadline. The engine's side is `_service_replay` in
+//! Replays time out, and are retried a few times. If they cannot fill a gap, the subscriber asks another gateway to
+//! *hand off* its state. As a last resort, it starts a new *generation* of the *feed*, which is the replicated copy of
+//! the cache contents.
+//!
+//! The engine's side is `_service_replay` in
 //! [vLLM](https://github.com/vllm-project/vllm/blob/v0.32.0/vllm/distributed/kv_events.py) and
 //! [SGLang](https://github.com/sgl-project/sglang/blob/v0.5.23/python/sglang/srt/disaggregation/kv_events.py).
 
@@ -12,42 +18,45 @@ use covey_mesh::input::MonoTime;
 
 use super::{Batch, Output, ReplayEnd, Subscriber, SubscriberEvent, Why};
 
-/// Maximum time between two batches of a replay, in milliseconds. An idle engine answers within 100 ms.
-const SILENT_MS_MAX: u64 = 2_000;
-/// Delay before a failed request for a replay or a state is repeated, in milliseconds.
-pub(super) const RETRY_MS: u64 = 300;
-/// Number of replays without a new batch after which the engine is considered unable to replay.
-const TRIES_MAX: u32 = 3;
+/// How long to wait for a replay's next message. An idle engine responds within 100 ms.
+const REPLAY_TIMEOUT_MS: u64 = 2_000;
+/// The delay before retrying a failed replay or hand-off request.
+pub(super) const RETRY_DELAY_MS: u64 = 300;
+/// Replays are suspended after this many consecutive attempts fail without making progress.
+const ATTEMPTS_MAX: u32 = 3;
 
-/// A request for a replay.
+/// An outstanding replay request.
 #[derive(Clone, Debug)]
 pub(super) struct Replay {
-    ask: u64,
+    /// Distinguishes this request's responses from late responses to earlier requests.
+    id: u64,
+    /// The first requested sequence number.
     from: u64,
-    /// Whether a batch has arrived.
+    /// Whether the engine has returned any batch.
     has_batches: bool,
-    /// Whether a batch was applied.
-    is_useful: bool,
-    /// Position of the replicated feed at the time of the request.
-    feed: Option<u64>,
-    /// Number of useless replays before.
-    tries: u32,
-    /// Whether the replay has failed. It is repeated at the deadline.
-    has_failed: bool,
+    /// Whether a returned batch has advanced the position.
+    has_progress: bool,
+    /// The replicated feed's position when the request was sent.
+    feed_position: Option<u64>,
+    /// How many consecutive attempts have failed without progress.
+    failed_attempts: u32,
+    /// Whether this attempt has failed, and is waiting to be retried at `deadline`.
+    awaits_retry: bool,
     pub(super) deadline: MonoTime,
 }
 
 impl Subscriber {
-    /// Returns whether the engine has not failed to replay batches.
-    pub(super) const fn has_replay(&self) -> bool {
-        self.config.has_replay && !self.keeps_no_batches
+    /// Returns whether the engine has a replay endpoint and, as far as is known, retains batches.
+    pub(super) const fn supports_replay(&self) -> bool {
+        self.config.has_replay && !self.retains_no_batches
     }
 
+    /// Returns whether replays are supported and not currently suspended.
     pub(super) const fn can_replay(&self) -> bool {
-        self.has_replay() && !self.has_given_up
+        self.supports_replay() && !self.is_replay_suspended
     }
 
-    /// Returns whether an engine with an incarnation is connected.
+    /// Returns whether the engine is connected, and the mesh knows its worker and has not removed it.
     pub(super) fn has_engine(&self) -> bool {
         self.is_connected
             && self
@@ -56,222 +65,281 @@ impl Subscriber {
                 .is_some_and(|incarnation| !incarnation.is_removed())
     }
 
-    /// Requests a first state if an engine is connected.
-    pub(super) fn start(&mut self, now: MonoTime) {
+    /// Requests the initial state from another gateway or from the engine, once the engine is connected.
+    pub(super) fn bootstrap(&mut self, now: MonoTime) {
         if self.has_state || self.hand_off.is_some() || !self.has_engine() {
             return;
         }
-        if self.asks_gateways {
-            self.request_state(now, None)
+
+        if self.bootstraps_from_peers {
+            self.request_hand_off(now, None);
         } else {
-            self.request_replay(now, 0)
+            self.request_replay(now);
         }
     }
 
-    /// Starts with the first buffered batch if the engine cannot replay earlier ones.
+    /// Initializes the state at the first buffered batch, if there is no way to obtain the earlier batches.
     pub(super) fn start_without_replay(&mut self, now: MonoTime) {
-        let is_idle = self.hand_off.is_none() && self.replay.is_none();
-        if is_idle
-            && self.has_engine()
-            && !self.has_state
-            && !self.can_replay()
-            && let Some(first) = self.buffer.first()
-        {
-            self.start_at(first, first == 0);
+        if self.has_state || !self.has_engine() {
+            return;
+        }
+        if self.hand_off.is_some() || self.replay.is_some() || self.can_replay() {
+            return;
+        }
+
+        if let Some(first_buffered) = self.buffer.first_seq() {
+            self.start_at(first_buffered);
             self.apply_buffered(now);
         }
     }
 
-    /// Requests a replay unless there is one. `tries` is the number of useless replays before.
-    pub(super) fn request_replay(&mut self, now: MonoTime, tries: u32) {
+    /// Requests a replay, unless one is already outstanding or the engine is disconnected.
+    pub(super) fn request_replay(&mut self, now: MonoTime) {
+        self.attempt_replay(now, 0);
+    }
+
+    /// Like [`Self::request_replay`], but carries over the number of attempts that have already failed.
+    fn attempt_replay(&mut self, now: MonoTime, failed_attempts: u32) {
         if self.replay.is_some() || !self.is_connected {
             return;
         }
         if !self.can_replay() {
-            return self.give_up(now);
+            self.continue_without_replay(now);
+            return;
         }
+
         self.counters.replays += 1;
-        let (ask, from) = (
-            self.counters.replays,
-            if self.has_state {
-                self.position.saturating_sub(1)
-            } else {
-                0
-            },
-        );
+        let id = self.counters.replays;
+
+        // Include the last applied batch, whose payload shows whether the engine has restarted.
+        let from = if self.has_state {
+            self.position.saturating_sub(1)
+        } else {
+            0
+        };
+
         self.replay = Some(Replay {
-            ask,
+            id,
             from,
             has_batches: false,
-            is_useful: false,
-            feed: self.feed_position(),
-            tries,
-            has_failed: false,
-            deadline: now.plus_ms(SILENT_MS_MAX),
+            has_progress: false,
+            feed_position: self.feed_position(),
+            failed_attempts,
+            awaits_retry: false,
+            deadline: now.plus_ms(REPLAY_TIMEOUT_MS),
         });
-        self.outputs.push_back(Output::Ask { ask, from });
+        self.outputs.push_back(Output::Ask { ask: id, from });
         self.schedule_check(now);
     }
 
-    /// Requests the batches before the buffered ones.
+    /// Requests a replay if batches are known to be missing, either before the buffered ones or because the buffer
+    /// overflowed. Does nothing while another recovery is in progress.
     pub(super) fn fill_gap(&mut self, now: MonoTime) {
-        if !self.has_state || !self.is_verified || self.hand_off.is_some() || self.replay.is_some()
-        {
+        let is_recovering = self.hand_off.is_some() || self.replay.is_some();
+        if !self.has_state || !self.is_verified || is_recovering {
             return;
         }
-        if let Some(to) = self.buffer.first() {
+
+        if let Some(first_buffered) = self.buffer.first_seq() {
             self.counters.gaps += 1;
-            self.outputs
-                .push_back(Output::SubscriberEvent(SubscriberEvent::Gap {
-                    from: self.position,
-                    to,
-                }));
-            self.request_replay(now, 0);
-        } else if std::mem::take(&mut self.buffer.has_overflowed) {
-            self.request_replay(now, 0);
+            self.report(SubscriberEvent::Gap {
+                from: self.position,
+                to: first_buffered,
+            });
+            self.request_replay(now);
+        } else if self.buffer.has_overflowed {
+            self.buffer.has_overflowed = false;
+            self.request_replay(now);
         }
     }
 
-    pub(super) fn on_replayed(&mut self, now: MonoTime, ask: u64, batch: Batch) {
-        let Some(replay) = self.replay.as_mut().filter(|replay| replay.ask == ask) else {
+    /// Handles one batch from the replay with this `id`. If necessary, the batch first initializes or verifies the
+    /// state.
+    pub(super) fn on_replayed(&mut self, now: MonoTime, id: u64, batch: Batch) {
+        let Some(replay) = self.replay.as_mut().filter(|replay| replay.id == id) else {
             return;
         };
-        (self.proven_at, self.has_replayed) = (now, true);
-        replay.deadline = now.plus_ms(SILENT_MS_MAX);
-        let (from, is_first) = (
-            replay.from,
-            !std::mem::replace(&mut replay.has_batches, true),
-        );
+        let requested_seq = replay.from;
+        let is_first_batch = !replay.has_batches;
+        replay.has_batches = true;
+        replay.deadline = now.plus_ms(REPLAY_TIMEOUT_MS);
+        self.last_seen_at = now;
+        self.has_replayed = true;
+
         if !self.has_state {
-            // A replay from 0 shows all batches that the engine has. One from a later position does not.
-            self.needs_history = from > 0;
-            self.start_at(batch.seq, batch.seq == 0);
+            // Only a replay from 0 is certain to include all batches that the engine retains.
+            self.needs_history = requested_seq > 0;
+            self.start_at(batch.seq);
         } else if !self.is_verified {
-            if batch.seq != from {
-                self.keep(now, batch);
-                if is_first {
+            if batch.seq != requested_seq {
+                // The engine no longer has the batch that would verify the state. Check for a restart by probing, and
+                // ask another gateway to bridge the gap.
+                self.buffer_batch(now, batch);
+                if is_first_batch {
                     self.outputs.push_back(Output::Probe);
-                    self.request_state(now, Some(Why::Gap));
+                    self.request_hand_off(now, Some(Why::Gap));
                 }
                 return;
             }
-            if self
-                .prints
-                .of(from)
-                .is_some_and(|print| print != batch.print)
-            {
-                return self.restart(now, Some(batch));
+            if self.fingerprints.conflicts_with(&batch) {
+                self.on_engine_restart(now, Some(batch));
+                return;
             }
             self.is_verified = true;
         }
+
+        // A hand-off may be about to replace the state, so save the batch until then.
         if self.hand_off.is_some() {
-            return self.keep(now, batch);
+            self.buffer_batch(now, batch);
+            return;
         }
-        let before = self.position;
+
+        let old_position = self.position;
         self.receive(now, batch);
-        if let Some(replay) = self.replay.as_mut().filter(|replay| replay.ask == ask) {
-            replay.is_useful |= self.position > before;
+
+        // Look the replay up again, because the batch may have revealed a restart and triggered a new request.
+        if let Some(replay) = self.replay.as_mut().filter(|replay| replay.id == id) {
+            replay.has_progress |= self.position > old_position;
         }
         self.apply_buffered(now);
     }
 
-    pub(super) fn on_replay_ended(&mut self, now: MonoTime, ask: u64, how: ReplayEnd) {
-        let Some(replay) = self
+    /// Handles the end of the replay with this `id`.
+    ///
+    /// An interrupted replay is retried immediately if it made progress. Otherwise, it is retried after a delay, until
+    /// [`ATTEMPTS_MAX`] attempts have failed.
+    pub(super) fn on_replay_ended(&mut self, now: MonoTime, id: u64, outcome: ReplayEnd) {
+        let Some(mut replay) = self
             .replay
-            .take_if(|replay| replay.ask == ask && !replay.has_failed)
+            .take_if(|replay| replay.id == id && !replay.awaits_retry)
         else {
             return;
         };
-        if how == ReplayEnd::Marked {
-            self.proven_at = now;
+
+        if outcome == ReplayEnd::Marked {
+            self.last_seen_at = now;
             self.on_replay_complete(now, &replay);
-        } else if replay.is_useful {
-            self.request_replay(now, 0);
-        } else if replay.tries + 1 >= TRIES_MAX {
-            self.give_up(now);
+            return;
+        }
+        if replay.has_progress {
+            self.request_replay(now);
+            return;
+        }
+
+        replay.failed_attempts += 1;
+        if replay.failed_attempts >= ATTEMPTS_MAX {
+            self.continue_without_replay(now);
         } else {
-            let deadline = now.plus_ms(RETRY_MS);
-            self.replay = Some(Replay {
-                has_failed: true,
-                tries: replay.tries + 1,
-                deadline,
-                ..replay
-            });
+            replay.awaits_retry = true;
+            replay.deadline = now.plus_ms(RETRY_DELAY_MS);
+            self.replay = Some(replay);
         }
     }
 
-    /// Handles the deadline of a replay: the engine was silent, or a failed replay is repeated.
+    /// Retries a failed replay or times out a silent one, if its deadline has passed.
     pub(super) fn on_replay_deadline(&mut self, now: MonoTime) {
         let Some(replay) = self.replay.as_ref().filter(|replay| replay.deadline <= now) else {
             return;
         };
-        let (ask, tries) = (replay.ask, replay.tries);
-        if replay.has_failed {
+
+        if replay.awaits_retry {
+            let failed_attempts = replay.failed_attempts;
             self.replay = None;
-            self.request_replay(now, tries);
+            self.attempt_replay(now, failed_attempts);
         } else {
-            self.on_replay_ended(now, ask, ReplayEnd::Cut);
+            self.on_replay_ended(now, replay.id, ReplayEnd::Cut);
         }
     }
 
-    /// Handles the end of a replay that contained all batches of the engine.
+    /// Handles a replay that ran to completion. The engine has sent everything that it retains, so even an empty replay
+    /// says something about the engine.
     fn on_replay_complete(&mut self, now: MonoTime, replay: &Replay) {
+        // The outcome of the hand-off decides how to continue.
         if self.hand_off.is_some() {
             return;
         }
+
         if !self.has_state {
-            // The engine has published nothing or keeps no batches. The buffered ones show which.
-            let first = self.buffer.first().unwrap_or_default();
-            self.start_at(first, first == 0);
-            return self.apply_buffered(now);
+            // Either the engine has published nothing yet, or it retains no batches. Start at the first live batch, if
+            // there is one.
+            self.start_at(self.buffer.first_seq().unwrap_or(0));
+            self.apply_buffered(now);
+            return;
         }
-        if !replay.has_batches && replay.from < self.position {
-            // The engine does not have the last batch. If it published it over this connection, it keeps none.
-            // Otherwise, it restarted.
-            if self.has_replayed || !self.is_live {
-                return self.restart(now, None);
+
+        let lacks_applied_batch = !replay.has_batches && replay.from < self.position;
+        if lacks_applied_batch {
+            // If the engine sent that batch over the current connection and has never replayed anything, it simply
+            // retains no batches. In any other case, it must have restarted.
+            if self.has_replayed || !self.has_live_batch {
+                self.on_engine_restart(now, None);
+                return;
             }
-            self.keeps_no_batches = true;
+            self.retains_no_batches = true;
         }
-        if !self.is_verified {
-            self.is_verified = true;
-            return self.apply_buffered(now);
-        }
-        if self.buffer.first().is_some() {
-            if replay.is_useful {
-                self.request_replay(now, 0)
-            } else {
-                self.request_state(now, Some(Why::Gap))
-            }
-        } else if self.needs_history && !self.cache.is_complete() {
-            self.discard_state();
-            self.request_replay(now, 0);
-        } else if self.role == Role::Publisher
-            && replay.feed.is_some_and(|feed| feed > self.position)
-        {
-            // The replicated feed was ahead of the engine, so it belongs to another process with the same boot ID.
-            self.start_generation(Why::Stranded);
+
+        if self.is_verified {
+            self.continue_after_replay(now, replay);
         } else {
-            self.fill_gap(now);
-            self.check_generation(now);
+            // The replay showed no sign of a restart.
+            self.is_verified = true;
+            self.apply_buffered(now);
         }
     }
 
-    /// Continues without replays until the next check.
-    fn give_up(&mut self, now: MonoTime) {
+    /// Chooses the next recovery step, if any, for a verified state after a complete replay.
+    fn continue_after_replay(&mut self, now: MonoTime, replay: &Replay) {
+        // Batches that are still buffered lie beyond a gap. Keep asking the engine only as long as that helps.
+        if self.buffer.first_seq().is_some() {
+            if replay.has_progress {
+                self.request_replay(now);
+            } else {
+                self.request_hand_off(now, Some(Why::Gap));
+            }
+            return;
+        }
+
+        // Replays work again, so rebuild the incomplete state from the engine's full history.
+        if self.needs_history && !self.cache.is_complete() {
+            self.discard_state();
+            self.request_replay(now);
+            return;
+        }
+
+        // A feed that is ahead of the engine itself must come from another process with the same boot ID. The
+        // publishing gateway replaces it.
+        let is_feed_ahead = replay
+            .feed_position
+            .is_some_and(|feed_position| feed_position > self.position);
+        if self.role == Role::Publisher && is_feed_ahead {
+            self.start_generation(Why::Stranded);
+            return;
+        }
+
+        self.fill_gap(now);
+        self.check_generation(now);
+    }
+
+    /// Suspends replays until the next periodic check, and falls back to live batches or a hand-off.
+    fn continue_without_replay(&mut self, now: MonoTime) {
         self.replay = None;
-        (self.has_given_up, self.needs_history) = (true, self.has_replay());
+        self.is_replay_suspended = true;
+        self.needs_history = self.supports_replay();
+
         if !self.has_state {
-            return self.start_without_replay(now);
+            self.start_without_replay(now);
+            return;
         }
         if !self.is_verified {
-            // The engine may have restarted, so the state cannot be continued.
+            // Without a replay, a restart cannot be ruled out, so the state is unsafe to continue from.
             self.outputs.push_back(Output::Probe);
-            return self.request_state(now, Some(Why::Gap));
+            self.request_hand_off(now, Some(Why::Gap));
+            return;
         }
-        match self.buffer.first() {
-            Some(first) if first <= self.position => self.apply_buffered(now),
-            Some(_) => self.request_state(now, Some(Why::Gap)),
+
+        match self.buffer.first_seq() {
+            Some(first_buffered) if first_buffered <= self.position => self.apply_buffered(now),
+            Some(_) => self.request_hand_off(now, Some(Why::Gap)),
             None => {}
         }
     }

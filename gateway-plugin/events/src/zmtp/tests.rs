@@ -18,7 +18,7 @@ fn read(bytes: &[u8]) -> (Vec<Vec<Bytes>>, io::Error) {
 
 async fn read_all(bytes: &[u8], messages: &mut Vec<Vec<Bytes>>) -> io::Result<()> {
     let mut stream = tokio::io::join(bytes, tokio::io::sink());
-    handshake(&mut stream, ("SUB", "PUB")).await?;
+    handshake(&mut stream, SocketTypes::SUBSCRIPTION).await?;
     loop {
         messages.push(receive(&mut stream).await?);
     }

@@ -156,7 +156,10 @@ fn an_offloaded_hash_names_a_block_of_the_device_even_if_the_batch_evicts_it() {
     let host_size =
         |cache: &EngineCache| cache.layout().expect("two tiers").lanes()[1].block_tokens;
     assert_eq!(host_size(&cache), 2, "two ends can be even by chance");
-    cache.apply(&vec![offloaded(11); super::super::roster::ENDS_MIN.into()]);
+    cache.apply(&vec![
+        offloaded(11);
+        super::super::observed_lanes::ENDS_MIN.into()
+    ]);
     assert_eq!(
         host_size(&cache),
         4,

@@ -39,7 +39,7 @@ impl Feed {
     /// Applies changes, and checks that the replica equals the cache. Returns the number of ops.
     fn publish(&mut self, cache: &EngineCache, changes: &[LaneChange]) -> usize {
         let worker = WorkerId::new("engine", 0).expect("a name");
-        let parts = split(changes, cache.keyspace());
+        let parts = split_into_ops(changes, cache.keyspace());
         for (part, lanes) in (0..).zip(parts.clone()) {
             let incarnation = Incarnation {
                 counter: 1,
@@ -74,19 +74,19 @@ impl Feed {
         let mut expected: BTreeMap<LaneId, BTreeSet<BlockHash>> = BTreeMap::new();
         for block in cache
             .blocks
-            .hashes()
+            .engine_hashes()
             .into_iter()
             .filter_map(|hash| cache.blocks.get(hash))
         {
             for (lane, name) in block
                 .copies
                 .lanes()
-                .filter_map(|lane| Some((lane, block.name?)))
+                .filter_map(|lane| Some((lane, block.node?)))
             {
                 expected
                     .entry(lane)
                     .or_default()
-                    .insert(cache.blocks.tree[name].name);
+                    .insert(cache.blocks.tree[name].mesh_hash);
             }
         }
         let lanes = self

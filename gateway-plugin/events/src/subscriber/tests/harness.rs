@@ -1,7 +1,7 @@
-//! An engine, two intakes with faulty connections to it, and the replica that contains their ops.
+//! A test harness with one engine, two subscribers on unreliable connections, and a replica that applies their ops.
 //!
-//! After each step: a subscriber in the phase exact equals the engine at its position, and ops with equal keys are
-//! equal.
+//! After every step, the harness checks that a subscriber that claims to be exact matches the engine's cache at its
+//! position, and that ops with equal keys are identical.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -15,7 +15,7 @@ use super::super::*;
 use super::engine::Process;
 use crate::Event;
 
-/// End of a replay.
+/// How the engine ends a replay: with the end marker, by closing the connection, or not at all.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Ends {
     Marked,
@@ -23,66 +23,63 @@ pub(super) enum Ends {
     Silent,
 }
 
-/// A step of the test. `Step` computes blocks of a prompt or removes the last one. `to` and `by` are intakes.
+/// One step in a test. The fields `to` and `by` are subscriber indices.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Action {
+    /// The engine computes or evicts blocks. See [`Process::step`].
     Step {
         prompt: usize,
         blocks: usize,
         keeps: bool,
     },
+    /// The engine clears its cache.
     Clear,
-    Deliver {
-        to: usize,
-        count: usize,
-    },
-    Lose {
-        to: usize,
-    },
-    Double {
-        to: usize,
-    },
-    Swap {
-        to: usize,
-    },
-    Cut {
-        to: usize,
-    },
+    /// Up to `count` in-flight batches arrive.
+    Deliver { to: usize, count: usize },
+    /// The next in-flight batch is lost.
+    Lose { to: usize },
+    /// The next in-flight batch is duplicated.
+    Double { to: usize },
+    /// The next two in-flight batches are reordered.
+    Swap { to: usize },
+    /// The connection drops and is reestablished.
+    Cut { to: usize },
+    /// The engine restarts.
     Restart,
-    Replay {
-        to: usize,
-        count: usize,
-        ends: Ends,
-    },
-    HandOff {
-        to: usize,
-        has: bool,
-    },
-    Tick {
-        ms: u64,
-    },
+    /// The engine responds to the outstanding replay request with up to `count` batches.
+    Replay { to: usize, count: usize, ends: Ends },
+    /// The other subscriber responds to the outstanding hand-off request, with its state if `has` is set.
+    HandOff { to: usize, has: bool },
+    /// Time passes.
+    Tick { ms: u64 },
+    /// An operator raises the worker's incarnation.
     Raise,
+    /// The mesh probes the engine, and raises the incarnation if it has restarted.
     Probe,
-    Publish {
-        by: usize,
-    },
+    /// One subscriber becomes the publisher, and the other one the standby.
+    Publish { by: usize },
 }
 
+/// One subscriber, with its connection and the outputs that it has produced.
 struct Side {
     subscriber: Subscriber,
-    wire: VecDeque<Batch>,
-    ask: Option<(u64, u64)>,
+    in_flight: VecDeque<Batch>,
+    /// The outstanding replay request's ID and first sequence number.
+    replay_request: Option<(u64, u64)>,
     requests_state: bool,
     subscriber_events: Vec<SubscriberEvent>,
     resets: usize,
 }
 
+/// The engine, both subscribers and the replica.
 pub(super) struct World {
     now: MonoTime,
+    /// How many batches the engine retains for replays.
     keeps: usize,
     processes: Vec<Process>,
     incarnation: Incarnation,
     sides: Vec<Side>,
+    /// The first op that was published for each key.
     ops: BTreeMap<StoredKey, StoredOp>,
     replica: Replica,
 }
@@ -99,11 +96,12 @@ pub(super) fn config(replica_id: u128) -> SubscriberConfig {
 }
 
 impl World {
+    /// Creates a world with two connected subscribers, whose engine retains `keeps` batches for replays.
     pub(super) fn new(keeps: usize) -> Self {
         let side = |replica_id| Side {
             subscriber: Subscriber::new(config(replica_id)),
-            wire: VecDeque::new(),
-            ask: None,
+            in_flight: VecDeque::new(),
+            replay_request: None,
             requests_state: false,
             subscriber_events: Vec::new(),
             resets: 0,
@@ -113,22 +111,22 @@ impl World {
             counter: 1,
             boot_id: process.boot_id.clone(),
         };
-        let (sides, ops, replica) = (vec![side(1), side(2)], BTreeMap::new(), Replica::default());
+
         let mut world = Self {
             now: MonoTime::from_ms(1),
             keeps,
             processes: vec![process],
             incarnation,
-            sides,
-            ops,
-            replica,
+            sides: vec![side(1), side(2)],
+            ops: BTreeMap::new(),
+            replica: Replica::default(),
         };
         for to in 0..2 {
             let incarnation = world.incarnation.clone();
             world
-                .give(to, Input::Incarnation(incarnation))
+                .send_input(to, Input::Incarnation(incarnation))
                 .expect("a first input");
-            world.give(to, Input::Connected).expect("a second");
+            world.send_input(to, Input::Connected).expect("a second");
         }
         world
     }
@@ -145,6 +143,7 @@ impl World {
         world
     }
 
+    /// Performs an action, and panics if it violates an invariant.
     pub(super) fn run(&mut self, action: Action) {
         self.act(action).expect("all holds");
     }
@@ -154,13 +153,14 @@ impl World {
     }
 
     fn emit(&mut self, events: Vec<Event>) {
-        let nth = self.processes.len();
-        let batch = self.engine().publish(nth, events);
+        let process_number = self.processes.len();
+        let batch = self.engine().publish(process_number, events);
         self.sides
             .iter_mut()
-            .for_each(|side| side.wire.push_back(batch.clone()));
+            .for_each(|side| side.in_flight.push_back(batch.clone()));
     }
 
+    /// Performs an action, and returns a description of any invariant that it violates.
     pub(super) fn act(&mut self, action: Action) -> Result<(), String> {
         match action {
             Action::Step {
@@ -177,20 +177,20 @@ impl World {
             }
             Action::Deliver { to, count } => {
                 for _ in 0..count {
-                    let Some(batch) = self.sides[to].wire.pop_front() else {
+                    let Some(batch) = self.sides[to].in_flight.pop_front() else {
                         break;
                     };
-                    self.give(to, Input::Message(Box::new(batch)))?;
+                    self.send_input(to, Input::Message(Box::new(batch)))?;
                 }
             }
-            Action::Lose { to } => drop(self.sides[to].wire.pop_front()),
+            Action::Lose { to } => drop(self.sides[to].in_flight.pop_front()),
             Action::Double { to } => {
-                let first = self.sides[to].wire.front().cloned();
-                self.sides[to].wire.extend(first);
+                let first = self.sides[to].in_flight.front().cloned();
+                self.sides[to].in_flight.extend(first);
             }
             Action::Swap { to } => {
-                if self.sides[to].wire.len() > 1 {
-                    self.sides[to].wire.swap(0, 1);
+                if self.sides[to].in_flight.len() > 1 {
+                    self.sides[to].in_flight.swap(0, 1);
                 }
             }
             Action::Cut { to } => self.reconnect(to)?,
@@ -202,8 +202,8 @@ impl World {
             Action::HandOff { to, has } => self.hand_off(to, has)?,
             Action::Tick { ms } => self.tick(ms)?,
             Action::Publish { by } => {
-                self.give(1 - by, Input::Role(Role::Standby))?;
-                self.give(by, Input::Role(Role::Publisher))?;
+                self.send_input(1 - by, Input::Role(Role::Standby))?;
+                self.send_input(by, Input::Role(Role::Publisher))?;
             }
             Action::Raise => {
                 let boot_id = self.incarnation.boot_id.clone();
@@ -221,18 +221,18 @@ impl World {
 
     fn set_boot_id(&mut self, boot_id: BootId) -> Result<(), String> {
         self.incarnation = self.incarnation.next(boot_id);
-        (0..2).try_for_each(|to| self.give(to, Input::Incarnation(self.incarnation.clone())))
+        (0..2).try_for_each(|to| self.send_input(to, Input::Incarnation(self.incarnation.clone())))
     }
 
     fn reconnect(&mut self, to: usize) -> Result<(), String> {
-        self.sides[to].wire.clear();
-        self.sides[to].ask = None;
-        self.give(to, Input::Lost)?;
-        self.give(to, Input::Connected)
+        self.sides[to].in_flight.clear();
+        self.sides[to].replay_request = None;
+        self.send_input(to, Input::Lost)?;
+        self.send_input(to, Input::Connected)
     }
 
     fn replay(&mut self, to: usize, count: usize, ends: Ends) -> Result<(), String> {
-        let Some((ask, from)) = self.sides[to].ask.take() else {
+        let Some((ask, from)) = self.sides[to].replay_request.take() else {
             return Ok(());
         };
         let process = self.processes.last().expect("there is a process");
@@ -243,7 +243,7 @@ impl World {
         let all = process.batches[from..].to_vec();
         let is_cut = count < all.len();
         for batch in all.into_iter().take(count) {
-            self.give(
+            self.send_input(
                 to,
                 Input::Replayed {
                     ask,
@@ -251,13 +251,14 @@ impl World {
                 },
             )?;
         }
+
         // The end marker follows the last batch.
         let how = match (ends, is_cut) {
             (Ends::Marked, false) => ReplayEnd::Marked,
             (Ends::Marked | Ends::Cut, _) => ReplayEnd::Cut,
             (Ends::Silent, _) => return Ok(()),
         };
-        self.give(to, Input::ReplayEnded { ask, how })
+        self.send_input(to, Input::ReplayEnded { ask, how })
     }
 
     fn hand_off(&mut self, to: usize, has: bool) -> Result<(), String> {
@@ -269,9 +270,10 @@ impl World {
             .export()
             .filter(|_| has)
             .map(Bytes::from);
-        self.give(to, Input::HandedOff(state))
+        self.send_input(to, Input::HandedOff(state))
     }
 
+    /// Advances the clock, and fires the subscribers' timers in order.
     fn tick(&mut self, ms: u64) -> Result<(), String> {
         let until = self.now.plus_ms(ms);
         loop {
@@ -284,7 +286,7 @@ impl World {
             match due {
                 Some((at, to)) if at <= until => {
                     self.now = self.now.max(at);
-                    self.give(to, Input::Elapsed)?;
+                    self.send_input(to, Input::Elapsed)?;
                     if self.sides[to]
                         .subscriber
                         .next_deadline()
@@ -300,48 +302,54 @@ impl World {
         Ok(())
     }
 
-    fn give(&mut self, to: usize, input: Input) -> Result<(), String> {
+    /// Passes an input to a subscriber, carries out its outputs, and checks the invariants.
+    fn send_input(&mut self, to: usize, input: Input) -> Result<(), String> {
         self.sides[to].subscriber.handle(self.now, input);
-        let mut has_grown = false;
+        let mut has_feed_advanced = false;
         while let Some(output) = self.sides[to].subscriber.poll_output() {
             let side = &mut self.sides[to];
             match output {
-                Output::Ask { ask, from } => side.ask = Some((ask, from)),
+                Output::Ask { ask, from } => side.replay_request = Some((ask, from)),
                 Output::AskHandOff => side.requests_state = true,
                 Output::Reconnect => {
-                    side.wire.clear();
-                    self.give(to, Input::Connected)?;
+                    side.in_flight.clear();
+                    self.send_input(to, Input::Connected)?;
                 }
-                Output::Publish(op) => has_grown |= self.published(op)?,
+                Output::Publish(op) => has_feed_advanced |= self.on_published(op)?,
                 Output::Reset => side.resets += 1,
                 Output::SubscriberEvent(event) => side.subscriber_events.push(event),
                 Output::Probe | Output::State(_) => {}
             }
         }
+
         self.check(to)?;
-        if has_grown {
+        if has_feed_advanced {
             let feed = self.feed();
-            (0..2).try_for_each(|to| self.give(to, Input::Feed(feed.clone())))?;
+            (0..2).try_for_each(|to| self.send_input(to, Input::Feed(feed.clone())))?;
         }
         Ok(())
     }
 
-    fn published(&mut self, op: StoredOp) -> Result<bool, String> {
-        // Until a restarted engine was probed, both processes have the same incarnation.
-        let is_named = self
+    /// Checks a published op and applies it to the replica. Returns whether it is newer than the replica's feed was.
+    fn on_published(&mut self, op: StoredOp) -> Result<bool, String> {
+        // Until a probe detects a restart, the old and new processes share an incarnation, so their ops may conflict.
+        let is_current_process = self
             .processes
             .last()
             .is_some_and(|process| process.boot_id == op.key.incarnation.boot_id);
-        let same = self.ops.entry(op.key.clone()).or_insert_with(|| op.clone());
-        if is_named && *same != op {
-            return Err(format!("two ops with the same key: {same:?} and {op:?}"));
+        let first_op = self.ops.entry(op.key.clone()).or_insert_with(|| op.clone());
+        if is_current_process && *first_op != op {
+            return Err(format!(
+                "two ops with the same key: {first_op:?} and {op:?}"
+            ));
         }
+
         let is_newer = self.state().is_none_or(|state| state.key < op.key);
         if self.replica.apply_feed(&op).is_err() {
             let state = self
                 .state()
                 .ok_or("the first op does not start a generation")?;
-            if is_named && state.key.generation == op.key.generation {
+            if is_current_process && state.key.generation == op.key.generation {
                 return Err(format!("{:?} does not follow {:?}", op.key, state.key));
             }
         }
@@ -358,16 +366,17 @@ impl World {
         Some(FeedView::of(state))
     }
 
-    fn set(&self, to: usize) -> BTreeSet<BlockHash> {
+    fn cached_blocks(&self, to: usize) -> BTreeSet<BlockHash> {
         self.sides[to]
             .subscriber
             .cache()
             .contents()
             .iter()
-            .flat_map(|net| net.added_blocks())
+            .flat_map(|change| change.added_blocks())
             .collect()
     }
 
+    /// Checks that a subscriber that claims to be exact matches the engine's cache at its position.
     fn check(&self, to: usize) -> Result<(), String> {
         let subscriber = &self.sides[to].subscriber;
         if subscriber.state().health != FeedHealth::Exact {
@@ -378,16 +387,17 @@ impl World {
         let truth = process.contents.get(position).ok_or(format!(
             "exact at {position}, but the engine has fewer batches"
         ))?;
-        if *truth != self.set(to) {
+        if *truth != self.cached_blocks(to) {
             return Err(format!(
                 "exact at {position} with {:?} instead of {truth:?}",
-                self.set(to)
+                self.cached_blocks(to)
             ));
         }
         Ok(())
     }
 
-    /// Ends all faults, and checks that both intakes and the replica equal the engine.
+    /// Runs without faults for a while, then checks that both subscribers and the replica have caught up with the
+    /// engine.
     pub(super) fn calm(&mut self) -> Result<(), String> {
         if self
             .sides
@@ -396,6 +406,7 @@ impl World {
         {
             self.act(Action::Publish { by: 0 })?;
         }
+
         for _ in 0..40 {
             self.act(Action::Probe)?;
             for to in 0..2 {
@@ -412,6 +423,7 @@ impl World {
             }
             self.act(Action::Tick { ms: 500 })?;
         }
+
         let last = self
             .processes
             .last()
@@ -430,16 +442,19 @@ impl World {
                 ));
             }
         }
+
         let replica = self.state().ok_or("nothing was published")?;
         let held: BTreeSet<BlockHash> = replica
             .lanes()
             .flat_map(|(_, set)| set.blocks(self.replica.chains()))
             .collect();
-        if (replica.key.position, &held) != (last, &self.set(0)) || self.set(0) != self.set(1) {
+        if (replica.key.position, &held) != (last, &self.cached_blocks(0))
+            || self.cached_blocks(0) != self.cached_blocks(1)
+        {
             return Err(format!(
                 "the replica is at {:?} of {last} with {held:?} instead of {:?}",
                 replica.key,
-                self.set(0)
+                self.cached_blocks(0)
             ));
         }
         Ok(())
@@ -454,7 +469,7 @@ impl World {
     }
 
     pub(super) fn held(&self, to: usize) -> usize {
-        self.set(to).len()
+        self.cached_blocks(to).len()
     }
 
     pub(super) fn counters(&self, to: usize) -> &Counters {
