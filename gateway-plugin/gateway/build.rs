@@ -1,5 +1,5 @@
-//! Embeds the files of the dashboard (`dashboard/dist`, built by `make dashboard`) in an optimized build. Without them,
-//! the gateway serves the plain page. Also finds the commit that `--version` shows.
+//! Embeds the dashboard (`dashboard/dist`, built by `make dashboard`) in release builds, and determines the commit that
+//! `--version` prints. The build also succeeds if the dashboard has not been built.
 
 use std::fmt::Write as _;
 use std::path::{Path, PathBuf};
@@ -15,16 +15,21 @@ fn main() -> io::Result<()> {
     embed_dashboard()
 }
 
-/// Returns the commit of an optimized build: that of `COVEY_COMMIT`, of the source archive, or of the checkout.
+/// Returns the commit of a release build, taken from `COVEY_COMMIT`, the source archive or the Git checkout, in that
+/// order.
 fn commit() -> Option<String> {
-    // Otherwise, each commit would rebuild the tests.
+    // Debug builds omit the commit, because every new commit would rebuild the tests.
     if env::var("PROFILE").ok()? != "release" {
         return None;
     }
+
     println!("cargo::rerun-if-env-changed=COVEY_COMMIT");
-    if let Some(given) = env::var("COVEY_COMMIT").ok().filter(|it| !it.is_empty()) {
-        return Some(given);
+    if let Ok(commit) = env::var("COVEY_COMMIT")
+        && !commit.is_empty()
+    {
+        return Some(commit);
     }
+
     let hash = if ARCHIVED_COMMIT.starts_with('$') {
         checked_out_commit()?
     } else {
@@ -33,19 +38,22 @@ fn commit() -> Option<String> {
     hash.get(..12).map(str::to_owned)
 }
 
+/// Returns the hash of `HEAD`, and tells Cargo to rerun this script when it changes.
 fn checked_out_commit() -> Option<String> {
     let branch = git(&["symbolic-ref", "--quiet", "HEAD"]);
     // A packed branch has no file, but a commit also changes the reflog.
     for name in ["HEAD", "logs/HEAD"].into_iter().chain(branch.as_deref()) {
         let path = git(&["rev-parse", "--git-path", name])?;
-        // A missing path would cause a rebuild each time.
+        // Cargo would rerun the script on every build if a watched path were missing.
         if Path::new(&path).exists() {
             println!("cargo::rerun-if-changed={path}");
         }
     }
+
     git(&["rev-parse", "--verify", "HEAD"])
 }
 
+/// Runs Git in this project's repository and returns its trimmed output, or `None` if it fails.
 fn git(arguments: &[&str]) -> Option<String> {
     // Without `--git-dir`, git would find any repository that contains a copy of the sources.
     let mut git = Command::new("git");
@@ -54,29 +62,33 @@ fn git(arguments: &[&str]) -> Option<String> {
     Some(String::from_utf8(output.stdout).ok()?.trim().to_owned())
 }
 
+/// Generates `dashboard_assets.rs`, a slice with the name and contents of each dashboard file.
 fn embed_dashboard() -> io::Result<()> {
     let root =
         PathBuf::from(env::var("CARGO_MANIFEST_DIR").expect("cargo sets it")).join("../dashboard");
     let dist = root.join("dist");
+
     let mut files = Vec::new();
     if env::var("PROFILE").is_ok_and(|profile| profile != "release") {
-        // A debug build reads the files at run time. Otherwise, each build of the page would rebuild the tests.
+        // Debug builds read the files at run time, so that rebuilding the dashboard does not rebuild the tests.
         println!("cargo::rustc-env=BUILT_DASHBOARD_DIR={}", dist.display());
         println!("cargo::rerun-if-changed=build.rs");
     } else if dist.join("index.html").is_file() {
         collect(&dist, &dist, &mut files)?;
         println!("cargo::rerun-if-changed=../dashboard/dist");
     } else {
-        // A missing path would cause a rebuild each time. The parent folder changes when `dist` is created.
+        // Watching the missing `dist` would rerun the script on every build, so watch its parent instead.
         println!("cargo::rerun-if-changed=../dashboard");
     }
     files.sort();
+
     let mut code = String::from("&[\n");
     for (name, path) in files {
         writeln!(code, "    ({name:?}, include_bytes!({path:?})),")
             .expect("writing to a string cannot fail");
     }
     code.push_str("]\n");
+
     let out = PathBuf::from(env::var("OUT_DIR").expect("cargo sets it"));
     fs::write(out.join("dashboard_assets.rs"), code)
 }

@@ -1,6 +1,6 @@
 //! The wall clock.
 
-/// Returns the time in milliseconds since 1970.
+/// Returns the Unix time in milliseconds.
 pub(crate) fn unix_ms() -> u64 {
     let unix = std::time::SystemTime::now()
         .duration_since(std::time::UNIX_EPOCH)

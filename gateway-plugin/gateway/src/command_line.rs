@@ -1,6 +1,6 @@
-//! The convention for the command lines of `covey` and `covey-sim`: exit codes, shared flags and shell completions.
+//! Command-line conventions shared by `covey` and `covey-sim`: exit codes, common flags and shell completions.
 //!
-//! Both programs start with [`parse`], and the tests of both check their commands with [`violations`].
+//! Both programs parse their arguments with [`parse`], and their tests enforce the conventions with [`violations`].
 
 use std::io::Write as _;
 use std::process::ExitCode;
@@ -10,24 +10,25 @@ use clap::{Arg, ArgAction, Command, Parser, value_parser};
 use clap_complete::Shell;
 use covey_mesh::limits::{WIRE_VERSION, WIRE_VERSION_MIN};
 
-/// Environment variable of `--admin`.
+/// The environment variable that sets `--admin`.
 pub const ADMIN_VARIABLE: &str = "COVEY_ADMIN";
 /// Default of `--admin`: a local gateway with the default settings.
 pub const ADMIN_DEFAULT: &str = "127.0.0.1:9080";
 /// Exit code of a command that could not run.
 pub const COULD_NOT_RUN: u8 = 2;
 
-/// Last line of the help of each command.
+/// The last line of every command's help.
 const EXIT_CODES: &str =
     "Exit codes: 0 fine, 1 the command ran and found a problem, 2 it could not run";
 
-/// Output of `--version` after the name of the program.
+/// What `--version` prints after the program name.
 static VERSION: LazyLock<String> = LazyLock::new(|| {
-    let (package, commit) = (env!("CARGO_PKG_VERSION"), env!("COVEY_BUILT_COMMIT"));
+    let package = env!("CARGO_PKG_VERSION");
+    let commit = env!("COVEY_BUILT_COMMIT");
     format!("{package} (commit {commit}, wire versions {WIRE_VERSION_MIN} to {WIRE_VERSION})")
 });
 
-/// Returns the exit code of a command that has run.
+/// Returns the exit code of a command that ran to completion: 0 if it found no problem, and 1 otherwise.
 #[must_use]
 pub const fn exit_code(is_fine: bool) -> ExitCode {
     if is_fine {
@@ -37,7 +38,7 @@ pub const fn exit_code(is_fine: bool) -> ExitCode {
     }
 }
 
-/// Returns the commands of a program, with `--version` and `--completions`, and with the exit codes in each help.
+/// Builds a program's command tree, adding `--version`, `--completions`, and the exit codes to every help text.
 #[must_use]
 pub fn command<C: Parser>() -> Command {
     let completions = Arg::new("completions")
@@ -49,18 +50,21 @@ pub fn command<C: Parser>() -> Command {
     with_exit_codes(program.version(VERSION.as_str()))
 }
 
-/// Parses the arguments of the process. It exits after the help, the completions or an error.
+/// Parses the process arguments. Exits the process after printing help, completions or a usage error.
 #[must_use]
 pub fn parse<C: Parser>() -> C {
     let mut program = command::<C>();
     let matches = program.get_matches_mut();
+
     if let Some(shell) = matches.get_one::<Shell>("completions") {
-        // The generator panics if the reader has closed the pipe, so it writes to memory.
-        let (name, mut script) = (program.get_name().to_owned(), Vec::new());
+        // Generate into memory, because the generator panics if it writes to a closed pipe.
+        let name = program.get_name().to_owned();
+        let mut script = Vec::new();
         clap_complete::generate(*shell, &mut command::<C>(), name, &mut script);
         let _ = std::io::stdout().write_all(&script);
         std::process::exit(0);
     }
+
     C::from_arg_matches(&matches).unwrap_or_else(|error| error.format(&mut program).exit())
 }
 
@@ -72,39 +76,64 @@ fn with_exit_codes(command: Command) -> Command {
     command.after_help(text).mut_subcommands(with_exit_codes)
 }
 
-/// Returns where the commands of a program break the convention. Its help may also name the flags in `foreign`, which
-/// are those of other programs.
+/// Lists the places where a program breaks the conventions. `foreign_flags` are other programs' flags that the help is
+/// allowed to mention.
 #[must_use]
-pub fn violations(program: &Command, foreign: &[&str]) -> Vec<String> {
-    let (commands, mut found) = (with_subcommands(program), Vec::new());
-    let is_known =
-        |flag: &str| foreign.contains(&flag) || commands.iter().any(|it| has_flag(it, flag));
-    for command in &commands {
-        let mut problems: Vec<String> = command.get_arguments().filter_map(of_argument).collect();
+pub fn violations(program: &Command, foreign_flags: &[&str]) -> Vec<String> {
+    let mut violations = Vec::new();
+
+    for command in with_subcommands(program) {
+        let mut problems: Vec<String> = command
+            .get_arguments()
+            .filter_map(argument_violation)
+            .collect();
+
         let help = help(command);
         if help.to_lowercase().matches("exit code").count() != 1 {
             problems.push("the help must state the common exit codes, and no others".to_owned());
         }
-        for quoted in help.split(['`', '\n']) {
-            let named = named_command(program, quoted);
-            let exists = |flag: &str| named.map_or_else(|| is_known(flag), |it| has_flag(it, flag));
-            let missing = flags(quoted).filter(|flag| !exists(flag));
-            problems.extend(missing.map(|flag| format!("the help names the unknown --{flag}")));
+        for fragment in help.split(['`', '\n']) {
+            for flag in flags(fragment) {
+                if !is_known_flag(program, fragment, flag, foreign_flags) {
+                    problems.push(format!("the help names the unknown --{flag}"));
+                }
+            }
         }
+
         let name = command.get_name();
-        found.extend(problems.iter().map(|problem| format!("{name}: {problem}")));
+        violations.extend(problems.iter().map(|problem| format!("{name}: {problem}")));
     }
-    found
+    violations
 }
 
-fn of_argument(argument: &Arg) -> Option<String> {
-    let has_value = |name: &str| argument.get_value_names().is_some_and(|it| it[0] == name);
+/// Returns whether a flag mentioned in a fragment of help text exists. If the fragment is a command line, the flag must
+/// belong to that command.
+fn is_known_flag(program: &Command, fragment: &str, flag: &str, foreign_flags: &[&str]) -> bool {
+    if let Some(command) = named_command(program, fragment) {
+        return has_flag(command, flag);
+    }
+    foreign_flags.contains(&flag)
+        || with_subcommands(program)
+            .iter()
+            .any(|command| has_flag(command, flag))
+}
+
+/// Returns the convention that an argument breaks, if any. Common flags must mean the same thing in every command.
+fn argument_violation(argument: &Arg) -> Option<String> {
+    let has_value_name = |name: &str| {
+        argument
+            .get_value_names()
+            .is_some_and(|names| names[0] == name)
+    };
     let is_list = matches!(argument.get_action(), ArgAction::Append);
-    let is_admin = argument.get_env().is_some_and(|it| it == ADMIN_VARIABLE);
+    let uses_admin_variable = argument
+        .get_env()
+        .is_some_and(|variable| variable == ADMIN_VARIABLE);
     let help = argument.get_help().map(ToString::to_string);
+
     let (is_valid, rule) = match argument.get_long() {
         Some("admin") => (
-            is_admin && is_list && argument.get_default_values() == [ADMIN_DEFAULT],
+            uses_admin_variable && is_list && argument.get_default_values() == [ADMIN_DEFAULT],
             "--admin is a list with the common variable and default",
         ),
         Some("json") => (
@@ -112,18 +141,19 @@ fn of_argument(argument: &Arg) -> Option<String> {
             "--json is a switch",
         ),
         Some("trace") => (
-            has_value("FILE") && help.is_some_and(|help| help.contains("`covey trace`")),
+            has_value_name("FILE") && help.is_some_and(|help| help.contains("`covey trace`")),
             "--trace reads a file of `covey trace`",
         ),
-        Some(_) => (!is_admin, "only --admin names a gateway"),
+        Some(_) => (!uses_admin_variable, "only --admin names a gateway"),
         None => (
-            !is_admin && (argument.is_hide_set() || !has_value("ADDR:PORT")),
+            !uses_admin_variable && (argument.is_hide_set() || !has_value_name("ADDR:PORT")),
             "only --admin names a gateway",
         ),
     };
     (!is_valid).then(|| rule.to_owned())
 }
 
+/// Returns a command and all its descendants.
 fn with_subcommands(command: &Command) -> Vec<&Command> {
     let below = command.get_subcommands().flat_map(with_subcommands);
     std::iter::once(command).chain(below).collect()
@@ -134,17 +164,18 @@ fn has_flag(command: &Command, flag: &str) -> bool {
     flag == "help" || arguments.any(|argument| argument.get_long() == Some(flag))
 }
 
-/// Returns the texts of a command and its arguments, one in each line.
+/// Returns the help texts of a command and its arguments, one per line.
 fn help(command: &Command) -> String {
     let arguments = command.get_arguments();
-    let arguments = arguments.map(|it| it.get_long_help().or_else(|| it.get_help()));
+    let arguments =
+        arguments.map(|argument| argument.get_long_help().or_else(|| argument.get_help()));
     let about = command.get_long_about().or_else(|| command.get_about());
     let texts = arguments.chain([about, command.get_after_help()]).flatten();
     let texts: Vec<String> = texts.map(ToString::to_string).collect();
     texts.join("\n")
 }
 
-/// Returns the command with which a text such as "covey-sim run --seed 1" starts.
+/// Returns the subcommand that a command line such as "covey-sim run --seed 1" invokes.
 fn named_command<'a>(program: &'a Command, text: &str) -> Option<&'a Command> {
     let mut words = text
         .strip_prefix(program.get_name())?
@@ -157,7 +188,7 @@ fn named_command<'a>(program: &'a Command, text: &str) -> Option<&'a Command> {
     Some(command)
 }
 
-/// Returns the names of the flags in a text.
+/// Returns the long flags that `text` mentions, without their dashes.
 fn flags(text: &str) -> impl Iterator<Item = &str> {
     let words = text.split(|c: char| !c.is_ascii_alphanumeric() && c != '-');
     words.filter_map(|word| word.strip_prefix("--").filter(|name| !name.is_empty()))

@@ -1,4 +1,4 @@
-//! Entry points to the rules for paths and bodies of clients, for fuzz targets.
+//! Gives fuzz targets access to the private code that checks request paths and sanitizes request bodies.
 
 use std::hint::black_box;
 use std::sync::Arc;
@@ -10,24 +10,29 @@ use crate::config::{ApiKey, Secret};
 use crate::http::routes::{self, Endpoint, Route};
 use crate::proxy::rules::Rules;
 
-/// Returns whether a gateway without additional paths sends a request with this path to an engine.
+/// Returns whether a gateway without `allow_paths` would forward this path to an engine.
 ///
 /// # Panics
-/// If it would send an administrative request.
+/// If the gateway would forward an administrative request.
 #[must_use]
 pub fn is_forwarded(path: &str) -> bool {
     black_box((routes::model_id(path), routes::response_id(path)));
-    let is_forwarded = matches!(routes::of(path, &[]), Route::Forward(_) | Route::Command(_));
-    assert!(!is_forwarded || Endpoint::of(path).work != Work::Administration);
+    let is_forwarded = matches!(
+        routes::resolve(path, &[]),
+        Route::Forward(_) | Route::Command(_)
+    );
+    assert!(!is_forwarded || Endpoint::from_path(path).work != Work::Administration);
     is_forwarded
 }
 
-/// Returns the body that an engine gets, or `None` if the request is rejected. All rules apply: it is a request of an
-/// isolated key with priority 0 to the responses API, in a fleet with prefill workers.
+/// Returns the sanitized body that an engine would receive, or `None` if the request is rejected.
+///
+/// To enable as many rules as possible, the body is treated as a Responses API request from an isolated tenant with
+/// priority 0, in a fleet with prefill workers.
 #[must_use]
 pub fn apply_rules(body: &[u8]) -> Option<Vec<u8>> {
     let key = ApiKey {
-        is_alone: false,
+        is_only_key: false,
         name: "key".to_owned(),
         secret: Secret::new("secret"),
         limits: Default::default(),
@@ -38,12 +43,13 @@ pub fn apply_rules(body: &[u8]) -> Option<Vec<u8>> {
         allows_commands: false,
     };
     let rules = Rules {
-        endpoint: Endpoint::of(Api::Responses.path()),
+        endpoint: Endpoint::from_path(Api::Responses.path()),
         key: Some(Arc::new(key)),
-        has_several_keys: true,
+        is_multi_tenant: true,
         removes_transfers: true,
         has_prefill_workers: true,
     };
+
     let mut forwarded = body.to_vec();
     if let Some(edit) = rules.check(body, Object::parse(body).as_ref()).ok()?.edit {
         edit.apply(&mut forwarded);

@@ -1,6 +1,6 @@
-//! [`Gateway`]: all parts of a running gateway, for the admin port and its reports.
+//! [`Gateway`] owns all components of a running gateway, so that the admin server can report on them.
 //!
-//! No part imports this module. Each one gets the other parts that it needs.
+//! The components never import this module. Each one is handed only the other components that it needs.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -39,14 +39,17 @@ pub struct Gateway {
 }
 
 impl Gateway {
-    pub(crate) fn new(first: Config, source: ConfigSource, covey: Arc<Covey>) -> Self {
-        let first = Arc::new(first);
-        let config = Arc::new(ArcSwap::new(Arc::clone(&first)));
-        let (keys, budgets) = (Arc::new(Keys::default()), Arc::new(Budgets::new(&first)));
-        keys.replace(&first.keys);
+    /// Wires up the components for the `initial` configuration. `source` provides the configuration for later reloads.
+    pub(crate) fn new(initial: Config, source: ConfigSource, covey: Arc<Covey>) -> Self {
+        let initial = Arc::new(initial);
+        let config = Arc::new(ArcSwap::new(Arc::clone(&initial)));
+        let keys = Arc::new(Keys::default());
+        keys.replace(&initial.keys);
+        let budgets = Arc::new(Budgets::new(&initial));
         let lifecycle = Arc::new(Lifecycle::new(Arc::clone(&covey)));
         let services = Arc::new(Services::new(Arc::clone(&config)));
-        let telemetry = Arc::new(Telemetry::new(&first));
+        let telemetry = Arc::new(Telemetry::new(&initial));
+
         let frontend = Arc::new(Frontend {
             config: Arc::clone(&config),
             router: Arc::clone(covey.router()),
@@ -54,7 +57,7 @@ impl Gateway {
             keys: Arc::clone(&keys),
             budgets: Arc::clone(&budgets),
             telemetry: Arc::clone(&telemetry),
-            upstream: Arc::new(Upstream::new(first.covey.connect_timeout)),
+            upstream: Arc::new(Upstream::new(initial.covey.connect_timeout)),
             readers: Readers::default(),
         });
         let reloader = Arc::new(Reloader {
@@ -64,8 +67,9 @@ impl Gateway {
             keys,
             budgets,
             services: Arc::clone(&services),
-            rotation: Mutex::new(Rotation::new(&first)),
+            rotation: Mutex::new(Rotation::new(&initial)),
         });
+
         Self {
             covey,
             frontend,
@@ -82,10 +86,10 @@ impl Gateway {
         self.frontend.config.load_full()
     }
 
-    /// Reads the configuration again and applies it. Returns the settings that differ and need a restart.
+    /// Reloads the configuration. Returns the changed settings that only take effect after a restart.
     ///
     /// # Errors
-    /// [`ConfigError`] if the configuration is invalid. Nothing has changed then.
+    /// [`ConfigError`] if the new configuration is invalid. The old one stays in effect.
     pub fn reload(&self) -> Result<Vec<&'static str>, ConfigError> {
         self.reloader.reload()
     }
@@ -102,26 +106,26 @@ impl Gateway {
         self.covey.router()
     }
 
-    /// Returns the member of the mesh.
+    /// Returns this gateway's handle to the mesh.
     #[must_use]
     pub fn mesh(&self) -> &Mesh {
         self.covey.mesh()
     }
 
-    /// Returns the current status of the mesh member, or the last one if the mesh thread is slow.
+    /// Returns the current mesh status, or the last published one if the mesh thread is slow to reply.
     pub(crate) async fn status(&self) -> Arc<Status> {
         timeout(STATUS_TIMEOUT, self.mesh().fresh_status())
             .await
             .unwrap_or_else(|_| self.mesh().status())
     }
 
-    /// Returns the counters of all requests.
+    /// Returns the request counters.
     #[must_use]
     pub fn counters(&self) -> &Counters {
         &self.telemetry.counters
     }
 
-    /// Returns the last decisions.
+    /// Returns the recent routing decisions.
     #[must_use]
     pub fn decisions(&self) -> &Decisions {
         &self.telemetry.decisions

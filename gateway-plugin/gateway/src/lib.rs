@@ -1,14 +1,16 @@
-//! The parts of the `covey` binary.
+//! The implementation of the `covey` binary.
 //!
-//! - [`app`] connects the parts of a [`gateway`], and starts and stops them. No other module imports it.
-//! - [`config`], `reload`, `discovery` and [`lifecycle`]: settings and their changes; DNS and Kubernetes; readiness.
-//! - [`http`]: listeners, TLS, API keys and limits.
-//! - `proxy` and [`picker`]: two front ends of the router in the library [`covey`].
-//! - [`admin`] and [`cli`]: the admin server; the command line and the clients of that server.
-//! - [`dashboard`] and [`telemetry`]: pages for the snapshots of [`covey_status`]; metrics, traces and logs.
-//! - `traffic`: recordings of requests for the simulator.
+//! - [`app`] wires up a [`gateway`], starts it and shuts it down.
+//! - [`config`] and `reload` parse, validate and hot-reload the settings.
+//! - `discovery` finds workers in DNS and Kubernetes.
+//! - [`lifecycle`] tracks readiness and graceful shutdown.
+//! - `proxy` (for HTTP clients) and [`picker`] (for Envoy) are the front ends of the router in the [`covey`] library.
+//! - [`http`] has what both front ends need: listeners, TLS, API keys and resource limits.
+//! - [`admin`] is the admin server, and [`cli`] has the commands that query it.
+//! - [`dashboard`] displays [`covey_status`] snapshots, and [`telemetry`] exports metrics, traces and logs.
+//! - `traffic` records requests for replay in the simulator.
 //!
-//! The simulator uses only the dashboard (feature `dashboard`).
+//! The `dashboard` feature builds the dashboard without the server, so that the simulator can reuse it.
 
 #[cfg(feature = "server")]
 pub mod admin;

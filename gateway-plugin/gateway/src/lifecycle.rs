@@ -1,4 +1,7 @@
-//! Whether a gateway starts, serves or shuts down.
+//! Tracks whether a gateway is starting, serving or shutting down, for readiness probes and graceful shutdown.
+//!
+//! A gateway becomes ready once it has joined the mesh, which gives it a replica of the shared cache index, and has
+//! health-checked its workers.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -14,17 +17,17 @@ use tokio::time::timeout;
 
 use crate::clock::unix_ms;
 
-/// Time in which a WebSocket session that the gateway ends can complete its frame and close.
+/// How long a WebSocket session gets to finish its current frame and close when the gateway ends it.
 pub(crate) const SESSION_END_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Whether clients can use this gateway.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Readiness {
-    /// Clients can use it.
+    /// The gateway can serve requests.
     Ready,
-    /// The replica has not been clean yet: its view of the mesh is empty or partial.
+    /// The replica has not been in sync yet, so its view of the workers' caches is empty or partial.
     Joining(Phase),
-    /// This many workers have not been checked for the first time.
+    /// This many workers are still waiting for their first health check.
     Checking(usize),
     /// Every worker is down or drained, or none was found, and requests do not wait for a cold start.
     NoWorker,
@@ -33,7 +36,7 @@ pub enum Readiness {
 }
 
 impl Readiness {
-    /// Returns the reason in one line.
+    /// Describes the state in one line.
     #[must_use]
     pub fn reason(self) -> String {
         match self {
@@ -41,12 +44,12 @@ impl Readiness {
             Self::Joining(phase) => {
                 let phase = covey_status::sync_state(phase);
                 format!(
-                    "the replica is {phase}: waiting until it has all coverage of the mesh, or is alone"
+                    "the replica is {phase}: waiting until it is in sync with the mesh, or is alone"
                 )
             }
             Self::Checking(workers) => format!("{workers} workers have not been checked yet"),
             Self::NoWorker => "no worker can be used".to_owned(),
-            Self::Draining => "shutting down: requests in flight are completed".to_owned(),
+            Self::Draining => "shutting down: draining in-flight requests".to_owned(),
         }
     }
 }
@@ -55,11 +58,11 @@ impl Readiness {
 pub(crate) struct Lifecycle {
     covey: Arc<Covey>,
     draining: AtomicBool,
-    /// Each WebSocket session has a receiver.
+    /// Tells WebSocket sessions to close. Each open session holds a receiver.
     pub(crate) sessions: watch::Sender<()>,
     was_ready: AtomicBool,
     started: Instant,
-    /// In seconds since 1970.
+    /// The start time in Unix seconds.
     pub(crate) started_unix: u64,
 }
 
@@ -79,12 +82,12 @@ impl Lifecycle {
         self.started.elapsed()
     }
 
-    /// Starts the shutdown: clients should use another gateway.
+    /// Marks the gateway as shutting down, so that clients move to another one.
     pub(crate) fn drain(&self) {
         self.draining.store(true, Ordering::Release);
     }
 
-    /// Closes the WebSocket sessions.
+    /// Tells all WebSocket sessions to close, and waits up to [`SESSION_END_TIMEOUT`] for them.
     pub(crate) async fn end_sessions(&self) {
         self.sessions.send_replace(());
         let _ = timeout(SESSION_END_TIMEOUT, self.sessions.closed()).await;
@@ -95,7 +98,7 @@ impl Lifecycle {
         self.draining.load(Ordering::Acquire)
     }
 
-    /// Returns the readiness and the text of `/readyz`: the reason, and the warnings of the mesh.
+    /// Returns the readiness and the body of `/readyz`: the reason, followed by one line per warning.
     pub(crate) fn readiness_text(&self) -> (Readiness, String) {
         let readiness = self.readiness();
         let warnings =
@@ -105,7 +108,7 @@ impl Lifecycle {
         (readiness, format!("{}\n{lines}", readiness.reason()))
     }
 
-    /// Returns a warning for each worker that another gateway has added and that this one must not use.
+    /// Returns a warning for each worker that was added through the mesh but is not allowed on this gateway.
     pub(crate) fn refused_workers(&self) -> impl Iterator<Item = String> {
         let refused = self.covey.refused_workers().into_iter();
         refused.map(|spec| {
@@ -116,8 +119,8 @@ impl Lifecycle {
         })
     }
 
-    /// Returns whether clients can use this gateway. After the replica was clean once, its temporary gaps do not matter
-    /// here: they are reported for each request.
+    /// Returns whether clients can use this gateway. Once the gateway has joined the mesh, falling out of sync does not
+    /// make it unready.
     pub(crate) fn readiness(&self) -> Readiness {
         if self.is_draining() {
             return Readiness::Draining;
@@ -125,30 +128,32 @@ impl Lifecycle {
         if !self.covey.has_joined() {
             return Readiness::Joining(self.covey.mesh().condition().phase);
         }
-        match self.covey.router().unchecked_workers() {
-            // Workers that are found later are checked while the others are used.
-            unchecked if unchecked > 0 && !self.was_ready.load(Ordering::Relaxed) => {
-                Readiness::Checking(unchecked)
-            }
-            _ if !accepts_requests(self.covey.router()) => Readiness::NoWorker,
-            _ => {
-                self.was_ready.store(true, Ordering::Relaxed);
-                Readiness::Ready
-            }
+
+        // Only the initial health checks delay readiness. Later workers are checked while the others serve.
+        let unchecked = self.covey.router().unchecked_workers();
+        if unchecked > 0 && !self.was_ready.load(Ordering::Relaxed) {
+            return Readiness::Checking(unchecked);
         }
+        if !accepts_requests(self.covey.router()) {
+            return Readiness::NoWorker;
+        }
+
+        self.was_ready.store(true, Ordering::Relaxed);
+        Readiness::Ready
     }
 }
 
-/// Returns whether a request can be served now, or can lead to a worker that serves it.
+/// Returns whether a worker can serve a request now, or a request could make a worker available.
 fn accepts_requests(router: &Router) -> bool {
-    // Only requests end an ejection or wake an engine, and an unready gateway gets none. A stalled
-    // engine is stalled for all gateways, so another one could do no better.
+    // Ejected and sleeping workers count, because only a request brings them back, and an unready gateway receives
+    // none. Stalled workers count because they are stalled for every other gateway, too.
     let is_usable = |worker: &Arc<Worker>| {
         matches!(
             router.eligibility(worker),
             Ok(()) | Err(Ineligible::Ejected | Ineligible::Asleep | Ineligible::Stalled)
         )
     };
-    // Requests that wait for a cold start are the signal for the autoscaler.
+
+    // With cold starts enabled, waiting requests are what triggers the autoscaler.
     !router.config().cold_start_timeout.is_zero() || router.roster().workers().any(is_usable)
 }

@@ -1,7 +1,7 @@
-//! The `covey` binary: `covey gateway`, `covey picker`, and the commands for operators: `status`,
-//! `diff`, `doctor`, `explain`, `trace`, `workers`, `init` and `hash-key`.
+//! The `main` function of the `covey` binary. It runs either a server (`gateway`, `picker`) or a one-shot operator
+//! command such as `status` or `doctor`.
 //!
-//! Exit codes follow [`command_line`]. A gateway that is stopped by a signal exits with 0.
+//! Exit codes follow [`command_line`]. A server that is stopped by a signal exits with 0.
 
 use std::fmt::Display;
 use std::io::Write;
@@ -23,8 +23,10 @@ use tracing_subscriber::layer::SubscriberExt as _;
 use tracing_subscriber::util::SubscriberInitExt as _;
 use tracing_subscriber::{EnvFilter, Layer, Registry};
 
-/// Number of task polls after which a busy thread checks its sockets. A poll that moves a large body takes up to a
-/// millisecond. With tokio's default of 61, such bodies delay each step of other requests by tens of milliseconds (I14).
+/// How many tasks a busy runtime thread polls before it checks for I/O events.
+///
+/// A poll that moves a large body takes up to a millisecond. With tokio's default of 61, such bodies would delay every
+/// step of other requests by tens of milliseconds, violating I14 (no tenant can monopolize a gateway).
 const EVENT_INTERVAL: u32 = 4;
 
 const _: () = assert!(
@@ -32,20 +34,20 @@ const _: () = assert!(
     "only tests run a gateway with mutants (feature `mutants`)"
 );
 
-/// Runs the command of the command line, and returns its exit code.
+/// Runs the command given on the command line and returns its exit code.
 #[must_use]
 pub fn main() -> ExitCode {
-    // With huge pages, one live byte keeps 2 MiB resident, and the kernel refills pages that the allocator has
-    // returned. The resident memory was then twice as large, and kept growing. They save CPU time with large bodies, so
-    // operators can ask for them.
+    // Transparent huge pages doubled the resident memory: one live byte pins 2 MiB, and the kernel refills pages that
+    // the allocator has released. They do save CPU time on large bodies, so operators can opt back in.
     #[cfg(target_os = "linux")]
     if std::env::var_os("MIMALLOC_ALLOW_THP").is_none() {
         let _ = rustix::thread::disable_transparent_huge_pages(true);
     }
+
     match command_line::parse::<Cli>().command {
         Command::Init(args) => {
             let init = async { cli::init::init(&args).map(|text| (true, text)) };
-            query("init", init, |error| json_error(args.json, error))
+            run_command("init", init, |error| json_error(args.json, error))
         }
         Command::Gateway(args) => {
             serve("gateway", args.check.clone(), Box::new(move || args.load()))
@@ -55,10 +57,11 @@ pub fn main() -> ExitCode {
             args.gateway.check.clone(),
             Box::new(move || args.load()),
         ),
-        Command::Status(args) => query("status", cli::status::status(&args), |error| {
-            match args.json {
-                true => format!("{}\n", json!({"verdict": "unknown", "error": error})),
-                false => "unknown\n".to_owned(),
+        Command::Status(args) => run_command("status", cli::status::status(&args), |error| {
+            if args.json {
+                format!("{}\n", json!({"verdict": "unknown", "error": error}))
+            } else {
+                "unknown\n".to_owned()
             }
         }),
         Command::Diff(args) => {
@@ -67,30 +70,30 @@ pub fn main() -> ExitCode {
                     .await
                     .map(|(report, text)| (report.is_equal(), text))
             };
-            query("diff", diff, |error| json_error(args.json, error))
+            run_command("diff", diff, |error| json_error(args.json, error))
         }
         Command::Doctor(args) => {
             let doctor = cli::doctor::doctor(&args);
-            query("doctor", doctor, |error| json_error(args.json, error))
+            run_command("doctor", doctor, |error| json_error(args.json, error))
         }
         Command::Explain(args) => {
             let explain = async { cli::explain::explain(&args).await.map(|text| (true, text)) };
-            query("explain", explain, |error| json_error(args.json, error))
+            run_command("explain", explain, |error| json_error(args.json, error))
         }
-        Command::Trace(args) => query("trace", cli::trace::trace(&args), |_| String::new()),
+        Command::Trace(args) => run_command("trace", cli::trace::trace(&args), |_| String::new()),
         Command::Workers(args) => {
             let is_json = matches!(args.command, WorkersCommand::List { json: true });
             let workers = async { cli::workers::workers(&args).await.map(|text| (true, text)) };
-            query("workers", workers, |error| json_error(is_json, error))
+            run_command("workers", workers, |error| json_error(is_json, error))
         }
         Command::HashKey { secret_file } => {
             let key = load_secret(&secret_file).map(|secret| (true, hash_key_text(&secret) + "\n"));
-            query("hash-key", async { key }, |_| String::new())
+            run_command("hash-key", async { key }, |_| String::new())
         }
     }
 }
 
-/// Returns the output of a command that has failed.
+/// Returns what a failed command prints to standard output: a JSON error with `--json`, and otherwise nothing.
 fn json_error(is_json: bool, error: &str) -> String {
     if is_json {
         format!("{}\n", json!({"error": error}))
@@ -99,20 +102,23 @@ fn json_error(is_json: bool, error: &str) -> String {
     }
 }
 
-/// Runs a command that queries gateways. It returns whether all is fine, and the text to print. If it fails, this
-/// prints the error and the output that `on_error` returns.
-fn query<E: Display>(
+/// Runs a one-shot command on a single-threaded runtime and prints its result.
+///
+/// `command` yields whether everything is fine, and the text to print. If it fails, the error goes to standard error
+/// and the text from `on_error` to standard output.
+fn run_command<E: Display>(
     name: &str,
     command: impl Future<Output = Result<(bool, String), E>>,
     on_error: impl FnOnce(&str) -> String,
 ) -> ExitCode {
-    let result = match tokio::runtime::Builder::new_current_thread()
+    let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
-        .build()
-    {
+        .build();
+    let result = match runtime {
         Ok(runtime) => runtime.block_on(command).map_err(|error| error.to_string()),
         Err(error) => Err(format!("cannot create a runtime: {error}")),
     };
+
     match result {
         Ok((is_fine, text)) => {
             print(&text);
@@ -126,9 +132,8 @@ fn query<E: Display>(
     }
 }
 
-/// Runs a gateway or a picker with the configuration that `load` returns. If `checked` is set, this only checks the
-/// configuration.
-fn serve(name: &str, checked: Option<PathBuf>, load: ConfigSource) -> ExitCode {
+/// Runs a gateway or picker with the configuration from `load`. With `--check` (`check_path`), only validates it.
+fn serve(name: &str, check_path: Option<PathBuf>, load: ConfigSource) -> ExitCode {
     let fail = |error: &dyn Display| {
         eprintln!("covey {name}: {error}");
         ExitCode::from(COULD_NOT_RUN)
@@ -137,7 +142,8 @@ fn serve(name: &str, checked: Option<PathBuf>, load: ConfigSource) -> ExitCode {
         Ok(config) => config,
         Err(error) => return fail(&error),
     };
-    if let Some(path) = checked {
+
+    if let Some(path) = check_path {
         let state = config.covey.mesh.state.as_ref();
         let unwritable = state.and_then(|state| state_dir_warning(&state.dir));
         for warning in config.warnings().into_iter().chain(unwritable) {
@@ -150,6 +156,7 @@ fn serve(name: &str, checked: Option<PathBuf>, load: ConfigSource) -> ExitCode {
         ));
         return ExitCode::SUCCESS;
     }
+
     let _guards = match start_logging(&config) {
         Ok(guards) => guards,
         Err(error) => return fail(&error),
@@ -164,37 +171,43 @@ fn serve(name: &str, checked: Option<PathBuf>, load: ConfigSource) -> ExitCode {
                 print(&format!("{banner}\n"))
             }))
         });
+
     match result {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => fail(&error),
     }
 }
 
-/// Returns a warning if a file cannot be created in the directory. It is no error, because another user can run the
-/// check, and because systemd runs it before each reload, which a failed disk must not prevent.
+/// Returns a warning if the state directory is not writable.
+///
+/// This is not an error: the check may run as a different user, and systemd runs it before every reload, which a failed
+/// disk must not block.
 fn state_dir_warning(dir: &Path) -> Option<String> {
-    // A directory that the check creates could have the wrong owner.
+    // Probe the nearest existing ancestor, because creating the directory here could give it the wrong owner.
     let existing = dir
         .ancestors()
-        .find(|it| it.exists())
+        .find(|ancestor| ancestor.exists())
         .unwrap_or(Path::new("."));
     let probe = existing.join(format!(".covey-check-{}", std::process::id()));
     let result = std::fs::File::create_new(&probe).and_then(|_| std::fs::remove_file(&probe));
-    let (dir, error) = (dir.to_owned(), result.err()?);
+
+    let error = result.err()?;
+    let dir = dir.to_owned();
     Some(covey_mesh_net::StartError::StateDir { dir, error }.to_string())
 }
 
 /// Receives log events and spans.
 type LogLayer = Box<dyn Layer<Registry> + Send + Sync>;
 
-/// Returns the layer that writes log lines to standard error. A separate thread writes them: if standard error is
-/// blocked, lines are dropped, and requests do not wait. A span is a line when it ends.
+/// Builds the layer that formats log lines, including one for each span that closes. `writer` uses a background thread,
+/// so a blocked standard error drops lines instead of stalling requests.
 fn log_lines(config: &Config, writer: NonBlocking) -> LogLayer {
     let filter =
         EnvFilter::try_new(&config.log.filter).expect("the filter of a configuration is valid");
-    // The setting `log.access` alone determines whether requests have lines.
+    // The access log depends only on `log.access`, so the level filter must let it through.
     let access = format!("{ACCESS_TARGET}=info").parse();
     let filter = filter.add_directive(access.expect("a valid directive"));
+
     let lines = tracing_subscriber::fmt::layer()
         .with_writer(writer)
         .with_span_events(FmtSpan::CLOSE);
@@ -214,7 +227,7 @@ struct LogGuards {
     _traces: Option<otel::Exporting>,
 }
 
-/// Starts to write log lines and, if there is an endpoint, to send traces.
+/// Installs the global logger and, if `traces.endpoint` is set, the OpenTelemetry exporter.
 #[cfg(feature = "otel")]
 fn start_logging(config: &Config) -> Result<LogGuards, otel::StartError> {
     let (writer, guard) = tracing_appender::non_blocking(std::io::stderr());
@@ -223,11 +236,13 @@ fn start_logging(config: &Config) -> Result<LogGuards, otel::StartError> {
         _lines: guard,
         _traces: None,
     };
+
     if let Some(traces) = &config.traces {
         let (layer, exporting) = otel::start(config, traces)?;
         layers.push(layer.boxed());
         guards._traces = Some(exporting);
     }
+
     tracing_subscriber::registry().with(layers).init();
     Ok(guards)
 }

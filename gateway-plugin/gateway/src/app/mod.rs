@@ -1,4 +1,4 @@
-//! The running process: connects the parts of a gateway, and starts and stops them.
+//! Wires up the components of a gateway process, starts them and shuts them down.
 
 mod run;
 

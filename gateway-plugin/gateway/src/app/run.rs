@@ -1,4 +1,6 @@
-//! Starts a gateway, reloads its configuration on SIGHUP, and stops it without losing a request.
+//! Starts a gateway, reloads its configuration on SIGHUP, and shuts it down gracefully.
+//!
+//! The same code runs `covey picker`, whose client port serves Envoy over gRPC instead of proxying HTTP.
 
 use std::io;
 use std::net::SocketAddr;
@@ -22,24 +24,27 @@ use crate::gateway::Gateway;
 use crate::http::listener::Listener;
 use crate::picker;
 
-/// Reason why a gateway could not be started. Nothing runs.
+/// How long the admin server gets to finish its requests at the end of a shutdown.
+const ADMIN_STOP_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Why a gateway failed to start. Nothing is left running.
 #[derive(Debug, thiserror::Error)]
 pub enum RunError {
     /// An address cannot be bound.
     #[error("{setting} (--{}): cannot listen on {address}: {error}{}", flag_of(.setting), advice(.error))]
     Listen {
-        /// The setting.
+        /// The setting that contains the address.
         setting: &'static str,
         /// The address.
         address: SocketAddr,
-        /// Error of the system.
+        /// The operating system's error.
         error: io::Error,
     },
-    /// The library could not be started.
+    /// The routing library failed to start.
     #[error("{}", with_setting(.0))]
     Covey(StartError),
-    /// The system did not provide a signal handler or a runtime.
-    #[error("error of the operating system: {0}")]
+    /// The operating system failed to provide a resource, such as a signal handler or runtime threads.
+    #[error("operating system error: {0}")]
     System(io::Error),
 }
 
@@ -51,7 +56,7 @@ fn advice(error: &io::Error) -> &'static str {
     }
 }
 
-/// Describes an error of the library with the setting that causes it.
+/// Formats a startup error, prefixed with the setting that caused it if that is known.
 fn with_setting(error: &StartError) -> String {
     if let StartError::Mesh(error @ MeshError::Listen { .. }) = error {
         format!("mesh.listen (--mesh-listen): {error}")
@@ -62,50 +67,57 @@ fn with_setting(error: &StartError) -> String {
     }
 }
 
-/// A gateway that is running.
+/// A handle to a running gateway.
 pub struct Running {
     gateway: Arc<Gateway>,
     history: Arc<History>,
     listen: SocketAddr,
     admin_listen: SocketAddr,
     health_listen: Option<SocketAddr>,
-    stop: watch::Sender<bool>,
+    stop_clients: watch::Sender<bool>,
+    /// Stops the admin and health ports, which stay open while client requests drain.
     stop_admin: watch::Sender<bool>,
-    clients: JoinHandle<()>,
-    admin: JoinHandle<()>,
-    watchers: JoinSet<()>,
+    client_server: JoinHandle<()>,
+    admin_server: JoinHandle<()>,
+    background_tasks: JoinSet<()>,
 }
 
-/// Starts a gateway on the current runtime. `source` reads the configuration again when it is reloaded.
+/// Starts a gateway on the current runtime. `source` provides the configuration for later reloads.
 ///
 /// # Errors
 /// [`RunError`] if an address is in use or the mesh cannot be started.
 pub async fn start(config: Config, source: ConfigSource) -> Result<Running, RunError> {
-    let clients = bind("listen", config.listen).await?;
-    let health = match config.protocol {
+    let client_socket = bind("listen", config.listen).await?;
+    let health_socket = match config.protocol {
         ClientProtocol::Picker { health_listen } => {
             Some(bind("grpc_health_port", health_listen).await?)
         }
         ClientProtocol::Gateway => None,
     };
-    let admin_listener = bind("admin_listen", config.admin_listen).await?;
+    let admin_socket = bind("admin_listen", config.admin_listen).await?;
     let covey = Covey::start(config.covey.clone()).map_err(RunError::Covey)?;
-    let listen = clients.local_addr().map_err(RunError::System)?;
-    let admin_listen = admin_listener.local_addr().map_err(RunError::System)?;
-    let health_listen = health
+
+    // The bound addresses differ from the configured ones if a port is 0.
+    let listen = client_socket.local_addr().map_err(RunError::System)?;
+    let admin_listen = admin_socket.local_addr().map_err(RunError::System)?;
+    let health_listen = health_socket
         .as_ref()
         .map(TcpListener::local_addr)
         .transpose()
         .map_err(RunError::System)?;
+
     for warning in config.warnings() {
         warn!("{warning}");
     }
     let gateway = Arc::new(Gateway::new(config, source, Arc::new(covey)));
     let history = Arc::new(History::default());
-    let mut watchers = spawn_watchers(&gateway, &history);
-    let (stop, stop_admin) = (watch::Sender::new(false), watch::Sender::new(false));
-    let clients = serve_clients(&gateway, clients, &stop);
-    if let Some(health) = health {
+    let mut background_tasks = spawn_background_tasks(&gateway, &history);
+
+    let stop_clients = watch::Sender::new(false);
+    let client_server = serve_clients(&gateway, client_socket, &stop_clients);
+
+    let stop_admin = watch::Sender::new(false);
+    if let Some(socket) = health_socket {
         let listener = Listener {
             uses_tls: false,
             connections: gateway.frontend.budgets.operator_connections(),
@@ -113,59 +125,69 @@ pub async fn start(config: Config, source: ConfigSource) -> Result<Running, RunE
         };
         let server =
             picker::health_server(Arc::clone(&listener.config), Arc::clone(&gateway.lifecycle));
-        watchers.spawn(listener.serve(health, server));
+        background_tasks.spawn(listener.serve(socket, server));
     }
-    let admin = tokio::spawn(admin::server::serve(
-        admin_listener,
+    let admin_server = tokio::spawn(admin::server::serve(
+        admin_socket,
         gateway.frontend.budgets.operator_connections(),
         admin::router(Arc::clone(&gateway), &history),
         stop_admin.subscribe(),
     ));
+
     Ok(Running {
         gateway,
         history,
         listen,
         admin_listen,
         health_listen,
-        stop,
+        stop_clients,
         stop_admin,
-        clients,
-        admin,
-        watchers,
+        client_server,
+        admin_server,
+        background_tasks,
     })
 }
 
-fn spawn_watchers(gateway: &Arc<Gateway>, history: &Arc<History>) -> JoinSet<()> {
-    let mut watchers = JoinSet::new();
-    watchers.spawn(Arc::clone(&gateway.reloader).watch_secrets());
-    watchers.spawn(supervise("discovery", {
+/// Spawns the tasks that poll the secret files, discover workers, answer peers' queries about routing decisions, and
+/// record dashboard snapshots. `supervise` restarts a task if it panics.
+fn spawn_background_tasks(gateway: &Arc<Gateway>, history: &Arc<History>) -> JoinSet<()> {
+    let mut tasks = JoinSet::new();
+    tasks.spawn(Arc::clone(&gateway.reloader).watch_secrets());
+
+    tasks.spawn(supervise("discovery", {
         let services = Arc::clone(&gateway.services);
         let reloader = Arc::clone(&gateway.reloader);
-        let use_found = move || reloader.use_found();
-        move || discovery::watch(Arc::clone(&services), use_found.clone())
+        let apply_discovered = move || reloader.apply_discovered();
+        move || discovery::watch(Arc::clone(&services), apply_discovered.clone())
     }));
-    watchers.spawn(supervise("peer questions", {
+
+    tasks.spawn(supervise("peer questions", {
         let gateway = Arc::clone(gateway);
         move || admin::decisions::answer_peers(Arc::clone(&gateway))
     }));
-    watchers.spawn(admin::snapshots::record(
+
+    tasks.spawn(admin::snapshots::record(
         Arc::clone(gateway),
         Arc::clone(history),
     ));
-    watchers
+    tasks
 }
 
+/// Spawns the server for the client port: the HTTP proxy, or the picker's gRPC service.
 fn serve_clients(
     gateway: &Gateway,
     socket: TcpListener,
     stop: &watch::Sender<bool>,
 ) -> JoinHandle<()> {
-    let (listener, frontend) = (listener(gateway, stop), Arc::clone(&gateway.frontend));
-    let server = match gateway.config().protocol {
-        ClientProtocol::Gateway => return tokio::spawn(listener.serve(socket, frontend)),
-        ClientProtocol::Picker { .. } => picker::server(frontend),
-    };
-    tokio::spawn(listener.serve(socket, server))
+    let listener = listener(gateway, stop);
+    let frontend = Arc::clone(&gateway.frontend);
+
+    match gateway.config().protocol {
+        ClientProtocol::Gateway => tokio::spawn(listener.serve(socket, frontend)),
+        ClientProtocol::Picker { .. } => {
+            tokio::spawn(listener.serve(socket, picker::server(frontend)))
+        }
+    }
 }
 
 fn listener(gateway: &Gateway, stop: &watch::Sender<bool>) -> Listener {
@@ -173,7 +195,7 @@ fn listener(gateway: &Gateway, stop: &watch::Sender<bool>) -> Listener {
         config: Arc::clone(&gateway.frontend.config),
         uses_tls: true,
         connections: gateway.frontend.budgets.connections.clone(),
-        own_responses: gateway.frontend.budgets.own_responses.clone(),
+        local_responses: gateway.frontend.budgets.local_responses.clone(),
         counters: Arc::clone(&gateway.telemetry.counters),
         stopped: stop.subscribe(),
     }
@@ -202,7 +224,7 @@ impl Running {
         self.listen
     }
 
-    /// Returns the address for operators.
+    /// Returns the address of the admin port.
     #[must_use]
     pub const fn admin_listen(&self) -> SocketAddr {
         self.admin_listen
@@ -214,7 +236,7 @@ impl Running {
         self.health_listen
     }
 
-    /// Returns one line with the addresses and the most important settings.
+    /// Returns the startup banner: one line with the addresses and the most important settings.
     #[must_use]
     pub fn banner(&self) -> String {
         let config = self.gateway.router().config();
@@ -228,22 +250,30 @@ impl Running {
                 )
             }
         };
+
         let models: Vec<_> = config.models.iter().map(|model| model.as_str()).collect();
         let models = match &models[..] {
             [] => "as the workers report them".to_owned(),
             models => models.join(" "),
         };
-        let own = self.gateway.config();
-        let scheme = if own.tls.is_some() { "https" } else { "http" };
-        let (name, clients) = match own.protocol {
+
+        let gateway_config = self.gateway.config();
+        let scheme = if gateway_config.tls.is_some() {
+            "https"
+        } else {
+            "http"
+        };
+        let (name, clients) = match gateway_config.protocol {
             ClientProtocol::Gateway => ("gateway", "clients"),
             ClientProtocol::Picker { .. } => ("picker", "Envoy"),
         };
-        let hint = if config.workers.is_empty() && own.workers.services().next().is_none() {
-            " (name them with --worker URL, or add them with `covey workers add`)"
-        } else {
-            ""
-        };
+        let hint =
+            if config.workers.is_empty() && gateway_config.workers.services().next().is_none() {
+                " (name them with --worker URL, or add them with `covey workers add`)"
+            } else {
+                ""
+            };
+
         format!(
             "covey {name}: {clients} {scheme}://{}, admin http://{}, {mesh}, policy {}, {} workers{hint}, models {models}",
             self.listen,
@@ -253,85 +283,90 @@ impl Running {
         )
     }
 
-    /// Stops the gateway without losing a request. `/readyz` reports the shutdown, and for `delay` the gateway still
-    /// accepts connections, because load balancers need some seconds to stop sending. Then the listener closes,
-    /// requests in flight end, and the gateway leaves the mesh. Returns whether all requests ended within the drain
-    /// timeout.
+    /// Shuts down gracefully, and returns whether all requests finished within `limits.drain_timeout`.
+    ///
+    /// `/readyz` fails immediately, but the gateway keeps accepting connections for `delay`, because load balancers
+    /// need a few seconds to react. It then closes the listener, drains in-flight requests and leaves the mesh.
     pub async fn stop(mut self, delay: Duration) -> bool {
         self.gateway.lifecycle.drain();
         sleep(delay).await;
-        self.stop.send_replace(true);
-        let drained = timeout(
-            self.gateway.config().limits.drain_timeout,
-            &mut self.clients,
-        )
-        .await
-        .is_ok();
+
+        self.stop_clients.send_replace(true);
+        let drain_timeout = self.gateway.config().limits.drain_timeout;
+        let drained = timeout(drain_timeout, &mut self.client_server)
+            .await
+            .is_ok();
         if !drained {
-            let left = self.gateway.counters().in_flight();
+            let remaining = self.gateway.counters().in_flight();
             warn!(
-                requests = left,
+                requests = remaining,
                 "the drain timeout has passed: closing the remaining connections"
             );
             self.gateway.lifecycle.end_sessions().await;
-            self.clients.abort();
-            let _ = (&mut self.clients).await;
+            self.client_server.abort();
+            let _ = (&mut self.client_server).await;
         }
+
         self.gateway.telemetry.recorders.stop_all();
-        self.watchers.shutdown().await;
+        self.background_tasks.shutdown().await;
         if !self.gateway.covey().leave().await {
             warn!("leaving the mesh took too long: the other gateways detect it by a timeout");
         }
+
         self.history.close();
         self.stop_admin.send_replace(true);
-        if timeout(Duration::from_secs(1), &mut self.admin)
+        if timeout(ADMIN_STOP_TIMEOUT, &mut self.admin_server)
             .await
             .is_err()
         {
-            self.admin.abort();
+            self.admin_server.abort();
         }
         drained
     }
 }
 
-/// Runs a gateway until SIGTERM or SIGINT, then stops it. `started` is called with the banner.
+/// Runs a gateway until SIGTERM or SIGINT, then shuts it down. Calls `started` with the startup banner.
 ///
 /// # Errors
-/// [`RunError`] if it could not be started.
+/// [`RunError`] if the gateway fails to start.
 pub async fn run(
     config: Config,
     source: ConfigSource,
     started: impl FnOnce(&str),
 ) -> Result<(), RunError> {
     use tokio::signal::unix::{SignalKind, signal};
+
     let mut terminate = signal(SignalKind::terminate()).map_err(RunError::System)?;
     let mut interrupt = signal(SignalKind::interrupt()).map_err(RunError::System)?;
     let mut hangup = signal(SignalKind::hangup()).map_err(RunError::System)?;
+
     let running = start(config, source).await?;
     started(&running.banner());
-    // A person at a terminal sends SIGINT, and no load balancer is involved.
+
+    // SIGINT comes from a person at a terminal, so there is no load balancer to wait for.
     let (name, delay) = loop {
         tokio::select! {
             _ = terminate.recv() => break ("SIGTERM", running.gateway().config().limits.drain_delay),
             _ = interrupt.recv() => break ("SIGINT", Duration::ZERO),
             _ = hangup.recv() => {
-                // The result is logged.
+                // `reload` logs its result.
                 let gateway = Arc::clone(running.gateway());
                 let _ = spawn_blocking(move || gateway.reload()).await;
             }
         }
     };
+
     let requests = running.gateway().counters().in_flight();
     info!(
         signal = name,
         requests,
         ?delay,
-        "stopping: requests in flight are completed"
+        "stopping: draining in-flight requests"
     );
     tokio::select! {
         drained = running.stop(delay) => info!(drained, "stopped"),
-        _ = terminate.recv() => warn!("stopping at once: a second signal"),
-        _ = interrupt.recv() => warn!("stopping at once: a second signal"),
+        _ = terminate.recv() => warn!("received a second signal: stopping immediately"),
+        _ = interrupt.recv() => warn!("received a second signal: stopping immediately"),
     }
     Ok(())
 }

@@ -1,8 +1,8 @@
-//! The `covey` binary. Tests build this file under other names, so it contains only what a library cannot.
+//! The entry point of the `covey` binary. Tests compile this file under other names, so all logic lives in the library.
 
 use mimalloc::MiMalloc;
 
-/// Requests allocate many small values on several threads. The allocator of the system takes more CPU time for them.
+/// Requests make many small allocations on several threads, which mimalloc handles faster than the system allocator.
 #[global_allocator]
 static ALLOCATOR: MiMalloc = MiMalloc;
 

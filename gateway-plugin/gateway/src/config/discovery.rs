@@ -1,4 +1,7 @@
-//! [`WorkerList`]: the workers in the configuration, and the services that stand for workers: DNS names, and objects in Kubernetes.
+//! [`WorkerList`] combines statically configured workers with those found by service discovery.
+//!
+//! A *service* is a `[[workers]]` entry with `discover` set: a DNS name or Kubernetes object that resolves to several
+//! addresses. Each address becomes a worker that inherits the entry's settings.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
@@ -10,14 +13,14 @@ use super::error::ConfigError;
 use super::settings::{Discovery, EngineSettings, Settings, WorkerSettings};
 use super::workers;
 
-/// A service that stands for workers.
+/// A DNS name or Kubernetes object that resolves to workers.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Service {
-    /// The host name in the URL. In Kubernetes, it is `NAME.NAMESPACE`, or `NAME` in the namespace of the gateway.
+    /// The URL's host name. In Kubernetes, this is `NAME.NAMESPACE`, or just `NAME` in the gateway's namespace.
     pub name: String,
     /// Port of the workers, if the URL contains one.
     pub port: Option<u16>,
-    /// Where it is looked up.
+    /// How the service is resolved.
     pub discovery: Discovery,
 }
 
@@ -28,74 +31,73 @@ impl Service {
     }
 }
 
-/// State of one address of a service.
+/// What discovery knows about an address.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct AddressState {
-    /// Whether it is ready for requests.
+    /// Whether the address is ready for requests.
     pub is_ready: bool,
-    /// Position of its port among the target ports of a pool, including those that are not active.
+    /// The data-parallel rank, if known: the port's index among all target ports of an InferencePool.
     pub rank: Option<u16>,
 }
 
 /// Addresses of a service.
 pub type Addresses = BTreeMap<SocketAddr, AddressState>;
 
-/// Addresses of the services, as they were last found.
+/// The most recently discovered addresses of each service.
 pub type Found = BTreeMap<Service, Addresses>;
 
-/// The workers in the configuration.
+/// The configured workers and services.
 #[derive(Clone, Debug)]
 pub struct WorkerList {
-    listed: Vec<WorkerSettings>,
+    static_workers: Vec<WorkerSettings>,
     services: Vec<(Service, WorkerSettings)>,
     engines: EngineSettings,
     has_remote_peers: bool,
 }
 
 impl WorkerList {
+    /// Splits the `[[workers]]` entries into static workers and services, and validates the services.
     pub(crate) fn new(settings: &Settings, has_remote_peers: bool) -> Result<Self, ConfigError> {
-        let (found, listed): (Vec<_>, Vec<_>) = settings
-            .workers
-            .iter()
-            .cloned()
-            .partition(|worker| worker.discover.is_some());
-        // Without any, operators add them later.
-        if !settings.workers.is_empty()
-            && !settings
-                .workers
-                .iter()
-                .any(|worker| worker.role.generates())
-        {
+        // An empty list is valid, because operators can add workers at run time.
+        let entries = &settings.workers;
+        if !entries.is_empty() && !entries.iter().any(|worker| worker.role.generates()) {
             let problem =
                 "no worker generates responses; add one with the role `decode`, or remove `role`";
             return Err(ConfigError::new("workers", problem));
         }
-        for worker in &found {
-            let error = |problem| ConfigError::new("workers", format!("{}: {problem}", worker.url));
-            covey::internal::check_ca_bundle(&worker.url).map_err(error)?;
+
+        let (service_entries, static_workers): (Vec<_>, Vec<_>) = entries
+            .iter()
+            .cloned()
+            .partition(|worker| worker.discover.is_some());
+        for entry in &service_entries {
+            let error = |problem| ConfigError::new("workers", format!("{}: {problem}", entry.url));
+            covey::internal::check_ca_bundle(&entry.url).map_err(error)?;
         }
-        let services = found
+        let services = service_entries
             .into_iter()
-            .map(|worker| Ok((service(&worker)?, worker)))
+            .map(|entry| Ok((parse_service(&entry)?, entry)))
             .collect::<Result<_, _>>()?;
+
         Ok(Self {
-            listed,
+            static_workers,
             services,
             engines: settings.engines.clone(),
             has_remote_peers,
         })
     }
 
-    /// Returns the services that stand for workers.
+    /// Returns the services to discover.
     pub fn services(&self) -> impl Iterator<Item = &Service> {
         self.services.iter().map(|(service, _)| service)
     }
 
-    /// Returns the names of the listed workers and the services in sorted order, for a comparison between gateways.
+    /// Returns the sorted names of the static workers and services, which gateways compare to detect config drift.
     pub(crate) fn names(&self) -> Vec<&str> {
-        let listed = (self.listed.iter()).map(|worker| worker.id.as_ref().unwrap_or(&worker.url));
+        let static_workers =
+            (self.static_workers.iter()).map(|worker| worker.id.as_ref().unwrap_or(&worker.url));
         let services = self.services.iter().map(|(_, worker)| &worker.url);
-        let names = listed
+        let names = static_workers
             .chain(services)
             .map(|name| name.trim_end_matches('/'));
         let mut names: Vec<&str> = names.collect();
@@ -103,91 +105,97 @@ impl WorkerList {
         names
     }
 
-    /// Returns the models of the services. They exist while a service has no worker.
+    /// Returns the models configured for services. These models exist even while a service is scaled to zero.
     pub(super) fn expected_models(&self) -> Result<Vec<ModelName>, ConfigError> {
         let mut models = Vec::new();
         for (_, worker) in &self.services {
-            models.extend(workers::overrides(worker)?.0);
+            models.extend(workers::overrides(worker)?.models);
         }
         Ok(models)
     }
 
-    /// Returns the listed workers and those that were found.
+    /// Returns the static workers, followed by one worker per discovered address. Duplicate addresses are skipped, and
+    /// workers that are not ready are marked as drained.
     ///
     /// # Errors
-    /// [`ConfigError`] if two workers are in conflict.
+    /// [`ConfigError`] if two workers conflict.
+    #[deprecated = "later:with->with_discovered"]
     pub fn with(&self, found: &Found) -> Result<Vec<WorkerSpec>, ConfigError> {
-        let canonical =
-            |url: &str| WorkerSpec::parse(url).map_or_else(|_| url.to_owned(), |spec| spec.url);
-        let mut all = self.listed.clone();
-        let mut urls: BTreeSet<String> = all.iter().map(|worker| canonical(&worker.url)).collect();
-        let mut drained = BTreeSet::new();
-        for (nth, (service, worker)) in self.services.iter().enumerate() {
-            let first = self.earlier_ports(nth);
-            let mut last: Option<(IpAddr, u16)> = None;
+        let mut entries = self.static_workers.clone();
+        let mut seen_urls: BTreeSet<String> = entries
+            .iter()
+            .map(|worker| canonical_url(&worker.url))
+            .collect();
+        let mut unready_urls = BTreeSet::new();
+
+        for (index, (service, template)) in self.services.iter().enumerate() {
+            let first_rank = self.first_rank(index);
+            let mut previous: Option<(IpAddr, u16)> = None;
+
             for (address, state) in found.get(service).into_iter().flatten() {
-                // The ports of a pod are its data-parallel ranks. Each rank has the next ports for its events.
-                let rank = last
-                    .filter(|(ip, _)| *ip == address.ip())
-                    .map_or(first, |(_, rank)| rank + 1);
-                let rank = state.rank.unwrap_or(rank);
-                last = Some((address.ip(), rank));
-                let url = canonical(&format!("http://{address}"));
-                if !urls.insert(url.clone()) {
+                // A pod has one port per data-parallel rank. Addresses are sorted, so its ports are adjacent.
+                let ip = address.ip();
+                let inferred_rank = match previous {
+                    Some((previous_ip, previous_rank)) if previous_ip == ip => previous_rank + 1,
+                    _ => first_rank,
+                };
+                let rank = state.rank.unwrap_or(inferred_rank);
+                previous = Some((ip, rank));
+
+                let url = canonical_url(&format!("http://{address}"));
+                if !seen_urls.insert(url.clone()) {
                     continue;
                 }
                 if !state.is_ready {
-                    drained.insert(url.clone());
+                    unready_urls.insert(url.clone());
                 }
-                let events_of = |port: Option<u16>| {
-                    let port = port?.checked_add(rank).filter(|_| rank > 0)?;
-                    Some(format!("tcp://{}", SocketAddr::new(address.ip(), port)))
-                };
-                let (events, replay) = (
-                    events_of(self.engines.events_port),
-                    events_of(self.engines.replay_port),
-                );
-                all.push(WorkerSettings {
+                entries.push(WorkerSettings {
                     url,
                     discover: None,
-                    events,
-                    replay,
-                    ..worker.clone()
+                    events: rank_endpoint(ip, self.engines.events_port, rank),
+                    replay: rank_endpoint(ip, self.engines.replay_port, rank),
+                    ..template.clone()
                 });
             }
         }
-        let mut workers = workers::parse(&all, &self.engines, self.has_remote_peers)?;
-        workers
-            .iter_mut()
-            .for_each(|worker| worker.is_drained = drained.contains(&worker.url));
+
+        let mut workers = workers::parse(&entries, &self.engines, self.has_remote_peers)?;
+        for worker in &mut workers {
+            worker.is_drained = unready_urls.contains(&worker.url);
+        }
         Ok(workers)
     }
 
-    /// Returns the number of earlier services that are other ports of the same pods, with the same role.
-    fn earlier_ports(&self, nth: usize) -> u16 {
-        let (service, worker) = &self.services[nth];
-        let earlier = self.services[..nth].iter().filter(|(other, settings)| {
+    /// Returns the first data-parallel rank of the service at `index`. A service may be listed once per port, so each
+    /// earlier entry with the same name and role takes one rank.
+    fn first_rank(&self, index: usize) -> u16 {
+        let (service, worker) = &self.services[index];
+        let earlier = self.services[..index].iter().filter(|(other, settings)| {
             (&other.name, other.discovery, settings.role)
                 == (&service.name, service.discovery, worker.role)
         });
         u16::try_from(earlier.count()).unwrap_or(u16::MAX)
     }
 
-    /// Returns the same as [`Self::with`], or the workers of `current` if no worker could generate a response only
-    /// because a service has not been looked up.
+    /// Returns the workers that should replace those in `current`.
+    ///
+    /// Usually this is [`Self::with`]. But if no new worker could generate responses while a service is still waiting
+    /// for its first lookup, the current workers are kept.
     ///
     /// # Errors
-    /// [`ConfigError`] if two workers are in conflict.
+    /// [`ConfigError`] if two workers conflict, or if all workers would be removed from the configuration.
     pub fn replacing(
         &self,
         current: &covey::Config,
         found: &Found,
     ) -> Result<Vec<WorkerSpec>, ConfigError> {
-        if self.listed.is_empty() && self.services.is_empty() && !current.workers.is_empty() {
-            // The file can be empty because it is being written.
+        if self.static_workers.is_empty() && self.services.is_empty() && !current.workers.is_empty()
+        {
+            // The file may only look empty because it is being rewritten.
             let problem = "a reload cannot remove all of them; drain them, or restart the gateway";
             return Err(ConfigError::new("workers", problem));
         }
+
         let workers = self.with(found)?;
         let is_pending = self.services().any(|service| !found.contains_key(service));
         if is_pending && !workers.iter().any(|worker| worker.role.generates()) {
@@ -196,7 +204,7 @@ impl WorkerList {
         Ok(workers)
     }
 
-    /// Returns a worker that an operator adds, with the endpoints of its events.
+    /// Parses a worker that an operator adds at run time, applying the defaults in `[engines]`.
     ///
     /// # Errors
     /// [`ConfigError`] if `text` is not `[ID=]URL`, or the address cannot be used.
@@ -206,6 +214,7 @@ impl WorkerList {
             &self.engines,
             self.has_remote_peers,
         )?;
+
         if self.has_remote_peers && parsed.iter().any(|worker| worker.loopback) {
             return Err(ConfigError::new(
                 "workers",
@@ -216,8 +225,25 @@ impl WorkerList {
     }
 }
 
-fn service(worker: &WorkerSettings) -> Result<Service, ConfigError> {
+/// Normalizes a worker URL. An invalid URL is returned unchanged and rejected later.
+fn canonical_url(url: &str) -> String {
+    WorkerSpec::parse(url).map_or_else(|_| url.to_owned(), |spec| spec.url)
+}
+
+/// Returns the KV event endpoint of a data-parallel rank, at `base_port + rank`. Rank 0 needs no explicit endpoint,
+/// because the base port is already the default.
+fn rank_endpoint(ip: IpAddr, base_port: Option<u16>, rank: u16) -> Option<String> {
+    if rank == 0 {
+        return None;
+    }
+    let port = base_port?.checked_add(rank)?;
+    Some(format!("tcp://{}", SocketAddr::new(ip, port)))
+}
+
+/// Validates a `[[workers]]` entry that sets `discover`.
+fn parse_service(worker: &WorkerSettings) -> Result<Service, ConfigError> {
     let error = |problem: &str| ConfigError::new("workers", format!("{}: {problem}", worker.url));
+
     let url = Url::parse(&worker.url).map_err(|cause| error(&cause.to_string()))?;
     let Some(Host::Domain(name)) = url.host() else {
         return Err(error("`discover` needs a name"));
@@ -229,6 +255,7 @@ fn service(worker: &WorkerSettings) -> Result<Service, ConfigError> {
         let problem = "`discover` finds several workers, which cannot have the same id or endpoint; use engines.events_port";
         return Err(error(problem));
     }
+
     let discovery = worker.discover.unwrap_or(Discovery::Dns);
     if cfg!(not(feature = "kubernetes"))
         && matches!(discovery, Discovery::Endpoints | Discovery::Pool)
@@ -237,6 +264,7 @@ fn service(worker: &WorkerSettings) -> Result<Service, ConfigError> {
             "this program was built without Kubernetes; build it with --features kubernetes",
         ));
     }
+
     Ok(Service {
         name: name.to_owned(),
         port: url.port(),

@@ -1,18 +1,19 @@
-//! The address of a worker in the form that Envoy needs.
+//! Converts worker URLs into the socket addresses that Envoy routes to.
 
 use std::net::{IpAddr, SocketAddr};
 
 use url::{Host, Url};
 
-/// Returns the address of a worker, or `None` if its URL has a host name or a path: Envoy needs an address.
+/// Returns the socket address in a worker URL, or `None` if the URL has a host name or a path.
 pub(crate) fn endpoint(url: &str) -> Option<SocketAddr> {
-    // Each request calls this for several workers, and parsing a URL allocates.
+    // Fast path: this runs for several workers per request, and full URL parsing allocates.
     if let Some(address) = url
         .strip_prefix("http://")
         .and_then(|address| address.parse().ok())
     {
         return Some(address);
     }
+
     let url = Url::parse(url).ok().filter(|url| url.path() == "/")?;
     let ip = match url.host()? {
         Host::Ipv4(ip) => IpAddr::V4(ip),

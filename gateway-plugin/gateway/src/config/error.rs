@@ -1,16 +1,16 @@
-//! [`ConfigError`]: what is wrong with a configuration, where, and what to do. Fault: the operator. Nothing was changed.
+//! [`ConfigError`] tells the operator what is wrong with a configuration, where, and how to fix it.
 
 use std::fmt;
 use std::path::Path;
 
-/// Similarity from which a known key is suggested for an unknown one, 0 to 1.
-const SIMILAR: f64 = 0.7;
+/// Minimum Jaro-Winkler similarity (0 to 1) for a "did you mean" suggestion.
+const SIMILARITY_MIN: f64 = 0.7;
 
-/// The problem of a value that is not a socket address.
+/// The error message for a value that is not a socket address.
 pub(crate) const NO_ADDRESS: &str =
     "expected an IP address and a port, such as 127.0.0.1:8080 or [::]:8080, and no host name";
 
-/// Settings that are also flags. Their errors name both.
+/// Settings that have a command-line flag. Their errors mention both.
 const FLAGS: [&str; 11] = [
     "listen",
     "admin_listen",
@@ -35,11 +35,12 @@ pub struct ConfigError {
 }
 
 impl ConfigError {
-    /// Creates the error of a setting, such as `mesh.name`.
+    /// Creates an error for a setting, such as `mesh.name`.
     pub(crate) fn new(setting: &str, problem: impl fmt::Display) -> Self {
-        let place = match FLAGS.iter().find(|flag| **flag == setting) {
-            Some(_) => format!("{setting} (--{})", flag_of(setting)),
-            None => setting.to_owned(),
+        let place = if FLAGS.contains(&setting) {
+            format!("{setting} (--{})", flag_of(setting))
+        } else {
+            setting.to_owned()
         };
         Self {
             place,
@@ -47,8 +48,8 @@ impl ConfigError {
         }
     }
 
-    /// Creates the error of a text that is not valid TOML, or has an unknown key or a value of the wrong type.
-    /// `is_top_level` returns whether a key is valid outside of tables.
+    /// Converts a TOML error in `text`: invalid syntax, an unknown key, or a value of the wrong type. `is_top_level`
+    /// tells whether a key would be valid outside any table.
     pub(super) fn syntax(
         text: &str,
         error: &toml::de::Error,
@@ -58,6 +59,7 @@ impl ConfigError {
         let message = error.message().trim_end().replace('\n', ", ");
         let problem = unknown_key(&message, is_top_level)
             .unwrap_or_else(|| message.replace("invalid socket address syntax", NO_ADDRESS));
+
         Self::at_line(line_number(text, offset), problem)
     }
 
@@ -83,7 +85,7 @@ pub(super) fn line_number(text: &str, offset: usize) -> usize {
     before.matches('\n').count() + 1
 }
 
-/// Returns the name of a setting's flag, without dashes.
+/// Returns the name of a setting's flag, without the leading dashes.
 #[must_use]
 pub fn flag_of(setting: &str) -> String {
     match setting {
@@ -95,24 +97,27 @@ pub fn flag_of(setting: &str) -> String {
     }
 }
 
-/// Explains serde's message for an unknown key, which lists the known ones, all in backticks.
+/// Rewrites serde's "unknown field" message to suggest the closest valid key. Returns `None` for other messages.
 fn unknown_key(message: &str, is_top_level: impl Fn(&str) -> bool) -> Option<String> {
+    // The message has the form: unknown field `x`, expected one of `a`, `b`, `c`
     let mut words = message.strip_prefix("unknown field `")?.split('`');
     let unknown = words.next()?;
     let known: Vec<&str> = words.skip(1).step_by(2).collect();
+
     let similarity = |key: &str| strsim::jaro_winkler(unknown, key);
     let nearest = known
         .iter()
         .copied()
         .max_by(|one, other| similarity(one).total_cmp(&similarity(other)));
-    let moved = if is_top_level(unknown) {
+
+    let placement_hint = if is_top_level(unknown) {
         " in this table (for the top-level setting, move it above the first [table])"
     } else {
         ""
     };
-    let advice = match nearest.filter(|nearest| similarity(nearest) >= SIMILAR) {
+    let advice = match nearest.filter(|nearest| similarity(nearest) >= SIMILARITY_MIN) {
         Some(nearest) => format!("did you mean `{nearest}`?"),
         None => format!("the keys here are: {}", known.join(", ")),
     };
-    Some(format!("unknown key `{unknown}`{moved}; {advice}"))
+    Some(format!("unknown key `{unknown}`{placement_hint}; {advice}"))
 }

@@ -1,4 +1,4 @@
-//! [`KeyPath`]: the file with the API key of one worker or service. It is read once for each configuration.
+//! [`KeyPath`]: the file with a worker's or service's API key, which is read once per configuration load.
 
 use std::fmt;
 use std::path::PathBuf;
@@ -12,7 +12,7 @@ use serde::Deserialize;
 #[serde(transparent)]
 pub struct KeyPath {
     pub(super) path: PathBuf,
-    /// The header, once the file was read. The workers of a service share it, so that discovery reads no file.
+    /// The cached `Authorization` header. A service's workers share it, so discovering one never reads the file.
     #[serde(skip)]
     pub(super) header: Arc<OnceLock<HeaderValue>>,
 }

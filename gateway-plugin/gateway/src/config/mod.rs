@@ -1,4 +1,4 @@
-//! [`Config`]: the checked configuration of a gateway. Everything in it can be started.
+//! Turns raw [`Settings`] into a validated [`Config`], loading the files that they refer to.
 //!
 //! ```text
 //! file ──Settings::read──▶ Settings ──Config::new──▶ Config
@@ -53,81 +53,80 @@ pub use self::settings::{
 };
 pub use self::traces::Traces;
 
-/// Maximum number of decisions that a gateway keeps.
+/// Maximum number of routing decisions kept for `covey explain`.
 const DECISIONS_MAX: usize = 100_000;
 
-/// Reads the configuration again.
+/// Loads the configuration. Called again on every reload.
 pub type ConfigSource = Box<dyn Fn() -> Result<Config, ConfigError> + Send + Sync>;
 
 /// The current configuration. A reload replaces it.
 pub(crate) type SharedConfig = Arc<ArcSwap<Config>>;
 
-/// The configuration of a gateway.
+/// A gateway's validated configuration.
 #[derive(Clone, Debug)]
 pub struct Config {
     /// Address for clients.
     pub listen: SocketAddr,
-    /// Address for operators.
+    /// Address of the admin port.
     pub admin_listen: SocketAddr,
-    /// The library: workers, models, mesh and policy.
+    /// Configuration of the routing library: workers, models, mesh and policy.
     pub covey: covey::Config,
-    /// Files with the secrets and the hash key of the mesh; `None` if the mesh is off.
+    /// Files with the mesh secrets and the hash key, or `None` if the mesh is off.
     pub secret_files: Option<SecretFiles>,
-    /// Workers, and services that stand for workers. `covey` contains those that were found.
+    /// The static workers and the services to discover. `covey.workers` is the resolved list.
     pub workers: WorkerList,
-    /// DNS server for these services; `None` for those of the system.
+    /// DNS server for service discovery, or `None` for the system's resolvers.
     pub dns_server: Option<SocketAddr>,
-    /// File with the address of the Kubernetes API; `None` for the usual places: `$KUBECONFIG`, `~/.kube/config`, and
-    /// the cluster of the pod.
+    /// Kubeconfig file, or `None` to try `$KUBECONFIG`, `~/.kube/config` and the in-cluster configuration.
     pub kubeconfig: Option<PathBuf>,
-    /// Models by their other names.
+    /// Maps model aliases to models.
     pub aliases: BTreeMap<String, ModelName>,
-    /// Header that names the session of a request, in addition to those of common agents.
+    /// A custom session ID header, in addition to the ones that common agents send.
     pub session_header: Option<HeaderName>,
-    /// Whether responses have headers about the decision.
+    /// Whether responses describe the routing decision in `x-covey-*` headers.
     pub exposes_decisions: bool,
-    /// Number of decisions that are kept.
+    /// Number of recent routing decisions to keep.
     pub decisions: usize,
     /// Additional paths that are forwarded. Each starts with a slash and does not end with one.
     pub allowed_paths: Vec<String>,
-    /// Whether the fields and headers of clients that describe a transfer between engines are forwarded.
+    /// Whether clients may send the fields and headers that control KV transfers between engines.
     pub allows_transfer_fields: bool,
-    /// API keys. If there is none, every client has access.
+    /// API keys. If there are none, authentication is off.
     pub keys: Vec<ApiKey>,
-    /// Certificate for clients; `None` for plain HTTP.
+    /// TLS configuration of the client port, or `None` for plain HTTP.
     pub tls: Option<Arc<ServerConfig>>,
-    /// Origins of web pages that can use the gateway.
+    /// Origins allowed by CORS.
     pub cors_origins: Vec<HeaderValue>,
-    /// Token for operators' requests that change something.
+    /// Token required for admin requests that change state.
     pub admin_token: Option<Secret>,
     /// Host names of the admin port.
     pub admin_hosts: Vec<String>,
-    /// Limits of resources and time.
+    /// Resource limits and timeouts.
     pub limits: LimitSettings,
-    /// Log lines. The filter can be parsed.
+    /// Logging settings. The filter has been validated.
     pub log: LogSettings,
-    /// Receiver of traces.
+    /// OpenTelemetry trace export, if enabled.
     pub traces: Option<Traces>,
-    /// Protocol of the port for clients.
+    /// The protocol served on the client port.
     pub protocol: ClientProtocol,
     /// Maximum number of addresses in a picker's response, at least 1.
     pub endpoints_max: usize,
-    /// Whether operators can break the mesh thread. For tests.
+    /// Whether the admin port can inject faults into the mesh thread. For tests only.
     pub test_hooks: bool,
-    /// Whether the clients of a picker can use any path and select their workers. For the extension's conformance
-    /// tests.
+    /// Whether a picker lets clients use any path and choose their workers, as the conformance tests of the Gateway API
+    /// Inference Extension require.
     pub conformance_testing: bool,
     /// Warnings about deprecated keys in the configuration file.
     pub deprecations: Vec<String>,
 }
 
-/// Protocol of the port for clients.
+/// The protocol served on the client port.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum ClientProtocol {
-    /// Clients send requests.
+    /// HTTP: the gateway proxies client requests to workers.
     #[default]
     Gateway,
-    /// Envoy requests workers, and sends the requests of clients itself.
+    /// gRPC: Envoy asks which worker to use, and forwards the request itself.
     Picker {
         /// Address for health checks over gRPC.
         health_listen: SocketAddr,
@@ -135,26 +134,28 @@ pub enum ClientProtocol {
 }
 
 impl Config {
-    /// Checks the settings and reads the files that they name.
+    /// Validates the settings and loads the files that they refer to.
     ///
     /// # Errors
     /// [`ConfigError`] with the setting, the problem and the solution.
     pub fn new(settings: &Settings) -> Result<Self, ConfigError> {
         check_values(settings)?;
         let (mesh, has_remote_peers) = mesh::parse(&settings.mesh)?;
-        let list = WorkerList::new(settings, has_remote_peers)?;
-        let mut covey = library(settings, &list)?;
+        let worker_list = WorkerList::new(settings, has_remote_peers)?;
+
+        let mut covey = library_config(settings, &worker_list)?;
         covey.mesh = mesh;
         covey.mesh.state = state(settings)?;
         covey.mesh.block_bytes = settings.block_bytes;
         covey.mesh.placement_ttl = settings.placement_ttl;
+
         Ok(Self {
             listen: settings.listen,
             admin_listen: settings.admin_listen,
             aliases: models::aliases(&settings.aliases, &covey)?,
             covey,
             secret_files: mesh::secret_files(&settings.mesh),
-            workers: list,
+            workers: worker_list,
             dns_server: settings.dns_server,
             kubeconfig: settings.kubeconfig.clone(),
             session_header: session_header(settings)?,
@@ -195,27 +196,28 @@ impl Config {
         })
     }
 
-    /// Turns the configuration of a gateway into that of an endpoint picker. Without a certificate, it uses TLS with a
-    /// new self-signed one, unless `is_plain`.
+    /// Converts a gateway configuration into one for an Envoy endpoint picker. Unless `is_plain` is set, the picker
+    /// uses TLS, with a self-signed certificate if none is configured.
     ///
     /// # Errors
-    /// [`ConfigError`] if Envoy has to do what a setting requests, or a worker has no address that Envoy can use.
+    /// [`ConfigError`] if a setting is Envoy's responsibility, or a worker URL is not an IP address and port.
     pub fn into_picker(
         mut self,
         health_listen: SocketAddr,
         is_plain: bool,
     ) -> Result<Self, ConfigError> {
-        let of_envoy = [
+        let envoy_features = [
             ("aliases", !self.aliases.is_empty()),
             ("keys", !self.keys.is_empty()),
             ("cors_origins", !self.cors_origins.is_empty()),
         ];
-        if let Some((setting, _)) = of_envoy.into_iter().find(|(_, is_set)| *is_set) {
+        if let Some((setting, _)) = envoy_features.into_iter().find(|(_, is_set)| *is_set) {
             return Err(ConfigError::new(
                 setting,
-                "a picker does not support it; configure it in Envoy",
+                "not supported by a picker; configure it in Envoy",
             ));
         }
+
         if let Some(worker) = self
             .covey
             .workers
@@ -228,6 +230,7 @@ impl Config {
             );
             return Err(ConfigError::new("workers", problem));
         }
+
         self.tls = match self.tls {
             _ if is_plain => None,
             None => Some(secrets::grpc(secrets::self_signed()?.as_ref())),
@@ -242,14 +245,14 @@ impl Config {
     pub fn warnings(&self) -> Vec<String> {
         let mut warnings = self.deprecations.clone();
         for (model, tokenizer) in &self.covey.tokens.tokenizers {
-            let named = |warning| format!("the tokenizer of {model}: {warning}");
-            warnings.extend(tokenizer.warnings().iter().map(named));
+            for warning in tokenizer.warnings() {
+                warnings.push(format!("the tokenizer of {model}: {warning}"));
+            }
         }
         warnings
     }
 
-    /// Returns what `--check` prints about a valid file: the addresses of the workers as they are
-    /// used, and the source of the models.
+    /// Returns what `--check` prints for a valid file: where requests will be sent, and where model names come from.
     #[must_use]
     pub fn summary(&self) -> String {
         let mut lines = vec![format!(
@@ -257,6 +260,7 @@ impl Config {
             self.covey.workers.len(),
             self.workers.services().count()
         )];
+
         for worker in &self.covey.workers {
             lines.push(format!(
                 "  worker {}: requests go to {}/v1/...",
@@ -273,6 +277,7 @@ impl Config {
                 service.name
             ));
         }
+
         let models: Vec<_> = self.covey.models.iter().map(ModelName::as_str).collect();
         lines.push(match &models[..] {
             [] => "  models: as the workers report them".to_owned(),
@@ -287,34 +292,22 @@ impl Config {
     /// Returns the settings that differ in `new` and cannot change while the gateway runs.
     #[must_use]
     pub fn fixed_differences(&self, new: &Self) -> Vec<&'static str> {
-        let mesh = |config: &Self| {
-            let mesh = &config.covey.mesh;
-            let net = mesh
-                .net
-                .as_ref()
-                .map(|net| (net.listen, net.advertise, net.seeds.clone()));
-            (mesh.name.clone(), mesh.cluster.clone(), net)
-        };
+        let old_mesh = &self.covey.mesh;
+        let new_mesh = &new.covey.mesh;
         let differences = [
             ("listen", self.listen != new.listen),
             ("admin_listen", self.admin_listen != new.admin_listen),
-            ("mesh", mesh(self) != mesh(new)),
-            (
-                "mesh.hash_key_file",
-                self.covey.mesh.hash_key != new.covey.mesh.hash_key,
-            ),
+            ("mesh", !has_same_membership(old_mesh, new_mesh)),
+            ("mesh.hash_key_file", old_mesh.hash_key != new_mesh.hash_key),
             (
                 "state_dir and save_interval",
-                self.covey.mesh.state != new.covey.mesh.state,
+                old_mesh.state != new_mesh.state,
             ),
             ("policy", self.covey.policy != new.covey.policy),
-            (
-                "block_bytes",
-                self.covey.mesh.block_bytes != new.covey.mesh.block_bytes,
-            ),
+            ("block_bytes", old_mesh.block_bytes != new_mesh.block_bytes),
             (
                 "placement_ttl",
-                self.covey.mesh.placement_ttl != new.covey.mesh.placement_ttl,
+                old_mesh.placement_ttl != new_mesh.placement_ttl,
             ),
             (
                 "tokens.block_tokens",
@@ -328,6 +321,7 @@ impl Config {
             ("log", self.log != new.log),
             ("traces", self.traces != new.traces),
         ];
+
         differences
             .into_iter()
             .filter(|(_, differs)| *differs)
@@ -336,7 +330,20 @@ impl Config {
     }
 }
 
-/// Checks the settings that are used as they are.
+/// Returns whether two mesh configurations have the same names, addresses and seeds. Secrets are not compared, because
+/// they can be rotated at run time.
+fn has_same_membership(old: &covey::MeshSettings, new: &covey::MeshSettings) -> bool {
+    let has_same_addresses = match (&old.net, &new.net) {
+        (Some(old), Some(new)) => {
+            old.listen == new.listen && old.advertise == new.advertise && old.seeds == new.seeds
+        }
+        (None, None) => true,
+        (Some(_), None) | (None, Some(_)) => false,
+    };
+    old.name == new.name && old.cluster == new.cluster && has_same_addresses
+}
+
+/// Validates the settings that need no conversion.
 fn check_values(settings: &Settings) -> Result<(), ConfigError> {
     if !(1..=BLOCK_UNITS_MAX).contains(&settings.block_bytes) {
         return Err(ConfigError::new(
@@ -344,6 +351,7 @@ fn check_values(settings: &Settings) -> Result<(), ConfigError> {
             "must be 1 to 65536; the default is 256",
         ));
     }
+
     if settings.listen == settings.admin_listen && settings.listen.port() != 0 {
         let problem = format!(
             "{} is also `listen`; choose different ports",
@@ -351,11 +359,13 @@ fn check_values(settings: &Settings) -> Result<(), ConfigError> {
         );
         return Err(ConfigError::new("admin_listen", problem));
     }
+
     if settings.engines.capacity_tokens == Some(0) {
         let problem = "must be at least 1; without this setting, the workers report their capacity";
         return Err(ConfigError::new("engines.capacity_tokens", problem));
     }
     tokens::check_costs(&settings.engines)?;
+
     if settings.decisions > DECISIONS_MAX {
         return Err(ConfigError::new(
             "decisions",
@@ -367,38 +377,48 @@ fn check_values(settings: &Settings) -> Result<(), ConfigError> {
     Ok(())
 }
 
-/// Returns the settings of the library, without the mesh.
-fn library(settings: &Settings, list: &WorkerList) -> Result<covey::Config, ConfigError> {
-    let (engines, limits) = (&settings.engines, &settings.limits);
+/// Builds the routing library's configuration, except for its mesh settings.
+fn library_config(
+    settings: &Settings,
+    worker_list: &WorkerList,
+) -> Result<covey::Config, ConfigError> {
+    let Settings {
+        engines, limits, ..
+    } = settings;
     let models = models::names("models", &settings.models)?;
     if models.is_empty() && !settings.adapters.is_empty() {
         let problem = "their base model is missing; set `models`, or set `adapters` of a worker";
         return Err(ConfigError::new("adapters", problem));
     }
+
     let worker_key = engines.api_key_file.as_deref();
-    let mut config = covey::Config::new(list.with(&Found::new())?);
+    let mut config = covey::Config::new(worker_list.with(&Found::new())?);
     config.adapters = models::adapters("adapters", &settings.adapters, &models)?;
     config.models = models;
-    config.expected_models = list.expected_models()?;
+    config.expected_models = worker_list.expected_models()?;
     config.worker_authorization = worker_key
         .map(|path| secrets::authorization("engines.api_key_file", path))
         .transpose()?;
+
     config.tokens = tokens::parse(settings)?;
     config.discovers_events = engines.discover_events;
     config.worker_capacity_tokens = engines.capacity_tokens;
     config.worker_offload_tokens = engines.offload_tokens;
     config.host_cost = engines.host_cost;
     config.storage_cost = engines.storage_cost;
+
     config.policy = settings.policy;
     settings.slo.apply(&mut config)?;
     config.admission = models::admission_control(&settings.admission_control)?;
     config.routing_mode = models::routing_modes(&settings.routing_mode)?;
+
     config.transfer = engines.transfer;
-    // A decode worker of SGLang cannot compute a prompt.
+    // SGLang decode workers cannot prefill, so even the shortest prompt needs a prefill worker.
     config.prefill_tokens_min = match engines.transfer {
         Transfer::Vllm => engines.prefill_tokens_min,
         Transfer::Sglang => 0,
     };
+
     config.waiting_max = usize::try_from(limits.requests).unwrap_or(usize::MAX);
     config.queue_timeout = limits.queue_timeout;
     config.allowed_networks = engines
@@ -426,26 +446,27 @@ fn endpoints_max(settings: &Settings) -> Result<usize, ConfigError> {
 }
 
 fn session_header(settings: &Settings) -> Result<Option<HeaderName>, ConfigError> {
-    match &settings.session_header {
-        None => Ok(None),
-        Some(name) => HeaderName::try_from(name).map(Some).map_err(|_| {
-            ConfigError::new(
-                "session_header",
-                format!("{name:?} is not the name of a header; write for example x-session-id"),
-            )
-        }),
-    }
+    let Some(name) = &settings.session_header else {
+        return Ok(None);
+    };
+
+    HeaderName::try_from(name).map(Some).map_err(|_| {
+        let problem = format!("{name:?} is not a header name; for example, use x-session-id");
+        ConfigError::new("session_header", problem)
+    })
 }
 
+/// Returns where and how often the cache index is saved for warm restarts, or `None` if `state_dir` is unset or empty.
 fn state(settings: &Settings) -> Result<Option<StateConfig>, ConfigError> {
     let interval = settings.save_interval;
-    // Gateways ignore a file that is older than a day.
+    // The upper bound leaves a margin, because gateways ignore saved state that is more than a day old.
     if !(Duration::from_secs(1)..=Duration::from_secs(12 * 3_600)).contains(&interval) {
         return Err(ConfigError::new(
             "save_interval",
             "must be 1s to 12h; the default is 30s",
         ));
     }
+
     let dir = settings
         .state_dir
         .clone()
@@ -453,36 +474,37 @@ fn state(settings: &Settings) -> Result<Option<StateConfig>, ConfigError> {
     Ok(dir.map(|dir| StateConfig { dir, interval }))
 }
 
+/// Parses a network in CIDR notation, or a single IP address.
 fn network(text: &str) -> Result<IpNet, ConfigError> {
     let single = |_| text.parse::<IpAddr>().map(IpNet::from);
     text.parse().or_else(single).map_err(|_| {
-        let problem = format!("{text:?} is not a network; write for example 10.0.0.0/8");
+        let problem = format!("{text:?} is not a network; for example, use 10.0.0.0/8");
         ConfigError::new("engines.allowed_networks", problem)
     })
 }
 
+/// Validates an entry of `allow_paths` and strips its trailing slashes.
 fn allowed_path(path: &str) -> Result<String, ConfigError> {
     if path.starts_with('/') && path.len() > 1 && !path.contains(['?', '#', '%']) {
         return Ok(path.trim_end_matches('/').to_owned());
     }
     Err(ConfigError::new(
         "allow_paths",
-        format!("{path:?} is not a path; write for example /flush_cache"),
+        format!("{path:?} is not a path; for example, use /flush_cache"),
     ))
 }
 
+/// Validates an entry of `cors_origins`: either `*` or an origin spelled exactly as browsers send it.
 fn cors_origin(origin: &str) -> Result<HeaderValue, ConfigError> {
     let is_origin =
         url::Url::parse(origin).is_ok_and(|url| url.origin().ascii_serialization() == origin);
-    let value = HeaderValue::from_str(origin)
-        .ok()
-        .filter(|_| origin == "*" || is_origin);
-    value.ok_or_else(|| {
-        ConfigError::new(
-            "cors_origins",
-            format!(
-                "{origin:?} is not an origin; write for example https://chat.example.com, or *"
-            ),
-        )
-    })
+    if (origin == "*" || is_origin)
+        && let Ok(value) = HeaderValue::from_str(origin)
+    {
+        return Ok(value);
+    }
+
+    let problem =
+        format!("{origin:?} is not an origin; for example, use https://chat.example.com, or *");
+    Err(ConfigError::new("cors_origins", problem))
 }

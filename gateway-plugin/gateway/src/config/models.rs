@@ -1,7 +1,7 @@
-//! Names of models in the settings.
+//! Validates the model names in the settings.
 //!
-//! Workers report their models later, so a setting can name any model. `covey doctor` shows the
-//! names that no worker serves.
+//! Workers only report their models after startup, so any well-formed name is accepted here. `covey doctor` lists the
+//! configured names that no worker serves.
 
 use std::collections::BTreeMap;
 
@@ -10,7 +10,7 @@ use covey_router::fleet::ModelCard;
 
 use super::error::ConfigError;
 
-/// Reads the key of a table by model. It can be `*`.
+/// Parses a key of a per-model table: a model name, or `*` for all models.
 pub(super) fn key(setting: &str, name: &str) -> Result<ModelName, ConfigError> {
     ModelCard::name_of(name).ok_or_else(|| {
         let problem = "is empty, too long or not printable; write the name that clients send";
@@ -18,6 +18,7 @@ pub(super) fn key(setting: &str, name: &str) -> Result<ModelName, ConfigError> {
     })
 }
 
+/// Parses a model name, rejecting the wildcard `*`.
 fn name(setting: &str, name: &str) -> Result<ModelName, ConfigError> {
     if name == ANY_MODEL {
         let problem = "`*` is not a model; without this setting, the workers report their models";
@@ -26,7 +27,7 @@ fn name(setting: &str, name: &str) -> Result<ModelName, ConfigError> {
     key(setting, name)
 }
 
-/// Reads a list of names, and drops repetitions.
+/// Parses a list of model names and removes duplicates.
 pub(super) fn names(setting: &str, given: &[String]) -> Result<Vec<ModelName>, ConfigError> {
     let mut names = Vec::new();
     for given in given {
@@ -38,42 +39,46 @@ pub(super) fn names(setting: &str, given: &[String]) -> Result<Vec<ModelName>, C
     Ok(names)
 }
 
-/// Reads the names of the adapters of `models`.
+/// Parses a list of LoRA adapter names, none of which may also be in `models`.
 pub(super) fn adapters(
     setting: &str,
     given: &[String],
     models: &[ModelName],
 ) -> Result<Vec<ModelName>, ConfigError> {
     let adapters = names(setting, given)?;
-    match adapters.iter().find(|adapter| models.contains(adapter)) {
-        Some(name) => Err(ConfigError::new(
-            setting,
-            format!(
-                "{:?} is in `models` and in `adapters`; remove one of them",
-                name.as_str()
-            ),
-        )),
-        None => Ok(adapters),
+
+    if let Some(name) = adapters.iter().find(|adapter| models.contains(adapter)) {
+        let problem = format!(
+            "{:?} is in `models` and in `adapters`; remove one of them",
+            name.as_str()
+        );
+        return Err(ConfigError::new(setting, problem));
     }
+    Ok(adapters)
 }
 
-/// Reads the aliases. An alias must not hide a model of the settings.
+/// Parses the model aliases. An alias must not shadow a configured model or point to another alias.
 pub(super) fn aliases(
     given: &BTreeMap<String, String>,
     config: &covey::Config,
 ) -> Result<BTreeMap<String, ModelName>, ConfigError> {
     let served = configured(config);
-    let check = |(alias, model): (&String, &String)| {
-        let problem = if served.contains(&&name("aliases", alias)?) {
-            format!("{alias:?} is the name of a model that the workers serve; choose another alias")
-        } else if given.contains_key(model) {
-            format!("{alias:?} stands for the alias {model:?}; name a model")
-        } else {
-            return Ok((alias.clone(), name("aliases", model)?));
-        };
-        Err(ConfigError::new("aliases", problem))
-    };
-    given.iter().map(check).collect()
+    let mut aliases = BTreeMap::new();
+
+    for (alias, model) in given {
+        if served.contains(&&name("aliases", alias)?) {
+            let problem = format!(
+                "{alias:?} is the name of a model that the workers serve; choose another alias"
+            );
+            return Err(ConfigError::new("aliases", problem));
+        }
+        if given.contains_key(model) {
+            let problem = format!("{alias:?} stands for the alias {model:?}; name a model");
+            return Err(ConfigError::new("aliases", problem));
+        }
+        aliases.insert(alias.clone(), name("aliases", model)?);
+    }
+    Ok(aliases)
 }
 
 /// Returns the models and adapters that workers serve according to the settings.
@@ -89,11 +94,15 @@ fn configured(config: &covey::Config) -> Vec<&ModelName> {
 pub(super) fn routing_modes(
     given: &BTreeMap<String, String>,
 ) -> Result<BTreeMap<ModelName, RoutingMode>, ConfigError> {
-    let parse = |(model, mode): (&String, &String)| {
-        let error = |cause| ConfigError::new("routing_mode", format!("{model}: {cause}"));
-        Ok((key("routing_mode", model)?, mode.parse().map_err(error)?))
-    };
-    given.iter().map(parse).collect()
+    let mut modes = BTreeMap::new();
+    for (model, mode) in given {
+        let key = key("routing_mode", model)?;
+        let mode = mode
+            .parse()
+            .map_err(|cause| ConfigError::new("routing_mode", format!("{model}: {cause}")))?;
+        modes.insert(key, mode);
+    }
+    Ok(modes)
 }
 
 pub(super) fn admission_control(

@@ -1,8 +1,8 @@
-//! Makes the paths in a configuration file relative to that file.
+//! Resolves relative paths in a configuration file against the file's directory.
 //!
-//! A setting is a path by its name: it ends with `file`, `files` or `dir`. The rule applies to the document before it
-//! becomes [`Settings`](super::Settings), so it covers new settings, and never flags or the environment. A test
-//! compares it with the types of all settings.
+//! Path settings are recognized by name: they end in `file`, `files` or `dir`. The rule is applied to the TOML document
+//! before it is deserialized into [`Settings`](super::Settings), so it covers new settings automatically and never
+//! affects flags or environment variables. A test checks the naming rule against the field types.
 
 use std::path::Path;
 
@@ -10,9 +10,9 @@ use toml::de::{DeTable, DeValue};
 
 use super::error::ConfigError;
 
-/// Settings that are paths, or tables of paths, although their names do not show it.
+/// Paths, or tables of paths, that do not follow the naming rule.
 const OTHER_PATHS: [&str; 2] = ["kubeconfig", "tokenizers"];
-/// Tables whose keys are names of models. A model can have any name.
+/// Tables keyed by model name. They are skipped, because a model name could look like a path setting.
 const BY_MODEL: [&str; 5] = [
     "admission_control",
     "by_model",
@@ -36,7 +36,7 @@ fn is_path(key: &str) -> bool {
     matches!(key.rsplit('_').next(), Some("file" | "files" | "dir")) || OTHER_PATHS.contains(&key)
 }
 
-/// `setting` is the name of the path setting that contains the table, if any.
+/// Resolves the paths in a table. `setting` is the enclosing path setting, if any, in which case every value is a path.
 fn resolve_table(
     table: &mut DeTable<'_>,
     setting: Option<&str>,
@@ -52,6 +52,7 @@ fn resolve_table(
     Ok(())
 }
 
+/// Resolves the paths in a value recursively. A string is a path only if it belongs to a path `setting`.
 fn resolve(
     value: &mut DeValue<'_>,
     setting: Option<&str>,
@@ -62,7 +63,7 @@ fn resolve(
         (DeValue::Array(items), _) => items
             .iter_mut()
             .try_for_each(|item| resolve(item.get_mut(), setting, directory)),
-        // An empty path stays empty, so that it does not silently name the directory.
+        // An empty path stays empty. Joining it would silently turn it into the directory itself.
         (DeValue::String(path), Some(setting)) if !path.is_empty() => {
             let joined = directory.join(&**path).into_os_string().into_string();
             let joined = joined.map_err(|joined| {

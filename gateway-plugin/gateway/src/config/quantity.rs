@@ -1,4 +1,4 @@
-//! Durations and sizes in settings and flags: a text with units, or a number of seconds or bytes.
+//! Parses durations and sizes in settings and flags: either a string with a unit, or a bare number of seconds or bytes.
 
 use std::time::Duration;
 
@@ -6,14 +6,14 @@ use bytesize::ByteSize;
 use serde::de::Error;
 use serde::{Deserialize, Deserializer};
 
-/// Longest duration. Longer ones overflow when they are added to the current time.
+/// Upper bound on durations, so that adding one to the current time cannot overflow.
 const DURATION_MAX: Duration = Duration::from_secs(1_000_000_000);
 const BYTES_MAX: u64 = 1 << 40;
 
 #[derive(Deserialize)]
 #[serde(
     untagged,
-    expecting = "expected a number, or a text with a unit such as \"30s\" or \"64MiB\""
+    expecting = "expected a number, or a string with a unit such as \"30s\" or \"64MiB\""
 )]
 enum Quantity {
     Number(f64),
@@ -34,10 +34,10 @@ pub(crate) fn parse_duration_or_zero(text: &str) -> Result<Duration, String> {
     };
     duration
         .filter(|duration| *duration <= DURATION_MAX)
-        .ok_or_else(|| format!("{text:?} is not a duration; write for example 500ms, 30s or 1h30m"))
+        .ok_or_else(|| format!("{text:?} is not a duration; for example, use 500ms, 30s or 1h30m"))
 }
 
-/// Reads a duration of at least a millisecond.
+/// Parses a duration of at least one millisecond.
 pub(crate) fn parse_duration(text: &str) -> Result<Duration, String> {
     let duration = parse_duration_or_zero(text)?;
     if duration < Duration::from_millis(1) {
@@ -52,7 +52,7 @@ fn parse_bytes(text: &str) -> Result<u64, String> {
     let bytes = text.parse().ok().map(|size: ByteSize| size.as_u64());
     bytes
         .filter(|bytes| *bytes <= BYTES_MAX)
-        .ok_or_else(|| format!("{text:?} is not a size up to 1TiB; write for example 64MiB or 1GB"))
+        .ok_or_else(|| format!("{text:?} is not a size up to 1TiB; for example, use 64MiB or 1GB"))
 }
 
 pub(super) fn duration<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Duration, D::Error> {

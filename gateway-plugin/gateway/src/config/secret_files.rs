@@ -1,4 +1,4 @@
-//! [`SecretFiles`]: the files with the secrets and the hash key of the mesh.
+//! Reads the secrets that authenticate mesh peers, and the key with which all gateways hash prompt blocks.
 
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
@@ -9,9 +9,9 @@ use covey_mesh_net::{ACCEPTED_SECRETS_MAX, SecretError, derive_hash_key, load_se
 
 use super::error::ConfigError;
 
-const ACCEPTED: &str = "mesh.accepted_secret_files";
+const ACCEPTED_SETTING: &str = "mesh.accepted_secret_files";
 
-/// The paths of the files.
+/// Paths of the mesh secret, the secrets also accepted during a rotation, and the optional hash key.
 #[derive(Clone, Debug)]
 pub struct SecretFiles {
     pub(super) secret: PathBuf,
@@ -19,7 +19,7 @@ pub struct SecretFiles {
     pub(super) hash_key: Option<PathBuf>,
 }
 
-/// The content of the files.
+/// The contents of the [`SecretFiles`].
 #[derive(PartialEq)]
 pub(crate) struct MeshKeys {
     pub(crate) secret: Arc<[u8]>,
@@ -29,32 +29,36 @@ pub(crate) struct MeshKeys {
 }
 
 impl SecretFiles {
-    /// Reads all files.
+    /// Reads all files. Without a hash key file, the key is derived from the secret.
     pub(crate) fn read(&self) -> Result<MeshKeys, ConfigError> {
         if self.accepted.len() > ACCEPTED_SECRETS_MAX {
             let problem =
                 format!("list at most {ACCEPTED_SECRETS_MAX} files; a rotation needs two");
-            return Err(ConfigError::new(ACCEPTED, problem));
+            return Err(ConfigError::new(ACCEPTED_SETTING, problem));
         }
-        let secret = load_secret(&self.secret);
-        let secret = secret.map_err(|error| ConfigError::new("mesh.secret_file", error))?;
-        let accepted = self
-            .accepted
-            .iter()
-            .filter_map(|path| read_accepted(path).transpose());
+
+        let secret = load_secret(&self.secret)
+            .map_err(|error| ConfigError::new("mesh.secret_file", error))?;
+        let mut accepted = Vec::new();
+        for path in &self.accepted {
+            accepted.extend(read_accepted(path)?);
+        }
+        let hash_key = match &self.hash_key {
+            Some(path) => read_hash_key(path)?,
+            None => derive_hash_key(&secret),
+        };
+
         Ok(MeshKeys {
-            accepted: accepted.collect::<Result<_, _>>()?,
-            hash_key: match &self.hash_key {
-                Some(path) => read_hash_key(path)?,
-                None => derive_hash_key(&secret),
-            },
-            is_hash_key_derived: self.hash_key.is_none(),
             secret,
+            accepted,
+            hash_key,
+            is_hash_key_derived: self.hash_key.is_none(),
         })
     }
 }
 
-/// Returns `None` for a file that is missing or empty, as it is between two rotations.
+/// Reads an additional accepted secret. Returns `None` if the file is missing or empty, which is normal between
+/// rotations.
 fn read_accepted(path: &Path) -> Result<Option<Arc<[u8]>>, ConfigError> {
     match load_secret(path) {
         Ok(secret) => Ok(Some(secret)),
@@ -62,11 +66,11 @@ fn read_accepted(path: &Path) -> Result<Option<Arc<[u8]>>, ConfigError> {
         Err(SecretError::Unreadable { error, .. }) if error.kind() == ErrorKind::NotFound => {
             Ok(None)
         }
-        // `touch` creates a file that all users can read.
+        // An empty placeholder made with `touch` is world-readable, but exposes nothing.
         Err(SecretError::Exposed { .. }) if path.metadata().is_ok_and(|file| file.len() == 0) => {
             Ok(None)
         }
-        Err(error) => Err(ConfigError::new(ACCEPTED, error)),
+        Err(error) => Err(ConfigError::new(ACCEPTED_SETTING, error)),
     }
 }
 
@@ -76,6 +80,7 @@ fn read_hash_key(path: &Path) -> Result<HashKey, ConfigError> {
             "copy the key of the other gateways, or create a new mesh with `covey init DIR`";
         ConfigError::new("mesh.hash_key_file", format!("{problem}; {advice}"))
     };
+
     let bytes =
         std::fs::read(path).map_err(|cause| error(format!("cannot read {path:?}: {cause}")))?;
     covey::parse_hash_key(&bytes).ok_or_else(|| {

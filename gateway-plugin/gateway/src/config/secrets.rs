@@ -1,4 +1,6 @@
-//! Files with secrets: API keys of clients and workers, the token of operators, and certificates.
+//! Loads credentials from files: tenant and worker API keys, the admin token, and TLS certificates.
+//!
+//! Each API key identifies one tenant, and carries that tenant's rate limits and permissions.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::fmt;
@@ -23,7 +25,7 @@ use super::settings::{KeySettings, TlsSettings};
 /// Minimum length of keys and tokens, in bytes.
 const BYTES_MIN: usize = 16;
 
-/// A text that clients must know. Only its hash is kept, so that the time of a comparison reveals nothing.
+/// A credential, stored only as its SHA-256 hash so that comparisons are safe from timing attacks.
 #[derive(Clone, PartialEq, Eq, Hash)]
 pub struct Secret([u8; SHA256_OUTPUT_LEN]);
 
@@ -46,59 +48,63 @@ impl fmt::Debug for Secret {
     }
 }
 
-/// An API key of clients, and its limits.
+/// A tenant's API key, rate limits and permissions.
 #[derive(Clone, Debug)]
 pub struct ApiKey {
     /// Name in metrics and logs.
     pub name: String,
     /// The key.
     pub secret: Secret,
-    /// Its limits for all gateways together.
+    /// Rate and concurrency limits, across all gateways.
     pub limits: KeyLimits,
-    /// Its share of an overloaded pool.
+    /// The tenant's weight in fair queueing.
     pub weight: f64,
-    /// The models, adapters and aliases that it can use; `None` for all.
+    /// The models, adapters and aliases that the tenant may use, or `None` for all.
     pub models: Option<BTreeSet<String>>,
-    /// The most urgent priority that its requests can claim, and their default.
+    /// The tenant's default priority, and the most urgent one it may request.
     pub priority: i32,
-    /// Whether its requests use no cached blocks of other keys, and others none of its blocks.
+    /// Whether the tenant is prevented from sharing cached KV blocks with other tenants.
     pub is_isolated: bool,
-    /// Whether it can send the commands in `allow_paths`.
+    /// Whether the tenant may send the engine commands in `allow_paths`.
     pub allows_commands: bool,
-    /// Whether the gateway has no other key.
-    pub is_alone: bool,
+    /// Whether this is the gateway's only key.
+    pub is_only_key: bool,
 }
 
 impl ApiKey {
-    /// Returns the client for the router. The name identifies it, so a new secret keeps its stored responses.
+    /// Returns the tenant as the router sees it. Its ID is derived from the name, so the tenant keeps access to its
+    /// stored responses when the secret is rotated.
     #[must_use]
+    #[deprecated = "later:client->tenant"]
     pub fn client(&self) -> Client {
         let mut client = Client::new(xxh3_64(self.name.as_bytes()));
         client.priority_min = self.priority;
-        client.is_alone = self.is_alone;
+        client.is_alone = self.is_only_key;
         client.weight = self.weight;
         client
     }
 
-    /// Returns whether it can use a model or an adapter. An alias in its list stands for its model.
+    /// Returns whether the tenant may use a model or adapter. Allowing an alias allows the model it points to.
     pub(crate) fn allows_model(&self, id: &str, aliases: &BTreeMap<String, ModelName>) -> bool {
-        let is_it = |name: &String| {
-            aliases
-                .get(name)
-                .map_or(name == id, |model| ModelCard::base(model).id() == id)
+        let Some(allowed) = &self.models else {
+            return true;
         };
-        self.models
-            .as_ref()
-            .is_none_or(|models| models.iter().any(is_it))
+
+        allowed.iter().any(|name| match aliases.get(name) {
+            Some(model) => ModelCard::base(model).id() == id,
+            None => name == id,
+        })
     }
 
-    /// Returns `false` if it has a rule that the messages of a WebSocket would evade, because the gateway does not read them.
+    /// Returns whether the tenant may open WebSockets. The gateway does not inspect their messages, so it could not
+    /// enforce isolation, a model allowlist or a token rate limit.
     pub(crate) const fn allows_websockets(&self) -> bool {
         !self.is_isolated && self.models.is_none() && self.limits.tokens_per_minute.is_none()
     }
 
-    /// Returns a hash of its secret and its settings, by which gateways compare their keys.
+    /// Hashes the secret and settings, so that gateways can check that their keys match.
     pub(crate) fn fingerprint(&self) -> u64 {
+        // Destructuring makes a newly added field a compile error here.
         let Self {
             name,
             secret,
@@ -108,13 +114,14 @@ impl ApiKey {
             priority,
             is_isolated,
             allows_commands,
-            is_alone: _,
+            is_only_key: _,
         } = self;
         let limits = [
             limits.requests_max,
             limits.requests_per_minute,
             limits.tokens_per_minute,
         ];
+
         xxh3_64(
             serde_json::json!([
                 name,
@@ -131,11 +138,11 @@ impl ApiKey {
         )
     }
 
-    /// Returns the cache salt of a request with the salt `own`. It is derived from the secret, so all gateways have the
-    /// same one, and other clients cannot guess it.
-    pub(crate) fn cache_salt(&self, own: Option<&[u8]>) -> String {
+    /// Derives an isolated tenant's cache salt as an HMAC of the salt in the request, if any. The HMAC is keyed by the
+    /// secret, so all gateways agree on the result and other tenants cannot guess it.
+    pub(crate) fn cache_salt(&self, request_salt: Option<&[u8]>) -> String {
         let key = hmac::Key::new(hmac::HMAC_SHA256, self.secret.0.as_ref());
-        let tag = hmac::sign(&key, own.unwrap_or_default());
+        let tag = hmac::sign(&key, request_salt.unwrap_or_default());
         tag.as_ref()
             .iter()
             .map(|byte| format!("{byte:02x}"))
@@ -143,24 +150,30 @@ impl ApiKey {
     }
 }
 
-fn read(setting: &str, path: &Path) -> Result<String, ConfigError> {
+/// Reads a key or token from a file, and checks that it is long enough and consists of printable ASCII.
+fn read_credential(setting: &str, path: &Path) -> Result<String, ConfigError> {
     let text = std::fs::read_to_string(path);
     let text =
         text.map_err(|error| ConfigError::new(setting, format!("cannot read {path:?}: {error}")))?;
     let text = text.trim().to_owned();
+
     let is_valid = text.len() >= BYTES_MIN && text.bytes().all(|byte| byte.is_ascii_graphic());
     if !is_valid {
         let problem = format!(
-            "{path:?} must contain one line of at least {BYTES_MIN} letters, digits or signs: openssl rand -hex 24"
+            "{path:?} must contain one line of at least {BYTES_MIN} letters, digits or symbols: openssl rand -hex 24"
         );
         return Err(ConfigError::new(setting, problem));
     }
     Ok(text)
 }
 
-pub(super) fn api_keys(given: &[KeySettings]) -> Result<Vec<ApiKey>, ConfigError> {
-    let (mut keys, mut names, mut secrets) = (Vec::new(), HashSet::new(), HashMap::new());
-    for key in given {
+/// Validates the `[[keys]]` entries and loads their secrets. Names and secrets must be unique.
+pub(super) fn api_keys(entries: &[KeySettings]) -> Result<Vec<ApiKey>, ConfigError> {
+    let mut keys = Vec::new();
+    let mut names = HashSet::new();
+    let mut names_by_secret = HashMap::new();
+
+    for key in entries {
         let error = |problem: &str| ConfigError::new("keys", format!("{:?}: {problem}", key.name));
         if covey_crdt::id::GatewayName::new(&key.name).is_err() {
             return Err(error("the name must not be empty or contain white space"));
@@ -168,36 +181,13 @@ pub(super) fn api_keys(given: &[KeySettings]) -> Result<Vec<ApiKey>, ConfigError
         if !names.insert(&key.name) {
             return Err(error("two keys have this name"));
         }
-        if [
-            key.max_requests,
-            key.requests_per_minute,
-            key.tokens_per_minute,
-        ]
-        .contains(&Some(0))
-        {
-            return Err(error(
-                "max_requests, requests_per_minute and tokens_per_minute must be at least 1; omit one for no limit",
-            ));
-        }
-        let weight = key.weight.unwrap_or(1.0);
-        if !(0.01..=100.0).contains(&weight) {
-            return Err(error(
-                "the weight must be between 0.01 and 100; the default is 1",
-            ));
-        }
-        if key
-            .models
-            .as_ref()
-            .is_some_and(|it| it.is_empty() || it.iter().any(|name| name.contains('*')))
-        {
-            return Err(error(
-                "`models` must list whole names, at least one; remove it to allow all models",
-            ));
-        }
-        let secret = Secret::new(read("keys", &key.file)?);
-        if let Some(other) = secrets.insert(secret.clone(), &key.name) {
+        check_key_limits(key).map_err(error)?;
+
+        let secret = Secret::new(read_credential("keys", &key.file)?);
+        if let Some(other) = names_by_secret.insert(secret.clone(), &key.name) {
             return Err(error(&format!("it is the same key as {other:?}")));
         }
+
         keys.push(ApiKey {
             name: key.name.clone(),
             secret,
@@ -206,46 +196,75 @@ pub(super) fn api_keys(given: &[KeySettings]) -> Result<Vec<ApiKey>, ConfigError
                 requests_per_minute: key.requests_per_minute.and_then(NonZeroU64::new),
                 tokens_per_minute: key.tokens_per_minute.and_then(NonZeroU64::new),
             },
-            weight,
+            weight: key.weight.unwrap_or(1.0),
             models: key.models.clone().map(BTreeSet::from_iter),
             priority: key.priority,
             is_isolated: key.isolate,
             allows_commands: key.allow_commands,
-            is_alone: given.len() == 1,
+            is_only_key: entries.len() == 1,
         });
     }
     Ok(keys)
 }
 
+/// Validates a key's rate limits, weight and model allowlist.
+fn check_key_limits(key: &KeySettings) -> Result<(), &'static str> {
+    let limits = [
+        key.max_requests,
+        key.requests_per_minute,
+        key.tokens_per_minute,
+    ];
+    if limits.contains(&Some(0)) {
+        return Err(
+            "max_requests, requests_per_minute and tokens_per_minute must be at least 1; omit one for no limit",
+        );
+    }
+
+    if let Some(weight) = key.weight
+        && !(0.01..=100.0).contains(&weight)
+    {
+        return Err("the weight must be between 0.01 and 100; the default is 1");
+    }
+
+    if let Some(models) = &key.models
+        && (models.is_empty() || models.iter().any(|name| name.contains('*')))
+    {
+        return Err(
+            "`models` must list at least one name, without wildcards; remove it to allow all models",
+        );
+    }
+    Ok(())
+}
+
 pub(super) fn admin_token(path: &Path) -> Result<Secret, ConfigError> {
-    read("admin.token_file", path).map(|text| Secret::new(&text))
+    read_credential("admin.token_file", path).map(|text| Secret::new(&text))
 }
 
 /// Returns the `Authorization` header for workers.
 pub(super) fn authorization(setting: &str, path: &Path) -> Result<HeaderValue, ConfigError> {
-    let key = read(setting, path)?;
+    let key = read_credential(setting, path)?;
     let mut value = HeaderValue::try_from(format!("Bearer {key}"))
         .expect("the key consists of graphic characters");
     value.set_sensitive(true);
     Ok(value)
 }
 
-/// Returns the TLS configuration of the port for clients.
+/// Loads the certificate chain and private key for the client port.
 pub(super) fn certificate(settings: &TlsSettings) -> Result<Arc<ServerConfig>, ConfigError> {
     let chain = CertificateDer::pem_file_iter(&settings.cert_file)
-        .and_then(Iterator::collect::<Result<Vec<_>, _>>);
-    let error = |setting: &str, path: &Path, cause: &dyn fmt::Display| {
-        ConfigError::new(
-            setting,
-            format!("{path:?} is not a PEM file with the needed content: {cause}"),
-        )
-    };
-    let chain = chain.map_err(|cause| error("tls.cert_file", &settings.cert_file, &cause))?;
-    let key = PrivateKeyDer::from_pem_file(&settings.key_file);
-    let key = key.map_err(|cause| error("tls.key_file", &settings.key_file, &cause))?;
+        .and_then(Iterator::collect::<Result<Vec<_>, _>>)
+        .map_err(|cause| pem_error("tls.cert_file", &settings.cert_file, &cause))?;
+    let key = PrivateKeyDer::from_pem_file(&settings.key_file)
+        .map_err(|cause| pem_error("tls.key_file", &settings.key_file, &cause))?;
     server_config(chain, key)
 }
 
+fn pem_error(setting: &str, path: &Path, cause: &dyn fmt::Display) -> ConfigError {
+    let problem = format!("{path:?} is not a PEM file with the expected content: {cause}");
+    ConfigError::new(setting, problem)
+}
+
+/// Builds a TLS server configuration that offers HTTP/2 and HTTP/1.1 through ALPN.
 fn server_config(
     chain: Vec<CertificateDer<'static>>,
     key: PrivateKeyDer<'static>,
@@ -255,6 +274,7 @@ fn server_config(
     let builder = builder
         .with_safe_default_protocol_versions()
         .expect("the provider supports these versions");
+
     let config = builder.with_no_client_auth().with_single_cert(chain, key);
     let mut config = config.map_err(|cause| {
         ConfigError::new("tls", format!("the certificate cannot be used: {cause}"))
@@ -265,17 +285,16 @@ fn server_config(
 
 /// Returns a TLS configuration with a new self-signed certificate.
 pub(super) fn self_signed() -> Result<Arc<ServerConfig>, ConfigError> {
-    let new = rcgen::generate_simple_self_signed(["covey-picker".to_owned()]);
-    let new = new.map_err(|cause| {
-        ConfigError::new("tls", format!("cannot create a certificate: {cause}"))
-    })?;
-    let key = PrivateKeyDer::try_from(new.signing_key.serialize_der());
-    let key =
-        key.map_err(|cause| ConfigError::new("tls", format!("cannot create a key: {cause}")))?;
-    server_config(vec![new.cert.der().clone()], key)
+    let generated =
+        rcgen::generate_simple_self_signed(["covey-picker".to_owned()]).map_err(|cause| {
+            ConfigError::new("tls", format!("cannot create a certificate: {cause}"))
+        })?;
+    let key = PrivateKeyDer::try_from(generated.signing_key.serialize_der())
+        .map_err(|cause| ConfigError::new("tls", format!("cannot create a key: {cause}")))?;
+    server_config(vec![generated.cert.der().clone()], key)
 }
 
-/// Returns the TLS configuration for gRPC with the same certificate.
+/// Returns a copy of a TLS configuration that only offers HTTP/2, as gRPC requires.
 pub(super) fn grpc(config: &ServerConfig) -> Arc<ServerConfig> {
     let mut config = config.clone();
     config.alpn_protocols = vec![b"h2".to_vec()];

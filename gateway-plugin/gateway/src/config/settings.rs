@@ -1,4 +1,5 @@
-//! [`Settings`]: a configuration file in TOML. `docs/covey.toml` lists every key with its default.
+//! [`Settings`] mirrors the TOML configuration file, before validation. `docs/covey.toml` documents every key and its
+//! default.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -23,33 +24,32 @@ use super::{paths, renamed};
 pub struct Settings {
     /// TCP address for clients.
     pub listen: SocketAddr,
-    /// TCP address for operators: metrics, dashboard, health.
+    /// TCP address of the admin port: metrics, dashboard and health checks.
     pub admin_listen: SocketAddr,
-    /// Models of the workers that report none. Requests without a model mean the first.
+    /// Models assumed for workers that report none. The first is the default for requests without a model.
     pub models: Vec<String>,
-    /// LoRA adapters of the first model, at the workers that report no model.
+    /// LoRA adapters of the first model, for workers that report no models.
     pub adapters: Vec<String>,
-    /// Other names of models: the gateway replaces them in requests.
+    /// Model aliases, which the gateway rewrites in requests.
     pub aliases: BTreeMap<String, String>,
     /// Inference workers.
     pub workers: Vec<WorkerSettings>,
-    /// DNS server for workers with `discover`. Default: those of the system.
+    /// DNS server for service discovery. Default: the system's resolvers.
     pub dns_server: Option<SocketAddr>,
-    /// Kubeconfig file for workers in Kubernetes. Default: `$KUBECONFIG`, `~/.kube/config`, then the cluster of the
-    /// pod.
+    /// Kubeconfig file. Default: `$KUBECONFIG`, `~/.kube/config`, then the in-cluster configuration.
     pub kubeconfig: Option<PathBuf>,
-    /// Settings of all workers.
+    /// Settings that apply to all workers.
     pub engines: EngineSettings,
-    /// Selection of workers.
+    /// The load balancing policy.
     #[serde(deserialize_with = "policy")]
     pub policy: Policy,
     /// Routing mode by model: `on`, `off` or `shadow`. `*` stands for all models.
     pub routing_mode: BTreeMap<String, String>,
-    /// Whether new conversations wait while live ones fill the caches, by model. `*` stands for all models.
+    /// Whether new conversations queue while active ones fill the KV caches, by model. `*` stands for all models.
     pub admission_control: BTreeMap<String, bool>,
-    /// The SLO.
+    /// The service level objective.
     pub slo: SloSettings,
-    /// Header that names the session of a request.
+    /// A custom header that carries the session ID.
     pub session_header: Option<String>,
     /// Additional paths that clients can use.
     pub allow_paths: Vec<String>,
@@ -57,35 +57,35 @@ pub struct Settings {
     pub expose_decisions: bool,
     /// Number of decisions that `covey explain` can show.
     pub decisions: usize,
-    /// Bytes of text in a block, the same on all gateways of a mesh.
+    /// Size of the text blocks in which prompts are hashed. Must be the same on all gateways in a mesh.
     pub block_bytes: u32,
-    /// Time after which an unused placement expires.
+    /// How long an unused prompt is assumed to stay in a worker's cache.
     #[serde(deserialize_with = "duration")]
     pub placement_ttl: Duration,
-    /// Directory in which the replica is saved for the next start.
+    /// Directory in which the cache index is saved for warm restarts.
     pub state_dir: Option<PathBuf>,
-    /// Time between two saves of the replica.
+    /// How often the cache index is saved.
     #[serde(deserialize_with = "duration")]
     pub save_interval: Duration,
-    /// Token ids of prompts.
+    /// Tokenization.
     pub tokens: TokenSettings,
-    /// The mesh. Without a secret, the gateway is alone.
+    /// The gateway mesh. Without a secret, the gateway runs standalone.
     pub mesh: MeshSettings,
-    /// API keys of clients. Without keys, every client has access.
+    /// The tenants' API keys. If there are none, authentication is off.
     pub keys: Vec<KeySettings>,
-    /// Certificate of the port for clients.
+    /// TLS certificate for the client port.
     pub tls: Option<TlsSettings>,
-    /// Origins of web pages that can use the gateway; `*` for all.
+    /// Origins allowed by CORS, or `*` for all.
     pub cors_origins: Vec<String>,
     /// The admin port.
     pub admin: AdminSettings,
     /// Settings of `covey picker`.
     pub picker: PickerSettings,
-    /// Limits of resources and time.
+    /// Resource limits and timeouts.
     pub limits: LimitSettings,
-    /// Log lines.
+    /// Logging.
     pub log: LogSettings,
-    /// Traces of decisions.
+    /// OpenTelemetry tracing.
     pub traces: TraceSettings,
     /// Warnings about deprecated keys in the file. Filled in by the parser; not a setting.
     #[serde(skip)]
@@ -131,7 +131,7 @@ impl Default for Settings {
     }
 }
 
-/// A worker.
+/// A `[[workers]]` entry: a single engine, or a service that resolves to several.
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct WorkerSettings {
@@ -139,48 +139,48 @@ pub struct WorkerSettings {
     pub id: Option<String>,
     /// Address of the engine.
     pub url: String,
-    /// Whether the URL contains the name of a service that stands for several workers.
+    /// The service discovery method, if the URL refers to a service.
     pub discover: Option<Discovery>,
-    /// Its models, instead of those that it reports.
+    /// Overrides the models that the worker reports.
     pub models: Vec<String>,
-    /// LoRA adapters of its first model, instead of those that it reports.
+    /// Overrides the LoRA adapters of the worker's first model.
     pub adapters: Vec<String>,
-    /// Its context length in tokens, instead of the one that it reports.
+    /// Overrides the reported context length, in tokens.
     pub context_tokens: Option<u64>,
-    /// Tokens that each of its ranks caches in host memory or on disk. Default: `engines.offload_tokens`.
+    /// Tokens that each rank can offload to host memory or disk. Default: `engines.offload_tokens`.
     pub offload_tokens: Option<u64>,
-    /// Number of requests that each of its ranks runs at the same time. Default: the reported or estimated one.
+    /// Maximum concurrent requests per rank. Default: reported by the worker, or estimated.
     pub slots: Option<u32>,
-    /// File with its API key. Default: `engines.api_key_file`.
+    /// File with the worker's API key. Default: `engines.api_key_file`.
     pub api_key_file: Option<KeyPath>,
     /// Number of data-parallel ranks behind the address.
     pub data_parallel: Option<u16>,
-    /// The part of a request that the worker processes.
+    /// The worker's role in prefill/decode (P/D) disaggregation.
     pub role: Role,
-    /// Port on which a prefill worker of SGLang offers KV blocks.
+    /// The KV transfer bootstrap port of an SGLang prefill worker.
     pub bootstrap_port: Option<u16>,
     /// Endpoint of the engine's KV events.
     pub events: Option<String>,
-    /// Endpoint for events that were missed.
+    /// Endpoint that replays missed KV events.
     pub replay: Option<String>,
 }
 
-/// How the addresses of workers are found.
+/// A service discovery method.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Discovery {
-    /// Each address of the host is a worker, with the port of the URL: A records, or AAAA records if there are none.
+    /// One worker per A record (or AAAA record, if there are no A records), on the URL's port.
     Dns,
-    /// Each target of the service (SRV records) is a worker, with its own port.
+    /// One worker per SRV target, on the record's port.
     Srv,
-    /// Each pod of a Kubernetes Service is a worker, with the port of the URL.
+    /// One worker per pod of a Kubernetes Service, on the URL's port.
     Endpoints,
-    /// Each pod of a Kubernetes InferencePool is a worker for each of the pool's target ports.
+    /// One worker per pod and target port of a Kubernetes InferencePool.
     Pool,
 }
 
 impl WorkerSettings {
-    /// Reads `[ID=]URL`.
+    /// Parses the command-line form `[ID=]URL`. An `=` inside the URL is not a separator.
     #[must_use]
     pub fn parse(text: &str) -> Self {
         match text.split_once('=').filter(|(id, _)| !id.contains("://")) {
@@ -197,35 +197,35 @@ impl WorkerSettings {
     }
 }
 
-/// Settings of all workers.
+/// The `[engines]` table: settings that apply to all workers.
 #[derive(Clone, Debug, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct EngineSettings {
     /// File with the API key that the workers require.
     pub api_key_file: Option<PathBuf>,
-    /// Networks of the workers that can be added at run time, such as `10.0.0.0/8`.
+    /// Networks in which workers may be added at run time, such as `10.0.0.0/8`.
     pub allowed_networks: Vec<String>,
-    /// Cache size of each worker, in tokens. Default: the workers' metrics contain it.
+    /// KV cache size per worker, in tokens. Default: read from the worker's metrics.
     pub capacity_tokens: Option<u64>,
-    /// Tokens that each worker caches in host memory or on disk. Default: by the workers' metrics.
+    /// Tokens that each worker can offload to host memory or disk. Default: derived from its metrics.
     pub offload_tokens: Option<u64>,
-    /// Cost of loading a token from host memory, as a part of computing it.
+    /// Cost of loading a token from host memory, relative to recomputing it.
     pub host_cost: f64,
-    /// The same for storage.
+    /// Cost of loading a token from storage, relative to recomputing it.
     pub storage_cost: f64,
     /// How a prefill worker transfers KV blocks to a decode worker.
     pub transfer: Transfer,
-    /// Whether clients can send the fields and headers that describe a transfer between engines.
+    /// Whether clients may send the fields and headers that control KV transfers between engines.
     pub allow_transfer_fields: bool,
-    /// Length of a prompt in tokens from which a prefill worker computes it for a decode worker.
+    /// Minimum prompt length, in tokens, for using a separate prefill worker.
     pub prefill_tokens_min: u64,
-    /// Whether the endpoints of KV events that workers report are used.
+    /// Whether to subscribe to the KV event endpoints that workers report.
     pub discover_events: bool,
-    /// Port of the KV events of workers without `events`.
+    /// KV event port for workers that do not set `events`.
     pub events_port: Option<u16>,
-    /// Port of missed events of workers without `replay`.
+    /// KV event replay port for workers that do not set `replay`.
     pub replay_port: Option<u16>,
-    /// Prefix of the topics of events.
+    /// Topic prefix for KV event subscriptions.
     pub events_topic: String,
 }
 
@@ -249,17 +249,17 @@ impl Default for EngineSettings {
     }
 }
 
-/// Token ids of prompts.
+/// The `[tokens]` table: how prompts are tokenized.
 #[derive(Clone, Debug, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct TokenSettings {
     /// By model: `tokenizer.json`, or the directory that contains it. `*` stands for all models.
     pub tokenizers: BTreeMap<String, PathBuf>,
-    /// Tokens in a block, until the workers report it.
+    /// KV block size in tokens, used until the workers report theirs.
     pub block_tokens: Option<u32>,
-    /// By model: tokens in a chunk of chunked local attention. `*` stands for all models.
+    /// Chunk size of chunked local attention in tokens, by model. `*` stands for all models.
     pub attention_chunks: BTreeMap<String, u32>,
-    /// Memory of each tokenizer for text that was encoded before.
+    /// Size of each tokenizer's cache of encoded text, in bytes.
     #[serde(deserialize_with = "bytes")]
     pub cache: u64,
     /// Whether chat templates in requests are rendered.
@@ -278,36 +278,36 @@ impl Default for TokenSettings {
     }
 }
 
-/// An API key of clients.
+/// A `[[keys]]` entry: a tenant's API key, rate limits and permissions.
 #[derive(Clone, Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct KeySettings {
-    /// Name of the key in metrics and logs.
+    /// The tenant's name in metrics and logs.
     pub name: String,
     /// File with the key.
     pub file: PathBuf,
-    /// Maximum number of requests in flight. Like the next two limits, it is for all gateways together.
+    /// Maximum in-flight requests, across all gateways.
     pub max_requests: Option<u64>,
-    /// Maximum number of requests in a minute.
+    /// Request rate limit, across all gateways.
     pub requests_per_minute: Option<u64>,
-    /// Maximum number of prompt and output tokens in a minute.
+    /// Rate limit for prompt and output tokens, across all gateways.
     pub tokens_per_minute: Option<u64>,
-    /// Its share of an overloaded pool, relative to other keys of the same priority. The default is 1.
+    /// Fair queueing weight, relative to other tenants of the same priority. Default: 1.
     pub weight: Option<f64>,
-    /// The models, adapters and aliases that it can use and list. The default is all.
+    /// The models, adapters and aliases that the tenant may use and list. Default: all.
     pub models: Option<Vec<String>>,
-    /// The most urgent priority that its requests can claim, and their default. Lower numbers go first.
+    /// The tenant's default priority, and the most urgent one it may request. Lower numbers go first.
     #[serde(default)]
     pub priority: i32,
-    /// Whether its requests get their own cache salt.
+    /// Whether a per-tenant cache salt keeps its prompts apart from other tenants' prompts.
     #[serde(default)]
     pub isolate: bool,
-    /// Whether it can send the commands in `allow_paths`, which affect all keys.
+    /// Whether the tenant may send the engine commands in `allow_paths`, which affect all tenants.
     #[serde(default)]
     pub allow_commands: bool,
 }
 
-/// Certificate of the port for clients.
+/// The `[tls]` table: the certificate for the client port.
 #[derive(Clone, Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct TlsSettings {
@@ -321,9 +321,9 @@ pub struct TlsSettings {
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct AdminSettings {
-    /// File with the token for requests that change something.
+    /// File with the token required for admin requests that change state.
     pub token_file: Option<PathBuf>,
-    /// Host names under which operators reach the port.
+    /// Host names that operators use to reach the admin port.
     pub hosts: Vec<String>,
 }
 
@@ -341,56 +341,57 @@ impl Default for PickerSettings {
     }
 }
 
-/// Limits of resources and time.
+/// The `[limits]` table: resource limits and timeouts.
 #[derive(Clone, Debug, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct LimitSettings {
-    /// Client connections.
+    /// Maximum client connections.
     pub connections: usize,
-    /// Requests in flight, including those that wait for a worker.
+    /// Maximum in-flight requests, including queued ones.
     pub requests: u64,
     /// Memory for request bodies, and for responses that clients have not read yet.
     #[serde(deserialize_with = "bytes")]
     pub body_memory: u64,
-    /// Size of one request body.
+    /// Maximum request body size, in bytes.
     #[serde(deserialize_with = "bytes")]
     pub body_size: u64,
-    /// Time for which a request waits while all engines are full.
+    /// How long a request may queue while all engines are full.
     #[serde(deserialize_with = "duration")]
     pub queue_timeout: Duration,
-    /// Time for which a client can read nothing of its response.
+    /// How long a client may go without reading its response.
     #[serde(deserialize_with = "duration")]
     pub send_timeout: Duration,
-    /// Time for connecting to a worker.
+    /// Timeout for connecting to a worker.
     #[serde(deserialize_with = "duration")]
     pub connect_timeout: Duration,
-    /// Time from the first selection of a worker until the first token must arrive.
+    /// Timeout for the first token, measured from the first worker selection.
     #[serde(deserialize_with = "optional_duration")]
     pub first_token_timeout: Option<Duration>,
-    /// Time after one token of a stream in which the next one must arrive.
+    /// Maximum gap between two tokens of a stream.
     #[serde(deserialize_with = "optional_duration")]
     pub inter_token_timeout: Option<Duration>,
-    /// A stream that has been silent for this long gets a keep-alive, and its head if it has none yet. Zero turns both off.
+    /// How long a stream may be silent before the gateway sends a keep-alive, preceded by the response headers if
+    /// necessary. Zero disables keep-alives.
     #[serde(deserialize_with = "duration_or_zero")]
     pub keep_alive_interval: Duration,
-    /// Time after which a client connection without a request is closed.
+    /// How long an idle client connection stays open.
     #[serde(deserialize_with = "duration")]
     pub idle_timeout: Duration,
-    /// Whether a request is sent to a second worker if the first one may have started it, and fails before any output.
+    /// Whether to retry a request that failed before any output, even if the worker may have started it.
     pub retry_started: bool,
-    /// Time for which a request waits if its model has no healthy worker.
+    /// How long a request waits if its model has no healthy worker.
     #[serde(deserialize_with = "duration_or_zero")]
     pub cold_start_timeout: Duration,
-    /// Time after SIGTERM in which the gateway accepts connections.
+    /// How long the gateway keeps accepting connections after SIGTERM.
     #[serde(deserialize_with = "duration_or_zero")]
     pub drain_delay: Duration,
-    /// Time for requests in flight to end after that.
+    /// How long in-flight requests get to finish after `drain_delay`.
     #[serde(deserialize_with = "duration_or_zero")]
     pub drain_timeout: Duration,
-    /// Time between two health checks of a worker.
+    /// Interval between worker health checks.
     #[serde(deserialize_with = "duration")]
     pub health_interval: Duration,
-    /// Time between two reads of a worker's models and metrics.
+    /// How often a worker's models and metrics are scraped.
     #[serde(deserialize_with = "duration")]
     pub probe_interval: Duration,
 }
@@ -408,7 +409,7 @@ impl Default for LimitSettings {
             first_token_timeout: None,
             inter_token_timeout: None,
             keep_alive_interval: Duration::from_secs(15),
-            // Longer than that of common load balancers (60 s), so that they close idle connections, not the gateway.
+            // Exceeds the 60 s of common load balancers, so that they close idle connections before the gateway does.
             idle_timeout: Duration::from_secs(90),
             retry_started: true,
             cold_start_timeout: Duration::ZERO,
@@ -427,11 +428,11 @@ pub enum LogFormat {
     /// Plain text.
     #[default]
     Text,
-    /// One JSON object in each line.
+    /// One JSON object per line.
     Json,
 }
 
-/// Log lines.
+/// The `[log]` table.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct LogSettings {
@@ -439,7 +440,7 @@ pub struct LogSettings {
     pub filter: String,
     /// Text or JSON.
     pub format: LogFormat,
-    /// Whether each request has a line.
+    /// Whether to write an access log line for each request.
     pub access: bool,
 }
 
@@ -453,13 +454,13 @@ impl Default for LogSettings {
     }
 }
 
-/// Traces of decisions.
+/// The `[traces]` table: OpenTelemetry tracing.
 #[derive(Clone, Debug, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct TraceSettings {
     /// URL of an OpenTelemetry collector (OTLP over HTTP).
     pub endpoint: Option<String>,
-    /// Share of requests that are traced, 0 to 1. The sampling decision of a client has precedence.
+    /// Fraction of requests to trace, from 0 to 1. A client's sampling decision takes precedence.
     pub sample: f64,
 }
 

@@ -1,7 +1,6 @@
-//! Tokenizers, block and chunk sizes, and the costs of memory tiers in the configuration.
+//! Validates the tokenization settings and the relative costs of KV cache offload tiers.
 
 use std::num::NonZeroU32;
-use std::path::PathBuf;
 use std::sync::Arc;
 
 use covey::TokenSettings as Tokens;
@@ -12,7 +11,7 @@ use super::error::ConfigError;
 use super::models;
 use super::settings::{EngineSettings, Settings};
 
-/// Loads the tokenizers.
+/// Validates the `[tokens]` table and loads its tokenizers from disk.
 pub(super) fn parse(settings: &Settings) -> Result<Tokens, ConfigError> {
     let given = &settings.tokens;
     if given
@@ -22,38 +21,34 @@ pub(super) fn parse(settings: &Settings) -> Result<Tokens, ConfigError> {
         let problem = "must be 1 to 65536, the block size of the workers; without this setting, the workers report it";
         return Err(ConfigError::new("tokens.block_tokens", problem));
     }
+    let mut tokens = Tokens::default();
+    tokens.block_tokens = given.block_tokens;
+
+    for (model, &chunk_tokens) in &given.attention_chunks {
+        let setting = "tokens.attention_chunks";
+        let Some(chunk_tokens) = NonZeroU32::new(chunk_tokens) else {
+            let problem = "must be at least 1: the attention_chunk_size in the model's config.json";
+            return Err(ConfigError::new(setting, problem));
+        };
+        let model = models::key(setting, model)?;
+        tokens.attention_chunks.insert(model, chunk_tokens);
+    }
+
     let options = TokenizerOptions {
         cache_bytes: usize::try_from(given.cache).unwrap_or(usize::MAX),
         trust_request_template: given.trust_request_chat_template,
     };
-    let load = |(model, path): (&String, &PathBuf)| {
+    for (model, path) in &given.tokenizers {
         let setting = "tokens.tokenizers";
         let tokenizer =
             Tokenizer::load(path, options).map_err(|error| ConfigError::new(setting, error))?;
-        Ok((models::key(setting, model)?, Arc::new(tokenizer)))
-    };
-    let chunk = |(model, tokens): (&String, &u32)| {
-        let setting = "tokens.attention_chunks";
-        let problem = "must be at least 1: the attention_chunk_size in the model's config.json";
-        let tokens = NonZeroU32::new(*tokens).ok_or_else(|| ConfigError::new(setting, problem))?;
-        Ok((models::key(setting, model)?, tokens))
-    };
-    let mut tokens = Tokens::default();
-    tokens.attention_chunks = given
-        .attention_chunks
-        .iter()
-        .map(chunk)
-        .collect::<Result<_, _>>()?;
-    tokens.tokenizers = given
-        .tokenizers
-        .iter()
-        .map(load)
-        .collect::<Result<_, _>>()?;
-    tokens.block_tokens = given.block_tokens;
+        let model = models::key(setting, model)?;
+        tokens.tokenizers.insert(model, Arc::new(tokenizer));
+    }
     Ok(tokens)
 }
 
-/// Checks the costs of loading tokens from host memory and from storage.
+/// Checks that `0 <= host_cost <= storage_cost <= 1`, where 1 is the cost of recomputing a token.
 pub(super) fn check_costs(engines: &EngineSettings) -> Result<(), ConfigError> {
     if !(0.0..=1.0).contains(&engines.host_cost) {
         let problem = "must be 0 to 1: the time to load a token from host memory, divided by the time to compute it";

@@ -1,55 +1,55 @@
-//! Traces in the configuration: the collector, and the share of requests.
+//! Validates the OpenTelemetry tracing settings.
 
 use url::Url;
 
 use super::error::ConfigError;
 use super::settings::TraceSettings;
 
-/// Receiver of traces.
+/// Where traces are exported to, and how they are sampled.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Traces {
     /// URL of the collector.
     pub endpoint: Url,
-    /// Share of requests that are traced if the client has not decided, 0 to 1.
+    /// Fraction of requests to trace, from 0 to 1, unless the client has made a sampling decision.
     pub sample: f64,
 }
 
 impl Traces {
+    /// Validates the `[traces]` table. Returns `None` if no endpoint is set, which disables tracing.
     pub(super) fn parse(settings: &TraceSettings) -> Result<Option<Self>, ConfigError> {
         if !(0.0..=1.0).contains(&settings.sample) {
             return Err(ConfigError::new(
                 "traces.sample",
-                "must be 0 to 1, the share of requests that are traced",
+                "must be 0 to 1, the fraction of requests to trace",
             ));
         }
         let Some(given) = &settings.endpoint else {
             return Ok(None);
         };
-        let wrong = || {
-            ConfigError::new(
-                "traces.endpoint",
-                format!("{given:?} is not a URL; write for example http://collector:4318"),
-            )
+
+        let error = |problem: &str| ConfigError::new("traces.endpoint", problem);
+        let Some(mut endpoint) = Url::parse(given).ok().filter(is_http_url) else {
+            let problem = format!("{given:?} is not a URL; for example, use http://collector:4318");
+            return Err(error(&problem));
         };
-        let mut endpoint = Url::parse(given).map_err(|_| wrong())?;
-        if !["http", "https"].contains(&endpoint.scheme()) || endpoint.host().is_none() {
-            return Err(wrong());
+        covey::internal::check_ca_bundle(given).map_err(error)?;
+        if !cfg!(feature = "otel") {
+            return Err(error(
+                "this binary was built without traces; build it with --features otel",
+            ));
         }
-        covey::internal::check_ca_bundle(given)
-            .map_err(|problem| ConfigError::new("traces.endpoint", problem))?;
+
+        // Use the standard OTLP path unless the URL has another one.
         if endpoint.path() == "/" {
             endpoint.set_path("/v1/traces");
         }
-        if cfg!(feature = "otel") {
-            Ok(Some(Self {
-                endpoint,
-                sample: settings.sample,
-            }))
-        } else {
-            Err(ConfigError::new(
-                "traces.endpoint",
-                "this binary was built without traces; build it with --features otel",
-            ))
-        }
+        Ok(Some(Self {
+            endpoint,
+            sample: settings.sample,
+        }))
     }
+}
+
+fn is_http_url(url: &Url) -> bool {
+    matches!(url.scheme(), "http" | "https") && url.host().is_some()
 }

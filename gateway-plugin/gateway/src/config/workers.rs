@@ -1,6 +1,7 @@
-//! Workers in the configuration: their addresses, data-parallel ranks, and the endpoints of their KV events.
+//! Validates `[[workers]]` entries and expands them into one worker per data-parallel rank.
 //!
-//! A data-parallel engine is as many workers as it has ranks. Rank R publishes its events R ports above the first.
+//! Engines can publish *KV events*, which report the blocks that they cache and evict, and can replay missed events on
+//! a second socket. Rank R uses the configured ports plus R.
 
 use std::collections::BTreeMap;
 
@@ -21,29 +22,31 @@ fn error(id: &WorkerId, problem: &str) -> ConfigError {
     ConfigError::new("workers", format!("worker {id}: {problem}"))
 }
 
-/// Checks workers.
+/// Expands the entries into workers, rejecting duplicate URLs, duplicate IDs and colliding event ports.
 pub(super) fn parse(
-    given: &[WorkerSettings],
+    entries: &[WorkerSettings],
     engines: &EngineSettings,
     has_remote_peers: bool,
 ) -> Result<Vec<WorkerSpec>, ConfigError> {
     let mut workers: Vec<WorkerSpec> = Vec::new();
 
-    for given in given {
-        let spec = spec(given, has_remote_peers)?;
+    for entry in entries {
+        let spec = spec(entry, has_remote_peers)?;
         if workers.iter().any(|other| other.url == spec.url) {
             return Err(error(
                 &spec.id,
                 &format!("{} is listed twice; one engine is one worker", spec.url),
             ));
         }
-        let ranks = given.data_parallel.unwrap_or(1);
+
+        let ranks = entry.data_parallel.unwrap_or(1);
         if !(1..=RANKS_MAX).contains(&ranks) {
             return Err(error(
                 &spec.id,
                 &format!("data_parallel must be 1 to {RANKS_MAX}, the size that the engine has"),
             ));
         }
+
         for rank in 0..ranks {
             let mut worker = spec.clone();
             worker.id = spec.id.of_rank(rank);
@@ -54,58 +57,70 @@ pub(super) fn parse(
             {
                 return Err(error(&worker.id, "two workers have this id"));
             }
-            worker.events = source(given, engines, &worker)?;
+            worker.events = source(entry, engines, &worker)?;
             workers.push(worker);
         }
     }
+
     check_overlap(&workers)?;
     Ok(workers)
 }
 
-fn spec(given: &WorkerSettings, has_remote_peers: bool) -> Result<WorkerSpec, ConfigError> {
-    let text = given
+/// Converts an entry into the part of a worker's specification that all its ranks share.
+fn spec(entry: &WorkerSettings, has_remote_peers: bool) -> Result<WorkerSpec, ConfigError> {
+    let text = entry
         .id
         .as_ref()
-        .map_or_else(|| given.url.clone(), |id| format!("{id}={}", given.url));
+        .map_or_else(|| entry.url.clone(), |id| format!("{id}={}", entry.url));
     let mut spec = WorkerSpec::parse(&text).map_err(|error| ConfigError::new("workers", error))?;
     covey::internal::check_ca_bundle(&spec.url).map_err(|problem| error(&spec.id, problem))?;
+
+    // The default ID is the URL, but a loopback URL refers to a different engine on each host.
     if has_remote_peers && spec.loopback && !spec.named {
         let problem = "on each host of the mesh, this address is another engine; give the worker an id (--worker ID=URL)";
         return Err(error(&spec.id, problem));
     }
-    let (models, adapters) = overrides(given)?;
+
+    let ModelOverrides { models, adapters } = overrides(entry)?;
     spec.models = models;
     spec.adapters = adapters;
-    spec.context_tokens = given.context_tokens;
-    spec.offload_tokens = given.offload_tokens;
-    spec.slots = given.slots;
-    spec.authorization = authorization(given)?;
-    spec.role = given.role;
-    spec.bootstrap_port = given.bootstrap_port.unwrap_or(spec.bootstrap_port);
+    spec.context_tokens = entry.context_tokens;
+    spec.offload_tokens = entry.offload_tokens;
+    spec.slots = entry.slots;
+    spec.authorization = authorization(entry)?;
+    spec.role = entry.role;
+    spec.bootstrap_port = entry.bootstrap_port.unwrap_or(spec.bootstrap_port);
     Ok(spec)
 }
 
-/// Checks the settings that replace the description of a worker. Returns its models and adapters.
-pub(super) fn overrides(
-    given: &WorkerSettings,
-) -> Result<(Vec<ModelName>, Vec<ModelName>), ConfigError> {
-    if given.context_tokens == Some(0) {
+/// The models and LoRA adapters configured for a worker, instead of the ones it reports.
+pub(super) struct ModelOverrides {
+    pub(super) models: Vec<ModelName>,
+    adapters: Vec<ModelName>,
+}
+
+/// Validates the settings that override what a worker reports about itself.
+pub(super) fn overrides(entry: &WorkerSettings) -> Result<ModelOverrides, ConfigError> {
+    if entry.context_tokens == Some(0) {
         let problem = "must be at least 1; without this setting, the worker reports it";
         return Err(ConfigError::new("workers.context_tokens", problem));
     }
-    if given.slots == Some(0) {
+    if entry.slots == Some(0) {
         let problem = "must be at least 1; without this setting, it is reported or estimated";
         return Err(ConfigError::new("workers.slots", problem));
     }
-    // The workers of a service appear later, when an error could no longer stop the start.
-    authorization(given)?;
-    let models = models::names("workers.models", &given.models)?;
-    let adapters = models::adapters("workers.adapters", &given.adapters, &models)?;
-    Ok((models, adapters))
+
+    // Read the key file now. A service's workers are discovered later, when an error could no longer abort startup.
+    authorization(entry)?;
+
+    let models = models::names("workers.models", &entry.models)?;
+    let adapters = models::adapters("workers.adapters", &entry.adapters, &models)?;
+    Ok(ModelOverrides { models, adapters })
 }
 
-fn authorization(given: &WorkerSettings) -> Result<Option<HeaderValue>, ConfigError> {
-    let Some(file) = &given.api_key_file else {
+/// Returns the `Authorization` header for the worker's API key, reading the key file on first use.
+fn authorization(entry: &WorkerSettings) -> Result<Option<HeaderValue>, ConfigError> {
+    let Some(file) = &entry.api_key_file else {
         return Ok(None);
     };
     if file.header.get().is_none() {
@@ -115,81 +130,103 @@ fn authorization(given: &WorkerSettings) -> Result<Option<HeaderValue>, ConfigEr
     Ok(file.header.get().cloned())
 }
 
-/// Returns the endpoints of a worker's events; `None` if the settings contain none.
+/// Returns the worker's KV event endpoints, or `None` if none are configured.
 fn source(
-    given: &WorkerSettings,
+    entry: &WorkerSettings,
     engines: &EngineSettings,
     worker: &WorkerSpec,
 ) -> Result<Option<Source>, ConfigError> {
     if !matches!(worker.role, Role::Both | Role::Prefill) {
-        // Its cache does not affect the choice of a worker.
+        // The caches of decode and encode workers do not affect routing.
         return Ok(None);
     }
-    let endpoint = |given: Option<&String>, port: Option<u16>| {
-        let first = match (given, port) {
-            (Some(text), _) => Some(text.clone()),
-            (None, Some(port)) => host(worker).map(|host| format!("tcp://{host}:{port}")),
-            (None, None) => None,
-        };
-        let Some(first) = first else { return Ok(None) };
-        let first =
-            Endpoint::parse(&first).map_err(|cause| error(&worker.id, &cause.to_string()))?;
-        let past = || {
-            error(
-                &worker.id,
-                &format!("its events would be above port 65535: rank 0 is at {first}"),
-            )
-        };
-        first.of_rank(worker.id.rank()).map(Some).ok_or_else(past)
-    };
-    let events = endpoint(given.events.as_ref(), engines.events_port)?;
-    let replay = endpoint(given.replay.as_ref(), engines.replay_port)?;
+
+    let events = event_endpoint(worker, entry.events.as_deref(), engines.events_port)?;
+    let replay = event_endpoint(worker, entry.replay.as_deref(), engines.replay_port)?;
     match events {
         Some(events) => Ok(Some(Source {
             events,
             replay,
             topic: engines.events_topic.clone(),
         })),
-        None if given.replay.is_some() => {
+        None if entry.replay.is_some() => {
             Err(error(&worker.id, "it has `replay`, but not `events`"))
         }
         None => Ok(None),
     }
 }
 
+/// Returns the `explicit` endpoint, or else `default_port` on the worker's host, with the port offset by the worker's
+/// rank.
+fn event_endpoint(
+    worker: &WorkerSpec,
+    explicit: Option<&str>,
+    default_port: Option<u16>,
+) -> Result<Option<Endpoint>, ConfigError> {
+    let text = if let Some(text) = explicit {
+        text.to_owned()
+    } else if let Some(port) = default_port
+        && let Some(host) = host(worker)
+    {
+        format!("tcp://{host}:{port}")
+    } else {
+        return Ok(None);
+    };
+
+    let base = Endpoint::parse(&text).map_err(|cause| error(&worker.id, &cause.to_string()))?;
+    let Some(endpoint) = base.of_rank(worker.id.rank()) else {
+        let problem = format!("its events would be above port 65535: rank 0 is at {base}");
+        return Err(error(&worker.id, &problem));
+    };
+    Ok(Some(endpoint))
+}
+
 fn host(worker: &WorkerSpec) -> Option<String> {
     Url::parse(&worker.url).ok()?.host_str().map(str::to_owned)
 }
 
-/// Checks that no socket of a data-parallel engine is also another one's. vLLM's usual ports, 5557 and 5558, are such a
-/// case.
+/// The first use of an event socket.
+struct SocketUse {
+    description: String,
+    is_data_parallel: bool,
+}
+
+/// Checks that the consecutive ports of data-parallel ranks do not collide with other event sockets.
+///
+/// vLLM's usual ports do collide: with events on 5557 and replay on 5558, rank 1 would also publish on 5558.
 fn check_overlap(workers: &[WorkerSpec]) -> Result<(), ConfigError> {
-    let mut taken: BTreeMap<String, (String, bool)> = BTreeMap::new();
+    let mut used: BTreeMap<String, SocketUse> = BTreeMap::new();
+
     for worker in workers {
         let Some(source) = &worker.events else {
             continue;
         };
-        let (id, has_ranks) = (&worker.id, worker.ranks > 1);
+        let is_data_parallel = worker.ranks > 1;
         let sockets = [
-            ("the events of", Some(&source.events)),
-            ("the replays of", source.replay.as_ref()),
+            ("events", Some(&source.events)),
+            ("replays", source.replay.as_ref()),
         ];
-        for (what, endpoint) in sockets
-            .into_iter()
-            .filter_map(|(what, endpoint)| Some((what, endpoint?.to_string())))
-        {
-            let second = format!("{what} {id}");
-            match taken.get(&endpoint) {
-                Some((first, other)) if has_ranks || *other => {
-                    let problem = format!(
-                        "{endpoint} would be {first} and {second}, because ranks have consecutive ports; choose ports that are further \
-                         apart, also on the engine"
-                    );
-                    return Err(error(id, &problem));
-                }
-                Some(_) => {}
-                None => drop(taken.insert(endpoint, (second, has_ranks))),
+
+        for (purpose, endpoint) in sockets {
+            let Some(endpoint) = endpoint.map(Endpoint::to_string) else {
+                continue;
+            };
+            let description = format!("the {purpose} of {}", worker.id);
+
+            if let Some(first) = used.get(&endpoint)
+                && (is_data_parallel || first.is_data_parallel)
+            {
+                let problem = format!(
+                    "{endpoint} would be {} and {description}, because ranks have consecutive ports; \
+                     choose ports that are further apart, here and on the engine",
+                    first.description
+                );
+                return Err(error(&worker.id, &problem));
             }
+            used.entry(endpoint).or_insert(SocketUse {
+                description,
+                is_data_parallel,
+            });
         }
     }
     Ok(())

@@ -1,4 +1,4 @@
-//! Looks up a service in DNS.
+//! DNS service discovery: periodically resolves a service's A, AAAA or SRV records into worker addresses.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -17,88 +17,98 @@ use tracing::warn;
 use super::services::Services;
 use crate::config::{AddressState, Addresses, Discovery, Service};
 
-/// Shortest and longest pause between two lookups. In between, the records determine it.
-const PAUSE: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(30));
-/// Time limit for all lookups of a service.
+/// Bounds on the refresh interval, which otherwise follows the records' TTL.
+const REFRESH_MIN: Duration = Duration::from_secs(1);
+const REFRESH_MAX: Duration = Duration::from_secs(30);
+/// Timeout for all the queries of one refresh.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Looks up the service until the task is aborted. A response without addresses is ignored, because servers have
-/// temporary gaps.
+/// Why a refresh produced no addresses.
+#[derive(Debug, thiserror::Error)]
+enum RefreshError {
+    #[error("it has no addresses in DNS")]
+    NoRecords,
+    #[error("no response within {:?}", LOOKUP_TIMEOUT)]
+    Timeout,
+    #[error("{0}")]
+    Resolver(NetError),
+}
+
+/// Keeps the service's addresses up to date until the task is aborted. After an error or an empty response, the last
+/// known addresses are kept, because DNS servers have transient gaps.
 pub(super) async fn watch(services: Arc<Services>, service: Service) {
     let lookup = services.failed_lookups.start(&service);
-    let mut has_failed = false;
+    let mut is_failing = false;
+
     loop {
-        let pause = match timeout(
-            LOOKUP_TIMEOUT,
-            look_up(services.config.load_full().dns_server, &service),
-        )
-        .await
-        {
-            Ok(Ok((addresses, valid_until))) if !addresses.is_empty() => {
+        let server = services.config.load().dns_server;
+        let delay = match refresh(server, &service).await {
+            Ok((addresses, valid_until)) => {
                 services.record(&service, addresses);
                 lookup.succeed();
-                has_failed = false;
+                is_failing = false;
                 valid_until.saturating_duration_since(Instant::now())
             }
-            result => {
-                let (why, is_empty) = match result {
-                    Ok(Err(error)) if !error.is_no_records_found() => (error.to_string(), false),
-                    Ok(_) => ("it has no addresses in DNS".to_owned(), true),
-                    Err(_) => (format!("no response within {LOOKUP_TIMEOUT:?}"), false),
-                };
-                if !has_failed {
+            Err(error) => {
+                if !is_failing {
                     warn!(
                         service.name,
-                        "the workers cannot be looked up, the last ones stay: {why}"
+                        "DNS lookup failed, keeping the last known workers: {error}"
                     );
                 }
-                // With cold starts, a service can be scaled to zero.
-                if is_empty
-                    && !services
-                        .config
-                        .load_full()
-                        .covey
-                        .cold_start_timeout
-                        .is_zero()
-                {
+                is_failing = true;
+
+                // If cold starts are enabled, a service that is scaled to zero is not an incident.
+                let allows_cold_start = !services.config.load().covey.cold_start_timeout.is_zero();
+                if allows_cold_start && matches!(error, RefreshError::NoRecords) {
                     lookup.succeed();
                 } else {
-                    lookup.fail(why);
+                    lookup.fail(error.to_string());
                 }
-                has_failed = true;
-                PAUSE.0
+                REFRESH_MIN
             }
         };
-        sleep(pause.clamp(PAUSE.0, PAUSE.1)).await;
+        sleep(delay.clamp(REFRESH_MIN, REFRESH_MAX)).await;
     }
 }
 
-/// Returns the addresses of a service, and the time until which they are valid.
+/// Runs [`look_up`] with a timeout, and treats an empty result as an error.
+async fn refresh(
+    server: Option<SocketAddr>,
+    service: &Service,
+) -> Result<(Addresses, Instant), RefreshError> {
+    match timeout(LOOKUP_TIMEOUT, look_up(server, service)).await {
+        Ok(Ok((addresses, _))) if addresses.is_empty() => Err(RefreshError::NoRecords),
+        Ok(Ok(resolved)) => Ok(resolved),
+        Ok(Err(error)) if error.is_no_records_found() => Err(RefreshError::NoRecords),
+        Ok(Err(error)) => Err(RefreshError::Resolver(error)),
+        Err(_) => Err(RefreshError::Timeout),
+    }
+}
+
+/// Resolves a service. Returns its addresses and the time at which the first record expires.
 async fn look_up(
     server: Option<SocketAddr>,
     service: &Service,
 ) -> Result<(Addresses, Instant), NetError> {
     let resolver = resolver(server)?;
-    let mut addresses = Addresses::new();
-    let mut valid_until = Instant::now() + PAUSE.1;
-    let mut names = vec![(service.name.clone(), service.http_port())];
+    let mut valid_until = Instant::now() + REFRESH_MAX;
+
+    let mut targets = Vec::new();
     if service.discovery == Discovery::Srv {
         let records = resolver.srv_lookup(service.name.as_str()).await?;
         valid_until = valid_until.min(records.valid_until());
-        let target = |data: &RData| {
-            if let RData::SRV(srv) = data {
-                Some((srv.target.to_utf8(), srv.port))
-            } else {
-                None
+        for record in records.answers() {
+            if let RData::SRV(srv) = &record.data {
+                targets.push((srv.target.to_utf8(), srv.port));
             }
-        };
-        names = records
-            .answers()
-            .iter()
-            .filter_map(|record| target(&record.data))
-            .collect();
+        }
+    } else {
+        targets.push((service.name.clone(), service.http_port()));
     }
-    for (name, port) in names {
+
+    let mut addresses = Addresses::new();
+    for (name, port) in targets {
         let ips = match resolver.lookup_ip(name.as_str()).await {
             // The SRV record of a deleted host must not hide the other targets.
             Err(error) if service.discovery == Discovery::Srv && error.is_no_records_found() => {
@@ -107,35 +117,33 @@ async fn look_up(
             result => result?,
         };
         valid_until = valid_until.min(ips.valid_until());
-        addresses.extend(ips.iter().map(|ip| {
-            (
-                SocketAddr::new(ip, port),
-                AddressState {
-                    is_ready: true,
-                    rank: None,
-                },
-            )
-        }));
+
+        let state = AddressState {
+            is_ready: true,
+            rank: None,
+        };
+        addresses.extend(ips.iter().map(|ip| (SocketAddr::new(ip, port), state)));
     }
     Ok((addresses, valid_until))
 }
 
-/// Returns a resolver for the given server, or for those of the system. It is new for each lookup, because the servers
-/// of the system can change.
+/// Creates a resolver for `server`, or for the system's name servers. Each lookup creates a new one, because the system
+/// configuration can change.
 fn resolver(server: Option<SocketAddr>) -> Result<TokioResolver, NetError> {
     let mut builder = match server {
         None => Resolver::builder_tokio()?,
         Some(server) => {
             let mut connections = [ConnectionConfig::udp(), ConnectionConfig::tcp()];
-            connections
-                .iter_mut()
-                .for_each(|connection| connection.port = server.port());
+            for connection in &mut connections {
+                connection.port = server.port();
+            }
             let server = NameServerConfig::new(server.ip(), true, connections.to_vec());
             let config = ResolverConfig::from_name_servers(vec![server]);
             Resolver::builder_with_config(config, TokioRuntimeProvider::default())
         }
     };
-    // With both kinds of addresses, an engine would be two workers.
+
+    // Use only one address family, or a dual-stack engine would appear as two workers.
     builder.options_mut().ip_strategy = LookupIpStrategy::Ipv4thenIpv6;
     builder.build()
 }

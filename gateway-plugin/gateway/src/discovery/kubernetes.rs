@@ -1,7 +1,8 @@
-//! Watches the pods of a Kubernetes Service or InferencePool.
+//! Kubernetes service discovery: watches the pods of a Service or an InferencePool with list-and-watch.
 //!
-//! The API server sends a list, and then each change. If it cannot be reached, the last pods stay. A pod is listed
-//! until it is deleted, so that its coverage stays while it is not ready.
+//! If the API server is unreachable, the last known pods are kept. A pod that is not ready stays in the list until it
+//! is deleted, so that the gateway remembers what it has cached. Failures are reported to operators as incidents,
+//! through [`Lookup`].
 
 use std::collections::BTreeMap;
 use std::fmt::Debug;
@@ -29,24 +30,25 @@ use super::lookup::Lookup;
 use super::services::Services;
 use crate::config::{AddressState, Addresses, Discovery, Service};
 
-/// Time after which the API server ends a watch, in seconds. The watch continues immediately. A lost connection is
-/// detected five seconds later.
-const WATCH_S: u32 = 30;
-/// Time limit for any response. It is longer than a watch.
+/// Server-side timeout of a watch request, in seconds, after which the watch resumes immediately. A lost connection is
+/// detected five seconds after this timeout.
+const WATCH_TIMEOUT_S: u32 = 30;
+/// Client-side read timeout. Must exceed the watch timeout.
 const READ_TIMEOUT: Duration = Duration::from_secs(45);
-/// Shortest and longest pause after a failure.
-const RETRY_PAUSE: (Duration, Duration) = (Duration::from_millis(500), Duration::from_secs(8));
-/// Time by which a request can take longer than the previous one to fail.
+/// Bounds on the exponential backoff after a failure.
+const BACKOFF_MIN: Duration = Duration::from_millis(500);
+const BACKOFF_MAX: Duration = Duration::from_secs(8);
+/// A retry counts as successful once it has lasted this much longer than the previous attempt took to fail.
 const FAILURE_MARGIN: Duration = Duration::from_secs(2);
-/// Pause before the configuration of the client is read again.
-const CONFIG_PAUSE: Duration = Duration::from_secs(5);
-/// Status of the API server if a watch is too old to continue. The next list follows.
+/// Delay between attempts to load the kubeconfig.
+const CONFIG_RETRY_DELAY: Duration = Duration::from_secs(5);
+/// HTTP 410 Gone: the watch's resource version is too old, and the objects must be listed again.
 const EXPIRED: u16 = 410;
 
-/// Annotation with the ports of a pod that are in use, separated by commas.
+/// The pod annotation with a comma-separated list of the ports in use.
 const ACTIVE_PORTS: &str = "inference.networking.k8s.io/active-ports";
 
-/// Watches the service until the task is aborted.
+/// Keeps the addresses of a Service or InferencePool up to date until the task is aborted.
 pub(super) async fn watch(services: Arc<Services>, service: Service) {
     let lookup = services.failed_lookups.start(&service);
     let client = loop {
@@ -59,9 +61,11 @@ pub(super) async fn watch(services: Arc<Services>, service: Service) {
                 lookup.fail(why);
             }
         }
-        sleep(CONFIG_PAUSE).await;
+        sleep(CONFIG_RETRY_DELAY).await;
     };
     lookup.succeed();
+
+    // The service name has the form NAME or NAME.NAMESPACE.
     let mut names = service.name.split('.');
     let name = names.next().unwrap_or_default();
     let namespace = names
@@ -71,18 +75,20 @@ pub(super) async fn watch(services: Arc<Services>, service: Service) {
     if service.discovery == Discovery::Pool {
         return watch_pool(services, &service, client.clone(), name, &namespace).await;
     }
+
     let slices = Api::<EndpointSlice>::namespaced(client, &namespace);
     let selector = watcher::Config::default().labels(&format!("kubernetes.io/service-name={name}"));
-    follow(
+    watch_objects(
         lookup,
         slices,
         selector,
-        |slice| of_slice(slice, &service),
+        |slice| slice_addresses(slice, &service),
         |slices| services.record(&service, union(slices)),
     )
     .await;
 }
 
+/// Creates an API client from the given kubeconfig file, or from the environment.
 async fn client(kubeconfig: Option<&Path>) -> Result<Client, kube::Error> {
     let invalid = |error: &dyn std::fmt::Display| kube::Error::Service(error.to_string().into());
     let mut config = match kubeconfig {
@@ -96,78 +102,87 @@ async fn client(kubeconfig: Option<&Path>) -> Result<Client, kube::Error> {
             config.map_err(|error| invalid(&error))?
         }
     };
+
     config.read_timeout = Some(READ_TIMEOUT);
     config.reset_reader_on_write = true;
     Client::try_from(config)
 }
 
-/// Watches objects. After each complete change, calls `changed` with the converted objects by name.
-async fn follow<K, T>(
+/// Mirrors the objects that match `selector` into a map by name, storing `convert(object)` for each. Calls `on_change`
+/// after every complete list and every later change, and retries errors with exponential backoff.
+async fn watch_objects<K, T>(
     lookup: Lookup,
     objects: Api<K>,
     selector: watcher::Config,
-    read: impl Fn(K) -> T,
-    mut changed: impl FnMut(&BTreeMap<String, T>),
+    convert: impl Fn(K) -> T,
+    mut on_change: impl FnMut(&BTreeMap<String, T>),
 ) where
     K: Resource + Clone + DeserializeOwned + Debug + Send + 'static,
 {
     let url = objects.resource_url().to_owned();
-    let start = || watcher(objects.clone(), selector.clone().timeout(WATCH_S));
-    let mut events = pin!(start());
-    let (mut all, mut listed) = (BTreeMap::new(), BTreeMap::new());
+    let start_watch = || watcher(objects.clone(), selector.clone().timeout(WATCH_TIMEOUT_S));
+    let mut events = pin!(start_watch());
     let mut health = WatchHealth::new(lookup, &url);
-    let mut pause = RETRY_PAUSE.0;
+    let mut backoff = BACKOFF_MIN;
+
+    // A list is staged until it is complete, so that `on_change` never sees a partial one.
+    let mut current = BTreeMap::new();
+    let mut staged = BTreeMap::new();
+
     while let Some(event) = health.next(&mut events).await {
         match event {
             Ok(event) => {
                 match event {
+                    // `Init` is emitted before the list request, so it does not indicate success.
                     watcher::Event::Init => {
-                        listed.clear();
+                        staged.clear();
                         continue;
                     }
                     watcher::Event::InitApply(object) => {
-                        listed.insert(object.name_any(), read(object));
+                        staged.insert(object.name_any(), convert(object));
                         continue;
                     }
-                    watcher::Event::InitDone => all = std::mem::take(&mut listed),
+                    watcher::Event::InitDone => current = std::mem::take(&mut staged),
                     watcher::Event::Apply(object) => {
-                        drop(all.insert(object.name_any(), read(object)))
+                        current.insert(object.name_any(), convert(object));
                     }
-                    watcher::Event::Delete(object) => drop(all.remove(&object.name_any())),
+                    watcher::Event::Delete(object) => {
+                        current.remove(&object.name_any());
+                    }
                 }
-                // `Init` precedes each list request, so it is no sign of success.
-                pause = RETRY_PAUSE.0;
+
+                backoff = BACKOFF_MIN;
                 health.succeed();
-                changed(&all);
+                on_change(&current);
             }
             Err(watcher::Error::WatchError(status)) if status.code == EXPIRED => {
                 debug!(url, "the watch has expired")
             }
-            // The watcher requests a new list after an error event, but not after an HTTP status.
+            // The watcher relists by itself after a 410 event, but not after a 410 HTTP response.
             Err(watcher::Error::WatchStartFailed(kube::Error::Api(status)))
                 if status.code == EXPIRED =>
             {
                 debug!(url, "the watch has expired");
-                sleep(pause).await;
-                events.set(start());
+                sleep(backoff).await;
+                events.set(start_watch());
             }
             Err(error) => {
                 health.fail(&error);
-                // The watch continues with the next poll.
-                sleep(pause).await;
-                pause = (2 * pause).min(RETRY_PAUSE.1);
+                // The watcher retries when it is polled again.
+                sleep(backoff).await;
+                backoff = (2 * backoff).min(BACKOFF_MAX);
             }
         }
     }
 }
 
-/// Determines whether a watch fails.
+/// Tracks whether a watch is failing, and reports an incident from the second consecutive error on.
 struct WatchHealth<'a> {
     lookup: Lookup,
     url: &'a str,
-    /// Start of the wait for the last event.
-    polled: Instant,
-    /// The time that the last request took to fail; `None` while the watch works.
+    /// When the most recent wait for an event began.
+    wait_started: Instant,
+    /// How long the last request took to fail, or `None` while the watch is healthy.
     failed_after: Option<Duration>,
 }
 
@@ -176,18 +191,18 @@ impl<'a> WatchHealth<'a> {
         Self {
             lookup,
             url,
-            polled: Instant::now(),
+            wait_started: Instant::now(),
             failed_after: None,
         }
     }
 
-    /// Returns the next event of the watch.
+    /// Waits for the next event, and detects recovery from a failure in the meantime.
     async fn next<S: Stream + Unpin>(&mut self, events: &mut S) -> Option<S::Item> {
-        self.polled = Instant::now();
-        if let Some(time) = self.failed_after {
-            // A watch that continues has no event until an object changes. Only the lack of another error shows that it
-            // works.
-            match timeout(time + FAILURE_MARGIN, events.next()).await {
+        self.wait_started = Instant::now();
+        if let Some(time_to_failure) = self.failed_after {
+            // A resumed watch emits nothing until an object changes, so the only sign of recovery is the absence of
+            // another error.
+            match timeout(time_to_failure + FAILURE_MARGIN, events.next()).await {
                 Ok(event) => return event,
                 Err(_) => self.succeed(),
             }
@@ -197,41 +212,43 @@ impl<'a> WatchHealth<'a> {
 
     fn succeed(&mut self) {
         if self.failed_after.take().is_some() {
-            info!(url = self.url, "the Kubernetes API responds again");
+            info!(url = self.url, "the Kubernetes API is reachable again");
             self.lookup.succeed();
         }
     }
 
     fn fail(&mut self, error: &watcher::Error) {
-        let time = self.polled.elapsed().min(READ_TIMEOUT);
-        if self.failed_after.replace(time).is_some() {
+        let time_to_failure = self.wait_started.elapsed().min(READ_TIMEOUT);
+        if self.failed_after.replace(time_to_failure).is_some() {
             self.lookup.fail(error.to_string());
         } else {
-            // A single lost connection is normal, so it is no incident.
+            // A single lost connection is normal, so it is only logged.
             warn!(
                 url = self.url,
-                "the Kubernetes API cannot be read, the last workers stay: {error}"
+                "the Kubernetes API cannot be read, keeping the last known workers: {error}"
             );
         }
     }
 }
 
+/// Merges the addresses of several objects. An address is ready if any of them reports it as ready.
 fn union(parts: &BTreeMap<String, Addresses>) -> Addresses {
     let mut all = Addresses::new();
     for (address, state) in parts.values().flatten() {
         all.entry(*address).or_insert(*state).is_ready |= state.is_ready;
     }
+
     if all.keys().any(SocketAddr::is_ipv4) {
-        // A Service with both kinds of addresses has two slices for each pod, which is one worker.
+        // A dual-stack Service lists each pod twice. Keep only IPv4, so that each pod is one worker.
         all.retain(|address, _| address.is_ipv4());
     }
     all
 }
 
-/// Returns the port of the pods for a URL without one: 80, or the port named `http`, or the first.
+/// Chooses the pod port if the URL has none: port 80, or else the port named `http`, or else the first one.
 fn default_port(slice: &EndpointSlice) -> Option<u16> {
     let ports = slice.ports.as_deref()?;
-    // A parsed URL does not show whether it contained `:80`.
+    // Port 80 comes first, because URL parsing drops an explicit `:80`.
     let port = (ports.iter().find(|port| port.port == Some(80)))
         .or_else(|| {
             ports
@@ -242,22 +259,21 @@ fn default_port(slice: &EndpointSlice) -> Option<u16> {
     u16::try_from(port.port?).ok()
 }
 
-/// Returns the endpoints of a slice.
-fn of_slice(slice: EndpointSlice, service: &Service) -> Addresses {
+/// Returns the addresses in an EndpointSlice. Terminating endpoints count as not ready.
+fn slice_addresses(slice: EndpointSlice, service: &Service) -> Addresses {
     let port = service.port.or_else(|| default_port(&slice));
     let port = port.unwrap_or(service.http_port());
+
     let endpoints = slice.endpoints.into_iter().filter_map(|endpoint| {
         let ip: IpAddr = endpoint.addresses.first()?.parse().ok()?;
         let conditions = endpoint.conditions.unwrap_or_default();
         let is_ready =
             conditions.ready.unwrap_or(true) && !conditions.terminating.unwrap_or_default();
-        Some((
-            SocketAddr::new(ip, port),
-            AddressState {
-                is_ready,
-                rank: None,
-            },
-        ))
+        let state = AddressState {
+            is_ready,
+            rank: None,
+        };
+        Some((SocketAddr::new(ip, port), state))
     });
     endpoints.collect()
 }
@@ -281,6 +297,7 @@ struct TargetPort {
     number: u16,
 }
 
+/// Watches an InferencePool, and restarts the watch on its pods whenever its selector or ports change.
 async fn watch_pool(
     services: Arc<Services>,
     service: &Service,
@@ -292,55 +309,84 @@ async fn watch_pool(
     let kind = ApiResource::from_gvk_with_plural(&kind, "inferencepools");
     let pools = Api::<DynamicObject>::namespaced_with(client.clone(), namespace, &kind);
     let selector = watcher::Config::default().fields(&format!("metadata.name={name}"));
-    let read = |object: DynamicObject| match Pool::deserialize(&object.data["spec"]) {
-        Ok(pool) => Some(pool),
-        Err(error) => {
-            warn!(name, "the InferencePool cannot be read: {error}");
-            None
-        }
-    };
-    let mut pods = JoinSet::new();
-    let mut known: Option<Option<Pool>> = None;
-    let start = || services.failed_lookups.start(service);
-    let existence = start();
-    follow(start(), pools, selector, read, |pools| {
+
+    let mut pod_watch = JoinSet::new();
+    // `None` before the first list, and `Some(None)` while there is no valid pool.
+    let mut last_seen: Option<Option<Pool>> = None;
+    // A missing pool and an unreachable API server are reported independently.
+    let pool_lookup = services.failed_lookups.start(service);
+    let api_lookup = services.failed_lookups.start(service);
+
+    let convert = |object| parse_pool(&object, name);
+    watch_objects(api_lookup, pools, selector, convert, |pools| {
         let pool = pools.values().next().cloned().flatten();
-        if known.as_ref() == Some(&pool) {
+        if last_seen.as_ref() == Some(&pool) {
             return;
         }
-        pods = JoinSet::new();
-        match &pool {
-            Some(pool) => pods.spawn(supervise("pod watch", {
-                let services = Arc::clone(&services);
-                let service = service.clone();
-                let client = client.clone();
-                let namespace = namespace.to_owned();
-                let pool = pool.clone();
-                move || {
-                    watch_pods(
-                        Arc::clone(&services),
-                        service.clone(),
-                        client.clone(),
-                        namespace.clone(),
-                        pool.clone(),
-                    )
-                }
-            })),
-            None => {
-                warn!(name, namespace, "there is no InferencePool with this name");
-                existence.fail(format!(
-                    "namespace {namespace} has no valid InferencePool {name}"
-                ));
-                services.record(service, Addresses::new());
-                return known = Some(None);
-            }
+        last_seen = Some(pool.clone());
+
+        // Dropping the old set aborts the previous pod watch.
+        pod_watch = JoinSet::new();
+        let Some(pool) = pool else {
+            warn!(name, namespace, "there is no InferencePool with this name");
+            pool_lookup.fail(format!(
+                "namespace {namespace} has no valid InferencePool {name}"
+            ));
+            services.record(service, Addresses::new());
+            return;
         };
-        existence.succeed();
-        known = Some(pool);
+
+        let services = Arc::clone(&services);
+        let service = service.clone();
+        let client = client.clone();
+        let namespace = namespace.to_owned();
+        pod_watch.spawn(supervise("pod watch", move || {
+            watch_pods(
+                Arc::clone(&services),
+                service.clone(),
+                client.clone(),
+                namespace.clone(),
+                pool.clone(),
+            )
+        }));
+        pool_lookup.succeed();
     })
     .await;
 }
 
+/// Parses an InferencePool's spec, logging a warning if it is invalid.
+fn parse_pool(object: &DynamicObject, name: &str) -> Option<Pool> {
+    Pool::deserialize(&object.data["spec"])
+        .inspect_err(|error| warn!(name, "the InferencePool cannot be read: {error}"))
+        .ok()
+}
+
+/// A port on which each pod may run a worker.
+struct WorkerPort {
+    number: u16,
+    /// The worker's data-parallel rank: the port's index among the pool's target ports, if it is one of them.
+    rank: Option<u16>,
+}
+
+/// Returns the port from the service URL if there is one, and otherwise all of the pool's target ports.
+fn worker_ports(pool: &Pool, url_port: Option<u16>) -> Vec<WorkerPort> {
+    let mut targets = pool
+        .target_ports
+        .iter()
+        .zip(0..)
+        .map(|(port, rank)| WorkerPort {
+            number: port.number,
+            rank: Some(rank),
+        });
+    let Some(number) = url_port else {
+        return targets.collect();
+    };
+
+    let target = targets.find(|target| target.number == number);
+    vec![target.unwrap_or(WorkerPort { number, rank: None })]
+}
+
+/// Watches the pods that an InferencePool selects, and records their addresses.
 async fn watch_pods(
     services: Arc<Services>,
     service: Service,
@@ -354,56 +400,51 @@ async fn watch_pods(
         .iter()
         .map(|(key, value)| format!("{key}={value}"))
         .collect();
-    let mut ranks = pool.target_ports.iter().map(|port| port.number).zip(0..);
-    let ports: Vec<_> = match service.port {
-        Some(port) => vec![(
-            port,
-            ranks
-                .find(|(target, _)| *target == port)
-                .map(|(_, rank)| rank),
-        )],
-        None => ranks.map(|(port, rank)| (port, Some(rank))).collect(),
-    };
     let selector = watcher::Config::default().labels(&labels.join(","));
     let pods = Api::<Pod>::namespaced(client, &namespace);
-    follow(
+    let ports = worker_ports(&pool, service.port);
+
+    watch_objects(
         services.failed_lookups.start(&service),
         pods,
         selector,
-        |pod| of_pod(&pod, &ports),
+        |pod| pod_addresses(&pod, &ports),
         |pods| services.record(&service, union(pods)),
     )
     .await;
 }
 
-/// Returns the endpoints of a pod: one for each port that is in use. `ports` contains each port with its rank.
-fn of_pod(pod: &Pod, ports: &[(u16, Option<u16>)]) -> Addresses {
-    let status = pod.status.as_ref();
-    let has_ended = matches!(
-        status.and_then(|status| status.phase.as_deref()),
-        Some("Succeeded" | "Failed")
-    );
-    let ip = status.and_then(|status| status.pod_ip.as_deref()?.parse::<IpAddr>().ok());
-    let Some(ip) = ip.filter(|_| !has_ended) else {
+/// Returns one address for each of the pod's active ports, or none if the pod has terminated or has no IP yet.
+fn pod_addresses(pod: &Pod, ports: &[WorkerPort]) -> Addresses {
+    let Some(status) = &pod.status else {
         return Addresses::new();
     };
-    let conditions = status
-        .and_then(|status| status.conditions.as_ref())
-        .into_iter()
-        .flatten();
+    if matches!(status.phase.as_deref(), Some("Succeeded" | "Failed")) {
+        return Addresses::new();
+    }
+    let Some(Ok(ip)) = status.pod_ip.as_deref().map(str::parse::<IpAddr>) else {
+        return Addresses::new();
+    };
+
+    let mut conditions = status.conditions.iter().flatten();
     let is_ready = conditions
-        .into_iter()
-        .any(|condition| condition.type_ == "Ready" && condition.status == "True");
-    let is_ready = is_ready && pod.metadata.deletion_timestamp.is_none();
-    let active: Option<Vec<u16>> = pod.annotations().get(ACTIVE_PORTS).map(|text| {
-        // Ports that are no number are not in use.
-        text.split(',')
-            .filter_map(|port| port.trim().parse().ok())
-            .collect()
-    });
-    let used = ports
-        .iter()
-        .filter(|(port, _)| active.as_ref().is_none_or(|active| active.contains(port)));
-    used.map(|&(port, rank)| (SocketAddr::new(ip, port), AddressState { is_ready, rank }))
-        .collect()
+        .any(|condition| condition.type_ == "Ready" && condition.status == "True")
+        && pod.metadata.deletion_timestamp.is_none();
+
+    let mut addresses = Addresses::new();
+    for &WorkerPort { number, rank } in ports {
+        if is_port_active(pod, number) {
+            addresses.insert(SocketAddr::new(ip, number), AddressState { is_ready, rank });
+        }
+    }
+    addresses
+}
+
+/// Returns whether the pod's [`ACTIVE_PORTS`] annotation lists `port`. Without the annotation, all ports are active.
+fn is_port_active(pod: &Pod, port: u16) -> bool {
+    let Some(list) = pod.annotations().get(ACTIVE_PORTS) else {
+        return true;
+    };
+    list.split(',')
+        .any(|entry| entry.trim().parse() == Ok(port))
 }

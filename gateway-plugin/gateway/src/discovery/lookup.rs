@@ -1,4 +1,4 @@
-//! [`Lookup`]: the result of the last attempt of a task that looks up a service. A failure is an incident until the next success.
+//! Tracks which service discovery tasks are failing. A failure is shown as an incident until the task next succeeds.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -16,12 +16,12 @@ pub(crate) struct FailedLookups {
 }
 
 impl FailedLookups {
-    /// Returns one error for each service whose lookup fails.
+    /// Returns one error for each service that is currently failing.
     pub(crate) fn current(&self) -> BTreeMap<Service, String> {
         self.errors.lock().values().cloned().collect()
     }
 
-    /// Starts a lookup. A service can have several, such as those of an InferencePool and of its pods.
+    /// Registers a lookup. A service can have several, such as one for an InferencePool and one for its pods.
     pub(super) fn start(self: &Arc<Self>, service: &Service) -> Lookup {
         Lookup {
             all: Arc::clone(self),
@@ -31,7 +31,7 @@ impl FailedLookups {
     }
 }
 
-/// A repeated lookup. Dropping it ends its failure.
+/// The handle through which a discovery task reports its status. Dropping it clears any failure.
 pub(super) struct Lookup {
     all: Arc<FailedLookups>,
     id: u64,
@@ -45,7 +45,7 @@ impl Lookup {
         self.all.errors.lock().insert(self.id, failure);
     }
 
-    /// Ends a failure.
+    /// Clears any recorded failure.
     pub(super) fn succeed(&self) {
         self.all.errors.lock().remove(&self.id);
     }

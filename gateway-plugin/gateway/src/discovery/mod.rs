@@ -1,11 +1,11 @@
-//! Updates the workers when the services in the configuration have other addresses.
+//! Service discovery: keeps the worker list in sync with DNS and Kubernetes.
 //!
 //! ```text
-//! dns, kubernetes (one task for each service) ──record──▶ Services ──use_found──▶ Covey::reconfigure
+//! dns, kubernetes (one task per service) ──record──▶ Services ──apply_discovered──▶ Covey::reconfigure
 //! ```
-//! If a lookup fails, the last addresses stay, and health checks determine which workers are used. The coverage of a
-//! worker that disappears stays for a minute, and for as long as another gateway lists it. A worker that is not ready
-//! gets no requests, and keeps its coverage.
+//! If a lookup fails, the last known addresses are kept, and health checks decide which workers are used. When a worker
+//! disappears, the record of what it has cached is kept for a minute, and for as long as another gateway lists the
+//! worker. A worker that is not ready also keeps this record, but receives no requests.
 
 mod dns;
 #[cfg(feature = "kubernetes")]
@@ -26,13 +26,13 @@ use tracing::warn;
 
 use crate::config::{ConfigError, Discovery, Service};
 
-/// Time in which changes are collected. During a deployment, many workers change.
-const COLLECT: Duration = Duration::from_millis(100);
+/// How long changes are batched before they are applied. A rollout changes many workers in quick succession.
+const BATCH_DELAY: Duration = Duration::from_millis(100);
 
-/// Looks up all services until the task is aborted. It calls `use_found` after their addresses have changed.
+/// Runs one lookup task per service until aborted, and calls `apply_discovered` whenever addresses change.
 pub(crate) async fn watch(
     services: Arc<Services>,
-    use_found: impl Fn() -> Result<(), ConfigError> + Clone + Send + 'static,
+    apply_discovered: impl Fn() -> Result<(), ConfigError> + Clone + Send + 'static,
 ) {
     loop {
         let mut lookups = JoinSet::new();
@@ -43,11 +43,12 @@ pub(crate) async fn watch(
                 watch_service(Arc::clone(&services), service.clone())
             }));
         }
-        // An earlier notification may have been lost with the previous round.
+
+        // A reload may have interrupted the previous iteration before it applied a change.
         services.found_changed.notify_one();
         tokio::select! {
-            () = use_changes(&services.found_changed, use_found.clone()) => {}
-            // There can be other services.
+            () = apply_changes(&services.found_changed, apply_discovered.clone()) => {}
+            // A reload may have changed the services, so restart all lookups.
             () = services.reloaded.notified() => {}
         }
     }
@@ -63,16 +64,18 @@ async fn watch_service(services: Arc<Services>, service: Service) {
     }
 }
 
-async fn use_changes(
+/// Calls `apply_discovered` after each batch of changes. Never returns.
+async fn apply_changes(
     changed: &Notify,
-    use_found: impl Fn() -> Result<(), ConfigError> + Clone + Send + 'static,
+    apply_discovered: impl Fn() -> Result<(), ConfigError> + Clone + Send + 'static,
 ) {
     loop {
         changed.notified().await;
-        sleep(COLLECT).await;
-        // It can take seconds.
-        match spawn_blocking(use_found.clone()).await {
-            Ok(Err(error)) => warn!("the workers that were found cannot be used: {error}"),
+        sleep(BATCH_DELAY).await;
+
+        // Applying the changes can take seconds, so keep it off the async threads.
+        match spawn_blocking(apply_discovered.clone()).await {
+            Ok(Err(error)) => warn!("the discovered workers cannot be used: {error}"),
             // The supervisor restarts discovery, which applies the addresses again.
             Err(error) if error.is_panic() => std::panic::resume_unwind(error.into_panic()),
             Ok(Ok(())) | Err(_) => {}

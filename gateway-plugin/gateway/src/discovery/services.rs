@@ -1,4 +1,4 @@
-//! [`Services`]: the results of all lookups.
+//! [`Services`]: the state that service discovery tasks share with the rest of the gateway.
 
 use std::sync::Arc;
 
@@ -8,7 +8,7 @@ use tokio::sync::Notify;
 use super::lookup::FailedLookups;
 use crate::config::{Addresses, Found, Service, SharedConfig};
 
-/// The services of the configuration, as they were last found.
+/// The latest addresses and lookup errors of all configured services.
 pub(crate) struct Services {
     pub(super) config: SharedConfig,
     pub(crate) found: Mutex<Found>,
@@ -29,7 +29,7 @@ impl Services {
         }
     }
 
-    /// Records the addresses of a service.
+    /// Stores a service's addresses, and signals `found_changed` if they differ from the previous ones.
     pub(super) fn record(&self, service: &Service, addresses: Addresses) {
         let mut found = self.found.lock();
         if found.get(service) != Some(&addresses) {

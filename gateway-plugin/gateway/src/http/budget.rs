@@ -1,76 +1,88 @@
-//! [`Budget`]: a bounded resource of the gateway, of which each API key gets a share (I14). The rule is that of
-//! [`Shares`].
+//! [`Budget`]: a bounded resource, such as connections or memory, that is divided fairly among tenants.
+//!
+//! With several tenants, each must leave as much free as it holds (the dynamic threshold rule in [`Shares`]). This
+//! upholds I14: no tenant can monopolize a gateway.
 
 use std::sync::Arc;
 
 use covey_router::{Limit, Shares};
 use parking_lot::Mutex;
 
-/// A number of requests, connections or bytes. Clones share it.
+/// A limited number of requests, connections or bytes. Clones refer to the same budget.
 #[derive(Clone, Debug)]
-pub(crate) struct Budget(Arc<Mutex<(Shares, Limit)>>);
+pub(crate) struct Budget(Arc<Mutex<State>>);
 
-/// The part of a budget that one request or connection holds, until it is dropped.
 #[derive(Debug)]
-pub(crate) struct Share {
+struct State {
+    usage: Shares,
+    limit: Limit,
+}
+
+/// The amount that one request or connection holds. Dropping it returns the amount to the budget.
+#[derive(Debug)]
+pub(crate) struct Allocation {
     budget: Budget,
-    client: u64,
+    tenant_id: u64,
     amount: u64,
 }
 
 impl Budget {
     pub(crate) fn new(limit: Limit) -> Self {
-        Self(Arc::new(Mutex::new((Shares::default(), limit))))
+        let usage = Shares::default();
+        Self(Arc::new(Mutex::new(State { usage, limit })))
     }
 
-    /// Replaces the limit. Shares that exist stay, also if they exceed it.
+    /// Replaces the limit. Existing allocations remain valid, even if they exceed it.
     pub(crate) fn set_limit(&self, limit: Limit) {
-        self.0.lock().1 = limit;
+        self.0.lock().limit = limit;
     }
 
     pub(crate) fn limit(&self) -> Limit {
-        self.0.lock().1
+        self.0.lock().limit
     }
 
-    /// Returns the amount that is taken.
+    /// Returns the total amount allocated.
     pub(crate) fn used(&self) -> u64 {
-        self.0.lock().0.total()
+        self.0.lock().usage.total()
     }
 
-    /// Returns an empty share.
-    pub(crate) fn share(&self, client: u64) -> Share {
-        Share {
+    /// Creates an allocation of size zero, to be grown with [`Allocation::resize`].
+    pub(crate) fn empty_allocation(&self, tenant_id: u64) -> Allocation {
+        Allocation {
             budget: self.clone(),
-            client,
+            tenant_id,
             amount: 0,
         }
     }
 
-    /// Takes one unit, unless the client has used its share.
-    pub(crate) fn take_one(&self, client: u64) -> Option<Share> {
-        let mut share = self.share(client);
-        share.resize(1).then_some(share)
+    /// Allocates one unit, or returns `None` if the tenant has used up its fair share.
+    pub(crate) fn take_one(&self, tenant_id: u64) -> Option<Allocation> {
+        let mut allocation = self.empty_allocation(tenant_id);
+        allocation.resize(1).then_some(allocation)
     }
 }
 
-impl Share {
-    /// Sets the amount. Returns `false`, and changes nothing, if the client cannot get that much.
+impl Allocation {
+    /// Grows or shrinks the allocation. Returns `false`, and changes nothing, if the tenant would exceed its fair
+    /// share.
     pub(crate) fn resize(&mut self, amount: usize) -> bool {
         let amount = amount as u64;
-        if amount != self.amount {
-            let (shares, limit) = &mut *self.budget.0.lock();
-            if amount < self.amount {
-                shares.release(self.client, self.amount - amount);
-            } else if !shares.take(self.client, amount - self.amount, *limit) {
-                return false;
-            }
-            self.amount = amount;
+        if amount == self.amount {
+            return true;
         }
+
+        let State { usage, limit } = &mut *self.budget.0.lock();
+        if amount < self.amount {
+            usage.release(self.tenant_id, self.amount - amount);
+        } else if !usage.take(self.tenant_id, amount - self.amount, *limit) {
+            return false;
+        }
+        self.amount = amount;
         true
     }
 }
 
-impl Drop for Share {
+impl Drop for Allocation {
     fn drop(&mut self) {
         self.resize(0);
     }

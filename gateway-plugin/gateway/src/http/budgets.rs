@@ -1,4 +1,5 @@
-//! [`Budgets`]: all resources that clients can use up, with their limits from the configuration and the system.
+//! [`Budgets`] holds every resource that clients could exhaust, sized from the configuration and the process's file
+//! descriptor limit.
 
 use covey_router::Limit;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
@@ -7,16 +8,17 @@ use tracing::warn;
 use super::budget::Budget;
 use crate::config::Config;
 
-/// Maximum number of connections at the admin port, and at the health port of a picker.
+/// Connection limit of the admin port and of a picker's health port.
 const OPERATOR_CONNECTIONS_MAX: u64 = 128;
-/// Open files for the mesh, logs, probes and operators: at least this many, and at most a quarter of all.
+/// A quarter of the file descriptors, within these bounds, is reserved for the mesh, logs, probes and operators.
 const RESERVED_FILES_MIN: u64 = 32;
 const RESERVED_FILES_MAX: u64 = 8_192;
-/// Part of `limits.body_memory` that permits one more unread body. Its connection buffers at most a sixteenth of that.
-const BYTES_PER_UNREAD_BODY: u64 = 8 << 20;
-const UNREAD_BODIES_MIN: u64 = 16;
-/// Memory for the gateway's own responses. A connection with a short error on each of its streams needs 1 MiB.
-const OWN_RESPONSES: Limit = Limit {
+/// One streamed body is allowed per this many bytes of `limits.body_memory`. Its connection buffers at most a sixteenth
+/// of this amount.
+const BYTES_PER_STREAMED_BODY: u64 = 8 << 20;
+const STREAMED_BODIES_MIN: u64 = 16;
+/// Memory for responses that the gateway generates itself. A connection with a short error on every stream needs 1 MiB.
+const LOCAL_RESPONSES: Limit = Limit {
     amount: 16 << 20,
     is_shared: true,
 };
@@ -24,49 +26,47 @@ const OWN_RESPONSES: Limit = Limit {
 /// The bounded resources of a gateway.
 #[derive(Debug)]
 pub(crate) struct Budgets {
-    /// Connections of clients, of Envoy or of routers.
+    /// Connections from clients or Envoy.
     pub(crate) connections: Budget,
     /// Requests in flight.
     pub(crate) requests: Budget,
-    /// Bytes of request bodies, and of responses that are being read or wait for their client.
+    /// Bytes of request bodies, and of responses that are being parsed or are buffered for a slow client.
     pub(crate) memory: Budget,
-    /// Bodies that are forwarded while they arrive, because there is no memory for them.
-    pub(crate) unread_bodies: Budget,
-    /// Bytes of the gateway's own responses that wait for HTTP/2 clients. They are no part of `memory`, because
-    /// strangers must not take that from the keys.
-    pub(crate) own_responses: Budget,
-    /// The limit of open files of the process.
+    /// Request bodies that are streamed to a worker because there is no memory to buffer them.
+    pub(crate) streamed_bodies: Budget,
+    /// Bytes of locally generated responses that HTTP/2 clients have not read yet. Separate from `memory`, so that
+    /// unauthenticated clients cannot take memory from tenants.
+    pub(crate) local_responses: Budget,
+    /// The process's file descriptor limit.
     files: u64,
 }
 
 impl Budgets {
-    /// Creates the budgets. It raises the soft limit of open files to the hard one.
+    /// Creates the budgets, after raising the soft file descriptor limit to the hard limit.
     pub(crate) fn new(config: &Config) -> Self {
         let files = raise_open_files();
-        let [connections, requests, memory, unread_bodies] = limits(config, files).map(Budget::new);
+        let limits = budget_limits(config, files);
+
         Self {
-            connections,
-            requests,
-            memory,
-            unread_bodies,
-            own_responses: Budget::new(OWN_RESPONSES),
+            connections: Budget::new(limits.connections),
+            requests: Budget::new(limits.requests),
+            memory: Budget::new(limits.memory),
+            streamed_bodies: Budget::new(limits.streamed_bodies),
+            local_responses: Budget::new(LOCAL_RESPONSES),
             files,
         }
     }
 
+    /// Applies the limits of a reloaded configuration.
     pub(crate) fn configure(&self, config: &Config) {
-        let budgets = [
-            &self.connections,
-            &self.requests,
-            &self.memory,
-            &self.unread_bodies,
-        ];
-        for (budget, limit) in budgets.into_iter().zip(limits(config, self.files)) {
-            budget.set_limit(limit);
-        }
+        let limits = budget_limits(config, self.files);
+        self.connections.set_limit(limits.connections);
+        self.requests.set_limit(limits.requests);
+        self.memory.set_limit(limits.memory);
+        self.streamed_bodies.set_limit(limits.streamed_bodies);
     }
 
-    /// Returns a new budget for the connections of a port that operators and probes use.
+    /// Creates a separate connection budget for an admin or health port.
     pub(crate) fn operator_connections(&self) -> Budget {
         Budget::new(Limit {
             amount: (self.files / 16).clamp(4, OPERATOR_CONNECTIONS_MAX),
@@ -75,44 +75,58 @@ impl Budgets {
     }
 }
 
-/// Returns the limits in the order of the fields. It warns if the process cannot open enough files for them.
-fn limits(config: &Config, files: u64) -> [Limit; 4] {
-    let given = &config.limits;
-    let reserved = (files / 4).clamp(RESERVED_FILES_MIN, RESERVED_FILES_MAX);
-    // A connection needs one file, and a request one more for its worker.
-    let (connections, requests) = (given.connections as u64, given.requests);
-    let usable = files.saturating_sub(reserved).max(2);
-    let connections_max = usable - requests.min(usable / 2);
-    let fitting = (
-        connections.min(connections_max),
-        requests.min(usable - connections.min(connections_max)),
-    );
-    if fitting != (connections, requests) {
-        let (connections, requests) = fitting;
-        warn!(
-            "the process can open only {files} files, so it accepts {connections} connections and {requests} requests; \
-             raise the hard limit (ulimit -Hn, LimitNOFILE), or lower limits.connections and limits.requests"
-        );
-    }
-    let unread_bodies = (given.body_memory / BYTES_PER_UNREAD_BODY).max(UNREAD_BODIES_MIN);
-    [fitting.0, fitting.1, given.body_memory, unread_bodies].map(|amount| Limit {
-        amount,
-        is_shared: config.keys.len() > 1,
-    })
+/// The limits that depend on the configuration.
+struct BudgetLimits {
+    connections: Limit,
+    requests: Limit,
+    memory: Limit,
+    streamed_bodies: Limit,
 }
 
-/// Returns the limit that applies afterwards.
+/// Returns the configured limits. If they need more than `files` file descriptors, lowers them with a warning.
+fn budget_limits(config: &Config, files: u64) -> BudgetLimits {
+    let wanted = &config.limits;
+    let wanted_connections = wanted.connections as u64;
+    let reserved = (files / 4).clamp(RESERVED_FILES_MIN, RESERVED_FILES_MAX);
+    let usable = files.saturating_sub(reserved).max(2);
+
+    // Each client connection needs a descriptor, and each request needs another one for its worker connection. Requests
+    // are guaranteed up to half of the descriptors.
+    let guaranteed_requests = wanted.requests.min(usable / 2);
+    let connections = wanted_connections.min(usable - guaranteed_requests);
+    let requests = wanted.requests.min(usable - connections);
+    if connections < wanted_connections || requests < wanted.requests {
+        warn!(
+            "the process can open only {files} files, so it accepts {connections} connections and {requests} requests; \
+            raise the hard limit (ulimit -Hn, LimitNOFILE), or lower limits.connections and limits.requests"
+        );
+    }
+
+    let streamed_bodies = (wanted.body_memory / BYTES_PER_STREAMED_BODY).max(STREAMED_BODIES_MIN);
+    let limit = |amount| Limit {
+        amount,
+        is_shared: config.keys.len() > 1,
+    };
+    BudgetLimits {
+        connections: limit(connections),
+        requests: limit(requests),
+        memory: limit(wanted.body_memory),
+        streamed_bodies: limit(streamed_bodies),
+    }
+}
+
+/// Tries to raise the soft file descriptor limit to the hard limit, and returns the limit now in effect.
 fn raise_open_files() -> u64 {
+    /// macOS reports no hard limit, but may reject anything above this, which would leave the default of 256.
+    const MACOS_OPEN_MAX: u64 = 10_240;
+
     let Rlimit { current, maximum } = getrlimit(Resource::Nofile);
-    // macOS reports no hard limit, but can refuse more than its `OPEN_MAX`, which would leave the default of 256.
-    let wanted = maximum.or(current.map(|files| files.max(10_240)));
-    // If the system refuses, the old limit is returned.
-    let _ = setrlimit(
-        Resource::Nofile,
-        Rlimit {
-            current: wanted,
-            maximum,
-        },
-    );
+    let raised = Rlimit {
+        current: maximum.or(current.map(|files| files.max(MACOS_OPEN_MAX))),
+        maximum,
+    };
+
+    // On failure, the old limit stays in effect.
+    let _ = setrlimit(Resource::Nofile, raised);
     getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX)
 }

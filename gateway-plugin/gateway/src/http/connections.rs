@@ -1,9 +1,9 @@
-//! [`Connections`]: bounds the connections of one port, so that silent ones cannot lock clients out.
+//! A per-port connection limit that idle connections cannot abuse to lock clients out (Slowloris protection).
 //!
-//! A connection is *protected* from its first valid request, while its API key has a share of the connections left. At
-//! the limit, a new connection replaces the oldest one that is not protected. If all are protected, it waits.
+//! A connection becomes *protected* with its first valid request, provided that its tenant is within its fair share of
+//! connections. At the limit, a new connection evicts the oldest unprotected one, or waits if all are protected.
 //!
-//! Upholds I9 and I14.
+//! Upholds I9 (resources are bounded) and I14 (no tenant can monopolize a gateway).
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock};
@@ -13,17 +13,17 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::{Instant, timeout_at};
 
-use super::budget::{Budget, Share};
+use super::budget::{Allocation, Budget};
 
-/// Time in which a new connection cannot be replaced. Otherwise, the clients of a burst would replace each other.
-const GRACE: Duration = Duration::from_millis(100);
-/// Time after which the limit is read again, because a reload can raise it.
-const RECHECK: Duration = Duration::from_secs(1);
+/// How long a new connection is safe from eviction. Without this, the clients in a burst would evict each other.
+const GRACE_PERIOD: Duration = Duration::from_millis(100);
+/// How often a waiting connection rechecks the limit, which a reload may have raised.
+const RECHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The open connections of one port.
 #[derive(Debug)]
 pub(crate) struct Connections {
-    /// Has the limit of all connections, and counts the protected ones.
+    /// Provides the limit for all connections, but only counts the protected ones.
     budget: Budget,
     state: Mutex<State>,
     closed: Notify,
@@ -33,17 +33,24 @@ pub(crate) struct Connections {
 struct State {
     open: u64,
     accepted: u64,
-    /// Oldest first, with the time of their start and the signal that closes them.
-    unprotected: BTreeMap<u64, (Instant, Arc<Notify>)>,
+    /// Keyed by connection number, so the oldest comes first.
+    unprotected: BTreeMap<u64, Unprotected>,
 }
 
-/// The place of one connection.
 #[derive(Debug)]
+struct Unprotected {
+    evictable_at: Instant,
+    evicted: Arc<Notify>,
+}
+
+/// Counts one connection against the limit until it is dropped.
+#[derive(Debug)]
+#[deprecated = "later:Slot->ConnectionPermit"]
 pub(crate) struct Slot {
     connections: Arc<Connections>,
     number: u64,
-    replaced: Arc<Notify>,
-    protection: OnceLock<Share>,
+    evicted: Arc<Notify>,
+    protection: OnceLock<Allocation>,
 }
 
 impl Connections {
@@ -55,54 +62,66 @@ impl Connections {
         })
     }
 
-    /// Waits for a place for a connection that has been accepted. Only one task may call this.
+    /// Waits until a newly accepted connection fits within the limit. Only one task may call this.
     pub(crate) async fn admit(self: &Arc<Self>) -> Slot {
         loop {
-            // Before the attempt, so that it misses no connection that closes.
+            // Subscribe before trying, so that a connection closing in between is not missed.
             let closed = self.closed.notified();
             match self.try_admit() {
-                Ok(slot) => return slot,
+                Ok(permit) => return permit,
                 Err(retry_at) => drop(timeout_at(retry_at, closed).await),
             }
         }
     }
 
+    /// Admits a connection if the port is below its limit. Otherwise, signals the oldest evictable connection to close,
+    /// and returns the latest time at which to try again.
     fn try_admit(self: &Arc<Self>) -> Result<Slot, Instant> {
-        let (limit, now) = (self.budget.limit().amount, Instant::now());
+        let limit = self.budget.limit().amount;
+        let now = Instant::now();
         let mut state = self.state.lock();
+
         if state.open >= limit {
-            match state.unprotected.first_entry() {
-                Some(oldest) if now < oldest.get().0 + GRACE => return Err(oldest.get().0 + GRACE),
-                Some(oldest) => oldest.remove().1.notify_one(),
-                None => {}
+            if let Some(oldest) = state.unprotected.first_entry() {
+                let evictable_at = oldest.get().evictable_at;
+                if now < evictable_at {
+                    return Err(evictable_at);
+                }
+                oldest.remove().evicted.notify_one();
             }
-            return Err(now + RECHECK);
+            return Err(now + RECHECK_INTERVAL);
         }
-        (state.open, state.accepted) = (state.open + 1, state.accepted + 1);
-        let (number, replaced) = (state.accepted, Arc::new(Notify::new()));
-        state
-            .unprotected
-            .insert(number, (now, Arc::clone(&replaced)));
+
+        state.open += 1;
+        state.accepted += 1;
+        let number = state.accepted;
+        let evicted = Arc::new(Notify::new());
+        let entry = Unprotected {
+            evictable_at: now + GRACE_PERIOD,
+            evicted: Arc::clone(&evicted),
+        };
+        state.unprotected.insert(number, entry);
+
         Ok(Slot {
             connections: Arc::clone(self),
             number,
-            replaced,
+            evicted,
             protection: OnceLock::new(),
         })
     }
 }
 
 impl Slot {
-    /// Returns a number that no other connection of the port has.
+    /// Returns the connection's number, which is unique on its port.
     pub(crate) const fn number(&self) -> u64 {
         self.number
     }
 
-    /// Records a valid request of a client.
-    pub(crate) fn protect(&self, client: u64) {
+    /// Protects the connection from eviction after a valid request, unless the tenant has used up its fair share.
+    pub(crate) fn protect(&self, tenant_id: u64) {
         if self.protection.get().is_none()
-            && let Some(share) = self.connections.budget.take_one(client)
-            && self.protection.set(share).is_ok()
+            && let Some(allocation) = self.connections.budget.take_one(tenant_id)
+            && self.protection.set(allocation).is_ok()
         {
             self.connections
                 .state
@@ -112,11 +131,11 @@ impl Slot {
         }
     }
 
-    /// Runs the connection until it ends, or until a new one replaces it.
+    /// Runs the connection until it ends or is evicted.
     pub(crate) async fn run(&self, connection: impl Future<Output = ()>) {
         tokio::select! {
             biased;
-            () = self.replaced.notified() => {}
+            () = self.evicted.notified() => {}
             () = connection => {}
         }
     }
@@ -147,22 +166,29 @@ mod tests {
         let connections = Connections::new(Budget::new(Limit { amount, is_shared }));
         let mut tasks = Vec::new();
         // The first one is silent, and the last one exceeds the share of its key.
-        for client in [None, Some(1), Some(1), Some(1)] {
-            let slot = connections.admit().await;
-            client.inspect(|client| slot.protect(*client));
-            tasks.push(tokio::spawn(async move { slot.run(pending()).await }));
+        for tenant_id in [None, Some(1), Some(1), Some(1)] {
+            let permit = connections.admit().await;
+            tenant_id.inspect(|tenant_id| permit.protect(*tenant_id));
+            tasks.push(tokio::spawn(async move { permit.run(pending()).await }));
         }
         let (start, mut new) = (Instant::now(), Vec::new());
-        for (client, expected) in [
+        for (tenant_id, expected) in [
             (2, [true, false, false, false]),
             (3, [true, false, false, true]),
         ] {
-            let slot = connections.admit().await;
-            slot.protect(client);
-            new.push(slot);
+            let permit = connections.admit().await;
+            permit.protect(tenant_id);
+            new.push(permit);
             let closed: Vec<_> = tasks.iter().map(|task| task.is_finished()).collect();
-            assert_eq!((&closed[..], start.elapsed()), (&expected[..], GRACE));
+            assert_eq!(
+                (&closed[..], start.elapsed()),
+                (&expected[..], GRACE_PERIOD)
+            );
         }
-        assert!(timeout(RECHECK * 9, connections.admit()).await.is_err());
+        assert!(
+            timeout(RECHECK_INTERVAL * 9, connections.admit())
+                .await
+                .is_err()
+        );
     }
 }

@@ -1,14 +1,13 @@
-//! Reasons for which the gateway itself fails a request, as one closed list. Each has a response in the form of
-//! OpenAI's errors, a counter and a log line.
+//! [`Fault`] lists every reason for which the gateway fails a request, and maps each to an OpenAI-style error response.
 //!
-//! The gateway forwards them. Messages contain no addresses, because clients read them.
+//! Clients see these messages, so they never contain worker addresses.
 
 use axum::http::header::{CONTENT_TYPE, RETRY_AFTER};
 use axum::http::{HeaderValue, Response, StatusCode};
 use covey::{LimitReached, Rejection};
 use serde_json::json;
 
-/// Reason for a failed request. The names are metric labels.
+/// Why a request or an attempt failed. The variant names are used as metric labels and error codes.
 #[derive(
     Clone,
     Copy,
@@ -23,14 +22,14 @@ use serde_json::json;
 )]
 #[strum(serialize_all = "snake_case")]
 pub enum Fault {
-    /// The request body stopped arriving. Fault: the client.
+    /// The client stopped sending the request body.
     BodyIncomplete,
     /// The request has no valid API key.
     #[strum(serialize = "invalid_api_key")]
     InvalidKey,
-    /// The API key has reached one of its limits.
+    /// The tenant reached a rate or concurrency limit.
     KeyLimit,
-    /// The gateway has no room for the request or its body, in total or in the share of the key.
+    /// The gateway, or the tenant's fair share of it, has no capacity for the request or its body.
     Overloaded,
     /// No worker could be reached. Nothing was sent, so the client can retry.
     NoWorker,
@@ -44,33 +43,33 @@ pub enum Fault {
     Broken,
     /// The worker sent nothing and answered no probe for too long.
     Silent,
-    /// The worker rejected the gateway's own key. Fault: the operator.
+    /// The worker rejected the gateway's API key, which the operator must fix.
     WorkerUnauthorized,
-    /// A decode worker did not receive the KV blocks of a prefill worker, and the request was sent again.
+    /// The KV transfer from the prefill worker to the decode worker failed.
     Transfer,
-    /// No worker serves the model that the request names.
+    /// No worker serves the requested model.
     ModelNotFound,
-    /// The token IDs of the prompt exceed the context of all workers.
+    /// The tokenized prompt exceeds every worker's context length.
     ContextLengthExceeded,
     /// The first token did not arrive within `limits.first_token_timeout`.
     FirstTokenTimeout,
     /// A stream had no token for `limits.inter_token_timeout`.
     InterTokenTimeout,
-    /// The path and query are too long for a URI at the worker.
+    /// The path and query are too long to append to the worker's URL.
     UriTooLong,
-    /// The request body exceeds `limits.body_size`. Fault: the client.
+    /// The request body exceeds `limits.body_size`.
     BodyTooLarge,
-    /// The gateway has to edit the body, and cannot read it. Fault: the client.
+    /// The gateway must sanitize the body but cannot parse it.
     BodyUnreadable,
     /// The body has a field that clients must not set, in a place where the gateway cannot remove it.
     ForbiddenField,
-    /// The key is isolated, and the engine would ignore its salt. Or a WebSocket would evade the rules of a key.
+    /// The engine would ignore an isolated tenant's cache salt, or a WebSocket would bypass a tenant's restrictions.
     NotIsolated,
-    /// The key is not permitted to send commands to engines.
+    /// The tenant is not permitted to send commands to engines.
     CommandForbidden,
-    /// The request has waited for `limits.queue_timeout`, or is expected to wait longer.
+    /// The request queued for `limits.queue_timeout`, or is expected to wait longer than that.
     QueueTimeout,
-    /// The key has not created the stored response that the request names.
+    /// The request refers to a stored response that its tenant did not create.
     ResponseNotFound,
     /// The client has not read its response for `limits.send_timeout`, or there is no memory for the unread part.
     SlowClient,
@@ -83,7 +82,7 @@ impl Fault {
         self.into()
     }
 
-    /// Returns the status for a client that has not received anything.
+    /// Returns the HTTP status to send if the response has not started yet.
     #[must_use]
     pub const fn status(self) -> StatusCode {
         match self {
@@ -107,6 +106,7 @@ impl Fault {
         }
     }
 
+    /// Returns the `type` field of the error response.
     const fn kind(self) -> &'static str {
         match self {
             Self::BodyIncomplete
@@ -133,13 +133,14 @@ impl Fault {
         }
     }
 
+    /// Returns the default `message` field of the error response.
     const fn message(self) -> &'static str {
         match self {
             Self::BodyIncomplete => "The request body did not arrive completely.",
             Self::InvalidKey => "The API key is missing or invalid.",
-            Self::KeyLimit => "The API key has reached its limit of requests. Retry later.",
+            Self::KeyLimit => "The API key has reached its rate limit. Retry later.",
             Self::Overloaded => {
-                "The gateway, or the API key's share of it, has no room for this request or its body. Retry later."
+                "The gateway, or the API key's share of it, has no capacity for this request or its body. Retry later."
             }
             Self::NoWorker | Self::Connect | Self::Busy | Self::Transfer => {
                 "No worker can be reached. Retry later."
@@ -151,7 +152,7 @@ impl Fault {
             Self::FirstTokenTimeout => "The worker did not generate the first token in time.",
             Self::InterTokenTimeout => "The worker did not generate the next token in time.",
             Self::WorkerUnauthorized => {
-                "The worker rejects the gateway's own key. Its operator must check `engines.api_key_file`."
+                "The worker rejected the gateway's API key. The operator must check `engines.api_key_file`."
             }
             Self::UriTooLong => "The path and query of the request are too long.",
             Self::BodyTooLarge => {
@@ -164,23 +165,23 @@ impl Fault {
                 "A nested object has a field that only the gateway may set: a transfer, `rid` or `priority`."
             }
             Self::NotIsolated => {
-                "The gateway cannot keep this request apart from those of other API keys, or within the limits of its key. Use chat completions over HTTP."
+                "The gateway cannot enforce this API key's cache isolation or limits for this request. Use chat completions over HTTP."
             }
             Self::QueueTimeout => "The wait for a free worker is too long. Retry later.",
             Self::CommandForbidden => {
-                "This API key cannot send commands to engines. Operators can permit it with `allow_commands` of the key."
+                "This API key cannot send commands to engines. Operators can permit it by setting `allow_commands` on the key."
             }
             Self::ResponseNotFound => "The response does not exist.",
-            Self::SlowClient => "The client has not read the response in time.",
+            Self::SlowClient => "The client did not read the response in time.",
             Self::Resources => "The gateway is out of resources. Retry later.",
             Self::Broken => {
-                "The connection to the worker broke before it answered. It may have processed the request."
+                "The connection to the worker broke before it responded. It may have processed the request."
             }
-            Self::Silent => "The worker does not respond. It may have processed the request.",
+            Self::Silent => "The worker is not responding. It may have processed the request.",
         }
     }
 
-    /// Returns the response to a client that has not received anything.
+    /// Builds the error response with the default message.
     pub(crate) fn response<B: From<String>>(self) -> Response<B> {
         error(self.status(), self.message(), self.kind(), self.name())
     }
@@ -199,7 +200,7 @@ impl From<&Rejection> for Fault {
     }
 }
 
-/// Returns the response to a request that the router has rejected.
+/// Builds the response for a request that the router rejected.
 pub(crate) fn rejected<B: From<String>>(rejection: &Rejection) -> Response<B> {
     let fault = Fault::from(rejection);
     error(
@@ -210,7 +211,7 @@ pub(crate) fn rejected<B: From<String>>(rejection: &Rejection) -> Response<B> {
     )
 }
 
-/// Returns the response to a request that exceeds a limit of its key.
+/// Builds the 429 response, with `Retry-After`, for a tenant that reached one of its limits.
 pub(crate) fn limit_reached<B: From<String>>(limit: LimitReached) -> Response<B> {
     let fault = Fault::KeyLimit;
     let mut response = error(
@@ -225,7 +226,7 @@ pub(crate) fn limit_reached<B: From<String>>(limit: LimitReached) -> Response<B>
     response
 }
 
-/// Returns an error in the form of OpenAI's API.
+/// Builds an OpenAI-style error response. Statuses 429 and 503 get a default `Retry-After` of one second.
 pub(crate) fn error<B: From<String>>(
     status: StatusCode,
     message: &str,
@@ -234,6 +235,7 @@ pub(crate) fn error<B: From<String>>(
 ) -> Response<B> {
     let body = json!({"error": {"message": message, "type": kind, "param": null, "code": code}});
     let mut response = json_response(status, body.to_string());
+
     if matches!(
         status,
         StatusCode::TOO_MANY_REQUESTS | StatusCode::SERVICE_UNAVAILABLE

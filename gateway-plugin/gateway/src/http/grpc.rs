@@ -1,4 +1,4 @@
-//! [`GrpcServer`]: serves the connections of Envoy and of health checks.
+//! [`GrpcServer`]: the HTTP/2 server behind a picker's two gRPC ports, one for Envoy and one for health checks.
 
 use std::convert::Infallible;
 use std::pin::pin;
@@ -19,42 +19,50 @@ use tracing::debug;
 
 use super::connections::Slot;
 use super::listener::Protocol;
-use super::outbox::{Delivery, Kind, Outbox};
+use super::outbox::{Delivery, Outbox, ResponseKind};
 use super::streams::Streams;
 use crate::config::SharedConfig;
 
-/// Interval of the checks whether the caller is still there.
+/// Interval between HTTP/2 keep-alive pings.
 const KEEP_ALIVE: Duration = Duration::from_secs(10);
-/// Concurrent calls on a connection besides the requests in flight, such as health checks and rejected calls.
+/// Streams allowed per connection on top of `limits.requests`, for health checks and calls that will be rejected.
 const SPARE_STREAMS: u32 = 256;
 const STREAM_WINDOW_BYTES: u32 = 1 << 20;
-/// The window of a connection on which no call waits. A larger one would only take memory.
+/// The flow control window for connections whose calls never queue. A larger one would only waste memory.
 pub(crate) const SMALL_WINDOW_BYTES: u32 = 2 * STREAM_WINDOW_BYTES;
 
 type Handler = dyn Fn(Request<Incoming>) -> BoxFuture<'static, Response<Body>> + Send + Sync;
 
-/// A gRPC service and the limits of its connections.
+/// A gRPC service and its per-connection limits.
 pub(crate) struct GrpcServer {
     pub(crate) config: SharedConfig,
-    /// Bytes that a caller can send on a connection before they are read.
+    /// The connection-level flow control window.
     pub(crate) window_bytes: u32,
-    /// Whether calls count against `limits.requests`. All of them can then share a connection.
+    /// Whether calls count against `limits.requests`. If so, a single connection may carry all of them.
     pub(crate) has_requests: bool,
     pub(crate) handler: Box<Handler>,
 }
 
 impl GrpcServer {
+    /// Handles one call. The response goes through the outbox, which resets the stream if the caller stops reading.
     async fn respond(
         self: Arc<Self>,
         outbox: Arc<Outbox>,
         request: Request<Incoming>,
     ) -> Result<Response<Delivery<Body>>, Infallible> {
         let response = (self.handler)(request).await;
-        // The head of a short error must end its stream. Flow control cannot stop it.
+
+        // A trailers-only error must end the stream with its headers. Flow control cannot stall it, so it bypasses the
+        // outbox.
         if response.headers().contains_key(Status::GRPC_STATUS) {
             return Ok(response.map(Delivery::direct));
         }
-        let kind = response.extensions().get().copied().unwrap_or(Kind::Own);
+
+        let kind = response
+            .extensions()
+            .get()
+            .copied()
+            .unwrap_or(ResponseKind::Local);
         Ok(outbox.send(response, kind, self.config.load().limits.send_timeout))
     }
 }
@@ -62,10 +70,11 @@ impl GrpcServer {
 impl Protocol for GrpcServer {
     const HAS_IDLE_TIMEOUT: bool = false;
 
+    /// Serves one HTTP/2 connection, and shuts it down gracefully once `stopped` completes.
     async fn serve(
         self: Arc<Self>,
         stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
-        slot: Arc<Slot>,
+        permit: Arc<Slot>,
         outbox: Arc<Outbox>,
         stopped: impl Future<Output = ()> + Send,
     ) {
@@ -76,18 +85,20 @@ impl Protocol for GrpcServer {
         };
         let window_bytes = self.window_bytes;
         let service = service_fn(move |request| {
-            // These ports have no keys, so any call is valid.
-            slot.protect(Client::ANONYMOUS.id);
+            // These ports have no API keys, so any call protects its connection from being evicted as idle.
+            permit.protect(Client::ANONYMOUS.id);
             Arc::clone(&self).respond(Arc::clone(&outbox), request)
         });
+
         let connection = http2::Builder::new(Streams::default())
             .timer(TokioTimer::new())
-            // An Envoy that has disappeared does not close its requests.
+            // Pings detect an Envoy that vanished without closing its streams.
             .keep_alive_interval(KEEP_ALIVE)
             .initial_stream_window_size(STREAM_WINDOW_BYTES)
             .initial_connection_window_size(window_bytes)
             .max_concurrent_streams(requests.saturating_add(SPARE_STREAMS))
             .serve_connection(TokioIo::new(stream), service);
+
         let mut connection = pin!(connection);
         let result = tokio::select! {
             result = connection.as_mut() => result,

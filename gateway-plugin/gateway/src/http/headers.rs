@@ -1,8 +1,8 @@
-//! Headers that pass through the gateway, in both directions.
+//! Decides which headers the gateway forwards, in both directions.
 //!
-//! End-to-end headers pass. Hop-by-hop headers (RFC 9110, 7.6.1), headers that the HTTP library writes, and the
-//! gateway's own `x-covey-*` do not. `Authorization` passes unless the gateway itself checks keys or has a key for the
-//! workers.
+//! End-to-end headers are forwarded. Hop-by-hop headers (RFC 9110, 7.6.1), headers that the HTTP library sets, and
+//! `x-covey-*` headers are removed. `Authorization` is forwarded unless the gateway authenticates clients itself or has
+//! an API key for the workers.
 
 use axum::http::header::{
     ACCEPT_ENCODING, AUTHORIZATION, CONNECTION, CONTENT_LENGTH, CONTENT_TYPE, COOKIE, EXPECT, HOST,
@@ -10,26 +10,26 @@ use axum::http::header::{
     TRANSFER_ENCODING, UPGRADE,
 };
 
-/// API key of a client, as in Anthropic's API.
+/// The API key header of Anthropic's API.
 pub(crate) const API_KEY: HeaderName = HeaderName::from_static("x-api-key");
 /// Worker that responded.
 pub(crate) const WORKER: HeaderName = HeaderName::from_static("x-covey-worker");
-/// Result of the lookup.
+/// Outcome of the prefix cache lookup.
 pub(crate) const OUTCOME: HeaderName = HeaderName::from_static("x-covey-outcome");
 /// Number of prompt tokens that the worker was predicted to have cached.
 pub(crate) const PREDICTED: HeaderName = HeaderName::from_static("x-covey-predicted-tokens");
 /// Time for hashing, lookup and selection, in microseconds.
 pub(crate) const LOOKUP_US: HeaderName = HeaderName::from_static("x-covey-lookup-us");
-/// Reason for the selection of the worker.
+/// Why the worker was selected.
 pub(crate) const REASON: HeaderName = HeaderName::from_static("x-covey-reason");
-/// Data-parallel rank that a request is for, as engines read it.
+/// Tells the engine which data-parallel rank should serve the request.
 pub(crate) const DATA_PARALLEL_RANK: HeaderName = HeaderName::from_static("x-data-parallel-rank");
 /// ID of a request.
 pub(crate) const REQUEST_ID: HeaderName = HeaderName::from_static("x-request-id");
-/// With the value `false`, the SDKs of OpenAI and Anthropic do not retry, whatever the status is.
+/// When `false`, the OpenAI and Anthropic SDKs do not retry, regardless of the status.
 pub(crate) const SHOULD_RETRY: HeaderName = HeaderName::from_static("x-should-retry");
 
-/// Priority of a request, as vLLM reads it: lower numbers first.
+/// vLLM's request priority header. Lower numbers go first.
 pub(crate) const PRIORITY: HeaderName = HeaderName::from_static("x-vllm-priority");
 
 const HOP_BY_HOP: [HeaderName; 9] = [
@@ -44,7 +44,7 @@ const HOP_BY_HOP: [HeaderName; 9] = [
     UPGRADE,
 ];
 
-/// Returns the names that `Connection` contains. These headers apply only to the connection, and are not forwarded.
+/// Returns the additional hop-by-hop headers listed in `Connection`.
 fn named_by_connection(headers: &HeaderMap) -> Vec<String> {
     let values = headers
         .get_all(CONNECTION)
@@ -58,12 +58,15 @@ fn named_by_connection(headers: &HeaderMap) -> Vec<String> {
 
 /// Returns the headers to forward. `excluded` are removed in addition to those that are never forwarded.
 fn forwarded(headers: &HeaderMap, excluded: &[HeaderName]) -> HeaderMap {
-    let named = named_by_connection(headers);
+    let connection_headers = named_by_connection(headers);
     let mut out = HeaderMap::with_capacity(headers.len());
+
     for (name, value) in headers {
         let is_removed = HOP_BY_HOP.contains(name)
             || excluded.contains(name)
-            || named.iter().any(|n| n == name.as_str());
+            || connection_headers
+                .iter()
+                .any(|listed| listed == name.as_str());
         if !is_removed && !name.as_str().starts_with("x-covey-") {
             out.append(name.clone(), value.clone());
         }
@@ -71,34 +74,35 @@ fn forwarded(headers: &HeaderMap, excluded: &[HeaderName]) -> HeaderMap {
     out
 }
 
-/// Authentication of a request at the worker.
+/// Which credentials the worker receives.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Authorization<'a> {
-    /// The client's.
+    /// Pass the client's credentials through.
     Client,
-    /// The gateway's, if it has one.
+    /// Strip the client's credentials, and send the gateway's key if it has one.
     Gateway(Option<&'a HeaderValue>),
 }
 
-/// Returns the headers for the worker. If the gateway reads the response (`is_read`), it must not be compressed.
+/// Returns the request headers for the worker. Disables compression if the gateway needs to parse the response.
 pub(crate) fn upstream(
     client: &HeaderMap,
     authorization: Authorization<'_>,
-    is_read: bool,
+    parses_response: bool,
 ) -> HeaderMap {
     let mut out = match authorization {
         Authorization::Client => forwarded(client, &[HOST, CONTENT_LENGTH, EXPECT]),
-        Authorization::Gateway(own) => {
+        Authorization::Gateway(key) => {
             let mut out = forwarded(
                 client,
                 &[HOST, CONTENT_LENGTH, EXPECT, AUTHORIZATION, API_KEY],
             );
-            out.extend(own.map(|own| (AUTHORIZATION, own.clone())));
+            out.extend(key.map(|key| (AUTHORIZATION, key.clone())));
             out
         }
     };
+
     join_cookies(&mut out);
-    if is_read {
+    if parses_response {
         out.insert(ACCEPT_ENCODING, HeaderValue::from_static("identity"));
     }
     out
@@ -115,37 +119,40 @@ fn join_cookies(headers: &mut HeaderMap) {
     }
 }
 
-/// Returns the priority that a client set in a header. It has precedence over the one in the body.
+/// Returns the priority from the request headers, which takes precedence over one in the body.
 pub(crate) fn priority(client: &HeaderMap) -> Option<i32> {
     client.get(PRIORITY)?.to_str().ok()?.trim().parse().ok()
 }
 
 /// Returns whether a response consists of server-sent events.
 pub(crate) fn is_event_stream(headers: &HeaderMap) -> bool {
-    const KIND: &[u8] = b"text/event-stream";
-    let start = headers.get(CONTENT_TYPE);
-    let start = start.and_then(|it| it.as_bytes().get(..KIND.len()));
-    start.is_some_and(|start| start.eq_ignore_ascii_case(KIND))
+    const MEDIA_TYPE: &[u8] = b"text/event-stream";
+
+    headers
+        .get(CONTENT_TYPE)
+        .and_then(|value| value.as_bytes().get(..MEDIA_TYPE.len()))
+        .is_some_and(|prefix| prefix.eq_ignore_ascii_case(MEDIA_TYPE))
 }
 
-/// Returns the headers for the client.
+/// Returns the response headers for the client.
 pub(crate) fn downstream(worker: &HeaderMap) -> HeaderMap {
     forwarded(worker, &[])
 }
 
-/// Returns a text as a header value, without characters that are not allowed there.
+/// Converts a string into a header value, dropping everything except printable ASCII.
 pub(crate) fn value(text: &str) -> HeaderValue {
-    // Each request has an ID, which needs no filter.
+    // Fast path: this runs for every request ID, and those never need filtering.
     if text.bytes().all(|byte| matches!(byte, b' '..=b'~'))
         && let Ok(value) = HeaderValue::from_str(text)
     {
         return value;
     }
-    let plain: String = text
+
+    let printable: String = text
         .chars()
         .filter(|c| c.is_ascii() && !c.is_ascii_control())
         .collect();
-    HeaderValue::from_str(&plain).unwrap_or_else(|_| HeaderValue::from_static(""))
+    HeaderValue::from_str(&printable).unwrap_or_else(|_| HeaderValue::from_static(""))
 }
 
 #[cfg(test)]
@@ -175,10 +182,10 @@ mod tests {
         }
         let hidden = upstream(&client, Authorization::Gateway(None), false);
         assert!(!hidden.contains_key(AUTHORIZATION) && hidden.contains_key(REQUEST_ID));
-        let own = HeaderValue::from_static("Bearer own");
+        let key = HeaderValue::from_static("Bearer own");
         assert_eq!(
-            upstream(&client, Authorization::Gateway(Some(&own)), false)[AUTHORIZATION],
-            own
+            upstream(&client, Authorization::Gateway(Some(&key)), false)[AUTHORIZATION],
+            key
         );
         let upstream = upstream(&client, Authorization::Client, true);
         let mut names: Vec<_> = upstream

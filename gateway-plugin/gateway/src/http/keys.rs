@@ -1,4 +1,7 @@
-//! API keys: identifies the client of a request, and applies the limits of its key.
+//! API key authentication and per-tenant rate limiting.
+//!
+//! Each key identifies one tenant. The router keeps the rate limit state, and issues a [`Permit`] for each request that
+//! it allows. Keys can be replaced at run time, so long-lived requests check theirs again after a reload.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -17,14 +20,14 @@ use super::headers::{API_KEY, value};
 use crate::config::{ApiKey, Secret};
 use crate::telemetry::counters::KeyCounters;
 
-/// Use of a key since the gateway started.
+/// A tenant's usage counters since the gateway started.
 #[derive(Debug)]
 pub(crate) struct KeyUsage {
     pub(crate) name: Arc<str>,
     pub(crate) counters: KeyCounters,
 }
 
-/// A request in flight with a key.
+/// Counts a request as in flight for its tenant until dropped.
 #[derive(Debug)]
 pub(crate) struct KeyGuard {
     key: Key,
@@ -37,12 +40,13 @@ impl KeyGuard {
         &self.key.settings
     }
 
-    /// Charges the key with the estimated tokens of its request. Returns the permit for its dispatch.
+    /// Charges the request's estimated tokens to the tenant's rate limit, and returns the permit to dispatch it with.
     pub(crate) fn reserve(&self, request: &Request) -> Result<Option<Arc<Permit>>, LimitReached> {
-        if let Some(permit) = &self.permit {
-            permit
-                .reserve(request)
-                .inspect_err(|_| _ = self.key.usage.counters.rejected.inc())?;
+        if let Some(permit) = &self.permit
+            && let Err(limit) = permit.reserve(request)
+        {
+            self.key.usage.counters.rejected.inc();
+            return Err(limit);
         }
         Ok(self.permit.clone())
     }
@@ -54,7 +58,7 @@ impl Drop for KeyGuard {
     }
 }
 
-/// The keys of the configuration.
+/// The currently configured API keys.
 #[derive(Debug, Default)]
 pub(crate) struct Keys {
     by_secret: ArcSwap<HashMap<Secret, Key>>,
@@ -62,7 +66,7 @@ pub(crate) struct Keys {
     fingerprint: AtomicU64,
 }
 
-/// A key and its use.
+/// An API key with its usage counters.
 #[derive(Clone, Debug)]
 pub(crate) struct Key {
     settings: Arc<ApiKey>,
@@ -70,14 +74,22 @@ pub(crate) struct Key {
 }
 
 impl Key {
-    /// Counts a request, unless a limit of the key is reached.
+    /// Admits a request and counts it as in flight, unless the tenant has reached a rate or concurrency limit.
     pub(crate) fn enter(&self, router: &Arc<Router>) -> Result<KeyGuard, LimitReached> {
-        let (limits, counters) = (self.settings.limits, &self.usage.counters);
-        let permit = (limits != KeyLimits::default())
-            .then(|| Permit::new(router, self.settings.client(), limits));
-        let permit = permit
-            .transpose()
-            .inspect_err(|_| _ = counters.rejected.inc())?;
+        let limits = self.settings.limits;
+        let counters = &self.usage.counters;
+
+        let is_unlimited = limits == KeyLimits::default();
+        let permit = if is_unlimited {
+            None
+        } else {
+            let result = Permit::new(router, self.settings.client(), limits);
+            if result.is_err() {
+                counters.rejected.inc();
+            }
+            Some(result?)
+        };
+
         counters.requests.inc();
         counters.in_flight.inc();
         Ok(KeyGuard {
@@ -86,7 +98,7 @@ impl Key {
         })
     }
 
-    /// Adds [OpenAI's headers](https://platform.openai.com/docs/guides/rate-limits) for its limits per minute.
+    /// Adds [OpenAI's rate limit headers](https://platform.openai.com/docs/guides/rate-limits) to a response.
     pub(crate) fn add_headers(&self, router: &Router, headers: &mut HeaderMap) {
         const NAMES: [[&str; 3]; 2] = [
             [
@@ -100,6 +112,8 @@ impl Key {
                 "x-ratelimit-reset-tokens",
             ],
         ];
+
+        // The allowances are for requests and tokens, in that order, and are `None` where there is no limit.
         let allowances = self
             .settings
             .limits
@@ -113,7 +127,7 @@ impl Key {
     }
 }
 
-/// Returns a duration as OpenAI writes it: `20ms`, `1.5s` or `6m0s`.
+/// Formats a duration in Go's style, as OpenAI does: `20ms`, `1.5s` or `6m0s`.
 fn go_duration(duration: Duration) -> String {
     match duration.as_millis() {
         ms @ 1..1_000 => format!("{ms}ms"),
@@ -123,31 +137,35 @@ fn go_duration(duration: Duration) -> String {
 }
 
 impl Keys {
-    /// Replaces all keys. Those whose names existed before keep their counters.
+    /// Replaces all keys and wakes the requests that need to recheck theirs. Usage counters carry over by name.
     pub(crate) fn replace(&self, keys: &[ApiKey]) {
         let previous = self.by_secret.load();
-        let known: HashMap<_, _> = previous
+        let usage_by_name: HashMap<_, _> = previous
             .values()
             .map(|key| (&*key.usage.name, &key.usage))
             .collect();
-        let entry = |key: &ApiKey| {
-            let usage = known.get(&*key.name).copied();
-            let usage = usage.map_or_else(|| Arc::new(new_usage(key)), Arc::clone);
+
+        let mut by_secret = HashMap::with_capacity(keys.len());
+        for key in keys {
+            let usage = match usage_by_name.get(key.name.as_str()) {
+                Some(&usage) => Arc::clone(usage),
+                None => Arc::new(new_usage(key)),
+            };
             let settings = Arc::new(key.clone());
-            (key.secret.clone(), Key { settings, usage })
-        };
-        self.by_secret
-            .store(Arc::new(keys.iter().map(entry).collect()));
-        self.fingerprint.store(
-            keys.iter()
-                .map(ApiKey::fingerprint)
-                .fold(0, u64::wrapping_add),
-            Ordering::Relaxed,
-        );
+            by_secret.insert(key.secret.clone(), Key { settings, usage });
+        }
+        self.by_secret.store(Arc::new(by_secret));
+
+        // A sum makes the fingerprint independent of the key order.
+        let fingerprint = keys
+            .iter()
+            .map(ApiKey::fingerprint)
+            .fold(0, u64::wrapping_add);
+        self.fingerprint.store(fingerprint, Ordering::Relaxed);
         self.replaced.notify_waiters();
     }
 
-    /// Returns a text that differs if the keys of two gateways do. Its hash is too short to confirm a guessed secret.
+    /// Summarizes the keys for comparison between gateways. The 16-bit hash is too short to confirm a guessed secret.
     pub(crate) fn summary(&self) -> String {
         let hash = self.fingerprint.load(Ordering::Relaxed) >> 48;
         match self.by_secret.load().len() {
@@ -157,7 +175,7 @@ impl Keys {
         }
     }
 
-    /// Returns the use of all keys, ordered by name.
+    /// Returns every tenant's usage, sorted by name.
     pub(crate) fn usage(&self) -> Vec<Arc<KeyUsage>> {
         let keys = self.by_secret.load();
         let mut all: Vec<_> = keys.values().map(|key| Arc::clone(&key.usage)).collect();
@@ -200,13 +218,13 @@ impl Keys {
         }
     }
 
-    /// Returns the key of a request, or `None` if no key is configured.
+    /// Authenticates a request. Returns its key, `None` if authentication is off, or [`Fault::InvalidKey`].
     pub(crate) fn find(&self, headers: &HeaderMap) -> Result<Option<Key>, Fault> {
         let keys = self.by_secret.load();
         if keys.is_empty() {
             return Ok(None);
         }
-        let key = presented(headers).and_then(|text| keys.get(&Secret::new(text)));
+        let key = presented_key(headers).and_then(|text| keys.get(&Secret::new(text)));
         key.cloned().map(Some).ok_or(Fault::InvalidKey)
     }
 }
@@ -219,9 +237,9 @@ fn new_usage(key: &ApiKey) -> KeyUsage {
 }
 
 /// Returns the key of a request: `Authorization: Bearer KEY`, or `x-api-key: KEY` as in Anthropic's API.
-fn presented(headers: &HeaderMap) -> Option<&[u8]> {
+fn presented_key(headers: &HeaderMap) -> Option<&[u8]> {
     let bearer = headers.get(AUTHORIZATION).and_then(|value| {
-        let (scheme, key) = value.as_bytes().split_at_checked(7)?;
+        let (scheme, key) = value.as_bytes().split_at_checked("bearer ".len())?;
         scheme
             .eq_ignore_ascii_case(b"bearer ")
             .then(|| key.trim_ascii())

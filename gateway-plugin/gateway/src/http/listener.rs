@@ -1,10 +1,8 @@
-//! Accepts connections of clients, of Envoy or of routers, within limits, and closes them without losing a request.
+//! The accept loop, with TLS termination, a connection limit (I9: resources are bounded) and graceful shutdown.
 //!
-//! When the gateway shuts down, load balancers still send for some seconds. Until the listener closes, new connections
-//! are accepted, and each response contains `Connection: close`, or is followed by a GOAWAY. Idle connections are
+//! Load balancers keep sending traffic for a few seconds after a shutdown begins. Until the listener closes, it still
+//! accepts connections, but each response carries `Connection: close` or is followed by a GOAWAY. Idle connections are
 //! closed last.
-//!
-//! Upholds I9: connections are bounded.
 
 use std::io;
 use std::sync::Arc;
@@ -27,21 +25,21 @@ use crate::config::SharedConfig;
 use crate::telemetry::counters::Counters;
 use crate::telemetry::log_limit::LogLimit;
 
-/// Time for a TLS handshake.
+/// Timeout for the TLS handshake, and for the first byte if the protocol has no idle timeout.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Pause after a failure to accept a connection, for example because there are no free file descriptors.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
 
-/// The protocol of a port.
+/// The application protocol served on a port.
 pub(crate) trait Protocol: Send + Sync + 'static {
-    /// Whether it closes a connection on which nothing ever arrives. Otherwise, the listener does.
+    /// Whether the protocol closes connections that never send anything. If not, the listener closes them.
     const HAS_IDLE_TIMEOUT: bool;
 
-    /// Serves a connection until it ends. After `stopped` has completed, it ends with its last request.
+    /// Serves a connection until it ends. Once `stopped` completes, closes it after its last request.
     fn serve(
         self: Arc<Self>,
         stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
-        slot: Arc<Slot>,
+        permit: Arc<Slot>,
         outbox: Arc<Outbox>,
         stopped: impl Future<Output = ()> + Send,
     ) -> impl Future<Output = ()> + Send;
@@ -51,10 +49,10 @@ pub(crate) trait Protocol: Send + Sync + 'static {
 #[derive(Clone)]
 pub(crate) struct Listener {
     pub(crate) config: SharedConfig,
-    /// Whether the port uses the certificate of the configuration, if there is one.
+    /// Whether the port uses TLS when a certificate is configured.
     pub(crate) uses_tls: bool,
     pub(crate) connections: Budget,
-    pub(crate) own_responses: Budget,
+    pub(crate) local_responses: Budget,
     pub(crate) counters: Arc<Counters>,
     pub(crate) stopped: watch::Receiver<bool>,
 }
@@ -63,7 +61,10 @@ impl Listener {
     /// Accepts connections until `stopped` is true, and returns when all requests have ended. Dropping the future
     /// closes all connections.
     pub(crate) async fn serve(self, socket: TcpListener, protocol: Arc<impl Protocol>) {
-        let serve = |stream, slot| self.clone().connected(stream, slot, Arc::clone(&protocol));
+        let serve = |stream, permit| {
+            self.clone()
+                .serve_connection(stream, permit, Arc::clone(&protocol))
+        };
         accept(
             socket,
             self.connections.clone(),
@@ -74,38 +75,43 @@ impl Listener {
     }
 
     /// Completes the TLS handshake, if the port has one, and serves the connection.
-    async fn connected<P: Protocol>(
+    async fn serve_connection<P: Protocol>(
         mut self,
         stream: TcpStream,
-        slot: Arc<Slot>,
+        permit: Arc<Slot>,
         protocol: Arc<P>,
     ) {
-        // Later than the timeout of a response, which is counted.
-        set_send_timeout(
-            &stream,
-            self.config.load().limits.send_timeout.saturating_mul(2),
-        );
+        // Use twice the send timeout, so that the application-level timeout fires first and shows up in the metrics.
+        let socket_timeout = self.config.load().limits.send_timeout.saturating_mul(2);
+        set_send_timeout(&stream, socket_timeout);
         if !P::HAS_IDLE_TIMEOUT && timeout(HANDSHAKE_TIMEOUT, stream.readable()).await.is_err() {
             return;
         }
-        let tls = self.config.load().tls.clone().filter(|_| self.uses_tls);
-        let outbox = Outbox::new(self.own_responses, slot.number(), self.counters);
+
+        let tls = if self.uses_tls {
+            self.config.load().tls.clone()
+        } else {
+            None
+        };
+        let outbox = Outbox::new(self.local_responses, permit.number(), self.counters);
         let stopped = async { drop(self.stopped.wait_for(|stopped| *stopped).await) };
         let Some(tls) = tls else {
-            return protocol.serve(stream, slot, outbox, stopped).await;
+            return protocol.serve(stream, permit, outbox, stopped).await;
         };
-        // A TLS session has over 1 KiB. Without the boxes, each level of futures would have room for it, also for plain
-        // connections.
+
+        // A TLS session takes over 1 KiB. Boxing keeps it out of every enclosing future, which plaintext connections
+        // would pay for, too.
         let accepted = async { TlsAcceptor::from(tls).accept(stream).await.map(Box::new) };
         match timeout(HANDSHAKE_TIMEOUT, Box::pin(accepted)).await {
-            Ok(Ok(stream)) => protocol.serve(stream, slot, outbox, stopped).await,
+            Ok(Ok(stream)) => protocol.serve(stream, permit, outbox, stopped).await,
             Ok(Err(error)) => debug!("a TLS handshake failed: {error}"),
             Err(_) => debug!("a TLS handshake took too long"),
         }
     }
 }
 
-/// Runs `serve` for each connection within the limit of `budget`. It ends as [`Listener::serve`] does.
+/// Runs `serve` for each connection, within the limit of `budget`. Once `stopped` is true, closes the socket and waits
+/// for the open connections to finish.
 pub(crate) async fn accept<F: Future<Output = ()> + Send + 'static>(
     listener: TcpListener,
     budget: Budget,
@@ -125,6 +131,7 @@ pub(crate) async fn accept<F: Future<Output = ()> + Send + 'static>(
     while tasks.join_next().await.is_some() {}
 }
 
+/// Accepts connections and spawns a task for each one into `tasks`, until `stopped` is true.
 async fn accept_until_stopped<F: Future<Output = ()> + Send + 'static>(
     listener: &TcpListener,
     connections: &Arc<Connections>,
@@ -141,7 +148,7 @@ async fn accept_until_stopped<F: Future<Output = ()> + Send + 'static>(
             admitted = admitted => admitted,
             _ = stopped.wait_for(|stopped| *stopped) => break,
         };
-        let (stream, slot) = match admitted {
+        let (stream, permit) = match admitted {
             Ok(admitted) => admitted,
             Err(error) => {
                 static LINES: LogLimit = LogLimit::new();
@@ -152,20 +159,24 @@ async fn accept_until_stopped<F: Future<Output = ()> + Send + 'static>(
                 continue;
             }
         };
-        // Without it, the pieces of a stream wait for acknowledgements. A failure only costs latency.
+
+        // Disable Nagle's algorithm, which would delay streamed tokens. A failure only costs latency.
         let _ = stream.set_nodelay(true);
+
+        // Reap finished tasks, so that the set does not grow without bound.
         let mut tasks = tasks.lock();
         while tasks.try_join_next().is_some() {}
-        // Boxed, because each level of futures that takes it as an argument would have a copy.
-        let connection = Box::pin(serve(stream, Arc::clone(&slot)));
-        tasks.spawn(async move { slot.run(connection).await });
+
+        // Box the future, because each async function that takes it by value would store another copy.
+        let connection = Box::pin(serve(stream, Arc::clone(&permit)));
+        tasks.spawn(async move { permit.run(connection).await });
     }
 }
 
-/// Makes the system close a connection whose peer takes no data for this time. That also ends WebSocket sessions, and
-/// responses that the gateway has written completely.
+/// Sets `TCP_USER_TIMEOUT` on Linux, so that the kernel closes a connection whose peer stops accepting data. This also
+/// covers WebSocket sessions, and responses that are already entirely in the socket buffer.
 pub(crate) fn set_send_timeout(stream: &TcpStream, timeout: Duration) {
-    // A failure leaves the timeout of responses in `relay`.
+    // If this fails, the application-level send timeout still applies to responses.
     #[cfg(target_os = "linux")]
     let _ = socket2::SockRef::from(stream).set_tcp_user_timeout(Some(timeout));
     #[cfg(not(target_os = "linux"))]

@@ -1,4 +1,5 @@
-//! The parts of HTTP that the front ends share: listeners, TLS, API keys, limits, headers, paths and errors.
+//! HTTP infrastructure shared by the proxy and the picker: listeners, TLS, API keys, limits, headers, routes and
+//! errors.
 
 pub(crate) mod budget;
 pub(crate) mod budgets;

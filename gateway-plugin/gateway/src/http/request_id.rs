@@ -1,7 +1,7 @@
-//! IDs of requests: the client's `x-request-id` if it can be shown in headers, URLs and terminals, otherwise a new one.
-//! The response contains the ID in the same header.
+//! Assigns request IDs. The client's `x-request-id` is used if it is safe to show in headers, URLs and terminals.
+//! Otherwise, the gateway generates an ID. The response returns the ID in the same header.
 //!
-//! Workers receive the client's header, or else the new ID.
+//! Workers receive the client's header, or the generated ID if the client sent none.
 
 use std::fmt;
 use std::sync::Arc;
@@ -15,7 +15,7 @@ use super::headers;
 /// Maximum length of a client's ID.
 const CHARS_MAX: usize = 128;
 
-/// ID of a request. Clients can use an ID for several requests.
+/// A request ID. Not necessarily unique, because clients can reuse theirs.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct RequestId(Arc<str>);
 
@@ -39,7 +39,7 @@ pub(crate) struct RequestIds {
 }
 
 impl RequestIds {
-    /// Creates a generator. `seed` must differ between gateways and between their starts.
+    /// Creates a generator. `seed` must differ between gateways and across restarts.
     pub(crate) const fn new(seed: u64) -> Self {
         Self {
             seed,
@@ -48,26 +48,27 @@ impl RequestIds {
     }
 
     /// Returns the client's ID if it is valid, or a new one.
+    #[deprecated = "later:of->for_request"]
     pub(crate) fn of(&self, client: &HeaderMap) -> RequestId {
-        let given = client
+        let client_id = client
             .get(headers::REQUEST_ID)
             .and_then(|value| value.to_str().ok());
-        let given = given.filter(|text| is_valid(text));
-        RequestId(given.map_or_else(|| self.generate(), Arc::from))
+        let client_id = client_id.filter(|text| is_valid(text));
+        RequestId(client_id.map_or_else(|| self.generate(), Arc::from))
     }
 
     fn generate(&self) -> Arc<str> {
-        let nth = self.count.fetch_add(1, Ordering::Relaxed);
+        let sequence = self.count.fetch_add(1, Ordering::Relaxed);
         Arc::from(format!(
             "{:032x}",
-            xxh3_128_with_seed(&nth.to_le_bytes(), self.seed)
+            xxh3_128_with_seed(&sequence.to_le_bytes(), self.seed)
         ))
     }
 }
 
 fn is_valid(id: &str) -> bool {
-    let is_plain = |c: char| c.is_ascii_alphanumeric() || "-_.:=+@~/".contains(c);
-    (1..=CHARS_MAX).contains(&id.len()) && id.chars().all(is_plain)
+    let is_safe = |c: char| c.is_ascii_alphanumeric() || "-_.:=+@~/".contains(c);
+    (1..=CHARS_MAX).contains(&id.len()) && id.chars().all(is_safe)
 }
 
 #[cfg(test)]
@@ -76,11 +77,11 @@ mod tests {
 
     use super::*;
 
-    fn of(ids: &RequestIds, given: &[u8]) -> String {
+    fn of(ids: &RequestIds, client_id: &[u8]) -> String {
         let mut client = HeaderMap::new();
         client.insert(
             headers::REQUEST_ID,
-            HeaderValue::from_bytes(given).expect("a header can carry it"),
+            HeaderValue::from_bytes(client_id).expect("a header can carry it"),
         );
         ids.of(&client).to_string()
     }

@@ -1,7 +1,10 @@
-//! Paths that clients can use.
+//! The route table: which paths clients may use, and how each is handled.
 //!
-//! The gateway forwards the listed paths for inference, tokenizers and information, and those that the operator allows.
-//! It compares them after decoding, as engines do.
+//! The gateway forwards an allowlist of inference, tokenizer and information endpoints, plus the operator's
+//! `allow_paths`. Paths are matched after percent-decoding, as engines do.
+//!
+//! A *stored response* is one that an engine keeps for the Responses API, so that later requests can fetch or continue
+//! it.
 
 use std::borrow::Cow;
 
@@ -11,16 +14,17 @@ use percent_encoding::percent_decode_str;
 /// What the gateway knows about a path.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Endpoint {
+    /// The text generation API, if the gateway can parse this endpoint's prompts.
     pub(crate) api: Option<Api>,
     pub(crate) work: Work,
     pub(crate) salt: Salt,
-    /// Whether its body is a multipart form instead of JSON.
+    /// Whether the body is a multipart form rather than JSON.
     pub(crate) is_form: bool,
-    /// Whether its body can name a stored response.
+    /// Whether the body can refer to a stored response.
     pub(crate) can_continue: bool,
 }
 
-/// Whether engines read the field `cache_salt` at a path.
+/// Whether engines honor the `cache_salt` field on an endpoint. Tenant isolation depends on it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Salt {
     Read,
@@ -29,8 +33,8 @@ pub(crate) enum Salt {
 }
 
 impl Endpoint {
-    /// Returns the properties of a request path. One that is not listed counts as administrative.
-    pub(crate) fn of(path: &str) -> Self {
+    /// Looks up a request path. Unlisted paths are treated as administrative.
+    pub(crate) fn from_path(path: &str) -> Self {
         Self::listed(&decoded(path)).unwrap_or(Self::new(Work::Administration, Salt::Ignored))
     }
 
@@ -44,11 +48,14 @@ impl Endpoint {
         }
     }
 
-    /// The paths that vLLM 0.32 and SGLang 0.5.23 serve to clients, and those of OpenAI's API without shared state.
-    /// `/server_info` and `/get_server_info` are omitted, because SGLang's response contains its API keys.
+    /// Looks up a decoded path in the allowlist: the client endpoints of vLLM 0.32 and SGLang 0.5.23, and the OpenAI
+    /// endpoints that have no shared state.
+    ///
+    /// `/server_info` and `/get_server_info` are deliberately omitted, because SGLang reveals its API keys there.
     fn listed(path: &str) -> Option<Self> {
         let information = Self::new(Work::Information, Salt::Ignored);
         let generation = Self::new(Work::Generation, Salt::Ignored);
+
         if let Some(api) = Api::ALL.into_iter().find(|api| api.path() == path) {
             return Some(Self {
                 api: Some(api),
@@ -61,6 +68,7 @@ impl Endpoint {
                 ..generation
             });
         }
+
         Some(match path {
             "/v1/chat/completions/batch"
             | "/v1/realtime"
@@ -110,7 +118,7 @@ impl Endpoint {
             | "/v1/loads"
             | "/version"
             | MODELS => information,
-            _ if is_plain(path)
+            _ if is_canonical(path)
                 && (path.starts_with(MODEL_PREFIX) || stored_response(path).is_some()) =>
             {
                 information
@@ -120,24 +128,35 @@ impl Endpoint {
     }
 }
 
-/// A command of vLLM or SGLang that concerns all engines of a model, or a request at any of them.
+/// A vLLM or SGLang admin command that must be broadcast, because it concerns all engines of a model or a request that
+/// could be on any of them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Command {
-    /// Whether it empties their caches.
+    /// Whether the command clears the engines' prefix caches.
     pub(crate) is_reset: bool,
-    /// Whether it would harm the engines of another model.
+    /// Whether the command would harm engines that serve a different model.
     pub(crate) needs_model: bool,
 }
 
 impl Command {
-    fn of(path: &str) -> Option<Self> {
-        let (is_reset, needs_model) = match path {
-            "/reset_prefix_cache" | "/flush_cache" => (true, false),
-            "/update_weights_from_disk" => (true, true),
+    /// Returns the command at a decoded path, if there is one.
+    fn from_path(path: &str) -> Option<Self> {
+        match path {
+            "/reset_prefix_cache" | "/flush_cache" => Some(Self {
+                is_reset: true,
+                needs_model: false,
+            }),
+            "/update_weights_from_disk" => Some(Self {
+                is_reset: true,
+                needs_model: true,
+            }),
             "/v1/load_lora_adapter"
             | "/v1/unload_lora_adapter"
             | "/load_lora_adapter"
-            | "/unload_lora_adapter" => (false, true),
+            | "/unload_lora_adapter" => Some(Self {
+                is_reset: false,
+                needs_model: true,
+            }),
             "/abort_request"
             | "/abort_requests"
             | "/pause"
@@ -149,30 +168,29 @@ impl Command {
             | "/release_memory_occupation"
             | "/resume_memory_occupation"
             | "/reset_mm_cache"
-            | "/reset_encoder_cache" => (false, false),
-            _ => return None,
-        };
-        Some(Self {
-            is_reset,
-            needs_model,
-        })
+            | "/reset_encoder_cache" => Some(Self {
+                is_reset: false,
+                needs_model: false,
+            }),
+            _ => None,
+        }
     }
 }
 
-/// Path of the list of models.
+/// Path of the model list.
 const MODELS: &str = "/v1/models";
 const MODEL_PREFIX: &str = "/v1/models/";
 
-/// Handling of a path.
+/// How the gateway handles a path.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Route {
-    /// States that the process is alive.
+    /// The liveness probe.
     Healthz,
-    /// States whether the gateway can take requests.
+    /// The readiness probe.
     Readyz,
-    /// Forwards the request, and reads its prompt if it is one of these APIs.
+    /// Forwards the request to a worker, parsing its prompt if the API is known.
     Forward(Option<Api>),
-    /// Answers with the models of all workers.
+    /// Responds with the models of all workers.
     Models,
     /// Sends the request to all workers of a pool.
     Command(Command),
@@ -191,34 +209,35 @@ impl Route {
     }
 }
 
-/// Returns the handling of a request path. `allowed` contains the operator's additional paths.
-pub(crate) fn of(path: &str, allowed: &[String]) -> Route {
+/// Returns the route for a request path. `allowed` is the `allow_paths` setting.
+pub(crate) fn resolve(path: &str, allowed: &[String]) -> Route {
     let path = &*decoded(path);
-    let is_allowed = || is_plain(path) && allowed.iter().any(|allowed| allowed == path);
+    let is_allowed = || is_canonical(path) && allowed.iter().any(|allowed| allowed == path);
+
     match (path, Endpoint::listed(path)) {
         ("/healthz" | "/health" | "/ping", _) => Route::Healthz,
         ("/readyz", _) => Route::Readyz,
         (_, Some(_)) if path == MODELS || path.starts_with(MODEL_PREFIX) => Route::Models,
         (_, Some(endpoint)) => Route::Forward(endpoint.api),
         (_, None) if !is_allowed() => Route::Rejected,
-        (_, None) => Command::of(path).map_or(Route::Forward(None), Route::Command),
+        (_, None) => Command::from_path(path).map_or(Route::Forward(None), Route::Command),
     }
 }
 
-/// Returns the ID in the path of one model. It can contain slashes.
+/// Returns the ID in `/v1/models/ID`, which may contain slashes.
 pub(crate) fn model_id(path: &str) -> Option<String> {
     decoded(path).strip_prefix(MODEL_PREFIX).map(str::to_owned)
 }
 
-/// Engines decode paths, so a rule for the encoded text could be evaded.
+/// Percent-decodes a path, as engines do. Rules that matched the encoded form could be bypassed.
 fn decoded(path: &str) -> Cow<'_, str> {
     percent_decode_str(without_slash(path)).decode_utf8_lossy()
 }
 
-/// Returns whether engines, and proxies in front of them, cannot read a decoded path as another one.
-fn is_plain(path: &str) -> bool {
-    // In Python's patterns, `$` also matches before a final newline. Proxies can decode again, or treat the others as
-    // separators.
+/// Returns whether a decoded path is canonical, so that no engine or proxy can interpret it as a different one.
+fn is_canonical(path: &str) -> bool {
+    // In Python regexes, `$` also matches before a trailing newline. Proxies may decode `%` a second time, or treat the
+    // other characters as separators.
     let is_ambiguous = |c: char| {
         c.is_control()
             || matches!(
@@ -226,26 +245,33 @@ fn is_plain(path: &str) -> bool {
                 '%' | '\\' | '?' | '#' | ';' | char::REPLACEMENT_CHARACTER
             )
     };
-    let is_name = |part: &str| !matches!(part, "" | "." | "..") && part.trim() == part;
-    !path.contains(is_ambiguous) && path.split('/').skip(1).all(is_name)
+    let is_normal_segment =
+        |segment: &str| !matches!(segment, "" | "." | "..") && segment.trim() == segment;
+
+    !path.contains(is_ambiguous) && path.split('/').skip(1).all(is_normal_segment)
 }
 
-/// Returns the ID in a path of a stored response, such as `/v1/responses/ID/cancel`.
+/// Returns the stored response's ID in a path such as `/v1/responses/ID/cancel`.
 pub(crate) fn response_id(path: &str) -> Option<String> {
     let path = decoded(path);
-    let is_other_path = Endpoint::listed(&path).is_none_or(|endpoint| endpoint.can_continue);
-    stored_response(&path)
-        .filter(|_| !is_other_path)
-        .map(str::to_owned)
+    // Endpoints such as `/v1/responses/compact` have the same shape, but their last segment is not an ID.
+    if Endpoint::listed(&path)?.can_continue {
+        return None;
+    }
+    stored_response(&path).map(str::to_owned)
 }
 
+/// Matches `/v1/responses/ID`, optionally followed by `/cancel` or `/input_items`, and returns the ID.
 fn stored_response(decoded: &str) -> Option<&str> {
     let rest = decoded.strip_prefix("/v1/responses/")?;
-    let (id, action) = rest.split_once('/').unwrap_or((rest, "cancel"));
-    matches!(action, "cancel" | "input_items").then_some(id)
+    match rest.split_once('/') {
+        None => Some(rest),
+        Some((id, "cancel" | "input_items")) => Some(id),
+        Some(_) => None,
+    }
 }
 
-/// Removes slashes at the end. Engines answer them with a redirect to their own address.
+/// Strips trailing slashes, which would make an engine redirect the client to the engine's address.
 pub(crate) fn without_slash(path: &str) -> &str {
     path.trim_end_matches('/')
 }
@@ -269,7 +295,7 @@ mod tests {
             "/v1/embeddings/",
         ];
         for path in forwarded {
-            assert_eq!(of(path, &[]), Route::Forward(None), "{path}");
+            assert_eq!(resolve(path, &[]), Route::Forward(None), "{path}");
         }
         let rejected = [
             "/",
@@ -289,10 +315,10 @@ mod tests {
             "/v1",
         ];
         for path in rejected {
-            assert_eq!(of(path, &[]), Route::Rejected, "{path}");
+            assert_eq!(resolve(path, &[]), Route::Rejected, "{path}");
         }
         assert_eq!(
-            of("/flush_cache", &["/flush_cache".to_owned()]),
+            resolve("/flush_cache", &["/flush_cache".to_owned()]),
             Route::Command(Command {
                 is_reset: true,
                 needs_model: false
@@ -300,7 +326,7 @@ mod tests {
         );
         for path in ["/v1/models/org/name", "/v1/models/org%2Fname"] {
             assert_eq!(
-                (of(path, &[]), model_id(path).as_deref()),
+                (resolve(path, &[]), model_id(path).as_deref()),
                 (Route::Models, Some("org/name"))
             );
         }
@@ -317,12 +343,12 @@ mod tests {
             (None, None, None)
         );
         assert_eq!(
-            of("/v1/chat/completions/", &[]),
+            resolve("/v1/chat/completions/", &[]),
             Route::Forward(Some(Api::Chat))
         );
-        assert_eq!(of("/generate", &[]).api(), Some(Api::SglangGenerate));
+        assert_eq!(resolve("/generate", &[]).api(), Some(Api::SglangGenerate));
         assert_eq!(
-            of("/inference/v1/generate", &[]).api(),
+            resolve("/inference/v1/generate", &[]).api(),
             Some(Api::VllmGenerate)
         );
     }

@@ -1,4 +1,4 @@
-//! [`Streams`]: the tasks of an HTTP/2 connection.
+//! [`Streams`]: the executor that runs the streams of an HTTP/2 connection, and provides its idle timeout.
 
 use std::time::Duration;
 
@@ -8,13 +8,13 @@ use tokio::time::timeout;
 
 use super::supervisor::supervised;
 
-/// Runs and counts the streams of an HTTP/2 connection. hyper has no idle timeout for HTTP/2, and
-/// none for the bytes that select the protocol.
+/// Spawns a task per HTTP/2 stream and counts the open ones. The count is needed because hyper has no idle timeout for
+/// HTTP/2 or for protocol detection.
 #[derive(Clone, Default)]
 pub(crate) struct Streams(watch::Sender<usize>);
 
 impl Streams {
-    /// Completes when no stream was open for this time.
+    /// Completes once no stream has been open for `time`.
     pub(crate) async fn idle_for(&self, time: Duration) {
         let mut open = self.0.subscribe();
         loop {
@@ -26,7 +26,7 @@ impl Streams {
         }
     }
 
-    /// Makes an HTTP/1.1 connection count as busy forever, because hyper applies its timeout.
+    /// Marks the connection as permanently busy. Used for HTTP/1.1, where hyper enforces the idle timeout itself.
     pub(crate) fn disable_timeout(&self) {
         self.0
             .send_if_modified(|open| std::mem::replace(open, 1) == 0);
@@ -37,7 +37,8 @@ impl<F: Future<Output = ()> + Send + 'static> Executor<F> for Streams {
     fn execute(&self, stream: F) {
         self.0.send_modify(|open| *open += 1);
         let guard = OpenStream(self.clone());
-        // Boxed, because each level of futures that takes it as an argument would have a copy.
+
+        // Box the future, because each async function that takes it by value would store another copy.
         let stream = Box::pin(stream);
         tokio::spawn(async move {
             let _guard = guard;

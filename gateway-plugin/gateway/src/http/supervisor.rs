@@ -1,6 +1,7 @@
-//! Ends a task whose client does not read its response.
+//! Enforces the send timeout by ending a task whose client stops reading its response.
 //!
-//! The server does not poll a body while its client does not read, so a body cannot apply a timeout by itself.
+//! hyper does not poll a response body while the client is not reading, so a body cannot time out by itself. Instead,
+//! it registers with [`watch`], and [`supervised`] checks on it whenever the task is polled.
 
 use std::cell::RefCell;
 use std::future::poll_fn;
@@ -12,8 +13,8 @@ use parking_lot::Mutex;
 
 /// The state of a response that is being sent.
 pub(crate) trait Supervised: Send + 'static {
-    /// Completes if the client is too slow. It is called after each poll of the task.
-    fn poll_unread(&mut self, cx: &mut Context<'_>) -> Poll<()>;
+    /// Completes if the client is too slow, which ends the task. Called after every poll of the task.
+    fn poll_slow_client(&mut self, cx: &mut Context<'_>) -> Poll<()>;
 }
 
 tokio::task_local! {
@@ -28,12 +29,12 @@ pub(crate) async fn supervised(task: impl Future<Output = ()>) {
             return Poll::Ready(());
         }
         let sending = SENDING.with(|sending| sending.borrow().as_ref()?.upgrade());
-        sending.map_or(Poll::Pending, |state| state.lock().poll_unread(cx))
+        sending.map_or(Poll::Pending, |state| state.lock().poll_slow_client(cx))
     });
     SENDING.scope(RefCell::default(), supervisor).await;
 }
 
-/// Records that the current task sends this response from now on.
+/// Registers the response that the current task is now sending. Must be called within [`supervised`].
 pub(crate) fn watch(response: &Arc<Mutex<impl Supervised>>) {
     let response = Arc::downgrade(response);
     SENDING.with(|sending| sending.replace(Some(response)));

@@ -1,9 +1,11 @@
 //! Receives request bodies.
 //!
-//! A body is kept in memory, so that its prompt can be read and the request can be sent to another worker. If the
-//! client's share of the memory is used up, a body is sent to a worker while it arrives, and its prompt is not read.
+//! A body is normally buffered, so that the gateway can parse its prompt and retry it on another worker. If the
+//! tenant's memory budget is exhausted, the body is instead streamed to a worker as it arrives, without parsing the
+//! prompt.
 //!
-//! Upholds I9 and I14: memory for request bodies is bounded, and counts as long as any part of a body exists.
+//! A buffer counts against the budget for as long as any slice of it exists. This upholds I9 (memory is bounded) and
+//! I14 (no tenant can monopolize a gateway).
 
 use std::collections::VecDeque;
 use std::io;
@@ -19,17 +21,17 @@ use hyper::body::Incoming;
 use parking_lot::Mutex;
 use tokio::time::{Instant, Sleep, sleep, timeout};
 
-use super::budget::Share;
+use super::budget::Allocation;
 use super::budgets::Budgets;
 use super::fault::Fault;
 
-/// Time without a byte after which an upload counts as abandoned.
-const STALLED: Duration = Duration::from_secs(60);
-/// Time for which the rest of a rejected body is discarded.
-const LINGER: Duration = Duration::from_secs(5);
-/// Factor by which the buffer for a body of known length grows. With it, most bodies are copied only once.
-const GROWTH: usize = 8;
-/// Room after a body for the fields that the gateway adds.
+/// An upload that sends nothing for this long is considered abandoned.
+const STALL_TIMEOUT: Duration = Duration::from_secs(60);
+/// How long the gateway keeps reading and discarding a rejected body.
+const LINGER_TIMEOUT: Duration = Duration::from_secs(5);
+/// Buffer growth factor for bodies of known length. Large enough that most bodies are copied only once.
+const GROWTH_FACTOR: usize = 8;
+/// Spare capacity for the fields that the gateway adds to a body.
 const EDIT_BYTES: usize = 128;
 
 /// A request body.
@@ -40,24 +42,25 @@ pub(crate) enum Upload<B = Bytes> {
     Streamed(Streamed),
 }
 
-/// The received part of a body, and its share of the memory.
+/// The bytes received so far, and the memory budget that they hold.
 #[derive(Debug)]
 pub(crate) struct Buffer {
     pub(crate) bytes: Vec<u8>,
-    memory: Share,
+    memory: Allocation,
 }
 
 impl Buffer {
-    pub(crate) const fn new(memory: Share) -> Self {
+    pub(crate) const fn new(memory: Allocation) -> Self {
         Self {
             bytes: Vec::new(),
             memory,
         }
     }
 
-    /// Appends a piece of a body whose length may be known. Returns `false` if there is no memory for it.
-    pub(crate) fn push(&mut self, piece: &[u8], body_bytes: Option<u64>) -> bool {
-        let received = self.bytes.len() + piece.len();
+    /// Appends a chunk, or returns `false` if the memory budget is exhausted. `body_bytes` is the total length, if
+    /// known.
+    pub(crate) fn push(&mut self, chunk: &[u8], body_bytes: Option<u64>) -> bool {
+        let received = self.bytes.len() + chunk.len();
         if received > self.bytes.capacity() {
             let capacity = capacity_for(received, body_bytes);
             if !self.memory.resize(capacity) {
@@ -65,12 +68,13 @@ impl Buffer {
             }
             self.bytes.reserve_exact(capacity - self.bytes.len());
         }
-        // If a piece is copied at once, it is still in the processor's cache, and the connection reuses its buffer.
-        self.bytes.extend_from_slice(piece);
+
+        // Copy immediately, while the chunk is still in the CPU cache. This also lets the connection reuse its buffer.
+        self.bytes.extend_from_slice(chunk);
         true
     }
 
-    /// Returns the bytes. The memory counts until their last slice is dropped.
+    /// Converts the buffer into [`Bytes`]. Its memory stays charged until the last slice is dropped.
     pub(crate) fn freeze(self) -> Bytes {
         Bytes::from_owner(self)
     }
@@ -82,11 +86,12 @@ impl AsRef<[u8]> for Buffer {
     }
 }
 
-/// Returns the size of the buffer for a body of which `received` bytes have arrived.
+/// Returns the buffer capacity to use once `received` bytes have arrived.
 fn capacity_for(received: usize, body_bytes: Option<u64>) -> usize {
-    let whole = body_bytes.and_then(|bytes| usize::try_from(bytes).ok()?.checked_add(EDIT_BYTES));
-    // A client must send bytes to get memory. The sizes end with that of the body, so the last copy is small.
-    let sizes = std::iter::successors(whole, |size| Some(size / GROWTH));
+    let total = body_bytes.and_then(|bytes| usize::try_from(bytes).ok()?.checked_add(EDIT_BYTES));
+    // Pick the smallest of total, total / 8, total / 64, ... that fits. A client then has to send data to get memory,
+    // and the last reallocation copies little. If the length is unknown, double the buffer.
+    let sizes = std::iter::successors(total, |size| Some(size / GROWTH_FACTOR));
     let fitting = sizes.take_while(|size| *size >= received).last();
     fitting.unwrap_or(2 * received)
 }
@@ -95,91 +100,100 @@ fn capacity_for(received: usize, body_bytes: Option<u64>) -> usize {
 ///
 /// # Errors
 /// [`Fault::BodyIncomplete`] if the client disconnects or sends nothing for a minute, [`Fault::BodyTooLarge`], or
-/// [`Fault::Overloaded`] if the body can be neither kept nor forwarded.
+/// [`Fault::Overloaded`] if the body can be neither buffered nor streamed. The error includes the unread remainder.
 pub(crate) async fn receive(
     budgets: &Budgets,
-    client: u64,
+    tenant_id: u64,
     bytes_max: u64,
     mut incoming: Incoming,
 ) -> Result<Upload<Buffer>, (Fault, Incoming)> {
-    let (mut buffer, body_bytes) = (
-        Buffer::new(budgets.memory.share(client)),
-        incoming.size_hint().exact(),
-    );
-    if body_bytes > Some(bytes_max) {
+    let mut buffer = Buffer::new(budgets.memory.empty_allocation(tenant_id));
+    let body_bytes = incoming.size_hint().exact();
+    if body_bytes.is_some_and(|bytes| bytes > bytes_max) {
         return Err((Fault::BodyTooLarge, incoming));
     }
+
     while !incoming.is_end_stream() {
-        let piece = match timeout(STALLED, incoming.frame()).await {
+        let chunk = match timeout(STALL_TIMEOUT, incoming.frame()).await {
             Ok(None) => break,
             Ok(Some(Ok(frame))) => frame.into_data().unwrap_or_default(),
             Ok(Some(Err(_))) | Err(_) => return Err((Fault::BodyIncomplete, incoming)),
         };
-        let Some(bytes_left) = bytes_max.checked_sub((buffer.bytes.len() + piece.len()) as u64)
+        let Some(bytes_left) = bytes_max.checked_sub((buffer.bytes.len() + chunk.len()) as u64)
         else {
             return Err((Fault::BodyTooLarge, incoming));
         };
-        if !buffer.push(&piece, body_bytes) {
-            let Some(place) = budgets.unread_bodies.take_one(client) else {
+
+        // Fall back to streaming if the memory budget is exhausted.
+        if !buffer.push(&chunk, body_bytes) {
+            let Some(permit) = budgets.streamed_bodies.take_one(tenant_id) else {
                 return Err((Fault::Overloaded, incoming));
             };
-            let pieces = [buffer.freeze(), piece].into();
+            let chunks = [buffer.freeze(), chunk].into();
             return Ok(Upload::Streamed(Streamed::new(
-                pieces, incoming, bytes_left, place,
+                chunks, incoming, bytes_left, permit,
             )));
         }
     }
     Ok(Upload::Whole(buffer))
 }
 
-/// Discards the rest of a rejected body for some seconds. `request` is dropped afterwards.
+/// Drains a rejected body in the background for a few seconds (lingering close), holding `guard` until done.
 ///
-/// Otherwise, hyper would close an HTTP/1.1 connection without saying so. Many clients read the response only after
-/// they have sent the whole request, or send their next request on that connection.
-pub(crate) fn discard(mut body: impl Body + Unpin + Send + 'static, request: impl Send + 'static) {
+/// Without this, hyper would close an HTTP/1.1 connection unannounced. Many clients only read the response after
+/// sending the whole request, or reuse the connection for their next one.
+pub(crate) fn discard(mut body: impl Body + Unpin + Send + 'static, guard: impl Send + 'static) {
     if !body.is_end_stream() {
-        tokio::spawn(timeout(LINGER, async move {
-            let _request = request;
+        tokio::spawn(timeout(LINGER_TIMEOUT, async move {
+            let _guard = guard;
             while body.frame().await.is_some_and(|frame| frame.is_ok()) {}
         }));
     }
 }
 
-/// A request body that is sent to a worker while it arrives. Clones share the body: as long as no byte was taken, the
-/// request can be sent to another worker.
+/// A request body that is streamed to a worker as it arrives. Clones share one body, so the request can be retried only
+/// until a worker connection starts consuming it.
 #[derive(Clone)]
-pub(crate) struct Streamed(Arc<Mutex<Rest>>);
+pub(crate) struct Streamed(Arc<Mutex<StreamState>>);
 
-struct Rest {
-    pieces: VecDeque<Bytes>,
+struct StreamState {
+    /// Chunks that arrived before the gateway fell back to streaming.
+    chunks: VecDeque<Bytes>,
     incoming: Incoming,
-    stalled: Pin<Box<Sleep>>,
+    stall_timer: Pin<Box<Sleep>>,
     is_taken: bool,
     /// Bytes that the client may still send.
     bytes_left: u64,
     fault: Option<Fault>,
-    _place: Share,
+    _permit: Allocation,
 }
 
 impl Streamed {
-    fn new(pieces: VecDeque<Bytes>, incoming: Incoming, bytes_left: u64, place: Share) -> Self {
-        Self(Arc::new(Mutex::new(Rest {
-            pieces,
+    fn new(
+        chunks: VecDeque<Bytes>,
+        incoming: Incoming,
+        bytes_left: u64,
+        permit: Allocation,
+    ) -> Self {
+        Self(Arc::new(Mutex::new(StreamState {
+            chunks,
             incoming,
-            stalled: Box::pin(sleep(STALLED)),
+            stall_timer: Box::pin(sleep(STALL_TIMEOUT)),
             is_taken: false,
             bytes_left,
             fault: None,
-            _place: place,
+            _permit: permit,
         })))
     }
 
-    /// Returns the start of the body, which often names the model.
-    pub(crate) fn start(&self) -> Bytes {
-        /// The copy is outside the budget.
+    /// Returns a copy of the body's first bytes, which often contain the model name.
+    pub(crate) fn prefix(&self) -> Bytes {
+        /// Kept small, because the copy is not charged to the memory budget.
         const BYTES_MAX: usize = 64 << 10;
-        let rest = self.0.lock();
-        rest.pieces
+
+        let state = self.0.lock();
+        state
+            .chunks
             .iter()
             .flatten()
             .take(BYTES_MAX)
@@ -187,56 +201,62 @@ impl Streamed {
             .collect()
     }
 
-    /// Returns whether a part of the body was given to a connection.
+    /// Returns whether a worker connection has started consuming the body.
     pub(crate) fn is_taken(&self) -> bool {
         self.0.lock().is_taken
     }
 
-    /// Returns why the body has ended early, if it has.
+    /// Returns why the upload failed, if it did.
     pub(crate) fn fault(&self) -> Option<Fault> {
         self.0.lock().fault
     }
 
+    /// Yields the buffered chunks and then the rest of the upload, enforcing the size limit and the stall timeout.
     pub(crate) fn poll_frame(
         &self,
         cx: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, io::Error>>> {
-        let mut rest = self.0.lock();
-        let rest = &mut *rest;
-        rest.is_taken = true;
-        if let Some(piece) = rest.pieces.pop_front() {
-            return Poll::Ready(Some(Ok(Frame::data(piece))));
+        let mut state = self.0.lock();
+        let state = &mut *state;
+        state.is_taken = true;
+        if let Some(chunk) = state.chunks.pop_front() {
+            return Poll::Ready(Some(Ok(Frame::data(chunk))));
         }
-        let fault = match Pin::new(&mut rest.incoming).poll_frame(cx) {
+
+        let fault = match Pin::new(&mut state.incoming).poll_frame(cx) {
             Poll::Ready(Some(Ok(frame))) => {
-                rest.stalled.as_mut().reset(Instant::now() + STALLED);
+                state
+                    .stall_timer
+                    .as_mut()
+                    .reset(Instant::now() + STALL_TIMEOUT);
                 let bytes = frame.data_ref().map_or(0, Bytes::len) as u64;
-                if bytes <= rest.bytes_left {
-                    rest.bytes_left -= bytes;
+                if bytes <= state.bytes_left {
+                    state.bytes_left -= bytes;
                     return Poll::Ready(Some(Ok(frame)));
                 }
                 Fault::BodyTooLarge
             }
-            // hyper reports an HTTP/2 reset with the code NO_ERROR as the end of the body.
-            Poll::Ready(None) if rest.incoming.size_hint().lower() == 0 => {
+            // hyper also reports an HTTP/2 reset with NO_ERROR as the end, so check that no bytes are missing.
+            Poll::Ready(None) if state.incoming.size_hint().lower() == 0 => {
                 return Poll::Ready(None);
             }
             Poll::Ready(None | Some(Err(_))) => Fault::BodyIncomplete,
             Poll::Pending => {
-                ready!(rest.stalled.as_mut().poll(cx));
+                ready!(state.stall_timer.as_mut().poll(cx));
                 Fault::BodyIncomplete
             }
         };
-        rest.fault = Some(fault);
+
+        state.fault = Some(fault);
         Poll::Ready(Some(Err(io::Error::other(fault.name()))))
     }
 
     pub(crate) fn size_hint(&self) -> SizeHint {
-        let rest = self.0.lock();
-        let kept: usize = rest.pieces.iter().map(Bytes::len).sum();
-        let hint = rest.incoming.size_hint();
-        hint.exact().map_or_else(SizeHint::default, |more| {
-            SizeHint::with_exact(more + kept as u64)
+        let state = self.0.lock();
+        let buffered: usize = state.chunks.iter().map(Bytes::len).sum();
+        let hint = state.incoming.size_hint();
+        hint.exact().map_or_else(SizeHint::default, |remaining| {
+            SizeHint::with_exact(remaining + buffered as u64)
         })
     }
 }

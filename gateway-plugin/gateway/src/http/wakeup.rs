@@ -1,7 +1,7 @@
-//! [`Wakeup`]: a waker for one part of a task, so that this part is polled only if it can make progress.
+//! [`Wakeup`] gives a sub-future a separate waker, so that it is only polled when it can make progress.
 //!
-//! The task of a stream runs for each token. With many streams, its memory has left the CPU's caches by then, so even a
-//! poll without any work is expensive.
+//! A streaming response's task runs once per token. With many streams, its memory is no longer in the CPU cache by
+//! then, so even a poll that finds nothing to do is expensive.
 
 use std::future::poll_fn;
 use std::pin::Pin;
@@ -11,7 +11,7 @@ use std::task::{Context, Poll, Wake, Waker};
 
 use futures_util::task::AtomicWaker;
 
-/// Records whether a part of a task was woken, and passes wakeups on to the task while it waits for that part.
+/// Records whether a sub-future was woken, and forwards the wakeup to its task if that is waiting.
 pub(crate) struct Wakeup {
     is_woken: AtomicBool,
     task: AtomicWaker,
@@ -20,13 +20,13 @@ pub(crate) struct Wakeup {
 impl Wakeup {
     pub(crate) fn new() -> Arc<Self> {
         Arc::new(Self {
-            // The first poll gives the part this waker.
+            // Start as woken, so that the first poll registers this waker with the sub-future.
             is_woken: AtomicBool::new(true),
             task: AtomicWaker::new(),
         })
     }
 
-    /// Calls `poll` if the part was woken since the last such call.
+    /// Calls `poll` only if the sub-future has been woken since it was last polled.
     pub(crate) fn poll<T>(self: &Arc<Self>, poll: impl FnOnce(&mut Context<'_>) -> T) -> Option<T> {
         let is_woken = self.is_woken.swap(false, Ordering::AcqRel);
         is_woken.then(|| poll(&mut Context::from_waker(&Waker::from(Arc::clone(self)))))

@@ -1,4 +1,5 @@
-//! Addresses of workers as Envoy names them, and the subset of workers that Envoy allows for a request.
+//! Reads and writes the endpoint metadata that the picker exchanges with Envoy: which workers are allowed for a
+//! request, which were selected, and which one served it. An *endpoint* is a worker's `IP:PORT`.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -8,35 +9,34 @@ use prost_types::value::Kind;
 use super::messages::Metadata;
 use crate::config::endpoint;
 
-/// Namespace and key of the selected endpoints: a list in the order of preference.
+/// The selected endpoints, in order of preference.
 pub(super) const SELECTED: MetadataKey = MetadataKey {
     namespace: "envoy.lb",
     key: "x-gateway-destination-endpoint",
 };
-/// Namespace and key of the endpoint that served the request.
+/// The endpoint that served the request.
 const SERVED: MetadataKey = MetadataKey {
     namespace: "envoy.lb",
     key: "x-gateway-destination-endpoint-served",
 };
-/// Namespace and key of the endpoints that are allowed.
+/// The endpoints that the picker may choose from.
 const SUBSET: MetadataKey = MetadataKey {
     namespace: "envoy.lb.subset_hint",
     key: "x-gateway-destination-endpoint-subset",
 };
 
-/// The place of a value in Envoy's metadata.
+/// The location of a value in Envoy's dynamic metadata.
 pub(super) struct MetadataKey {
     namespace: &'static str,
     pub(super) key: &'static str,
 }
 
-/// Returns the workers that Envoy can use: those in its subset, and in any case only those with an address. Operators
-/// can add others on a gateway.
+/// Returns a filter for the workers that Envoy can use. Even without a subset, it excludes workers that have no IP
+/// address, which operators can add through a gateway in the same mesh.
 pub(super) fn usable(subset: Option<Subset>) -> covey_prompt::Subset {
-    covey_prompt::Subset::new(move |url| {
-        subset
-            .as_ref()
-            .map_or_else(|| endpoint(url).is_some(), |subset| subset.allows(url))
+    covey_prompt::Subset::new(move |url| match &subset {
+        Some(subset) => subset.allows(url),
+        None => endpoint(url).is_some(),
     })
 }
 
@@ -50,36 +50,37 @@ enum Allowed {
     AllPorts(IpAddr),
 }
 
+impl Allowed {
+    /// Parses `IP:PORT` or a bare `IP`.
+    fn parse(entry: &str) -> Option<Self> {
+        match entry.parse() {
+            Ok(address) => Some(Self::Port(address)),
+            Err(_) => entry.parse().ok().map(Self::AllPorts),
+        }
+    }
+}
+
 impl Subset {
-    /// Reads a list that is separated by commas. Entries that are no address allow nothing.
+    /// Parses comma-separated lists of addresses, ignoring invalid entries.
     pub(super) fn parse<'a>(texts: impl IntoIterator<Item = &'a str>) -> Self {
         let entries = texts
             .into_iter()
             .flat_map(|text| text.split(','))
             .map(str::trim);
-        let allowed = |entry: &str| {
-            let ip = || entry.parse().ok().map(Allowed::AllPorts);
-            entry.parse().ok().map(Allowed::Port).or_else(ip)
-        };
-        Self(entries.filter_map(allowed).collect())
+        Self(entries.filter_map(Allowed::parse).collect())
     }
 
-    /// Returns the subset in the metadata of a request; `None` if all workers are allowed.
-    pub(super) fn of(metadata: Option<&Metadata>) -> Option<Self> {
-        match value(metadata?, SUBSET)? {
-            Kind::StringValue(text) => Some(Self::parse([text.as_str()])),
-            Kind::ListValue(list) => Some(Self::parse(list.values.iter().filter_map(|value| {
-                if let Some(Kind::StringValue(text)) = &value.kind {
-                    Some(text.as_str())
-                } else {
-                    None
-                }
-            }))),
-            Kind::NullValue(_)
-            | Kind::NumberValue(_)
-            | Kind::BoolValue(_)
-            | Kind::StructValue(_) => None,
+    /// Reads the subset hint, which is a string or a list of strings. Returns `None` if all workers are allowed.
+    pub(super) fn from_metadata(metadata: Option<&Metadata>) -> Option<Self> {
+        let hint = value(metadata?, SUBSET)?;
+        if let Kind::ListValue(list) = hint {
+            let entries = list
+                .values
+                .iter()
+                .filter_map(|entry| as_str(entry.kind.as_ref()?));
+            return Some(Self::parse(entries));
         }
+        Some(Self::parse([as_str(hint)?]))
     }
 
     pub(super) fn allows(&self, url: &str) -> bool {
@@ -95,14 +96,14 @@ impl Subset {
 
 /// Returns the endpoint that served a request, if Envoy reports it.
 pub(super) fn served(metadata: Option<&Metadata>) -> Option<SocketAddr> {
-    match value(metadata?, SERVED)? {
-        Kind::StringValue(text) => text.trim().parse().ok(),
-        Kind::NullValue(_)
-        | Kind::NumberValue(_)
-        | Kind::BoolValue(_)
-        | Kind::StructValue(_)
-        | Kind::ListValue(_) => None,
-    }
+    as_str(value(metadata?, SERVED)?)?.trim().parse().ok()
+}
+
+fn as_str(value: &Kind) -> Option<&str> {
+    let Kind::StringValue(text) = value else {
+        return None;
+    };
+    Some(text)
 }
 
 fn value(metadata: &Metadata, MetadataKey { namespace, key }: MetadataKey) -> Option<&Kind> {
@@ -117,10 +118,10 @@ fn value(metadata: &Metadata, MetadataKey { namespace, key }: MetadataKey) -> Op
 
 /// Returns the metadata with the selected endpoints, for Envoy's load balancer.
 pub(super) fn selected(endpoints: &str) -> Struct {
-    let text = |text: &str| prost_types::Value {
-        kind: Some(Kind::StringValue(text.to_owned())),
+    let list = prost_types::Value {
+        kind: Some(Kind::StringValue(endpoints.to_owned())),
     };
-    let fields = [(SELECTED.key.to_owned(), text(endpoints))].into();
+    let fields = [(SELECTED.key.to_owned(), list)].into();
     let inner = prost_types::Value {
         kind: Some(Kind::StructValue(Struct { fields })),
     };
@@ -149,7 +150,7 @@ mod tests {
             "http://10.0.0.1:3002",
             "http://10.0.0.2:80",
         ];
-        let subset = kind.and_then(|kind| Subset::of(Some(&metadata(kind))));
+        let subset = kind.and_then(|kind| Subset::from_metadata(Some(&metadata(kind))));
         let allowed = urls
             .iter()
             .filter(|url| subset.as_ref().is_none_or(|subset| subset.allows(url)));

@@ -1,6 +1,6 @@
 //! Messages of Envoy's external processing protocol (`envoy.service.ext_proc.v3`) and of gRPC's health protocol.
 //!
-//! Only the fields that a picker reads or writes are here. Others are skipped when a message is read.
+//! Only the fields that the picker uses are declared. Decoding skips all others.
 
 use std::collections::BTreeMap;
 
@@ -10,10 +10,10 @@ use prost_types::Struct;
 /// A part of an HTTP request or response, from Envoy.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct ProcessingRequest {
-    /// The part.
+    /// The headers, body chunk or trailers to process.
     #[prost(oneof = "Part", tags = "2, 3, 4, 5, 6, 7")]
     pub part: Option<Part>,
-    /// Metadata of the request in Envoy.
+    /// Envoy's dynamic metadata for the request.
     #[prost(message, optional, tag = "8")]
     pub metadata_context: Option<Metadata>,
     /// Whether Envoy ignores replies.
@@ -27,30 +27,30 @@ pub struct ProcessingRequest {
 /// A part of an HTTP request or response.
 #[derive(Clone, PartialEq, prost::Oneof)]
 pub enum Part {
-    /// Head of the request.
+    /// Request headers.
     #[prost(message, tag = "2")]
     RequestHeaders(HttpHeaders),
-    /// Head of the response.
+    /// Response headers.
     #[prost(message, tag = "3")]
     ResponseHeaders(HttpHeaders),
-    /// Piece of the request body.
+    /// A chunk of the request body.
     #[prost(message, tag = "4")]
     RequestBody(HttpBody),
-    /// Piece of the response body.
+    /// A chunk of the response body.
     #[prost(message, tag = "5")]
     ResponseBody(HttpBody),
-    /// Trailers of the request.
+    /// Request trailers.
     #[prost(message, tag = "6")]
     RequestTrailers(HttpTrailers),
-    /// Trailers of the response.
+    /// Response trailers.
     #[prost(message, tag = "7")]
     ResponseTrailers(HttpTrailers),
 }
 
-/// Metadata by the name of the filter that wrote it.
+/// Envoy's dynamic metadata.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct Metadata {
-    /// The metadata.
+    /// Values by filter namespace.
     #[prost(btree_map = "string, message", tag = "1")]
     pub filter_metadata: BTreeMap<String, Struct>,
 }
@@ -70,19 +70,19 @@ pub struct ProtocolConfiguration {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, prost::Enumeration)]
 #[repr(i32)]
 pub enum BodyMode {
-    /// It does not send it.
+    /// The body is not sent.
     None = 0,
-    /// In pieces. Each must be answered before the next one.
+    /// The body is sent in chunks, each of which needs a reply.
     Streamed = 1,
-    /// As a whole.
+    /// The whole body is sent in one message.
     Buffered = 2,
-    /// As a whole, up to a limit.
+    /// The body is sent in one message, truncated at Envoy's buffer limit.
     BufferedPartial = 3,
-    /// In pieces, and the picker sends it back.
+    /// The body is sent in chunks, and the picker must stream it back.
     FullDuplexStreamed = 4,
 }
 
-/// Head of a request or response.
+/// Request or response headers.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct HttpHeaders {
     /// The headers.
@@ -93,7 +93,7 @@ pub struct HttpHeaders {
     pub end_of_stream: bool,
 }
 
-/// Headers in their order.
+/// An ordered list of headers.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct HeaderMap {
     /// The headers.
@@ -115,13 +115,13 @@ pub struct HeaderValue {
     pub raw_value: Bytes,
 }
 
-/// Piece of a body.
+/// A chunk of a body.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct HttpBody {
-    /// The piece.
+    /// The chunk's bytes.
     #[prost(bytes = "bytes", tag = "1")]
     pub body: Bytes,
-    /// Whether the request or response ends with it.
+    /// Whether this chunk ends the request or response.
     #[prost(bool, tag = "2")]
     pub end_of_stream: bool,
 }
@@ -130,7 +130,7 @@ pub struct HttpBody {
 #[derive(Clone, Copy, PartialEq, prost::Message)]
 pub struct HttpTrailers {}
 
-/// Reply to a part.
+/// The picker's reply to a [`ProcessingRequest`].
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct ProcessingResponse {
     /// The reply.
@@ -141,33 +141,33 @@ pub struct ProcessingResponse {
     pub dynamic_metadata: Option<Struct>,
 }
 
-/// Reply to a part.
+/// The reply to a [`Part`].
 #[derive(Clone, PartialEq, prost::Oneof)]
 pub enum Reply {
-    /// To the head of the request.
+    /// Reply to the request headers.
     #[prost(message, tag = "1")]
     RequestHeaders(CommonReply),
-    /// To the head of the response.
+    /// Reply to the response headers.
     #[prost(message, tag = "2")]
     ResponseHeaders(CommonReply),
-    /// To the request body.
+    /// Reply to a request body chunk.
     #[prost(message, tag = "3")]
     RequestBody(CommonReply),
-    /// To the response body.
+    /// Reply to a response body chunk.
     #[prost(message, tag = "4")]
     ResponseBody(CommonReply),
-    /// To the trailers of the request.
+    /// Reply to the request trailers.
     #[prost(message, tag = "5")]
     RequestTrailers(TrailersReply),
-    /// To the trailers of the response.
+    /// Reply to the response trailers.
     #[prost(message, tag = "6")]
     ResponseTrailers(TrailersReply),
-    /// Response to the client instead of forwarding the request.
+    /// Makes Envoy respond to the client instead of forwarding the request.
     #[prost(message, tag = "7")]
     Immediate(ImmediateResponse),
 }
 
-/// Reply to a head or a body.
+/// Reply to headers or a body chunk.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct CommonReply {
     /// The changes.
@@ -179,13 +179,13 @@ pub struct CommonReply {
 #[derive(Clone, Copy, PartialEq, prost::Message)]
 pub struct TrailersReply {}
 
-/// Changes of a request or response.
+/// Changes to a request or response.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct CommonResponse {
-    /// Changes of the headers.
+    /// Changes to the headers.
     #[prost(message, optional, tag = "2")]
     pub header_mutation: Option<HeaderMutation>,
-    /// Changes of the body.
+    /// Changes to the body.
     #[prost(message, optional, tag = "3")]
     pub body_mutation: Option<BodyMutation>,
     /// Whether Envoy selects the route again.
@@ -193,7 +193,7 @@ pub struct CommonResponse {
     pub clear_route_cache: bool,
 }
 
-/// Changes of headers.
+/// Changes to headers.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct HeaderMutation {
     /// Headers to set.
@@ -221,9 +221,9 @@ pub struct HeaderValueOption {
 pub enum AppendAction {
     /// The new value is added.
     Append = 0,
-    /// It stays.
+    /// The existing value is kept.
     AddIfAbsent = 1,
-    /// It is replaced.
+    /// The existing value is replaced.
     Overwrite = 2,
 }
 
@@ -241,13 +241,13 @@ pub struct BodyMutation {
 /// Response to the client.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct ImmediateResponse {
-    /// Its status.
+    /// The response status.
     #[prost(message, optional, tag = "1")]
     pub status: Option<HttpStatus>,
-    /// Its headers.
+    /// The response headers.
     #[prost(message, optional, tag = "2")]
     pub headers: Option<HeaderMutation>,
-    /// Its body.
+    /// The response body.
     #[prost(bytes = "bytes", tag = "3")]
     pub body: Bytes,
     /// Reason, for Envoy's access log.
@@ -263,7 +263,7 @@ pub struct HttpStatus {
     pub code: i32,
 }
 
-/// Question whether a service is healthy.
+/// Asks whether a service is healthy.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct HealthCheckRequest {
     /// Name of the service.
@@ -274,7 +274,7 @@ pub struct HealthCheckRequest {
 /// Health of a service.
 #[derive(Clone, Copy, PartialEq, prost::Message)]
 pub struct HealthCheckResponse {
-    /// The health.
+    /// The service's [`ServingStatus`].
     #[prost(enumeration = "ServingStatus", tag = "1")]
     pub status: i32,
 }
@@ -283,10 +283,10 @@ pub struct HealthCheckResponse {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, prost::Enumeration)]
 #[repr(i32)]
 pub enum ServingStatus {
-    /// It is not known.
+    /// The status is unknown.
     Unknown = 0,
-    /// It can be used.
+    /// The service is healthy.
     Serving = 1,
-    /// It cannot be used.
+    /// The service is unhealthy.
     NotServing = 2,
 }

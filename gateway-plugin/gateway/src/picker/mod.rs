@@ -1,14 +1,14 @@
-//! `covey picker`: an endpoint picker for Envoy, as the Gateway API Inference Extension defines it.
+//! `covey picker`: an endpoint picker (EPP) for Envoy, as defined by the Gateway API Inference Extension.
 //!
 //! ```text
 //! client ──HTTP──▶ Envoy ──HTTP──▶ worker
 //!                   │ ▲
-//!    parts of the request and response │ selected endpoints
+//!   headers, bodies │ │ selected endpoints
 //!                   ▼ │
 //!                  picker ──▶ Router
 //! ```
-//! Envoy calls the picker over gRPC with every request (its filter `ext_proc`), and forwards the request to the
-//! endpoint in the reply. Configuration, mesh, admin port and admission are those of a gateway.
+//! Envoy's `ext_proc` filter calls the picker over gRPC for every request, and forwards the request to the endpoint in
+//! the reply. Configuration, the mesh, the admin port and admission control work as in a gateway.
 
 mod endpoints;
 #[cfg(feature = "fuzzing")]

@@ -1,4 +1,8 @@
-//! [`Picked`]: a request of Envoy with the workers that the router has selected for it.
+//! Selects the workers for a request that Envoy will forward.
+//!
+//! The router's [`Dispatch`] queues the request and hands out a [`Lease`] on a worker, which counts as load on that
+//! worker until it ends. With disaggregated serving, the request also gets leases on a prefill worker and an encode
+//! worker. llm-d's sidecar, which runs next to the decode worker, calls those first.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -27,10 +31,9 @@ use crate::proxy::{commands, models, websocket};
 use crate::telemetry::record::RequestRecord;
 use crate::telemetry::spans;
 
-/// Header with endpoints that are allowed, for tests of the extension. It applies if the operator enables it and the
-/// metadata contain none.
+/// The header with which conformance tests restrict the allowed endpoints.
 const TEST_SUBSET: &str = "test-epp-endpoint-selection";
-/// Types of content for which a request needs an encode worker.
+/// Multimodal content types, which need an encode worker.
 const MEDIA: [&str; 4] = [
     "\"image_url\"",
     "\"video_url\"",
@@ -44,158 +47,195 @@ pub(super) struct Picked {
     /// Time by which the first token must arrive.
     pub(super) deadline: Option<Instant>,
     dispatch: Dispatch,
-    /// The request at its prefill worker and at its encode worker, until the response starts.
-    before: [Option<Lease>; 2],
+    /// Leases on the prefill and encode workers, held until the response starts.
+    sidecar_leases: [Option<Lease>; 2],
 }
 
-/// The body that Envoy forwards, as far as it has arrived.
+/// The part of the request body received so far, in the form in which Envoy should forward it.
 pub(super) struct Forwarded {
-    pub(super) pieces: Vec<Bytes>,
+    pub(super) chunks: Vec<Bytes>,
     pub(super) is_edited: bool,
 }
 
-/// Selects the workers of a request. The error is the picker's own response to the client. `keeps_body` states that
-/// the body stays in memory, because it has to be sent back.
+/// Parses a request and waits for a worker. Returns the state for tracking the response, the selection to send to
+/// Envoy, and the body. `keeps_body` means that Envoy expects the body back, even if it is unchanged.
+///
+/// # Errors
+/// The response for the client, if the picker rejects the request or serves it locally.
 pub(super) async fn pick(
     frontend: &Arc<Frontend>,
     record: &Arc<RequestRecord>,
     mut received: Received,
     keeps_body: bool,
 ) -> Result<(Picked, Selected, Forwarded), Box<Response<String>>> {
-    let (config, router) = (frontend.config.load_full(), &frontend.router);
-    let route = routes::of(&received.path, &config.allowed_paths);
+    let config = frontend.config.load_full();
+    let router = &frontend.router;
+    let route = routes::resolve(&received.path, &config.allowed_paths);
     let context = RequestContext::enter(frontend, record, Client::ANONYMOUS, None);
     let context = context.map_err(|fault| record.refuse(fault))?;
-    if let Some(response) = own_response(frontend, route, &received).await {
+    if let Some(response) = local_response(frontend, route, &received).await {
         return Err(Box::new(response));
     }
-    let read = read(&context, &mut received).await;
-    let (mut request, mut body) = read.map_err(|fault| context.record.refuse(fault))?;
+
+    let parsed = parse_request(&context, &mut received).await;
+    let (mut request, mut body) = parsed.map_err(|fault| context.record.refuse(fault))?;
     if websocket::is_handshake(&received.method, &received.headers) {
-        let named = websocket::resolve_model(&mut received.target, &config.aliases);
-        request.model = named.or(request.model.take());
+        let query_model = websocket::resolve_model(&mut received.target, &config.aliases);
+        request.model = query_model.or(request.model.take());
     }
-    let given = received
-        .headers
-        .get(TEST_SUBSET)
-        .filter(|_| config.conformance_testing)
-        .and_then(|value| value.to_str().ok());
-    let subset = Subset::of(received.metadata.as_ref())
-        .or_else(|| given.map(|given| Subset::parse([given])));
+    let subset = allowed_subset(&received, config.conformance_testing);
     request.subset = Some(endpoints::usable(subset));
     record.requested(router, &request);
+
     let mut dispatch = router.dispatch(request);
-    let has_media = dispatch.has_encoders() && body.pieces.iter().any(|piece| has_media(piece));
+    let needs_encoder = dispatch.has_encoders() && body.chunks.iter().any(|chunk| has_media(chunk));
     if !keeps_body && !body.is_edited {
-        body.pieces.clear();
+        // Envoy has a copy of the body, so free this one before queueing.
+        body.chunks.clear();
     }
+
     let span = context.record.spans.route();
     let lease = dispatch.lease().instrument(span.clone()).await;
     let mut lease = lease.map_err(|rejection| context.reject(&rejection, &dispatch))?;
     spans::record_decision(&span, lease.decision());
-    // llm-d's sidecar at the decode worker sends the request to these workers first.
-    let before = [
-        dispatch.prefill(&mut lease).ok().flatten(),
-        has_media.then(|| dispatch.encode()).flatten(),
-    ];
-    let address =
-        |lease: &Option<Lease>| Some(endpoint(&lease.as_ref()?.worker().spec().url)?.to_string());
+    let prefill = dispatch.prefill(&mut lease).ok().flatten();
+    let encode = if needs_encoder {
+        dispatch.encode()
+    } else {
+        None
+    };
+
+    let removed_headers = if config.allows_transfer_fields {
+        Vec::new()
+    } else {
+        transfer_headers(&received.headers).collect()
+    };
     let selected = Selected {
         endpoints: endpoint_list(router, &lease, dispatch.is_bound(), config.endpoints_max),
         rank: lease.worker().spec().rank(),
-        prefiller: address(&before[0]),
-        encoder: address(&before[1]),
-        removed_headers: transfer_headers(&received.headers)
-            .filter(|_| !config.allows_transfer_fields)
-            .collect(),
+        prefiller: prefill.as_ref().and_then(worker_address),
+        encoder: encode.as_ref().and_then(worker_address),
+        removed_headers,
     };
+
     let observer = Observer::new(&context, lease);
-    for lease in before.iter().flatten() {
+    let sidecar_leases = [prefill, encode];
+    for lease in sidecar_leases.iter().flatten() {
         record.sent(lease.decision());
     }
     let deadline = dispatch
         .first_token_timeout()
         .and_then(|timeout| Instant::now().checked_add(timeout));
-    Ok((
-        Picked {
-            observer,
-            deadline,
-            dispatch,
-            before,
-        },
-        selected,
-        body,
-    ))
+    let picked = Picked {
+        observer,
+        deadline,
+        dispatch,
+        sidecar_leases,
+    };
+    Ok((picked, selected, body))
 }
 
-/// Applies the rules to the body, and reads it.
-async fn read(
+/// Returns the endpoints that Envoy's metadata allows, falling back to the test header in conformance tests.
+fn allowed_subset(received: &Received, is_conformance_test: bool) -> Option<Subset> {
+    let subset = Subset::from_metadata(received.metadata.as_ref());
+    if subset.is_some() || !is_conformance_test {
+        return subset;
+    }
+
+    let header = received.headers.get(TEST_SUBSET)?.to_str().ok()?;
+    Some(Subset::parse([header]))
+}
+
+fn worker_address(lease: &Lease) -> Option<String> {
+    endpoint(&lease.worker().spec().url).map(|address| address.to_string())
+}
+
+/// Sanitizes and parses the request body. Returns the request for the router and the body to forward.
+async fn parse_request(
     context: &RequestContext,
     received: &mut Received,
 ) -> Result<(Request, Forwarded), Fault> {
-    let (frontend, config) = (&context.frontend, context.frontend.config.load_full());
+    let frontend = &context.frontend;
+    let config = frontend.config.load_full();
     let rules = Rules {
-        endpoint: Endpoint::of(&received.path),
+        endpoint: Endpoint::from_path(&received.path),
         key: None,
-        has_several_keys: false,
+        is_multi_tenant: false,
         removes_transfers: !config.allows_transfer_fields,
-        // If Envoy does not send the body, the picker cannot apply the rule.
+        // Prefill workers make the body mandatory, which cannot be enforced if Envoy does not send it.
         has_prefill_workers: frontend.router.roster().has_transfers() && received.buffer.is_some(),
     };
-    let whole = received.buffer.take_if(|_| received.overflow.is_none());
+    let complete_body = if received.overflow.is_none() {
+        received.buffer.take()
+    } else {
+        None
+    };
     let head = Head {
         method: &received.method,
         path: &received.path,
         headers: &received.headers,
         session_header: config.session_header.as_ref(),
     };
-    let Some(buffer) = whole else {
-        let request = request::of_start(context, &rules, &head, received.start())?;
-        let start = received.buffer.take().map(Buffer::freeze);
-        let (pieces, is_edited) = (
-            start.into_iter().chain(received.overflow.take()).collect(),
-            false,
-        );
-        return Ok((request, Forwarded { pieces, is_edited }));
+
+    let Some(buffer) = complete_body else {
+        // The body is missing or exceeded the memory budget. Route by its first bytes, and leave it unchanged.
+        let request = request::from_prefix(context, &rules, &head, received.prefix())?;
+        let buffered = received.buffer.take().map(Buffer::freeze);
+        let forwarded = Forwarded {
+            chunks: buffered
+                .into_iter()
+                .chain(received.overflow.take())
+                .collect(),
+            is_edited: false,
+        };
+        return Ok((request, forwarded));
     };
+
     let Prepared {
         request,
         body,
-        edited_from,
+        original_len,
     } = request::prepare(context, &rules, &head, buffer).await?;
-    // Envoy may have sent the length already. Edits only remove fields here, and spaces take their place.
-    let padding = edited_from.map(|bytes| vec![b' '; bytes.saturating_sub(body.len())].into());
-    let (pieces, is_edited) = (
-        [body].into_iter().chain(padding).collect(),
-        edited_from.is_some(),
-    );
-    Ok((request, Forwarded { pieces, is_edited }))
+
+    // Envoy may already have sent Content-Length. The picker only removes fields, so pad with spaces to keep the
+    // length.
+    let padding = original_len.map(|len| vec![b' '; len.saturating_sub(body.len())].into());
+    let forwarded = Forwarded {
+        chunks: [body].into_iter().chain(padding).collect(),
+        is_edited: original_len.is_some(),
+    };
+    Ok((request, forwarded))
 }
 
 impl Picked {
-    /// Records the head of the response. `served` is the endpoint that has sent it, if Envoy reports it.
+    /// Records the response headers and ends the sidecar leases. `served` is the endpoint that responded, if Envoy
+    /// reports it.
     pub(super) fn responded(
         &mut self,
         served: Option<SocketAddr>,
         status: StatusCode,
         headers: &HeaderMap,
     ) {
-        // Envoy has sent the request to another worker, because the first one did not take it.
+        // If Envoy failed over to another endpoint, move the request's load to that worker.
         if served.is_some() && served != endpoint(&self.observer.worker().spec().url) {
             let roster = self.observer.router().roster();
             let worker = roster
                 .workers()
                 .find(|worker| endpoint(&worker.spec().url) == served);
             match worker.and_then(|worker| self.dispatch.redirected(worker)) {
-                Some(lease) => self.observer.moved(lease),
+                Some(lease) => self.observer.failed_over(lease),
                 None => {
-                    self.observer.lost(status);
-                    self.before = [None, None];
+                    self.observer.failed_over_to_unknown(status);
+                    self.sidecar_leases = [None, None];
                 }
             }
         }
-        self.observer.head(status, headers);
-        for mut lease in std::mem::take(&mut self.before).into_iter().flatten() {
+        self.observer.on_headers(status, headers);
+
+        for mut lease in std::mem::take(&mut self.sidecar_leases)
+            .into_iter()
+            .flatten()
+        {
             if status.is_success() {
                 lease.responded(status.as_u16());
                 lease.first_token();
@@ -209,8 +249,9 @@ impl Picked {
     }
 }
 
-/// Answers the requests that concern all workers, which Envoy would send to one of them, and those for unlisted paths.
-async fn own_response(
+/// Handles the requests that Envoy must not send to a single worker: the model list, broadcast commands and disallowed
+/// paths. Returns `None` for all others.
+async fn local_response(
     frontend: &Frontend,
     route: Route,
     received: &Received,
@@ -218,21 +259,14 @@ async fn own_response(
     match route {
         Route::Models if received.method == Method::GET => {
             let id = routes::model_id(&received.path);
-            models::answer(frontend, None, id.as_deref())
+            models::respond(frontend, None, id.as_deref())
         }
         Route::Command(command) => {
             let headers = upstream_headers(&frontend.config.load_full(), &received.headers, route);
-            Some(
-                commands::broadcast(
-                    frontend,
-                    command,
-                    received.method.clone(),
-                    received.target.clone(),
-                    headers,
-                    Bytes::copy_from_slice(received.start()),
-                )
-                .await,
-            )
+            let method = received.method.clone();
+            let target = received.target.clone();
+            let body = Bytes::copy_from_slice(received.prefix());
+            Some(commands::broadcast(frontend, command, method, target, headers, body).await)
         }
         Route::Rejected if !frontend.config.load().conformance_testing => {
             Some(rejected(&received.method, &received.path))
@@ -243,18 +277,21 @@ async fn own_response(
     }
 }
 
-/// Returns the endpoint of the selected worker, followed by those that Envoy can try instead.
+/// Returns a comma-separated list of the selected endpoint and its fallbacks, best first. A request that `is_bound` to
+/// one worker gets no fallbacks.
 fn endpoint_list(router: &Router, lease: &Lease, is_bound: bool, count_max: usize) -> String {
     let mut specs = vec![lease.worker().spec()];
-    // The header with the rank is the same for all endpoints.
+
+    // Envoy sends the same rank header to every endpoint, so data-parallel ranks can neither have nor be fallbacks.
     if specs[0].rank().is_none() && !is_bound {
-        let mut others: Vec<_> = lease.decision().runners_up.iter().collect();
-        others.sort_by_key(|other| other.score);
-        let others = others
+        let mut fallbacks: Vec<_> = lease.decision().runners_up.iter().collect();
+        fallbacks.sort_by_key(|fallback| fallback.score);
+        let fallbacks = fallbacks
             .iter()
-            .filter_map(|other| Some(router.worker(&other.worker)?.spec()));
-        specs.extend(others.filter(|other| other.rank().is_none()));
+            .filter_map(|fallback| Some(router.worker(&fallback.worker)?.spec()));
+        specs.extend(fallbacks.filter(|fallback| fallback.rank().is_none()));
     }
+
     let list = specs
         .iter()
         .filter_map(|spec| endpoint(&spec.url))

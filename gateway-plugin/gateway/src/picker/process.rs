@@ -1,16 +1,16 @@
-//! [`Exchange`]: one HTTP request that Envoy forwards, from its head to the end of the response.
+//! [`Exchange`]: the state machine for one `ext_proc` stream, which covers one HTTP request and its response.
 //!
-//! Envoy sends the parts of the request, and then those of the response. Each part gets a reply. The worker is selected
-//! when the whole body has arrived:
+//! Envoy sends the headers, body chunks and trailers of the request, and then those of the response. When the picker
+//! selects a worker depends on how Envoy is configured to send the request body:
 //!
-//! | mode of the request body | reply to the head | the selection is in the reply to |
+//! | request body mode | reply to the headers | the selection is sent in the reply to |
 //! |---|---|---|
-//! | `FULL_DUPLEX_STREAMED` | after the body | the head |
-//! | `BUFFERED` | at once | the body |
-//! | others | at once, by load | the head |
+//! | `FULL_DUPLEX_STREAMED` | after the whole body | the headers |
+//! | `BUFFERED` | immediately | the body |
+//! | others | immediately | the headers, without seeing the prompt |
 //!
-//! Bodies are sent back byte for byte, except for the fields that `rules` remove.
-//! A placement is recorded for the endpoint that served the request (I6).
+//! In full-duplex mode, Envoy only forwards what the picker echoes back. Bodies are echoed byte for byte, except for
+//! fields that clients may not set. The prompt is recorded as cached on the endpoint that actually served it (I6).
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -34,7 +34,7 @@ use crate::http::routes;
 use crate::proxy::frontend::Frontend;
 use crate::telemetry::record::RequestRecord;
 
-/// Envoy has closed the stream.
+/// The stream is over: Envoy closed it, or the picker responded to the client directly.
 struct Closed;
 
 /// One HTTP request.
@@ -43,16 +43,16 @@ pub(super) struct Exchange {
     replies: Sender<Result<ProcessingResponse, Status>>,
     request_mode: BodyMode,
     response_mode: BodyMode,
-    /// Present from the head of the request to the end of the response.
+    /// The request's telemetry, from its headers until the end of the response.
     record: Option<Arc<RequestRecord>>,
     /// The request, until a worker is selected.
     received: Option<Received>,
-    /// Size of the part of the request body that has arrived.
+    /// Request body bytes received so far.
     body_bytes: u64,
-    /// Present from the selection to the end of the response.
+    /// The selected worker, until the end of the response.
     picked: Option<Picked>,
-    /// Whether the head of a successful response has arrived.
-    is_answered: bool,
+    /// Whether response headers with a success status have arrived.
+    has_success_status: bool,
 }
 
 impl Exchange {
@@ -69,11 +69,11 @@ impl Exchange {
             received: None,
             body_bytes: 0,
             picked: None,
-            is_answered: false,
+            has_success_status: false,
         }
     }
 
-    /// Handles all parts until Envoy closes the stream.
+    /// Handles Envoy's messages until the stream closes or the first token times out.
     pub(super) async fn run(
         mut self,
         parts: impl Stream<Item = Result<ProcessingRequest, Status>>,
@@ -87,6 +87,7 @@ impl Exchange {
                 () = sleep_until(deadline.unwrap_or_else(Instant::now)), if deadline.is_some() => return self.time_out().await,
             };
             let Some(Ok(message)) = message else { break };
+
             if let Some(config) = &message.protocol_config {
                 self.request_mode = config.request_body_mode();
                 self.response_mode = config.response_body_mode();
@@ -95,13 +96,15 @@ impl Exchange {
                 // Envoy would ignore the selection.
                 break;
             }
+
             let Some(part) = message.part else { continue };
             if self.handle(part, message.metadata_context).await.is_err() {
                 break;
             }
         }
-        // Without the response body, the end of the stream is the end of the request.
-        if self.is_answered
+
+        // If Envoy does not send response bodies, closing the stream is the only sign that the response is complete.
+        if self.has_success_status
             && self.response_mode == BodyMode::None
             && let Some(mut picked) = self.picked.take()
         {
@@ -109,18 +112,19 @@ impl Exchange {
         }
     }
 
+    /// Dispatches one message to its handler. Trailers also mark the end of a body.
     async fn handle(&mut self, part: Part, metadata: Option<Metadata>) -> Result<(), Closed> {
         match part {
-            Part::RequestHeaders(head) => self.request_head(&head, metadata).await,
-            Part::RequestBody(body) => self.request_body(body).await,
+            Part::RequestHeaders(head) => self.on_request_headers(&head, metadata).await,
+            Part::RequestBody(body) => self.on_request_body(body).await,
             Part::RequestTrailers(_) => {
                 if self.request_mode == BodyMode::FullDuplexStreamed {
                     self.select_after_body(false).await?;
                 }
                 self.reply(Reply::RequestTrailers(Default::default())).await
             }
-            Part::ResponseHeaders(head) => self.response_head(&head, metadata.as_ref()).await,
-            Part::ResponseBody(body) => self.response_body(body).await,
+            Part::ResponseHeaders(head) => self.on_response_headers(&head, metadata.as_ref()).await,
+            Part::ResponseBody(body) => self.on_response_body(body).await,
             Part::ResponseTrailers(_) => {
                 self.end();
                 self.reply(Reply::ResponseTrailers(Default::default()))
@@ -141,27 +145,28 @@ impl Exchange {
         self.replies.send(Ok(response)).await.map_err(|_| Closed)
     }
 
-    async fn request_head(
+    /// Starts a request. Selects a worker immediately, unless Envoy is going to send the complete body.
+    async fn on_request_headers(
         &mut self,
         head: &HttpHeaders,
         metadata: Option<Metadata>,
     ) -> Result<(), Closed> {
         let received = Received::new(head, metadata);
-        let route = routes::of(&received.path, &self.frontend.config.load().allowed_paths);
+        let route = routes::resolve(&received.path, &self.frontend.config.load().allowed_paths);
         self.record = Some(RequestRecord::start(
             &self.frontend.telemetry,
             route.api(),
             &received.headers,
             None,
         ));
-        self.check_size(received.announced_bytes().unwrap_or_default())
+        self.check_size(received.content_length().unwrap_or_default())
             .await?;
+
         if head.end_of_stream {
-            return self
-                .select_for(received, Reply::RequestHeaders)
-                .await
-                .map(drop);
+            self.select_worker(received, Reply::RequestHeaders).await?;
+            return Ok(());
         }
+
         match self.request_mode {
             BodyMode::FullDuplexStreamed => {
                 self.received = Some(received);
@@ -171,55 +176,54 @@ impl Exchange {
                 self.received = Some(received);
                 self.reply(Reply::RequestHeaders(Default::default())).await
             }
-            // The prompt is not known.
-            BodyMode::None | BodyMode::Streamed | BodyMode::BufferedPartial => self
-                .select_for(received, Reply::RequestHeaders)
-                .await
-                .map(drop),
+            // In these modes, the picker cannot wait for the whole prompt.
+            BodyMode::None | BodyMode::Streamed | BodyMode::BufferedPartial => {
+                self.select_worker(received, Reply::RequestHeaders).await?;
+                Ok(())
+            }
         }
     }
 
-    async fn request_body(&mut self, body: HttpBody) -> Result<(), Closed> {
+    /// Buffers a body chunk, and selects a worker once the body is complete or the memory budget is exhausted.
+    async fn on_request_body(&mut self, body: HttpBody) -> Result<(), Closed> {
         self.body_bytes += body.body.len() as u64;
         self.check_size(self.body_bytes).await?;
-        let is_streamed = self.request_mode == BodyMode::FullDuplexStreamed;
+
+        let is_full_duplex = self.request_mode == BodyMode::FullDuplexStreamed;
         let Some(received) = &mut self.received else {
-            // The worker is selected already.
-            return if is_streamed {
-                self.send_back(body, Reply::RequestBody).await
+            // A worker has already been selected, so pass the chunk through.
+            return if is_full_duplex {
+                self.echo_body(body, Reply::RequestBody).await
             } else {
                 self.reply(Reply::RequestBody(Default::default())).await
             };
         };
+
         let is_last = body.end_of_stream;
         let has_memory = received.add(&self.frontend.budgets.memory, body.body);
-        if !is_streamed {
-            let Some(received) = self.received.take() else {
-                return Ok(());
-            };
-            return self
-                .select_for(received, Reply::RequestBody)
-                .await
-                .map(drop);
+        if is_full_duplex {
+            if is_last || !has_memory {
+                self.select_after_body(is_last).await?;
+            }
+        } else if let Some(received) = self.received.take() {
+            // In buffered mode, this message contains the whole body.
+            self.select_worker(received, Reply::RequestBody).await?;
         }
-        if is_last || !has_memory {
-            self.select_after_body(is_last).await
-        } else {
-            Ok(())
-        }
+        Ok(())
     }
 
-    /// Selects the worker for a streamed request, and sends the body back. Nothing happens if the worker is selected
-    /// already.
+    /// In full-duplex mode, selects a worker and echoes the buffered body, unless that has already happened. `is_last`
+    /// means that nothing follows the buffered part.
     async fn select_after_body(&mut self, is_last: bool) -> Result<(), Closed> {
         let Some(received) = self.received.take() else {
             return Ok(());
         };
-        let pieces = self.select_for(received, Reply::RequestHeaders).await?;
-        let count = pieces.len();
-        for (at, body) in pieces.into_iter().enumerate() {
-            let end_of_stream = is_last && at + 1 == count;
-            self.send_back(
+        let chunks = self.select_worker(received, Reply::RequestHeaders).await?;
+
+        let count = chunks.len();
+        for (index, body) in chunks.into_iter().enumerate() {
+            let end_of_stream = is_last && index + 1 == count;
+            self.echo_body(
                 HttpBody {
                     body,
                     end_of_stream,
@@ -236,53 +240,59 @@ impl Exchange {
         if body_bytes <= self.frontend.config.load().limits.body_size {
             return Ok(());
         }
-        self.record
-            .iter()
-            .for_each(|record| record.rejected(Fault::BodyTooLarge));
-        Err(self.answer(Fault::BodyTooLarge.response()).await)
+
+        if let Some(record) = &self.record {
+            record.rejected(Fault::BodyTooLarge);
+        }
+        Err(self.respond_locally(Fault::BodyTooLarge.response()).await)
     }
 
-    async fn send_back(
+    /// Echoes body data to Envoy, split into messages of an acceptable size.
+    async fn echo_body(
         &self,
         body: HttpBody,
         reply: fn(CommonReply) -> Reply,
     ) -> Result<(), Closed> {
-        for piece in replies::pieces(body) {
-            self.reply(reply(replies::body(piece))).await?;
+        for chunk in replies::split_body(body) {
+            self.reply(reply(replies::body(chunk))).await?;
         }
         Ok(())
     }
 
-    /// Selects a worker and replies with its endpoint, or with an error for the client. Returns the pieces of the body
-    /// that have to be sent back.
-    async fn select_for(
+    /// Selects a worker and sends its endpoint in the given kind of `reply`, or responds to the client directly.
+    /// Returns the body chunks that the caller must echo in full-duplex mode.
+    async fn select_worker(
         &mut self,
         received: Received,
         reply: fn(CommonReply) -> Reply,
     ) -> Result<Vec<Bytes>, Closed> {
-        let (replies, record) = (self.replies.clone(), self.record.clone().ok_or(Closed)?);
+        let replies = self.replies.clone();
+        let record = self.record.clone().ok_or(Closed)?;
         let keeps_body = self.request_mode == BodyMode::FullDuplexStreamed;
+
+        // The request may queue, so stop waiting if Envoy cancels it.
         let picked = tokio::select! {
             picked = pick(&self.frontend, &record, received, keeps_body) => picked,
             () = replies.closed() => return Err(Closed),
         };
-        match picked {
-            Ok((picked, selected, body)) => {
-                self.picked = Some(picked);
-                let replaced = (body.is_edited && !keeps_body).then(|| body.pieces.concat());
-                self.send(ProcessingResponse {
-                    reply: Some(reply(replies::selected(&selected, replaced))),
-                    dynamic_metadata: Some(endpoints::selected(&selected.endpoints)),
-                })
-                .await?;
-                Ok(body.pieces)
-            }
-            Err(response) => Err(self.answer(*response).await),
-        }
+        let (picked, selected, body) = match picked {
+            Ok(selection) => selection,
+            Err(response) => return Err(self.respond_locally(*response).await),
+        };
+        self.picked = Some(picked);
+
+        // In buffered mode, an edited body replaces Envoy's copy as part of this reply.
+        let replacement = (body.is_edited && !keeps_body).then(|| body.chunks.concat());
+        self.send(ProcessingResponse {
+            reply: Some(reply(replies::selected(&selected, replacement))),
+            dynamic_metadata: Some(endpoints::selected(&selected.endpoints)),
+        })
+        .await?;
+        Ok(body.chunks)
     }
 
-    /// Gives the client a response of the picker instead of a worker's. Envoy sends nothing afterwards.
-    async fn answer(&self, response: axum::http::Response<String>) -> Closed {
+    /// Makes Envoy send `response` to the client instead of a worker's response, which ends the stream.
+    async fn respond_locally(&self, response: axum::http::Response<String>) -> Closed {
         if let Some(record) = &self.record {
             record.responded(response.status().as_u16());
         }
@@ -294,15 +304,20 @@ impl Exchange {
 
     /// Returns the time by which the first token must arrive.
     fn deadline(&self) -> Option<Instant> {
-        // Without the response body, its head is the only sign of progress.
-        let is_blind = self.is_answered && self.response_mode == BodyMode::None;
-        self.picked
-            .as_ref()
-            .filter(|picked| picked.observer.awaits_first_token() && !is_blind)?
-            .deadline
+        // If Envoy does not send response bodies, the picker will never see a token, so the headers have to suffice.
+        if self.has_success_status && self.response_mode == BodyMode::None {
+            return None;
+        }
+
+        let picked = self.picked.as_ref()?;
+        if picked.observer.awaits_first_token() {
+            picked.deadline
+        } else {
+            None
+        }
     }
 
-    /// Ends a request without a first token. If the client has the head of a stream, Envoy resets the stream.
+    /// Fails a request whose first token is overdue. If the response has already started, Envoy resets it.
     async fn time_out(&mut self) {
         if let Some(mut picked) = self.picked.take() {
             picked.observer.failed(
@@ -310,10 +325,12 @@ impl Exchange {
                 &"it sent no token within limits.first_token_timeout",
             );
         }
-        self.answer(Fault::FirstTokenTimeout.response()).await;
+        self.respond_locally(Fault::FirstTokenTimeout.response())
+            .await;
     }
 
-    async fn response_head(
+    /// Records the response status and the endpoint that served the request.
+    async fn on_response_headers(
         &mut self,
         head: &HttpHeaders,
         metadata: Option<&Metadata>,
@@ -328,8 +345,9 @@ impl Exchange {
                 received.status(),
                 &received.headers,
             );
-            self.is_answered = received.status().is_success();
+            self.has_success_status = received.status().is_success();
         }
+
         if head.end_of_stream {
             self.end();
         }
@@ -337,20 +355,23 @@ impl Exchange {
             .await
     }
 
-    async fn response_body(&mut self, body: HttpBody) -> Result<(), Closed> {
+    /// Observes a response chunk and lets it through unchanged.
+    async fn on_response_body(&mut self, body: HttpBody) -> Result<(), Closed> {
         if let Some(picked) = &mut self.picked {
-            picked.observer.data(&body.body, body.end_of_stream);
+            picked.observer.on_data(&body.body, body.end_of_stream);
         }
         if body.end_of_stream {
             self.end();
         }
+
         if self.response_mode == BodyMode::FullDuplexStreamed {
-            self.send_back(body, Reply::ResponseBody).await
+            self.echo_body(body, Reply::ResponseBody).await
         } else {
             self.reply(Reply::ResponseBody(Default::default())).await
         }
     }
 
+    /// Records that the response is complete, and releases its worker.
     fn end(&mut self) {
         self.record = None;
         if let Some(mut picked) = self.picked.take() {

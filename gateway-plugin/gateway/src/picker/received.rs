@@ -1,6 +1,6 @@
-//! [`Received`]: the parts of a request that Envoy has sent.
+//! [`Received`] assembles the headers and body chunks that Envoy sends for a request.
 //!
-//! Upholds I9: the memory of bodies has one budget.
+//! Bodies are charged to the gateway's memory budget (I9: memory is bounded).
 
 use axum::http::header::CONTENT_LENGTH;
 use axum::http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode};
@@ -10,7 +10,7 @@ use super::messages::{HttpHeaders, Metadata};
 use crate::http::budget::Budget;
 use crate::http::upload::Buffer;
 
-/// Head and body of a request, or the head of a response.
+/// A request's headers and body, or a response's headers.
 pub(super) struct Received {
     pub(super) headers: HeaderMap,
     pub(super) method: Method,
@@ -20,13 +20,14 @@ pub(super) struct Received {
     pub(super) target: String,
     pub(super) metadata: Option<Metadata>,
     status: StatusCode,
-    /// The part of the body that has arrived; `None` before its first piece.
+    /// The body received so far, or `None` before the first chunk.
     pub(super) buffer: Option<Buffer>,
-    /// The piece for which there was no memory. The prompt is not read then.
+    /// The chunk that exceeded the memory budget, if any. The prompt is not parsed in that case.
     pub(super) overflow: Option<Bytes>,
 }
 
 impl Received {
+    /// Converts Envoy's header list, extracting the pseudo-headers and skipping invalid headers.
     pub(super) fn new(head: &HttpHeaders, metadata: Option<Metadata>) -> Self {
         let mut received = Self {
             headers: HeaderMap::new(),
@@ -38,7 +39,9 @@ impl Received {
             buffer: None,
             overflow: None,
         };
+
         for header in head.headers.iter().flat_map(|map| &map.headers) {
+            // Older versions of Envoy use `value` instead of `raw_value`.
             let value = if header.raw_value.is_empty() {
                 header.value.as_bytes()
             } else {
@@ -53,12 +56,12 @@ impl Received {
                     received.target = text.into_owned();
                 }
                 name => {
-                    let header = HeaderName::try_from(name)
-                        .ok()
-                        .zip(HeaderValue::from_bytes(value).ok());
-                    // A map has room for 24,576 names, and `insert` panics then. Envoy's default limit is 100 headers.
-                    let _full =
-                        header.map(|(name, value)| received.headers.try_insert(name, value));
+                    if let Ok(name) = HeaderName::try_from(name)
+                        && let Ok(value) = HeaderValue::from_bytes(value)
+                    {
+                        // `insert` would panic beyond 24,576 names. Envoy's default limit is 100 headers.
+                        let _ = received.headers.try_insert(name, value);
+                    }
                 }
             }
         }
@@ -70,8 +73,8 @@ impl Received {
         self.status
     }
 
-    /// Returns the length of the body that the head announces.
-    pub(super) fn announced_bytes(&self) -> Option<u64> {
+    /// Returns the `Content-Length`, if present and valid.
+    pub(super) fn content_length(&self) -> Option<u64> {
         self.headers
             .get(CONTENT_LENGTH)?
             .to_str()
@@ -80,27 +83,31 @@ impl Received {
             .ok()
     }
 
-    /// Adds a piece of the body. Returns `false` if there is no memory for more.
-    pub(super) fn add(&mut self, memory: &Budget, piece: Bytes) -> bool {
-        let announced = self.announced_bytes();
-        let new = || Buffer::new(memory.share(covey::Client::ANONYMOUS.id));
-        if !self.buffer.get_or_insert_with(new).push(&piece, announced) {
-            self.overflow = Some(piece);
+    /// Appends a body chunk. Returns `false` once the memory budget is exhausted.
+    pub(super) fn add(&mut self, memory: &Budget, chunk: Bytes) -> bool {
+        let content_length = self.content_length();
+        let buffer = self.buffer.get_or_insert_with(|| {
+            Buffer::new(memory.empty_allocation(covey::Client::ANONYMOUS.id))
+        });
+
+        if !buffer.push(&chunk, content_length) {
+            self.overflow = Some(chunk);
         }
         self.overflow.is_none()
     }
 
-    /// Returns the start of the body, which often names the model.
-    pub(super) fn start(&self) -> &[u8] {
-        /// It is read on the thread that forwards other requests.
+    /// Returns the body's first bytes, which often contain the model name.
+    pub(super) fn prefix(&self) -> &[u8] {
+        /// Kept small, because the prefix is parsed on a thread that also serves other requests.
         const BYTES_MAX: usize = 64 << 10;
+
         let buffered = self
             .buffer
             .as_ref()
             .map(Buffer::as_ref)
             .filter(|bytes| !bytes.is_empty());
-        let start = buffered.or(self.overflow.as_deref()).unwrap_or_default();
-        &start[..start.len().min(BYTES_MAX)]
+        let prefix = buffered.or(self.overflow.as_deref()).unwrap_or_default();
+        &prefix[..prefix.len().min(BYTES_MAX)]
     }
 }
 

@@ -1,4 +1,4 @@
-//! Contents of the replies to Envoy.
+//! Builds the picker's `ext_proc` replies to Envoy.
 
 use bytes::Bytes;
 
@@ -9,10 +9,10 @@ use super::messages::{
 };
 use crate::http::headers::DATA_PARALLEL_RANK;
 
-/// Maximum size of a piece of a body. Envoy recommends at most 64 KiB for a message.
-const PIECE_BYTES_MAX: usize = 62_000;
+/// Maximum body chunk size. Envoy recommends at most 64 KiB per message.
+const CHUNK_BYTES_MAX: usize = 62_000;
 
-/// Headers with the workers that process a request before the selected one, for llm-d's sidecar.
+/// Headers that tell llm-d's sidecar which prefill and encode workers to call before the decode worker.
 const PREFILLER: &str = "x-prefiller-host-port";
 const ENCODER: &str = "x-encoder-hosts-ports";
 
@@ -41,9 +41,9 @@ fn headers(set_headers: Vec<HeaderValueOption>) -> CommonReply {
     }
 }
 
-/// The workers of a request.
+/// The workers selected for a request.
 pub(super) struct Selected {
-    /// Endpoints to try in their order, separated by commas.
+    /// Comma-separated endpoints, in order of preference.
     pub(super) endpoints: String,
     /// Data-parallel rank.
     pub(super) rank: Option<u16>,
@@ -55,40 +55,31 @@ pub(super) struct Selected {
     pub(super) removed_headers: Vec<&'static str>,
 }
 
-/// Returns the reply with the selected workers, and with a new body if Envoy has buffered one that was edited.
+/// Builds the reply that routes a request to the selected workers. `body` replaces the body that Envoy has buffered.
 pub(super) fn selected(selected: &Selected, body: Option<Vec<u8>>) -> CommonReply {
-    let mut set = vec![header(SELECTED.key, selected.endpoints.clone())];
-    set.extend(
-        selected
-            .rank
-            .map(|rank| header(DATA_PARALLEL_RANK.as_str(), rank.to_string())),
-    );
-    set.extend(
-        selected
-            .prefiller
-            .clone()
-            .map(|address| header(PREFILLER, address)),
-    );
-    set.extend(
-        selected
-            .encoder
-            .clone()
-            .map(|address| header(ENCODER, address)),
-    );
-    // A client must not name these workers.
-    let is_set = |name: &&str| {
-        set.iter()
-            .filter_map(|it| it.header.as_ref())
-            .any(|it| it.key == *name)
-    };
-    let unset = selected
-        .removed_headers
-        .iter()
-        .copied()
-        .filter(|name| !is_set(name));
+    let mut set_headers = vec![header(SELECTED.key, selected.endpoints.clone())];
+    if let Some(rank) = selected.rank {
+        set_headers.push(header(DATA_PARALLEL_RANK.as_str(), rank.to_string()));
+    }
+    if let Some(address) = &selected.prefiller {
+        set_headers.push(header(PREFILLER, address.clone()));
+    }
+    if let Some(address) = &selected.encoder {
+        set_headers.push(header(ENCODER, address.clone()));
+    }
+
+    // Clients must not choose these workers, so remove every forbidden header that is not overwritten above.
+    let mut remove_headers = Vec::new();
+    for &name in &selected.removed_headers {
+        let mut overwritten = set_headers.iter().flat_map(|option| &option.header);
+        if !overwritten.any(|header| header.key == name) {
+            remove_headers.push(name.to_owned());
+        }
+    }
+
     let header_mutation = Some(HeaderMutation {
-        remove_headers: unset.map(str::to_owned).collect(),
-        set_headers: set,
+        set_headers,
+        remove_headers,
     });
     CommonReply {
         response: Some(CommonResponse {
@@ -102,17 +93,16 @@ pub(super) fn selected(selected: &Selected, body: Option<Vec<u8>>) -> CommonRepl
     }
 }
 
-/// Returns the reply to the head of a response. The header shows tests of the extension that the picker has seen the
-/// response.
+/// Builds the reply to the response headers. The added header shows conformance tests that the picker saw the response.
 pub(super) fn response_head() -> CommonReply {
     headers(vec![header("x-went-into-resp-headers", "true")])
 }
 
-/// Returns the reply with a piece of a body.
-pub(super) fn body(piece: HttpBody) -> CommonReply {
+/// Builds a reply that echoes a body chunk.
+pub(super) fn body(chunk: HttpBody) -> CommonReply {
     let body_mutation = Some(BodyMutation {
         body: None,
-        streamed_response: Some(piece),
+        streamed_response: Some(chunk),
     });
     CommonReply {
         response: Some(CommonResponse {
@@ -122,29 +112,30 @@ pub(super) fn body(piece: HttpBody) -> CommonReply {
     }
 }
 
-/// Divides a body into pieces that Envoy accepts.
-pub(super) fn pieces(mut body: HttpBody) -> impl Iterator<Item = HttpBody> {
+/// Splits a body into chunks that Envoy accepts. An empty body yields one empty chunk, to preserve `end_of_stream`.
+pub(super) fn split_body(mut body: HttpBody) -> impl Iterator<Item = HttpBody> {
     let mut is_done = false;
     std::iter::from_fn(move || {
         if is_done {
             return None;
         }
-        let piece = body.body.split_to(body.body.len().min(PIECE_BYTES_MAX));
+        let chunk = body.body.split_to(body.body.len().min(CHUNK_BYTES_MAX));
         is_done = body.body.is_empty();
         Some(HttpBody {
-            body: piece,
+            body: chunk,
             end_of_stream: is_done && body.end_of_stream,
         })
     })
 }
 
-/// Returns the response to a client whose request cannot be forwarded.
+/// Converts an HTTP response into the message that makes Envoy send it to the client.
 pub(super) fn immediate(response: axum::http::Response<String>) -> ImmediateResponse {
     let (head, body) = response.into_parts();
     let headers = head
         .headers
         .iter()
         .filter_map(|(name, value)| Some(header(name.as_str(), value.to_str().ok()?.to_owned())));
+
     ImmediateResponse {
         status: Some(HttpStatus {
             code: i32::from(head.status.as_u16()),
@@ -167,12 +158,12 @@ mod tests {
         for length in [
             0,
             1,
-            PIECE_BYTES_MAX,
-            PIECE_BYTES_MAX + 1,
-            3 * PIECE_BYTES_MAX,
+            CHUNK_BYTES_MAX,
+            CHUNK_BYTES_MAX + 1,
+            3 * CHUNK_BYTES_MAX,
         ] {
             let body: Vec<u8> = (0..length).map(|at| at as u8).collect();
-            let pieces: Vec<_> = pieces(HttpBody {
+            let pieces: Vec<_> = split_body(HttpBody {
                 body: body.clone().into(),
                 end_of_stream: true,
             })
@@ -180,16 +171,16 @@ mod tests {
             assert_eq!(
                 pieces
                     .iter()
-                    .flat_map(|piece| piece.body.to_vec())
+                    .flat_map(|chunk| chunk.body.to_vec())
                     .collect::<Vec<_>>(),
                 body
             );
             assert!(
                 pieces
                     .iter()
-                    .all(|piece| piece.body.len() <= PIECE_BYTES_MAX)
+                    .all(|chunk| chunk.body.len() <= CHUNK_BYTES_MAX)
             );
-            let ends: Vec<_> = pieces.iter().map(|piece| piece.end_of_stream).collect();
+            let ends: Vec<_> = pieces.iter().map(|chunk| chunk.end_of_stream).collect();
             assert_eq!(
                 (ends.iter().filter(|end| **end).count(), ends.last()),
                 (1, Some(&true))

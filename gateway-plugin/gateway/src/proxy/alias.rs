@@ -1,4 +1,4 @@
-//! Replaces aliases of models in requests. Only the value of `model` changes; all other bytes stay.
+//! Rewrites model aliases in request bodies. Only the value of `model` changes, and all other bytes are preserved.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -8,7 +8,7 @@ use covey_router::fleet::ModelCard;
 use serde::Deserialize;
 use serde_json::value::RawValue;
 
-/// Maximum size of an alias in a body, with its escapes.
+/// Maximum length of a JSON-encoded alias. Longer values are not decoded, because decoding copies them.
 const NAME_BYTES_MAX: usize = 4 << 10;
 
 #[derive(Deserialize)]
@@ -17,22 +17,27 @@ struct ModelField<'a> {
     model: &'a RawValue,
 }
 
-/// Replaces an alias in a body by the model that it stands for.
+/// If the model in a JSON body or multipart form is an alias, replaces it with the model it points to.
 pub(crate) fn resolve(body: &mut Vec<u8>, aliases: &BTreeMap<String, ModelName>) {
-    if !aliases.is_empty()
-        && let Some(range) = covey_prompt::model_in_form(body)
-    {
+    if aliases.is_empty() {
+        return;
+    }
+
+    if let Some(range) = covey_prompt::model_in_form(body) {
         let name = std::str::from_utf8(&body[range.clone()]).ok();
         if let Some(model) = name.and_then(|name| target(name, aliases)) {
-            body.reserve_exact(model.len().saturating_sub(range.len()));
-            body.splice(range, model.into_bytes());
+            replace_range(body, range, model.into_bytes());
         }
-    } else if let Some((range, model)) = find(body, aliases) {
+    } else if let Some((range, model)) = find_in_json(body, aliases) {
         let model = serde_json::to_vec(&ModelCard::base(model).id()).expect("text serializes");
-        // Otherwise, the buffer could double.
-        body.reserve_exact(model.len().saturating_sub(range.len()));
-        body.splice(range, model);
+        replace_range(body, range, model);
     }
+}
+
+fn replace_range(body: &mut Vec<u8>, range: Range<usize>, replacement: Vec<u8>) {
+    // Without an exact reservation, `splice` could double the buffer's capacity.
+    body.reserve_exact(replacement.len().saturating_sub(range.len()));
+    body.splice(range, replacement);
 }
 
 /// Returns the ID of the model that `name` stands for, if it is an alias.
@@ -40,20 +45,19 @@ pub(super) fn target(name: &str, aliases: &BTreeMap<String, ModelName>) -> Optio
     Some(ModelCard::base(aliases.get(name)?).id())
 }
 
-fn find<'a>(
+/// If the `model` field of a JSON body is an alias, returns the byte range of its value and the model it points to.
+fn find_in_json<'a>(
     body: &[u8],
     aliases: &'a BTreeMap<String, ModelName>,
 ) -> Option<(Range<usize>, &'a ModelName)> {
-    if aliases.is_empty() {
+    let field: ModelField<'_> = serde_json::from_slice(body).ok()?;
+    let value = field.model.get();
+    if value.len() > NAME_BYTES_MAX {
         return None;
     }
-    let value = serde_json::from_slice::<ModelField<'_>>(body)
-        .ok()?
-        .model
-        .get();
-    // Decoding copies the name.
-    let value = Some(value).filter(|value| value.len() <= NAME_BYTES_MAX)?;
     let model = aliases.get(&serde_json::from_str::<String>(value).ok()?)?;
+
+    // `value` borrows from `body`, so the pointer difference is its offset.
     let start = value.as_ptr().addr() - body.as_ptr().addr();
     Some((start..start + value.len(), model))
 }

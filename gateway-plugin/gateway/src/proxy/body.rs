@@ -12,25 +12,25 @@ use http_body::{Body, Frame, SizeHint};
 pub(crate) use self::waiting::Waiting;
 use super::relay::Relay;
 use super::tunnel::Tunnel;
-use super::worker_body::size;
+use super::worker_body::exact_size;
 
 /// Response to a client.
 pub(crate) type Response = axum::http::Response<ClientBody>;
 
 /// Body of a response to a client.
 pub(crate) enum ClientBody {
-    /// A text of the gateway.
+    /// A body that is entirely in memory. `None` if it is empty or has been sent.
     Whole(Option<Bytes>),
-    /// The body of a worker's response.
+    /// A worker's response, relayed as it arrives.
     Relay(Relay),
-    /// Keep-alives, and then one of these.
+    /// A stream that sends keep-alives until the real response is available.
     Waiting(Waiting),
     /// No body, but a WebSocket session that follows the response.
     Tunnel(Box<Tunnel>),
 }
 
 impl ClientBody {
-    /// Returns a body with this text.
+    /// Creates an in-memory body.
     pub(crate) fn whole(text: impl Into<Bytes>) -> Self {
         Self::Whole(Some(text.into()).filter(|text: &Bytes| !text.is_empty()))
     }
@@ -80,10 +80,10 @@ impl Body for ClientBody {
 
     fn size_hint(&self) -> SizeHint {
         match self {
-            Self::Whole(text) => size(text.as_ref()),
+            Self::Whole(text) => exact_size(text.as_ref()),
             Self::Relay(relay) => relay.size_hint(),
             Self::Waiting(_) => SizeHint::default(),
-            Self::Tunnel(_) => size(None),
+            Self::Tunnel(_) => exact_size(None),
         }
     }
 }

@@ -1,10 +1,10 @@
-//! [`ClientConnection`]: serves one connection of a client, with HTTP/1.1 or HTTP/2.
+//! Serves one client connection over HTTP/1.1 or HTTP/2.
 //!
-//! The first bytes select the protocol, so HTTP/2 works with TLS and with prior knowledge
-//! ([RFC 9113, 3.3](https://www.rfc-editor.org/rfc/rfc9113#section-3.3)). The gateway sends no
-//! pings, because synchronous clients answer them only while they read a response.
+//! The protocol is detected from the first bytes, so HTTP/2 works both over TLS and with prior knowledge ([RFC 9113,
+//! 3.3](https://www.rfc-editor.org/rfc/rfc9113#section-3.3)). The gateway sends no pings, because synchronous clients
+//! only acknowledge them while reading a response.
 //!
-//! Upholds I9: the streams of a connection, their headers and their buffers are bounded.
+//! Upholds I9: a connection's streams, headers and buffers are bounded.
 
 use std::convert::Infallible;
 use std::pin::pin;
@@ -28,30 +28,28 @@ use super::frontend::Frontend;
 use super::tunnel::Tunnel;
 use crate::http::connections::Slot;
 use crate::http::listener::Protocol;
-use crate::http::outbox::{Delivery, Kind, Outbox};
+use crate::http::outbox::{Delivery, Outbox, ResponseKind};
 use crate::http::streams::Streams;
 use crate::http::supervisor::supervised;
 use crate::http::wakeup::when_woken;
 
-/// Time in which a client without open streams must acknowledge a GOAWAY.
+/// How long a client without open streams gets to acknowledge a GOAWAY.
 const GOAWAY_TIMEOUT: Duration = Duration::from_secs(10);
-/// Maximum size of the head of a request.
+/// Maximum size of the request headers.
 const HEAD_BYTES_MAX: u32 = 64 << 10;
 /// Maximum number of concurrent requests on an HTTP/2 connection.
 const STREAMS_MAX: u32 = 256;
-/// Bytes of a request body that a client can send before the gateway reads them. The 400 kB of an
-/// agent's request need no further round trip.
+/// The per-stream flow control window. A 400 kB request from an agent fits without an extra round trip.
 const STREAM_WINDOW_BYTES: u32 = 512 << 10;
-/// The same for all streams of a connection. It is larger, so that a body that waits for a worker
-/// does not block the others.
+/// The per-connection flow control window, large enough that a body waiting for a worker does not block other streams.
 const CONNECTION_WINDOW_BYTES: u32 = 16 * STREAM_WINDOW_BYTES;
-/// Bytes of a response that wait for a slow client before the gateway stops reading the worker.
+/// Response bytes that hyper buffers per stream before it applies backpressure.
 const SEND_BUFFER_BYTES: usize = 64 << 10;
 
 /// State that the requests of one connection share.
 struct ClientConnection {
     frontend: Arc<Frontend>,
-    slot: Arc<Slot>,
+    permit: Arc<Slot>,
     outbox: Arc<Outbox>,
     streams: Streams,
     /// Notified if an HTTP/2 client should open its next connection to another gateway.
@@ -63,33 +61,38 @@ struct ClientConnection {
 impl Protocol for Frontend {
     const HAS_IDLE_TIMEOUT: bool = true;
 
+    /// Serves HTTP requests, followed by the WebSocket session if the connection is upgraded.
     async fn serve(
         self: Arc<Self>,
         stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
-        slot: Arc<Slot>,
+        permit: Arc<Slot>,
         outbox: Arc<Outbox>,
         stopped: impl Future<Output = ()> + Send,
     ) {
         let this = Arc::new(ClientConnection {
             frontend: self,
-            slot,
+            permit,
             outbox,
             streams: Streams::default(),
             go_away: Notify::new(),
             tunnel: Mutex::new(None),
         });
-        // Pinned here, because a future that takes it by value would have two copies.
+
+        // `supervised` enforces the send timeout. Pinning here keeps it from storing a second copy of the future.
         supervised(pin!(this.serve_requests(stream, stopped))).await;
-        // In this task, the session counts against `limits.connections` and is part of the drain.
+
+        // Running the session in this task makes it count against `limits.connections`, and lets a shutdown drain it.
         let tunnel = this.tunnel.lock().take();
         if let Some(tunnel) = tunnel {
-            // Boxed, so that other connections do not have its size.
+            // Box the future, so that ordinary connections do not pay for its size.
             Box::pin(tunnel.run()).await;
         }
     }
 }
 
 impl ClientConnection {
+    /// Serves requests until the client disconnects. Closes gracefully if the connection is idle or the gateway shuts
+    /// down.
     async fn serve_requests(
         self: &Arc<Self>,
         stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
@@ -101,6 +104,7 @@ impl ClientConnection {
         let builder = builder(self.streams.clone(), idle_timeout);
         let mut connection =
             pin!(builder.serve_connection_with_upgrades(TokioIo::new(stream), service));
+
         let closing = pin!(async {
             tokio::select! {
                 () = stopped => {}
@@ -113,8 +117,9 @@ impl ClientConnection {
             result = connection.as_mut() => Some(result),
             () = when_woken(closing) => None,
         };
+
         if result.is_none() {
-            // With HTTP/2, requests that cross the GOAWAY are still served (RFC 9113, 6.8).
+            // HTTP/2 requests that race with the GOAWAY are still served (RFC 9113, 6.8).
             connection.as_mut().graceful_shutdown();
             result = tokio::select! {
                 biased;
@@ -122,11 +127,14 @@ impl ClientConnection {
                 () = self.streams.idle_for(GOAWAY_TIMEOUT) => None,
             };
         }
+
         if let Some(Err(error)) = result {
             debug!("a client's connection ended: {error}");
         }
     }
 
+    /// Handles one request, and applies the connection-level concerns to its response: slow-client protection,
+    /// WebSocket upgrades and draining.
     async fn respond(
         self: Arc<Self>,
         request: Request<Incoming>,
@@ -136,27 +144,31 @@ impl ClientConnection {
         if !is_http2 {
             self.streams.disable_timeout();
         }
-        // Boxed, so that a response that waits for its client does not keep the memory of this future.
-        let mut response = Box::pin(forward::handle(&self.frontend, &self.slot, request)).await;
+
+        // Box the future, so that its memory is freed while the response is still being sent.
+        let mut response = Box::pin(forward::handle(&self.frontend, &self.permit, request)).await;
         if is_http2 && is_head {
             // hyper omits the body only with HTTP/1.1.
             *response.body_mut() = ClientBody::Whole(None);
         }
+
+        // Relayed bodies enforce the send timeout themselves. For other HTTP/2 responses, the outbox does.
         let kind = match response.body() {
             ClientBody::Relay(relay) => {
                 relay.start_sending();
-                Kind::Relayed
+                ResponseKind::Relayed
             }
             ClientBody::Waiting(waiting) => {
                 waiting.start_sending();
-                Kind::Relayed
+                ResponseKind::Relayed
             }
-            ClientBody::Whole(_) | ClientBody::Tunnel(_) => Kind::Own,
+            ClientBody::Whole(_) | ClientBody::Tunnel(_) => ResponseKind::Local,
         };
+
         if let Some(tunnel) = response.body_mut().take_tunnel() {
             *self.tunnel.lock() = Some(tunnel);
         } else if self.frontend.lifecycle.is_draining() {
-            // The client opens its next connection to another gateway.
+            // Ask the client to reconnect, which moves it to another gateway.
             if is_http2 {
                 self.go_away.notify_one();
             } else {
@@ -164,6 +176,7 @@ impl ClientConnection {
                 response.headers_mut().insert(CONNECTION, close);
             }
         }
+
         if !is_http2 {
             return Ok(response.map(Delivery::direct));
         }
@@ -172,6 +185,7 @@ impl ClientConnection {
     }
 }
 
+/// Configures hyper's limits for both HTTP versions.
 fn builder(streams: Streams, idle_timeout: Duration) -> Builder<Streams> {
     let mut builder = Builder::new(streams);
     builder
@@ -182,7 +196,7 @@ fn builder(streams: Streams, idle_timeout: Duration) -> Builder<Streams> {
     builder
         .http2()
         .max_concurrent_streams(STREAMS_MAX)
-        // A client can cancel all its streams at once. With the default of 20, that would close the connection.
+        // A client may cancel all its streams together. The default limit of 20 would then close the connection.
         .max_pending_accept_reset_streams(STREAMS_MAX as usize)
         .max_header_list_size(HEAD_BYTES_MAX)
         .initial_stream_window_size(STREAM_WINDOW_BYTES)

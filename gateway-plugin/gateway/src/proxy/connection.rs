@@ -1,4 +1,4 @@
-//! Connections to workers, and the idle ones that are kept for the next requests.
+//! HTTP/1.1 connections to workers, and the keep-alive pool that reuses them.
 //!
 //! The task that handles a request also drives its connection. With a separate task for the connection, both tasks
 //! would wake each other several times per request and for each event of a stream.
@@ -29,9 +29,9 @@ use tokio::time::{Instant, sleep};
 use super::worker_body::WorkerBody;
 use crate::http::wakeup::Wakeup;
 
-/// Pause between two searches for expired connections.
-const EXPIRE_PAUSE: Duration = Duration::from_secs(1);
-/// Size up to which a part of a response is copied. The event of a token has a few hundred bytes.
+/// How often the pool is swept for expired connections.
+const SWEEP_INTERVAL: Duration = Duration::from_secs(1);
+/// Response chunks up to this size are copied out of the read buffer. A token event is a few hundred bytes.
 const COPIED_BYTES_MAX: usize = 1 << 10;
 
 pub(crate) type Stream = MaybeHttpsStream<TokioIo<TcpStream>>;
@@ -41,7 +41,7 @@ pub(crate) type WorkerAddress = (Option<Scheme>, Option<Authority>);
 /// The future that reads and writes a connection. hyper does not export its type.
 type Driver = Pin<Box<dyn Future<Output = hyper::Result<()>> + Send>>;
 
-/// A connection. It makes progress only while it is driven.
+/// A connection to a worker. It only makes progress while its driver is polled.
 pub(crate) struct Connection {
     sender: SendRequest<WorkerBody>,
     /// `None` after the connection has ended.
@@ -50,14 +50,14 @@ pub(crate) struct Connection {
 
 impl Connection {
     pub(crate) async fn new(stream: Stream) -> hyper::Result<Self> {
-        // The enum has the size of a TLS session, which a plain connection would keep, too.
+        // Unwrap the enum, which is as large as a TLS session even for a plaintext connection.
         match stream {
-            Stream::Http(stream) => Self::over(stream).await,
-            Stream::Https(stream) => Self::over(Box::new(stream)).await,
+            Stream::Http(stream) => Self::handshake(stream).await,
+            Stream::Https(stream) => Self::handshake(Box::new(stream)).await,
         }
     }
 
-    async fn over(stream: impl Read + Write + Unpin + Send + 'static) -> hyper::Result<Self> {
+    async fn handshake(stream: impl Read + Write + Unpin + Send + 'static) -> hyper::Result<Self> {
         let (sender, driver) = http1::handshake(stream).await?;
         Ok(Self {
             sender,
@@ -65,10 +65,10 @@ impl Connection {
         })
     }
 
-    /// Sends a request and returns the response.
+    /// Sends a request, and drives the connection until the response headers arrive.
     ///
     /// # Errors
-    /// Contains the request if nothing of it was sent.
+    /// The error returns the request to the caller if none of it was sent.
     pub(crate) async fn send(
         &mut self,
         request: Request<WorkerBody>,
@@ -79,10 +79,11 @@ impl Connection {
             response.as_mut().poll(cx)
         })
         .await?;
+
         if response.status() == StatusCode::SWITCHING_PROTOCOLS
             && let Some(driver) = self.driver.take()
         {
-            // The driver ends by handing the socket to the response, which also gets its error.
+            // The driver finishes by handing the socket, or any error, to the response's upgrade future.
             let _ = driver.await;
         }
         Ok(response)
@@ -94,7 +95,7 @@ impl Connection {
     }
 }
 
-/// Reads and writes as much as is possible now. Errors also reach the receiver of the response.
+/// Performs any pending I/O, and clears the driver once the connection ends. Errors surface through the response.
 fn drive(driver: &mut Option<Driver>, cx: &mut Context<'_>) {
     if driver
         .as_mut()
@@ -104,29 +105,30 @@ fn drive(driver: &mut Option<Driver>, cx: &mut Context<'_>) {
     }
 }
 
-/// Idle connections by worker. The last one in each list was used last.
+/// Idle connections by worker, each with the time it became idle. Connections are reused in LIFO order.
 ///
-/// One task closes expired connections. It runs exactly while the map has entries, and only it removes them.
+/// A sweeper task runs exactly while the map is non-empty. To keep this true, only that task removes map entries.
 #[derive(Default)]
-pub(crate) struct Idle(Mutex<HashMap<WorkerAddress, Vec<(Connection, Instant)>>>);
+pub(crate) struct ConnectionPool(Mutex<HashMap<WorkerAddress, Vec<(Connection, Instant)>>>);
 
-impl Idle {
+impl ConnectionPool {
     fn lock(&self) -> MutexGuard<'_, HashMap<WorkerAddress, Vec<(Connection, Instant)>>> {
         self.0.lock()
     }
 
-    /// Removes and returns the connection to a worker that was used last, unless it has expired.
+    /// Takes the most recently used connection to a worker, unless it has expired.
     pub(crate) fn take(&self, address: &WorkerAddress) -> Option<Connection> {
         let (connection, since) = self.lock().get_mut(address)?.pop()?;
         (since.elapsed() < POOL_IDLE).then_some(connection)
     }
 
+    /// Returns a connection to the pool, starting the sweeper task if necessary.
     fn keep(self: &Arc<Self>, address: WorkerAddress, connection: Connection) {
         let mut by_worker = self.lock();
         if by_worker.is_empty() {
-            let idle = Arc::downgrade(self);
+            let pool = Arc::downgrade(self);
             tokio::spawn(supervise("idle connections", move || {
-                Self::expire(Weak::clone(&idle))
+                Self::expire(Weak::clone(&pool))
             }));
         }
         by_worker
@@ -136,17 +138,19 @@ impl Idle {
     }
 
     /// Closes expired connections until none is left.
-    async fn expire(idle: Weak<Self>) {
+    async fn expire(pool: Weak<Self>) {
         loop {
-            sleep(EXPIRE_PAUSE).await;
-            let Some(idle) = idle.upgrade() else { return };
+            sleep(SWEEP_INTERVAL).await;
+            let Some(pool) = pool.upgrade() else { return };
+
             // Declared first, so that the connections are closed after the lock is released.
-            let mut old = Vec::new();
-            let mut by_worker = idle.lock();
-            by_worker.retain(|_, all| {
-                old.extend(all.extract_if(.., |(_, since)| since.elapsed() >= POOL_IDLE));
-                // Each new pod has a new address, so empty lists would accumulate (I9).
-                !all.is_empty()
+            let mut expired = Vec::new();
+            let mut by_worker = pool.lock();
+            by_worker.retain(|_, connections| {
+                expired
+                    .extend(connections.extract_if(.., |(_, since)| since.elapsed() >= POOL_IDLE));
+                // Each new pod has a new address, so empty lists would accumulate (I9: memory is bounded).
+                !connections.is_empty()
             });
             if by_worker.is_empty() {
                 return;
@@ -155,43 +159,43 @@ impl Idle {
     }
 }
 
-/// The body of a response. At its end, its connection is kept for another request. If it is dropped before, the
-/// connection is closed, and the engine stops generating.
+/// A worker's response body. Reading it to the end returns the connection to the pool. Dropping it earlier closes the
+/// connection, which makes the engine stop generating.
 pub(crate) struct ResponseBody {
     incoming: Incoming,
-    /// `None` after the end.
+    /// The connection and its pool key, or `None` once the body has ended.
     origin: Option<(WorkerAddress, Connection)>,
-    idle: Arc<Idle>,
-    /// The waker of the connection.
+    pool: Arc<ConnectionPool>,
+    /// Ensures that the connection is only polled after it has been woken.
     wakeup: Arc<Wakeup>,
 }
 
 impl ResponseBody {
+    /// Wraps a body with its connection. If the body is empty, the connection is released immediately.
     pub(crate) fn new(
         incoming: Incoming,
         address: WorkerAddress,
         connection: Connection,
-        idle: &Arc<Idle>,
+        pool: &Arc<ConnectionPool>,
     ) -> Self {
-        let mut received = Self {
+        let mut body = Self {
             incoming,
             origin: Some((address, connection)),
-            idle: Arc::clone(idle),
+            pool: Arc::clone(pool),
             wakeup: Wakeup::new(),
         };
-        if received.is_end_stream() {
-            received.release();
+        if body.is_end_stream() {
+            body.release();
         }
-        received
+        body
     }
 
+    /// Returns the connection to the pool if it is reusable, and closes it otherwise.
     fn release(&mut self) {
-        if let Some((address, connection)) = self
-            .origin
-            .take()
-            .filter(|(_, connection)| connection.is_idle())
+        if let Some((address, connection)) = self.origin.take()
+            && connection.is_idle()
         {
-            self.idle.keep(address, connection);
+            self.pool.keep(address, connection);
         }
     }
 }
@@ -200,14 +204,16 @@ impl Body for ResponseBody {
     type Data = Bytes;
     type Error = hyper::Error;
 
+    /// Drives the connection and returns the next frame that it produced.
     fn poll_frame(
         self: Pin<&mut Self>,
         cx: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, hyper::Error>>> {
         let this = self.get_mut();
-        // hyper passes each frame through a channel whose ends wake each other. Both are in this task, which would run
-        // twice for each token, and wake another thread to do so. Frames arrive only while the connection is driven,
-        // so the receiving end needs no waker.
+
+        // hyper passes frames through a channel whose ends wake each other. Both ends are in this task, which would run
+        // twice per token and wake another thread to do so. Frames only arrive while the connection is being driven, so
+        // the receiving end can use a no-op waker.
         if let Some((_, connection)) = &mut this.origin {
             this.wakeup.poll(|cx| drive(&mut connection.driver, cx));
         }
@@ -216,10 +222,11 @@ impl Body for ResponseBody {
         if frame.is_pending() {
             this.wakeup.wait(cx);
         }
+
         if matches!(frame, Poll::Ready(None)) || this.is_end_stream() {
             this.release();
         }
-        frame.map_ok(|frame| frame.map_data(detached))
+        frame.map_ok(|frame| frame.map_data(copy_if_small))
     }
 
     fn is_end_stream(&self) -> bool {
@@ -231,8 +238,9 @@ impl Body for ResponseBody {
     }
 }
 
-/// Copies small data out of the connection's buffer. While any of it is in use, hyper allocates a new buffer to read.
-fn detached(data: Bytes) -> Bytes {
+/// Copies a small chunk out of the connection's read buffer. hyper has to allocate a new buffer whenever a slice of the
+/// old one is still in use.
+fn copy_if_small(data: Bytes) -> Bytes {
     if data.len() <= COPIED_BYTES_MAX {
         Bytes::copy_from_slice(&data)
     } else {
@@ -252,7 +260,7 @@ mod tests {
     async fn connected() -> (Connection, DuplexStream) {
         let (own, worker) = duplex(1 << 10);
         (
-            Connection::over(TokioIo::new(own))
+            Connection::handshake(TokioIo::new(own))
                 .await
                 .expect("a connection"),
             worker,
@@ -261,20 +269,20 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn old_addresses_are_removed_and_an_empty_pool_has_no_task() {
-        let idle = Arc::new(Idle::default());
+        let pool = Arc::new(ConnectionPool::default());
         let address = |nth| (None, format!("10.0.0.{nth}").parse().ok());
         // An expiry task holds two weak references: its own, and its supervisor's.
-        let expiry_tasks = || Arc::weak_count(&idle).div_ceil(2);
+        let expiry_tasks = || Arc::weak_count(&pool).div_ceil(2);
 
         for _ in 0..2 {
             for nth in 0..10 {
-                idle.keep(address(nth), connected().await.0);
+                pool.keep(address(nth), connected().await.0);
             }
             sleep(POOL_IDLE / 2).await;
-            assert_eq!((idle.lock().len(), expiry_tasks()), (10, 1));
-            assert!(idle.take(&address(0)).is_some());
+            assert_eq!((pool.lock().len(), expiry_tasks()), (10, 1));
+            assert!(pool.take(&address(0)).is_some());
             sleep(POOL_IDLE).await;
-            assert_eq!((idle.lock().len(), expiry_tasks()), (0, 0));
+            assert_eq!((pool.lock().len(), expiry_tasks()), (0, 0));
         }
     }
 

@@ -16,31 +16,32 @@ use crate::http::keys::KeyGuard;
 use crate::telemetry::log_limit::LogLimit;
 use crate::telemetry::record::RequestRecord;
 
-/// A request that is within the limits.
+/// An admitted request. It counts as in flight until the last clone is dropped.
 #[derive(Clone)]
 pub(crate) struct RequestContext {
     pub(crate) frontend: Arc<Frontend>,
-    /// Dropped before `in_flight`, so that the metrics have a request that is no longer in flight.
+    /// Declared, and thus dropped, before `in_flight`, so that metrics include a request by the time it stops being in
+    /// flight.
     pub(crate) record: Arc<RequestRecord>,
     pub(super) in_flight: Arc<InFlight>,
 }
 
 impl RequestContext {
-    /// Admits a request, unless its client has used its share of `limits.requests`.
+    /// Admits a request, unless its tenant has used up its fair share of `limits.requests`.
     pub(crate) fn enter(
         frontend: &Arc<Frontend>,
         record: &Arc<RequestRecord>,
-        client: Client,
+        tenant: Client,
         key: Option<KeyGuard>,
     ) -> Result<Self, Fault> {
         Ok(Self {
-            in_flight: frontend.enter(client, key).ok_or(Fault::Overloaded)?,
+            in_flight: frontend.enter(tenant, key).ok_or(Fault::Overloaded)?,
             frontend: Arc::clone(frontend),
             record: Arc::clone(record),
         })
     }
 
-    /// Runs work on a body of this API and size, on another thread if it could delay other requests.
+    /// Runs CPU-bound `work` on a request body, offloading it to another thread if it could delay other requests.
     pub(super) fn read_body<T: Send + 'static>(
         &self,
         api: Option<Api>,
@@ -51,18 +52,20 @@ impl RequestContext {
             in_flight: &self.in_flight,
             body_bytes,
             is_slow: self.frontend.router.is_slow_to_read(api, body_bytes),
-            has_several_keys: self.frontend.config.load().keys.len() > 1,
+            is_multi_tenant: self.frontend.config.load().keys.len() > 1,
         };
         self.frontend.readers.run(job, work)
     }
 
-    /// Records that the router has rejected the request, and returns its response.
+    /// Logs and counts a rejection by the router, and builds the error response.
     pub(crate) fn reject<B: From<String>>(
         &self,
         rejection: &Rejection,
         dispatch: &Dispatch,
     ) -> Response<B> {
-        let (fault, request_id) = (Fault::from(rejection), self.record.id.as_str());
+        let fault = Fault::from(rejection);
+        let request_id = self.record.id.as_str();
+
         static LINES: LogLimit = LogLimit::new();
         if fault == Fault::NoWorker && LINES.allows() {
             warn!(request_id, "a request failed: {rejection}");
@@ -70,18 +73,20 @@ impl RequestContext {
             debug!(request_id, "a request was rejected: {rejection}");
         }
         self.record.rejected(fault);
-        // That message lists all models.
-        let is_secret = fault == Fault::ModelNotFound
+
+        // The router's message lists all models, which a tenant with a model allowlist must not see.
+        let hides_models = fault == Fault::ModelNotFound
             && self.in_flight.key().is_some_and(|key| key.models.is_some());
-        let mut response = if is_secret {
+        let mut response = if hides_models {
             fault.response()
         } else {
             fault::rejected(rejection)
         };
+
         if matches!(rejection, Rejection::QueueFull | Rejection::QueueTimeout)
             && let Some(wait) = dispatch.expected_wait()
         {
-            // Up to a half more, so that clients that were rejected together do not return together.
+            // Add up to 50% jitter, so that clients that were rejected together do not retry together.
             let jitter = f64::from(xxh3_64(request_id.as_bytes()) as u16) / f64::from(u16::MAX);
             let seconds = (wait.as_secs_f64() * (1.0 + jitter / 2.0)).ceil().max(1.0) as u64;
             response.headers_mut().insert(RETRY_AFTER, seconds.into());

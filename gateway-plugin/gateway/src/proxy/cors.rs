@@ -1,6 +1,6 @@
-//! Cross-origin requests of web pages.
+//! Cross-origin resource sharing (CORS) for browser clients.
 //!
-//! If no origin is configured, the headers of requests and responses are those of the client and the worker.
+//! If `cors_origins` is empty, CORS headers pass between the client and the worker unchanged.
 
 use axum::http::header::{
     ACCESS_CONTROL_ALLOW_HEADERS, ACCESS_CONTROL_ALLOW_METHODS, ACCESS_CONTROL_ALLOW_ORIGIN,
@@ -20,14 +20,16 @@ pub(crate) fn origin(headers: &HeaderMap, allowed: &[HeaderValue]) -> Option<Hea
         .then(|| origin.clone())
 }
 
-/// Returns the response to a preflight request, which browsers send before the actual request and without its API key.
+/// Responds to a preflight request, which browsers send without an API key. Returns `None` for other requests.
 pub(crate) fn preflight<B>(request: &Request<B>) -> Option<Response> {
     let headers = request.headers();
     if request.method() != Method::OPTIONS || !headers.contains_key(ACCESS_CONTROL_REQUEST_METHOD) {
         return None;
     }
+
     let mut response = Response::new(ClientBody::whole(""));
     *response.status_mut() = StatusCode::NO_CONTENT;
+
     let allowed = response.headers_mut();
     allowed.insert(
         ACCESS_CONTROL_ALLOW_METHODS,

@@ -1,7 +1,11 @@
-//! Sends a request to one worker, and passes the response on. Further attempts are made in [`super::forward`].
+//! Makes one attempt at a request: sends it to one worker and returns the response. Retries are in [`super::forward`].
 //!
-//! The commit point is the first generated output. The head and the events before it are held back, so that another
-//! worker can still take the request.
+//! The first generated output is the *commit point*. The response headers and any earlier events are held back until
+//! then, so that the request can still fail over to another worker. The [`Observer`] parses the response as it passes,
+//! and reports its progress and outcome to the router.
+//!
+//! With prefill/decode disaggregation, the worker here is the decode worker, and [`Prefilled`] tracks the prefill
+//! worker that transfers the prompt's KV blocks to it.
 
 use std::future::pending;
 use std::time::Duration;
@@ -29,25 +33,35 @@ use super::websocket;
 use crate::http::fault::Fault;
 use crate::http::headers;
 
-/// Size of the events before the first token up to which the head of a stream is held back.
+/// Maximum bytes held back before the first token. Beyond this, the attempt is committed anyway.
 const HELD_BYTES_MAX: usize = 1 << 20;
 
-/// Time in which the message of a server error must follow its head.
+/// How long to wait for the body of a 500 response.
 const MESSAGE_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Time for which a chunk with only the role waits for the next one, and the size up to which it does.
+/// Time and size limits for reading past a chat chunk that contains only the role.
 const ROLE_TIMEOUT: Duration = Duration::from_millis(50);
 const ROLE_BYTES_MAX: usize = 4 << 10;
 
 /// The result of an attempt.
-pub(super) struct Exchanged {
+pub(super) struct AttemptOutcome {
     pub(super) result: Result<Response, Fault>,
-    /// Present if another worker could serve the request.
+    /// Set if the attempt failed in a way that may be retried on another worker.
     pub(super) failure: Option<Failure>,
 }
 
-/// What follows the head of a response.
-enum Rest {
+impl AttemptOutcome {
+    /// Creates a failed result that must not be retried.
+    pub(super) const fn fatal(fault: Fault) -> Self {
+        Self {
+            result: Err(fault),
+            failure: None,
+        }
+    }
+}
+
+/// What follows the response headers.
+enum Payload {
     /// The whole body.
     Ended(Bytes),
     /// The part of the body that was read, and the remainder.
@@ -56,32 +70,44 @@ enum Rest {
     Upgraded { client: OnUpgrade, worker: Upgraded },
 }
 
-/// The fault with which the observer ends an attempt, its description, and the fault for the caller.
-struct Failed(Fault, String, Fault);
+/// An error before the commit point.
+struct AttemptError {
+    /// Reported to the observer, which decides from it whether the worker is to blame.
+    cause: Fault,
+    /// A description for the log.
+    detail: String,
+    /// Returned to the caller.
+    fault: Fault,
+}
 
-impl Failed {
+impl AttemptError {
     fn new(fault: Fault, detail: impl ToString) -> Self {
-        Self(fault, detail.to_string(), fault)
+        Self {
+            cause: fault,
+            detail: detail.to_string(),
+            fault,
+        }
     }
 
-    /// With the cause [`Fault::Broken`], the decode worker can be at fault.
+    /// Creates the error for a failed KV transfer. The cause [`Fault::Broken`] also blames the decode worker.
     fn transfer(cause: Fault) -> Self {
-        Self(
+        Self {
             cause,
-            "it did not receive the KV blocks of the prefill worker".to_owned(),
-            Fault::Transfer,
-        )
+            detail: "it did not receive the KV blocks of the prefill worker".to_owned(),
+            fault: Fault::Transfer,
+        }
     }
 }
 
-/// Sends the request to the worker of `observer`. If it is a decode worker, `prefilled` is its prompt.
+/// Sends the request to the observer's worker. Returns at the commit point with a response that relays the rest, or
+/// earlier if the worker fails, appears dead or misses the first-token timeout.
 pub(super) async fn exchange(
     upstream: &Upstream,
     dispatch: &Dispatch,
     outgoing: &Outgoing,
     mut prefilled: Option<&mut Prefilled>,
     mut observer: Observer,
-) -> Exchanged {
+) -> AttemptOutcome {
     let mut silence = observer.silence_timeout();
     let timeout = dispatch.first_token_timeout();
     let timed_out = async {
@@ -92,41 +118,48 @@ pub(super) async fn exchange(
     };
     let started = tokio::select! {
         biased;
-        started = start(upstream, dispatch, outgoing, prefilled.as_deref_mut(), &mut observer) => started,
-        () = silence.expired() => Err(Failed::new(Fault::Silent, "it sent nothing and answered no probe")),
-        () = timed_out => Err(Failed::new(Fault::FirstTokenTimeout, "it sent no token within limits.first_token_timeout")),
-    };
-    let (head, rest) = match (started, outgoing.upload_fault()) {
-        (Ok(started), _) => started,
-        // Dropping the observer reports a disconnect. The worker is not at fault.
-        (Err(_), Some(fault)) => {
-            return Exchanged {
-                result: Err(fault),
-                failure: None,
-            };
-        }
-        (Err(Failed(cause, detail, fault)), None) => {
-            observer.failed(cause, &detail);
-            let transfer = prefilled.filter(|_| fault == Fault::Transfer);
-            return Exchanged {
-                result: Err(fault),
-                failure: transfer.map(|it| it.failure()).or(observer.failure()),
-            };
+        started = run_until_commit(upstream, dispatch, outgoing, prefilled.as_deref_mut(), &mut observer) => started,
+        () = silence.expired() => Err(AttemptError::new(Fault::Silent, "it sent nothing and answered no probe")),
+        () = timed_out => {
+            let detail = "it sent no token within limits.first_token_timeout";
+            Err(AttemptError::new(Fault::FirstTokenTimeout, detail))
         }
     };
+
+    let (head, payload) = match started {
+        Ok(started) => started,
+        Err(error) => {
+            // A failed upload is not the worker's fault. Dropping the observer reports a client disconnect.
+            if let Some(fault) = outgoing.upload_fault() {
+                return AttemptOutcome::fatal(fault);
+            }
+
+            observer.failed(error.cause, &error.detail);
+            let failure = match prefilled {
+                Some(prefilled) if error.fault == Fault::Transfer => Some(prefilled.failure()),
+                _ => observer.failure(),
+            };
+            return AttemptOutcome {
+                result: Err(error.fault),
+                failure,
+            };
+        }
+    };
+
+    // An error response may still be retried, so it is returned together with the failure.
     let failure = observer.failure();
     let mut headers = headers::downstream(&head.headers);
-    let mut response = Response::new(match rest {
-        Rest::Ended(held) => ClientBody::whole(held),
-        Rest::Body(held, body) => {
-            // Nothing can be added to a body whose length the client has been told.
+    let mut response = Response::new(match payload {
+        Payload::Ended(held) => ClientBody::whole(held),
+        Payload::Body(held, body) => {
+            // Keep-alives cannot be inserted into a body that has a Content-Length.
             let is_open_stream =
                 headers::is_event_stream(&headers) && body.size_hint().exact().is_none();
             let keep_alive = is_open_stream
                 .then(|| KeepAlive::for_request(dispatch.request().api, &outgoing.headers));
             ClientBody::Relay(Relay::new(held, body, observer, silence, keep_alive))
         }
-        Rest::Upgraded { client, worker } => {
+        Payload::Upgraded { client, worker } => {
             websocket::add_headers(&mut headers);
             ClientBody::Tunnel(Box::new(Tunnel {
                 client,
@@ -138,196 +171,230 @@ pub(super) async fn exchange(
     });
     *response.status_mut() = head.status;
     *response.headers_mut() = headers;
-    Exchanged {
+
+    AttemptOutcome {
         result: Ok(response),
         failure,
     }
 }
 
-/// Sends the request, and waits until its response can no longer be replaced by another one.
-async fn start(
+/// Sends the request and reads the response up to the commit point.
+async fn run_until_commit(
     upstream: &Upstream,
     dispatch: &Dispatch,
     outgoing: &Outgoing,
     mut prefilled: Option<&mut Prefilled>,
     observer: &mut Observer,
-) -> Result<(Parts, Rest), Failed> {
+) -> Result<(Parts, Payload), AttemptError> {
     let body = prefilled.as_ref().map(|prefilled| prefilled.body());
     let worker = observer.worker().spec();
     let request = outgoing
         .request(&worker, body)
-        .map_err(|fault| Failed::new(fault, "the URI is too long"))?;
+        .map_err(|fault| AttemptError::new(fault, "the URI is too long"))?;
     let response = tokio::select! {
         biased;
-        response = upstream.send(request) => response.map_err(|failure| Failed::new(failure.fault, failure.detail)),
-        () = lost(prefilled.as_deref_mut()) => Err(Failed::transfer(Fault::Transfer)),
+        response = upstream.send(request) => response.map_err(|failure| AttemptError::new(failure.fault, failure.detail)),
+        () = prefill_failure(prefilled.as_deref_mut()) => Err(AttemptError::transfer(Fault::Transfer)),
     };
     let (mut head, mut body) = response?.into_parts();
     if head.status == StatusCode::SWITCHING_PROTOCOLS {
-        return upgraded(head, outgoing, observer).await;
+        return complete_upgrade(head, outgoing, observer).await;
     }
+
     let is_unauthorized = outgoing.key_rejections(&worker).contains(&head.status);
     if is_unauthorized {
         observer.unauthorized(head.status);
-        // The client would take 401 for a rejection of its own key. 403 can also be about the request.
+        // A client would mistake a 401 for a rejection of its key. A 403 is forwarded, as it may concern the request.
         if head.status == StatusCode::UNAUTHORIZED {
-            return Err(Failed::new(Fault::WorkerUnauthorized, ""));
+            return Err(AttemptError::new(Fault::WorkerUnauthorized, ""));
         }
     }
-    let mut first = Some(Bytes::new());
+
+    // Some engines refuse a request with a 500 that only the message distinguishes from a crash. An empty `first_chunk`
+    // means that nothing has been read yet, and `None` that the body has ended.
+    let mut first_chunk = Some(Bytes::new());
     if head.status == StatusCode::INTERNAL_SERVER_ERROR {
-        // Without the message, the status counts.
-        let message = timeout(MESSAGE_TIMEOUT, read(&mut body)).await;
-        first = message.unwrap_or(Ok(first))?;
+        // If the message is late, take the status at face value.
+        let message = timeout(MESSAGE_TIMEOUT, next_chunk(&mut body)).await;
+        first_chunk = message.unwrap_or(Ok(first_chunk))?;
     }
-    let status = observer.meaning(head.status, first.as_deref().unwrap_or_default());
-    if let Some(prefilled) = prefilled.as_deref_mut().filter(|_| !is_unauthorized) {
+    let status = observer.effective_status(head.status, first_chunk.as_deref().unwrap_or_default());
+
+    if !is_unauthorized && let Some(prefilled) = prefilled.as_deref_mut() {
         let next = async {
             if status.is_success() {
-                read(&mut body).await
+                next_chunk(&mut body).await
             } else {
-                Ok(first)
+                Ok(first_chunk)
             }
         };
-        first = first_after_transfer(status, next, prefilled).await?;
+        first_chunk = check_transfer(status, next, prefilled).await?;
     }
-    // If no other worker is left, the client should retry later.
+
+    // Forward a refusal as 503, so that the client retries later if no other worker takes the request.
     head.status = status;
-    observer.head(status, &head.headers);
-    let rest = tokio::select! {
+    observer.on_headers(status, &head.headers);
+    let payload = tokio::select! {
         biased;
-        rest = hold(dispatch, &head, first, body, observer) => rest?,
-        () = lost(prefilled) => return Err(Failed::transfer(Fault::Transfer)),
+        payload = hold_until_output(dispatch, &head, first_chunk, body, observer) => payload?,
+        () = prefill_failure(prefilled) => return Err(AttemptError::transfer(Fault::Transfer)),
     };
-    Ok((head, rest))
+    Ok((head, payload))
 }
 
-/// Reads a body up to its first output or error. `next` is a part that was read already; `None` at the end.
-async fn hold(
+/// Buffers the response body until its first output or error, or until it may no longer be held back. `next` is a chunk
+/// that has already been read, or `None` if the body has ended.
+async fn hold_until_output(
     dispatch: &Dispatch,
     head: &Parts,
     mut next: Option<Bytes>,
     mut body: ResponseBody,
     observer: &mut Observer,
-) -> Result<Rest, Failed> {
+) -> Result<Payload, AttemptError> {
     let request = dispatch.request();
-    let is_events = headers::is_event_stream(&head.headers);
-    // The events of background responses and of tools matter before any output. Only a refusal precedes them.
+    let is_event_stream = headers::is_event_stream(&head.headers);
+    // Requests that cannot be repeated (background responses, server-side tools) need their early events. Unless a
+    // first-token timeout is set, they are only held until the first chunk, which would reveal a refusal.
     let holds_events =
-        (is_events && request.is_repeatable) || dispatch.first_token_timeout().is_some();
-    let (mut held, mut memory) = (Vec::new(), observer.memory());
+        (is_event_stream && request.is_repeatable) || dispatch.first_token_timeout().is_some();
+    let mut held = Vec::new();
+    let mut memory = observer.memory();
     let refusals = observer.worker().description().engine.refusals;
-    let may_refuse = is_events && request.api == Some(Api::Chat) && refusals.can_be_empty;
+    let may_refuse_after_role =
+        is_event_stream && request.api == Some(Api::Chat) && refusals.can_be_empty;
+
     while let Some(data) = &mut next {
-        if may_refuse && !data.is_empty() {
-            // Boxed, so that other requests do not have its size.
+        if may_refuse_after_role && !data.is_empty() {
+            // Box the future, so that other requests do not pay for its size.
             let reading = Box::pin(timeout(ROLE_TIMEOUT, read_past_role(data, &mut body)));
-            // If time runs out, a parser of the engine withholds the first tokens.
+            // A timeout is not an error: one of the engine's output parsers is withholding the first tokens.
             reading.await.unwrap_or(Ok(()))?;
         }
+
         let is_last = body.is_end_stream();
-        observer.data(data, is_last);
+        observer.on_data(data, is_last);
         held.extend_from_slice(data);
-        let is_held = request.api.is_some()
+
+        // Memory is charged in whole segments, rounded down.
+        let keep_holding = request.api.is_some()
             && observer.awaits_output()
             && (holds_events || held.is_empty())
             && held.len() <= HELD_BYTES_MAX
             && memory.resize(held.len() / SEGMENT_BYTES * SEGMENT_BYTES);
-        if !is_held {
-            return Ok(Rest::Body(held, body));
+        if !keep_holding {
+            return Ok(Payload::Body(held, body));
         }
-        next = read(&mut body).await?;
+        next = next_chunk(&mut body).await?;
     }
-    if is_events && !observer.is_whole_stream() {
-        return Err(Failed::new(
+
+    if is_event_stream && !observer.finish_stream() {
+        return Err(AttemptError::new(
             Fault::Broken,
             "its stream ended without output",
         ));
     }
     observer.end();
-    Ok(Rest::Ended(held.into()))
+    Ok(Payload::Ended(held.into()))
 }
 
-/// Appends the following parts of a stream while `data` has only the role, which counts as the first token.
+/// Appends further chunks to `data` while it contains only the role, which would otherwise count as the first token.
 ///
-/// A vLLM that shuts down also sends the role, and then ends the stream. That happens with gpt-oss, whose prompts do not
-/// need the threads of the tokenizer. See `chat_completion_stream_generator` in
+/// During shutdown, vLLM can send the role and then end the stream. This happens with gpt-oss, whose prompts do not
+/// need the tokenizer threads. See `chat_completion_stream_generator` in
 /// <https://github.com/vllm-project/vllm/blob/v0.32.0/vllm/entrypoints/openai/chat_completion/serving.py>.
-async fn read_past_role(data: &mut Bytes, body: &mut ResponseBody) -> Result<(), Failed> {
-    let (mut output, mut seen) = (Output::of(Api::Chat), 0);
+async fn read_past_role(data: &mut Bytes, body: &mut ResponseBody) -> Result<(), AttemptError> {
+    let mut output = Output::of(Api::Chat);
+    let mut parsed_len = 0;
+
     while data.len() <= ROLE_BYTES_MAX {
-        output.read(&data[seen..], false);
-        seen = data.len();
+        output.read(&data[parsed_len..], false);
+        parsed_len = data.len();
         let has_more = output.output_events() > 0 || output.is_done() || output.has_error();
         if !output.has_begun() || has_more {
             break;
         }
-        let Some(next) = read(body).await? else { break };
+
+        let Some(next) = next_chunk(body).await? else {
+            break;
+        };
         *data = [&data[..], &next[..]].concat().into();
     }
     Ok(())
 }
 
-/// Takes the connection of a worker that has switched protocols.
-async fn upgraded(
+/// Takes over the worker's connection after it accepts a WebSocket upgrade.
+async fn complete_upgrade(
     mut head: Parts,
     outgoing: &Outgoing,
     observer: &mut Observer,
-) -> Result<(Parts, Rest), Failed> {
-    let (client, worker) = (outgoing.upgrade.clone())
-        .zip(head.extensions.remove::<OnUpgrade>())
-        .ok_or_else(|| Failed::new(Fault::Broken, "it switched protocols without a request"))?;
+) -> Result<(Parts, Payload), AttemptError> {
+    let client = outgoing.upgrade.clone();
+    let worker = head.extensions.remove::<OnUpgrade>();
+    let Some((client, worker)) = client.zip(worker) else {
+        let detail = "it switched protocols without a request";
+        return Err(AttemptError::new(Fault::Broken, detail));
+    };
     let worker = worker
         .await
-        .map_err(|error| Failed::new(Fault::Broken, error))?;
+        .map_err(|error| AttemptError::new(Fault::Broken, error))?;
+
     observer.tunnel_opened();
-    Ok((head, Rest::Upgraded { client, worker }))
+    Ok((head, Payload::Upgraded { client, worker }))
 }
 
-/// Returns the next part of a body; `None` at its end.
-async fn read(body: &mut ResponseBody) -> Result<Option<Bytes>, Failed> {
+/// Returns the next body chunk, or `None` at the end. Trailers yield an empty chunk.
+async fn next_chunk(body: &mut ResponseBody) -> Result<Option<Bytes>, AttemptError> {
     let frame = body
         .frame()
         .await
         .transpose()
-        .map_err(|error| Failed::new(Fault::Broken, error))?;
+        .map_err(|error| AttemptError::new(Fault::Broken, error))?;
     Ok(frame.map(|frame| frame.into_data().unwrap_or_default()))
 }
 
-/// Returns the first part of a decode worker's response, unless it shows that the transfer has failed. Engines send the
-/// head of a stream before they receive the KV blocks.
-async fn first_after_transfer(
+/// Waits for the decode worker's first chunk and returns it, unless the KV transfer failed. The status alone does not
+/// reveal this, because engines send a stream's headers before they receive the KV blocks.
+async fn check_transfer(
     status: StatusCode,
-    first: impl Future<Output = Result<Option<Bytes>, Failed>>,
+    first_chunk: impl Future<Output = Result<Option<Bytes>, AttemptError>>,
     prefilled: &mut Prefilled,
-) -> Result<Option<Bytes>, Failed> {
-    let first = tokio::select! {
+) -> Result<Option<Bytes>, AttemptError> {
+    let first_chunk = tokio::select! {
         biased;
-        first = first => first,
-        () = prefilled.lost() => return Err(Failed::transfer(Fault::Transfer)),
+        first_chunk = first_chunk => first_chunk,
+        () = prefilled.wait_for_failure() => return Err(AttemptError::transfer(Fault::Transfer)),
     };
-    // An error event stands for its status. A refusal or an error of the client says nothing about the transfer.
-    let has_failed = first.as_ref().map_or(true, |data| {
-        let in_body = data.as_ref().and_then(|data| prefilled.error_status(data));
-        let status = in_body
-            .filter(|_| status.is_success())
-            .unwrap_or(status.as_u16());
-        Failure::Status(status).may_have_started()
-    });
+
+    let has_failed = match &first_chunk {
+        Err(_) => true,
+        Ok(chunk) => {
+            // An error event in a successful response overrides the HTTP status.
+            let event_status = chunk
+                .as_ref()
+                .and_then(|chunk| prefilled.error_status(chunk));
+            let status = match event_status {
+                Some(event_status) if status.is_success() => event_status,
+                _ => status.as_u16(),
+            };
+            // Only errors during processing count. Refusals and client errors say nothing about the transfer.
+            Failure::Status(status).may_have_started()
+        }
+    };
+
     if has_failed {
         match prefilled.cause().await {
-            Cause::Transfer => return Err(Failed::transfer(Fault::Transfer)),
-            Cause::Unknown => return Err(Failed::transfer(Fault::Broken)),
+            Cause::Transfer => return Err(AttemptError::transfer(Fault::Transfer)),
+            Cause::Unknown => return Err(AttemptError::transfer(Fault::Broken)),
             Cause::Decode => {}
         }
     }
-    first
+    first_chunk
 }
 
-/// Completes if the prefill worker of the request fails.
-async fn lost(prefilled: Option<&mut Prefilled>) {
+/// Completes if the request has a prefill worker and that worker fails.
+async fn prefill_failure(prefilled: Option<&mut Prefilled>) {
     match prefilled {
-        Some(prefilled) => prefilled.lost().await,
+        Some(prefilled) => prefilled.wait_for_failure().await,
         None => pending().await,
     }
 }

@@ -1,7 +1,11 @@
-//! Handles a request: receives it, and sends it to the workers that the router selects.
+//! The proxy's request pipeline: authenticate, admit, receive the body, route, and retry.
 //!
-//! The router decides whether a request waits or is sent again ([`covey::Dispatch`]). The bytes of bodies never change,
-//! except for aliases, [`Rules`] and the fields of a prefill.
+//! The router makes the decisions. Its [`Dispatch`] queues the request, hands out a [`Lease`] on a worker for each
+//! attempt, and says whether a failed attempt may be retried. Bodies are forwarded byte for byte, except for model
+//! aliases, the security [`Rules`], and the fields needed for prefill/decode disaggregation.
+//!
+//! An *isolated* tenant's requests carry a cache salt, which keeps them from sharing KV blocks with other tenants. They
+//! may only go to engines that honor the salt.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -20,13 +24,13 @@ use tracing::{Instrument as _, debug};
 
 use super::body::{ClientBody, Response, Waiting};
 use super::context::RequestContext;
-use super::events::Events;
-use super::exchange::{Exchanged, exchange};
+use super::events::StreamErrorEncoder;
+use super::exchange::{AttemptOutcome, exchange};
 use super::frontend::Frontend;
 use super::keep_alive::KeepAlive;
 use super::observer::Observer;
 use super::outgoing::Outgoing;
-use super::prefill::{Prefilled, Stopped};
+use super::prefill::Stopped;
 use super::request::{self, Head};
 use super::rules::Rules;
 use super::worker_body::WorkerBody;
@@ -35,43 +39,46 @@ use crate::config::Config;
 use crate::http::connections::Slot;
 use crate::http::fault::{self, Fault, error, text};
 use crate::http::headers::{self, Authorization};
+use crate::http::keys::Key;
 use crate::http::routes::{self, Endpoint, Route};
 use crate::http::upload::{self, Buffer, Upload};
 use crate::lifecycle::{Lifecycle, Readiness};
 use crate::telemetry::record::RequestRecord;
 use crate::telemetry::spans;
 
-/// Time for which the request of an isolated key waits for the description of its worker.
+/// How long an isolated tenant's request waits for its worker's engine type to become known.
 const DESCRIPTION_TIMEOUT: Duration = Duration::from_secs(5);
 const DESCRIPTION_POLL: Duration = Duration::from_millis(20);
 
-/// Handles any request of a client on the connection that has `slot`.
+/// Handles a client request. CORS preflights and health probes are served here, without authentication.
 pub(crate) async fn handle(
     frontend: &Arc<Frontend>,
-    slot: &Slot,
+    connection: &Slot,
     request: Request<Incoming>,
 ) -> Response {
     let config = frontend.config.load_full();
     let origin = cors::origin(request.headers(), &config.cors_origins);
     let preflight = origin.as_ref().and_then(|_| cors::preflight(&request));
+
     let mut response = match preflight {
         Some(response) => response,
-        None => match routes::of(request.uri().path(), &config.allowed_paths) {
+        None => match routes::resolve(request.uri().path(), &config.allowed_paths) {
             Route::Healthz => text(StatusCode::OK, "ok\n".to_owned()),
             Route::Readyz => readyz(&frontend.lifecycle),
             route @ (Route::Forward(_) | Route::Models | Route::Command(_) | Route::Rejected) => {
-                forward(frontend, slot, route, request).await
+                forward(frontend, connection, route, request).await
             }
         },
     };
+
     if let Some(origin) = origin {
         cors::allow(&mut response, origin);
     }
     response
 }
 
-/// Discards the body of a request that counts against no limit. HTTP/1.1 has one at a time, and HTTP/2 resets its
-/// stream.
+/// Discards the body of a request that was not admitted, and so counts against no limit. Draining is safe on HTTP/1.1,
+/// which has one request at a time. On HTTP/2, dropping the body resets the stream instead.
 fn discard_unadmitted(request: Request<Incoming>) {
     if request.version() != Version::HTTP_2 {
         upload::discard(request.into_body(), ());
@@ -102,50 +109,67 @@ pub(crate) fn rejected<B: From<String>>(method: &Method, path: &str) -> axum::ht
     )
 }
 
+/// Authenticates, admits and serves a request, then adds the request ID and rate limit headers to the response.
 async fn forward(
     frontend: &Arc<Frontend>,
-    slot: &Slot,
+    connection: &Slot,
     route: Route,
     request: Request<Incoming>,
 ) -> Response {
-    let key = frontend.keys.find(request.headers());
-    let found = key.as_ref().ok().and_then(Option::as_ref);
-    let usage = found.map(|key| Arc::clone(&key.usage));
+    let authentication = frontend.keys.find(request.headers());
+    let key = authentication.as_ref().ok().and_then(Option::as_ref);
+    let usage = key.map(|key| Arc::clone(&key.usage));
     let record = RequestRecord::start(&frontend.telemetry, route.api(), request.headers(), usage);
-    let enter = || {
-        key.as_ref().map_err(|fault| record.refuse(*fault))?;
-        let guard = found.map(|key| key.enter(&frontend.router)).transpose();
-        let guard = guard.map_err(|limit| limit_reached(&record, limit))?;
-        let client = guard
-            .as_ref()
-            .map_or(Client::ANONYMOUS, |key| key.settings().client());
-        slot.protect(client.id);
-        RequestContext::enter(frontend, &record, client, guard)
-            .map_err(|fault| Box::new(record.refuse(fault)))
-    };
-    let entered = if route == Route::Rejected {
+
+    let admitted = if route == Route::Rejected {
         Err(rejected(request.method(), request.uri().path()))
+    } else if let Err(fault) = authentication {
+        Err(record.refuse(fault))
     } else {
-        enter().map_err(|response| *response)
+        admit(frontend, connection, &record, key).map_err(|response| *response)
     };
-    let mut response = match entered {
+    let mut response = match admitted {
         Ok(context) => serve(&context, route, request).await,
         Err(response) => {
             discard_unadmitted(request);
             response
         }
     };
+
     response
         .headers_mut()
         .insert(headers::REQUEST_ID, headers::value(record.id.as_str()));
-    if let Some(key) = found {
+    if let Some(key) = key {
         key.add_headers(&frontend.router, response.headers_mut());
     }
-    // The result of a stream that waits is not known yet.
+
+    // A stream that is still waiting for a worker records its status later, once the outcome is known.
     if !matches!(response.body(), ClientBody::Waiting(_)) {
         record.responded(response.status().as_u16());
     }
     response
+}
+
+/// Checks the tenant's rate limits and the gateway's request limit. The error is the response for the client.
+fn admit(
+    frontend: &Arc<Frontend>,
+    connection: &Slot,
+    record: &Arc<RequestRecord>,
+    key: Option<&Key>,
+) -> Result<RequestContext, Box<Response>> {
+    let guard = key
+        .map(|key| key.enter(&frontend.router))
+        .transpose()
+        .map_err(|limit| limit_reached(record, limit))?;
+    let tenant = match &guard {
+        Some(guard) => guard.settings().client(),
+        None => Client::ANONYMOUS,
+    };
+
+    // A valid request protects its connection from being evicted at the connection limit.
+    connection.protect(tenant.id);
+    RequestContext::enter(frontend, record, tenant, guard)
+        .map_err(|fault| Box::new(record.refuse(fault)))
 }
 
 fn limit_reached(record: &RequestRecord, limit: LimitReached) -> Response {
@@ -153,35 +177,44 @@ fn limit_reached(record: &RequestRecord, limit: LimitReached) -> Response {
     fault::limit_reached(limit)
 }
 
+/// Serves an admitted request: responds with the model list, or receives the body and routes the request.
 async fn serve(context: &RequestContext, route: Route, request: Request<Incoming>) -> Response {
     let frontend = &context.frontend;
     let config = frontend.config.load_full();
     let (parts, body) = request.into_parts();
-    let model_id = routes::model_id(parts.uri.path()).filter(|_| route == Route::Models);
-    if route == Route::Models
-        && parts.method == Method::GET
-        && let Some(response) =
-            models::answer(frontend, context.in_flight.key(), model_id.as_deref())
-    {
-        return response;
+
+    if route == Route::Models && parts.method == Method::GET {
+        let model_id = routes::model_id(parts.uri.path());
+        let key = context.in_flight.key();
+        if let Some(response) = models::respond(frontend, key, model_id.as_deref()) {
+            return response;
+        }
     }
+
     let body = match receive(context, &config, body).await {
         Ok(body) => body,
         Err(fault) => return context.record.refuse(fault),
     };
-    let unread = match &body {
+    let streamed_body = match &body {
         Upload::Whole(_) => None,
         Upload::Streamed(body) => Some(body.clone()),
     };
-    let response = answer(context, &config, route, parts, body).await;
-    if let Some(body) = unread.filter(|body| !body.is_taken()) {
+    let response = route_request(context, &config, route, parts, body).await;
+
+    // If no worker consumed a streamed body, drain it, so that the client can finish sending and read the response.
+    if let Some(body) = streamed_body
+        && !body.is_taken()
+    {
         upload::discard(WorkerBody::Streamed(body), Arc::clone(&context.in_flight));
     }
     response
 }
 
-/// Answers a request whose body has arrived, as far as there is memory for it.
-async fn answer(
+/// Routes a request whose body has been buffered, or is being streamed because the memory budget is exhausted.
+///
+/// If a streaming response takes longer than the keep-alive interval to start, returns a [`Waiting`] response that
+/// sends keep-alives in the meantime.
+async fn route_request(
     context: &RequestContext,
     config: &Config,
     route: Route,
@@ -190,29 +223,30 @@ async fn answer(
 ) -> Response {
     let frontend = &context.frontend;
     let router = &frontend.router;
+
     if let Route::Command(command) = route {
-        // A command affects the requests of all keys.
-        if context
-            .in_flight
-            .key()
-            .is_some_and(|key| !key.allows_commands)
+        // Commands affect all tenants, so they need an explicit permission.
+        if let Some(key) = context.in_flight.key()
+            && !key.allows_commands
         {
             return context.record.refuse(Fault::CommandForbidden);
         }
         let body = match body {
             Upload::Whole(buffer) => buffer.freeze(),
-            Upload::Streamed(body) => body.start(),
+            Upload::Streamed(body) => body.prefix(),
         };
         let headers = upstream_headers(config, &parts.headers, route);
         let path = path_and_query(&parts);
         return commands::broadcast(frontend, command, parts.method, path, headers, body).await;
     }
+
     let (request, outgoing) = match prepare(context, config, route, parts, body).await {
         Ok(prepared) => prepared,
         Err(fault) => return context.record.refuse(fault),
     };
     context.record.requested(router, &request);
-    if matches!(outgoing.body, Upload::Streamed(_)) && !is_routable_unread(&request, config, router)
+    if matches!(outgoing.body, Upload::Streamed(_))
+        && !can_route_streamed_body(&request, config, router)
     {
         return context.record.refuse(Fault::Overloaded);
     }
@@ -221,54 +255,48 @@ async fn answer(
         tokens = request.prompt.tokens(),
         "request received"
     );
-    let permit = match context
-        .in_flight
-        .key
-        .as_ref()
-        .map(|key| key.reserve(&request))
-        .transpose()
-    {
-        Ok(permit) => permit.flatten(),
-        Err(limit) => return limit_reached(&context.record, limit),
+
+    // The prompt length is now known, so it can be charged to the tenant's token rate limit.
+    let permit = match &context.in_flight.key {
+        None => None,
+        Some(key) => match key.reserve(&request) {
+            Ok(permit) => permit,
+            Err(limit) => return limit_reached(&context.record, limit),
+        },
     };
+
+    // Only an event stream can start early, because only it can still report an error after its headers.
     let interval = config.limits.keep_alive_interval;
-    // The head of another response cannot be sent early, because an error could not follow it.
-    let can_wait = request.is_stream && request.work == Work::Generation && !interval.is_zero();
-    let Some(api) = request.api.filter(|_| can_wait) else {
-        return send(
-            context.clone(),
-            router.dispatch(request).with_permit(permit),
-            outgoing,
-        )
-        .await;
+    let can_start_early =
+        request.is_stream && request.work == Work::Generation && !interval.is_zero();
+    let api = match request.api {
+        Some(api) if can_start_early => api,
+        _ => {
+            let dispatch = router.dispatch(request).with_permit(permit);
+            return send_with_retries(context.clone(), dispatch, outgoing).await;
+        }
     };
+
     let keep_alive = KeepAlive::for_request(Some(api), &outgoing.headers);
-    let agent = outgoing.headers.get(USER_AGENT);
-    let is_opencode = agent.is_some_and(|it| it.as_bytes().starts_with(b"opencode"));
-    let mut response = Box::pin(send(
-        context.clone(),
-        router.dispatch(request).with_permit(permit),
-        outgoing,
-    ));
-    match timeout(interval, &mut response).await {
+    let user_agent = outgoing.headers.get(USER_AGENT);
+    let is_opencode = user_agent.is_some_and(|agent| agent.as_bytes().starts_with(b"opencode"));
+
+    let dispatch = router.dispatch(request).with_permit(permit);
+    let mut pending = Box::pin(send_with_retries(context.clone(), dispatch, outgoing));
+    match timeout(interval, &mut pending).await {
         Ok(response) => response,
         Err(_) => {
-            let id = context.record.id.clone();
-            Waiting::response(
-                context,
-                Events {
-                    api,
-                    id,
-                    is_opencode,
-                },
-                keep_alive,
-                response,
-            )
+            let errors = StreamErrorEncoder {
+                api,
+                id: context.record.id.clone(),
+                is_opencode,
+            };
+            Waiting::response(context, errors, keep_alive, pending)
         }
     }
 }
 
-/// Creates the requests for the router and for workers.
+/// Sanitizes and parses a request. Returns the router's view of it, and the HTTP request to send to workers.
 async fn prepare(
     context: &RequestContext,
     config: &Config,
@@ -277,92 +305,96 @@ async fn prepare(
     body: Upload<Buffer>,
 ) -> Result<(covey::Request, Outgoing), Fault> {
     let rules = Rules {
-        endpoint: Endpoint::of(parts.uri.path()),
+        endpoint: Endpoint::from_path(parts.uri.path()),
         key: context.in_flight.key().cloned(),
-        has_several_keys: config.keys.len() > 1,
+        is_multi_tenant: config.keys.len() > 1,
         removes_transfers: !config.allows_transfer_fields,
         has_prefill_workers: context.frontend.router.roster().has_transfers(),
     };
-    let has_id = parts.headers.contains_key(headers::REQUEST_ID);
+    let client_sent_id = parts.headers.contains_key(headers::REQUEST_ID);
     rules.edit_headers(&mut parts.headers);
-    let (upgrade, mut path) = (websocket::upgrade(&mut parts), path_and_query(&parts));
+
+    let upgrade = websocket::upgrade(&mut parts);
+    let mut path = path_and_query(&parts);
     let head = Head {
         method: &parts.method,
         path: parts.uri.path(),
         headers: &parts.headers,
         session_header: config.session_header.as_ref(),
     };
-    let _rendering = upgrade.is_none().then(|| context.record.spans.render());
+    let _render_span = upgrade.is_none().then(|| context.record.spans.render());
     let (request, body) = match body {
-        // A handshake has no body. One that is sent anyway would evade the rules.
+        // Drop any body sent with a WebSocket handshake, because it would bypass the rules.
         _ if upgrade.is_some() => {
             let model = websocket::resolve_model(&mut path, &config.aliases);
-            (
-                request::of_websocket(context, &rules, &head, model)?,
-                Upload::Whole(Bytes::new()),
-            )
+            let request = request::for_websocket(context, &rules, &head, model)?;
+            (request, Upload::Whole(Bytes::new()))
         }
         Upload::Whole(buffer) => {
             let prepared = request::prepare(context, &rules, &head, buffer).await?;
             (prepared.request, Upload::Whole(prepared.body))
         }
-        Upload::Streamed(body) => (
-            request::of_start(context, &rules, &head, &body.start())?,
-            Upload::Streamed(body),
-        ),
+        Upload::Streamed(body) => {
+            let request = request::from_prefix(context, &rules, &head, &body.prefix())?;
+            (request, Upload::Streamed(body))
+        }
     };
+
     let mut headers = upstream_headers(config, &parts.headers, route);
     // A tenant must not be able to hide its usage by asking for a compressed response.
-    if rules
-        .key
-        .as_ref()
-        .is_some_and(|key| key.limits.tokens_per_minute.is_some())
+    if let Some(key) = &rules.key
+        && key.limits.tokens_per_minute.is_some()
     {
         headers.insert(ACCEPT_ENCODING, HeaderValue::from_static("identity"));
     }
-    // The rules can have removed the client's ID, which must not return.
-    if !has_id {
+    // Only add a generated ID. Adding the client's ID could restore a header that the rules removed.
+    if !client_sent_id {
         headers.insert(
             headers::REQUEST_ID,
             headers::value(context.record.id.as_str()),
         );
     }
+
     let outgoing = Outgoing {
         headers,
-        has_clients_key: forwards_key(config),
+        forwards_client_key: forwards_key(config),
         is_administrative: request.work == Work::Administration,
         method: parts.method,
         path,
         body,
         upgrade,
-        isolation: rules.salt().is_some().then_some(rules),
+        isolation: rules.isolated_key().is_some().then_some(rules),
     };
     Ok((request, outgoing))
 }
 
+/// Receives the request body. If it is rejected while the client is still sending, drains the rest in the background.
 async fn receive(
     context: &RequestContext,
     config: &Config,
     body: Incoming,
 ) -> Result<Upload<Buffer>, Fault> {
-    let receiving = context.record.spans.receive();
-    let (budgets, client) = (&context.frontend.budgets, context.in_flight.client.id);
-    let body = upload::receive(budgets, client, config.limits.body_size, body).await;
+    let span = context.record.spans.receive();
+    let budgets = &context.frontend.budgets;
+    let tenant_id = context.in_flight.tenant.id;
+
+    let body = upload::receive(budgets, tenant_id, config.limits.body_size, body).await;
     let body = body.map_err(|(fault, rest)| {
         if fault != Fault::BodyIncomplete {
             upload::discard(rest, Arc::clone(&context.in_flight));
         }
         fault
     })?;
+
     if let Upload::Whole(buffer) = &body {
-        spans::end_receive(receiving, buffer.bytes.len());
+        spans::end_receive(span, buffer.bytes.len());
     }
     Ok(body)
 }
 
-/// Returns whether a request whose body does not fit into memory reaches a worker of its model.
-/// Otherwise, status 429 is better than a wrong model, or a 404 after which no client retries.
-fn is_routable_unread(
+/// Returns whether a streamed body is certain to reach the right model. Its alias cannot be rewritten, and its model
+/// may lie beyond the part received so far. A 429 is then better than the wrong model, or a 404 that no client retries.
+fn can_route_streamed_body(
     request: &covey::Request,
     config: &Config,
     router: &covey_router::Router,
@@ -381,7 +413,8 @@ fn path_and_query(parts: &Parts) -> String {
         .map_or_else(|| path.to_owned(), |query| format!("{path}?{query}"))
 }
 
-/// Returns whether workers get the client's key: only if the gateway does not check keys and has none for them.
+/// Returns whether the client's API key is passed through, which requires that the gateway has no keys configured for
+/// either tenants or workers.
 fn forwards_key(config: &Config) -> bool {
     config.covey.worker_authorization.is_none() && config.keys.is_empty()
 }
@@ -393,42 +426,48 @@ pub(crate) fn upstream_headers(config: &Config, client: &HeaderMap, route: Route
     } else {
         Authorization::Gateway(config.covey.worker_authorization.as_ref())
     };
-    headers::upstream(
-        client,
-        authorization,
-        route.api().is_some() || matches!(route, Route::Command(_)),
-    )
+    let parses_response = route.api().is_some() || matches!(route, Route::Command(_));
+    headers::upstream(client, authorization, parses_response)
 }
 
-/// Sends the request to a worker, and to others as long as the router allows it. Returns the last response.
-async fn send(context: RequestContext, mut dispatch: Dispatch, outgoing: Outgoing) -> Response {
-    // The client gets the result of the last worker that has had the request, if no other one is left.
-    let mut last = None;
+/// The retry loop: tries one worker after another, for as long as the router allows, and returns the final response.
+async fn send_with_retries(
+    context: RequestContext,
+    mut dispatch: Dispatch,
+    outgoing: Outgoing,
+) -> Response {
+    // If no worker is left to retry on, the client gets the most recent meaningful error.
+    let mut last_response = None;
     let mut response = loop {
-        let (Exchanged { result, failure }, decision) =
+        let (AttemptOutcome { result, failure }, decision) =
             match attempt(&context, &mut dispatch, &outgoing).await {
                 Ok(attempted) => attempted,
                 Err(NotSent::Revoked(fault)) => break context.record.refuse(fault),
                 Err(NotSent::Rejected(rejection)) => {
-                    break last.unwrap_or_else(|| context.reject(&rejection, &dispatch));
+                    break last_response.unwrap_or_else(|| context.reject(&rejection, &dispatch));
                 }
             };
-        let is_retried =
+
+        let will_retry =
             failure.is_some_and(|failure| outgoing.can_repeat() && dispatch.retry_ended(failure));
-        let has_result = !matches!(
+
+        // A connection or KV transfer failure says less than an earlier worker's response, so it is a last resort.
+        let is_meaningful = !matches!(
             failure,
             Some(Failure::Unreachable | Failure::Transfer { .. })
         );
-        if has_result || (last.is_none() && !is_retried) {
-            let response = last.insert(result.unwrap_or_else(Fault::response));
+        if is_meaningful || (last_response.is_none() && !will_retry) {
+            let response = last_response.insert(result.unwrap_or_else(Fault::response));
             if context.frontend.config.load().exposes_decisions {
-                label(response, &decision);
+                add_decision_headers(response, &decision);
             }
         }
-        if let Some(response) = last.take_if(|_| !is_retried) {
+
+        if !will_retry && let Some(response) = last_response.take() {
             break response;
         }
     };
+
     if dispatch.forbids_client_retry() {
         let headers = response.headers_mut();
         headers.insert(headers::SHOULD_RETRY, HeaderValue::from_static("false"));
@@ -436,14 +475,14 @@ async fn send(context: RequestContext, mut dispatch: Dispatch, outgoing: Outgoin
     response
 }
 
-/// The reason why an attempt has reached no worker.
+/// Why an attempt did not reach a worker.
 enum NotSent {
     Rejected(Rejection),
-    /// A reload has taken away the client's access since the request arrived.
+    /// A reload revoked the tenant's access after the request arrived.
     Revoked(Fault),
 }
 
-/// Waits for a worker. The wait can take minutes, so the client's access is checked again after every reload.
+/// Waits for a worker. The wait can take minutes, so the tenant's access is checked again after every reload.
 async fn authorized_lease(
     context: &RequestContext,
     dispatch: &mut Dispatch,
@@ -462,16 +501,12 @@ async fn authorized_lease(
     }
 }
 
-/// Sends the request to the next worker.
+/// Makes one attempt: leases a worker, starts a remote prefill if needed, and sends the request.
 async fn attempt(
     context: &RequestContext,
     dispatch: &mut Dispatch,
     outgoing: &Outgoing,
-) -> Result<(Exchanged, Decision), NotSent> {
-    let ended = |fault| Exchanged {
-        result: Err(fault),
-        failure: None,
-    };
+) -> Result<(AttemptOutcome, Decision), NotSent> {
     let span = context.record.spans.route();
     let mut lease = authorized_lease(context, dispatch)
         .instrument(span.clone())
@@ -479,39 +514,42 @@ async fn attempt(
     let mut decision = Decision::clone(lease.decision());
     spans::record_decision(&span, &decision);
     drop(span);
+
     if let Some(rules) = &outgoing.isolation {
-        // At the arrival of the request, this worker may have been unknown.
-        let Some(engine) = engine_of(lease.worker()).await else {
-            let (result, failure) = (Err(Fault::NoWorker), Some(Failure::Unreachable));
-            return Ok((Exchanged { result, failure }, decision));
+        // Check cache salt support again, because this worker may have been unknown when the request arrived.
+        let Some(engine) = wait_for_engine_kind(lease.worker()).await else {
+            let retryable = AttemptOutcome {
+                result: Err(Fault::NoWorker),
+                failure: Some(Failure::Unreachable),
+            };
+            return Ok((retryable, decision));
         };
         if rules.ignores_salt(|| Some(engine)) {
             context.record.rejected(Fault::NotIsolated);
-            return Ok((ended(Fault::NotIsolated), decision));
+            return Ok((AttemptOutcome::fatal(Fault::NotIsolated), decision));
         }
     }
+
     let mut prefilled = match prefill::start(context, dispatch, outgoing, &mut lease).await {
         Ok(prefilled) => prefilled,
         Err(Stopped::Rejected(rejection)) => return Err(NotSent::Rejected(rejection)),
-        Err(Stopped::Broken) => return Ok((ended(Fault::Broken), decision)),
+        Err(Stopped::Broken) => return Ok((AttemptOutcome::fatal(Fault::Broken), decision)),
     };
-    if let Some(Prefilled {
-        decision: prefill, ..
-    }) = &prefilled
-    {
-        // The cache of the prefill worker is the one that counts.
-        (decision.outcome, decision.chosen.predicted_tokens) =
-            (prefill.outcome, prefill.chosen.predicted_tokens);
+    if let Some(prefilled) = &prefilled {
+        // Report the prefill worker's cache lookup, because that worker processes the prompt.
+        decision.outcome = prefilled.decision.outcome;
+        decision.chosen.predicted_tokens = prefilled.decision.chosen.predicted_tokens;
     }
     if decision.role == covey::Role::Decode
         && dispatch
             .first_token_timeout()
-            .is_some_and(|left| left.is_zero())
+            .is_some_and(|remaining| remaining.is_zero())
     {
-        // The prefill worker has used up the time. The decode worker is not at fault.
+        // The prefill used up the first-token timeout. Fail here, so that the decode worker is not blamed.
         context.record.rejected(Fault::FirstTokenTimeout);
-        return Ok((ended(Fault::FirstTokenTimeout), decision));
+        return Ok((AttemptOutcome::fatal(Fault::FirstTokenTimeout), decision));
     }
+
     let observer = Observer::new(context, lease);
     let exchanged = exchange(
         &context.frontend.upstream,
@@ -524,11 +562,14 @@ async fn attempt(
     Ok((exchanged, decision))
 }
 
-/// Waits until a worker has described itself. One with models in its settings gets requests before that.
-async fn engine_of(worker: &Worker) -> Option<&'static EngineKind> {
+/// Waits until a worker's engine type is known. A worker with configured models can be selected before that. Returns
+/// `None` on timeout or if the worker goes down.
+async fn wait_for_engine_kind(worker: &Worker) -> Option<&'static EngineKind> {
     let start = Instant::now();
     loop {
-        let engine = worker.reported_description().map(|it| it.engine);
+        let engine = worker
+            .reported_description()
+            .map(|description| description.engine);
         if engine.is_some() || worker.health().is_down() || start.elapsed() >= DESCRIPTION_TIMEOUT {
             return engine;
         }
@@ -536,7 +577,8 @@ async fn engine_of(worker: &Worker) -> Option<&'static EngineKind> {
     }
 }
 
-fn label(response: &mut Response, decision: &Decision) {
+/// Describes the routing decision in `x-covey-*` response headers.
+fn add_decision_headers(response: &mut Response, decision: &Decision) {
     let headers = response.headers_mut();
     headers.insert(
         headers::WORKER,

@@ -1,5 +1,5 @@
-//! [`Frames`]: finds the boundaries of WebSocket frames
-//! ([RFC 6455, 5.2](https://www.rfc-editor.org/rfc/rfc6455#section-5.2)), so that a Close frame can follow one.
+//! Tracks WebSocket frame boundaries ([RFC 6455, 5.2](https://www.rfc-editor.org/rfc/rfc6455#section-5.2)), so that the
+//! gateway can insert a Close frame between two frames.
 
 /// First byte of a Close frame.
 const CLOSE: u8 = 0x88;
@@ -11,7 +11,7 @@ pub(super) enum CloseStatus {
     PolicyViolation = 1008,
 }
 
-/// The position in the frames of a server, which have no mask.
+/// The current position in a stream of server-to-client frames, which are never masked.
 #[derive(Default)]
 pub(super) struct Frames {
     /// The received part of a header, at most ten bytes.
@@ -21,6 +21,7 @@ pub(super) struct Frames {
 }
 
 impl Frames {
+    /// Consumes the next bytes of the stream, skipping payloads and collecting each header byte by byte.
     pub(super) fn advance(&mut self, mut data: &[u8]) {
         loop {
             let skipped = self.payload_left.min(data.len() as u64);
@@ -30,18 +31,25 @@ impl Frames {
             };
             data = rest;
             self.header.push(*byte);
-            let length = match (self.header.get(1).map(|it| it & 0x7f), self.header.len()) {
+
+            // The second byte holds a 7-bit payload length. 126 and 127 mean that a 16-bit or 64-bit length follows.
+            let short_length = self.header.get(1).map(|byte| byte & 0x7f);
+            let length_bytes = match (short_length, self.header.len()) {
                 (Some(..126), 2) => &self.header[1..],
                 (Some(126), 4) | (Some(127), 10) => &self.header[2..],
+                // The header is still incomplete.
                 _ => continue,
             };
-            self.payload_left = length.iter().fold(0, |sum, it| sum << 8 | u64::from(*it));
+
+            self.payload_left = length_bytes
+                .iter()
+                .fold(0, |length, byte| length << 8 | u64::from(*byte));
             self.has_closed |= self.header[0] == CLOSE;
             self.header.clear();
         }
     }
 
-    /// Returns the number of further bytes that certainly belong to the current frame; 0 between two frames.
+    /// Returns a lower bound on the bytes remaining in the current frame, which is 0 only at a frame boundary.
     pub(super) fn missing(&self) -> u64 {
         self.payload_left.max((!self.header.is_empty()).into())
     }

@@ -1,4 +1,4 @@
-//! [`Frontend`]: the parts that the proxy and the picker need for a request.
+//! [`Frontend`]: the components that the proxy and the picker need to handle requests.
 
 use std::sync::Arc;
 
@@ -27,10 +27,10 @@ pub(crate) struct Frontend {
 }
 
 impl Frontend {
-    /// Counts a request as in flight. Returns `None` if its client has used its share of `limits.requests`.
-    pub(super) fn enter(&self, client: Client, key: Option<KeyGuard>) -> Option<Arc<InFlight>> {
-        let share = self.budgets.requests.take_one(client.id)?;
+    /// Counts a request as in flight. Returns `None` if its tenant has used up its fair share of `limits.requests`.
+    pub(super) fn enter(&self, tenant: Client, key: Option<KeyGuard>) -> Option<Arc<InFlight>> {
+        let allocation = self.budgets.requests.take_one(tenant.id)?;
         let gauge = self.telemetry.counters.in_flight.clone();
-        Some(Arc::new(InFlight::new(client, key, share, gauge)))
+        Some(Arc::new(InFlight::new(tenant, key, allocation, gauge)))
     }
 }

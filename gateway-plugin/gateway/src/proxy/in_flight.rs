@@ -1,4 +1,4 @@
-//! [`InFlight`]: counts a request against the limits of the gateway and of its key.
+//! [`InFlight`]: an RAII guard that counts a request against the gateway's and the tenant's concurrency limits.
 
 use std::sync::Arc;
 
@@ -6,26 +6,31 @@ use covey::Client;
 use prometheus_client::metrics::gauge::Gauge;
 
 use crate::config::ApiKey;
-use crate::http::budget::Share;
+use crate::http::budget::Allocation;
 use crate::http::keys::KeyGuard;
 
-/// A request in flight. Dropping it ends the count.
+/// Counts a request as in flight until dropped.
 #[derive(Debug)]
 pub(super) struct InFlight {
-    pub(super) client: Client,
+    pub(super) tenant: Client,
     pub(super) key: Option<KeyGuard>,
     gauge: Gauge,
-    _share: Share,
+    _allocation: Allocation,
 }
 
 impl InFlight {
-    pub(super) fn new(client: Client, key: Option<KeyGuard>, share: Share, gauge: Gauge) -> Self {
+    pub(super) fn new(
+        tenant: Client,
+        key: Option<KeyGuard>,
+        allocation: Allocation,
+        gauge: Gauge,
+    ) -> Self {
         gauge.inc();
         Self {
-            client,
+            tenant,
             key,
             gauge,
-            _share: share,
+            _allocation: allocation,
         }
     }
 

@@ -1,18 +1,17 @@
-//! `covey gateway`: an OpenAI-compatible HTTP proxy in front of inference workers. It drives the library's router.
+//! `covey gateway`: an OpenAI-compatible reverse proxy for inference workers, built on the routing library.
 //!
 //! ```text
 //! clients ─▶ forward ─▶ keys, upload, alias, request ─▶ Dispatch ─▶ exchange ─▶ worker
 //! clients ◀─────────────────── relay ◀── observer (reads a copy) ◀──────────────────┘
 //! ```
-//! Requests and responses pass through byte for byte, except for aliases, `rules` and `prefill`.
-//! Nothing waits for the mesh (I11). The gateway itself answers the
-//! list of models (`models`), and sends `commands` to all workers. A silent stream gets a `keep_alive`, and a late error
-//! becomes one of its `events`.
+//! Requests and responses pass through byte for byte, except for the edits in `alias`, `rules` and `prefill`. Requests
+//! never wait for the mesh, so a mesh failure cannot fail them (I11). Other modules handle the special cases:
 //!
-//! Workers are reached with HTTP/1.1. A WebSocket handshake (`websocket`) takes the same path, and continues as a
-//! `tunnel`.
+//! - `models` serves the model list, and `commands` broadcasts engine commands to all workers.
+//! - `keep_alive` keeps silent streams open, and `events` reports errors after a stream has started.
+//! - `websocket` routes a handshake like any other request, and `tunnel` then carries the session.
 //!
-//! Responses are not compressed, because the gateway reads them.
+//! Worker connections use HTTP/1.1. Responses that the gateway parses are requested without compression.
 
 mod alias;
 pub(crate) mod body;

@@ -1,7 +1,9 @@
-//! Observes a request at a worker, from the routing decision to the end of the response: reports it to the library, and
-//! records it for operators.
+//! [`Observer`] follows one attempt at one worker, from the routing decision to the end of the response.
 //!
-//! An observer never rejects, delays or changes a response. Dropping it ends the request: if the client disconnects,
+//! It reports progress to two places. The router's [`Lease`] counts the request as load on the worker, parses the
+//! response, and learns about the worker's cache and health. The [`Attempt`] record feeds metrics, logs and traces.
+//!
+//! An observer never rejects, delays or changes a response. Dropping it aborts the attempt: when a client disconnects,
 //! the server drops the response body, and the observer with it.
 
 use std::fmt::Display;
@@ -19,30 +21,30 @@ use tracing::{Span, warn};
 
 use super::context::RequestContext;
 use super::silence::SilenceTimeout;
-use crate::http::budget::Share;
+use crate::http::budget::Allocation;
 use crate::http::fault::Fault;
 use crate::telemetry::attempt::{Attempt, AttemptResult, Ending, Tokens};
 use crate::telemetry::log_limit::LogLimit;
 use crate::telemetry::spans;
 
-/// Observer of one request at one worker.
+/// Observes one attempt at one worker.
 pub(crate) struct Observer {
     context: RequestContext,
     worker: Arc<Worker>,
-    /// `None` after the end of the request.
+    /// `None` once the attempt has ended.
     lease: Option<Lease>,
     attempt: Arc<Attempt>,
     status: Option<u16>,
-    /// Present if the attempt has ended before any output, and another worker could serve the request.
+    /// Set if the attempt failed before any output, so that it may be retried on another worker.
     failure: Option<Failure>,
     is_compressed: bool,
     last_token: Option<Instant>,
-    /// Span of the current stage: waiting for the response, or receiving it.
+    /// The tracing span of the current stage: waiting for the first token, or receiving the response.
     stage: Span,
 }
 
 impl Observer {
-    /// Records the decision of the lease, and observes its request.
+    /// Starts observing an attempt, and records its routing decision.
     pub(crate) fn new(context: &RequestContext, lease: Lease) -> Self {
         Self {
             stage: context.record.spans.first_byte(lease.worker().id()),
@@ -72,22 +74,26 @@ impl Observer {
             .is_some_and(|lease| !lease.has_first_token())
     }
 
-    /// Returns whether the response is read, and has had no output so far.
+    /// Returns whether the response is still being parsed and has produced no output yet.
     pub(super) fn awaits_output(&self) -> bool {
-        let is_read = |lease: &Lease| !lease.output().is_partial();
-        self.awaits_first_token() && self.lease.as_ref().is_some_and(is_read)
+        self.lease
+            .as_ref()
+            .is_some_and(|lease| !lease.has_first_token() && !lease.output().is_partial())
     }
 
-    /// Returns why the attempt has failed, if another worker could still serve the request.
+    /// Returns why the attempt failed, if it may be retried on another worker.
     pub(super) const fn failure(&self) -> Option<Failure> {
         self.failure
     }
 
-    /// Returns the time by which the next token must arrive; `None` without a limit, or if tokens cannot be seen.
+    /// Returns the deadline for the next token, or `None` before the first token or if the response is not being
+    /// parsed.
     pub(super) fn token_deadline(&self, timeout: Duration) -> Option<Instant> {
         let output = self.lease.as_ref()?.output();
-        let is_seen = !output.is_partial() && !output.is_ignored();
-        self.last_token.filter(|_| is_seen)?.checked_add(timeout)
+        if output.is_partial() || output.is_ignored() {
+            return None;
+        }
+        self.last_token?.checked_add(timeout)
     }
 
     pub(super) fn silence_timeout(&self) -> SilenceTimeout {
@@ -114,57 +120,57 @@ impl Observer {
         self.lease.as_ref()?.output().meter()
     }
 
-    /// Returns an empty share of the memory of the request's client.
-    pub(super) fn memory(&self) -> Share {
-        let RequestContext {
-            frontend,
-            in_flight,
-            ..
-        } = &self.context;
-        frontend.budgets.memory.share(in_flight.client.id)
+    /// Returns an empty allocation from the tenant's memory budget.
+    pub(super) fn memory(&self) -> Allocation {
+        let budget = &self.context.frontend.budgets.memory;
+        budget.empty_allocation(self.context.in_flight.tenant.id)
     }
 
-    /// Returns the memory for the copy of the response, in bytes.
+    /// Returns the memory used by the lease's copy of the output, in bytes.
     pub(super) fn output_bytes(&self) -> usize {
         self.lease
             .as_ref()
             .map_or(0, |lease| lease.output().memory_bytes())
     }
 
-    /// Stops reading the response, because there is no memory for its copy.
+    /// Stops copying the output, because the memory budget is exhausted.
     pub(super) fn give_up_output(&mut self) {
-        self.lease.iter_mut().for_each(Lease::give_up_output);
+        if let Some(lease) = &mut self.lease {
+            lease.give_up_output();
+        }
     }
 
-    /// Records that the engine has finished the request, although its response was not read to the end.
+    /// Stops counting the request as load, because the engine has finished it even though the client is still reading.
     pub(super) fn release(&mut self) {
-        self.lease.iter_mut().for_each(Lease::release);
+        if let Some(lease) = &mut self.lease {
+            lease.release();
+        }
     }
 
     pub(super) fn send_timeout(&self) -> Duration {
         self.context.frontend.config.load().limits.send_timeout
     }
 
-    /// Reports that the gateway ends the response, because the client does not read it.
+    /// Aborts the attempt because the client stopped reading.
     pub(super) fn abandoned_by_client(&mut self) {
         self.context.record.rejected(Fault::SlowClient);
         self.finish(Ending::Aborted, End::Aborted);
     }
 
-    /// Records that another worker took the request.
-    pub(crate) fn moved(&mut self, lease: Lease) {
+    /// Ends this attempt and starts observing `lease`, after Envoy failed over to another worker.
+    pub(crate) fn failed_over(&mut self, lease: Lease) {
         drop(self.record_end(Ending::Failed(Fault::Busy)));
         *self = Self::new(&self.context, lease);
     }
 
-    /// Records that a worker took the request that this gateway does not know.
-    pub(crate) fn lost(&mut self, status: StatusCode) {
+    /// Ends this attempt, after Envoy failed over to a worker that this gateway does not know.
+    pub(crate) fn failed_over_to_unknown(&mut self, status: StatusCode) {
         self.status = Some(status.as_u16());
         drop(self.record_end(Ending::Unread));
     }
 
-    /// Returns the status that a response stands for. Some engines refuse a request with 500.
-    pub(super) fn meaning(&self, status: StatusCode, body: &[u8]) -> StatusCode {
+    /// Maps a 500 to 503 if its body shows that the engine merely refused the request.
+    pub(super) fn effective_status(&self, status: StatusCode, body: &[u8]) -> StatusCode {
         let is_refusal = |lease: &Lease| lease.output().is_refusal(body);
         if status == StatusCode::INTERNAL_SERVER_ERROR && self.lease.iter().any(is_refusal) {
             StatusCode::SERVICE_UNAVAILABLE
@@ -173,16 +179,19 @@ impl Observer {
         }
     }
 
-    /// Observes the head of the response.
-    pub(crate) fn head(&mut self, status: StatusCode, headers: &HeaderMap) {
+    /// Observes the response headers. An error status ends the attempt.
+    pub(crate) fn on_headers(&mut self, status: StatusCode, headers: &HeaderMap) {
         self.status = Some(status.as_u16());
         let Some(lease) = &mut self.lease else {
             return;
         };
+
         lease.responded(status.as_u16());
         if !status.is_success() {
             return self.finish(Ending::Refused, End::Failed);
         }
+
+        // A compressed body cannot be parsed.
         let encoding = headers
             .get(CONTENT_ENCODING)
             .map(|encoding| encoding.as_bytes());
@@ -192,7 +201,7 @@ impl Observer {
         }
     }
 
-    /// Observes the head of a response that rejects the gateway's own key.
+    /// Ends the attempt because the worker rejected the gateway's API key.
     pub(super) fn unauthorized(&mut self, status: StatusCode) {
         self.status = Some(status.as_u16());
         self.failed(
@@ -201,35 +210,42 @@ impl Observer {
         );
     }
 
-    /// Observes the end of a stream. Returns `false` if it had no output, no error and no final event: without a
-    /// length, the death of an engine looks like this.
-    pub(super) fn is_whole_stream(&mut self) -> bool {
-        // A last event without its empty line is read only now.
-        self.lease.iter_mut().for_each(|it| it.read(b"", true));
-        self.data(b"", false);
+    /// Observes the end of a stream. Returns `false` if it had no output, error or final event, which is what an engine
+    /// crash looks like when the body has no declared length.
+    pub(super) fn finish_stream(&mut self) -> bool {
+        // Flush a final event that lacks its terminating blank line.
+        if let Some(lease) = &mut self.lease {
+            lease.read(b"", true);
+        }
+        self.on_data(b"", false);
         !self.awaits_output()
     }
 
-    /// Observes a part of the response body. `is_last` states that the body ends with it.
-    pub(crate) fn data(&mut self, data: &[u8], is_last: bool) {
+    /// Observes a body chunk. Ends the attempt if the chunk is the last one, or contains an error or the final event.
+    pub(crate) fn on_data(&mut self, data: &[u8], is_last: bool) {
         let Some(lease) = &mut self.lease else {
             return;
         };
-        let events = lease.output().output_events();
+
+        let events_before = lease.output().output_events();
         lease.read(data, is_last);
         let output = lease.output();
-        let (has_error, is_done) = (output.has_error(), output.is_done());
-        if lease.has_first_token() && (self.last_token.is_none() || output.output_events() > events)
-        {
+        let has_error = output.has_error();
+        let is_done = output.is_done();
+
+        let has_new_token = lease.has_first_token()
+            && (self.last_token.is_none() || output.output_events() > events_before);
+        if has_new_token {
             self.token_arrived();
         }
+
         if has_error {
             self.failed(
                 Fault::Broken,
                 &"the worker reported an error in its response",
             );
         } else if is_last || is_done {
-            // Before the client has the end of the response, because its next request may follow at once.
+            // Finish before the client sees the end of the response, because its next request may follow immediately.
             self.end();
         }
     }
@@ -243,12 +259,10 @@ impl Observer {
         self.token_arrived();
     }
 
-    /// Completes when a reload has revoked the access of a WebSocket session.
+    /// Completes when a reload revokes the tenant's access to this WebSocket session.
     pub(super) fn revoked(&self) -> impl Future<Output = ()> + use<> {
-        let (frontend, key) = (
-            Arc::clone(&self.context.frontend),
-            self.context.in_flight.key().cloned(),
-        );
+        let frontend = Arc::clone(&self.context.frontend);
+        let key = self.context.in_flight.key().cloned();
         async move { frontend.keys.revoked(key.as_deref()).await }
     }
 
@@ -257,7 +271,7 @@ impl Observer {
         self.context.frontend.lifecycle.sessions.subscribe()
     }
 
-    /// Observes bytes of a WebSocket session. They only show that the worker is alive.
+    /// Observes WebSocket data, which only serves as a sign that the worker is alive.
     pub(crate) fn tunnel_data(&mut self, data: &[u8]) {
         if let Some(lease) = &mut self.lease {
             lease.read(data, false);
@@ -269,11 +283,12 @@ impl Observer {
         drop(self.record_end(Ending::Completed));
     }
 
+    /// Records a token's arrival time. The first token also starts the next tracing span.
     fn token_arrived(&mut self) {
         let now = Instant::now();
         if self.last_token.replace(now).is_none() {
             self.attempt.first_token.get_or_init(|| now);
-            // The first stage ends before the second starts.
+            // Close the old span before opening the new one, so that they do not overlap.
             self.stage = Span::none();
             self.stage = self.context.record.spans.answer();
         }
@@ -282,33 +297,37 @@ impl Observer {
     /// Reports that the response is complete.
     pub(crate) fn end(&mut self) {
         let Some(lease) = &mut self.lease else { return };
-        // A last event without its empty line is read only now.
+
+        // Flush a final event that lacks its terminating blank line.
         lease.read(b"", true);
         let ending = match lease.output() {
             output if output.has_error() => Ending::Failed(Fault::Broken),
             output if output.is_partial() => Ending::Unread,
             _ => Ending::Completed,
         };
+
         if lease.has_first_token() && self.last_token.is_none() {
             self.token_arrived();
         }
         self.finish(ending, End::Completed);
     }
 
-    /// Reports that the worker failed the request, and logs it.
+    /// Ends the attempt with a fault, logs it, and tells the router whether the worker is to blame.
     pub(crate) fn failed(&mut self, fault: Fault, detail: &dyn Display) {
         spans::record_failure(&self.stage, fault);
         let Some(lease) = self.record_end(Ending::Failed(fault)) else {
             return;
         };
+
         static LINES: LogLimit = LogLimit::new();
         if LINES.allows() {
             warn!(worker = %self.worker.id(), fault = fault.name(), "a worker failed a request: {detail}");
         }
+
         match fault {
             Fault::Connect => lease.unreachable(),
             Fault::WorkerUnauthorized => lease.unauthorized(self.status.unwrap_or_default()),
-            // The worker is not the cause.
+            // The worker is not to blame, so release the lease without affecting its health.
             Fault::Resources
             | Fault::Transfer
             | Fault::UriTooLong
@@ -341,12 +360,14 @@ impl Observer {
         }
     }
 
-    /// Records the result of the attempt, and returns its lease. Returns `None` if it has ended before.
+    /// Records the attempt's result and whether it may be retried. Returns the lease for the caller to finish, or
+    /// `None` if the attempt had already ended.
     fn record_end(&mut self, ending: Ending) -> Option<Lease> {
         let lease = self.lease.take()?;
         self.stage = Span::none();
-        // A decode worker counts received blocks as cached. The prefill worker reports those that it had.
-        let (output, has_prompt) = (lease.output(), lease.decision().role != Role::Decode);
+        let output = lease.output();
+
+        // Only attempts without any output can be retried.
         self.failure = match (ending, output.error_status()) {
             _ if lease.has_first_token() => None,
             (Ending::Refused, _) => self.status.map(Failure::Status),
@@ -356,14 +377,21 @@ impl Observer {
             (Ending::Failed(Fault::Broken | Fault::Silent), _) => Some(Failure::Broken),
             (Ending::Failed(_) | Ending::Completed | Ending::Aborted | Ending::Unread, _) => None,
         };
+
+        // A decode worker reports transferred blocks as cache hits, so prompt usage is taken from the prefill worker.
+        let processed_prompt = lease.decision().role != Role::Decode;
         self.attempt.result.get_or_init(|| AttemptResult {
             ending,
             ended: Instant::now(),
             status: self.status,
             last_token: self.last_token,
-            usage: output.usage().filter(|_| has_prompt),
+            usage: if processed_prompt {
+                output.usage()
+            } else {
+                None
+            },
             tokens: Tokens::of(&lease),
-            is_unread: self.is_compressed || (has_prompt && output.is_partial()),
+            is_unread: self.is_compressed || (processed_prompt && output.is_partial()),
         });
         self.context.record.add_output(&lease);
         Some(lease)

@@ -1,4 +1,4 @@
-//! [`Outgoing`]: a client's request in the form in which it can be sent to any worker.
+//! [`Outgoing`]: a sanitized client request, from which each attempt builds the HTTP request for its worker.
 
 use axum::http::header::AUTHORIZATION;
 use axum::http::{HeaderMap, Method, Request, StatusCode};
@@ -16,22 +16,22 @@ use crate::http::upload::Upload;
 /// A request that can be sent to any worker.
 pub(super) struct Outgoing {
     pub(super) method: Method,
-    /// With the query.
+    /// The path and query.
     pub(super) path: String,
     pub(super) headers: HeaderMap,
     pub(super) body: Upload,
-    /// Whether `headers` have the client's key. A worker with its own key in the settings gets that one instead.
-    pub(super) has_clients_key: bool,
-    /// Whether it administers the engine, which can need another key than inference.
+    /// Whether `headers` pass the client's API key through. A key configured for a worker still replaces it.
+    pub(super) forwards_client_key: bool,
+    /// Whether this is an engine admin request, which may need a different key than inference does.
     pub(super) is_administrative: bool,
-    /// The future connection of a client that opens a WebSocket.
+    /// For a WebSocket handshake, resolves to the client's connection after the upgrade.
     pub(super) upgrade: Option<OnUpgrade>,
-    /// The rules of the request, if its worker must read its cache salt.
+    /// The request's rules, if its tenant is isolated and the worker must therefore honor the cache salt.
     pub(super) isolation: Option<Rules>,
 }
 
 impl Outgoing {
-    /// Returns whether the whole body is still here.
+    /// Returns whether the whole body is still available for a retry.
     pub(super) fn can_repeat(&self) -> bool {
         match &self.body {
             Upload::Whole(_) => true,
@@ -39,19 +39,20 @@ impl Outgoing {
         }
     }
 
-    /// Returns the statuses with which the worker rejects the gateway's own key; none if it does not get that key.
+    /// Returns the statuses that mean the worker rejected the gateway's API key. Empty if a rejection could concern the
+    /// client's key or a separate admin key.
     pub(super) fn key_rejections(&self, worker: &WorkerSpec) -> &'static [StatusCode] {
-        if self.is_administrative || (self.has_clients_key && worker.authorization.is_none()) {
+        if self.is_administrative || (self.forwards_client_key && worker.authorization.is_none()) {
             &[]
         } else if self.upgrade.is_some() {
-            // Starlette answers 403 to a handshake for any path that has no WebSocket.
+            // Starlette also responds with 403 to a handshake on a path that has no WebSocket endpoint.
             &[StatusCode::UNAUTHORIZED]
         } else {
             &[StatusCode::UNAUTHORIZED, StatusCode::FORBIDDEN]
         }
     }
 
-    /// Returns why the client's body has ended early, if it has.
+    /// Returns why the client's upload failed, if it did.
     pub(super) fn upload_fault(&self) -> Option<Fault> {
         match &self.body {
             Upload::Whole(_) => None,
@@ -59,19 +60,21 @@ impl Outgoing {
         }
     }
 
-    /// Returns the request for a worker, with `body` instead of the client's if it is given.
+    /// Builds the HTTP request for a worker, with its API key and data-parallel rank. `body` overrides the client's
+    /// body.
     pub(super) fn request(
         &self,
         worker: &WorkerSpec,
         body: Option<Vec<Bytes>>,
     ) -> Result<Request<WorkerBody>, Fault> {
         let mut request = Request::new(match (body, &self.body) {
-            (Some(pieces), _) => WorkerBody::whole(pieces),
+            (Some(chunks), _) => WorkerBody::whole(chunks),
             (None, Upload::Whole(bytes)) => WorkerBody::whole([bytes.clone()]),
             (None, Upload::Streamed(body)) => WorkerBody::Streamed(body.clone()),
         });
         request.method_mut().clone_from(&self.method);
         *request.uri_mut() = worker.uri(&self.path).map_err(|_| Fault::UriTooLong)?;
+
         request.headers_mut().clone_from(&self.headers);
         if let Some(key) = &worker.authorization {
             request.headers_mut().remove(headers::API_KEY);

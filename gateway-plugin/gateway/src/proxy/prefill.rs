@@ -1,21 +1,20 @@
-//! Prefill and decode at different workers: one computes the prompt, and the other one receives its KV blocks and
-//! generates the response.
+//! Prefill/decode (P/D) disaggregation: a prefill worker processes the prompt and transfers its KV blocks to a decode
+//! worker, which generates the response. The handshake depends on the engine:
 //!
-//! | engine | handshake |
-//! |---|---|
-//! | vLLM | The prefill worker gets the request for one token. Its response describes the KV blocks. The decode worker gets the client's request with this description. |
-//! | SGLang | Both get the client's request at the same time, with a number that is used once (`bootstrap_room`). |
+//! - **vLLM** is sequential. The prefill worker is asked for one token, and its response describes the KV blocks in
+//!   `kv_transfer_params`. The decode worker then receives the client's request with these parameters added.
+//! - **SGLang** is concurrent. Both workers receive the client's request with the same nonce, `bootstrap_room`.
 //!
-//! Only the prefill worker becomes a holder of the prompt. If it fails before a part of the response was sent to the
-//! client, the request is sent again (`proxy`): a decode worker of vLLM then computes the prompt itself. One of SGLang
-//! cannot, and needs another prefill worker.
+//! The prompt is only recorded as cached on the prefill worker. If that worker fails before the client has received any
+//! output, the request is retried. A vLLM decode worker can then prefill the prompt itself, whereas SGLang needs
+//! another prefill worker.
 
 use std::future::pending;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use covey::{Api, Dispatch, Failure, Lease, Rejection, Role, Transfer};
+use covey::{Api, Dispatch, Failure, Lease, Rejection, Role, Transfer, WorkerSpec};
 use covey_prompt::{Object, Output};
 use covey_router::Decision;
 use http_body_util::{BodyExt as _, Limited};
@@ -36,50 +35,50 @@ use crate::http::fault::Fault;
 use crate::http::upload::Upload;
 use crate::telemetry::log_limit::LogLimit;
 
-/// Time in which the failure of a prefill worker of SGLang is detected after that of the decode worker.
-const CAUSE_MAX: Duration = Duration::from_millis(100);
-/// Time in which a decode worker of SGLang rejects a request that its prefill worker has rejected.
-const REJECTION_MAX: Duration = Duration::from_secs(2);
+/// After an SGLang decode worker fails, how long to wait and see whether the prefill worker failed, too.
+const CAUSE_TIMEOUT: Duration = Duration::from_millis(100);
+/// After an SGLang prefill worker rejects a request, how long to wait for the decode worker to do the same.
+const REJECTION_TIMEOUT: Duration = Duration::from_secs(2);
 /// Maximum size of `sampling_params`, which is copied for the prefill worker.
 const PARAMETERS_BYTES_MAX: usize = 256 << 10;
-/// Maximum size of the response of a prefill worker.
+/// Maximum size of a prefill worker's response.
 const RESPONSE_BYTES_MAX: usize = 64 << 20;
 
-/// The prompt at its prefill worker.
+/// A remote prefill that has finished (vLLM) or is under way (SGLang).
 pub(super) struct Prefilled {
     pub(super) decision: Arc<Decision>,
-    /// The pieces of the body for the decode worker.
+    /// The request body for the decode worker, in chunks.
     body: Vec<Bytes>,
     api: Api,
-    /// Whether the prefill worker has failed while the decode worker has the request; `None` with vLLM, where it has
-    /// ended before.
-    failed: Option<Failed>,
+    state: PrefillState,
 }
 
-/// The client's request, from which those for both workers are made.
-struct Original<'a> {
+/// The client's request, from which the prefill and decode requests are derived.
+struct ClientRequest<'a> {
     outgoing: &'a Outgoing,
     api: Api,
-    /// The body without its closing brace.
-    open: Bytes,
+    /// The JSON body without its closing brace, so that fields can be appended.
+    unclosed_body: Bytes,
 }
 
 /// Cause of an error that a decode worker reports.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Cause {
-    /// It did not receive the KV blocks.
+    /// The KV transfer failed.
     Transfer,
-    /// The prefill worker has ended with success.
+    /// The prefill succeeded, so the decode worker itself failed.
     Decode,
-    /// The prefill worker does not respond.
+    /// The prefill worker has not responded yet, so either worker could be at fault.
     Unknown,
 }
 
-enum Failed {
-    /// Receives a message if it fails.
-    Possible(oneshot::Receiver<Failure>),
-    Yes(Failure),
-    No,
+enum PrefillState {
+    /// vLLM: the prefill finished before the decode request was sent.
+    FinishedBeforeDecode,
+    /// SGLang: the prefill is running. The channel delivers a failure, or closes on success.
+    Running(oneshot::Receiver<Failure>),
+    Failed(Failure),
+    Succeeded,
 }
 
 impl Prefilled {
@@ -88,42 +87,50 @@ impl Prefilled {
         self.body.clone()
     }
 
-    /// Completes if the prefill worker fails.
-    pub(crate) async fn lost(&mut self) {
-        match &mut self.failed {
-            Some(Failed::Possible(failed)) => {
-                let failure = failed.await.ok();
-                self.failed = Some(failure.map_or(Failed::No, Failed::Yes));
-                if failure.is_none() {
-                    pending().await
-                }
-            }
-            Some(Failed::Yes(_)) => {}
-            Some(Failed::No) | None => pending().await,
+    /// Completes if the prefill worker fails, and never completes otherwise.
+    pub(crate) async fn wait_for_failure(&mut self) {
+        if let PrefillState::Running(receiver) = &mut self.state {
+            self.state = match receiver.await {
+                Ok(failure) => PrefillState::Failed(failure),
+                Err(_closed) => PrefillState::Succeeded,
+            };
+        }
+
+        if !matches!(self.state, PrefillState::Failed(_)) {
+            pending().await
         }
     }
 
     /// Returns the probable cause of an error that the decode worker reports.
     pub(crate) async fn cause(&mut self) -> Cause {
-        let _ = timeout(CAUSE_MAX, self.lost()).await;
-        match &self.failed {
-            // Without a transfer, a decode worker of vLLM reports its own errors.
-            None | Some(Failed::Yes(_)) => Cause::Transfer,
-            Some(Failed::No) => Cause::Decode,
-            Some(Failed::Possible(_)) => Cause::Unknown,
+        let _ = timeout(CAUSE_TIMEOUT, self.wait_for_failure()).await;
+
+        match self.state {
+            // With vLLM, assume a transfer failure. An unrelated error will show up again in a retry without a
+            // transfer.
+            PrefillState::FinishedBeforeDecode | PrefillState::Failed(_) => Cause::Transfer,
+            PrefillState::Succeeded => Cause::Decode,
+            PrefillState::Running(_) => Cause::Unknown,
         }
     }
 
-    /// Returns the failure of an attempt whose decode worker did not receive the KV blocks.
+    /// Describes a failed KV transfer for the router's retry decision.
     pub(super) const fn failure(&self) -> Failure {
+        if let PrefillState::Failed(failure) = self.state {
+            return Failure::Transfer {
+                is_prefill_at_fault: true,
+                may_have_started: failure.may_have_started(),
+            };
+        }
+
+        // Do not blame the prefill worker: a vLLM decode worker that is shutting down fails in the same way.
         Failure::Transfer {
-            // A decode worker of vLLM also fails like this if it shuts down.
-            is_prefill_at_fault: matches!(self.failed, Some(Failed::Yes(_))),
-            may_have_started: !matches!(self.failed, Some(Failed::Yes(failure)) if !failure.may_have_started()),
+            is_prefill_at_fault: false,
+            may_have_started: true,
         }
     }
 
-    /// Returns the status of an error in the first part of a response.
+    /// Returns the status of an error event in the first response chunk, if there is one.
     pub(crate) fn error_status(&self, first: &[u8]) -> Option<u16> {
         let mut output = Output::of(self.api);
         output.read(first, false);
@@ -131,11 +138,11 @@ impl Prefilled {
     }
 }
 
-/// Reason why a request does not continue to its decode worker.
+/// Why a request cannot proceed to its decode worker.
 pub(super) enum Stopped {
     /// The decode worker cannot compute the prompt itself, and no prefill worker can.
     Rejected(Rejection),
-    /// A prefill worker has failed after it may have started, and the request is not repeated.
+    /// A prefill worker failed after it may have started the request, and the router does not allow a retry.
     Broken,
 }
 
@@ -145,195 +152,230 @@ impl From<Rejection> for Stopped {
     }
 }
 
-/// Sends the request to a prefill worker, if the router plans one for the worker of `decode`.
+/// Starts a remote prefill, if the router plans one for the worker leased in `decode`. Returns `None` if that worker
+/// should simply receive the client's request.
 pub(super) async fn start(
     context: &RequestContext,
     dispatch: &mut Dispatch,
     outgoing: &Outgoing,
     decode: &mut Lease,
 ) -> Result<Option<Prefilled>, Stopped> {
-    let (Role::Decode, Some(api)) = (decode.decision().role, dispatch.request().api) else {
+    if decode.decision().role != Role::Decode {
+        return Ok(None);
+    }
+    let Some(api) = dispatch.request().api else {
         return Ok(None);
     };
     let Upload::Whole(bytes) = &outgoing.body else {
-        // A prompt that is not in memory cannot be sent to two workers.
+        // A streamed body cannot be sent to two workers.
         return if dispatch.requires_prefill(decode) {
             Err(Rejection::NoWorker(Default::default()).into())
         } else {
             Ok(None)
         };
     };
-    // The decode worker reports an invalid body. Bodies are not validated, because engines accept more than strict
-    // JSON.
-    let Some(open) = without_end(bytes) else {
+
+    // Leave it to the decode worker to reject an invalid body, because engines accept more than strict JSON.
+    let Some(unclosed_body) = strip_closing_brace(bytes) else {
         return Ok(None);
     };
-    let original = Original {
+    let original = ClientRequest {
         outgoing,
         api,
-        open,
+        unclosed_body,
     };
+
     match context.frontend.router.config().transfer {
         Transfer::Vllm => {
-            let whole = bytes.clone();
-            let edit = context.read_body(None, bytes.len(), move || one_token(&whole, api));
-            let Some(for_prefill) = edit.await else {
+            let body = bytes.clone();
+            let edit = context.read_body(None, bytes.len(), move || vllm_prefill_body(&body, api));
+            let Some(prefill_body) = edit.await else {
                 return Ok(None);
             };
-            ask_vllm(context, dispatch, original, for_prefill, decode)
-                .await
-                .transpose()
+            run_vllm_prefill(context, dispatch, original, prefill_body, decode).await
         }
-        Transfer::Sglang => match dispatch.prefill(decode)? {
-            Some(lease) => {
-                // The worker can need minutes to detect that the client has disconnected. The request counts until
-                // then, but not against the key's `max_requests`.
-                let in_flight = context.frontend.enter(context.in_flight.client, None);
-                let context = RequestContext {
-                    in_flight: in_flight.ok_or(Rejection::QueueFull)?,
-                    ..context.clone()
-                };
-                Ok(ask_sglang(&context, original, lease))
-            }
-            None => Ok(None),
-        },
+        Transfer::Sglang => {
+            let Some(lease) = dispatch.prefill(decode)? else {
+                return Ok(None);
+            };
+
+            // The worker can take minutes to notice a client disconnect. Until then, the prefill counts as a separate
+            // in-flight request, though not against the tenant's `max_requests`.
+            let in_flight = context.frontend.enter(context.in_flight.tenant, None);
+            let context = RequestContext {
+                in_flight: in_flight.ok_or(Rejection::QueueFull)?,
+                ..context.clone()
+            };
+            Ok(spawn_sglang_prefill(&context, original, lease))
+        }
     }
 }
 
-/// Returns the pieces of the request for a prefill worker of vLLM: for one token, without streaming.
-fn one_token(body: &Bytes, api: Api) -> Option<Vec<Bytes>> {
+/// Rewrites a body for a vLLM prefill worker: one output token, no streaming, and KV blocks kept for a remote decode.
+/// Returns `None` if the body cannot be edited.
+fn vllm_prefill_body(body: &Bytes, api: Api) -> Option<Vec<Bytes>> {
     let object = Object::parse(body)?;
-    let limits = |object: &Object<'_>| {
-        let limit = if api == Api::Responses {
-            "max_output_tokens"
-        } else {
-            "max_tokens"
-        };
-        let others = ["max_completion_tokens", "min_tokens", "n"].into_iter();
-        let names = others
-            .filter(|name| object.get(name).is_some())
-            .chain([limit]);
-        names
-            .map(|name| (name, Some("1".to_owned())))
-            .collect::<Vec<_>>()
-    };
-    let native = object
-        .get("sampling_params")
-        .filter(|_| api == Api::VllmGenerate);
-    let mut changes = match native
-        .filter(|json| json.len() <= PARAMETERS_BYTES_MAX)
-        .map(Object::parse)
+
+    // vLLM's native API nests the output limits in `sampling_params`.
+    let mut changes = if api == Api::VllmGenerate
+        && let Some(json) = object.get("sampling_params")
     {
-        Some(Some(parameters)) => {
-            let mut json = native?.to_vec();
-            parameters.edit(&limits(&parameters)).apply(&mut json);
-            vec![("sampling_params", Some(String::from_utf8(json).ok()?))]
+        if json.len() > PARAMETERS_BYTES_MAX {
+            return None;
         }
-        _ if native.is_some() => return None,
-        Some(None) | None => limits(&object),
+        let parameters = Object::parse(json)?;
+        let mut edited = json.to_vec();
+        parameters
+            .edit(&single_token_limits(&parameters, api))
+            .apply(&mut edited);
+        vec![("sampling_params", Some(String::from_utf8(edited).ok()?))]
+    } else {
+        single_token_limits(&object, api)
     };
-    let none = Value::Null;
-    let params = json!({"do_remote_decode": true, "do_remote_prefill": false, "remote_engine_id": none, "remote_block_ids": none,
-        "remote_host": none, "remote_port": none});
+
+    let transfer_params = json!({
+        "do_remote_decode": true,
+        "do_remote_prefill": false,
+        "remote_engine_id": Value::Null,
+        "remote_block_ids": Value::Null,
+        "remote_host": Value::Null,
+        "remote_port": Value::Null,
+    });
+    // A value of `None` removes the field.
     changes.extend([
         ("stream", Some("false".to_owned())),
         ("stream_options", None),
-        ("kv_transfer_params", Some(params.to_string())),
+        ("kv_transfer_params", Some(transfer_params.to_string())),
     ]);
     Some(object.edit(&changes).pieces(body))
 }
 
+/// Returns the edits that set the API's output limit to 1, along with any related fields that `object` contains.
+fn single_token_limits(object: &Object<'_>, api: Api) -> Vec<(&'static str, Option<String>)> {
+    let output_limit = if api == Api::Responses {
+        "max_output_tokens"
+    } else {
+        "max_tokens"
+    };
+
+    ["max_completion_tokens", "min_tokens", "n"]
+        .into_iter()
+        .filter(|name| object.get(name).is_some())
+        .chain([output_limit])
+        .map(|name| (name, Some("1".to_owned())))
+        .collect()
+}
+
 /// Returns a JSON object without its closing brace.
-fn without_end(body: &Bytes) -> Option<Bytes> {
+fn strip_closing_brace(body: &Bytes) -> Option<Bytes> {
     Some(body.slice_ref(body.trim_ascii_end().strip_suffix(b"}")?))
 }
 
-/// Appends fields and the closing brace to a JSON object, without copying it. [`super::rules`] has removed the client's
-/// fields with these names. If the operator allows those, engines use the last value.
-fn with_fields(open: Bytes, fields: &str) -> Vec<Bytes> {
-    let comma = if open.trim_ascii_end().ends_with(b"{") {
+/// Appends fields and the closing brace to a JSON object, without copying it. [`super::rules`] normally removes client
+/// fields with the same names. If the operator allows them, ours still win, because engines use the last value.
+fn with_fields(unclosed_body: Bytes, fields: &str) -> Vec<Bytes> {
+    let comma = if unclosed_body.trim_ascii_end().ends_with(b"{") {
         ""
     } else {
         ","
     };
-    vec![open, format!("{comma}{fields}}}").into()]
+    vec![unclosed_body, format!("{comma}{fields}}}").into()]
 }
 
-/// The description of KV blocks in the response of a prefill worker.
+/// The part of a vLLM prefill response that tells the decode worker where to fetch the KV blocks.
 #[derive(Deserialize)]
-struct Description<'a> {
+struct PrefillResponse<'a> {
     #[serde(borrow)]
     kv_transfer_params: Option<&'a RawValue>,
 }
 
-async fn ask_vllm(
+/// Runs a vLLM prefill to completion, retrying on other prefill workers while the router allows it. Returns `None` to
+/// fall back to the decode worker, which then prefills the prompt itself or rejects the request.
+async fn run_vllm_prefill(
     context: &RequestContext,
     dispatch: &mut Dispatch,
-    Original {
-        outgoing,
-        api,
-        open,
-    }: Original<'_>,
+    original: ClientRequest<'_>,
     body: Vec<Bytes>,
     decode: &mut Lease,
-) -> Option<Result<Prefilled, Stopped>> {
+) -> Result<Option<Prefilled>, Stopped> {
     loop {
-        let lease = dispatch.prefill(decode).ok()??;
-        let (decision, spec) = (Arc::clone(lease.decision()), lease.worker().spec());
-        let request = outgoing.request(&spec, Some(body.clone())).ok()?;
+        let Some(lease) = dispatch.prefill(decode).ok().flatten() else {
+            return Ok(None);
+        };
+        let decision = Arc::clone(lease.decision());
+        let spec = lease.worker().spec();
+        let Some(request) = original.outgoing.request(&spec, Some(body.clone())).ok() else {
+            return Ok(None);
+        };
+
         let sending = send(
             &context.frontend.upstream,
             request,
-            outgoing.key_rejections(&spec),
+            original.outgoing.key_rejections(&spec),
             Observer::new(context, lease),
             || true,
         );
-        // Afterwards, no time is left for the decode worker either, and the client gets status 504.
-        let result = timeout(
-            dispatch.first_token_timeout().unwrap_or(Duration::MAX),
-            sending,
-        )
-        .await
-        .ok()?;
-        match result {
-            Ok(response) => {
-                let description = serde_json::from_slice::<Description<'_>>(&response)
-                    .ok()?
-                    .kv_transfer_params;
-                let Some(params) = description.filter(|params| params.get() != "null") else {
-                    static LINES: LogLimit = LogLimit::new();
-                    if LINES.allows() {
-                        warn!(worker = %spec.id, "the prefill worker offers no KV blocks: start it with --kv-transfer-config");
-                    }
-                    return None;
-                };
-                let fields = format!("\"kv_transfer_params\":{}", params.get());
-                return Some(Ok(Prefilled {
-                    decision,
-                    body: with_fields(open, &fields),
-                    api,
-                    failed: None,
-                }));
+        let time_left = dispatch.first_token_timeout().unwrap_or(Duration::MAX);
+        let Ok(result) = timeout(time_left, sending).await else {
+            // The caller finds that no time is left for the decode worker either, and responds with 504.
+            return Ok(None);
+        };
+        let response = match result {
+            Ok(response) => response,
+            Err(failure) if is_invalid_request(failure) => return Ok(None),
+            Err(failure) => {
+                let may_retry = dispatch.prefill_failed(failure);
+                if may_retry {
+                    continue;
+                }
+                return Err(Stopped::Broken);
             }
-            Err(failure) if is_invalid_request(failure) => return None,
-            Err(failure) if dispatch.prefill_failed(failure) => {}
-            Err(_) => return Some(Err(Stopped::Broken)),
-        }
+        };
+
+        let Some(params) = transfer_params(&response, &spec) else {
+            return Ok(None);
+        };
+        let fields = format!("\"kv_transfer_params\":{params}");
+        return Ok(Some(Prefilled {
+            decision,
+            body: with_fields(original.unclosed_body, &fields),
+            api: original.api,
+            state: PrefillState::FinishedBeforeDecode,
+        }));
     }
 }
 
-/// Returns whether the decode worker rejects the request for the same reason.
+/// Returns the raw JSON of `kv_transfer_params` in a prefill response. Logs a warning if the worker provided none.
+fn transfer_params<'a>(response: &'a [u8], spec: &WorkerSpec) -> Option<&'a str> {
+    let response: PrefillResponse<'_> = serde_json::from_slice(response).ok()?;
+    if let Some(params) = response.kv_transfer_params
+        && params.get() != "null"
+    {
+        return Some(params.get());
+    }
+
+    static LINES: LogLimit = LogLimit::new();
+    if LINES.allows() {
+        warn!(worker = %spec.id, "the prefill worker offers no KV blocks: start it with --kv-transfer-config");
+    }
+    None
+}
+
+/// Returns whether the failure is a client error, which the decode worker is expected to report as well.
 const fn is_invalid_request(failure: Failure) -> bool {
     matches!(failure, Failure::Status(status @ 400..500) if status != 429)
 }
 
-/// Sends a request to a prefill worker and returns its response. Failures are recorded if `matters` returns `true`.
+/// Sends a request to a prefill worker and returns the response body.
+///
+/// `key_rejections` are the statuses that mean the gateway's API key was rejected. A failure only counts against the
+/// worker if the result `is_needed` at that point.
 async fn send(
     upstream: &Upstream,
     request: axum::http::Request<WorkerBody>,
     key_rejections: &[axum::http::StatusCode],
     mut observer: Observer,
-    matters: impl Fn() -> bool,
+    is_needed: impl Fn() -> bool,
 ) -> Result<Bytes, Failure> {
     let mut silence = observer.silence_timeout();
     let exchange = async {
@@ -342,91 +384,92 @@ async fn send(
             .map_err(|failure| (failure.fault, failure.detail))?
             .into_parts();
         let body = Limited::new(body, RESPONSE_BYTES_MAX).collect().await;
-        Ok((
-            head,
-            body.map_err(|error| (Fault::Broken, error.to_string()))?
-                .to_bytes(),
-        ))
+        let body = body.map_err(|error| (Fault::Broken, error.to_string()))?;
+        Ok((head, body.to_bytes()))
     };
     let result = tokio::select! {
         result = exchange => result,
         () = silence.expired() => Err((Fault::Silent, "it sent nothing and answered no probe".to_owned())),
     };
+
     match result {
-        Ok((head, _)) if !head.status.is_success() && !matters() => {}
-        Err(_) if !matters() => {}
+        Ok((head, _)) if !head.status.is_success() && !is_needed() => {}
+        Err(_) if !is_needed() => {}
         Ok((head, _)) if key_rejections.contains(&head.status) => {
             observer.unauthorized(head.status)
         }
         Ok((head, body)) => {
-            observer.head(observer.meaning(head.status, &body), &head.headers);
-            observer.data(&body, true);
+            observer.on_headers(observer.effective_status(head.status, &body), &head.headers);
+            observer.on_data(&body, true);
             return observer.failure().map_or(Ok(body), Err);
         }
         Err((fault, detail)) => observer.failed(fault, &detail),
     }
-    // Without a failure of the worker, the gateway could not send the request, or no longer needs its result.
+
+    // If no worker failure was recorded, the gateway could not send the request or no longer needs the result.
     Err(observer.failure().unwrap_or(Failure::Unreachable))
 }
 
-/// Sends the client's request to a prefill worker of SGLang. It runs until its end, also if the response of the decode
-/// worker ends before.
-fn ask_sglang(
+/// Starts an SGLang prefill in a background task, which runs to completion even if the decode response ends first.
+/// Returns `None` if no request can be built for the worker.
+fn spawn_sglang_prefill(
     context: &RequestContext,
-    Original {
-        outgoing,
-        api,
-        open,
-    }: Original<'_>,
+    original: ClientRequest<'_>,
     lease: Lease,
 ) -> Option<Prefilled> {
-    let (decision, spec) = (Arc::clone(lease.decision()), lease.worker().spec());
-    let host = spec
-        .uri("/")
-        .ok()?
-        .host()?
-        .trim_matches(['[', ']'])
-        .to_owned();
-    // The room determines the rank of the prefill worker.
-    let ranks = u64::from(spec.ranks.max(1));
-    let room = room() / ranks * ranks + u64::from(spec.rank().unwrap_or_default());
-    let fields = json!({"bootstrap_host": host, "bootstrap_port": spec.bootstrap_port, "bootstrap_room": room});
-    let fields = fields.to_string().trim_matches(['{', '}']).to_owned();
-    let (body, frontend) = (with_fields(open, &fields), Arc::clone(&context.frontend));
-    let request = outgoing.request(&spec, Some(body.clone())).ok()?;
-    let (observer, key_rejections) = (
-        Observer::new(context, lease),
-        outgoing.key_rejections(&spec),
-    );
-    let (sender, failed) = oneshot::channel();
+    let decision = Arc::clone(lease.decision());
+    let spec = lease.worker().spec();
+    let body = with_fields(original.unclosed_body, &bootstrap_fields(&spec)?);
+    let request = original.outgoing.request(&spec, Some(body.clone())).ok()?;
+
+    let frontend = Arc::clone(&context.frontend);
+    let observer = Observer::new(context, lease);
+    let key_rejections = original.outgoing.key_rejections(&spec);
+    let (mut sender, receiver) = oneshot::channel();
     tokio::spawn(async move {
+        let is_needed = || !sender.is_closed();
         let result = send(
             &frontend.upstream,
             request,
             key_rejections,
             observer,
-            || !sender.is_closed(),
+            is_needed,
         )
         .await;
         let Err(failure) = result else { return };
-        let mut sender = sender;
+
         if is_invalid_request(failure) {
-            // Usually, the decode worker rejects the request, too. If not, it waits for blocks in vain.
-            let _ = timeout(REJECTION_MAX, sender.closed()).await;
+            // Give the decode worker time to reject the request, too. If it does not, it is stuck waiting for KV
+            // blocks.
+            let _ = timeout(REJECTION_TIMEOUT, sender.closed()).await;
         }
-        // Fails if the request has ended.
+        // Sending only fails if the decode attempt is no longer listening.
         let _ = sender.send(failure);
     });
+
     Some(Prefilled {
         decision,
         body,
-        api,
-        failed: Some(Failed::Possible(failed)),
+        api: original.api,
+        state: PrefillState::Running(receiver),
     })
 }
 
-/// Returns a random number of 62 bits. If two requests have the same number, engines fail.
-fn room() -> u64 {
+/// Returns the JSON fields, without braces, that pair an SGLang decode worker with the prefill worker `spec`.
+fn bootstrap_fields(spec: &WorkerSpec) -> Option<String> {
+    let uri = spec.uri("/").ok()?;
+    let host = uri.host()?.trim_matches(['[', ']']);
+
+    // SGLang derives the prefill worker's data-parallel rank from `room % ranks`.
+    let ranks = u64::from(spec.ranks.max(1));
+    let room = random_room() / ranks * ranks + u64::from(spec.rank().unwrap_or_default());
+
+    let fields = json!({"bootstrap_host": host, "bootstrap_port": spec.bootstrap_port, "bootstrap_room": room});
+    Some(fields.to_string().trim_matches(['{', '}']).to_owned())
+}
+
+/// Returns a random 62-bit `bootstrap_room`. Engines fail if two requests use the same one.
+fn random_room() -> u64 {
     let mut bytes = [0; 8];
     SystemRandom::new()
         .fill(&mut bytes)
@@ -443,15 +486,17 @@ mod tests {
         let body = Bytes::from_static(
             b" { \"n\": 2, \"stream\": true, \"stream_options\": {}, \"prompt\": \"1.50\" } \n",
         );
-        let with =
-            |body: &Bytes| without_end(body).map(|open| with_fields(open, "\"a\":1").concat());
+        let with = |body: &Bytes| {
+            strip_closing_brace(body)
+                .map(|unclosed_body| with_fields(unclosed_body, "\"a\":1").concat())
+        };
         assert_eq!(with(&body).expect("an object"), b" { \"n\": 2, \"stream\": true, \"stream_options\": {}, \"prompt\": \"1.50\" ,\"a\":1}");
         assert_eq!(
             with(&Bytes::from_static(b"{ }")).expect("an object"),
             b"{ \"a\":1}"
         );
         assert_eq!(with(&Bytes::from_static(b"[]")), None);
-        let prefill = one_token(&body, Api::Completions)
+        let prefill = vllm_prefill_body(&body, Api::Completions)
             .expect("an object")
             .concat();
         let mut prefill: serde_json::Map<_, _> = serde_json::from_slice(&prefill).expect("JSON");

@@ -1,7 +1,8 @@
-//! [`Readers`]: the threads that read and edit large bodies, so that these do not delay other requests.
+//! [`Readers`] offloads the parsing and editing of expensive request bodies to blocking threads, so that it does not
+//! stall other requests on the async runtime.
 //!
-//! Upholds I14: an API key uses at most half of the threads, and its work counts until it ends, also after its client
-//! has left.
+//! With several tenants, each may use at most half of the threads, and its work stays counted until it finishes, even
+//! if the client has disconnected. This upholds I14: no tenant can monopolize a gateway.
 
 use std::panic::resume_unwind;
 use std::sync::Arc;
@@ -15,50 +16,52 @@ use tokio::task::spawn_blocking;
 
 use super::in_flight::InFlight;
 
-/// Size up to which any body is read in a fraction of [`SLOW`].
+/// Bodies up to this size parse in a fraction of [`SLOW_THRESHOLD`], so they are not timed.
 const TINY_BYTES_MAX: usize = 8 << 10;
-/// Time from which the reading of a small body counts as slow. Conversations take a tenth of it.
-const SLOW: Duration = Duration::from_millis(2);
-/// After a slow body, those of its client are read by the threads for this multiple of its time.
-const PENALTY: u32 = 50;
+/// Inline parsing that takes this long counts as slow. Typical conversations take a tenth of it.
+const SLOW_THRESHOLD: Duration = Duration::from_millis(2);
+/// After a slow inline parse, the tenant's bodies are offloaded for this multiple of the time it took.
+const PENALTY_FACTOR: u32 = 50;
 
-/// Limits the bodies that are read at the same time.
+/// Limits how many bodies are parsed concurrently on blocking threads.
 #[derive(Debug)]
 pub(crate) struct Readers {
     threads: usize,
     permits: Arc<Semaphore>,
-    /// Has an entry for each API key that has used the threads.
-    clients: Mutex<Table<u64, ClientState>>,
+    /// Per-tenant state, created on first use.
+    tenants: Mutex<Table<u64, TenantState>>,
 }
 
-/// A body that has to be read.
+/// A body to be parsed.
 pub(super) struct Job<'a> {
     pub(super) in_flight: &'a Arc<InFlight>,
     pub(super) body_bytes: usize,
+    /// Whether the router already expects parsing to be slow.
     pub(super) is_slow: bool,
-    pub(super) has_several_keys: bool,
+    pub(super) is_multi_tenant: bool,
 }
 
 #[derive(Debug)]
-struct ClientState {
+struct TenantState {
     permits: Arc<Semaphore>,
-    slow_until: Instant,
+    penalized_until: Instant,
 }
 
 impl Default for Readers {
     fn default() -> Self {
-        // With two, one key cannot make another one wait.
+        // Use at least two threads, so that one tenant cannot occupy all of them.
         let threads = available_parallelism().map_or(2, usize::from).max(2);
         Self {
             threads,
             permits: Arc::new(Semaphore::new(threads)),
-            clients: Mutex::default(),
+            tenants: Mutex::default(),
         }
     }
 }
 
 impl Readers {
-    /// Runs the work on a body: at once, unless it is slow or its client has just sent a slow one.
+    /// Runs `work` inline if it should be quick. Offloads it if it is expected to be slow, or if the tenant recently
+    /// sent a body that turned out to be slow.
     pub(super) async fn run<T: Send + 'static>(
         &self,
         job: Job<'_>,
@@ -67,33 +70,36 @@ impl Readers {
         if job.body_bytes <= TINY_BYTES_MAX && !job.is_slow {
             return work();
         }
-        let (client, start) = (job.in_flight.client.id, Instant::now());
-        let is_penalized = |client: &ClientState| start < client.slow_until;
-        if !job.is_slow && !self.clients.lock().get(&client).is_some_and(is_penalized) {
-            let (result, time) = (work(), start.elapsed());
-            if time >= SLOW {
-                self.with(client, |client| client.slow_until = start + time * PENALTY);
+
+        let tenant_id = job.in_flight.tenant.id;
+        let start = Instant::now();
+        if !job.is_slow && !self.is_penalized(tenant_id, start) {
+            let result = work();
+            let elapsed = start.elapsed();
+            if elapsed >= SLOW_THRESHOLD {
+                self.with_tenant(tenant_id, |tenant| {
+                    tenant.penalized_until = start + elapsed * PENALTY_FACTOR
+                });
             }
             return result;
         }
-        // Its own permit comes first, so that a client has few places in the queue for the threads.
-        let own = job
-            .has_several_keys
-            .then(|| self.with(client, |it| Arc::clone(&it.permits)));
-        let own = match own {
-            Some(own) => own.acquire_owned().await.ok(),
-            None => None,
+
+        // Acquire the tenant's permit first, so that one tenant cannot fill the shared queue for threads.
+        let tenant_permit = if job.is_multi_tenant {
+            let permits = self.with_tenant(tenant_id, |tenant| Arc::clone(&tenant.permits));
+            permits.acquire_owned().await.ok()
+        } else {
+            None
         };
-        let held = (
-            own,
-            Arc::clone(&self.permits).acquire_owned().await,
-            Arc::clone(job.in_flight),
-        );
-        let done = spawn_blocking(move || {
-            let _held = held;
+        let thread_permit = Arc::clone(&self.permits).acquire_owned().await;
+
+        // The blocking task owns the guards, because it keeps running if this future is dropped.
+        let guards = (tenant_permit, thread_permit, Arc::clone(job.in_flight));
+        let task = spawn_blocking(move || {
+            let _guards = guards;
             work()
         });
-        match done.await.map_err(tokio::task::JoinError::try_into_panic) {
+        match task.await.map_err(tokio::task::JoinError::try_into_panic) {
             Ok(result) => result,
             Err(Ok(panic)) => resume_unwind(panic),
             // The runtime is shutting down.
@@ -101,14 +107,19 @@ impl Readers {
         }
     }
 
-    fn with<T>(&self, client: u64, act: impl FnOnce(&mut ClientState) -> T) -> T {
-        act(self
-            .clients
-            .lock()
-            .entry(client)
-            .or_insert_with(|| ClientState {
-                permits: Arc::new(Semaphore::new(self.threads / 2)),
-                slow_until: Instant::now(),
-            }))
+    fn is_penalized(&self, tenant_id: u64, now: Instant) -> bool {
+        let tenants = self.tenants.lock();
+        tenants
+            .get(&tenant_id)
+            .is_some_and(|tenant| now < tenant.penalized_until)
+    }
+
+    fn with_tenant<T>(&self, tenant_id: u64, action: impl FnOnce(&mut TenantState) -> T) -> T {
+        let mut tenants = self.tenants.lock();
+        let tenant = tenants.entry(tenant_id).or_insert_with(|| TenantState {
+            permits: Arc::new(Semaphore::new(self.threads / 2)),
+            penalized_until: Instant::now(),
+        });
+        action(tenant)
     }
 }

@@ -1,12 +1,11 @@
-//! [`Relay`]: the body of a worker's response on its way to the client: passed on piece by piece, unchanged, and observed.
+//! [`Relay`] streams a worker's response body to the client unchanged, while an [`Observer`] parses it for the router.
+//! When the worker is silent, the relay inserts keep-alives between complete events.
 //!
-//! While the worker is silent, the relay inserts keep-alives between complete events.
+//! If the client disconnects, the relay is dropped. That closes the worker connection, and the engine stops generating.
 //!
-//! Dropping it (the client disconnected) closes the connection to the worker, and the engine stops generating.
-//!
-//! The server does not poll a body while its client does not read. Engines continue anyway, so the request would count
-//! as load after its end. Therefore, the [`supervisor`] drives the relay in that time, and ends it after a timeout
-//! (I14).
+//! hyper stops polling a body while the client is not reading. The engine keeps generating regardless, so the request
+//! would count as load long after it finished. The [`supervisor`] therefore makes the relay read ahead into a buffer,
+//! and ends it after a timeout (I14: no tenant can monopolize a gateway).
 
 use std::collections::VecDeque;
 use std::io;
@@ -24,15 +23,15 @@ use super::connection::ResponseBody;
 use super::keep_alive::{KeepAlive, KeepAliveTimer};
 use super::observer::Observer;
 use super::silence::SilenceTimeout;
-use crate::http::budget::Share;
+use crate::http::budget::Allocation;
 use crate::http::fault::Fault;
 use crate::http::supervisor::{self, Supervised};
 
-/// Unit in which a response is buffered and its memory is counted. The first one is part of the cost of a request.
+/// The granularity of response buffering and memory accounting. Usage is rounded down, so small responses are free.
 pub(super) const SEGMENT_BYTES: usize = 16 << 10;
-/// Bytes that are read ahead before other tasks get the thread.
-const TURN_BYTES_MAX: usize = 64 << 10;
-/// Time for which a stream can stay behind its worker without memory for the difference.
+/// Bytes to read ahead before yielding to other tasks.
+const YIELD_AFTER_BYTES: usize = 64 << 10;
+/// How long a slow client may stall the worker's stream once there is no memory left to buffer it.
 const LAG_MAX: Duration = Duration::from_secs(5);
 
 /// The body of a worker's response.
@@ -47,33 +46,34 @@ struct State {
     /// `None` if this response gets no keep-alives.
     keep_alive: Option<KeepAliveTimer>,
     source: Source,
-    /// The part that was read and observed, and that the client has not taken yet.
-    ahead: VecDeque<Vec<u8>>,
-    /// The sum of its capacities.
-    ahead_bytes: usize,
-    memory: Share,
-    /// Whether the server waits for the next frame. Otherwise, it waits for its client.
+    /// Segments that have been read and observed, but not yet sent to the client.
+    buffered: VecDeque<Vec<u8>>,
+    /// Total capacity of the buffered segments.
+    buffered_bytes: usize,
+    memory: Allocation,
+    /// Whether hyper is waiting for the next frame, as opposed to waiting for the client to read.
     is_awaited: bool,
-    /// Since when the client has taken nothing.
+    /// When the client stopped reading.
     unread_since: Option<Instant>,
-    /// Since when data of the worker is not read, because there is no memory for it.
+    /// When reading ahead stopped because the memory budget was exhausted.
     lagging_since: Option<Instant>,
+    /// Fires at the slow-client deadline.
     timer: Option<Pin<Box<Sleep>>>,
 }
 
 /// State of the worker's side.
 enum Source {
     Open,
-    /// With the trailers that the client has not taken yet.
+    /// The body is complete. Holds any trailers that have not been sent yet.
     Ended(Option<Frame<Bytes>>),
     Broken {
         fault: Fault,
-        has_paused: bool,
+        has_yielded: bool,
     },
 }
 
 impl Relay {
-    /// Creates the body of a response whose `first` part was observed already.
+    /// Creates a relay that starts with `first`, the bytes that were already read and observed.
     pub(super) fn new(
         first: Vec<u8>,
         incoming: ResponseBody,
@@ -87,20 +87,29 @@ impl Relay {
         } else {
             Source::Open
         };
+        let token_timeout = observer
+            .inter_token_timeout()
+            .map(|timeout| (timeout, Box::pin(sleep(timeout))));
+        let keep_alive =
+            keep_alive.and_then(|form| KeepAliveTimer::start(form, observer.keep_alive_interval()));
+
+        let buffered_bytes = first.capacity();
+        let buffered = if first.is_empty() {
+            VecDeque::new()
+        } else {
+            VecDeque::from([first])
+        };
+
         let state = Arc::new(Mutex::new(State {
             memory: observer.memory(),
-            token_timeout: (observer.inter_token_timeout()).map(|it| (it, Box::pin(sleep(it)))),
-            keep_alive: keep_alive
-                .and_then(|form| KeepAliveTimer::start(form, observer.keep_alive_interval())),
+            token_timeout,
+            keep_alive,
             incoming,
             observer,
             silence,
             source,
-            ahead_bytes: first.capacity(),
-            ahead: Some(first)
-                .filter(|first| !first.is_empty())
-                .into_iter()
-                .collect(),
+            buffered_bytes,
+            buffered,
             is_awaited: false,
             unread_since: None,
             lagging_since: None,
@@ -109,8 +118,8 @@ impl Relay {
         Self(state)
     }
 
-    /// Records that the current task sends this body from now on. The response of a failed attempt is kept, but not
-    /// sent.
+    /// Registers this body with the current task's supervisor. This is separate from `new`, because a failed attempt's
+    /// response may be kept without ever being sent.
     pub(crate) fn start_sending(&self) {
         supervisor::watch(&self.0);
     }
@@ -121,31 +130,36 @@ impl Relay {
     ) -> Poll<Option<Result<Frame<Bytes>, io::Error>>> {
         let mut state = self.0.lock();
         let frame = state.poll_frame(cx);
-        (state.is_awaited, state.unread_since) = (frame.is_pending(), None);
+        state.is_awaited = frame.is_pending();
+        state.unread_since = None;
         frame
     }
 
     pub(crate) fn is_end_stream(&self) -> bool {
         let state = self.0.lock();
-        state.ahead.is_empty() && matches!(state.source, Source::Ended(None))
+        state.buffered.is_empty() && matches!(state.source, Source::Ended(None))
     }
 
     pub(crate) fn size_hint(&self) -> SizeHint {
         let state = self.0.lock();
-        let with_ahead = |rest| rest + state.ahead.iter().map(Vec::len).sum::<usize>() as u64;
-        let exact = state.incoming.size_hint().exact().map(with_ahead);
-        exact.map_or_else(SizeHint::default, SizeHint::with_exact)
+        let Some(remaining) = state.incoming.size_hint().exact() else {
+            return SizeHint::default();
+        };
+        let buffered: usize = state.buffered.iter().map(Vec::len).sum();
+        SizeHint::with_exact(remaining + buffered as u64)
     }
 }
 
 impl State {
+    /// Returns the next frame for the client: buffered data first, then new data or a keep-alive, and finally the
+    /// trailers or the error that ended the response.
     fn poll_frame(
         &mut self,
         cx: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, io::Error>>> {
-        if let Some(segment) = self.ahead.pop_front() {
-            self.ahead_bytes -= segment.capacity();
-            self.count_memory();
+        if let Some(segment) = self.buffered.pop_front() {
+            self.buffered_bytes -= segment.capacity();
+            self.charge_memory();
             return Poll::Ready(Some(Ok(Frame::data(segment.into()))));
         }
 
@@ -157,21 +171,22 @@ impl State {
             if let Some(timer) = &mut self.keep_alive {
                 timer.restart();
             }
-            if !self.count_memory() {
+            if !self.charge_memory() {
                 self.observer.give_up_output();
             }
             return Poll::Ready(Some(Ok(Frame::data(data))));
         }
+
         match &mut self.source {
             Source::Open => Poll::Ready(None),
             Source::Ended(trailers) => Poll::Ready(trailers.take().map(Ok)),
-            // An error closes the connection to the client immediately, or resets the HTTP/2 stream. It is returned by
-            // the next poll, so that the server can first write the data that the worker has sent.
+            // An error immediately closes the client connection or resets the HTTP/2 stream. Yield once first, so that
+            // hyper can flush the data that the worker did send.
             Source::Broken {
-                has_paused: has_paused @ false,
+                has_yielded: has_yielded @ false,
                 ..
             } => {
-                *has_paused = true;
+                *has_yielded = true;
                 cx.waker().wake_by_ref();
                 Poll::Pending
             }
@@ -186,7 +201,7 @@ impl State {
     /// Completes with a keep-alive when one is due. The observer never sees it, so it resets no timeout.
     fn poll_keep_alive(&mut self, cx: &mut Context<'_>) -> Poll<Bytes> {
         debug_assert!(
-            self.ahead.is_empty(),
+            self.buffered.is_empty(),
             "the client has all that the meter has read"
         );
         let (Some(timer), Some(meter)) = (&mut self.keep_alive, self.observer.meter()) else {
@@ -209,19 +224,19 @@ impl State {
         }
     }
 
-    /// Returns the next data of the worker, after it was observed; `None` if the source is not open any more.
+    /// Reads and observes the worker's next chunk. Returns `None` once the body has ended or failed, as `source` then
+    /// records.
     fn poll_worker(&mut self, cx: &mut Context<'_>) -> Poll<Option<Bytes>> {
         if !matches!(self.source, Source::Open) {
             return Poll::Ready(None);
         }
+
         let (fault, detail) = match Pin::new(&mut self.incoming).poll_frame(cx) {
             Poll::Ready(Some(Err(error))) => (Fault::Broken, error.to_string()),
             Poll::Ready(Some(Ok(frame))) if frame.is_data() => {
-                let (data, is_last) = (
-                    frame.into_data().unwrap_or_default(),
-                    self.incoming.is_end_stream(),
-                );
-                self.observer.data(&data, is_last);
+                let data = frame.into_data().unwrap_or_default();
+                let is_last = self.incoming.is_end_stream();
+                self.observer.on_data(&data, is_last);
                 if is_last {
                     self.source = Source::Ended(None);
                 }
@@ -238,15 +253,16 @@ impl State {
                 (fault, detail.to_owned())
             }
         };
+
         self.observer.failed(fault, &detail);
         self.source = Source::Broken {
             fault,
-            has_paused: false,
+            has_yielded: false,
         };
         Poll::Ready(None)
     }
 
-    /// Completes if the worker has been silent for too long.
+    /// Completes with a fault and a log message if the inter-token timeout expires or the worker appears dead.
     fn poll_timeouts(&mut self, cx: &mut Context<'_>) -> Poll<(Fault, &'static str)> {
         if let Some((timeout, timer)) = &mut self.token_timeout
             && let Some(deadline) = self.observer.token_deadline(*timeout)
@@ -257,69 +273,76 @@ impl State {
                 return Poll::Ready((Fault::InterTokenTimeout, detail));
             }
         }
+
         ready!(self.silence.poll_expired(cx));
         Poll::Ready((Fault::Silent, "it sent nothing and answered no probe"))
     }
 
-    /// Buffers all data that the worker has sent, as far as there is memory.
+    /// Buffers whatever the worker has sent, until the memory budget is exhausted.
     fn read_ahead(&mut self, cx: &mut Context<'_>) {
-        let pause_at = self.ahead_bytes + TURN_BYTES_MAX;
+        let yield_at = self.buffered_bytes + YIELD_AFTER_BYTES;
         while matches!(self.source, Source::Open) {
-            if self.ahead_bytes >= pause_at {
-                return cx.waker().wake_by_ref();
+            if self.buffered_bytes >= yield_at {
+                // Yield to other tasks, and continue on the next poll.
+                cx.waker().wake_by_ref();
+                return;
             }
-            if !self.count_memory() {
+            if !self.charge_memory() {
                 self.lagging_since.get_or_insert_with(Instant::now);
                 return;
             }
             let Poll::Ready(Some(data)) = self.poll_worker(cx) else {
                 break;
             };
-            // The pieces of a stream are small, and each would keep a whole buffer of the connection.
-            match self.ahead.back_mut() {
+
+            // Coalesce chunks into segments, because each small chunk could otherwise pin an entire read buffer.
+            match self.buffered.back_mut() {
                 Some(last) if last.capacity() - last.len() >= data.len() => {
                     last.extend_from_slice(&data)
                 }
                 Some(_) | None => {
                     let mut segment = Vec::with_capacity(data.len().max(SEGMENT_BYTES));
                     segment.extend_from_slice(&data);
-                    self.ahead_bytes += segment.capacity();
-                    self.ahead.push_back(segment);
+                    self.buffered_bytes += segment.capacity();
+                    self.buffered.push_back(segment);
                 }
             }
         }
         self.lagging_since = None;
     }
 
-    /// Returns whether the share of the client has room for the memory that the response uses.
-    fn count_memory(&mut self) -> bool {
-        let bytes = self.ahead_bytes + self.observer.output_bytes();
+    /// Charges the response's current memory use to the tenant's budget. Returns `false` if it does not fit.
+    fn charge_memory(&mut self) -> bool {
+        let bytes = self.buffered_bytes + self.observer.output_bytes();
         self.memory.resize(bytes / SEGMENT_BYTES * SEGMENT_BYTES)
     }
 }
 
 impl Supervised for State {
-    /// Continues the request if the server waits for the client. Completes if the client is too slow.
-    fn poll_unread(&mut self, cx: &mut Context<'_>) -> Poll<()> {
+    /// Keeps the request moving while hyper is blocked on the client. Completes if the client is too slow.
+    fn poll_slow_client(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         if self.is_awaited {
             return Poll::Pending;
         }
+
         if self.incoming.size_hint().exact().is_some() {
-            // The engine knows the length, so it has finished. The rest can wait in the connection.
+            // A known length means that the engine has finished generating, so the rest can stay in the socket.
             self.observer.release();
         } else {
             self.read_ahead(cx);
         }
-        let unread =
-            *self.unread_since.get_or_insert_with(Instant::now) + self.observer.send_timeout();
-        let deadline = self
-            .lagging_since
-            .map_or(unread, |since| unread.min(since + LAG_MAX));
+
+        let unread_since = *self.unread_since.get_or_insert_with(Instant::now);
+        let mut deadline = unread_since + self.observer.send_timeout();
+        if let Some(lagging_since) = self.lagging_since {
+            deadline = deadline.min(lagging_since + LAG_MAX);
+        }
         let timer = self
             .timer
             .get_or_insert_with(|| Box::pin(sleep_until(deadline)));
         timer.as_mut().reset(deadline);
         ready!(timer.as_mut().poll(cx));
+
         self.observer.abandoned_by_client();
         Poll::Ready(())
     }

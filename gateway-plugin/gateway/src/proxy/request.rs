@@ -1,6 +1,8 @@
-//! Creates the router's [`Request`] from an HTTP request, for the proxy and the picker.
+//! Builds the router's [`Request`] from an HTTP request, for both the proxy and the picker.
 //!
-//! It first applies aliases and [`Rules`], so the router reads the body that the worker gets.
+//! Model aliases and the security [`Rules`] are applied first, so the router sees exactly the body that the worker will
+//! receive. A *stored response* is one that an engine keeps for the Responses API. Requests that refer to one must be
+//! routed to that engine.
 
 use std::sync::Arc;
 
@@ -13,19 +15,24 @@ use covey_router::{Router, session};
 
 use super::alias;
 use super::context::RequestContext;
+use super::frontend::Frontend;
 use super::rules::{Checked, Rules, has_foreign_charset};
 use crate::config::ApiKey;
 use crate::http::fault::Fault;
 use crate::http::upload::Buffer;
 use crate::http::{headers, routes};
+use crate::telemetry::record::RequestRecord;
 
-/// The head of a request.
+/// How much of a compressed body is inspected to decide whether an engine might still parse it as JSON.
+const SNIFF_BYTES: usize = 64;
+
+/// A request's method, path and headers.
 pub(crate) struct Head<'a> {
     pub(crate) method: &'a Method,
-    /// Without the query.
+    /// The path without the query.
     pub(crate) path: &'a str,
     pub(crate) headers: &'a HeaderMap,
-    /// The operator's header for sessions. It has precedence over those of agents.
+    /// The configured session ID header, which takes precedence over the ones that common agents send.
     pub(crate) session_header: Option<&'a HeaderName>,
 }
 
@@ -34,93 +41,107 @@ pub(crate) struct Prepared {
     pub(crate) request: Request,
     /// The body for the worker.
     pub(crate) body: Bytes,
-    /// The length of the body before the rules were applied, if they have changed it.
-    pub(crate) edited_from: Option<usize>,
+    /// The body's length before the rules edited it, or `None` if they left it unchanged.
+    pub(crate) original_len: Option<usize>,
 }
 
-/// Edits and reads a whole body.
+/// Sanitizes and parses a fully buffered body, on another thread if that is expensive.
 ///
 /// # Errors
-/// The [`Fault`] of a rule that cannot be applied.
+/// A [`Fault`] if the request violates a rule, or is encoded in a way that the rules cannot inspect.
 pub(crate) async fn prepare(
     context: &RequestContext,
     rules: &Rules,
     head: &Head<'_>,
-    mut buffer: Buffer,
+    buffer: Buffer,
 ) -> Result<Prepared, Fault> {
     let mut encodings = head.headers.get_all(CONTENT_ENCODING).iter();
-    if encodings.any(|encoding| encoding != "identity")
-        && rules.needs_body(&buffer.bytes[..buffer.bytes.len().min(64)])
-    {
+    let is_compressed = encodings.any(|encoding| encoding != "identity");
+    if is_compressed && rules.needs_body(&buffer.bytes[..buffer.bytes.len().min(SNIFF_BYTES)]) {
         return Err(Fault::BodyUnreadable);
     }
     if rules.needs_form() && has_foreign_charset(head.headers) {
         return Err(Fault::BodyUnreadable);
     }
-    let (frontend, own_rules, api) = (
-        Arc::clone(&context.frontend),
-        rules.clone(),
-        rules.endpoint.api,
-    );
-    let (body_bytes, record) = (buffer.bytes.len(), Arc::clone(&context.record));
-    let work = move || {
-        alias::resolve(&mut buffer.bytes, &frontend.config.load().aliases);
-        let object = Object::parse(&buffer.bytes);
-        let mut checked = own_rules.check(&buffer.bytes, object.as_ref())?;
-        let edited_from = checked.edit.is_some().then_some(buffer.bytes.len());
-        let router = &frontend.router;
-        let read = |body: &[u8], object: Option<Object<'_>>| {
-            if let Some(api) = api {
-                record.sample_body(api, body, router.clock().now_us());
-            }
-            router.read_parsed(api, body, object.as_ref())
-        };
-        let request = if let Some(edit) = checked.edit.take() {
-            drop(object);
-            edit.apply(&mut buffer.bytes);
-            read(&buffer.bytes, None)
-        } else {
-            read(&buffer.bytes, object)
-        };
-        let body = buffer.freeze();
-        Ok::<_, Fault>((
-            Prepared {
-                request,
-                body,
-                edited_from,
-            },
-            checked,
-        ))
+
+    let body_bytes = buffer.bytes.len();
+    let work = {
+        let frontend = Arc::clone(&context.frontend);
+        let rules = rules.clone();
+        let record = Arc::clone(&context.record);
+        move || edit_and_parse(&frontend, &rules, &record, buffer)
     };
-    let (mut prepared, checked) = context.read_body(api, body_bytes, work).await?;
-    complete(&mut prepared.request, context, rules, head, checked)?;
+    let (mut prepared, checked) = context
+        .read_body(rules.endpoint.api, body_bytes, work)
+        .await?;
+
+    finish_and_authorize(&mut prepared.request, context, rules, head, checked)?;
     Ok(prepared)
 }
 
-/// Reads the start of a body for which there is no memory.
+/// The CPU-bound part of [`prepare`]: resolves the alias, applies the rules, and has the router hash the prompt.
+fn edit_and_parse(
+    frontend: &Frontend,
+    rules: &Rules,
+    record: &RequestRecord,
+    mut buffer: Buffer,
+) -> Result<(Prepared, Checked), Fault> {
+    alias::resolve(&mut buffer.bytes, &frontend.config.load().aliases);
+    let object = Object::parse(&buffer.bytes);
+    let mut checked = rules.check(&buffer.bytes, object.as_ref())?;
+
+    // The router reuses the parsed object, unless an edit invalidates it.
+    let mut original_len = None;
+    let object = if let Some(edit) = checked.edit.take() {
+        drop(object);
+        original_len = Some(buffer.bytes.len());
+        edit.apply(&mut buffer.bytes);
+        None
+    } else {
+        object
+    };
+
+    let router = &frontend.router;
+    let api = rules.endpoint.api;
+    if let Some(api) = api {
+        record.sample_body(api, &buffer.bytes, router.clock().now_us());
+    }
+    let request = router.read_parsed(api, &buffer.bytes, object.as_ref());
+    drop(object);
+
+    let prepared = Prepared {
+        request,
+        body: buffer.freeze(),
+        original_len,
+    };
+    Ok((prepared, checked))
+}
+
+/// Builds a request from the first bytes of a body that could not be buffered.
 ///
 /// # Errors
-/// [`Fault::Overloaded`] if a rule needs the whole body, or if there are several keys.
-pub(crate) fn of_start(
+/// [`Fault::Overloaded`] if a rule needs the whole body, or if there are several tenants.
+pub(crate) fn from_prefix(
     context: &RequestContext,
     rules: &Rules,
     head: &Head<'_>,
-    start: &[u8],
+    prefix: &[u8],
 ) -> Result<Request, Fault> {
-    // While its body arrives, a request is load of a worker. With other keys, slow uploads must not take their slots.
-    if rules.has_several_keys || rules.needs_form() || rules.needs_body(start) {
+    // A streamed request occupies a worker during its upload, so slow uploads could starve other tenants.
+    if rules.is_multi_tenant || rules.needs_form() || rules.needs_body(prefix) {
         return Err(Fault::Overloaded);
     }
-    let mut request = context.frontend.router.read(rules.endpoint.api, start);
-    complete(&mut request, context, rules, head, Checked::default())?;
+
+    let mut request = context.frontend.router.read(rules.endpoint.api, prefix);
+    finish_and_authorize(&mut request, context, rules, head, Checked::default())?;
     Ok(request)
 }
 
-/// Returns the request for a WebSocket handshake. It has no prompt, whatever its path.
+/// Builds the request for a WebSocket handshake, which never has a prompt.
 ///
 /// # Errors
-/// [`Fault::NotIsolated`] if its messages could evade a rule.
-pub(super) fn of_websocket(
+/// [`Fault::NotIsolated`] if the session's messages could bypass a rule.
+pub(super) fn for_websocket(
     context: &RequestContext,
     rules: &Rules,
     head: &Head<'_>,
@@ -129,36 +150,44 @@ pub(super) fn of_websocket(
     if rules.forbids_websockets() {
         return Err(Fault::NotIsolated);
     }
+
     let mut request = context.frontend.router.read(None, b"");
-    complete(&mut request, context, rules, head, Checked::default())?;
+    finish_and_authorize(&mut request, context, rules, head, Checked::default())?;
     request.model = model;
-    // Unlike other GET requests, a session loads an engine.
+
+    // Unlike other GET requests, a WebSocket session puts load on the engine.
     if request.work != Work::Administration {
         request.work = Work::Generation;
     }
     Ok(request)
 }
 
-/// Adds the properties of the key, the path and the headers.
-fn complete(
+/// Adds the tenant, path and headers to a parsed request, then enforces the tenant's cache isolation and model
+/// allowlist.
+fn finish_and_authorize(
     request: &mut Request,
     context: &RequestContext,
     rules: &Rules,
     head: &Head<'_>,
     checked: Checked,
 ) -> Result<(), Fault> {
-    request.client = context.in_flight.client;
-    if let Some(key) = rules.key.as_ref().filter(|_| !checked.has_priority) {
+    request.client = context.in_flight.tenant;
+    if !checked.has_priority
+        && let Some(key) = &rules.key
+    {
         request.priority = key.priority;
     }
     request.stored_response = request.stored_response.take().or(checked.previous_response);
     apply_head(request, head, rules.endpoint.work);
+
     if rules.ignores_salt(|| engine(&context.frontend.router, request)) {
         return Err(Fault::NotIsolated);
     }
-    let key = rules.key.as_ref().filter(|key| key.models.is_some());
-    // A worker would describe all its models.
-    if key.is_some_and(|key| head.path.contains("/models") || !allows_model(key, context, request))
+
+    // Model listing endpoints are denied as well, because a worker would reveal all its models.
+    if let Some(key) = &rules.key
+        && key.models.is_some()
+        && (head.path.contains("/models") || !allows_model(key, context, request))
     {
         return Err(Fault::ModelNotFound);
     }
@@ -183,44 +212,52 @@ pub(super) fn check_access_again(context: &RequestContext, request: &Request) ->
     Ok(())
 }
 
-/// Returns whether a key can use the model that a request names, or else the default one.
+/// Returns whether a key may use the requested model, or the default model if the request has none.
 fn allows_model(key: &ApiKey, context: &RequestContext, request: &Request) -> bool {
-    let (roster, config) = (
-        context.frontend.router.roster(),
-        context.frontend.config.load(),
-    );
-    let allows = |id: &str| key.allows_model(id, &config.aliases);
-    let model = roster.models().find(request.model.as_deref());
-    // A stored response belongs to its key, and is read without a model.
-    (request.model.is_none()
+    // Fetching a stored response needs no model, and tenants can only access the ones they created.
+    let fetches_stored_response = request.model.is_none()
         && request.work == Work::Information
-        && request.stored_response.is_some())
-        || request.model.as_deref().is_some_and(allows)
-        || model.is_some_and(|model| allows(&model.card().id()))
+        && request.stored_response.is_some();
+    if fetches_stored_response {
+        return true;
+    }
+
+    let roster = context.frontend.router.roster();
+    let config = context.frontend.config.load();
+    let requested = request.model.as_deref();
+    let resolved = roster.models().find(requested);
+
+    let allows = |id: &str| key.allows_model(id, &config.aliases);
+    requested.is_some_and(allows) || resolved.is_some_and(|model| allows(&model.card().id()))
 }
 
-/// Returns the kind of the engines of a request's model, if it has workers.
+/// Returns the engine type to assume when checking cache salt support, or `None` if the model has no workers.
 fn engine(router: &Router, request: &Request) -> Option<&'static covey_router::engine::EngineKind> {
     let roster = router.roster();
     let model = roster.models().find(request.model.as_deref())?;
-    // In a mixed pool, any worker can get the request.
-    let mut kinds = roster.of(model.workers()).map(|it| it.description().engine);
+
+    // Any worker in a mixed pool could get the request, so assume the worst: an engine that ignores the salt.
+    let mut kinds = roster
+        .of(model.workers())
+        .map(|worker| worker.description().engine);
     let unsalted = kinds.find(|kind| !kind.reads_cache_salt);
     (!model.workers().is_empty()).then(|| unsalted.unwrap_or(model.pool().engine()))
 }
 
-/// Adds the properties of the path and the headers. They have precedence over those of the body.
+/// Fills in what the method, path and headers say about a request. Headers take precedence over the body.
 fn apply_head(request: &mut Request, head: &Head<'_>, work: Work) {
     request.session = session(head.headers, head.session_header).or(request.session);
     request.priority = headers::priority(head.headers).unwrap_or(request.priority);
+
     if request.api.is_none() {
         request.stored_response = routes::response_id(head.path).or(request.stored_response.take());
         request.model = request.model.take().or_else(|| routes::model_id(head.path));
-        // The body of `/invocations` can be that of the responses API, with tools that the server runs.
+        // `/invocations` may carry a Responses API body with server-side tools, which are unsafe to run twice.
         request.is_repeatable =
-            !(work == Work::Generation && routes::Endpoint::of(head.path).can_continue);
+            !(work == Work::Generation && routes::Endpoint::from_path(head.path).can_continue);
     }
-    // SGLang also accepts PUT for its native APIs.
+
+    // Only POST requests carry a prompt, except that SGLang's native APIs also accept PUT.
     let has_prompt = [Method::POST, Method::PUT].contains(head.method);
     request.work = if has_prompt || work == Work::Administration {
         work

@@ -1,14 +1,16 @@
-//! [`Rules`]: what a client cannot decide about its request, and the edits that enforce that.
+//! Request sanitization: [`Rules`] removes, rewrites or rejects the fields and headers that clients must not control.
 //!
 //! | if | a client cannot |
 //! |---|---|
-//! | there are API keys | claim more than its key's priority, or use the ID of another request or response against it |
-//! | its key is isolated | reach the cache of other keys |
-//! | `engines.allow_transfer_fields` is off | name a host from which an engine fetches KV blocks, or replace the prompt |
+//! | there are API keys | exceed its priority, or abort or overwrite another request by reusing its ID |
+//! | its key has a model allowlist | reach another model or LoRA adapter |
+//! | its tenant is isolated | share cached prompts with other tenants; the gateway sets a per-tenant `cache_salt` |
+//! | `engines.allow_transfer_fields` is off | make an engine fetch KV blocks from any host (SSRF), or swap the prompt |
 //!
-//! If a rule needs a body that the gateway cannot read, the request is rejected. But a gateway with neither keys nor
-//! prefill workers forwards it, because its clients are one tenant.
-//! The names are those of vLLM 0.32 and SGLang 0.5.23.
+//! The rules fail closed: if one needs a body that the gateway cannot parse, the request is rejected. A gateway with
+//! neither API keys nor prefill workers forwards such a body, because all its clients are one tenant.
+//!
+//! Field and header names are those of vLLM 0.32 and SGLang 0.5.23.
 
 use std::sync::Arc;
 
@@ -24,7 +26,7 @@ use crate::http::fault::Fault;
 use crate::http::headers::{PRIORITY, REQUEST_ID};
 use crate::http::routes::{Endpoint, Salt};
 
-/// Fields with which a request describes a transfer between engines.
+/// Fields that control KV transfers between engines.
 const TRANSFER_FIELDS: [&str; 13] = [
     "kv_transfer_params",
     "ec_transfer_params",
@@ -41,10 +43,10 @@ const TRANSFER_FIELDS: [&str; 13] = [
     // TensorRT-LLM.
     "disaggregated_params",
 ];
-/// Fields with which TensorRT-LLM passes the tokens of a chat to a decode worker. They replace the messages.
+/// Fields that TensorRT-LLM uses to pass a tokenized chat to a decode worker. They override the messages.
 const CHAT_TRANSFER_FIELDS: [&str; 2] = ["prompt_token_ids", "prompt_token_ids_b64"];
-/// Headers that describe a transfer: those of llm-d's sidecar, and those with which SGLang [replaces
-/// fields](https://github.com/sgl-project/sglang/blob/v0.5.23/python/sglang/srt/entrypoints/request_headers.py).
+/// Headers that control KV transfers, for llm-d's sidecar and as SGLang's
+/// [overrides](https://github.com/sgl-project/sglang/blob/v0.5.23/python/sglang/srt/entrypoints/request_headers.py).
 const TRANSFER_HEADERS: [&str; 9] = [
     "x-prefiller-host-port",
     "x-prefiller-url",
@@ -56,13 +58,13 @@ const TRANSFER_HEADERS: [&str; 9] = [
     "x-override-bootstrap-room",
     "x-override-disagg-prefill-dp-rank",
 ];
-/// Headers with which SGLang replaces the fields `rid` and `priority`.
-static KEY_HEADERS: [HeaderName; 2] = [
+/// SGLang headers that override the `rid` (request ID) and `priority` fields.
+static OVERRIDE_HEADERS: [HeaderName; 2] = [
     HeaderName::from_static("x-override-rid"),
     HeaderName::from_static("x-override-priority"),
 ];
-/// Objects whose members engines treat as fields of the request, each as its path.
-const NESTED: [&[&str]; 3] = [
+/// Paths of nested objects whose members engines treat as top-level request fields.
+const NESTED_PATHS: [&[&str]; 3] = [
     &["vllm_xargs"],
     &["sampling_params", "extra_args"],
     &["parameters"],
@@ -73,25 +75,26 @@ const NESTED: [&[&str]; 3] = [
 pub(crate) struct Rules {
     pub(crate) endpoint: Endpoint,
     pub(crate) key: Option<Arc<ApiKey>>,
-    /// Whether there are other keys.
-    pub(crate) has_several_keys: bool,
-    /// Whether the fields and headers for transfers are removed.
+    /// Whether the gateway has more than one API key.
+    pub(crate) is_multi_tenant: bool,
+    /// Whether KV transfer fields and headers are removed.
     pub(crate) removes_transfers: bool,
     pub(crate) has_prefill_workers: bool,
 }
 
-/// The result of the rules for a body.
+/// The result of checking a body.
 #[derive(Debug, Default)]
 pub(crate) struct Checked {
+    /// The changes to apply before forwarding, if any.
     pub(crate) edit: Option<Edit>,
-    /// Whether the body claims a priority.
+    /// Whether the body sets a priority.
     pub(crate) has_priority: bool,
-    /// The stored response that the body continues.
+    /// The `previous_response_id` of a Responses API request.
     pub(crate) previous_response: Option<String>,
 }
 
 impl Rules {
-    /// Removes or limits the headers that a client must not choose.
+    /// Removes forbidden headers, and caps the priority header at the tenant's priority.
     pub(crate) fn edit_headers(&self, headers: &mut HeaderMap) {
         if self.removes_transfers {
             for name in transfer_headers(headers) {
@@ -101,14 +104,17 @@ impl Rules {
                 }
             }
         }
+
         let Some(key) = &self.key else { return };
-        for name in &KEY_HEADERS {
+        for name in &OVERRIDE_HEADERS {
             headers.remove(name);
         }
         if self.endpoint.is_form {
-            // If a client leaves, vLLM aborts all transcriptions with the ID of its request.
+            // When a client disconnects, vLLM aborts every transcription with the same request ID.
             headers.remove(REQUEST_ID);
         }
+
+        // Lower numbers are more urgent, so `max` caps the priority.
         if headers.contains_key(PRIORITY) {
             let claimed = crate::http::headers::priority(headers);
             let allowed = claimed.map_or(key.priority, |claimed| claimed.max(key.priority));
@@ -116,8 +122,9 @@ impl Rules {
         }
     }
 
-    /// Returns whether a body with this start must be readable, because it could evade a rule otherwise.
-    pub(crate) fn needs_body(&self, start: &[u8]) -> bool {
+    /// Returns whether the gateway must be able to parse a body that starts with `prefix`, because it could otherwise
+    /// bypass a rule.
+    pub(crate) fn needs_body(&self, prefix: &[u8]) -> bool {
         let Endpoint {
             work,
             is_form,
@@ -126,42 +133,56 @@ impl Rules {
         } = self.endpoint;
         let can_transfer = match work {
             Work::Generation | Work::Computation => !is_form,
-            Work::Administration => may_be_json(start),
+            Work::Administration => may_be_json(prefix),
             Work::Information => false,
         };
-        self.salt().is_some()
-            || self.limits_models() && !is_form && !start.is_empty()
-            || (self.key.is_some() && can_continue)
-            || (self.has_several_keys && work != Work::Information && may_be_json(start))
-            || (self.removes_transfers && self.key.is_some() && can_transfer)
-            || (self.has_prefill_workers && work == Work::Generation && !is_form)
+        let has_key = self.key.is_some();
+
+        let needs_salt = self.isolated_key().is_some();
+        let may_select_model = self.has_model_allowlist() && !is_form && !prefix.is_empty();
+        let may_continue_response = has_key && can_continue;
+        let may_affect_other_tenants =
+            self.is_multi_tenant && work != Work::Information && may_be_json(prefix);
+        let may_request_transfer = self.removes_transfers && has_key && can_transfer;
+        let may_need_prefill = self.has_prefill_workers && work == Work::Generation && !is_form;
+
+        needs_salt
+            || may_select_model
+            || may_continue_response
+            || may_affect_other_tenants
+            || may_request_transfer
+            || may_need_prefill
     }
 
-    /// Returns whether the body is a form that must be searched for a transfer.
+    /// Returns whether the body is a multipart form that must be scanned for KV transfer fields.
     pub(crate) fn needs_form(&self) -> bool {
         self.endpoint.is_form
             && self.removes_transfers
             && (self.key.is_some() || self.has_prefill_workers)
     }
 
-    /// Checks a complete body that is not compressed. `object` has its members, if it is a JSON object.
+    /// Checks a complete, uncompressed body and returns the edits it needs. `object` is the parsed body, if it is a
+    /// JSON object.
     ///
     /// # Errors
-    /// [`Fault::BodyUnreadable`] or [`Fault::ForbiddenField`] if it cannot be edited as needed.
+    /// [`Fault::BodyUnreadable`] or [`Fault::ForbiddenField`] if the body cannot be sanitized, and
+    /// [`Fault::ModelNotFound`] if it selects an adapter that the tenant may not use.
     pub(crate) fn check(&self, body: &[u8], object: Option<&Object<'_>>) -> Result<Checked, Fault> {
         if (self.key.is_none() && !self.removes_transfers) || body.is_empty() {
             return Ok(Checked::default());
         }
+
         if self.removes_transfers && self.endpoint.is_form && form_may_transfer(body) {
             return Err(Fault::ForbiddenField);
         }
-        // The gateway reads the first model of a form, and engines the last one.
-        if self.limits_models()
+        // If a form repeats `model`, the gateway would check the first value while the engine uses the last.
+        if self.has_model_allowlist()
             && self.endpoint.is_form
             && covey_prompt::may_name_several_models(body)
         {
             return Err(Fault::BodyUnreadable);
         }
+
         let Some(object) = object else {
             return if self.needs_body(body) {
                 Err(Fault::BodyUnreadable)
@@ -169,7 +190,8 @@ impl Rules {
                 Ok(Checked::default())
             };
         };
-        // SGLang selects an adapter by this field, whatever the model is.
+
+        // SGLang selects an adapter by `lora_path`, regardless of `model`.
         if let Some(models) = self.key.as_ref().and_then(|key| key.models.as_ref())
             && object.get("lora_path").is_some_and(|json| json != b"null")
             && !object
@@ -178,107 +200,139 @@ impl Rules {
         {
             return Err(Fault::ModelNotFound);
         }
-        if NESTED.iter().any(|path| self.is_forbidden_at(object, path)) {
+        if NESTED_PATHS
+            .iter()
+            .any(|path| self.is_forbidden_at(object, path))
+        {
             return Err(Fault::ForbiddenField);
         }
-        let mut changes: Vec<_> = self.removed_from(object).map(|name| (name, None)).collect();
-        changes.extend(
-            self.lowered_priority(object)
-                .map(|priority| ("priority", priority)),
-        );
-        if let Some(key) = self.salt() {
-            // The client's own salt still separates its requests from each other.
+
+        // Each change is a field name with its new JSON value, or `None` to remove the field.
+        let mut changes: Vec<_> = self
+            .forbidden_fields(object)
+            .map(|name| (name, None))
+            .collect();
+        if let Some(allowed) = self.exceeded_priority(object) {
+            // Engines default to priority 0, so the field is simply removed in that case.
+            let value = (allowed != 0).then(|| allowed.to_string());
+            changes.push(("priority", value));
+        }
+        if let Some(key) = self.isolated_key() {
+            // Mix in the client's salt, so that it can still partition the cache within the tenant.
             let salt = key.cache_salt(object.get("cache_salt").filter(|json| *json != b"null"));
             changes.push(("cache_salt", Some(format!("\"{salt}\""))));
         }
+
+        let previous_response = if self.endpoint.can_continue {
+            object.string("previous_response_id")
+        } else {
+            None
+        };
         Ok(Checked {
             edit: (!changes.is_empty()).then(|| object.edit(&changes)),
             has_priority: object.get("priority").is_some_and(|json| json != b"null"),
-            previous_response: object
-                .string("previous_response_id")
-                .filter(|_| self.endpoint.can_continue),
+            previous_response,
         })
     }
 
-    /// Returns whether the engine of an isolated key's request would ignore its salt.
+    /// Returns whether the request needs a cache salt that its engine would ignore. `engine` returns `None` if the
+    /// engine type is unknown.
     pub(crate) fn ignores_salt(
         &self,
         engine: impl FnOnce() -> Option<&'static EngineKind>,
     ) -> bool {
-        self.salt().is_some()
-            && match self.endpoint.salt {
-                Salt::Read => engine().is_some_and(|kind| !kind.reads_cache_salt),
-                Salt::ReadByVllm => engine().is_none_or(|kind| {
-                    !kind.reads_cache_salt || kind.dialect != EngineDialect::Vllm
-                }),
-                Salt::Ignored => true,
-            }
+        if self.isolated_key().is_none() {
+            return false;
+        }
+
+        match self.endpoint.salt {
+            Salt::Read => engine().is_some_and(|kind| !kind.reads_cache_salt),
+            Salt::ReadByVllm => engine()
+                .is_none_or(|kind| !kind.reads_cache_salt || kind.dialect != EngineDialect::Vllm),
+            Salt::Ignored => true,
+        }
     }
 
     /// Returns whether a WebSocket would evade a rule, because the gateway does not read its messages.
     pub(crate) fn forbids_websockets(&self) -> bool {
-        let is_needed = |key: &Arc<ApiKey>| !key.allows_websockets() || self.endpoint.can_continue;
-        self.key.as_ref().is_some_and(is_needed)
+        self.key
+            .as_ref()
+            .is_some_and(|key| !key.allows_websockets() || self.endpoint.can_continue)
     }
 
-    fn limits_models(&self) -> bool {
+    fn has_model_allowlist(&self) -> bool {
         self.key.as_ref().is_some_and(|key| key.models.is_some())
     }
 
-    /// Returns the key if the request needs its salt.
-    pub(super) fn salt(&self) -> Option<&ApiKey> {
+    /// Returns the API key if its tenant is isolated and the request uses the KV cache, and thus needs a cache salt.
+    pub(super) fn isolated_key(&self) -> Option<&ApiKey> {
         let uses_cache = matches!(self.endpoint.work, Work::Generation | Work::Computation);
         self.key
             .as_deref()
             .filter(|key| key.is_isolated && uses_cache)
     }
 
-    /// Returns whether the object at a path has a member that the gateway would edit.
+    /// Returns whether the nested object at `path` has a restricted field. Only top-level fields can be edited, so such
+    /// a request is rejected.
     fn is_forbidden_at(&self, object: &Object<'_>, path: &[&str]) -> bool {
         let Some((name, rest)) = path.split_first() else {
-            return self.removed_from(object).next().is_some()
-                || (self.limits_models() && object.get("lora_path").is_some())
-                || self.lowered_priority(object).is_some();
+            return self.forbidden_fields(object).next().is_some()
+                || (self.has_model_allowlist() && object.get("lora_path").is_some())
+                || self.exceeded_priority(object).is_some();
         };
+
         let inner = object.get(name).filter(|json| json.starts_with(b"{"));
-        // An object that cannot be read could hide any member.
+        // An object that cannot be parsed could hide any field.
         inner.is_some_and(|json| {
             Object::parse(json).is_none_or(|inner| self.is_forbidden_at(&inner, rest))
         })
     }
 
-    fn removed_from(&self, object: &Object<'_>) -> impl Iterator<Item = &'static str> {
-        let of_chat = CHAT_TRANSFER_FIELDS
-            .into_iter()
-            .filter(|_| self.endpoint.api == Some(Api::Chat));
-        let names_host =
-            self.has_prefill_workers || object.get("request_id").is_some_and(may_have_address);
-        let transfer = TRANSFER_FIELDS
-            .into_iter()
-            .chain(of_chat)
-            .chain(names_host.then_some("request_id"));
-        let transfer = transfer.filter(|_| self.removes_transfers);
-        // If a client leaves, SGLang aborts all requests whose `rid` starts with that of its request.
-        let rid = self.key.is_some().then_some("rid");
-        // It becomes the ID of the stored response, and replaces one with this ID.
-        let is_stored = self.key.is_some() && self.endpoint.api == Some(Api::Responses);
-        let names = transfer.chain(rid).chain(is_stored.then_some("request_id"));
-        names.filter(|name| object.get(name).is_some())
+    /// Returns the fields of `object` that must be removed.
+    fn forbidden_fields(&self, object: &Object<'_>) -> impl Iterator<Item = &'static str> {
+        let mut transfer_fields: &[&str] = &[];
+        let mut chat_fields: &[&str] = &[];
+        let mut id_may_name_host = false;
+        if self.removes_transfers {
+            transfer_fields = &TRANSFER_FIELDS;
+            if self.endpoint.api == Some(Api::Chat) {
+                chat_fields = &CHAT_TRANSFER_FIELDS;
+            }
+            id_may_name_host =
+                self.has_prefill_workers || object.get("request_id").is_some_and(may_have_address);
+        }
+
+        // When a client disconnects, SGLang aborts every request whose `rid` starts with that client's `rid`.
+        let rid_may_abort_others = self.key.is_some();
+        // In the Responses API, `request_id` becomes the stored response's ID, and could overwrite another one.
+        let id_may_overwrite = self.key.is_some() && self.endpoint.api == Some(Api::Responses);
+
+        transfer_fields
+            .iter()
+            .chain(chat_fields)
+            .copied()
+            .chain(id_may_name_host.then_some("request_id"))
+            .chain(rid_may_abort_others.then_some("rid"))
+            .chain(id_may_overwrite.then_some("request_id"))
+            .filter(|name| object.get(name).is_some())
     }
 
-    /// Returns the new value if the body claims more than the key allows; `Some(None)` for the default of engines.
-    fn lowered_priority(&self, object: &Object<'_>) -> Option<Option<String>> {
+    /// Returns the tenant's priority if `object` asks for a more urgent (lower) one.
+    fn exceeded_priority(&self, object: &Object<'_>) -> Option<i32> {
         let allowed = self.key.as_ref()?.priority;
-        object.get("priority").filter(|json| *json != b"null")?;
-        // Engines accept more spellings of numbers than the gateway reads.
-        let is_allowed = object
-            .number("priority")
-            .is_some_and(|claimed| claimed >= f64::from(allowed));
-        (!is_allowed).then(|| (allowed != 0).then(|| allowed.to_string()))
+        if object.get("priority")? == b"null" {
+            return None;
+        }
+
+        // A value that cannot be parsed counts as too urgent, because engines accept more number formats.
+        match object.number("priority") {
+            Some(claimed) if claimed >= f64::from(allowed) => None,
+            _ => Some(allowed),
+        }
     }
 }
 
-/// Returns the names of the headers with which a request could describe a transfer.
+/// Returns the headers to remove so that a request cannot control a KV transfer.
 pub(crate) fn transfer_headers(headers: &HeaderMap) -> impl Iterator<Item = &'static str> + use<> {
     let mut ids = headers
         .get_all(REQUEST_ID)
@@ -289,29 +343,34 @@ pub(crate) fn transfer_headers(headers: &HeaderMap) -> impl Iterator<Item = &'st
         .chain(ids.any(may_have_address).then_some("x-request-id"))
 }
 
-/// vLLM's MoRI-IO connector reads addresses such as `___prefill_addr_HOST` in the ID of a request.
+/// Returns whether a request ID may embed an address such as `___prefill_addr_HOST`, which vLLM's MoRI-IO connector
+/// reads.
 fn may_have_address(id: &[u8]) -> bool {
     may_contain(id, b"_addr_")
 }
 
-/// Returns whether the field `vllm_xargs` of a multipart form could describe a transfer. vLLM reads it as JSON.
+/// Returns whether any `vllm_xargs` field in a multipart form could control a KV transfer. vLLM parses it as JSON.
 fn form_may_transfer(mut form: &[u8]) -> bool {
-    let value_start = |form: &[u8]| {
-        let name = find(form, b"vllm_xargs")?;
-        Some(name + find(&form[name..], b"\r\n\r\n")?)
-    };
-    while let Some(start) = value_start(form) {
-        let end = find(&form[start..], b"\r\n--").map_or(form.len(), |length| start + length);
-        if may_contain(&form[start..end], b"_transfer_params") {
+    while let Some(offset) = xargs_value_offset(form) {
+        // The value extends to the next multipart boundary.
+        let rest = &form[offset..];
+        let value_len = find(rest, b"\r\n--").unwrap_or(rest.len());
+        if may_contain(&rest[..value_len], b"_transfer_params") {
             return true;
         }
-        form = &form[end..];
+        form = &rest[value_len..];
     }
     false
 }
 
-/// Returns whether a form names a charset such as UTF-7, in which a search of its bytes can miss a name. Starlette
-/// decodes the fields with any codec of Python.
+/// Returns the offset of the blank line that precedes the value of the next `vllm_xargs` field.
+fn xargs_value_offset(form: &[u8]) -> Option<usize> {
+    let name = find(form, b"vllm_xargs")?;
+    Some(name + find(&form[name..], b"\r\n\r\n")?)
+}
+
+/// Returns whether `Content-Type` declares a charset such as UTF-7, which could hide a field from a byte search.
+/// Starlette, the engines' web framework, decodes forms with any Python codec.
 pub(super) fn has_foreign_charset(headers: &HeaderMap) -> bool {
     headers.get_all(CONTENT_TYPE).iter().any(|value| {
         let value = String::from_utf8_lossy(value.as_bytes()).to_ascii_lowercase();
@@ -327,18 +386,19 @@ pub(super) fn has_foreign_charset(headers: &HeaderMap) -> bool {
     })
 }
 
-/// Returns whether JSON has this lowercase name, or an escape that could hide it.
+/// Returns whether `json` contains the lowercase `text`, or a Unicode escape that could disguise it.
 fn may_contain(json: &[u8], text: &[u8]) -> bool {
-    // These are the escapes of `_` and of lowercase letters. Python escapes all that is not ASCII.
+    // Only match escapes of `_` and lowercase letters. Others are common, because Python escapes all non-ASCII text.
     [text, br"\u005", br"\u006", br"\u007"]
         .iter()
         .any(|needle| find(json, needle).is_some())
 }
 
-/// Returns whether Python could read a body with this start as a JSON object, in any of its encodings.
-fn may_be_json(start: &[u8]) -> bool {
+/// Returns whether Python could parse a body that starts with `prefix` as a JSON object, in any encoding.
+fn may_be_json(prefix: &[u8]) -> bool {
+    // Skip whitespace, byte order marks, and the zero bytes of UTF-16 and UTF-32.
     let is_padding = |byte: &&u8| matches!(byte, 0..=b' ' | 0xBB | 0xBF | 0xEF | 0xFE | 0xFF);
-    start
+    prefix
         .iter()
         .find(|byte| !is_padding(byte))
         .is_none_or(|first| *first == b'{')

@@ -13,13 +13,15 @@ use tokio::time::{Instant, Sleep, sleep, timeout};
 use super::upstream::Upstream;
 use super::worker_body::WorkerBody;
 
-/// Time after which a worker that sends nothing and answers no probe counts as dead.
+/// A worker that sends nothing and responds to no probe for this long is considered dead.
 pub(crate) const SILENCE_MAX: Duration = Duration::from_secs(30);
-/// Pause between two checks of a silent worker.
-const CHECK_PAUSE: Duration = Duration::from_secs(5);
+/// Interval between liveness checks.
+const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
-/// Timeout of a request at a dead worker. A live worker can be silent for minutes, because engines withhold long tool
-/// calls and need time for prefill. The timeout therefore expires only if the worker gives no sign of life at all.
+/// Expires when a request's worker shows no sign of life at all.
+///
+/// A plain read timeout would not work: a healthy worker can leave a request silent for minutes, during a long prefill
+/// or while it withholds a tool call.
 pub(crate) struct SilenceTimeout {
     router: Arc<Router>,
     upstream: Arc<Upstream>,
@@ -39,37 +41,43 @@ impl SilenceTimeout {
             upstream: Arc::clone(upstream),
             worker: Arc::clone(worker),
             since: Instant::now(),
-            next_check: Box::pin(sleep(CHECK_PAUSE)),
+            next_check: Box::pin(sleep(CHECK_INTERVAL)),
         }
     }
 
+    /// Completes once the worker is considered dead. Probes it during the last two intervals before that.
     pub(super) fn poll_expired(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         loop {
             ready!(self.next_check.as_mut().poll(cx));
+
             let silence = (self.router.last_seen(&self.worker)).min(self.since.elapsed());
             if silence >= SILENCE_MAX {
                 return Poll::Ready(());
-            } else if silence >= SILENCE_MAX - 2 * CHECK_PAUSE {
-                self.ask();
+            } else if silence >= SILENCE_MAX - 2 * CHECK_INTERVAL {
+                self.probe();
             }
-            self.next_check.as_mut().reset(Instant::now() + CHECK_PAUSE);
+            self.next_check
+                .as_mut()
+                .reset(Instant::now() + CHECK_INTERVAL);
         }
     }
 
-    /// Looks for a sign of life. A worker that leaves still finishes its requests, although it is no longer probed, or
-    /// fails its health checks.
-    fn ask(&self) {
-        // A busy engine can answer this sooner than a health check.
+    /// Probes the worker in the background. Regular health checks are not enough, because a worker that is shutting
+    /// down still finishes its requests after it has failed them or is no longer checked.
+    fn probe(&self) {
+        // A busy engine may respond to a metrics scrape sooner than to a health check.
         self.worker.want(covey_router::fleet::Probe::Metrics);
-        let (router, upstream) = (Arc::clone(&self.router), Arc::clone(&self.upstream));
-        let (worker, mut request) = (
-            Arc::clone(&self.worker),
-            Request::new(WorkerBody::whole([])),
-        );
+
+        let router = Arc::clone(&self.router);
+        let upstream = Arc::clone(&self.upstream);
+        let worker = Arc::clone(&self.worker);
         tokio::spawn(async move {
+            let mut request = Request::new(WorkerBody::whole([]));
             *request.uri_mut() = worker.spec().uri("/health").ok()?;
-            let result = timeout(CHECK_PAUSE, upstream.send(request)).await.ok()?;
-            // A server that shuts down closes its port first. If it had died, its host would have reset the request.
+            let result = timeout(CHECK_INTERVAL, upstream.send(request)).await.ok()?;
+
+            // A refused connection also counts as alive, because a server closes its port first when it shuts down. Had
+            // it crashed, its host would have reset the request's connection.
             let is_alive = result.err().is_none_or(|error| error.is_refused);
             is_alive.then(|| router.probes().record_seen(&worker))
         });

@@ -1,9 +1,9 @@
 //! [`Tunnel`]: a WebSocket session between a client and a worker, after the
 //! [handshake](super::websocket).
 //!
-//! Bytes are copied unchanged and messages are not read. A session can be silent for any time
-//! while its worker answers probes. It counts as a request in flight until it closes, but takes no slot of
-//! its worker. If its API key is revoked or the drain timeout has passed, the client gets a Close frame.
+//! Bytes are copied unchanged, and messages are not inspected. A session may be idle indefinitely as long as its worker
+//! responds to probes. It counts as an in-flight request, but not against the worker's concurrency limit. The client
+//! receives a Close frame if its API key is revoked or the drain timeout expires.
 
 use std::io;
 use std::pin::pin;
@@ -43,31 +43,44 @@ impl Tunnel {
         };
         let (mut from_client, mut to_client) = split(TokioIo::new(client));
         let (mut from_worker, mut to_worker) = split(TokioIo::new(self.worker));
-        let (revoked, mut shutdown) = (self.observer.revoked(), self.observer.shutdown());
+        let revoked = self.observer.revoked();
+        let mut shutdown = self.observer.shutdown();
         let (close, closing) = oneshot::channel();
+
         {
-            // An error in one direction ends the session as the end of its bytes does.
+            // An I/O error in either direction is treated like EOF.
             let mut downstream = pin!(async {
-                let (observer, silence) = (&mut self.observer, &mut self.silence);
+                let observer = &mut self.observer;
+                let silence = &mut self.silence;
                 let _ = copy_observed(&mut from_worker, &mut to_client, observer, silence, closing)
                     .await;
                 let _ = to_client.shutdown().await;
             });
-            let status = {
+
+            // Run until one side closes, or until the gateway ends the session with a close status.
+            let close_status = {
                 let mut upstream = pin!(async {
                     let _ = copy(&mut from_client, &mut to_worker).await;
                     let _ = to_worker.shutdown().await;
                 });
                 tokio::select! {
-                    () = &mut upstream => timeout(CLOSE_TIMEOUT, &mut downstream).await.ok().and(None),
-                    () = &mut downstream => timeout(CLOSE_TIMEOUT, upstream).await.ok().and(None),
+                    () = &mut upstream => {
+                        let _ = timeout(CLOSE_TIMEOUT, &mut downstream).await;
+                        None
+                    }
+                    () = &mut downstream => {
+                        let _ = timeout(CLOSE_TIMEOUT, upstream).await;
+                        None
+                    }
                     () = revoked => Some(CloseStatus::PolicyViolation),
                     _ = shutdown.changed() => Some(CloseStatus::GoingAway),
                 }
             };
-            if let Some(status) = status {
-                let _ = close.send(status);
-                // Unread bytes would reset the connection, and the client could lose the Close frame.
+
+            if let Some(close_status) = close_status {
+                let _ = close.send(close_status);
+                // Keep draining the client. Closing with unread data would send a TCP reset, which could discard the
+                // Close frame.
                 let discarded = async { copy(&mut from_client, &mut sink()).await };
                 let closed = async { tokio::join!(downstream, discarded) };
                 let _ = timeout(SESSION_END_TIMEOUT, closed).await;
@@ -77,8 +90,8 @@ impl Tunnel {
     }
 }
 
-/// Copies the bytes of the worker until it closes the connection or counts as dead. After `closing`, it completes
-/// the current frame and adds a Close frame.
+/// Copies from the worker to the client until the worker closes or appears dead. When `closing` delivers a status,
+/// finishes the current frame and then sends a Close frame.
 async fn copy_observed(
     worker: &mut (impl AsyncRead + Unpin),
     client: &mut (impl AsyncWrite + Unpin),
@@ -87,23 +100,27 @@ async fn copy_observed(
     mut closing: oneshot::Receiver<CloseStatus>,
 ) -> io::Result<()> {
     let mut buffer = vec![0; BUFFER_BYTES];
-    let (mut frames, mut status) = (Frames::default(), None);
+    let mut frames = Frames::default();
+    let mut close_status = None;
+
     loop {
-        let wanted = match (status, frames.missing()) {
+        // While closing, never read past the end of the current frame.
+        let read_limit = match (close_status, frames.missing()) {
             (None, _) => BUFFER_BYTES,
-            (Some(status), 0) => {
-                let frame = frames.close(status);
+            (Some(close_status), 0) => {
+                let frame = frames.close(close_status);
                 return client.write_all(frame.as_slice().as_flattened()).await;
             }
             (Some(_), missing) => missing.min(BUFFER_BYTES as u64) as usize,
         };
+
         let len = tokio::select! {
             biased;
-            sent = &mut closing, if status.is_none() => {
-                status = Some(sent.map_err(io::Error::other)?);
+            sent = &mut closing, if close_status.is_none() => {
+                close_status = Some(sent.map_err(io::Error::other)?);
                 continue;
             }
-            len = worker.read(&mut buffer[..wanted]) => len?,
+            len = worker.read(&mut buffer[..read_limit]) => len?,
             () = silence.expired() => {
                 observer.failed(Fault::Silent, &"it sent nothing and answered no probe");
                 0
@@ -112,10 +129,11 @@ async fn copy_observed(
         if len == 0 {
             return Ok(());
         }
+
         frames.advance(&buffer[..len]);
         observer.tunnel_data(&buffer[..len]);
         client.write_all(&buffer[..len]).await?;
-        // TLS buffers what the socket does not take at once.
+        // Flush, because TLS buffers whatever the socket does not accept immediately.
         client.flush().await?;
     }
 }

@@ -1,4 +1,5 @@
-//! Sends requests to workers and classifies failures by the question that matters: can the request be sent again?
+//! The HTTP client for workers. It pools connections, and classifies each failure by whether the worker may have
+//! received the request, which determines whether a retry is safe.
 
 use std::error::Error;
 use std::future::poll_fn;
@@ -15,30 +16,36 @@ use hyper_util::client::legacy::connect::HttpConnector;
 use rustls::{ClientConfig, RootCertStore};
 use tower::Service as _;
 
-use super::connection::{Connection, Idle, ResponseBody};
+use super::connection::{Connection, ConnectionPool, ResponseBody};
 use super::worker_body::WorkerBody;
 use crate::http::fault::Fault;
 
-/// A request that got no response.
+/// TCP keep-alive settings. Workers can be silent for minutes, so only these probes detect a half-open connection.
+const KEEPALIVE_IDLE: Duration = Duration::from_secs(20);
+const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(5);
+const KEEPALIVE_RETRIES: u32 = 4;
+
+/// Why a request got no response.
 #[derive(Debug)]
 pub(crate) struct SendError {
-    /// [`Fault::Connect`] and [`Fault::Resources`]: nothing was sent. [`Fault::Broken`]: the worker may have the
-    /// request.
+    /// [`Fault::Connect`] or [`Fault::Resources`] if nothing was sent, and [`Fault::Broken`] if the worker may have
+    /// received the request.
     pub(crate) fault: Fault,
     pub(crate) detail: String,
-    /// Whether the host has answered that nothing listens on the port.
+    /// Whether the connection was refused, meaning that the host is up but nothing is listening.
     pub(crate) is_refused: bool,
 }
 
 /// Connections to all workers.
 pub(crate) struct Upstream {
     connector: HttpsConnector<HttpConnector>,
-    idle: Arc<Idle>,
+    pool: Arc<ConnectionPool>,
 }
 
 impl Upstream {
+    /// Creates a client for HTTP and HTTPS workers that trusts the platform's CA certificates.
     pub(crate) fn new(connect_timeout: Duration) -> Self {
-        // Without a CA bundle, plain HTTP must still work. No https server is trusted then.
+        // Plain HTTP must work even without a CA bundle, so fall back to trusting no HTTPS server.
         let connector = HttpsConnectorBuilder::new()
             .try_with_platform_verifier()
             .unwrap_or_else(|_| {
@@ -50,9 +57,10 @@ impl Upstream {
         let connector = connector
             .https_or_http()
             .enable_http1()
-            .wrap_connector(http(connect_timeout));
-        let idle = Arc::default();
-        Self { connector, idle }
+            .wrap_connector(tcp_connector(connect_timeout));
+
+        let pool = Arc::default();
+        Self { connector, pool }
     }
 
     /// Sends a request to the worker in its URI and returns the response.
@@ -63,6 +71,7 @@ impl Upstream {
         &self,
         mut request: Request<WorkerBody>,
     ) -> Result<Response<ResponseBody>, SendError> {
+        // Move the authority into the `Host` header, leaving an origin-form request target.
         let uri = std::mem::take(request.uri_mut());
         request.headers_mut().insert(HOST, host(&uri));
         *request.uri_mut() = uri
@@ -71,104 +80,111 @@ impl Upstream {
             .map(Uri::from)
             .unwrap_or_default();
         let address = (uri.scheme().cloned(), uri.authority().cloned());
+
         loop {
-            let kept = self.idle.take(&address);
-            let is_kept = kept.is_some();
-            let mut connection = match kept {
+            let pooled = self.pool.take(&address);
+            let is_pooled = pooled.is_some();
+            let mut connection = match pooled {
                 Some(connection) => connection,
                 // Boxed, so that a request does not keep the memory of this future until its first token.
                 None => Box::pin(self.connect(uri.clone())).await?,
             };
+
             let mut error = match connection.send(request).await {
                 Ok(response) => {
                     return Ok(response.map(|incoming| {
-                        ResponseBody::new(incoming, address, connection, &self.idle)
+                        ResponseBody::new(incoming, address, connection, &self.pool)
                     }));
                 }
                 Err(error) => error,
             };
-            match error.take_message() {
-                // The worker has closed the connection since the last request.
-                Some(unsent) if is_kept => request = unsent,
-                unsent => {
-                    let fault = if unsent.is_some() {
-                        Fault::Connect
-                    } else {
-                        Fault::Broken
-                    };
-                    return Err(SendError {
-                        fault,
-                        detail: causes(&error.into_error()),
-                        is_refused: false,
-                    });
+
+            let fault = match error.take_message() {
+                // The worker closed this pooled connection while it was idle. Try again with another one.
+                Some(unsent) if is_pooled => {
+                    request = unsent;
+                    continue;
                 }
-            }
+                Some(_) => Fault::Connect,
+                None => Fault::Broken,
+            };
+            return Err(SendError {
+                fault,
+                detail: causes(&error.into_error()),
+                is_refused: false,
+            });
         }
     }
 
+    /// Opens a new connection, including the TLS handshake for an HTTPS worker.
     async fn connect(&self, uri: Uri) -> Result<Connection, SendError> {
-        let failure = |error: &(dyn Error + 'static)| {
-            let fault = if is_local(error) {
-                Fault::Resources
-            } else {
-                Fault::Connect
-            };
-            SendError {
-                fault,
-                detail: causes(error),
-                is_refused: chain(error)
-                    .filter_map(|cause| cause.downcast_ref::<io::Error>())
-                    .any(|cause| cause.kind() == io::ErrorKind::ConnectionRefused),
-            }
-        };
         let mut connector = self.connector.clone();
         poll_fn(|cx| connector.poll_ready(cx))
             .await
-            .map_err(|error| failure(&*error))?;
+            .map_err(|error| connect_error(&*error))?;
         let stream = connector
             .call(uri)
             .await
-            .map_err(|error| failure(&*error))?;
+            .map_err(|error| connect_error(&*error))?;
         Connection::new(stream)
             .await
-            .map_err(|error| failure(&error))
+            .map_err(|error| connect_error(&error))
     }
 }
 
-/// Returns the value of the `Host` header for a URI.
+/// Classifies a failure to connect. Running out of local resources, such as ports, is not the worker's fault.
+fn connect_error(error: &(dyn Error + 'static)) -> SendError {
+    let fault = if is_local(error) {
+        Fault::Resources
+    } else {
+        Fault::Connect
+    };
+    let is_refused = source_chain(error)
+        .filter_map(|cause| cause.downcast_ref::<io::Error>())
+        .any(|cause| cause.kind() == io::ErrorKind::ConnectionRefused);
+
+    SendError {
+        fault,
+        detail: causes(error),
+        is_refused,
+    }
+}
+
+/// Returns the `Host` header for a URI, omitting the scheme's default port.
 fn host(uri: &Uri) -> HeaderValue {
     let host = uri.host().unwrap_or_default();
-    let usual = if uri.scheme() == Some(&Scheme::HTTPS) {
+    let default_port = if uri.scheme() == Some(&Scheme::HTTPS) {
         443
     } else {
         80
     };
-    let value = match uri.port_u16().filter(|port| *port != usual) {
+    let value = match uri.port_u16().filter(|port| *port != default_port) {
         Some(port) => HeaderValue::try_from(format!("{host}:{port}")),
         None => HeaderValue::from_str(host),
     };
     value.expect("the host of a URI is a valid header value")
 }
 
-fn http(connect_timeout: Duration) -> HttpConnector {
+fn tcp_connector(connect_timeout: Duration) -> HttpConnector {
     let mut connector = HttpConnector::new();
     connector.set_nodelay(true);
-    // Workers can be silent for minutes. Only these probes end a request whose host has lost the connection.
-    connector.set_keepalive(Some(Duration::from_secs(20)));
-    connector.set_keepalive_interval(Some(Duration::from_secs(5)));
-    connector.set_keepalive_retries(Some(4));
+    connector.set_keepalive(Some(KEEPALIVE_IDLE));
+    connector.set_keepalive_interval(Some(KEEPALIVE_INTERVAL));
+    connector.set_keepalive_retries(Some(KEEPALIVE_RETRIES));
     connector.enforce_http(false);
     connector.set_connect_timeout(Some(connect_timeout));
     connector
 }
 
-fn chain<'a>(error: &'a (dyn Error + 'static)) -> impl Iterator<Item = &'a (dyn Error + 'static)> {
+fn source_chain<'a>(
+    error: &'a (dyn Error + 'static),
+) -> impl Iterator<Item = &'a (dyn Error + 'static)> {
     std::iter::successors(Some(error), |error| <dyn Error>::source(*error))
 }
 
-/// Returns an error with its causes. The libraries' own texts contain only the first.
+/// Formats an error with its whole source chain, which the HTTP libraries' messages omit.
 pub(crate) fn causes(error: &(dyn Error + 'static)) -> String {
-    chain(error)
+    source_chain(error)
         .map(ToString::to_string)
         .collect::<Vec<_>>()
         .join(": ")

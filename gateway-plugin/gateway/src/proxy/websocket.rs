@@ -16,8 +16,8 @@ use covey_router::fleet::ModelCard;
 use hyper::upgrade::OnUpgrade;
 use url::form_urlencoded;
 
-/// Returns the future connection of the client if the request opens a WebSocket. Other upgrades,
-/// such as `h2c`, are ignored: they would let a client reach any path of a worker.
+/// For a WebSocket handshake, returns the future that resolves to the client's upgraded connection. Other upgrades,
+/// such as `h2c`, are ignored, because they would let a client reach any path on a worker.
 pub(super) fn upgrade(request: &mut Parts) -> Option<OnUpgrade> {
     // hyper adds the extension only to requests that can be upgraded.
     let upgrade = request.extensions.remove::<OnUpgrade>()?;
@@ -36,8 +36,7 @@ pub(super) fn add_headers(headers: &mut HeaderMap) {
     headers.insert(UPGRADE, HeaderValue::from_static("websocket"));
 }
 
-/// Returns the model that a path with its query names, and replaces an alias in `path`. All other
-/// bytes stay.
+/// Returns the `model` query parameter in `path`. If it is an alias, rewrites it in place and returns the real model.
 pub(crate) fn resolve_model(
     path: &mut String,
     aliases: &BTreeMap<String, ModelName>,
@@ -51,13 +50,17 @@ pub(crate) fn resolve_model(
     let Some(model) = aliases.get(&name) else {
         return Some(name);
     };
+
     let model = ModelCard::base(model).id();
     let encoded: String = form_urlencoded::byte_serialize(model.as_bytes()).collect();
+
+    // `pair` borrows from `path`, so the pointer difference is its offset.
     let start = pair.as_ptr().addr() - path.as_ptr().addr();
     path.replace_range(start..start + pair.len(), &format!("model={encoded}"));
     Some(model)
 }
 
+/// Returns whether a comma-separated header contains `token`, ignoring case.
 fn has_token(headers: &HeaderMap, name: HeaderName, token: &str) -> bool {
     let values = headers.get_all(name).into_iter();
     values

@@ -12,18 +12,18 @@ use crate::http::upload::Streamed;
 
 /// Body of a request to a worker.
 pub(crate) enum WorkerBody {
-    /// The pieces of a body that is in memory, until they are written.
+    /// The unwritten chunks of a buffered body.
     Whole(VecDeque<Bytes>),
-    /// A body that is sent while it arrives.
+    /// A body that is forwarded as it arrives from the client.
     Streamed(Streamed),
 }
 
 impl WorkerBody {
-    pub(super) fn whole(pieces: impl IntoIterator<Item = Bytes>) -> Self {
+    pub(super) fn whole(chunks: impl IntoIterator<Item = Bytes>) -> Self {
         Self::Whole(
-            pieces
+            chunks
                 .into_iter()
-                .filter(|piece| !piece.is_empty())
+                .filter(|chunk| !chunk.is_empty())
                 .collect(),
         )
     }
@@ -38,8 +38,8 @@ impl Body for WorkerBody {
         cx: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, io::Error>>> {
         match self.get_mut() {
-            Self::Whole(pieces) => {
-                Poll::Ready(pieces.pop_front().map(|bytes| Ok(Frame::data(bytes))))
+            Self::Whole(chunks) => {
+                Poll::Ready(chunks.pop_front().map(|bytes| Ok(Frame::data(bytes))))
             }
             Self::Streamed(body) => body.poll_frame(cx),
         }
@@ -47,19 +47,19 @@ impl Body for WorkerBody {
 
     fn is_end_stream(&self) -> bool {
         match self {
-            Self::Whole(pieces) => pieces.is_empty(),
+            Self::Whole(chunks) => chunks.is_empty(),
             Self::Streamed(_) => false,
         }
     }
 
     fn size_hint(&self) -> SizeHint {
         match self {
-            Self::Whole(pieces) => size(pieces),
+            Self::Whole(chunks) => exact_size(chunks),
             Self::Streamed(body) => body.size_hint(),
         }
     }
 }
 
-pub(super) fn size<'a>(pieces: impl IntoIterator<Item = &'a Bytes>) -> SizeHint {
-    SizeHint::with_exact(pieces.into_iter().map(Bytes::len).sum::<usize>() as u64)
+pub(super) fn exact_size<'a>(chunks: impl IntoIterator<Item = &'a Bytes>) -> SizeHint {
+    SizeHint::with_exact(chunks.into_iter().map(Bytes::len).sum::<usize>() as u64)
 }

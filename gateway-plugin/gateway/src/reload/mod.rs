@@ -1,5 +1,5 @@
-//! [`Reloader`]: applies new settings, secrets and addresses of workers to a running gateway. Requests in flight
-//! continue.
+//! Hot reload: [`Reloader`] applies new settings, mesh secrets and discovered workers to a running gateway, without
+//! interrupting in-flight requests.
 
 mod rotation;
 
@@ -21,9 +21,9 @@ use crate::http::keys::Keys;
 
 const SECRETS_POLL_INTERVAL: Duration = Duration::from_millis(500);
 
-/// The only writer of the configuration, and of the parts that depend on it.
+/// The only writer of the shared configuration and of the state derived from it.
 pub(crate) struct Reloader {
-    /// Its lock makes all changes take turns.
+    /// Loads the configuration. This lock also serializes all updates.
     pub(crate) source: Mutex<ConfigSource>,
     pub(crate) config: SharedConfig,
     pub(crate) covey: Arc<Covey>,
@@ -34,18 +34,21 @@ pub(crate) struct Reloader {
 }
 
 impl Reloader {
-    /// Reads the configuration again, which may read large files. Returns the settings that need a restart.
+    /// Reloads the configuration and returns the changed settings that need a restart. Blocks while reading files,
+    /// which can be large.
     pub(crate) fn reload(&self) -> Result<Vec<&'static str>, ConfigError> {
         let source = self.source.lock();
         let result = source().and_then(|new| self.apply(new));
-        // Also after an error in another setting, because a revocation must not wait.
+
+        // Apply the secrets even if another setting is invalid, because revoking a secret must not wait.
         if let Some(read) = self.read_secrets() {
             self.rotation.lock().apply(self.covey.mesh(), read);
         }
+
         match &result {
-            Ok(fixed) if fixed.is_empty() => info!("configuration reloaded"),
-            Ok(fixed) => warn!(
-                settings = fixed.join(", "),
+            Ok(needs_restart) if needs_restart.is_empty() => info!("configuration reloaded"),
+            Ok(needs_restart) => warn!(
+                settings = needs_restart.join(", "),
                 "configuration reloaded; these settings need a restart"
             ),
             Err(error) => warn!("the configuration is invalid, nothing has changed: {error}"),
@@ -53,13 +56,16 @@ impl Reloader {
         result
     }
 
+    /// Switches to the `new` configuration. Settings that need a restart are returned and do not take effect.
     fn apply(&self, new: Config) -> Result<Vec<&'static str>, ConfigError> {
         for warning in &new.deprecations {
             warn!("{warning}");
         }
 
         let old = self.config.load_full();
-        let fixed = old.fixed_differences(&new);
+        let needs_restart = old.fixed_differences(&new);
+
+        // Reconfigure the router first, so that an error leaves everything unchanged.
         let found = self.services.found.lock().clone();
         let workers = new.workers.replacing(&old.covey, &found)?;
         let mut covey = new.covey.clone();
@@ -67,6 +73,7 @@ impl Reloader {
         covey.keep_fixed(&old.covey);
         let reconfigured = self.covey.reconfigure(covey.clone());
         reconfigured.map_err(|error| ConfigError::new("configuration", error))?;
+
         self.budgets.configure(&new);
         self.config.store(Arc::new(Config {
             listen: old.listen,
@@ -88,48 +95,48 @@ impl Reloader {
         }
 
         self.services.reloaded.notify_one();
-        Ok(fixed)
+        Ok(needs_restart)
     }
 
-    /// Uses the addresses of the services. Nothing happens if the workers are the same.
-    pub(crate) fn use_found(&self) -> Result<(), ConfigError> {
+    /// Updates the worker list from the latest service discovery results. Does nothing if the list is unchanged.
+    pub(crate) fn apply_discovered(&self) -> Result<(), ConfigError> {
         let _lock = self.source.lock();
         let config = self.config.load_full();
         let found = self.services.found.lock().clone();
         let workers = config.workers.replacing(&config.covey, &found)?;
-        if workers != config.covey.workers {
-            let (count, drained) = (
-                workers.len(),
-                workers.iter().filter(|worker| worker.is_drained).count(),
-            );
-            let mut covey = config.covey.clone();
-            covey.workers = workers;
-            self.covey
-                .reconfigure(covey.clone())
-                .map_err(|error| ConfigError::new("workers", error))?;
-            self.config.store(Arc::new(Config {
-                covey,
-                ..(*config).clone()
-            }));
-            info!(
-                workers = count,
-                not_ready = drained,
-                "the workers have changed"
-            );
+        if workers == config.covey.workers {
+            return Ok(());
         }
+
+        let count = workers.len();
+        let not_ready = workers.iter().filter(|worker| worker.is_drained).count();
+
+        let mut covey = config.covey.clone();
+        covey.workers = workers;
+        self.covey
+            .reconfigure(covey.clone())
+            .map_err(|error| ConfigError::new("workers", error))?;
+        self.config.store(Arc::new(Config {
+            covey,
+            ..(*config).clone()
+        }));
+
+        info!(workers = count, not_ready, "the workers have changed");
         Ok(())
     }
 
-    /// Polls the secret files until the task is aborted.
+    /// Polls the mesh secret files until the task is aborted. Returns immediately if the mesh is off.
     pub(crate) async fn watch_secrets(self: Arc<Self>) {
         if self.covey.mesh().bound_address().is_none() {
             return;
         }
-        // Reading can block. The thread also waits, because a timer of the runtime would wake three threads for each poll.
+
+        // File reads can block, so the loop runs on a blocking thread. It also sleeps there, because a runtime timer
+        // would wake three threads per poll. Aborting this task drops `_running`, which ends the loop.
         let (_running, aborted) = mpsc::channel::<()>();
         let poll = move || {
             while aborted.recv_timeout(SECRETS_POLL_INTERVAL) == Err(RecvTimeoutError::Timeout) {
-                // With the lock, the paths stay current.
+                // The lock prevents a concurrent reload from changing the file paths.
                 let _lock = self.source.lock();
                 if let Some(read) = self.read_secrets() {
                     self.rotation.lock().on_poll(self.covey.mesh(), read);
@@ -139,7 +146,7 @@ impl Reloader {
         let _ = spawn_blocking(|| supervise_blocking("secret files", poll)).await;
     }
 
-    /// Returns `None` if the mesh is off.
+    /// Reads the mesh secret files. Returns `None` if the mesh is off.
     fn read_secrets(&self) -> Option<Result<MeshKeys, String>> {
         self.covey.mesh().bound_address()?;
         let read = self.config.load_full().secret_files.as_ref()?.read();

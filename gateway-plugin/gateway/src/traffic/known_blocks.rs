@@ -1,6 +1,7 @@
-//! [`KnownBlocks`]: the blocks that a trace already has, so that each line needs only its new ones.
+//! Prefix compression for traffic traces: each line only lists the prompt blocks that the trace does not contain yet.
 //!
-//! Upholds I9: it stores a bounded number of hashes. A block that it has forgotten is written again.
+//! A prompt is a *chain* of block hashes, each of which covers the entire prefix up to its block. Only recent hashes
+//! are remembered (I9: memory is bounded), and a forgotten block is simply written again.
 
 use std::collections::HashSet;
 
@@ -9,7 +10,7 @@ use covey_mesh::inspection::Hex64;
 /// Hashes in one generation. A set of this size takes 4.7 MB.
 const GENERATION_BLOCKS_MAX: usize = 450_000;
 
-/// The hashes of recently written blocks, in two generations.
+/// Recently written block hashes. When the young generation is full, it replaces the old one.
 #[derive(Debug, Default)]
 pub(crate) struct KnownBlocks {
     young: HashSet<u64>,
@@ -17,13 +18,15 @@ pub(crate) struct KnownBlocks {
 }
 
 impl KnownBlocks {
-    /// Returns the last known block of a part of a chain, and the blocks behind it. These are known from now on.
+    /// Splits a chain into its last known block, if any, and the new blocks after it. Remembers the new blocks.
     pub(crate) fn split(
         &mut self,
         chain: impl DoubleEndedIterator<Item = u64>,
     ) -> (Option<Hex64>, Vec<Hex64>) {
-        let (mut parent, mut new) = (None, Vec::new());
-        // A chained hash identifies its whole prefix, so the search ends at the first known block.
+        let mut parent = None;
+        let mut new = Vec::new();
+
+        // Search from the end. A hash identifies its whole prefix, so the first known block ends the search.
         for block in chain.rev() {
             if self.young.len() >= GENERATION_BLOCKS_MAX {
                 std::mem::swap(&mut self.young, &mut self.old);
@@ -35,6 +38,7 @@ impl KnownBlocks {
             }
             new.push(Hex64(block));
         }
+
         new.reverse();
         (parent, new)
     }

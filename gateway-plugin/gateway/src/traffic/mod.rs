@@ -1,7 +1,7 @@
-//! Traces of the traffic of gateways: the lengths, times and block hashes of requests, without text.
+//! Traffic recording: captures the lengths, timing and block hashes of requests, but never their text.
 //!
-//! A gateway streams its requests to each recorder on the admin port. `covey trace` merges the streams of several
-//! gateways, keys all hashes again and writes the file that the simulator replays.
+//! A gateway streams its requests to each recorder connected to the admin port. `covey trace` merges the streams of
+//! several gateways, rehashes them with a new key, and writes a file that the simulator can replay.
 
 pub(crate) mod known_blocks;
 pub(crate) mod recorders;

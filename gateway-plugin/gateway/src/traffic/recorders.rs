@@ -1,7 +1,9 @@
-//! [`Recorders`]: the queues through which a gateway passes its requests to `covey trace`.
+//! The queues that carry finished requests to `covey trace`.
 //!
-//! Upholds I9: the number of recorders and the memory of each are bounded. A request never waits for a recorder: if a
-//! queue is full, its line is dropped and counted. Without a recorder, a request costs one atomic load.
+//! Each recording is a channel with one [`Recorder`] as its receiver and a [`Tap`] per in-flight request as its
+//! senders. Both the number of recordings and their memory are bounded (I9). A request never waits for a recorder: if
+//! the queue is full, its entry is dropped and counted. While nothing is recording, the overhead is one atomic load per
+//! request.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -16,27 +18,27 @@ use tokio::time::timeout_at;
 
 use super::known_blocks::KnownBlocks;
 
-/// Most recorders at the same time.
+/// Maximum number of concurrent recordings.
 pub(crate) const RECORDERS_MAX: usize = 2;
-/// Memory of the requests in one queue. It holds 400 requests of 5,000 blocks.
+/// Memory limit per queue, enough for 400 requests of 5,000 blocks each.
 const QUEUE_BYTES_MAX: usize = 16 << 20;
-/// Time between two messages [`Message::Progress`]. They also show each side that the other one is alive.
+/// Interval between [`Message::Progress`] messages, which double as heartbeats.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A line of the stream from a gateway to a recorder.
 #[derive(Debug, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(crate) enum Message {
-    /// The first line, with the number that stops the recording.
+    /// The first line, with the ID needed to stop the recording.
     Start(u64),
-    /// Its hashes are those of the mesh, and its time is that since the start of the stream.
+    /// A finished request, with the mesh's block hashes and an arrival time relative to the start of the stream.
     Request(TracedRequest),
     Progress(Progress),
     /// The last line: the recording was stopped, and all its requests have ended.
     End(Progress),
 }
 
-/// Numbers of requests of one recording at one gateway.
+/// How many of a recording's requests were dropped, and how many are still in flight.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Progress {
     pub(crate) dropped: u64,
@@ -46,12 +48,12 @@ pub(crate) struct Progress {
 /// The running recordings of a gateway.
 #[derive(Debug)]
 pub(crate) struct Recorders {
-    /// Whether `taps` has an entry.
+    /// Whether `taps` is non-empty, so that requests can skip the lock.
     is_active: AtomicBool,
     taps: Mutex<Vec<Tap>>,
-    /// A stopped recorder keeps its slot until its stream ends.
-    slots: Arc<Semaphore>,
-    started: AtomicU64,
+    /// One permit per recording. A stopped recording keeps its permit until its stream ends.
+    permits: Arc<Semaphore>,
+    next_id: AtomicU64,
 }
 
 impl Default for Recorders {
@@ -59,8 +61,8 @@ impl Default for Recorders {
         Self {
             is_active: AtomicBool::new(false),
             taps: Mutex::default(),
-            slots: Arc::new(Semaphore::new(RECORDERS_MAX)),
-            started: AtomicU64::new(0),
+            permits: Arc::new(Semaphore::new(RECORDERS_MAX)),
+            next_id: AtomicU64::new(0),
         }
     }
 }
@@ -68,13 +70,14 @@ impl Default for Recorders {
 impl Recorders {
     /// Starts a recording. Returns `None` if there are [`RECORDERS_MAX`] already.
     pub(crate) fn start(self: &Arc<Self>) -> Option<Recorder> {
-        let slot = Arc::clone(&self.slots).try_acquire_owned().ok()?;
+        let permit = Arc::clone(&self.permits).try_acquire_owned().ok()?;
+
         let (sender, receiver) = mpsc::unbounded_channel();
         let tap = Tap {
-            id: self.started.fetch_add(1, Ordering::Relaxed),
+            id: self.next_id.fetch_add(1, Ordering::Relaxed),
             started: Instant::now(),
             sender,
-            room: Arc::new(Semaphore::new(QUEUE_BYTES_MAX)),
+            free_bytes: Arc::new(Semaphore::new(QUEUE_BYTES_MAX)),
             dropped: Arc::default(),
         };
         let recorder = Recorder {
@@ -85,29 +88,30 @@ impl Recorders {
             known: KnownBlocks::default(),
             progress_at: tap.started + PROGRESS_INTERVAL,
             has_ended: false,
-            _slot: slot,
+            _permit: permit,
         };
-        self.edit(|taps| taps.push(tap));
+
+        self.update_taps(|taps| taps.push(tap));
         Some(recorder)
     }
 
-    /// Excludes later requests from a recording. Its stream ends after the requests in flight.
+    /// Stops recording new requests. The stream ends once the in-flight requests have finished.
     pub(crate) fn stop(&self, id: u64) {
-        self.edit(|taps| taps.retain(|tap| tap.id != id));
+        self.update_taps(|taps| taps.retain(|tap| tap.id != id));
     }
 
     /// Stops all recordings.
     pub(crate) fn stop_all(&self) {
-        self.edit(Vec::clear);
+        self.update_taps(Vec::clear);
     }
 
-    /// Returns the queues for a request that arrives now; `None` if nobody records.
+    /// Returns the taps for a newly arrived request, or `None` if nothing is recording.
     pub(crate) fn taps(&self) -> Option<Vec<Tap>> {
         let is_active = self.is_active.load(Ordering::Relaxed);
         is_active.then(|| self.taps.lock().clone())
     }
 
-    fn edit(&self, change: impl FnOnce(&mut Vec<Tap>)) {
+    fn update_taps(&self, change: impl FnOnce(&mut Vec<Tap>)) {
         let mut taps = self.taps.lock();
         change(&mut taps);
         self.is_active.store(!taps.is_empty(), Ordering::Relaxed);
@@ -119,21 +123,22 @@ impl Recorders {
 pub(crate) struct Tap {
     id: u64,
     started: Instant,
-    /// `room` bounds the channel by its bytes.
+    /// The channel is bounded in bytes by `free_bytes`, rather than by its number of messages.
     sender: mpsc::UnboundedSender<Queued>,
-    room: Arc<Semaphore>,
+    free_bytes: Arc<Semaphore>,
     dropped: Arc<AtomicU64>,
 }
 
 impl Tap {
-    /// Queues a request that has ended, with the blocks of its prompt and its response.
+    /// Queues a finished request with the block hashes of its prompt and response, or drops it if the queue is full.
     pub(crate) fn send(self, arrived: Instant, request: &TracedRequest, chain: &Arc<[BlockHash]>) {
         let model_bytes = request.model.as_ref().map_or(0, String::len);
         let bytes = size_of::<Queued>() + model_bytes + size_of_val(&**chain);
-        let Ok(room) = self.room.try_acquire_many_owned(bytes as u32) else {
+        let Ok(memory) = self.free_bytes.try_acquire_many_owned(bytes as u32) else {
             self.dropped.fetch_add(1, Ordering::Relaxed);
             return;
         };
+
         let at_us = arrived.saturating_duration_since(self.started).as_micros() as u64;
         // This fails only if the recorder has disconnected.
         let _ = self.sender.send(Queued {
@@ -142,7 +147,7 @@ impl Tap {
                 ..request.clone()
             },
             chain: Arc::clone(chain),
-            _room: room,
+            _memory: memory,
         });
     }
 }
@@ -151,7 +156,7 @@ impl Tap {
 struct Queued {
     request: TracedRequest,
     chain: Arc<[BlockHash]>,
-    _room: OwnedSemaphorePermit,
+    _memory: OwnedSemaphorePermit,
 }
 
 /// The receiving end of a queue. Dropping it ends the recording.
@@ -164,7 +169,7 @@ pub(crate) struct Recorder {
     known: KnownBlocks,
     progress_at: Instant,
     has_ended: bool,
-    _slot: OwnedSemaphorePermit,
+    _permit: OwnedSemaphorePermit,
 }
 
 impl Recorder {
@@ -173,7 +178,8 @@ impl Recorder {
         if self.has_ended {
             return None;
         }
-        // A queue that is never empty must not delay the progress.
+
+        // Check the deadline first, or a queue that is never empty would starve the progress messages.
         if Instant::now() < self.progress_at
             && let Ok(queued) = timeout_at(self.progress_at.into(), self.receiver.recv()).await
         {
@@ -183,10 +189,12 @@ impl Recorder {
                 None => Message::End(self.progress()),
             });
         }
+
         self.progress_at = Instant::now() + PROGRESS_INTERVAL;
         Some(Message::Progress(self.progress()))
     }
 
+    /// Adds the blocks that this recording has not seen yet, and their parent block, to a request.
     fn with_new_blocks(&mut self, queued: Queued) -> TracedRequest {
         let (parent, blocks) = self.known.split(queued.chain.iter().map(|block| block.0));
         TracedRequest {
@@ -197,11 +205,12 @@ impl Recorder {
     }
 
     fn progress(&self) -> Progress {
+        // Every sender belongs to an in-flight request, except for the one registered while the recording is active.
         let taps = self.recorders.taps.lock();
-        let listed = taps.iter().filter(|tap| tap.id == self.id).count();
+        let registered = taps.iter().filter(|tap| tap.id == self.id).count();
         Progress {
             dropped: self.dropped.load(Ordering::Relaxed),
-            in_flight: (self.receiver.sender_strong_count() - listed) as u64,
+            in_flight: (self.receiver.sender_strong_count() - registered) as u64,
         }
     }
 }

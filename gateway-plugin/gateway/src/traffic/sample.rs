@@ -1,4 +1,6 @@
-//! [`Sample`]: a request that a trace records, from its arrival to its end.
+//! [`Sample`] collects a request's line for `covey trace`, from its arrival until it finishes.
+//!
+//! The line contains no text. The prompt and response are represented by a *chain* of block hashes.
 
 use std::sync::Arc;
 
@@ -19,7 +21,8 @@ pub(crate) struct Sample {
 }
 
 impl Sample {
-    /// Starts to record a request for the model `card`. Returns `None` if nobody records, or if it generates no text.
+    /// Starts recording a request. `card` describes its model, if that is known. Returns `None` if nothing is recording
+    /// or the request does not generate text.
     pub(crate) fn start(
         recorders: &Recorders,
         card: Option<&ModelCard>,
@@ -29,21 +32,25 @@ impl Sample {
         if request.api.is_none() || request.work != Work::Generation {
             return None;
         }
-        let (key, client) = (request.prompt.key(), request.client.id);
+
+        let key = request.prompt.key();
+        let tenant_id = request.client.id;
         let line = TracedRequest {
             model: card.map(|card| ModelCard::base(&card.base).id()),
             session: request.session.map(Hex64),
-            client: (client != Client::ANONYMOUS.id).then_some(Hex64(client)),
+            client: (tenant_id != Client::ANONYMOUS.id).then_some(Hex64(tenant_id)),
             prompt_tokens: request.prompt.tokens(),
             prompt_blocks: key.length().units() as f64 / f64::from(key.keyspace().block_units),
             ..TracedRequest::default()
         };
-        // The model can appear later. Recorders that select a model must not miss blocks to which later lines refer.
+
+        // Omit the blocks of an unknown model. A recorder that filters by model would drop this line, and if the model
+        // appeared later, subsequent lines would refer to blocks that are missing from the trace.
         let chain = card.map_or_else(Arc::default, |_| Arc::clone(key.chain()));
         Some(Box::new(Self { taps, line, chain }))
     }
 
-    /// Adds the blocks of the response that a lease has read.
+    /// Extends the chain with the response of a finished attempt.
     pub(crate) fn ended(&mut self, lease: &Lease) {
         self.line.prompt_tokens = lease.decision().prompt_tokens;
         if self.line.model.is_some() {
@@ -51,7 +58,7 @@ impl Sample {
         }
     }
 
-    /// Passes the request to its recorders.
+    /// Completes the line with the request's status, token counts and TTFT, and queues it for every recorder.
     pub(crate) fn send(self, summary: &Summary<'_>) {
         let tokens = summary.tokens;
         let line = TracedRequest {
@@ -63,6 +70,7 @@ impl Sample {
             ttft_us: summary.first_token.map(|time| time.as_micros() as u64),
             ..self.line
         };
+
         for tap in self.taps {
             tap.send(summary.arrived, &line, &self.chain);
         }

@@ -1,10 +1,10 @@
-//! [`Waiting`]: the body of a stream whose head was sent before a worker had any output.
+//! [`Waiting`]: the body of a streaming response whose headers were sent before any worker produced output.
 //!
-//! Load balancers and agents give up on a silent connection after a minute or two. So the gateway sends the head itself,
-//! and then keep-alives. They commit the request to no worker. A later error becomes an event.
+//! Load balancers and agents give up on a silent connection after a minute or two, so the gateway sends the headers
+//! itself, followed by keep-alives. The request can still fail over, and a later error is delivered as an event.
 //!
-//! As in a relay, the [`supervisor`] continues the request while the client does not read. Otherwise, such a client
-//! could hold its turn in the queue forever (I14).
+//! While the client is not reading, hyper does not poll the body, so the [`supervisor`] keeps the request moving.
+//! Otherwise, such a client could block the queue forever (I14: no tenant can monopolize a gateway).
 
 use std::io;
 use std::pin::Pin;
@@ -24,18 +24,18 @@ use super::{ClientBody, Response};
 use crate::http::fault::Fault;
 use crate::http::supervisor::{self, Supervised};
 use crate::proxy::context::RequestContext;
-use crate::proxy::events::Events;
+use crate::proxy::events::StreamErrorEncoder;
 use crate::proxy::keep_alive::KeepAlive;
 use crate::telemetry::record::RequestRecord;
 
-/// Maximum size of an error that becomes an event, and the time in which it must arrive.
+/// Size limit and timeout for reading an error body that is converted into an event.
 const ERROR_BYTES_MAX: usize = 64 << 10;
 const ERROR_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A request that has no response yet.
 type Pending<T> = Pin<Box<dyn Future<Output = T> + Send>>;
 
-/// The body of a stream that waits.
+/// A response body that sends keep-alives until the real response is available.
 pub(crate) struct Waiting(Arc<Mutex<State>>);
 
 struct State {
@@ -44,8 +44,8 @@ struct State {
     keep_alive: KeepAlive,
     ticks: Interval,
     send_timeout: Duration,
-    /// Runs while the server waits for the client, and not for this body.
-    unread: Option<Pin<Box<Sleep>>>,
+    /// The send timeout, which only runs while hyper is waiting for the client rather than for this body.
+    send_timer: Option<Pin<Box<Sleep>>>,
 }
 
 enum Stage {
@@ -54,48 +54,52 @@ enum Stage {
 }
 
 impl Waiting {
-    /// Returns the response for a stream whose own `response` is late. The first keep-alive follows the head at once.
+    /// Starts an event stream while the real `response` is still pending. The first keep-alive is sent immediately.
     pub(in crate::proxy) fn response(
         context: &RequestContext,
-        events: Events,
+        errors: StreamErrorEncoder,
         keep_alive: KeepAlive,
         response: Pending<Response>,
     ) -> Response {
         let limits = &context.frontend.config.load().limits;
-        // A reload can have turned keep-alives off.
+        // A reload may have just set the interval to zero, on which `interval` would panic.
         let mut ticks = interval(limits.keep_alive_interval.max(Duration::from_millis(1)));
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+
         let record = Arc::clone(&context.record);
-        let rest = async move { as_events(response.await, &events, &record).await };
+        let pending_body = async move { as_events(response.await, &errors, &record).await };
         let state = State {
-            stage: Stage::Waiting(Box::pin(rest)),
+            stage: Stage::Waiting(Box::pin(pending_body)),
             record: Arc::clone(&context.record),
             keep_alive,
             ticks,
             send_timeout: limits.send_timeout,
-            // With a closed window of HTTP/2, the server may never poll the body.
-            unread: Some(Box::pin(sleep(limits.send_timeout))),
+            // Start the timer now, because hyper may never poll the body if the HTTP/2 window is closed.
+            send_timer: Some(Box::pin(sleep(limits.send_timeout))),
         };
+
         let mut response = Response::new(ClientBody::Waiting(Self(Arc::new(Mutex::new(state)))));
         let headers = response.headers_mut();
         headers.insert(CONTENT_TYPE, HeaderValue::from_static("text/event-stream"));
         headers.insert(CACHE_CONTROL, HeaderValue::from_static("no-cache"));
-        // nginx would keep the keep-alives in its buffer.
+        // Stop nginx from buffering the keep-alives.
         headers.insert("x-accel-buffering", HeaderValue::from_static("no"));
         response
     }
 
-    /// Records that the current task sends this body from now on.
+    /// Registers this body with the current task's supervisor, which enforces the send timeout.
     pub(crate) fn start_sending(&self) {
         supervisor::watch(&self.0);
     }
 
+    /// Yields keep-alives until the real body is available, and then that body's frames.
     pub(crate) fn poll_frame(
         &self,
         cx: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, io::Error>>> {
         let state = &mut *self.0.lock();
         state.advance(cx);
+
         let frame = match &mut state.stage {
             Stage::Waiting(_) => {
                 let keep_alive = |_: Instant| Some(Ok(Frame::data(state.keep_alive.bytes())));
@@ -104,60 +108,79 @@ impl Waiting {
             Stage::Sending(ClientBody::Relay(relay)) => return relay.poll_frame(cx),
             Stage::Sending(body) => Pin::new(body).poll_frame(cx),
         };
-        state.unread = (frame.is_ready()).then(|| Box::pin(sleep(state.send_timeout)));
+
+        // After each frame, the client has `send_timeout` to accept it.
+        state.send_timer = frame
+            .is_ready()
+            .then(|| Box::pin(sleep(state.send_timeout)));
         frame
     }
 }
 
 impl State {
+    /// Polls the pending request, and switches to its body once that is available.
     fn advance(&mut self, cx: &mut Context<'_>) {
-        if let Stage::Waiting(rest) = &mut self.stage
-            && let Poll::Ready(body) = rest.as_mut().poll(cx)
+        if let Stage::Waiting(pending_body) = &mut self.stage
+            && let Poll::Ready(body) = pending_body.as_mut().poll(cx)
         {
             if let ClientBody::Relay(relay) = &body {
-                // It takes over from this body.
+                // From here on, the relay enforces the send timeout.
                 relay.start_sending();
             }
             self.stage = Stage::Sending(body);
-            // The server or the supervisor has not polled the new body yet.
+            // Schedule another poll, because the new body has not registered a waker yet.
             cx.waker().wake_by_ref();
         }
     }
 }
 
 impl Supervised for State {
-    fn poll_unread(&mut self, cx: &mut Context<'_>) -> Poll<()> {
-        if self.unread.is_some() {
+    fn poll_slow_client(&mut self, cx: &mut Context<'_>) -> Poll<()> {
+        if self.send_timer.is_some() {
             self.advance(cx);
         }
-        let Some(unread) = &mut self.unread else {
+        let Some(send_timer) = &mut self.send_timer else {
             return Poll::Pending;
         };
-        ready!(unread.as_mut().poll(cx));
+        ready!(send_timer.as_mut().poll(cx));
         self.record.rejected(Fault::SlowClient);
         Poll::Ready(())
     }
 }
 
-/// Returns the rest of a stream that has its head already: the worker's events, or an error event.
-async fn as_events(response: Response, events: &Events, record: &RequestRecord) -> ClientBody {
+/// Converts the real response into the rest of the stream: either the worker's events or an error event.
+async fn as_events(
+    response: Response,
+    errors: &StreamErrorEncoder,
+    record: &RequestRecord,
+) -> ClientBody {
     let (head, body) = response.into_parts();
-    let is_plain = (head.headers.get(CONTENT_ENCODING)).is_none_or(|it| it == "identity");
-    // Some servers send events as `text/plain`, or without a type.
-    let is_json = (head.headers.get(CONTENT_TYPE))
-        .is_some_and(|it| it.as_bytes().starts_with(b"application/json"));
-    let (status, error) = if !head.status.is_success() {
-        let reading = timeout(ERROR_TIMEOUT, Limited::new(body, ERROR_BYTES_MAX).collect());
-        let error = reading.await.ok().and_then(Result::ok);
-        (head.status, error.map(|it| it.to_bytes()))
-    } else if is_plain && !is_json {
+    let is_uncompressed = head
+        .headers
+        .get(CONTENT_ENCODING)
+        .is_none_or(|encoding| encoding == "identity");
+    // Only rule out JSON, because some servers send events as `text/plain` or without a content type.
+    let is_json = head
+        .headers
+        .get(CONTENT_TYPE)
+        .is_some_and(|value| value.as_bytes().starts_with(b"application/json"));
+    if head.status.is_success() && is_uncompressed && !is_json {
         record.responded(head.status.as_u16());
         return body;
+    }
+
+    let (status, error) = if head.status.is_success() {
+        let message = b"The worker's response is not an event stream.";
+        (StatusCode::BAD_GATEWAY, Bytes::from_static(message))
     } else {
-        let message = b"The worker has answered with another format than an event stream.";
-        (StatusCode::BAD_GATEWAY, Some(Bytes::from_static(message)))
+        let reading = timeout(ERROR_TIMEOUT, Limited::new(body, ERROR_BYTES_MAX).collect());
+        match reading.await {
+            Ok(Ok(collected)) => (head.status, collected.to_bytes()),
+            Ok(Err(_)) | Err(_) => (head.status, Bytes::new()),
+        }
     };
-    // The request counts with the status that it would have had.
+
+    // Record the error's status, even though the client has already received a 200.
     record.responded(status.as_u16());
-    ClientBody::whole(events.error(status, &error.unwrap_or_default()))
+    ClientBody::whole(errors.encode(status, &error))
 }

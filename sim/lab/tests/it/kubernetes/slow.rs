@@ -90,7 +90,7 @@ async fn no_request_fails_while_200_workers_flap_and_the_api_server_is_unreachab
     assert_eq!(
         workers(&gateway).len(),
         usize::from(PODS),
-        "the last workers stay"
+        "keeping the last known workers"
     );
     clients.advance(20).await;
     cluster.restart().await;
