@@ -62,10 +62,6 @@ impl HashKey {
     /// The key that a standalone gateway uses.
     pub const ZERO: Self = Self([0; 32]);
 
-    /// A sentinel that makes KV event subscribers keep the engines' own block hashes instead of rehashing the tokens.
-    /// Nothing is ever hashed with this key.
-    pub const OF_ENGINES: Self = Self([0xff; 32]);
-
     /// Creates a key from 32 bytes of key material.
     #[must_use]
     pub const fn new(bytes: [u8; 32]) -> Self {

@@ -131,12 +131,6 @@ impl EngineCache {
         }
     }
 
-    /// Returns whether the cache is in *pass-through mode*, in which engine hashes serve as mesh hashes. This mode
-    /// mirrors SGLang's router: it reads only full attention, and treats host memory as device memory.
-    fn is_pass_through(&self) -> bool {
-        self.key == HashKey::OF_ENGINES
-    }
-
     /// Returns the keyspace of the mesh hashes, or `None` until the block size is known.
     #[must_use]
     pub fn keyspace(&self) -> Option<&Arc<Keyspace>> {
@@ -220,10 +214,7 @@ impl EngineCache {
     /// A new unit size invalidates all mesh hashes, so it discards the known blocks.
     fn learn_lanes(&mut self, events: &[Event]) {
         for stored in store_events(events) {
-            // Pass-through mode maps host memory to the device lane, whose block size it must not affect.
-            if let Some(lane) = self.lane_for_store(stored)
-                && lane.tier() == stored.medium
-            {
+            if let Some(lane) = lane_id(stored.group, stored.medium) {
                 self.lanes.observe(lane, stored);
             }
         }
@@ -251,9 +242,7 @@ impl EngineCache {
     }
 
     fn update_layout(&mut self) {
-        if !self.is_pass_through() {
-            self.layout = self.lanes.layout().map(Arc::new);
-        }
+        self.layout = self.lanes.layout().map(Arc::new);
     }
 
     /// Returns all resolved blocks in each lane, expressed as additions to an empty cache.
@@ -298,18 +287,13 @@ impl EngineCache {
 
     /// Applies a store event: counts one more copy of each block, and resolves new blocks where possible.
     fn store(&mut self, stored: &Stored) {
-        let Some(lane) = self.lane_for_store(stored) else {
-            // Pass-through mode ignores some lanes by design. In any other case, blocks are now missing.
-            self.is_complete &= self.is_pass_through();
+        let Some(lane) = lane_id(stored.group, stored.medium) else {
+            self.is_complete = false;
             return;
         };
         let Some(unit_tokens) = self.block_tokens() else {
             return;
         };
-        // Engine hashes for a different block size do not belong to the chains that lookups use.
-        if self.is_pass_through() && ![0, unit_tokens].contains(&stored.block_tokens) {
-            return;
-        }
         self.is_complete &= self.lanes.contains(lane);
 
         let kind = if is_offloaded(stored) {
@@ -357,23 +341,6 @@ impl EngineCache {
         }
     }
 
-    /// Returns the lane that a store event applies to, or `None` if the event must be ignored.
-    fn lane_for_store(&self, stored: &Stored) -> Option<LaneId> {
-        if self.is_pass_through() && !is_full_attention(stored) {
-            return None;
-        }
-        self.lane(stored.group, stored.medium)
-    }
-
-    /// Returns the lane for an attention group in a tier, or `None` if the group index is too large.
-    fn lane(&self, group: u32, tier: Tier) -> Option<LaneId> {
-        let group = u8::try_from(group).ok()?;
-        if self.is_pass_through() && tier == Tier::Host {
-            return LaneId::of(group, Tier::Device);
-        }
-        LaneId::of(group, tier)
-    }
-
     /// Returns the existing or new block with one more copy in `lane`. The caller must write the block back.
     ///
     /// If a size limit would be exceeded, returns `None` and marks the model as incomplete.
@@ -408,7 +375,7 @@ impl EngineCache {
     /// A block is normally forgotten along with its last copy. If `evicted` is given, the block is kept and added to
     /// that list instead, so that later events in the batch can still resolve it.
     fn remove(&mut self, removed: &Removed, mut evicted: Option<&mut Vec<u64>>) {
-        let Some(lane) = self.lane(removed.group, removed.medium) else {
+        let Some(lane) = lane_id(removed.group, removed.medium) else {
             return;
         };
 
@@ -465,6 +432,11 @@ fn is_dense(stored: &Stored) -> bool {
     !stored.hashes.is_empty() && stored.hashes.len() >= token_blocks
 }
 
+/// Returns the lane for an attention group in a tier, or `None` if the group index is too large.
+fn lane_id(group: u32, tier: Tier) -> Option<LaneId> {
+    LaneId::of(u8::try_from(group).ok()?, tier)
+}
+
 /// Returns whether the event is for a full-attention group, which is assumed if the engine reports no kind.
 fn is_full_attention(stored: &Stored) -> bool {
     stored.kind.is_none_or(|kind| kind == LaneKind::Full)
@@ -512,15 +484,6 @@ impl EngineCache {
     /// Returns the tokens for the block at `index` in a dense event, or `None` if the event has too little information
     /// to resolve that block.
     fn tokens_to_hash<'a>(&self, stored: &'a Stored, index: usize) -> Option<&'a [u32]> {
-        if self.is_pass_through() {
-            // This mode needs the block's position, but not its tokens. An offload event may carry only a hash, and its
-            // lack of a parent then does not mean that the block starts a prompt.
-            let has_position = stored.medium == Tier::Device
-                || stored.parent.is_some()
-                || !stored.tokens.is_empty();
-            return has_position.then_some(&[]);
-        }
-
         // A partial block may end in the middle of a unit, where the tree has no node.
         let unit_tokens = self.block_tokens()?;
         if stored.block_tokens == 0 || !stored.block_tokens.is_multiple_of(unit_tokens) {
@@ -542,10 +505,6 @@ impl EngineCache {
         mut extra: Option<ExtraKey>,
         lora: Option<&str>,
     ) -> Option<NodeId> {
-        if self.is_pass_through() {
-            return self.add_node(parent, BlockHash(engine_hash), engine_hash);
-        }
-
         let mut node = parent;
         for unit in tokens.chunks_exact(self.block_tokens()? as usize) {
             // An extra key, such as a cache salt, applies only to the block's first unit.
@@ -942,13 +901,7 @@ impl EngineCache {
         }
 
         cache.import_blocks(input)?;
-        // Orphans have no tokens in pass-through mode.
-        let orphan_unit_tokens = if self.is_pass_through() {
-            0
-        } else {
-            unit_tokens
-        };
-        cache.import_orphans(input, orphan_unit_tokens as usize)?;
+        cache.import_orphans(input, unit_tokens as usize)?;
         cache.blocks.end_batch();
         Ok(cache)
     }

@@ -435,27 +435,6 @@ fn blocks_that_share_a_name_are_restored_and_removed_separately() {
 }
 
 #[test]
-fn a_copy_without_parent_and_tokens_does_not_start_a_prompt() {
-    let mut cache = EngineCache::new(
-        ModelName::new("m").expect("a name"),
-        HashKey::OF_ENGINES,
-        None,
-    );
-    let Event::Stored(of) = stored(&[11], None, &[]) else {
-        panic!("a store")
-    };
-    assert_eq!(
-        cache.apply(&[Event::Stored(Box::new(Stored {
-            medium: Tier::Host,
-            ..*of
-        }))]),
-        []
-    );
-    let _ = cache.apply(&[stored(&[10, 11], None, &[1, 2, 3, 4])]);
-    assert_eq!(cache.prefix(&[BlockHash(10), BlockHash(11)]), 2);
-}
-
-#[test]
 fn exports_of_other_caches_and_incomplete_ones_are_rejected() {
     let mut cache = cache();
     let _ = cache.apply(&[

@@ -250,9 +250,8 @@ proptest! {
     #[test]
     fn a_replica_equals_the_cache_and_a_successor_creates_the_same_ops(
         batches in prop::collection::vec((prop::collection::vec(any_event(), 1..5), prop::bool::weighted(0.05)), 1..25),
-        key in prop::sample::select(vec![HashKey::ZERO, HashKey::OF_ENGINES]),
     ) {
-        let mut cache = EngineCache::new(ModelName::new("m").expect("a name"), key, None);
+        let mut cache = EngineCache::new(ModelName::new("m").expect("a name"), HashKey::ZERO, None);
         let mut feed = Feed::begin(&cache);
         for (events, follows_loss) in batches {
             if follows_loss {
