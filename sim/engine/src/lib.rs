@@ -16,15 +16,13 @@ mod event_reader;
 mod group;
 mod hasher;
 mod hit;
-pub mod http;
 mod job;
 mod kv;
 mod offload;
+pub mod payload;
 mod pool;
 mod recency;
 mod request;
-#[cfg(feature = "scripted")]
-pub mod scripted;
 mod stats;
 mod timing;
 mod upcoming;

@@ -3,10 +3,10 @@
 use std::io::Write as _;
 use std::process::ExitCode;
 
-use covey_engine::http;
 use covey_gateway::command_line::{self, COULD_NOT_RUN};
 use covey_lab::cli::{self, Cli, Command, Live};
 use covey_lab::live::{cpu, demo, envoy, events, external, idle, race, soak, streams};
+use covey_worker::http;
 
 fn main() -> ExitCode {
     let command = command_line::parse::<Cli>().command;

@@ -12,7 +12,7 @@ use crate::live::idle::IdleArgs;
 use crate::live::race::RaceArgs;
 use crate::live::soak::SoakArgs;
 use crate::live::streams::StreamsArgs;
-use covey_engine::http::WorkerArgs;
+use covey_worker::http::WorkerArgs;
 
 /// Simulates a fleet of gateways and LLM workers: what Covey gains, and what faults do to requests
 #[derive(Parser)]

@@ -12,7 +12,7 @@ use tokio::net::TcpListener;
 
 use super::history::SNAPSHOTS_MAX;
 use super::{hint, print};
-use covey_engine::http::asked_to_stop;
+use covey_worker::http::asked_to_stop;
 
 /// Largest size of a recording in bytes. The page loads it completely.
 const RECORDING_BYTES_MAX: u64 = 256 * 1024 * 1024;

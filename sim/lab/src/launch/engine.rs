@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use std::process::Command;
 
 use clap::{Args as _, FromArgMatches as _};
-use covey_engine::http::{Worker, WorkerArgs};
+use covey_worker::http::{Worker, WorkerArgs};
 use tokio::task::JoinSet;
 
 use super::child::Child;

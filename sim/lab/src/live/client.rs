@@ -11,8 +11,8 @@ use reqwest::header::{CONTENT_TYPE, HeaderMap};
 use reqwest::{RequestBuilder, Response};
 use serde_json::{Value, json};
 
-use covey_engine::http::chat_job;
 use covey_sim::workload::Message;
+use covey_worker::http::chat_job;
 
 /// Time without data after which a request fails.
 const SILENCE_MAX: Duration = Duration::from_secs(60);

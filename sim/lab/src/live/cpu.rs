@@ -23,8 +23,8 @@ use super::progress::Progress;
 use super::report::{Run, finish, table};
 use super::setup::Setup;
 use super::{MODEL, Options, interruptible, up_to};
-use covey_engine::http::fixed;
 use covey_sim::workload::{AgentRequests, Distribution, Shape, Workload};
+use covey_worker::http::fixed;
 
 /// Requests of 5 kB, half of which all have in common.
 const SHAPE: Shape = Shape {

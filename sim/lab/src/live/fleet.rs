@@ -24,7 +24,7 @@ use super::switch::Switch;
 use super::{MODEL, command};
 use crate::launch::{Engine, Envoy, Gateway, Mesh, Settings, Wait, free_address, write_private};
 use covey_engine::BLOCK_TOKENS;
-use covey_engine::http::{History, Worker};
+use covey_worker::http::{History, Worker};
 
 /// Key of the mesh's block hashes: with it, this program computes the same hashes.
 pub(super) const HASH_KEY: [u8; 32] = [0x5a; 32];

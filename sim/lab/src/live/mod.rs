@@ -49,7 +49,7 @@ use tokio::time::Instant;
 
 use crate::launch::Wait;
 
-use covey_engine::http::asked_to_stop;
+use covey_worker::http::asked_to_stop;
 
 /// Model name of the engines.
 const MODEL: &str = "demo";

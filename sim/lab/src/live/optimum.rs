@@ -7,8 +7,8 @@ use super::load::Load;
 use super::report::{Run, percent};
 use super::{MODEL, Options};
 use covey_engine::BLOCK_TOKENS;
-use covey_engine::http::chat_job;
 use covey_sim::compare::PrefixLru;
+use covey_worker::http::chat_job;
 
 /// The mesh must reach this share of the optimum.
 const REACHED_MIN: f64 = 0.9;

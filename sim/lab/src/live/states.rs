@@ -24,7 +24,8 @@ use super::fleet::{Fleet, HASH_KEY, PAGE_MAX};
 use super::until;
 use covey_engine::BLOCK_TOKENS;
 use covey_engine::EventReader;
-use covey_engine::http::{History, payload};
+use covey_engine::payload;
+use covey_worker::http::History;
 
 /// Pause between two states from a gateway.
 const LOAD_EVERY: Duration = Duration::from_millis(100);

@@ -6,7 +6,7 @@ use std::collections::HashMap;
 use std::sync::LazyLock;
 
 use covey_crdt::hash::BlockHash;
-use covey_engine::http::payload;
+use covey_engine::payload;
 use covey_engine::{BlockKey, Engine, EngineConfig, RequestId};
 use covey_events::{Event, decode};
 use covey_mesh::input::MonoTime;

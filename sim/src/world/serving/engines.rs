@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;
 use std::time::Duration;
 
-use covey_engine::http::payload;
+use covey_engine::payload;
 use covey_engine::{Engine, Event, Job, Reject, RequestId};
 use covey_events::decode;
 use covey_mesh::input::MonoTime;

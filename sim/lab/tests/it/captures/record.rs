@@ -4,7 +4,7 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use covey_engine::http::payload;
+use covey_engine::payload;
 use covey_engine::{BLOCK_TOKENS, Engine, EngineConfig, Job, RequestId};
 use covey_mesh::input::MonoTime;
 use parking_lot::Mutex;

@@ -1,6 +1,6 @@
 //! Bodies of requests, and parts of responses.
 
-use covey_engine::scripted::FakeWorker;
+use covey_worker::scripted::FakeWorker;
 use serde_json::{Value, json};
 
 pub(crate) const MODEL: &str = "test-model";

@@ -4,7 +4,6 @@ use std::ops::Deref;
 use std::sync::Arc;
 
 use clap::Parser;
-use covey_engine::scripted::FakeWorker;
 use covey_gateway::app::{Running, start};
 use covey_gateway::cli::args::{Cli, Command};
 use covey_gateway::config::ConfigSource;
@@ -12,6 +11,7 @@ use covey_gateway::http::Fault;
 use covey_lab::launch::Settings;
 use covey_router::Router;
 use covey_router::fleet::Worker;
+use covey_worker::scripted::FakeWorker;
 use serde_json::Value;
 
 use super::api::Api;

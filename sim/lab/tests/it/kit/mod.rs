@@ -15,8 +15,8 @@ mod process;
 mod served;
 mod wait;
 
-pub(crate) use covey_engine::scripted::*;
 pub(crate) use covey_lab::launch::{Child, Mesh, free_address, write_private};
+pub(crate) use covey_worker::scripted::*;
 pub(crate) use rustix::process::Signal;
 
 pub(crate) use self::{

@@ -3,10 +3,10 @@
 use std::ops::Deref;
 use std::process::{Command, Output};
 
-use covey_engine::scripted::FakeWorker;
 use covey_gateway::admin::MeshReport;
 use covey_lab::launch::{Child, Gateway, Mesh, Settings, Wait};
 use covey_status::{IncidentKind, difference};
+use covey_worker::scripted::FakeWorker;
 use rustix::process::Signal;
 
 use super::api::Api;

@@ -2,8 +2,8 @@
 
 use std::ops::Deref;
 
-use covey_engine::http::Worker;
 use covey_lab::launch::{Engine, Settings};
+use covey_worker::http::Worker;
 use serde_json::Value;
 
 use super::api::Api;

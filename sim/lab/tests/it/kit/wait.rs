@@ -3,8 +3,8 @@
 use std::fmt::Debug;
 use std::time::Duration;
 
-use covey_engine::scripted::{FakeWorker, Publisher};
 use covey_lab::launch::Wait;
+use covey_worker::scripted::{FakeWorker, Publisher};
 
 /// Deadline for anything that must happen.
 pub(crate) const TIMEOUT: Duration = Wait::DEFAULT.timeout;

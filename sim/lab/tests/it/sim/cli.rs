@@ -219,7 +219,7 @@ async fn a_worker_ends_with_its_parent_process() {
     BufReader::new(worker.stdout.take().unwrap())
         .read_line(&mut line)
         .unwrap();
-    assert!(line.starts_with(covey_engine::http::READY), "{line}");
+    assert!(line.starts_with(covey_worker::http::READY), "{line}");
     drop(worker.stdin.take());
     until("it ends", || worker.try_wait().unwrap().is_some()).await;
     assert!(worker.wait().unwrap().success());

@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use covey_engine::Stats;
-use covey_engine::http::ManualClock;
+use covey_worker::http::ManualClock;
 use futures_util::future::join_all;
 use tokio::time::sleep;
 

@@ -1,8 +1,8 @@
 //! The conversations of the demo are those that the simulator generates.
 
-use covey_engine::http::chat_job;
 use covey_lab::live::client::{Chat, Form};
 use covey_sim::workload::{Arrivals, Kind, SessionStream, Sessions, Traffic, Workload};
+use covey_worker::http::chat_job;
 
 #[test]
 fn texts_have_the_lengths_of_the_simulated_requests() {

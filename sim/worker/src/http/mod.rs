@@ -56,14 +56,14 @@ use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::{oneshot, watch};
 use tokio::time::sleep;
 
-use crate::{EngineConfig, Job, KvBlock};
 pub use cache_args::CacheArgs;
 use completion::Completion;
+use covey_engine::payload;
+use covey_engine::{EngineConfig, Job, KvBlock};
 use error::ApiError;
 pub use host::History;
 use host::{Fault, Host};
 pub use kv::KvArgs;
-pub use kv::payload;
 use kv::{Orders, Publisher};
 pub use manual_clock::ManualClock;
 use models::Models;
@@ -102,7 +102,7 @@ pub struct WorkerArgs {
     #[arg(long, value_name = "TOKENS")]
     pub max_model_len: Option<u64>,
     /// Tokens per block of the KV cache
-    #[arg(long, default_value_t = crate::BLOCK_TOKENS, value_parser = clap::value_parser!(u32).range(1..=4_096))]
+    #[arg(long, default_value_t = covey_engine::BLOCK_TOKENS, value_parser = clap::value_parser!(u32).range(1..=4_096))]
     pub block_tokens: u32,
     /// Prompt tokens that the engine computes per second at the start of a prompt
     #[arg(long, default_value_t = 8_000, value_parser = clap::value_parser!(u32).range(1..))]

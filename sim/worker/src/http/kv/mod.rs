@@ -1,6 +1,5 @@
 //! KV events of the engines on ZMQ sockets, in vLLM's format.
 
-pub mod payload;
 mod publisher;
 
 use std::time::Duration;
@@ -106,6 +105,15 @@ fn next_port(address: &str) -> Result<String, String> {
 }
 
 #[cfg(test)]
-mod capture_tests;
-#[cfg(test)]
-mod tests;
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_rank_uses_the_next_port() {
+        assert_eq!(
+            next_port("tcp://0.0.0.0:5557"),
+            Ok("tcp://0.0.0.0:5558".to_owned())
+        );
+        assert!(next_port("tcp://0.0.0.0:65535").is_err() && next_port("ipc:///x").is_err());
+    }
+}

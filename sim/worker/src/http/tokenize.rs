@@ -6,7 +6,7 @@ use covey_prompt::{Api, EngineDialect, Tokenizer, TokenizerOptions};
 
 use super::answer::Answer;
 use super::route::Route;
-use crate::{text_tokens, tokens_in};
+use covey_engine::{text_tokens, tokens_in};
 
 /// A method of converting texts.
 pub(super) enum Tokenize {

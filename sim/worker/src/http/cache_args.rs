@@ -3,7 +3,7 @@
 use clap::Args;
 use covey_crdt::limits::LANES_MAX;
 
-use crate::{EngineConfig, Group};
+use covey_engine::{EngineConfig, Group};
 
 /// Attention groups and the host tier of an engine.
 #[derive(Args, Clone, Debug)]

@@ -16,7 +16,7 @@ use tokio::sync::{Notify, mpsc, oneshot};
 use tokio::time::{Instant, sleep_until};
 
 use super::kv::{Order, Orders};
-use crate::{Engine, EngineConfig, Event, Job, KvBatch, KvTruth, Reject, RequestId, Stats};
+use covey_engine::{Engine, EngineConfig, Event, Job, KvBatch, KvTruth, Reject, RequestId, Stats};
 
 /// A fault: the body of `POST /covey/fault`.
 #[derive(Clone, Copy, Debug, PartialEq, Deserialize)]

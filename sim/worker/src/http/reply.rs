@@ -14,7 +14,7 @@ use super::completion::Completion;
 use super::error::ApiError;
 use super::host::Ticket;
 use super::route::Route;
-use crate::Event;
+use covey_engine::Event;
 
 /// A response that is being generated. Dropping it cancels the request.
 pub(super) struct Reply {

@@ -12,7 +12,7 @@ use super::route::Route;
 use super::template::{Message, render};
 use super::tokenize::Tokenize;
 use super::transfer::{Transfer, TransferFields};
-use crate::Job;
+use covey_engine::Job;
 
 /// Length of a response without a script and `max_tokens`: OpenAI's default for plain completions.
 const ANSWER_TOKENS_DEFAULT: u32 = 16;

@@ -4,7 +4,7 @@ use std::fmt::Write as _;
 
 use super::models::Models;
 use super::ranks::Ranks;
-use crate::{EngineConfig, Stats};
+use covey_engine::{EngineConfig, Stats};
 
 /// Name, type, help text and value.
 type Metric = (&'static str, &'static str, &'static str, fn(&Stats) -> f64);

@@ -9,7 +9,7 @@ use axum::http::header::CONTENT_TYPE;
 use axum::response::{IntoResponse, Response};
 use serde_json::json;
 
-use crate::Reject;
+use covey_engine::Reject;
 
 /// An error response. The cache has not changed.
 #[derive(Debug)]

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use super::host::Host;
-use crate::Stats;
+use covey_engine::Stats;
 
 /// The clock of an engine that computes only in calls of [`Self::step`].
 pub struct ManualClock(Arc<Host>);

@@ -13,8 +13,8 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 use zeromq::{PubSocket, RouterSocket, Socket, SocketRecv, SocketSend, ZmqMessage};
 
-use super::payload;
-use crate::KvBatch;
+use covey_engine::KvBatch;
+use covey_engine::payload;
 
 /// Timeout for sending one message of a replay.
 const REPLAY_SEND_TIMEOUT: Duration = Duration::from_secs(1);

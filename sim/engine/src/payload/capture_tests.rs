@@ -11,8 +11,9 @@ use covey_mesh::input::MonoTime;
 use flate2::read::GzDecoder;
 use serde_json::Value;
 
-use super::payload;
-use crate::{Engine, EngineConfig, Group, Job, KvDescription, KvEvent, KvOffloaded, RequestId};
+use crate::{
+    Engine, EngineConfig, Group, Job, KvDescription, KvEvent, KvOffloaded, RequestId, payload,
+};
 
 /// Returns the lines of a capture in the repository.
 fn lines(name: &str) -> Vec<Value> {

@@ -2,7 +2,7 @@
 
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
-use crate::TOKEN_BYTES;
+use covey_engine::TOKEN_BYTES;
 
 /// The text of a response.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -53,7 +53,7 @@ fn word(hash: u64) -> [char; TOKEN_BYTES] {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::tokens_in;
+    use covey_engine::tokens_in;
 
     #[test]
     fn generated_text_has_the_given_length_and_depends_on_the_prompt() {

@@ -15,7 +15,7 @@ pub fn vllm(block_tokens: u32, events: &[KvEvent]) -> Vec<u8> {
 }
 
 /// Encodes a batch. `unix_s` is the time of the engine's clock.
-pub(super) fn encode(unix_s: f64, rank: u32, block_tokens: u32, events: &[KvEvent]) -> Vec<u8> {
+pub fn encode(unix_s: f64, rank: u32, block_tokens: u32, events: &[KvEvent]) -> Vec<u8> {
     let mut out = Out(ByteBuf::new());
     out.array(3);
     encode::write_f64(&mut out.0, unix_s).expect(INFALLIBLE);
@@ -28,7 +28,7 @@ pub(super) fn encode(unix_s: f64, rank: u32, block_tokens: u32, events: &[KvEven
 }
 
 /// Returns vLLM's name of a tier.
-pub(in crate::http) const fn medium(tier: Tier) -> &'static str {
+pub const fn medium(tier: Tier) -> &'static str {
     match tier {
         Tier::Device => "GPU",
         Tier::Host => "CPU",
@@ -159,3 +159,8 @@ impl Out {
             .for_each(|number| self.number((*number).into()));
     }
 }
+
+#[cfg(test)]
+mod capture_tests;
+#[cfg(test)]
+mod tests;

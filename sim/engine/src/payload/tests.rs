@@ -9,10 +9,10 @@ use covey_mesh::input::MonoTime;
 use proptest::prelude::*;
 use proptest::strategy::ValueTree as _;
 
-use super::*;
+use super::capture_tests;
 use crate::{
     Engine, EngineConfig, EventReader, Group, Job, KvBatch, KvBlock, KvEvent, KvRemoved, KvStored,
-    KvTruth, RequestId,
+    KvTruth, RequestId, payload,
 };
 
 const BLOCK: u32 = 2;
@@ -304,13 +304,4 @@ fn generated_histories_evict_copy_and_clear() {
         seen.0 > 100 && seen.1 > 1 && seen.2 > 10,
         "removals, copies, clears: {seen:?}"
     );
-}
-
-#[test]
-fn each_rank_uses_the_next_port() {
-    assert_eq!(
-        next_port("tcp://0.0.0.0:5557"),
-        Ok("tcp://0.0.0.0:5558".to_owned())
-    );
-    assert!(next_port("tcp://0.0.0.0:65535").is_err() && next_port("ipc:///x").is_err());
 }

@@ -11,7 +11,7 @@ use covey_prompt::Api;
 use serde_json::{Value, json};
 
 use super::BODY_BYTES_MAX;
-use crate::TOKEN_BYTES;
+use covey_engine::TOKEN_BYTES;
 
 /// The text of each response.
 pub const TEXT: &str =
