@@ -1,7 +1,10 @@
-//! Continuous batching in virtual time. In each step, every decoding request gets one token. Prefills share the rate of
-//! the engine in the order of their arrival, in chunks.
+//! [`Engine`]: a continuous batching scheduler in virtual time, modelled on vLLM's.
 //!
-//! Upholds: equal calls give equal events, and an idle engine computes no step.
+//! The engine works in *steps*, which correspond to forward passes. In each step, every decoding request generates one
+//! token, and prompts use the step's token budget in arrival order (chunked prefill). When the KV cache runs out of
+//! blocks, the newest running request is preempted and later recomputed.
+//!
+//! The engine is deterministic: the same calls produce the same events. An idle engine runs no steps.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -10,7 +13,7 @@ use covey_crdt::lane::Tier;
 use covey_mesh::input::MonoTime;
 
 use super::config::EngineConfig;
-use super::content::BlockContent;
+use super::content::{BlockContent, BlockKey};
 use super::event::{Event, Reject};
 use super::hit::Hit;
 use super::job::{Chain, Job};
@@ -22,31 +25,36 @@ use super::stats::{Backlog, Stats};
 use super::timing::StepTimer;
 use super::upcoming::Upcoming;
 
-/// An engine. Call [`step`](Self::step) at [`next_deadline`](Self::next_deadline). After each call, read all events
-/// with [`poll_event`](Self::poll_event) and [`poll_kv`](Self::poll_kv).
+/// A simulated inference engine.
+///
+/// Call [`step`](Self::step) at [`next_deadline`](Self::next_deadline). After each call, drain the events with
+/// [`poll_event`](Self::poll_event) and [`poll_kv`](Self::poll_kv).
 #[derive(Clone, Debug)]
 pub struct Engine {
     config: EngineConfig,
+    /// The KV cache on the device (GPU).
     pool: BlockPool,
+    /// Blocks that were offloaded to host (CPU) memory.
     host: HostPool,
-    /// Most computed tokens of a request that fit into the cache.
-    tokens_max: u64,
-    /// Requests in the order of their admission.
+    /// Length of the longest request that fits into the cache.
+    request_tokens_max: u64,
+    /// Running requests, in admission order.
     running: Vec<Sequence>,
     waiting: VecDeque<Sequence>,
+    /// Blocks that accepted requests will store, for predicting the cache hits of later requests.
     upcoming: Upcoming,
-    /// The [`BlockPool::relief`] below which the first waiting request does not fit. This saves a lookup of its prompt
-    /// in each step.
-    relief_wanted: u64,
-    /// End of the current step.
-    step_ends: Option<MonoTime>,
+    /// The [`BlockPool::availability`] below which the first waiting request cannot fit. Remembering this threshold
+    /// saves looking up that request's prompt in every step.
+    availability_needed: u64,
+    /// When the current step ends, or `None` if the engine is idle.
+    step_end: Option<MonoTime>,
     timer: StepTimer,
     backlog: Backlog,
     events: VecDeque<Event>,
-    kv: KvLog,
-    batches: VecDeque<KvBatch>,
-    /// Whether the content of the cache was requested during a step.
-    truth_wanted: bool,
+    kv_log: KvLog,
+    kv_batches: VecDeque<KvBatch>,
+    /// Whether a call to [`Self::request_truth`] is waiting for the current step to end.
+    is_truth_pending: bool,
     truth: Option<KvTruth>,
     stats: Stats,
 }
@@ -54,176 +62,192 @@ pub struct Engine {
 impl Engine {
     /// Creates an idle engine with an empty cache.
     #[must_use]
-    pub fn new(config: EngineConfig) -> Self {
-        let is_serial = config.decodes_instantly();
-        let config = EngineConfig {
-            running_max: if is_serial {
-                1
-            } else {
-                config.running_max.max(1)
-            },
-            block_tokens: config.block_tokens.max(1),
-            ..config
-        };
+    pub fn new(mut config: EngineConfig) -> Self {
+        config.block_tokens = config.block_tokens.max(1);
+        config.running_max = config.running_max.max(1);
+        if config.decodes_instantly() {
+            // A whole response is generated in one step, so its request must have the cache to itself.
+            config.running_max = 1;
+        }
+
         let pool = if config.is_hybrid() {
             BlockPool::preferring_empty(config.blocks())
         } else {
             BlockPool::new(config.blocks())
         };
+        let host_blocks = config.host_tokens / u64::from(config.block_tokens);
+
         Self {
-            pool: pool.recording(config.has_events),
-            host: HostPool::new((config.host_tokens / u64::from(config.block_tokens)) as usize),
-            tokens_max: config.request_tokens_max(),
+            pool: pool.with_change_recording(config.has_events),
+            host: HostPool::new(host_blocks as usize),
+            request_tokens_max: config.request_tokens_max(),
             running: Vec::new(),
             waiting: VecDeque::new(),
             upcoming: Upcoming::default(),
-            relief_wanted: 0,
-            step_ends: None,
+            availability_needed: 0,
+            step_end: None,
             timer: StepTimer::default(),
             backlog: Backlog::default(),
             events: VecDeque::new(),
-            kv: KvLog::new(&config),
-            batches: VecDeque::new(),
-            truth_wanted: false,
+            kv_log: KvLog::new(&config),
+            kv_batches: VecDeque::new(),
+            is_truth_pending: false,
             truth: None,
             stats: Stats::default(),
             config,
         }
     }
 
-    /// Returns the cache.
+    /// Returns the device's KV cache.
     #[must_use]
     pub const fn pool(&self) -> &BlockPool {
         &self.pool
     }
 
-    /// Returns the tier, the group and the content of all cached blocks, including copies and those of the current
-    /// step.
+    /// Returns the memory tier, attention group and content of every cached block. Includes duplicates, and blocks that
+    /// the current step is still computing.
     pub fn contents(&self) -> impl Iterator<Item = (Tier, u32, &Arc<BlockContent>)> {
         kv::contents(&self.pool, &self.host)
     }
 
-    /// Returns the counters and gauges after the last call.
+    /// Returns the current counters and gauges.
     #[must_use]
     pub fn stats(&self) -> Stats {
-        let (blocks, free) = (self.pool.size(), self.pool.free_blocks());
-        let (running, waiting) = (self.running.len(), self.waiting.len());
         Stats {
-            running,
-            waiting,
-            blocks,
-            blocks_used: blocks - free,
+            running: self.running.len(),
+            waiting: self.waiting.len(),
+            blocks: self.pool.size(),
+            blocks_used: self.pool.size() - self.pool.free_blocks(),
             work_us: self.timer.work_us,
             ..self.stats
         }
     }
 
-    /// Makes all further steps longer by `percent`; 0 restores the configured speed.
+    /// Makes future steps take `percent` percent longer. Zero restores the configured speed.
     pub const fn slow_down(&mut self, percent: u64) {
         self.timer.slowdown_percent = percent;
     }
 
-    /// Returns the work that remains, in constant time.
+    /// Returns the outstanding work, in constant time.
     #[must_use]
     pub const fn backlog(&self) -> Backlog {
         self.backlog
     }
 
-    /// Returns the prefix that a job would reuse if it were submitted now and nothing were evicted. Blocks that earlier
-    /// requests are going to compute count as blocks on the device.
+    /// Returns the prefix that `job` would reuse if it were submitted now and nothing were evicted. Blocks that earlier
+    /// requests are about to compute count as cached on the device.
     #[must_use]
     pub fn hit(&self, job: &Job) -> Hit {
         self.expected_hit(&job.blocks(self.config.block_tokens), job.prompt_tokens())
     }
 
+    /// Implements [`Self::hit`] for a prompt that is already split into blocks.
     fn expected_hit(&self, chain: &Chain, prompt_tokens: u32) -> Hit {
-        let holds = |tier, group, index: u32| {
-            let key = chain.key(index as usize);
-            match tier {
-                Tier::Device => {
-                    self.pool.find(group, key).is_some() || self.upcoming.contains(group, key)
-                }
-                Tier::Host => self.host.contains(group, key),
-                Tier::Storage => false,
-            }
-        };
         let block_tokens = self.config.block_tokens;
+        let is_cached =
+            |tier, group, index: u32| self.will_be_cached(tier, group, chain.key(index as usize));
+
         if self.config.is_hybrid() || self.host.is_enabled() {
-            Hit::find(&self.config.groups, block_tokens, prompt_tokens, &holds)
+            Hit::find(&self.config.groups, block_tokens, prompt_tokens, &is_cached)
         } else {
-            Hit::find_plain(block_tokens, prompt_tokens, |index| {
-                holds(Tier::Device, 0, index)
+            Hit::find_by_bisection(block_tokens, prompt_tokens, |index| {
+                is_cached(Tier::Device, 0, index)
             })
         }
     }
 
-    /// Returns the end of the current step; `None` if the engine is idle.
-    #[must_use]
-    pub const fn next_deadline(&self) -> Option<MonoTime> {
-        self.step_ends
+    /// Returns whether a block is cached in `tier`, or will be once the accepted prompts are prefilled.
+    fn will_be_cached(&self, tier: Tier, group: u32, key: BlockKey) -> bool {
+        match tier {
+            Tier::Device => {
+                self.pool.find(group, key).is_some() || self.upcoming.contains(group, key)
+            }
+            Tier::Host => self.host.contains(group, key),
+            Tier::Storage => false,
+        }
     }
 
-    /// Returns the next event of a request, oldest first.
+    /// Returns when the current step ends, or `None` if the engine is idle.
+    #[must_use]
+    pub const fn next_deadline(&self) -> Option<MonoTime> {
+        self.step_end
+    }
+
+    /// Takes the oldest request event.
     pub fn poll_event(&mut self) -> Option<Event> {
         self.events.pop_front()
     }
 
-    /// Returns the next batch of KV events, oldest first.
+    /// Takes the oldest batch of KV events.
     pub fn poll_kv(&mut self) -> Option<KvBatch> {
-        self.batches.pop_front()
+        self.kv_batches.pop_front()
     }
 
-    /// Requests the content of the cache after the last batch. During a step, it is available when the step ends.
-    pub fn want_truth(&mut self) {
-        self.truth = self.kv.truth(&self.pool, &self.host);
-        self.truth_wanted = self.truth.is_none();
+    /// Requests the ground truth: the cache contents as of the latest KV event batch. If the current step is changing
+    /// the cache, the result becomes available when that step ends.
+    pub fn request_truth(&mut self) {
+        self.truth = self.kv_log.truth(&self.pool, &self.host);
+        self.is_truth_pending = self.truth.is_none();
     }
 
-    /// Returns the requested content of the cache once.
+    /// Takes the result of [`Self::request_truth`], if it is ready.
     pub fn poll_truth(&mut self) -> Option<KvTruth> {
         self.truth.take()
     }
 
-    /// Clears the device, but not host memory, like vLLM's `reset_prefix_cache`. The next batch reports it. During a
-    /// step or while a block is in use, nothing changes and the result is `false`.
+    /// Clears the device cache but not host memory, like vLLM's `reset_prefix_cache`. The next KV event batch reports
+    /// the reset.
+    ///
+    /// Returns `false` and clears nothing if a step is running or a block is in use.
     pub fn reset_cache(&mut self, now: MonoTime) -> bool {
         self.step(now);
-        self.step_ends.is_none() && self.kv.reset(&mut self.pool, &self.host)
+        self.step_end.is_none() && self.kv_log.reset(&mut self.pool, &self.host)
     }
 
-    /// Adds a request to the queue. An idle engine starts a step immediately. A busy one continues its current step
-    /// first.
+    /// Queues a request. An idle engine starts a step immediately, while a busy engine finishes its current step first.
     ///
     /// # Errors
-    /// If too many requests are waiting, or if the request does not fit into the cache and the engine rejects such
-    /// requests.
+    /// Fails if the queue is full, or if the request exceeds the cache and [`EngineConfig::rejects_long_requests`] is
+    /// set.
     pub fn submit(&mut self, now: MonoTime, id: RequestId, job: Job) -> Result<(), Reject> {
         self.step(now);
-        let (prompt_tokens, output_tokens) = (job.prompt_tokens(), job.output_tokens());
-        let tokens = u64::from(prompt_tokens) + u64::from(output_tokens);
-        let tokens_max = self.tokens_max;
-        // The last generated token is never computed, so it needs no space.
-        if tokens - 1 > tokens_max && self.config.rejects_long_requests {
-            return Err(Reject::TooLong { tokens, tokens_max });
+        self.check_limits(&job)?;
+
+        let prompt_tokens = job.prompt_tokens();
+        let mut upcoming_end = prompt_tokens;
+        if self.config.decodes_instantly() {
+            // The response will also be cached before the next request starts.
+            upcoming_end += job.output_tokens() - 1;
         }
-        if self.waiting.len() >= self.config.waiting_max {
-            return Err(Reject::Busy {
-                waiting: self.waiting.len(),
-            });
-        }
-        let mut request = Sequence::new(id, job, &self.config, tokens_max);
+
+        let mut request = Sequence::new(id, job, &self.config, self.request_tokens_max);
         let hit = self.expected_hit(request.chain(), prompt_tokens);
-        // Without time for decoding, later requests also find the response.
-        let is_instant = self.config.decodes_instantly();
-        let stored_tokens = prompt_tokens + if is_instant { output_tokens - 1 } else { 0 };
-        request.announce(&mut self.upcoming, hit.device_tokens..stored_tokens);
+        request.announce(&mut self.upcoming, hit.device_tokens..upcoming_end);
+
         self.backlog
-            .requeue(&mut request.queued, prompt_tokens - hit.tokens());
+            .set_queued(&mut request.queued, prompt_tokens - hit.tokens());
         self.backlog.context_tokens += u64::from(prompt_tokens);
         self.backlog.requests += 1;
         self.waiting.push_back(request);
-        if self.step_ends.is_none() {
+
+        if self.step_end.is_none() {
             self.start_step(now);
+        }
+        Ok(())
+    }
+
+    /// Checks a new job against the cache size and the queue limit.
+    fn check_limits(&self, job: &Job) -> Result<(), Reject> {
+        let tokens = u64::from(job.prompt_tokens()) + u64::from(job.output_tokens());
+        let tokens_max = self.request_tokens_max;
+        // The last generated token is never fed back into the model, so it needs no cache space.
+        if tokens - 1 > tokens_max && self.config.rejects_long_requests {
+            return Err(Reject::TooLong { tokens, tokens_max });
+        }
+
+        let waiting = self.waiting.len();
+        if waiting >= self.config.waiting_max {
+            return Err(Reject::Busy { waiting });
         }
         Ok(())
     }
@@ -231,22 +255,28 @@ impl Engine {
     /// Cancels a request and releases its blocks. Returns whether the request existed.
     pub fn cancel(&mut self, now: MonoTime, id: RequestId) -> bool {
         self.step(now);
-        let is_it = |request: &Sequence| request.id == id;
-        let request = if let Some(index) = self.running.iter().position(is_it) {
-            Some(self.running.remove(index))
-        } else {
-            let index = self.waiting.iter().position(is_it);
-            index.and_then(|index| self.waiting.remove(index))
-        };
-        let Some(request) = request else {
+
+        let Some(request) = self.remove_request(id) else {
             return false;
         };
         self.retire(request);
-        if !(self.has_work() || self.pool.has_changes() || self.host.has_changes()) {
-            self.step_ends = None;
-        }
         self.stats.cancelled += 1;
+
+        // Abandon the current step, unless it has other work or cache changes to publish.
+        let has_cache_changes = self.pool.has_changes() || self.host.has_changes();
+        if !self.has_work() && !has_cache_changes {
+            self.step_end = None;
+        }
         true
+    }
+
+    fn remove_request(&mut self, id: RequestId) -> Option<Sequence> {
+        if let Some(index) = self.running.iter().position(|request| request.id == id) {
+            return Some(self.running.remove(index));
+        }
+
+        let index = self.waiting.iter().position(|request| request.id == id)?;
+        self.waiting.remove(index)
     }
 
     /// Completes all steps that end at or before `now`.
@@ -254,19 +284,22 @@ impl Engine {
         self.step_observed(now, |_| {});
     }
 
-    /// As [`step`](Self::step). `observe` receives the engine after each batch, before the next step changes the cache.
+    /// Like [`step`](Self::step), but calls `observe` after each KV event batch, before the next step changes the
+    /// cache.
     pub fn step_observed(&mut self, now: MonoTime, mut observe: impl FnMut(&Self)) {
-        while let Some(ends) = self.step_ends.take_if(|ends| *ends <= now) {
+        while let Some(end) = self.step_end.take_if(|end| *end <= now) {
             self.complete_step();
-            if let Some(batch) = self.kv.batch(ends, &mut self.pool, &mut self.host) {
-                self.batches.push_back(batch);
+
+            if let Some(batch) = self.kv_log.take_batch(end, &mut self.pool, &mut self.host) {
+                self.kv_batches.push_back(batch);
                 observe(self);
             }
-            if self.truth_wanted {
-                self.want_truth();
+            if self.is_truth_pending {
+                self.request_truth();
             }
+
             if self.has_work() {
-                self.start_step(ends);
+                self.start_step(end);
             }
         }
     }
@@ -275,18 +308,23 @@ impl Engine {
         self.backlog.requests > 0 || self.host.has_transfers()
     }
 
+    /// Marks the scheduled tokens as computed, generates output tokens, and retires the finished requests.
     fn complete_step(&mut self) {
         let mut index = 0;
         while let Some(request) = self.running.get_mut(index) {
-            let tokens = std::mem::take(&mut request.scheduled);
-            let is_prefill = !request.decodes();
-            request.computed += tokens;
-            let missing = request.missing();
-            if is_prefill {
-                self.stats.prefilled_tokens += u64::from(tokens);
-                self.backlog.requeue(&mut request.queued, missing);
+            let was_prefill = !request.is_decoding();
+            let step_tokens = std::mem::take(&mut request.scheduled);
+            request.computed += step_tokens;
+
+            let uncomputed = request.uncomputed_tokens();
+            if was_prefill {
+                self.stats.prefilled_tokens += u64::from(step_tokens);
+                self.backlog.set_queued(&mut request.queued, uncomputed);
             }
-            if missing == 0 && self.emit(index) {
+
+            // A request produces output only once its whole context is computed.
+            let is_finished = uncomputed == 0 && self.generate_output(index);
+            if is_finished {
                 let request = self.running.remove(index);
                 self.events.push_back(Event::Finished { id: request.id });
                 self.stats.finished += 1;
@@ -297,25 +335,33 @@ impl Engine {
         }
     }
 
-    /// Generates the next token of a running request. Returns whether its response is complete.
-    fn emit(&mut self, index: usize) -> bool {
+    /// Generates the next token of `self.running[index]`, or its whole response if decoding takes no time. Returns
+    /// whether the response is complete.
+    fn generate_output(&mut self, index: usize) -> bool {
         let request = &mut self.running[index];
-        let (id, before) = (request.id, request.emitted);
+        let id = request.id;
+        let emitted_before = request.emitted;
+        let is_first_token = emitted_before == 0;
+
         request.emitted += 1;
-        if before == 0 {
+        if is_first_token {
             self.stats.prompt_tokens += u64::from(request.job.prompt_tokens());
+            // The prefill is done, so its blocks are no longer upcoming.
             request.withdraw(&mut self.upcoming);
             if self.config.decodes_instantly() {
                 request.decode_rest(&mut self.pool, &mut self.host);
             }
         }
+
         if self.config.reports_each_token {
-            let tokens = (before + 1..=request.emitted).map(|emitted| Event::Token { id, emitted });
-            self.events.extend(tokens);
-        } else if before == 0 {
+            for emitted in emitted_before + 1..=request.emitted {
+                self.events.push_back(Event::Token { id, emitted });
+            }
+        } else if is_first_token {
             self.events.push_back(Event::Token { id, emitted: 1 });
         }
-        let generated = u64::from(request.emitted - before);
+
+        let generated = u64::from(request.emitted - emitted_before);
         self.stats.generated_tokens += generated;
         self.backlog.context_tokens += generated;
         request.emitted == request.job.output_tokens()
@@ -325,47 +371,60 @@ impl Engine {
     fn retire(&mut self, mut request: Sequence) {
         request.release(&mut self.pool, &mut self.host);
         request.withdraw(&mut self.upcoming);
-        self.backlog.requeue(&mut request.queued, 0);
+        self.availability_needed = 0;
+
+        self.backlog.set_queued(&mut request.queued, 0);
         self.backlog.context_tokens -= u64::from(request.tokens());
         self.backlog.requests -= 1;
-        self.relief_wanted = 0;
     }
 
+    /// Schedules the next step's work, running requests first, and sets the step's end time.
     fn start_step(&mut self, start: MonoTime) {
+        debug_assert!(self.step_end.is_none(), "steps never overlap");
         self.timer.start(&self.config);
         self.host.complete_transfers();
+
         let preempted_before = self.stats.preempted;
-        self.continue_running();
+        self.schedule_running();
+        // A preemption means that the cache is full, so this step admits no new requests.
         if self.stats.preempted == preempted_before {
             self.admit_waiting();
         }
-        let us = start.us.saturating_add(self.timer.finish(&self.config));
-        self.step_ends = Some(MonoTime { us });
+
+        let duration_us = self.timer.finish(&self.config);
+        self.step_end = Some(MonoTime {
+            us: start.us.saturating_add(duration_us),
+        });
     }
 
-    fn continue_running(&mut self) {
+    /// Schedules one token for each decoding request, and the next chunk for each prefilling request.
+    fn schedule_running(&mut self) {
+        // Preemption can shorten the list during this loop.
         let mut index = 0;
         while let Some(request) = self.running.get_mut(index) {
-            if request.is_quiet() {
+            if request.decodes_without_block_changes() {
+                // Fast path: most decode steps stay within a block and need no allocation.
                 request.scheduled = 1;
-                self.timer.decode(request.tokens());
-            } else if request.decodes() {
+                self.timer.add_decode(request.tokens());
+            } else if request.is_decoding() {
                 let context_tokens = request.tokens();
                 if self.schedule(index, 1) {
-                    self.timer.decode(context_tokens);
+                    self.timer.add_decode(context_tokens);
                 }
             } else {
-                let (position, tokens) = (request.computed, request.chunk(self.timer.budget()));
-                if tokens > 0 && self.schedule(index, tokens) {
-                    self.timer.prefill(&self.config, position, tokens);
+                let position = request.computed;
+                let chunk_tokens = request.next_chunk_tokens(self.timer.budget());
+                if chunk_tokens > 0 && self.schedule(index, chunk_tokens) {
+                    self.timer.add_prefill(&self.config, position, chunk_tokens);
                 }
             }
+
             index += 1;
         }
     }
 
-    /// Allocates and fills the blocks for the next `tokens` tokens of a running request. If none are free, the latest
-    /// requests are preempted. Returns `false` if this affects the request itself.
+    /// Allocates and fills blocks for the next `tokens` tokens of `self.running[index]`, preempting the newest requests
+    /// until enough blocks are free. Returns `false` if the request itself was preempted.
     fn schedule(&mut self, index: usize, tokens: u32) -> bool {
         while let Some(request) = self.running.get_mut(index) {
             if request.grow(&mut self.pool, tokens) {
@@ -373,65 +432,91 @@ impl Engine {
                 request.scheduled = tokens;
                 return true;
             }
-            let mut latest = self.running.pop().expect("the request itself is running");
-            latest.release(&mut self.pool, &mut self.host);
-            self.events.push_back(Event::Preempted { id: latest.id });
-            self.waiting.push_front(latest);
-            self.stats.preempted += 1;
-            self.relief_wanted = 0;
+            self.preempt_newest();
         }
         false
     }
 
+    /// Releases the newest running request's blocks, and returns that request to the front of the queue.
+    fn preempt_newest(&mut self) {
+        let mut newest = self.running.pop().expect("a request is running");
+        newest.release(&mut self.pool, &mut self.host);
+        self.events.push_back(Event::Preempted { id: newest.id });
+        self.stats.preempted += 1;
+
+        self.waiting.push_front(newest);
+        self.availability_needed = 0;
+    }
+
+    /// Admits waiting requests in FIFO order, until the token budget, the concurrency limit or the cache is exhausted.
     fn admit_waiting(&mut self) {
         while self.timer.budget() > 0 && self.running.len() < self.config.running_max {
             let Some(request) = self.waiting.front_mut() else {
                 break;
             };
-            if self.pool.relief() < self.relief_wanted {
+            if self.pool.availability() < self.availability_needed {
                 break;
             }
+
             match request.admit(&mut self.pool, &self.host, self.timer.budget()) {
-                Ok(tokens) => self.run_first_waiting(tokens),
+                Ok(chunk_tokens) => self.run_first_waiting(chunk_tokens),
                 Err(shortage) => {
-                    self.relief_wanted = self.pool.relief() + u64::from(shortage);
+                    self.availability_needed =
+                        self.pool.availability() + u64::from(shortage.blocks);
                     break;
                 }
             }
         }
     }
 
-    /// Moves the first waiting request, which has its blocks, to the running ones. The step computes `tokens` of it.
-    fn run_first_waiting(&mut self, tokens: u32) {
+    /// Starts the first waiting request, whose blocks are already allocated, with a prefill chunk of `chunk_tokens`.
+    fn run_first_waiting(&mut self, chunk_tokens: u32) {
         let mut request = self.waiting.pop_front().expect("an admitted request");
-        let (id, hit, prompt_tokens) = (request.id, request.hit, request.job.prompt_tokens());
-        if !request.admitted {
-            request.admitted = true;
-            // Blocks from another engine count like those on the device.
-            let cached_tokens = hit.tokens().max(request.computed);
-            self.stats.queried_tokens += u64::from(prompt_tokens);
-            self.stats.hit_tokens += u64::from(cached_tokens - hit.host_tokens);
-            if self.host.is_enabled() {
-                self.stats.host_queried_tokens += u64::from(prompt_tokens - hit.device_tokens);
-                self.stats.host_hit_tokens += u64::from(hit.host_tokens);
-            }
-            self.events.push_back(Event::Admitted { id, cached_tokens });
+        self.availability_needed = 0;
+
+        // A request that resumes after preemption was already reported.
+        if !request.was_admitted {
+            request.was_admitted = true;
+            self.report_admission(&request);
         }
-        let queued = if request.decodes() {
+
+        let prefill_tokens = if request.is_decoding() {
             0
         } else {
-            request.missing()
+            request.uncomputed_tokens()
         };
-        self.backlog.requeue(&mut request.queued, queued);
-        self.timer.load(&self.config, hit.host_tokens);
-        self.timer.prefill(&self.config, request.computed, tokens);
-        request.fill(&mut self.pool, &mut self.host, tokens);
-        request.scheduled = tokens;
+        self.backlog.set_queued(&mut request.queued, prefill_tokens);
+        self.timer
+            .add_host_load(&self.config, request.hit.host_tokens);
+        self.timer
+            .add_prefill(&self.config, request.computed, chunk_tokens);
+
+        request.fill(&mut self.pool, &mut self.host, chunk_tokens);
+        request.scheduled = chunk_tokens;
         self.running.push(request);
-        self.relief_wanted = 0;
     }
 
-    /// Returns the blocks of all requests.
+    /// Updates the cache hit counters for a newly admitted request, and emits [`Event::Admitted`].
+    fn report_admission(&mut self, request: &Sequence) {
+        let hit = request.hit;
+        let prompt_tokens = request.job.prompt_tokens();
+        // Tokens received from a prefill worker start out as computed, and count as device hits.
+        let cached_tokens = hit.tokens().max(request.computed);
+
+        self.stats.queried_tokens += u64::from(prompt_tokens);
+        self.stats.hit_tokens += u64::from(cached_tokens - hit.host_tokens);
+        if self.host.is_enabled() {
+            self.stats.host_queried_tokens += u64::from(prompt_tokens - hit.device_tokens);
+            self.stats.host_hit_tokens += u64::from(hit.host_tokens);
+        }
+
+        self.events.push_back(Event::Admitted {
+            id: request.id,
+            cached_tokens,
+        });
+    }
+
+    /// Returns the blocks that each request holds.
     #[cfg(test)]
     pub(crate) fn held_blocks(&self) -> Vec<Vec<super::BlockId>> {
         let requests = self.running.iter().chain(&self.waiting);

@@ -1,7 +1,7 @@
-//! The content of a cache: token IDs in chained blocks.
+//! Cache contents: token IDs, split into blocks. Block hashes are chained, so each one identifies a whole prefix.
 //!
-//! Without a tokenizer, four bytes of UTF-8 are one token (R12). Therefore sizes in tokens are equal here and at a
-//! gateway.
+//! Without a tokenizer, four bytes of UTF-8 count as one token. Gateways use the same estimate (rule R12), so both
+//! sides agree on token counts.
 
 use std::sync::Arc;
 
@@ -18,8 +18,9 @@ pub const BLOCK_TOKENS: u32 = 16;
 pub struct BlockKey(pub u128);
 
 impl BlockKey {
-    /// Returns the key of a block of a workload. Its ID identifies the whole prefix already.
+    /// Creates the key for a workload's block ID. No hashing is needed, because the ID already identifies the prefix.
     #[must_use]
+    #[deprecated = "later:of_id->from_id"]
     pub const fn of_id(id: u64) -> Self {
         Self(id as u128)
     }
@@ -30,11 +31,11 @@ impl BlockKey {
 pub struct BlockContent {
     /// Hash of the block and its prefix.
     pub key: BlockKey,
-    /// The previous block; `None` at the start of a prompt.
+    /// The previous block, or `None` at the start of a prompt.
     pub parent: Option<BlockKey>,
     /// Token IDs.
     pub tokens: BlockTokens,
-    /// Cache salt of the prompt.
+    /// The prompt's cache salt.
     pub salt: Option<Arc<str>>,
 }
 
@@ -43,9 +44,10 @@ pub struct BlockContent {
 pub enum BlockTokens {
     /// The tokens of a real prompt.
     Listed(Box<[u32]>),
-    /// A block of a workload without text. Its first two tokens are the halves of its ID, and the others are 0.
+    /// Synthetic tokens for a workload that has no text. The first two tokens encode the block ID, and the rest are 0.
+    #[deprecated = "later:OfId->Synthetic"]
     OfId {
-        /// ID of the block in the workload.
+        /// The block's ID in the workload.
         id: u64,
         /// Number of tokens.
         count: u32,
@@ -74,7 +76,7 @@ impl BlockTokens {
     }
 }
 
-/// Returns the number of tokens of a text.
+/// Returns the token count of a text that is `bytes` bytes long.
 ///
 /// # Panics
 /// If the text is larger than 16 GiB.
@@ -83,42 +85,50 @@ pub fn tokens_in(bytes: usize) -> u32 {
     u32::try_from(bytes.div_ceil(TOKEN_BYTES)).expect("a text below 16 GiB")
 }
 
-/// Returns the token IDs of a text. An ID consists of the four bytes in little-endian order, padded with zeros.
+/// Converts text to token IDs. Each ID is four bytes read in little-endian order, and the last one is zero-padded.
 #[must_use]
 pub fn text_tokens(text: &[u8]) -> Vec<u32> {
-    let token = |bytes: &[u8]| {
-        bytes
-            .iter()
-            .rev()
-            .fold(0, |id, byte| id << 8 | u32::from(*byte))
-    };
-    text.chunks(TOKEN_BYTES).map(token).collect()
+    text.chunks(TOKEN_BYTES).map(token_id).collect()
 }
 
-/// Returns the full blocks of a sequence of tokens, root first. Sequences with different salts have no common blocks.
-/// An empty salt is none.
+fn token_id(bytes: &[u8]) -> u32 {
+    bytes
+        .iter()
+        .rev()
+        .fold(0, |id, byte| id << 8 | u32::from(*byte))
+}
+
+/// Splits `tokens` into hashed blocks, dropping a partial last block.
+///
+/// The salt seeds the hash chain, so sequences with different salts share no blocks. An empty string means no salt.
 #[must_use]
 pub fn chain(salt: &str, tokens: &[u32], block_tokens: u32) -> Vec<Arc<BlockContent>> {
-    let mut before = xxh3_128(salt.as_bytes());
+    let root = BlockKey(xxh3_128(salt.as_bytes()));
     let salt = (!salt.is_empty()).then(|| Arc::from(salt));
+    let chunks = tokens.chunks_exact(block_tokens.max(1) as usize);
+
+    let mut blocks = Vec::with_capacity(chunks.len());
     let mut parent = None;
-    let blocks = tokens.chunks_exact(block_tokens.max(1) as usize);
+    for chunk in chunks {
+        let key = hash_block(parent.unwrap_or(root), chunk);
+        blocks.push(Arc::new(BlockContent {
+            key,
+            parent,
+            tokens: BlockTokens::Listed(chunk.into()),
+            salt: salt.clone(),
+        }));
+        parent = Some(key);
+    }
     blocks
-        .map(|block| {
-            let mut state = Xxh3::new();
-            state.update(&before.to_le_bytes());
-            block.iter().for_each(|id| state.update(&id.to_le_bytes()));
-            before = state.digest128();
-            let key = BlockKey(before);
-            let parent = parent.replace(key);
-            Arc::new(BlockContent {
-                key,
-                parent,
-                tokens: BlockTokens::Listed(block.into()),
-                salt: salt.clone(),
-            })
-        })
-        .collect()
+}
+
+fn hash_block(prefix: BlockKey, tokens: &[u32]) -> BlockKey {
+    let mut hasher = Xxh3::new();
+    hasher.update(&prefix.0.to_le_bytes());
+    for token in tokens {
+        hasher.update(&token.to_le_bytes());
+    }
+    BlockKey(hasher.digest128())
 }
 
 #[cfg(test)]

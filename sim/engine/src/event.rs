@@ -1,18 +1,15 @@
-//! Events of requests and reasons for rejecting them.
-
-use std::fmt;
+//! What the engine reports about a request: progress events, or the reason for rejecting it.
 
 use super::request::RequestId;
 
-/// An event of a request.
+/// A change in a request's progress.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Event {
     /// The request was admitted for the first time, and its prefill starts.
     Admitted {
         /// The request.
         id: RequestId,
-        /// Cached prompt tokens: whole blocks on the device, fewer than the prompt has, and those loaded from host
-        /// memory.
+        /// Prompt tokens that were cached on the device, loaded from host memory or received from a prefill worker.
         cached_tokens: u32,
     },
     /// A token was generated.
@@ -22,46 +19,35 @@ pub enum Event {
         /// Number of tokens generated so far.
         emitted: u32,
     },
-    /// The request has lost its blocks to an earlier one and is the first in the queue again.
+    /// The cache ran out of blocks, so the request released its blocks and returned to the front of the queue.
     Preempted {
         /// The request.
         id: RequestId,
     },
-    /// The last token was generated and the blocks are free.
+    /// The request generated its last token and released its blocks.
     Finished {
         /// The request.
         id: RequestId,
     },
 }
 
-/// Reason for rejecting a request. The engine has not changed.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+/// Why a request was rejected. The request was not queued.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Reject {
-    /// The request does not fit into the cache. Fault: the client.
+    /// The request does not fit into the cache. The client has to shorten it.
+    #[error(
+        "prompt and response have {tokens} tokens, but the cache holds {tokens_max}: shorten the prompt or reduce max_tokens"
+    )]
     TooLong {
-        /// Tokens of prompt and response.
+        /// Combined length of the prompt and the response.
         tokens: u64,
-        /// Size of the cache in tokens.
+        /// Length of the longest request that fits.
         tokens_max: u64,
     },
-    /// Too many requests are waiting. The client can try again later.
+    /// The queue is full. The client can try again later.
+    #[error("{waiting} requests are waiting: try again later")]
     Busy {
         /// Number of waiting requests.
         waiting: usize,
     },
-}
-
-impl fmt::Display for Reject {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::TooLong { tokens, tokens_max } => {
-                let advice = "shorten the prompt or reduce max_tokens";
-                write!(
-                    f,
-                    "prompt and response have {tokens} tokens, but the cache holds {tokens_max}: {advice}"
-                )
-            }
-            Self::Busy { waiting } => write!(f, "{waiting} requests are waiting: try again later"),
-        }
-    }
 }

@@ -1,7 +1,8 @@
-//! Attention groups: layers of a model with one kind of cache, and the blocks that each kind needs and retains.
+//! [`Group`]: attention groups, which are sets of model layers with the same kind of KV cache. The kind determines
+//! which blocks a request needs.
 //!
-//! The rules are those of vLLM's [cache managers] with their defaults: sparse retention
-//! (`prefix_cache_retention_interval = 0`), and recurrent states in the mode `align`.
+//! The rules follow vLLM's [cache managers] with default settings: sparse retention (`prefix_cache_retention_interval =
+//! 0`), and `align` mode for recurrent states.
 //!
 //! [cache managers]: https://github.com/vllm-project/vllm/blob/v0.32.0/vllm/v1/core/single_type_kv_cache_manager.py
 
@@ -10,7 +11,7 @@ use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 
-/// The kind of an attention group. Its text is `full`, `sliding:TOKENS` or `recurrent`.
+/// The kind of an attention group, written as `full`, `sliding:TOKENS` or `recurrent`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub enum Group {
@@ -18,7 +19,7 @@ pub enum Group {
     Full,
     /// A sliding window needs the last blocks of a prefix.
     Sliding {
-        /// Size of the window, including the token that is computed. At least 2.
+        /// Window size, including the token being computed. Must be at least 2.
         window_tokens: u32,
     },
     /// A recurrent layer needs its state at the end of a prefix. A block contains one state.
@@ -26,7 +27,7 @@ pub enum Group {
 }
 
 impl Group {
-    /// Returns the number of blocks at the start of a request that the group no longer needs after `computed_tokens`.
+    /// Returns how many leading blocks the group no longer needs once `computed_tokens` tokens are computed.
     pub(crate) const fn skipped_blocks(self, computed_tokens: u32, block_tokens: u32) -> u32 {
         let skipped_tokens = match self {
             Self::Full => 0,
@@ -36,14 +37,14 @@ impl Group {
         skipped_tokens / block_tokens
     }
 
-    /// Returns whether a prefix of `prefix_blocks` can be reused only with block number `index`.
+    /// Returns whether reusing a prefix of `prefix_blocks` blocks requires the block at `index`.
     pub(crate) const fn needs(self, index: u32, prefix_blocks: u32, block_tokens: u32) -> bool {
         index < prefix_blocks
             && index >= self.skipped_blocks(prefix_blocks * block_tokens, block_tokens)
     }
 
-    /// Returns the most blocks that a request of `blocks` holds at one time, if a step computes at most `chunk_tokens`
-    /// of it.
+    /// Returns the peak number of blocks held by a request that is `blocks` blocks long and is prefilled in chunks of
+    /// at most `chunk_tokens`.
     pub(crate) fn blocks_max(self, blocks: u64, chunk_tokens: u64, block_tokens: u32) -> u64 {
         match self {
             Self::Full => blocks,
@@ -58,18 +59,27 @@ impl Group {
     }
 }
 
-impl FromStr for Group {
-    type Err = String;
+/// The text is not a valid attention group.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error(
+    "{0:?} is not a group: use full, recurrent, or sliding:TOKENS with a window of at least 2 tokens"
+)]
+pub struct ParseGroupError(String);
 
-    fn from_str(text: &str) -> Result<Self, String> {
-        let window = text.strip_prefix("sliding:").map(str::parse);
-        match (text, window) {
-            ("full", _) => Ok(Self::Full),
-            ("recurrent", _) => Ok(Self::Recurrent),
-            (_, Some(Ok(window_tokens @ 2..))) => Ok(Self::Sliding { window_tokens }),
-            _ => Err(format!(
-                "{text:?} is not a group: use full, recurrent, or sliding:TOKENS with a window of at least 2 tokens"
-            )),
+impl FromStr for Group {
+    type Err = ParseGroupError;
+
+    fn from_str(text: &str) -> Result<Self, Self::Err> {
+        if let Some(window) = text.strip_prefix("sliding:")
+            && let Ok(window_tokens @ 2..) = window.parse()
+        {
+            return Ok(Self::Sliding { window_tokens });
+        }
+
+        match text {
+            "full" => Ok(Self::Full),
+            "recurrent" => Ok(Self::Recurrent),
+            _ => Err(ParseGroupError(text.to_owned())),
         }
     }
 }
@@ -85,9 +95,9 @@ impl fmt::Display for Group {
 }
 
 impl TryFrom<String> for Group {
-    type Error = String;
+    type Error = ParseGroupError;
 
-    fn try_from(text: String) -> Result<Self, String> {
+    fn try_from(text: String) -> Result<Self, Self::Error> {
         text.parse()
     }
 }

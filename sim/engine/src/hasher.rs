@@ -1,16 +1,16 @@
-//! A fast hasher for the keys of blocks. It has no secret, because no adversary selects these keys.
+//! A fast, deterministic hasher for block keys. Simulated engines need no protection against hash flooding.
 
 use std::collections::HashMap;
 use std::hash::{BuildHasherDefault, Hasher};
 
-/// A map with [`FastHasher`].
+/// A hash map that uses [`FastHasher`].
 pub(crate) type FastMap<K, V> = HashMap<K, V, BuildHasherDefault<FastHasher>>;
 
 /// 2^64 divided by the golden ratio.
 const MULTIPLIER: u128 = 0x9E37_79B9_7F4A_7C15;
 
-/// Mixes each word with one multiplication. Both halves of the product are used, because traces number their blocks in
-/// sequence.
+/// Mixes in each word with a folded multiply. Traces number their blocks sequentially, and combining both halves of the
+/// product spreads such keys well.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct FastHasher(u64);
 

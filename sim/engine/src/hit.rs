@@ -1,7 +1,11 @@
-//! The prefix of a prompt that an engine reuses: first from the device, then from host memory.
+//! [`Hit`]: finds the prompt prefix that an engine can reuse, first on the device (GPU) and then in host (CPU) memory.
 //!
-//! This follows vLLM's [coordinator] and its [offloading connector] step by step, block by block. It shares no code
-//! with the gateway's index, because it is the reference for the index (I8).
+//! A model's layers form *attention groups*, and a prefix is only reusable if every group has the blocks that it needs.
+//! Full attention needs all blocks of the prefix, a sliding window needs the last few, and a recurrent layer needs only
+//! the last one.
+//!
+//! The lookup mirrors vLLM's [coordinator] and [offloading connector]. It deliberately shares no code with the
+//! gateway's index, because it is the reference for invariant I8: the index predicts what the engine would reuse.
 //!
 //! [coordinator]: https://github.com/vllm-project/vllm/blob/v0.32.0/vllm/v1/core/kv_cache_coordinator.py
 //! [offloading connector]: https://github.com/vllm-project/vllm/blob/v0.32.0/vllm/distributed/kv_transfer/kv_connector/v1/offloading/scheduler.py
@@ -15,158 +19,213 @@ use super::group::Group;
 /// The reusable prefix of a prompt.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Hit {
-    /// Tokens that all groups accept on the device.
+    /// Length of the prefix that every group can reuse from the device.
     pub device_tokens: u32,
-    /// Further tokens that are loaded from host memory.
+    /// Additional tokens that can be loaded from host memory.
     pub host_tokens: u32,
-    /// The longest prefix that some group has on the device. If it is longer than `device_tokens`, prompts branch
-    /// there.
+    /// Length of the longest prefix that any group has on the device. If this exceeds `device_tokens`, it marks where
+    /// the prompt diverges from an earlier one.
     pub shared_tokens: u32,
 }
 
 impl Hit {
-    /// Looks up a prompt of at least one token. `holds(tier, group, index)` returns whether the prompt's block number
-    /// `index` is cached.
+    /// Looks up a non-empty prompt. `is_cached(tier, group, index)` tells whether the prompt's block at `index` is
+    /// cached in that memory tier and attention group.
     #[must_use]
     pub fn find(
         groups: &[Group],
         block_tokens: u32,
         prompt_tokens: u32,
-        holds: &dyn Fn(Tier, u32, u32) -> bool,
+        is_cached: &dyn Fn(Tier, u32, u32) -> bool,
     ) -> Self {
-        let mut kinds: Vec<Group> = Vec::new();
-        for group in groups {
-            if !kinds.contains(group) {
-                kinds.push(*group);
-            }
-        }
-        kinds.sort_by_key(|kind| *kind != Group::Full);
         let lookup = Lookup {
             groups,
-            kinds,
+            kinds: distinct_kinds(groups),
             block_tokens,
             prompt_tokens,
-            holds,
+            is_cached,
         };
-        let (device_blocks, shared_blocks) = lookup.device();
+        let device = lookup.device_hit();
+
         Self {
-            device_tokens: device_blocks * block_tokens,
-            host_tokens: lookup.host(device_blocks),
-            shared_tokens: shared_blocks * block_tokens,
+            device_tokens: device.reusable_blocks * block_tokens,
+            host_tokens: lookup.host_tokens(device.reusable_blocks),
+            shared_tokens: device.shared_blocks * block_tokens,
         }
     }
 
-    /// As [`find`](Self::find) for one group with full attention and no host memory. Such a cache evicts no block
-    /// before its successors, so a binary search is enough.
-    pub(crate) fn find_plain(
+    /// A faster [`find`](Self::find) for a single full-attention group without offloading. Such a cache evicts prompts
+    /// from back to front, so the cached blocks form a prefix and a binary search finds its end.
+    pub(crate) fn find_by_bisection(
         block_tokens: u32,
         prompt_tokens: u32,
-        holds: impl Fn(u32) -> bool,
+        is_cached: impl Fn(u32) -> bool,
     ) -> Self {
-        let (mut cached, mut cached_max) = (0, (prompt_tokens - 1) / block_tokens);
-        while cached < cached_max {
-            let middle = cached.midpoint(cached_max);
-            if holds(middle) {
-                cached = middle + 1;
+        let mut low = 0;
+        // The last token is always computed, because it produces the first output token.
+        let mut high = (prompt_tokens - 1) / block_tokens;
+        while low < high {
+            let middle = low.midpoint(high);
+            if is_cached(middle) {
+                low = middle + 1;
             } else {
-                cached_max = middle;
+                high = middle;
             }
         }
+
         Self {
-            device_tokens: cached * block_tokens,
+            device_tokens: low * block_tokens,
             host_tokens: 0,
-            shared_tokens: cached * block_tokens,
+            shared_tokens: low * block_tokens,
         }
     }
 
-    /// Returns the tokens that a response reports as cached.
+    /// Returns the number of tokens that the response reports as cached.
     #[must_use]
     pub const fn tokens(self) -> u32 {
         self.device_tokens + self.host_tokens
     }
 }
 
+/// Returns the group kinds without duplicates, with full attention first.
+fn distinct_kinds(groups: &[Group]) -> Vec<Group> {
+    let mut kinds = Vec::new();
+    for group in groups {
+        if !kinds.contains(group) {
+            kinds.push(*group);
+        }
+    }
+
+    kinds.sort_by_key(|kind| *kind != Group::Full);
+    kinds
+}
+
+/// The inputs of one [`Hit::find`] call.
 struct Lookup<'a> {
     groups: &'a [Group],
-    /// The different kinds of the groups, full attention first.
+    /// The distinct kinds in `groups`, with full attention first.
     kinds: Vec<Group>,
     block_tokens: u32,
     prompt_tokens: u32,
-    holds: &'a dyn Fn(Tier, u32, u32) -> bool,
+    is_cached: &'a dyn Fn(Tier, u32, u32) -> bool,
+}
+
+struct DeviceHit {
+    /// The longest prefix that every kind can reuse.
+    reusable_blocks: u32,
+    /// The longest prefix that any kind matched during the search.
+    shared_blocks: u32,
 }
 
 impl Lookup<'_> {
-    /// Returns the blocks that all kinds accept, and the most blocks that one of them has accepted.
-    fn device(&self) -> (u32, u32) {
-        // The last token is always computed, because its output is needed.
-        let mut hit = (self.prompt_tokens - 1) / self.block_tokens;
-        let mut longest = 0;
+    /// Finds the reusable prefix on the device by fixed-point iteration.
+    ///
+    /// Each kind shortens the candidate to a prefix that it can reuse. One pass is not enough, because a kind that
+    /// matched the longer prefix may lack the window or state for the shorter one.
+    fn device_hit(&self) -> DeviceHit {
+        // The last token is always computed, because it produces the first output token.
+        let mut candidate = (self.prompt_tokens - 1) / self.block_tokens;
+        let mut shared_blocks = 0;
+
         loop {
-            let before = hit;
+            let previous = candidate;
             for &kind in &self.kinds {
-                hit = match kind {
-                    Group::Full => self.leading(Tier::Device, kind, 0..hit),
-                    Group::Sliding { window_tokens } => {
-                        let window = (window_tokens - 1).div_ceil(self.block_tokens);
-                        self.last_window(Tier::Device, kind, 0..hit, window, window)
-                    }
-                    Group::Recurrent => self.last_window(Tier::Device, kind, 0..hit, 1, 1),
-                };
-                longest = longest.max(hit);
+                candidate = self.device_match_end(kind, 0..candidate);
+                shared_blocks = shared_blocks.max(candidate);
             }
-            // A shorter prefix can lack the window or the state of a kind that has accepted the longer one.
-            if hit == before {
-                return (hit, longest);
+
+            debug_assert!(candidate <= previous, "the candidate never grows");
+            if candidate == previous {
+                return DeviceHit {
+                    reusable_blocks: candidate,
+                    shared_blocks,
+                };
             }
         }
     }
 
-    /// Returns the tokens after the first `start` blocks that all kinds accept in host memory. Blocks on the device do
-    /// not fill its gaps.
-    fn host(&self, start: u32) -> u32 {
-        let block = self.block_tokens;
-        // With full attention alone, the connector also loads the last token. It counts as cached, and is computed
-        // again.
-        let mut end_tokens = self.prompt_tokens - u32::from(self.kinds != [Group::Full]);
-        if self.kinds.contains(&Group::Recurrent) {
-            end_tokens -= end_tokens % block;
+    /// Returns the length, in blocks, of the longest prefix within `blocks` that `kind` can reuse from the device.
+    fn device_match_end(&self, kind: Group, blocks: Range<u32>) -> u32 {
+        match kind {
+            Group::Full => self.first_gap(Tier::Device, kind, blocks),
+            Group::Sliding { window_tokens } => {
+                let window = (window_tokens - 1).div_ceil(self.block_tokens);
+                self.last_window_end(Tier::Device, kind, blocks, window, window)
+            }
+            Group::Recurrent => self.last_window_end(Tier::Device, kind, blocks, 1, 1),
         }
-        end_tokens = end_tokens.min(self.prompt_tokens / block * block);
+    }
+
+    /// Returns how many tokens after the device hit can be loaded from host memory, using the same fixed-point
+    /// iteration as [`Self::device_hit`]. Blocks on the device cannot fill gaps in host memory.
+    fn host_tokens(&self, device_blocks: u32) -> u32 {
+        let device_tokens = device_blocks * self.block_tokens;
+        let mut end_tokens = self.host_end_tokens_max();
+
         loop {
-            let before = end_tokens;
+            let previous = end_tokens;
             for &kind in &self.kinds {
-                let blocks = start..end_tokens.div_ceil(block);
-                let end = match kind {
-                    Group::Full => self.leading(Tier::Host, kind, blocks),
-                    Group::Sliding { window_tokens } => {
-                        let window = window_tokens.div_ceil(block);
-                        // A prefix that ends within a block has its window further left.
-                        let padding = blocks.end * block - end_tokens;
-                        let last = window.max((window_tokens - 1 + padding).div_ceil(block));
-                        self.last_window(Tier::Host, kind, blocks, window, last)
-                    }
-                    Group::Recurrent => self.last_window(Tier::Host, kind, blocks, 1, 1),
-                };
-                end_tokens = end_tokens.min(end * block);
-                if end_tokens < (start + 1) * block {
+                let end_block = self.host_match_end(kind, device_blocks, end_tokens);
+                end_tokens = end_tokens.min(end_block * self.block_tokens);
+
+                // The connector never loads less than a block.
+                if end_tokens < device_tokens + self.block_tokens {
                     return 0;
                 }
             }
-            if end_tokens == before {
-                return end_tokens - start * block;
+
+            if end_tokens == previous {
+                return end_tokens - device_tokens;
             }
         }
     }
 
-    /// Returns the end of the cached blocks at the start of a range.
-    fn leading(&self, tier: Tier, kind: Group, blocks: Range<u32>) -> u32 {
-        let missing = blocks.clone().find(|index| !self.has(tier, kind, *index));
-        missing.unwrap_or(blocks.end)
+    /// Returns the length of the longest prefix that the connector would load if every block were in host memory.
+    fn host_end_tokens_max(&self) -> u32 {
+        let mut end_tokens = self.prompt_tokens;
+        // Only a pure full-attention model also loads the last token, which counts as cached but is recomputed.
+        if self.kinds != [Group::Full] {
+            end_tokens -= 1;
+        }
+        if self.kinds.contains(&Group::Recurrent) {
+            end_tokens -= end_tokens % self.block_tokens;
+        }
+
+        let full_block_tokens = self.prompt_tokens / self.block_tokens * self.block_tokens;
+        end_tokens.min(full_block_tokens)
     }
 
-    /// Returns the end of the last `window` successive cached blocks in a range. At the end of the range,
-    /// `window_at_end` are needed. At its start, fewer are enough.
-    fn last_window(
+    /// Returns the length, in blocks, to which host memory can extend the device hit for `kind`. The search stops at
+    /// the block that covers the first `end_tokens` tokens.
+    fn host_match_end(&self, kind: Group, device_blocks: u32, end_tokens: u32) -> u32 {
+        let blocks = device_blocks..end_tokens.div_ceil(self.block_tokens);
+        match kind {
+            Group::Full => self.first_gap(Tier::Host, kind, blocks),
+            Group::Sliding { window_tokens } => {
+                let window = window_tokens.div_ceil(self.block_tokens);
+
+                // If the prefix ends in the middle of a block, its window starts earlier and may span an extra block.
+                let padding = blocks.end * self.block_tokens - end_tokens;
+                let padded_window = (window_tokens - 1 + padding).div_ceil(self.block_tokens);
+                self.last_window_end(Tier::Host, kind, blocks, window, window.max(padded_window))
+            }
+            Group::Recurrent => self.last_window_end(Tier::Host, kind, blocks, 1, 1),
+        }
+    }
+
+    /// Returns the index of the first uncached block in `blocks`, or the end of the range if all are cached.
+    fn first_gap(&self, tier: Tier, kind: Group, blocks: Range<u32>) -> u32 {
+        let gap = blocks
+            .clone()
+            .find(|index| !self.has_block(tier, kind, *index));
+        gap.unwrap_or(blocks.end)
+    }
+
+    /// Searches `blocks` backwards for `window` consecutive cached blocks, and returns the index just past them.
+    ///
+    /// A run that touches the end of the range needs `window_at_end` blocks instead. If no run is long enough, the
+    /// result is the end of the shorter, possibly empty, run at the start of the range.
+    fn last_window_end(
         &self,
         tier: Tier,
         kind: Group,
@@ -174,24 +233,30 @@ impl Lookup<'_> {
         window: u32,
         window_at_end: u32,
     ) -> u32 {
-        let (mut run, mut needed) = (0, window_at_end);
+        let mut run_length = 0;
+        let mut needed = window_at_end;
+
         for index in blocks.clone().rev() {
-            if self.has(tier, kind, index) {
-                run += 1;
+            if self.has_block(tier, kind, index) {
+                run_length += 1;
             } else {
-                (run, needed) = (0, window);
+                run_length = 0;
+                needed = window;
             }
-            if run == needed {
-                return index + run;
+
+            if run_length == needed {
+                return index + run_length;
             }
         }
-        blocks.start + run
+        blocks.start + run_length
     }
 
-    /// Returns whether all groups of a kind have a block.
-    fn has(&self, tier: Tier, kind: Group, index: u32) -> bool {
-        let mut numbers = (0..).zip(self.groups).filter(|(_, group)| **group == kind);
-        numbers.all(|(number, _)| (self.holds)(tier, number, index))
+    /// Returns whether every group of this kind has the block at `index`.
+    fn has_block(&self, tier: Tier, kind: Group, index: u32) -> bool {
+        (0..)
+            .zip(self.groups)
+            .filter(|(_, group_kind)| **group_kind == kind)
+            .all(|(group, _)| (self.is_cached)(tier, group, index))
     }
 }
 

@@ -59,7 +59,7 @@ impl Driver {
         let mut contents = None;
         self.engine.step_observed(deadline, |engine| {
             let mut engine = engine.clone();
-            engine.want_truth();
+            engine.request_truth();
             contents = engine.poll_truth();
         });
         while let Some(batch) = self.engine.poll_kv() {

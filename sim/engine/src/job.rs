@@ -1,6 +1,7 @@
-//! [`Job`]: a request as the engine receives it, with token IDs or with the block IDs of a workload.
+//! [`Job`]: the engine's input, given either as token IDs or as the block IDs of a simulated workload.
 //!
-//! Prompt and response are one sequence, because the next prompt of a conversation contains the response.
+//! The prompt and the response form a single token sequence, because a conversation's next prompt includes the response
+//! and can reuse its blocks.
 
 use std::borrow::Cow;
 use std::ops::Range;
@@ -10,14 +11,13 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::content::{BlockContent, BlockKey, BlockTokens, chain, text_tokens, tokens_in};
 
-/// The tokens of a request. The response is known before; the engine only simulates its timing. A clone takes constant
-/// time.
+/// A request's tokens. The response is known in advance, and the engine only simulates its timing. Cheap to clone.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Job {
     content: Content,
     prompt_tokens: u32,
     output_tokens: u32,
-    /// Whether another engine has computed the prompt.
+    /// Whether the prompt's KV blocks come from a prefill worker (P/D disaggregation).
     is_received: bool,
 }
 
@@ -27,18 +27,18 @@ enum Content {
     Ids(BlockIds),
 }
 
-/// The blocks of a request of a workload.
+/// Describes a workload request by block IDs instead of tokens. Equal IDs stand for equal prefixes.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct BlockIds {
-    /// IDs of the first blocks. No other request has the blocks after them.
+    /// IDs of the leading blocks. All later blocks are unique to this request.
     pub listed: Arc<[u64]>,
-    /// Number of the request. It determines the IDs after the listed ones.
+    /// The request's index in the workload, from which the unique block IDs are derived.
     pub nth: u64,
-    /// At least 2, and equal to that of the engine.
+    /// Tokens per block. Must be at least 2, and match the engine's block size.
     pub block_tokens: u32,
 }
 
-/// The full blocks of a job. The content of a block with an ID is only created when the cache stores it.
+/// A job's full blocks. For block IDs, the content is created lazily when the cache stores a block.
 #[derive(Clone, Debug)]
 pub(crate) enum Chain {
     Contents(Vec<Arc<BlockContent>>),
@@ -51,30 +51,33 @@ impl Job {
     /// # Panics
     /// If there are more than `u32::MAX` tokens.
     #[must_use]
-    pub fn new(salt: &str, prompt: &[u32], answer: &[u32]) -> Self {
-        let [prompt, answer] =
-            [prompt, answer].map(|part| if part.is_empty() { &[0] } else { part });
-        let tokens: Arc<[u32]> = [prompt, answer].concat().into();
+    pub fn new(salt: &str, prompt: &[u32], response: &[u32]) -> Self {
+        let prompt = if prompt.is_empty() { &[0] } else { prompt };
+        let response = if response.is_empty() { &[0] } else { response };
+
+        let tokens: Arc<[u32]> = [prompt, response].concat().into();
         u32::try_from(tokens.len()).expect("fewer than 4 billion tokens");
+
         let salt = salt.into();
         Self {
             content: Content::Tokens { tokens, salt },
             prompt_tokens: prompt.len() as u32,
-            output_tokens: answer.len() as u32,
+            output_tokens: response.len() as u32,
             is_received: false,
         }
     }
 
-    /// Creates a job from texts with four bytes per token. The response has at least one token.
+    /// Creates a job from text, at four bytes per token. The response has at least one token.
     #[must_use]
-    pub fn text(salt: &str, prompt: &str, answer: &str) -> Self {
-        let all = text_tokens(&[prompt.as_bytes(), answer.as_bytes()].concat());
-        let (prompt, answer) = all.split_at(tokens_in(prompt.len()) as usize);
-        Self::new(salt, prompt, answer)
+    pub fn text(salt: &str, prompt: &str, response: &str) -> Self {
+        let tokens = text_tokens(&[prompt.as_bytes(), response.as_bytes()].concat());
+        let (prompt, response) = tokens.split_at(tokens_in(prompt.len()) as usize);
+        Self::new(salt, prompt, response)
     }
 
-    /// Creates the job of a request of a workload, in constant time.
+    /// Creates a job from a workload's block IDs, in constant time.
     #[must_use]
+    #[deprecated = "later:of_blocks->from_blocks"]
     pub fn of_blocks(ids: BlockIds, prompt_tokens: u32, output_tokens: u32) -> Self {
         Self {
             content: Content::Ids(ids),
@@ -84,7 +87,7 @@ impl Job {
         }
     }
 
-    /// Returns the job of an engine that receives the KV blocks of the prompt from another engine.
+    /// Converts this job for a decode worker, which receives the prompt's KV blocks instead of computing them.
     #[must_use]
     pub fn received(self) -> Self {
         Self {
@@ -93,7 +96,7 @@ impl Job {
         }
     }
 
-    /// Returns the job of a prefill worker, which generates one token.
+    /// Converts this job for a prefill worker, which generates only one token.
     #[must_use]
     pub fn prompt_only(self) -> Self {
         Self {
@@ -102,21 +105,23 @@ impl Job {
         }
     }
 
-    /// Returns the job with an additional salt, so that it shares no blocks with the original.
+    /// Adds a cache salt, so that the job shares no blocks with the original.
     #[must_use]
-    pub fn salted(self, added: &str) -> Self {
+    pub fn salted(self, extra_salt: &str) -> Self {
         let (tokens, salt) = match &self.content {
             Content::Tokens { tokens, salt } => (Arc::clone(tokens), &**salt),
             Content::Ids(_) => (self.token_ids().into(), ""),
         };
-        let salt = format!("{added}/{salt}").into();
+
+        let salt = format!("{extra_salt}/{salt}").into();
         Self {
             content: Content::Tokens { tokens, salt },
             ..self
         }
     }
 
-    /// Returns the number of received prompt tokens. The last one is always computed, because its output is needed.
+    /// Returns how many prompt tokens come from a prefill worker. The last prompt token is always computed locally,
+    /// because it produces the first output token.
     #[must_use]
     pub const fn received_tokens(&self) -> u32 {
         if self.is_received {
@@ -141,22 +146,23 @@ impl Job {
     /// Returns the token IDs of the prompt.
     #[must_use]
     pub fn prompt(&self) -> Cow<'_, [u32]> {
-        self.part(0..self.prompt_tokens as usize)
+        self.token_range(0..self.prompt_tokens as usize)
     }
 
     /// Returns the token IDs of the response.
     #[must_use]
+    #[deprecated = "later:answer->response"]
     pub fn answer(&self) -> Cow<'_, [u32]> {
-        self.part(self.prompt_tokens as usize..self.tokens())
+        self.token_range(self.prompt_tokens as usize..self.tokens())
     }
 
     /// Returns the token IDs of the prompt and the response. KV events contain the same IDs.
     #[must_use]
     pub fn token_ids(&self) -> Vec<u32> {
-        self.part(0..self.tokens()).into_owned()
+        self.token_range(0..self.tokens()).into_owned()
     }
 
-    /// Returns the full blocks of prompt and response, root first.
+    /// Returns the full blocks of the prompt and the response, in order.
     #[must_use]
     pub fn chain(&self, block_tokens: u32) -> Vec<Arc<BlockContent>> {
         let chain = self.blocks(block_tokens);
@@ -164,6 +170,7 @@ impl Job {
         blocks.map(|index| chain.content(index)).collect()
     }
 
+    /// Like [`Self::chain`], but does not expand block IDs into contents.
     pub(crate) fn blocks(&self, block_tokens: u32) -> Chain {
         match &self.content {
             Content::Tokens { tokens, salt } => Chain::Contents(chain(salt, tokens, block_tokens)),
@@ -178,7 +185,8 @@ impl Job {
         self.prompt_tokens as usize + self.output_tokens as usize
     }
 
-    fn part(&self, range: Range<usize>) -> Cow<'_, [u32]> {
+    /// Returns a range of the token sequence, synthesizing the tokens if the job only has block IDs.
+    fn token_range(&self, range: Range<usize>) -> Cow<'_, [u32]> {
         match &self.content {
             Content::Tokens { tokens, .. } => Cow::Borrowed(&tokens[range]),
             Content::Ids(ids) => {
@@ -187,6 +195,7 @@ impl Job {
                 for index in 0..blocks {
                     ids.tokens(index).append_to(&mut tokens);
                 }
+
                 tokens.truncate(range.end);
                 tokens.drain(..range.start);
                 Cow::Owned(tokens)
@@ -196,14 +205,15 @@ impl Job {
 }
 
 impl BlockIds {
-    /// Returns the ID of a block, also of one after the listed ones.
+    /// Returns the ID of the block at `index`. Blocks past the listed ones get an ID that is unique to this request.
     #[must_use]
     pub fn id(&self, index: usize) -> u64 {
-        // Generators also hash small numbers. The seed makes these IDs differ from theirs.
+        // Workload generators also hash small numbers. A separate seed avoids collisions with their IDs.
         const SEED: u64 = u64::from_le_bytes(*b"unlisted");
+
         self.listed.get(index).copied().unwrap_or_else(|| {
-            let place = u128::from(self.nth) << 64 | index as u128;
-            xxh3_64_with_seed(&place.to_le_bytes(), SEED)
+            let position = u128::from(self.nth) << 64 | index as u128;
+            xxh3_64_with_seed(&position.to_le_bytes(), SEED)
         })
     }
 

@@ -1,12 +1,14 @@
-//! The KV events of an engine, and the content of its cache at the position of these events.
+//! KV events, through which an engine reports the blocks that it stores and evicts, and the ground truth that tests
+//! compare them with.
 //!
-//! As in vLLM: each step that changes the cache publishes one batch, numbered from 0. Physical copies are reported, so
-//! two requests that compute the same block store it twice, and an eviction of one copy is reported although the other
-//! one remains. Only full blocks are reported. Hashes are different for each engine.
+//! As in vLLM, each step that changes the cache publishes one batch, and batches are numbered from 0. Events describe
+//! physical copies of full blocks: if two requests compute the same block, it is stored twice, and evicting one copy is
+//! reported even though the other remains.
 //!
-//! A block has the same hash in all groups and tiers. The events of the device come first in a batch, then those of
-//! vLLM's [offloading
-//! connector](https://github.com/vllm-project/vllm/blob/v0.32.0/vllm/distributed/kv_transfer/kv_connector/v1/offloading/events.py).
+//! Block hashes differ between engines, but are the same across one engine's attention groups and memory tiers. A batch
+//! lists device (GPU) events first, followed by the host memory events of vLLM's [offloading connector].
+//!
+//! [offloading connector]: https://github.com/vllm-project/vllm/blob/v0.32.0/vllm/distributed/kv_transfer/kv_connector/v1/offloading/events.py
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -21,20 +23,20 @@ use super::group::Group;
 use super::offload::{GroupBlock, HostChange, HostPool};
 use super::pool::{BlockPool, Change};
 
-/// Successive blocks that one request filled in one group and step.
+/// Consecutive blocks that a request filled in one attention group during one step.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct KvStored {
-    /// Hashes of the blocks that the group retains. They can be fewer than the blocks, or none.
+    /// Hashes of the blocks that stay cached. Sliding-window and recurrent groups may keep only some blocks, or none.
     pub hashes: Vec<u64>,
-    /// Hash of the block before the first one; `None` at the start of a prompt.
+    /// Hash of the block that precedes the filled blocks, or `None` at the start of a prompt.
     pub parent: Option<u64>,
-    /// Token IDs of all blocks.
+    /// Token IDs of all filled blocks.
     pub tokens: Vec<u32>,
-    /// Cache salt of the prompt, if the first hash is that of its first block.
+    /// The prompt's cache salt. Only set if `hashes` starts with the prompt's first block.
     pub salt: Option<Arc<str>>,
-    /// Number of the group.
+    /// Attention group index.
     pub group: u32,
-    /// Kind of the group.
+    /// The attention group's kind.
     pub kind: Group,
 }
 
@@ -43,33 +45,33 @@ pub struct KvStored {
 pub struct KvOffloaded {
     /// Hash of the block.
     pub hash: u64,
-    /// Number of its group.
+    /// Attention group index.
     pub group: u32,
     /// Present only in self-describing events, and only for full attention.
     pub description: Option<KvDescription>,
 }
 
-/// The content of a block in a self-describing event. It lacks the cache salt.
+/// A block's content in a self-describing offload event. Such events omit the cache salt.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct KvDescription {
-    /// Hash of the block before it; `None` at the start of a prompt.
+    /// The parent block's hash, or `None` at the start of a prompt.
     pub parent: Option<u64>,
     /// Token IDs.
     pub tokens: Vec<u32>,
 }
 
-/// Blocks of which one copy was evicted. The device reports each block separately.
+/// Blocks that each lost one physical copy. The device emits a separate event per block.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct KvRemoved {
     /// Hashes of the blocks.
     pub hashes: Vec<u64>,
-    /// Number of their group.
+    /// Attention group index.
     pub group: u32,
-    /// Memory that contained them.
+    /// The memory tier that the blocks were evicted from.
     pub tier: Tier,
 }
 
-/// An event of an engine's cache.
+/// A change to an engine's cache.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum KvEvent {
     /// Blocks were stored on the device.
@@ -82,44 +84,44 @@ pub enum KvEvent {
     Cleared,
 }
 
-/// Events of one step.
+/// The KV events of one step.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct KvBatch {
-    /// Number of the batch, from 0.
+    /// Sequence number, starting at 0.
     pub seq: u64,
-    /// End of the step.
+    /// When the step ended.
     pub at: MonoTime,
-    /// At least one event.
+    /// The events, in order. Never empty.
     pub events: Vec<KvEvent>,
 }
 
 /// A cached block.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct KvBlock {
-    /// Memory that contains the block.
+    /// The memory tier that holds the block.
     pub tier: Tier,
-    /// Number of its group.
+    /// Attention group index.
     pub group: u32,
     /// Hash of the block.
     pub hash: u64,
-    /// Hash of the block before it.
+    /// The parent block's hash, or `None` at the start of a prompt.
     pub parent: Option<u64>,
-    /// Its content.
+    /// The block's tokens and cache salt.
     pub content: Arc<BlockContent>,
     /// Number of physical copies, at least 1.
     pub copies: u32,
 }
 
-/// Content of a cache after a number of batches.
+/// The ground truth: what the cache really contained after a given number of batches.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct KvTruth {
-    /// Number of batches, which is the number of the next one.
+    /// Number of published batches, which is also the next sequence number.
     pub position: u64,
-    /// Blocks in ascending order of their tiers, groups and hashes.
+    /// The cached blocks, sorted by tier, group and hash.
     pub blocks: Vec<KvBlock>,
 }
 
-/// Calculates hashes and numbers batches.
+/// Turns cache changes into numbered event batches.
 #[derive(Clone, Debug)]
 pub(crate) struct KvLog {
     seed: u64,
@@ -127,7 +129,7 @@ pub(crate) struct KvLog {
     is_enabled: bool,
     is_self_describing: bool,
     next_seq: u64,
-    /// Content before a reset that no batch has reported yet.
+    /// The cache contents before a reset, kept until a batch reports that reset.
     before_reset: Option<KvTruth>,
 }
 
@@ -147,59 +149,48 @@ impl KvLog {
         xxh3_64_with_seed(&key.0.to_le_bytes(), self.seed)
     }
 
-    /// Returns the changes since the last batch; `None` if there are none.
-    pub(crate) fn batch(
+    /// Drains the changes of both memory tiers into the next batch. Returns `None` if there is nothing to publish.
+    pub(crate) fn take_batch(
         &mut self,
         at: MonoTime,
         pool: &mut BlockPool,
         host: &mut HostPool,
     ) -> Option<KvBatch> {
         if !self.is_enabled {
+            // Unlike the device pool, the host pool always records its changes, so discard them here.
             host.take_changes();
             return None;
         }
+
         let mut events: Vec<_> = pool
             .take_changes()
             .iter()
-            .map(|change| self.event(change))
+            .map(|change| self.device_event(change))
             .collect();
         for change in host.take_changes() {
             match change {
-                HostChange::Stored(blocks) => events.extend(self.offloaded(blocks)),
-                HostChange::Evicted(blocks) => events.extend(self.removed_from_host(&blocks)),
+                HostChange::Stored(blocks) => events.extend(self.offload_events(blocks)),
+                HostChange::Evicted(blocks) => events.extend(self.host_eviction_events(&blocks)),
             }
         }
         if events.is_empty() {
             return None;
         }
+
         self.before_reset = None;
         let seq = self.next_seq;
         self.next_seq += 1;
         Some(KvBatch { seq, at, events })
     }
 
-    fn event(&self, change: &Change) -> KvEvent {
+    /// Converts a device cache change to its event.
+    fn device_event(&self, change: &Change) -> KvEvent {
         match change {
             Change::Stored {
                 group,
                 filled,
                 retained,
-            } => {
-                let first = &filled[0];
-                let has_root = first.parent.is_none() && retained.first() == Some(&first.key);
-                let mut tokens = Vec::new();
-                for content in filled {
-                    content.tokens.append_to(&mut tokens);
-                }
-                KvEvent::Stored(KvStored {
-                    hashes: retained.iter().map(|key| self.hash(*key)).collect(),
-                    parent: first.parent.map(|key| self.hash(key)),
-                    tokens,
-                    salt: first.salt.clone().filter(|_| has_root),
-                    group: *group,
-                    kind: self.groups[*group as usize],
-                })
-            }
+            } => self.store_event(*group, filled, retained),
             Change::Evicted(group, key) => KvEvent::Removed(KvRemoved {
                 hashes: vec![self.hash(*key)],
                 group: *group,
@@ -209,10 +200,42 @@ impl KvLog {
         }
     }
 
-    /// Returns one event for each block of a transfer.
-    fn offloaded(&self, mut blocks: Vec<GroupBlock>) -> impl Iterator<Item = KvEvent> + '_ {
-        // vLLM iterates over a hash set, so a block can come before its parent.
+    /// Builds the event for a non-empty run of `filled` blocks, of which only the `retained` ones stay cached.
+    fn store_event(
+        &self,
+        group: u32,
+        filled: &[Arc<BlockContent>],
+        retained: &[BlockKey],
+    ) -> KvEvent {
+        let mut tokens = Vec::new();
+        for content in filled {
+            content.tokens.append_to(&mut tokens);
+        }
+
+        // The salt is only reported with a prompt's first block.
+        let first = &filled[0];
+        let retains_prompt_start = first.parent.is_none() && retained.first() == Some(&first.key);
+        let salt = if retains_prompt_start {
+            first.salt.clone()
+        } else {
+            None
+        };
+
+        KvEvent::Stored(KvStored {
+            hashes: retained.iter().map(|key| self.hash(*key)).collect(),
+            parent: first.parent.map(|key| self.hash(key)),
+            tokens,
+            salt,
+            group,
+            kind: self.groups[group as usize],
+        })
+    }
+
+    /// Returns one event per block that was copied to host memory.
+    fn offload_events(&self, mut blocks: Vec<GroupBlock>) -> impl Iterator<Item = KvEvent> + '_ {
+        // vLLM iterates over a hash set, so a block can precede its parent. Sorting by hash imitates that order.
         blocks.sort_by_cached_key(|(group, content)| (self.hash(content.key), *group));
+
         blocks.into_iter().map(|(group, content)| {
             let is_described =
                 self.is_self_describing && self.groups[group as usize] == Group::Full;
@@ -227,8 +250,8 @@ impl KvLog {
         })
     }
 
-    /// Returns one event for each group.
-    fn removed_from_host(&self, blocks: &[GroupBlock]) -> impl Iterator<Item = KvEvent> + use<> {
+    /// Reports blocks that were evicted from host memory, with one event per attention group.
+    fn host_eviction_events(&self, blocks: &[GroupBlock]) -> impl Iterator<Item = KvEvent> + use<> {
         let mut groups: BTreeMap<u32, Vec<u64>> = BTreeMap::new();
         for (group, content) in blocks {
             groups
@@ -236,6 +259,7 @@ impl KvLog {
                 .or_default()
                 .push(self.hash(content.key));
         }
+
         groups.into_iter().map(|(group, hashes)| {
             KvEvent::Removed(KvRemoved {
                 hashes,
@@ -245,7 +269,8 @@ impl KvLog {
         })
     }
 
-    /// Clears the device. The next batch reports it. If a block is in use, nothing changes and the result is `false`.
+    /// Clears the device cache, which the next batch will report. Returns `false` and changes nothing if a block is in
+    /// use.
     pub(crate) fn reset(&mut self, pool: &mut BlockPool, host: &HostPool) -> bool {
         let before = self.truth(pool, host);
         let is_cleared = pool.clear();
@@ -255,27 +280,31 @@ impl KvLog {
         is_cleared
     }
 
-    /// Returns the content as reported by the batches; `None` while a step with changes is computed.
+    /// Returns the cache contents as of the latest batch, or `None` while the current step has unpublished changes.
     pub(crate) fn truth(&self, pool: &BlockPool, host: &HostPool) -> Option<KvTruth> {
-        if self.before_reset.is_some() || pool.has_changes() || host.has_changes() {
-            return self.before_reset.clone();
+        if let Some(truth) = &self.before_reset {
+            return Some(truth.clone());
         }
+        if pool.has_changes() || host.has_changes() {
+            return None;
+        }
+
         let mut blocks = BTreeMap::new();
         for (tier, group, content) in contents(pool, host) {
             let hash = self.hash(content.key);
-            let block = || KvBlock {
-                tier,
-                group,
-                hash,
-                parent: content.parent.map(|key| self.hash(key)),
-                content: Arc::clone(content),
-                copies: 0,
-            };
-            blocks
+            let block = blocks
                 .entry((tier, group, hash))
-                .or_insert_with(block)
-                .copies += 1;
+                .or_insert_with(|| KvBlock {
+                    tier,
+                    group,
+                    hash,
+                    parent: content.parent.map(|key| self.hash(key)),
+                    content: Arc::clone(content),
+                    copies: 0,
+                });
+            block.copies += 1;
         }
+
         Some(KvTruth {
             position: self.next_seq,
             blocks: blocks.into_values().collect(),
@@ -283,12 +312,16 @@ impl KvLog {
     }
 }
 
-/// Returns the tier, the group and the content of all blocks, including copies.
+/// Returns the memory tier, attention group and content of every cached block, including duplicates.
 pub(crate) fn contents<'a>(
     pool: &'a BlockPool,
     host: &'a HostPool,
 ) -> impl Iterator<Item = (Tier, u32, &'a Arc<BlockContent>)> {
-    let within = |tier| move |(group, content)| (tier, group, content);
-    let device = pool.contents().map(within(Tier::Device));
-    device.chain(host.contents().map(within(Tier::Host)))
+    let on_device = pool
+        .contents()
+        .map(|(group, content)| (Tier::Device, group, content));
+    let on_host = host
+        .contents()
+        .map(|(group, content)| (Tier::Host, group, content));
+    on_device.chain(on_host)
 }

@@ -41,7 +41,7 @@ fn drain(engine: &mut Engine) -> Vec<KvBatch> {
 }
 
 fn truth(engine: &mut Engine) -> Option<KvTruth> {
-    engine.want_truth();
+    engine.request_truth();
     engine.poll_truth()
 }
 
@@ -203,7 +203,7 @@ fn a_step_without_requests_reports_its_stored_blocks() {
         .expect("it fits");
     assert!(engine.cancel(at(0), RequestId(1)));
     assert_eq!(truth(&mut engine), None, "the step has not ended");
-    engine.want_truth();
+    engine.request_truth();
     let batches_seen = drain(&mut engine);
     assert_eq!((batches_seen.len(), batches_seen[0].at), (1, at(1)));
     let truth = engine.poll_truth().expect("the step ended");

@@ -1,9 +1,10 @@
-//! A model of an inference engine in virtual time: a prefix cache of blocks and continuous batching, like vLLM.
+//! A model of a vLLM-like inference engine in virtual time, with prefix caching and continuous batching.
 //!
-//! [`Engine`] receives requests and the time, and returns events. [`BlockPool`] is its cache, which all attention
-//! groups ([`Group`]) share. Host memory can hold further copies. A [`KvBatch`] contains the changes of both tiers in
-//! one step. The worker ([`http`]) runs the same model in real time. Tests that need exact bytes or faults use the
-//! worker in `scripted`.
+//! [`Engine`] takes requests and the current time, and produces events. Its KV cache is a [`BlockPool`] shared by all
+//! attention groups ([`Group`]), optionally backed by host memory. Each step reports its cache changes as a
+//! [`KvBatch`], which [`payload`] encodes in vLLM's wire format.
+//!
+//! This crate does no I/O. The `covey-worker` crate runs the same model in real time behind an HTTP server.
 //!
 //! Not modelled: vLLM's reserved null block, LoRA, speculative decoding, chunked local attention, groups with different
 //! block sizes, storage on disk.
@@ -34,7 +35,7 @@ pub use content::{
 };
 pub use event::{Event, Reject};
 pub use event_reader::EventReader;
-pub use group::Group;
+pub use group::{Group, ParseGroupError};
 pub use hit::Hit;
 pub use job::{BlockIds, Job};
 pub use kv::{KvBatch, KvBlock, KvDescription, KvEvent, KvOffloaded, KvRemoved, KvStored, KvTruth};

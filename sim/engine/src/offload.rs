@@ -1,8 +1,8 @@
-//! Copies of blocks in host memory, like vLLM's [`CPUOffloadingManager`] with its default policy: the least recently
-//! used block is evicted.
+//! [`HostPool`]: KV cache offloading to host (CPU) memory, like vLLM's [`CPUOffloadingManager`] with its default LRU
+//! eviction policy.
 //!
-//! Each content has at most one copy. A block takes its space when the transfer starts, and can be used and evicted
-//! from the next step on.
+//! Host memory holds at most one copy of each block. A block occupies space as soon as its transfer starts, but cannot
+//! be reused or evicted until the next engine step.
 //!
 //! [`CPUOffloadingManager`]: https://github.com/vllm-project/vllm/blob/v0.32.0/vllm/v1/kv_offload/cpu/manager.py
 
@@ -12,28 +12,28 @@ use super::content::{BlockContent, BlockKey};
 use super::hasher::FastMap;
 use super::recency::Recency;
 
-/// The number of a group and the content of one of its blocks.
+/// A block's attention group index and content.
 pub(crate) type GroupBlock = (u32, Arc<BlockContent>);
 
-/// A change of host memory.
+/// A change to the contents of host memory.
 #[derive(Clone, Debug)]
 pub(crate) enum HostChange {
-    /// The transfer of these blocks is complete.
+    /// These blocks finished transferring.
     Stored(Vec<GroupBlock>),
-    /// These blocks made room for others.
+    /// These blocks were evicted.
     Evicted(Vec<GroupBlock>),
 }
 
-/// The blocks of all groups in host memory.
+/// An LRU cache of offloaded blocks, shared by all attention groups.
 #[derive(Clone, Debug)]
 pub(crate) struct HostPool {
-    /// 0 if the engine does not offload.
+    /// Capacity in blocks. Zero disables offloading.
     blocks_max: usize,
     /// Blocks whose transfer is complete.
     ready: FastMap<(u32, BlockKey), Arc<BlockContent>>,
-    /// Transfers of the current step, one for each request.
+    /// Transfers started in the current step, one per request.
     transfers: Vec<Vec<GroupBlock>>,
-    /// All blocks, including those of transfers.
+    /// The eviction order of all blocks, including those still in transfer.
     order: Recency<(u32, BlockKey)>,
     changes: Vec<HostChange>,
 }
@@ -57,7 +57,7 @@ impl HostPool {
         self.ready.contains_key(&(group, key))
     }
 
-    /// Returns the group and the content of each block that can be used, in no particular order.
+    /// Returns the group and content of each reusable block, in no particular order.
     pub(crate) fn contents(&self) -> impl Iterator<Item = (u32, &Arc<BlockContent>)> {
         self.ready
             .iter()
@@ -76,8 +76,8 @@ impl HostPool {
         std::mem::take(&mut self.changes)
     }
 
-    /// Starts the transfer of the blocks that are missing. If they do not all fit, nothing changes and the result is
-    /// `false`.
+    /// Starts transferring the blocks that host memory does not have yet. Returns `false` and changes nothing unless
+    /// they all fit.
     pub(crate) fn store(&mut self, blocks: Vec<GroupBlock>) -> bool {
         let (present, missing): (Vec<_>, Vec<_>) = blocks
             .into_iter()
@@ -85,37 +85,53 @@ impl HostPool {
         if missing.is_empty() {
             return true;
         }
-        let present: FastMap<_, _> = present.into_iter().map(keyed).collect();
+
+        // Choose the least recently used blocks, sparing those in transfer and those that the caller wants stored.
+        let present: FastMap<_, _> = present.into_iter().map(into_map_entry).collect();
         let excess = (self.order.len() + missing.len()).saturating_sub(self.blocks_max);
-        let evictable = |key: &_| self.ready.contains_key(key) && !present.contains_key(key);
-        let victims: Vec<_> = self.order.iter().filter(evictable).take(excess).collect();
+        let victims: Vec<_> = self
+            .order
+            .iter()
+            .filter(|key| self.ready.contains_key(key) && !present.contains_key(key))
+            .take(excess)
+            .collect();
         if victims.len() < excess {
             return false;
         }
-        let evict = |key: (u32, BlockKey)| {
-            self.order.remove(&key);
-            (key.0, self.ready.remove(&key).expect("victims are ready"))
-        };
-        let evicted: Vec<_> = victims.into_iter().map(evict).collect();
-        if !evicted.is_empty() {
-            self.changes.push(HostChange::Evicted(evicted));
-        }
+        self.evict(&victims);
+
         for (group, content) in &missing {
             self.order.touch((*group, content.key));
         }
         self.transfers.push(missing);
+        debug_assert!(self.order.len() <= self.blocks_max);
         true
+    }
+
+    /// Removes fully transferred blocks, and records their eviction as a single change.
+    fn evict(&mut self, victims: &[(u32, BlockKey)]) {
+        let mut evicted = Vec::with_capacity(victims.len());
+        for &(group, key) in victims {
+            self.order.remove(&(group, key));
+            let content = self.ready.remove(&(group, key)).expect("victims are ready");
+            evicted.push((group, content));
+        }
+
+        if !evicted.is_empty() {
+            self.changes.push(HostChange::Evicted(evicted));
+        }
     }
 
     /// Completes the transfers of the previous step.
     pub(crate) fn complete_transfers(&mut self) {
         for blocks in self.transfers.drain(..) {
-            self.ready.extend(blocks.iter().cloned().map(keyed));
+            self.ready
+                .extend(blocks.iter().cloned().map(into_map_entry));
             self.changes.push(HostChange::Stored(blocks));
         }
     }
 
-    /// Makes a block the most recently used one, if it is here.
+    /// Marks a block as most recently used, if it is present.
     pub(crate) fn touch(&mut self, group: u32, key: BlockKey) {
         if self.order.contains(&(group, key)) {
             self.order.touch((group, key));
@@ -123,6 +139,6 @@ impl HostPool {
     }
 }
 
-fn keyed((group, content): GroupBlock) -> ((u32, BlockKey), Arc<BlockContent>) {
+fn into_map_entry((group, content): GroupBlock) -> ((u32, BlockKey), Arc<BlockContent>) {
     ((group, content.key), content)
 }

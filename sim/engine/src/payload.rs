@@ -1,33 +1,40 @@
-//! Batches of KV events in the format of vLLM 0.24 and later.
+//! Encodes KV event batches in the MessagePack format of vLLM 0.24 and later.
+//!
+//! Field order and optional fields match vLLM exactly. The tests compare the output with captured bytes.
 
 use covey_crdt::lane::Tier;
 use rmp::encode::{self, ByteBuf};
 
 use crate::{Group, KvEvent, KvOffloaded, KvStored};
 
-/// The error type of writes to memory has no values.
+/// [`ByteBuf`]'s error type is uninhabited, so this message never appears.
 const INFALLIBLE: &str = "writing to memory cannot fail";
 const FULL_ATTENTION: &str = "full_attention";
+/// Number of fields that [`Encoder::common_store_fields`] writes.
+const COMMON_STORE_FIELDS: u32 = 8;
 
-/// Encodes a batch of rank 0 with the time 0.
+/// Encodes a batch with a zero timestamp, for data-parallel rank 0.
 pub fn vllm(block_tokens: u32, events: &[KvEvent]) -> Vec<u8> {
     encode(0.0, 0, block_tokens, events)
 }
 
-/// Encodes a batch. `unix_s` is the time of the engine's clock.
+/// Encodes a batch as `[timestamp, events, rank]`. `unix_s` is the engine's wall clock, and `rank` is its data-parallel
+/// rank.
 pub fn encode(unix_s: f64, rank: u32, block_tokens: u32, events: &[KvEvent]) -> Vec<u8> {
-    let mut out = Out(ByteBuf::new());
-    out.array(3);
-    encode::write_f64(&mut out.0, unix_s).expect(INFALLIBLE);
-    out.array(events.len());
-    events
-        .iter()
-        .for_each(|event| out.event(event, block_tokens));
-    out.number(u64::from(rank));
-    out.0.into_vec()
+    let mut encoder = Encoder(ByteBuf::new());
+    encoder.array(3);
+    encode::write_f64(&mut encoder.0, unix_s).expect(INFALLIBLE);
+
+    encoder.array(events.len());
+    for event in events {
+        encoder.event(event, block_tokens);
+    }
+
+    encoder.number(u64::from(rank));
+    encoder.0.into_vec()
 }
 
-/// Returns vLLM's name of a tier.
+/// Returns vLLM's name for a memory tier.
 pub const fn medium(tier: Tier) -> &'static str {
     match tier {
         Tier::Device => "GPU",
@@ -36,10 +43,20 @@ pub const fn medium(tier: Tier) -> &'static str {
     }
 }
 
-/// MessagePack with the shortest form of each number, as written by msgspec.
-struct Out(ByteBuf);
+/// The values that every `BlockStored` event starts with.
+struct StoreFields<'a> {
+    hashes: &'a [u64],
+    parent: Option<u64>,
+    tokens: &'a [u32],
+    block_tokens: u32,
+    tier: Tier,
+}
 
-impl Out {
+/// A MessagePack writer that uses the shortest encoding for each integer, like vLLM's serializer msgspec.
+struct Encoder(ByteBuf);
+
+impl Encoder {
+    /// Writes an event as a map whose `type` field identifies the variant.
     fn event(&mut self, event: &KvEvent, block_tokens: u32) {
         match event {
             KvEvent::Stored(stored) => self.stored(stored, block_tokens),
@@ -58,6 +75,7 @@ impl Out {
         }
     }
 
+    /// Writes a `BlockStored` event for blocks on the device.
     fn stored(&mut self, stored: &KvStored, block_tokens: u32) {
         let (kind, window_tokens) = match stored.kind {
             Group::Full => (FULL_ATTENTION, None),
@@ -65,22 +83,20 @@ impl Out {
             Group::Recurrent => ("mamba", None),
         };
         let has_hashes = !stored.hashes.is_empty();
-        self.map(10 + u32::from(has_hashes) + u32::from(window_tokens.is_some()));
-        self.blocks(&stored.hashes, stored.parent, &stored.tokens);
-        self.place(block_tokens, Tier::Device);
+
+        // The group's index and kind are always present. The extra keys and the window size are optional.
+        let optional_fields = u32::from(has_hashes) + u32::from(window_tokens.is_some());
+        self.map(COMMON_STORE_FIELDS + 2 + optional_fields);
+        self.common_store_fields(&StoreFields {
+            hashes: &stored.hashes,
+            parent: stored.parent,
+            tokens: &stored.tokens,
+            block_tokens,
+            tier: Tier::Device,
+        });
+
         if has_hashes {
-            self.key("extra_keys").array(stored.hashes.len());
-        }
-        for nth in 0..stored.hashes.len() {
-            // Only the first block of a prompt contains the salt.
-            let is_root = nth == 0 && stored.parent.is_none();
-            match stored.salt.as_deref().filter(|_| is_root) {
-                Some(salt) => {
-                    self.array(1);
-                    self.text(salt);
-                }
-                None => self.nil(),
-            }
+            self.extra_keys(stored);
         }
         self.key("group_idx").number(u64::from(stored.group));
         self.key("kv_cache_spec_kind").text(kind);
@@ -90,33 +106,56 @@ impl Out {
         }
     }
 
+    /// Writes each block's additional hash inputs. Only a prompt's first block can have one: the cache salt.
+    fn extra_keys(&mut self, stored: &KvStored) {
+        self.key("extra_keys").array(stored.hashes.len());
+
+        for index in 0..stored.hashes.len() {
+            let starts_prompt = index == 0 && stored.parent.is_none();
+            if starts_prompt && let Some(salt) = &stored.salt {
+                self.array(1);
+                self.text(salt);
+            } else {
+                self.nil();
+            }
+        }
+    }
+
+    /// Writes a `BlockStored` event for a block in host memory. Unless the event describes the block's content, vLLM
+    /// sends empty placeholders for the parent, the tokens and the block size.
     fn offloaded(&mut self, offloaded: &KvOffloaded, block_tokens: u32) {
-        let (parent, tokens, block_tokens) = match &offloaded.description {
-            Some(description) => (description.parent, &description.tokens[..], block_tokens),
-            None => (None, &[][..], 0),
+        let mut fields = StoreFields {
+            hashes: &[offloaded.hash],
+            parent: None,
+            tokens: &[],
+            block_tokens: 0,
+            tier: Tier::Host,
         };
-        self.map(9 + u32::from(offloaded.description.is_some()));
-        self.blocks(&[offloaded.hash], parent, tokens);
-        self.place(block_tokens, Tier::Host);
+        if let Some(description) = &offloaded.description {
+            fields.parent = description.parent;
+            fields.tokens = &description.tokens;
+            fields.block_tokens = block_tokens;
+        }
+
+        // The group's index is always present, and its kind is optional.
+        let has_kind = offloaded.description.is_some();
+        self.map(COMMON_STORE_FIELDS + 1 + u32::from(has_kind));
+        self.common_store_fields(&fields);
         self.key("group_idx").number(u64::from(offloaded.group));
-        if offloaded.description.is_some() {
+        if has_kind {
             self.key("kv_cache_spec_kind").text(FULL_ATTENTION);
         }
     }
 
-    /// Writes the first four fields of a store.
-    fn blocks(&mut self, hashes: &[u64], parent: Option<u64>, tokens: &[u32]) {
+    fn common_store_fields(&mut self, fields: &StoreFields<'_>) {
         self.key("type").text("BlockStored");
-        self.key("block_hashes").numbers(hashes);
-        self.key("parent_block_hash").number_or_nil(parent);
-        self.key("token_ids").numbers(tokens);
-    }
-
-    /// Writes the next four fields of a store.
-    fn place(&mut self, block_tokens: u32, tier: Tier) {
-        self.key("block_size").number(u64::from(block_tokens));
+        self.key("block_hashes").numbers(fields.hashes);
+        self.key("parent_block_hash").number_or_nil(fields.parent);
+        self.key("token_ids").numbers(fields.tokens);
+        self.key("block_size")
+            .number(u64::from(fields.block_tokens));
         self.key("lora_id").nil();
-        self.key("medium").text(medium(tier));
+        self.key("medium").text(medium(fields.tier));
         self.key("lora_name").nil();
     }
 
@@ -154,9 +193,9 @@ impl Out {
 
     fn numbers<T: Copy + Into<u64>>(&mut self, numbers: &[T]) {
         self.array(numbers.len());
-        numbers
-            .iter()
-            .for_each(|number| self.number((*number).into()));
+        for &number in numbers {
+            self.number(number.into());
+        }
     }
 }
 

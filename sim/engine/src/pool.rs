@@ -1,9 +1,11 @@
-//! A prefix cache of blocks like vLLM's `BlockPool`: reference counts, eviction in the order of release, and copies of
-//! equal blocks.
+//! [`BlockPool`]: the device's prefix cache, with reference-counted blocks and LRU eviction, like vLLM's `BlockPool`.
 //!
-//! Released blocks keep their content until they are used again. The end of a chain is evicted before its start.
-//! Upholds: a referenced block is never evicted, every block is either free or referenced, and cancelled requests
-//! release blocks in the same order as completed ones.
+//! A released block keeps its content, and can still be a cache hit, until it is reallocated. Several blocks can hold
+//! copies of the same content. Contents are tracked per *attention group*, a set of model layers with the same kind of
+//! cache.
+//!
+//! Every block is either free or referenced, and a referenced block is never evicted. A request's last blocks are
+//! evicted before its first ones, whether it completed or was cancelled.
 
 mod free_queue;
 
@@ -15,23 +17,23 @@ use super::content::{BlockContent, BlockKey};
 use super::hasher::FastMap;
 use super::offload::GroupBlock;
 
-/// Number of a physical block.
+/// The index of a physical block.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct BlockId(pub u32);
 
-/// A change of the cache. As in vLLM, each physical copy is reported, independent of other copies of the content.
+/// A change to the cache. As in vLLM, each physical copy is reported separately.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Change {
-    /// A request filled successive blocks of a group in one step.
+    /// A request filled consecutive blocks of one attention group during one step.
     Stored {
-        /// Number of the group.
+        /// Attention group index.
         group: u32,
-        /// Contents of all these blocks.
+        /// The contents of all filled blocks.
         filled: Vec<Arc<BlockContent>>,
-        /// The blocks that the group retains.
+        /// The filled blocks that stay cached for later requests.
         retained: Vec<BlockKey>,
     },
-    /// A block of this group was reused and lost this content.
+    /// A block was reallocated. Contains the attention group and key of its previous content.
     Evicted(u32, BlockKey),
     /// All blocks were cleared.
     Cleared,
@@ -41,24 +43,25 @@ pub enum Change {
 struct Block {
     refs: u32,
     content: Option<GroupBlock>,
-    /// The copy of the content that was stored next.
+    /// The next newer block with the same content. Copies form a singly linked list.
     next_copy: Option<BlockId>,
 }
 
-/// A fixed number of blocks with their content.
+/// A fixed-size pool of KV cache blocks.
 #[derive(Clone, Debug)]
 pub struct BlockPool {
     blocks: Vec<Block>,
     /// Blocks without references. The oldest one is evicted first.
     free: FreeQueue,
-    /// The oldest physical copy of each content in each group.
+    /// Maps a group and key to the head of its copy list, which is the oldest copy.
     cached: FastMap<(u32, BlockKey), BlockId>,
-    /// Whether a released block without content is used before all others.
+    /// Whether empty blocks are reallocated before any cached content is evicted.
     prefers_empty: bool,
     records_changes: bool,
+    /// Total number of blocks ever stored.
     stored: u64,
     evicted: u64,
-    /// Changes since the last call of `take_changes`.
+    /// Changes since the last call to [`Self::take_changes`].
     changes: Vec<Change>,
 }
 
@@ -78,8 +81,8 @@ impl BlockPool {
         }
     }
 
-    /// Creates a pool that uses released blocks without content first, as vLLM does. This matters for hybrid models:
-    /// most blocks of their windows and states are not retained, and would push all cached blocks out.
+    /// Creates a pool that reallocates empty blocks first, as vLLM does. This matters for hybrid models, which release
+    /// most sliding-window and recurrent blocks without caching them. Those blocks would otherwise flush the cache.
     #[must_use]
     pub fn preferring_empty(blocks: u32) -> Self {
         Self {
@@ -88,8 +91,8 @@ impl BlockPool {
         }
     }
 
-    /// Returns the pool, which records its changes only if `records_changes` is set.
-    pub(crate) fn recording(self, records_changes: bool) -> Self {
+    /// Turns change recording on or off.
+    pub(crate) fn with_change_recording(self, records_changes: bool) -> Self {
         Self {
             records_changes,
             ..self
@@ -102,15 +105,17 @@ impl BlockPool {
         self.blocks.len() as u32
     }
 
-    /// Returns the number of blocks without references. Their content can still be used.
+    /// Returns the number of unreferenced blocks, including those that still hold cached content.
     #[must_use]
     pub const fn free_blocks(&self) -> u32 {
         self.free.len()
     }
 
-    /// Returns a number that grows by one if a block becomes free or stores a content. Each of these can save a request
-    /// one free block.
-    pub(crate) fn relief(&self) -> u64 {
+    /// Returns the number of free blocks plus the number of blocks ever stored.
+    ///
+    /// Freeing or storing a block reduces a waiting request's shortage by at most one. A request that is `n` blocks
+    /// short therefore need not retry until this value has grown by `n`.
+    pub(crate) fn availability(&self) -> u64 {
         self.stored + u64::from(self.free.len())
     }
 
@@ -120,12 +125,12 @@ impl BlockPool {
         self.evicted
     }
 
-    /// Returns the free blocks, the next one to be evicted first.
+    /// Returns the free blocks in eviction order.
     pub fn eviction_order(&self) -> impl Iterator<Item = BlockId> + '_ {
         self.free.iter()
     }
 
-    /// Returns the group and the content of all blocks, including copies.
+    /// Returns the group and content of every cached block, including duplicates.
     pub fn contents(&self) -> impl Iterator<Item = (u32, &Arc<BlockContent>)> {
         let contents = self
             .blocks
@@ -146,12 +151,12 @@ impl BlockPool {
         std::mem::take(&mut self.changes)
     }
 
-    /// Clears all blocks and keeps the order of eviction. If a block is referenced, nothing changes and the result is
-    /// `false`.
+    /// Empties all blocks, keeping the eviction order. Returns `false` and changes nothing if a block is referenced.
     pub fn clear(&mut self) -> bool {
         if self.free_blocks() < self.size() {
             return false;
         }
+
         self.blocks.fill(Block::default());
         self.cached.clear();
         self.record(Change::Cleared);
@@ -164,52 +169,63 @@ impl BlockPool {
         self.blocks[block.0 as usize].refs
     }
 
-    /// Returns the oldest copy of a content in a group.
+    /// Returns the oldest block that holds `key` for `group`.
     #[must_use]
     pub fn find(&self, group: u32, key: BlockKey) -> Option<BlockId> {
         self.cached.get(&(group, key)).copied()
     }
 
-    /// Returns the number of free blocks that [`acquire`](Self::acquire) lacks.
-    pub(crate) fn shortage(&self, hits: &[BlockId], fresh: u32) -> u32 {
+    /// Returns how many more free blocks [`acquire`](Self::acquire) would need, or zero if it would succeed.
+    pub(crate) fn shortage(&self, hits: &[BlockId], new_blocks: u32) -> u32 {
+        // Reusing an unreferenced block also takes it out of the free queue.
         let free_hits = hits.iter().filter(|hit| self.refs(**hit) == 0).count();
-        (fresh + free_hits as u32).saturating_sub(self.free.len())
+        (new_blocks + free_hits as u32).saturating_sub(self.free.len())
     }
 
-    /// Adds a reference to each of `hits` and to `fresh` new blocks, for which the oldest free blocks are evicted.
-    /// Returns all of them in this order. If not enough blocks are free, nothing changes and the result is `None`.
+    /// Takes a reference to each block in `hits`, and allocates `new_blocks` more by evicting the oldest free blocks.
+    ///
+    /// Returns the hits followed by the new blocks. Returns `None` and changes nothing if too few blocks are free.
     #[must_use]
-    pub fn acquire(&mut self, hits: &[BlockId], fresh: u32) -> Option<Vec<BlockId>> {
-        if self.shortage(hits, fresh) > 0 {
+    pub fn acquire(&mut self, hits: &[BlockId], new_blocks: u32) -> Option<Vec<BlockId>> {
+        if self.shortage(hits, new_blocks) > 0 {
             return None;
         }
+
+        // Pin the hits first, so that the allocation below cannot evict them.
         for &hit in hits {
             if self.refs(hit) == 0 {
                 self.free.remove(hit);
             }
             self.blocks[hit.0 as usize].refs += 1;
         }
-        let evicted = (0..fresh).map(|_| self.take_oldest());
-        Some(hits.iter().copied().chain(evicted).collect())
+
+        let allocated = (0..new_blocks).map(|_| self.take_oldest());
+        Some(hits.iter().copied().chain(allocated).collect())
     }
 
-    /// Stores the contents of referenced blocks of a group. A content without a block is not retained. If a content is
-    /// cached already, the block is another copy of it.
+    /// Adds a request's newly filled blocks to the prefix cache.
+    ///
+    /// Each item pairs a referenced block with its content. An item without a block is reported as filled, but is not
+    /// cached. If the content is already cached, the block becomes an additional copy.
     pub fn cache(
         &mut self,
         group: u32,
         blocks: impl IntoIterator<Item = (Option<BlockId>, Arc<BlockContent>)>,
     ) {
-        let (mut filled, mut retained) = (Vec::new(), Vec::new());
+        let mut filled = Vec::new();
+        let mut retained = Vec::new();
         for (block, content) in blocks {
             if self.records_changes {
                 filled.push(Arc::clone(&content));
-                retained.extend(block.map(|_| content.key));
+                if block.is_some() {
+                    retained.push(content.key);
+                }
             }
             if let Some(block) = block {
                 self.store(group, block, content);
             }
         }
+
         if !filled.is_empty() {
             self.record(Change::Stored {
                 group,
@@ -219,16 +235,17 @@ impl BlockPool {
         }
     }
 
-    /// Removes a reference from each block of a chain, the last block first.
+    /// Drops one reference to each of a request's blocks, in reverse order so that the tail is evicted first.
     pub fn release(&mut self, chain: &[BlockId]) {
         for &block in chain.iter().rev() {
-            let slot = &mut self.blocks[block.0 as usize];
-            assert!(slot.refs > 0, "block {} was released twice", block.0);
-            slot.refs -= 1;
-            if slot.refs > 0 {
+            let state = &mut self.blocks[block.0 as usize];
+            assert!(state.refs > 0, "block {} was released twice", block.0);
+            state.refs -= 1;
+            if state.refs > 0 {
                 continue;
             }
-            if self.prefers_empty && slot.content.is_none() {
+
+            if self.prefers_empty && state.content.is_none() {
                 self.free.push_oldest(block);
             } else {
                 self.free.push_newest(block);
@@ -236,50 +253,57 @@ impl BlockPool {
         }
     }
 
+    /// Fills an allocated block with `content`, and appends the block to that content's copy list.
     fn store(&mut self, group: u32, block: BlockId, content: Arc<BlockContent>) {
         let oldest = *self.cached.entry((group, content.key)).or_insert(block);
         if oldest != block {
             let newest = self.copy_before(oldest, None);
             self.blocks[newest.0 as usize].next_copy = Some(block);
         }
-        let slot = &mut self.blocks[block.0 as usize];
+
+        let state = &mut self.blocks[block.0 as usize];
         assert!(
-            slot.refs > 0 && slot.content.is_none(),
-            "only a new block of a request can be filled"
+            state.refs > 0 && state.content.is_none(),
+            "only a newly allocated block can be filled"
         );
-        slot.content = Some((group, content));
+        state.content = Some((group, content));
         self.stored += 1;
     }
 
-    /// Clears the oldest free block and adds a reference to it. Other copies of its content remain.
+    /// Allocates the oldest free block, evicting its content. Other copies of that content stay cached.
     fn take_oldest(&mut self) -> BlockId {
         let block = self
             .free
             .pop_oldest()
-            .expect("the caller has checked the number of free blocks");
-        let before = std::mem::take(&mut self.blocks[block.0 as usize]);
+            .expect("the caller checked that enough blocks are free");
+        let previous = std::mem::take(&mut self.blocks[block.0 as usize]);
+        debug_assert_eq!(previous.refs, 0, "a referenced block is never evicted");
         self.blocks[block.0 as usize].refs = 1;
-        let Some((group, content)) = before.content else {
+
+        let Some((group, content)) = previous.content else {
             return block;
         };
-        let Entry::Occupied(mut entry) = self.cached.entry((group, content.key)) else {
-            unreachable!("cached contents have a copy");
+
+        // Unlink the block from its content's copy list.
+        let Entry::Occupied(mut head) = self.cached.entry((group, content.key)) else {
+            unreachable!("cached content always has a copy list");
         };
-        let oldest = *entry.get();
+        let oldest = *head.get();
         if oldest != block {
-            let previous = self.copy_before(oldest, Some(block));
-            self.blocks[previous.0 as usize].next_copy = before.next_copy;
-        } else if let Some(next) = before.next_copy {
-            entry.insert(next);
+            let predecessor = self.copy_before(oldest, Some(block));
+            self.blocks[predecessor.0 as usize].next_copy = previous.next_copy;
+        } else if let Some(next) = previous.next_copy {
+            head.insert(next);
         } else {
-            entry.remove();
+            head.remove();
         }
+
         self.evicted += 1;
         self.record(Change::Evicted(group, content.key));
         block
     }
 
-    /// Returns the copy, from `copy` on, whose next one is `next`.
+    /// Walks a copy list from `copy`, and returns the predecessor of `next`. With `None`, returns the list's tail.
     fn copy_before(&self, mut copy: BlockId, next: Option<BlockId>) -> BlockId {
         loop {
             let following = self.blocks[copy.0 as usize].next_copy;

@@ -1,26 +1,32 @@
-//! A set whose items are ordered by their last use.
+//! A set that keeps its items in least recently used (LRU) order.
+//!
+//! Each use is appended to a queue. Superseded entries are deleted lazily, which avoids a linked list.
 
 use std::collections::VecDeque;
 use std::hash::Hash;
 
 use super::hasher::FastMap;
 
-/// The set. All operations take constant time on average.
+/// Extra stale entries that the queue may hold, so that small sets are not compacted all the time.
+const COMPACTION_SLACK: usize = 64;
+
+/// An LRU-ordered set. Updates take amortized constant time.
 #[derive(Clone, Debug)]
+#[deprecated = "later:Recency->LruSet"]
 pub struct Recency<T> {
-    /// Number of the last use of each item.
-    last: FastMap<T, u64>,
-    /// Uses, the least recent first. An entry is outdated if the item was removed or used again.
+    /// The sequence number of each item's latest use.
+    last_use: FastMap<T, u64>,
+    /// Numbered uses, oldest first. An entry is stale if its item was later removed or used again.
     uses: VecDeque<(u64, T)>,
-    count: u64,
+    use_count: u64,
 }
 
 impl<T> Default for Recency<T> {
     fn default() -> Self {
         Self {
-            last: FastMap::default(),
+            last_use: FastMap::default(),
             uses: VecDeque::new(),
-            count: 0,
+            use_count: 0,
         }
     }
 }
@@ -32,53 +38,55 @@ impl<T: Copy + Eq + Hash> Recency<T> {
         reason = "callers compare it with a capacity"
     )]
     pub fn len(&self) -> usize {
-        self.last.len()
+        self.last_use.len()
     }
 
     /// Returns whether an item is in the set.
     pub fn contains(&self, item: &T) -> bool {
-        self.last.contains_key(item)
+        self.last_use.contains_key(item)
     }
 
-    /// Makes an item the most recent one. Returns whether it is new.
+    /// Inserts an item or marks it as most recently used. Returns whether it was newly inserted.
     pub fn touch(&mut self, item: T) -> bool {
-        self.count += 1;
-        let is_new = self.last.insert(item, self.count).is_none();
-        self.uses.push_back((self.count, item));
-        if self.uses.len() > 2 * self.last.len() + 64 {
+        self.use_count += 1;
+        let is_new = self.last_use.insert(item, self.use_count).is_none();
+        self.uses.push_back((self.use_count, item));
+
+        if self.uses.len() > 2 * self.last_use.len() + COMPACTION_SLACK {
             self.uses
-                .retain(|(use_number, item)| self.last.get(item) == Some(use_number));
+                .retain(|(use_number, item)| self.last_use.get(item) == Some(use_number));
         }
         is_new
     }
 
     /// Removes an item. Returns whether it was in the set.
     pub fn remove(&mut self, item: &T) -> bool {
-        let was_present = self.last.remove(item).is_some();
-        // Otherwise each iteration would start with all items that were removed before.
-        let is_outdated = |(use_number, item): &(u64, T)| self.last.get(item) != Some(use_number);
-        while self.uses.front().is_some_and(is_outdated) {
+        let was_present = self.last_use.remove(item).is_some();
+
+        // Drop stale entries from the front, so that `iter` does not have to skip them on every call.
+        let is_stale = |(use_number, item): &(u64, T)| self.last_use.get(item) != Some(use_number);
+        while self.uses.front().is_some_and(is_stale) {
             self.uses.pop_front();
         }
         was_present
     }
 
-    /// Removes the least recent item.
+    /// Removes and returns the least recently used item.
     pub fn pop_oldest(&mut self) -> Option<T> {
         loop {
             let (use_number, item) = self.uses.pop_front()?;
-            if self.last.get(&item) == Some(&use_number) {
-                self.last.remove(&item);
+            if self.last_use.get(&item) == Some(&use_number) {
+                self.last_use.remove(&item);
                 return Some(item);
             }
         }
     }
 
-    /// Returns the items, the least recent first.
+    /// Iterates from the least to the most recently used item.
     pub fn iter(&self) -> impl Iterator<Item = T> + '_ {
         self.uses
             .iter()
-            .filter(|(use_number, item)| self.last.get(item) == Some(use_number))
+            .filter(|(use_number, item)| self.last_use.get(item) == Some(use_number))
             .map(|(_, item)| *item)
     }
 }

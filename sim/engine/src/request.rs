@@ -1,4 +1,11 @@
-//! A request of an engine and its blocks in each attention group, like vLLM's [`KVCacheManager`].
+//! [`Sequence`]: a request's progress and KV cache blocks inside the engine, modelled on vLLM's [`KVCacheManager`].
+//!
+//! A request has one block table per *attention group*, which is a set of model layers with the same kind of cache.
+//! Full attention needs every block, a sliding window needs only the most recent blocks, and a recurrent layer needs
+//! only its latest state.
+//!
+//! A group *retains* a block if it keeps the block in the prefix cache for later requests. Full attention retains every
+//! block. The other kinds retain only what is needed to resume at two [`Checkpoints`].
 //!
 //! [`KVCacheManager`]: https://github.com/vllm-project/vllm/blob/v0.32.0/vllm/v1/core/kv_cache_manager.py
 
@@ -15,79 +22,101 @@ use super::offload::HostPool;
 use super::pool::{BlockId, BlockPool};
 use super::upcoming::Upcoming;
 
-/// ID of a request. The caller selects it. All requests in an engine have different IDs.
+/// A request ID, chosen by the caller. Must be unique among the requests currently in an engine.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct RequestId(pub u64);
 
-/// A request inside the engine: its progress and its blocks.
+/// A waiting or running request.
 #[derive(Clone, Debug)]
 pub(crate) struct Sequence {
     pub(crate) id: RequestId,
     pub(crate) job: Job,
+    /// The prompt and the response, split into hashed blocks.
     chain: Chain,
     block_tokens: u32,
-    /// Most tokens that get blocks, a multiple of `block_tokens`. Later tokens do not fit into the cache.
-    held_tokens_max: u32,
+    /// How many tokens fit into the cache, as a multiple of `block_tokens`. Later tokens take time but get no blocks.
+    cacheable_tokens_max: u32,
     groups: Vec<Group>,
-    /// One table for each group while the request runs.
-    tables: Vec<Table>,
-    /// The prefix that was reused at the last admission.
+    /// One table per attention group. Empty while the request waits.
+    tables: Vec<BlockTable>,
+    /// The cached prefix found at the latest admission.
     pub(crate) hit: Hit,
-    /// Number of blocks of the prompt that were offered to host memory.
+    /// Number of leading prompt blocks that were already considered for offloading to host memory.
     offloaded_blocks: u32,
-    /// Blocks of which [`Upcoming`] has those that their groups retain.
-    upcoming: Range<u32>,
-    /// While fewer tokens are computed, a decode step changes no block.
-    quiet_until: u32,
-    /// Number of tokens with KV.
+    /// The block range whose retained blocks are registered in [`Upcoming`].
+    announced_range: Range<u32>,
+    /// Decode steps leave all blocks unchanged until `computed` reaches this value.
+    next_block_change: u32,
+    /// Number of tokens whose keys and values are computed.
     pub(crate) computed: u32,
     /// Number of tokens that the current step computes.
     pub(crate) scheduled: u32,
-    /// The request's part of the engine's queued tokens.
+    /// This request's contribution to the engine's queued prompt tokens.
     pub(crate) queued: u32,
     /// Number of generated tokens.
     pub(crate) emitted: u32,
-    /// Whether the request was admitted before. Only the first admission counts in the statistics.
-    pub(crate) admitted: bool,
+    /// Whether the request was ever admitted. Readmissions after preemption do not count in the statistics.
+    pub(crate) was_admitted: bool,
 }
 
-/// The blocks of a request in one group.
+/// An allocation failed because too few blocks were free. The pool is unchanged.
+#[derive(Debug)]
+pub(crate) struct Shortage {
+    /// How many more free blocks were needed.
+    pub(crate) blocks: u32,
+}
+
+/// A request's physical blocks in one attention group.
 #[derive(Clone, Debug)]
-struct Table {
-    /// Blocks by their number in the request. `None` where the group needs none, like vLLM's null block.
+struct BlockTable {
+    /// Indexed by position in the request. `None` marks a block that the group does not need, like vLLM's null block.
     blocks: Vec<Option<BlockId>>,
-    /// Number of blocks at the start that were released or never allocated.
+    /// Number of leading blocks that were released or never allocated.
     skipped: usize,
-    /// Number of blocks at the start that were reused or offered to the cache.
+    /// Number of leading blocks that came from the prefix cache or were already offered to it.
     cached: usize,
 }
 
-/// The number of a group and the number of a block in a request.
-type Slot = (usize, usize);
+/// Identifies the entry `tables[group].blocks[index]`.
+#[derive(Clone, Copy)]
+struct TableEntry {
+    group: usize,
+    index: usize,
+}
+
+/// The prefix lengths, in blocks, that stay reusable in every attention group.
+#[derive(Clone, Copy)]
+struct Checkpoints {
+    /// The prefix that an identical prompt would reuse.
+    prompt_end: u32,
+    /// Where this prompt diverges from an earlier one, if only some groups had that prefix cached. Otherwise zero.
+    branch_point: u32,
+}
 
 impl Sequence {
+    /// Creates a waiting request. `tokens_max` is the length of the longest request that fits into the cache.
     pub(crate) fn new(id: RequestId, job: Job, config: &EngineConfig, tokens_max: u64) -> Self {
         Self {
             id,
             chain: job.blocks(config.block_tokens),
-            held_tokens_max: u32::try_from(tokens_max).unwrap_or(u32::MAX),
+            cacheable_tokens_max: u32::try_from(tokens_max).unwrap_or(u32::MAX),
             job,
             block_tokens: config.block_tokens,
             groups: config.groups.clone(),
             tables: Vec::new(),
             hit: Hit::default(),
             offloaded_blocks: 0,
-            upcoming: 0..0,
-            quiet_until: 0,
+            announced_range: 0..0,
+            next_block_change: 0,
             computed: 0,
             scheduled: 0,
             queued: 0,
             emitted: 0,
-            admitted: false,
+            was_admitted: false,
         }
     }
 
-    /// Returns the number of prompt tokens and generated tokens.
+    /// Returns the current context length: the prompt plus the tokens generated so far.
     pub(crate) const fn tokens(&self) -> u32 {
         self.job.prompt_tokens() + self.emitted
     }
@@ -96,102 +125,176 @@ impl Sequence {
         &self.chain
     }
 
-    /// Returns how many of the first `tokens` tokens get blocks.
-    fn held(&self, tokens: u32) -> u32 {
-        tokens.min(self.held_tokens_max)
+    /// Returns how many of the first `tokens` tokens fit into the cache.
+    fn cacheable(&self, tokens: u32) -> u32 {
+        tokens.min(self.cacheable_tokens_max)
     }
 
-    /// Returns the number of tokens without KV.
-    pub(crate) const fn missing(&self) -> u32 {
+    /// Returns how many cache blocks the first `tokens` tokens fill completely.
+    fn full_blocks(&self, tokens: u32) -> u32 {
+        self.cacheable(tokens) / self.block_tokens
+    }
+
+    /// Returns how many cache blocks the first `tokens` tokens occupy, including a partial last block.
+    fn occupied_blocks(&self, tokens: u32) -> usize {
+        self.cacheable(tokens).div_ceil(self.block_tokens) as usize
+    }
+
+    /// Returns how many context tokens must be computed before the next output token.
+    pub(crate) const fn uncomputed_tokens(&self) -> u32 {
         self.tokens() - self.computed
     }
 
-    /// Returns whether the next step is a decode step. All others are prefill.
-    pub(crate) const fn decodes(&self) -> bool {
-        self.emitted > 0 && self.missing() == 1
+    /// Returns whether the next step is a decode step. Recomputation after preemption counts as prefill.
+    pub(crate) const fn is_decoding(&self) -> bool {
+        self.emitted > 0 && self.uncomputed_tokens() == 1
     }
 
-    /// Returns whether the next step is a decode step that allocates, fills and releases no block.
-    pub(crate) const fn is_quiet(&self) -> bool {
-        self.computed < self.quiet_until && self.decodes()
+    /// Returns whether the next step is a decode step that does not allocate, fill or release a block.
+    pub(crate) const fn decodes_without_block_changes(&self) -> bool {
+        self.computed < self.next_block_change && self.is_decoding()
     }
 
-    /// Announces the blocks within a range of tokens, which the request is going to store.
+    /// Registers the blocks that this request will store for a token range, so that cache hit predictions for later
+    /// requests include them.
     pub(crate) fn announce(&mut self, upcoming: &mut Upcoming, tokens: Range<u32>) {
-        self.upcoming = tokens.start / self.block_tokens..self.held(tokens.end) / self.block_tokens;
-        upcoming.add(self.announced());
+        self.announced_range = tokens.start / self.block_tokens..self.full_blocks(tokens.end);
+        upcoming.add(self.announced_blocks());
     }
 
-    /// Withdraws the announcement, if there is one.
+    /// Undoes [`Self::announce`]. Does nothing if no blocks are announced.
     pub(crate) fn withdraw(&mut self, upcoming: &mut Upcoming) {
-        upcoming.remove(self.announced());
-        self.upcoming = 0..0;
+        upcoming.remove(self.announced_blocks());
+        self.announced_range = 0..0;
     }
 
-    fn announced(&self) -> impl Iterator<Item = (u32, BlockKey)> + '_ {
-        let [repeated, _] = self.retained_prefixes();
-        let is_retained = move |&(number, index): &Slot| {
-            let group = self.groups[number];
-            group == Group::Full || group.needs(index as u32, repeated, self.block_tokens)
-        };
-        self.slots(self.upcoming.start as usize..self.upcoming.end as usize)
-            .filter(is_retained)
-            .map(|(number, index)| (number as u32, self.chain.key(index)))
+    /// Returns the group and key of each announced block. Ignores the branch point, which is unknown until admission.
+    fn announced_blocks(&self) -> impl Iterator<Item = (u32, BlockKey)> + '_ {
+        let prompt_end = self.checkpoints().prompt_end;
+        self.entries(self.announced_range.clone())
+            .filter(move |entry| self.is_retained_for(*entry, &[prompt_end]))
+            .map(|entry| (entry.group as u32, self.chain.key(entry.index)))
     }
 
-    /// Returns the blocks that the request holds.
+    /// Returns the physical blocks that the request holds.
     pub(crate) fn blocks(&self) -> impl Iterator<Item = BlockId> + '_ {
         self.tables
             .iter()
             .flat_map(|table| table.blocks.iter().flatten().copied())
     }
 
-    /// Returns the lengths in blocks of the prefixes that stay reusable in all groups: the one that a repeated prompt
-    /// reuses, and the one that the prompt shares with an earlier prompt if some group has missed it.
-    fn retained_prefixes(&self) -> [u32; 2] {
-        let is_missed = self.hit.shared_tokens > self.hit.device_tokens;
-        let shared_tokens = if is_missed { self.hit.shared_tokens } else { 0 };
-        let repeated_tokens = self.held(self.job.prompt_tokens() - 1);
-        [repeated_tokens, shared_tokens].map(|tokens| tokens / self.block_tokens)
-    }
+    fn checkpoints(&self) -> Checkpoints {
+        let some_group_missed = self.hit.shared_tokens > self.hit.device_tokens;
+        let branch_tokens = if some_group_missed {
+            self.hit.shared_tokens
+        } else {
+            0
+        };
 
-    /// Returns a block if the request has it and its group retains it for later requests.
-    fn retained(&self, (number, index): Slot) -> Option<BlockId> {
-        let group = self.groups[number];
-        let needs = |prefix| group.needs(index as u32, prefix, self.block_tokens);
-        self.tables[number].blocks[index]
-            .filter(|_| group == Group::Full || self.retained_prefixes().into_iter().any(needs))
-    }
-
-    /// Returns the number of tokens of the next prefill step, at most `budget`.
-    pub(crate) fn chunk(&self, budget: u32) -> u32 {
-        let (start, block) = (self.computed, self.block_tokens);
-        let mut end = start + self.missing().min(budget);
-        if self.groups.contains(&Group::Recurrent) {
-            // A state exists only where a step ends. So steps end at the ends of blocks, and at each state that is
-            // retained. See `_mamba_block_aligned_split` in
-            // https://github.com/vllm-project/vllm/blob/v0.32.0/vllm/v1/core/sched/scheduler.py.
-            if end < self.tokens() && end / block > start / block {
-                end -= end % block;
-            }
-            let [_, shared] = self.retained_prefixes();
-            let last = self.held(self.tokens() - 1) / block;
-            let stops = [start.div_ceil(block), last, shared];
-            let stops = stops.into_iter().map(|blocks| blocks * block);
-            end = stops.filter(|stop| *stop > start).fold(end, u32::min);
+        Checkpoints {
+            // The last prompt token is always recomputed.
+            prompt_end: self.full_blocks(self.job.prompt_tokens() - 1),
+            branch_point: branch_tokens / self.block_tokens,
         }
-        end - start
     }
 
-    /// Reuses the cached prefix and allocates the blocks of the first step. Returns the tokens of this step, at most
-    /// `budget`. If not enough blocks are free, the pool does not change and the error is the number of missing blocks.
+    /// Returns whether `entry` is retained when prefixes with the given lengths, in blocks, have to stay reusable.
+    fn is_retained_for(&self, entry: TableEntry, prefixes: &[u32]) -> bool {
+        let group = self.groups[entry.group];
+        if group == Group::Full {
+            return true;
+        }
+        prefixes
+            .iter()
+            .any(|prefix| group.needs(entry.index as u32, *prefix, self.block_tokens))
+    }
+
+    /// Returns the physical block at `entry`, if the request holds one and its group retains it.
+    fn retained_block(&self, entry: TableEntry) -> Option<BlockId> {
+        let block = self.tables[entry.group].blocks[entry.index]?;
+        let checkpoints = self.checkpoints();
+        self.is_retained_for(entry, &[checkpoints.prompt_end, checkpoints.branch_point])
+            .then_some(block)
+    }
+
+    /// Returns the size of the next prefill chunk, which is at most `budget` tokens.
+    pub(crate) fn next_chunk_tokens(&self, budget: u32) -> u32 {
+        let mut end = self.computed + self.uncomputed_tokens().min(budget);
+        if self.groups.contains(&Group::Recurrent) {
+            end = self.align_recurrent_chunk(end);
+        }
+        end - self.computed
+    }
+
+    /// Moves the end of a prefill chunk back to a position whose recurrent state can be cached.
+    ///
+    /// A recurrent state only exists where a step ends. Chunks therefore end on block boundaries, and never run past a
+    /// state that must be retained. See `_mamba_block_aligned_split` in
+    /// <https://github.com/vllm-project/vllm/blob/v0.32.0/vllm/v1/core/sched/scheduler.py>.
+    fn align_recurrent_chunk(&self, mut end: u32) -> u32 {
+        let start = self.computed;
+        let is_last_chunk = end >= self.tokens();
+        let crosses_boundary = end / self.block_tokens > start / self.block_tokens;
+        if !is_last_chunk && crosses_boundary {
+            end -= end % self.block_tokens;
+        }
+
+        let first_boundary = start.div_ceil(self.block_tokens);
+        let last_boundary = self.full_blocks(self.tokens() - 1);
+        for boundary in [
+            first_boundary,
+            last_boundary,
+            self.checkpoints().branch_point,
+        ] {
+            let position = boundary * self.block_tokens;
+            if position > start {
+                end = end.min(position);
+            }
+        }
+        end
+    }
+
+    /// Reuses the cached prefix and allocates blocks for the first prefill chunk. Returns the chunk size, which is at
+    /// most `budget` tokens.
     pub(crate) fn admit(
         &mut self,
         pool: &mut BlockPool,
         host: &HostPool,
         budget: u32,
-    ) -> Result<u32, u32> {
-        let holds = |tier, group, index: u32| {
+    ) -> Result<u32, Shortage> {
+        debug_assert!(self.tables.is_empty(), "a waiting request holds no blocks");
+        self.hit = self.find_hit(pool, host);
+
+        // Blocks received from a prefill worker do not survive preemption.
+        let received = if self.was_admitted {
+            0
+        } else {
+            self.job.received_tokens()
+        };
+        // The last token is always computed, because it produces the next output token.
+        self.computed = self.hit.tokens().max(received).min(self.tokens() - 1);
+        self.tables = (0..self.groups.len())
+            .map(|group| self.table_from_hit(pool, group))
+            .collect();
+
+        let chunk_tokens = self.next_chunk_tokens(budget);
+        let hit_blocks: Vec<_> = self.blocks().collect();
+        if let Err(shortage) = self.allocate(pool, &hit_blocks, chunk_tokens) {
+            self.tables.clear();
+            self.computed = 0;
+            return Err(shortage);
+        }
+
+        if self.hit.host_tokens > 0 {
+            // Blocks loaded from host memory get separate KV events, ahead of the computed blocks.
+            self.cache(pool, self.hit.tokens());
+        }
+        Ok(chunk_tokens)
+    }
+
+    /// Looks up the request's context in the device cache and in host memory.
+    fn find_hit(&self, pool: &BlockPool, host: &HostPool) -> Hit {
+        let is_cached = |tier, group, index: u32| {
             let key = self.chain.key(index as usize);
             match tier {
                 Tier::Device => pool.find(group, key).is_some(),
@@ -199,178 +302,206 @@ impl Sequence {
                 Tier::Storage => false,
             }
         };
-        self.hit = Hit::find(&self.groups, self.block_tokens, self.tokens(), &holds);
-        // After a preemption, the received blocks are lost.
-        let received = if self.admitted {
-            0
-        } else {
-            self.job.received_tokens()
-        };
-        self.computed = self.hit.tokens().max(received).min(self.tokens() - 1);
-        self.tables = (0..self.groups.len())
-            .map(|number| self.reused(pool, number))
-            .collect();
-        let tokens = self.chunk(budget);
-        let hits: Vec<_> = self.blocks().collect();
-        if let Err(shortage) = self.allocate(pool, &hits, tokens) {
-            self.tables.clear();
-            self.computed = 0;
-            return Err(shortage);
-        }
-        if self.hit.host_tokens > 0 {
-            // Loaded blocks are reported before the computed ones, in separate events.
-            self.cache(pool, self.hit.tokens());
-        }
-        Ok(tokens)
+        Hit::find(&self.groups, self.block_tokens, self.tokens(), &is_cached)
     }
 
-    /// Returns the table of a group with the blocks on the device that the request reuses.
-    fn reused(&self, pool: &BlockPool, number: usize) -> Table {
-        let computed = self.held(self.computed);
-        let skipped = self.groups[number].skipped_blocks(computed, self.block_tokens) as usize;
-        let hits = skipped..(self.hit.device_tokens / self.block_tokens) as usize;
+    /// Builds a group's initial block table from the device blocks that the request reuses.
+    fn table_from_hit(&self, pool: &BlockPool, group: usize) -> BlockTable {
+        let computed = self.cacheable(self.computed);
+        let skipped = self.groups[group].skipped_blocks(computed, self.block_tokens) as usize;
+        let hit_end = (self.hit.device_tokens / self.block_tokens) as usize;
+
         let mut blocks = vec![None; skipped];
-        blocks.extend(hits.map(|index| {
-            let block = pool.find(number as u32, self.chain.key(index));
-            Some(block.expect("a hit has the blocks that its groups need"))
+        blocks.extend((skipped..hit_end).map(|index| {
+            let block = pool.find(group as u32, self.chain.key(index));
+            Some(block.expect("a hit includes every block that its groups need"))
         }));
-        Table {
+
+        BlockTable {
             cached: blocks.len(),
             blocks,
             skipped,
         }
     }
 
-    /// Releases the blocks that are no longer needed, and allocates those for the next `tokens` tokens. Returns `false`
-    /// if not enough blocks are free.
+    /// Releases the blocks that are no longer needed, and allocates blocks for the next `tokens` tokens. Returns
+    /// `false` if too few blocks are free.
     pub(crate) fn grow(&mut self, pool: &mut BlockPool, tokens: u32) -> bool {
-        let computed = self.held(self.computed);
+        let computed = self.cacheable(self.computed);
         for (group, table) in self.groups.iter().zip(&mut self.tables) {
             let skipped = group.skipped_blocks(computed, self.block_tokens) as usize;
-            let blocks = table.blocks[table.skipped..skipped].iter_mut();
-            pool.release(&blocks.filter_map(Option::take).collect::<Vec<_>>());
+            let unneeded: Vec<_> = table.blocks[table.skipped..skipped]
+                .iter_mut()
+                .filter_map(Option::take)
+                .collect();
+            pool.release(&unneeded);
             table.skipped = skipped;
         }
+
         self.allocate(pool, &[], tokens).is_ok()
     }
 
-    /// The error is the number of missing blocks.
-    fn allocate(&mut self, pool: &mut BlockPool, hits: &[BlockId], tokens: u32) -> Result<(), u32> {
-        let blocks_of = |tokens: u32| self.held(tokens).div_ceil(self.block_tokens) as usize;
-        let (start, end) = (blocks_of(self.computed), blocks_of(self.computed + tokens));
-        let mut slots: Vec<Slot> = Vec::new();
-        for (number, (group, table)) in self.groups.iter().zip(&self.tables).enumerate() {
-            let wanted = match group {
-                // The whole prompt gets its blocks at once, so that a prefill is not preempted by itself.
-                Group::Full => table.blocks.len()..blocks_of(self.tokens()),
-                Group::Sliding { .. } | Group::Recurrent => table.blocks.len()..end,
-            };
-            // A recurrent group has only the states before and after the step.
-            let is_needed =
-                |index: &usize| *group != Group::Recurrent || [start, end].contains(&(index + 1));
-            slots.extend(wanted.filter(is_needed).map(|index| (number, index)));
-        }
-        let Some(blocks) = pool.acquire(hits, slots.len() as u32) else {
-            return Err(pool.shortage(hits, slots.len() as u32));
+    /// Takes references to `hit_blocks`, and appends new blocks for the next `tokens` tokens to the block tables.
+    fn allocate(
+        &mut self,
+        pool: &mut BlockPool,
+        hit_blocks: &[BlockId],
+        tokens: u32,
+    ) -> Result<(), Shortage> {
+        let entries = self.entries_to_allocate(tokens);
+        let Some(blocks) = pool.acquire(hit_blocks, entries.len() as u32) else {
+            return Err(Shortage {
+                blocks: pool.shortage(hit_blocks, entries.len() as u32),
+            });
         };
-        for ((number, index), block) in slots.into_iter().zip(&blocks[hits.len()..]) {
-            let table = &mut self.tables[number].blocks;
-            table.resize(index, None);
+
+        // The pool returns the hit blocks first, and the tables already list those.
+        let new_blocks = &blocks[hit_blocks.len()..];
+        debug_assert_eq!(new_blocks.len(), entries.len());
+        for (entry, block) in entries.into_iter().zip(new_blocks) {
+            let table = &mut self.tables[entry.group].blocks;
+            table.resize(entry.index, None);
             table.push(Some(*block));
         }
         Ok(())
     }
 
-    /// Stores the blocks that are full when the next `tokens` tokens are computed. As in vLLM, this happens at the
-    /// start of the step.
+    /// Returns the table entries that need a new block before the next `tokens` tokens can be computed.
+    fn entries_to_allocate(&self, tokens: u32) -> Vec<TableEntry> {
+        let blocks_before = self.occupied_blocks(self.computed);
+        let blocks_after = self.occupied_blocks(self.computed + tokens);
+
+        let mut entries = Vec::new();
+        for (group, (kind, table)) in self.groups.iter().zip(&self.tables).enumerate() {
+            let end = match kind {
+                // Allocate the whole prompt up front, so that a prefill cannot preempt itself halfway through.
+                Group::Full => self.occupied_blocks(self.tokens()),
+                Group::Sliding { .. } | Group::Recurrent => blocks_after,
+            };
+
+            for index in table.blocks.len()..end {
+                // A recurrent group only stores its states before and after the step.
+                let holds_state = index + 1 == blocks_before || index + 1 == blocks_after;
+                if *kind != Group::Recurrent || holds_state {
+                    entries.push(TableEntry { group, index });
+                }
+            }
+        }
+        entries
+    }
+
+    /// Caches and offloads the blocks that the next `tokens` tokens complete. As in vLLM, this happens when the step is
+    /// scheduled, before the tokens are computed.
     pub(crate) fn fill(&mut self, pool: &mut BlockPool, host: &mut HostPool, tokens: u32) {
-        self.cache(pool, self.computed + tokens);
-        let is_offloaded = !host.is_enabled() || self.offload(host, self.computed + tokens);
-        // After a longer step, windows have blocks to release.
-        self.quiet_until = if tokens == 1 && is_offloaded {
-            self.next_change(self.computed + 1)
+        let end = self.computed + tokens;
+        self.cache(pool, end);
+        let is_offload_done = !host.is_enabled() || self.offload(host, end);
+
+        // The next step has block work to do if it must retry the offload, or if a multi-token step may have moved
+        // blocks out of a sliding window.
+        self.next_block_change = if tokens == 1 && is_offload_done {
+            self.find_block_change(end)
         } else {
             0
         };
     }
 
-    /// Returns the first number of computed tokens, from `computed` on, at which a decode step changes a block.
-    fn next_change(&self, computed: u32) -> u32 {
-        let block = self.block_tokens;
-        let releases = self.groups.iter().filter_map(|group| match group {
+    /// Returns the first token position at or after `position` whose decode step allocates, fills or releases a block.
+    fn find_block_change(&self, position: u32) -> u32 {
+        let block_tokens = self.block_tokens;
+
+        // Each kind of change recurs at a fixed offset within a block. The first token allocates the block and the last
+        // token fills it. A release happens when the group no longer looks back as far as an earlier block.
+        let release_offsets = self.groups.iter().filter_map(|group| match group {
             Group::Full => None,
             Group::Sliding { window_tokens } => Some(window_tokens - 1),
             Group::Recurrent => Some(1),
         });
-        // The first token of a block allocates it, and the last one fills it.
-        let offsets = releases.chain([0, block - 1]);
-        let distances = offsets.map(|offset| (offset % block + block - computed % block) % block);
-        computed + distances.min().unwrap_or(0)
+        let offsets = release_offsets.chain([0, block_tokens - 1]);
+
+        let current_offset = position % block_tokens;
+        let distances = offsets
+            .map(|offset| (offset % block_tokens + block_tokens - current_offset) % block_tokens);
+        position + distances.min().unwrap_or(0)
     }
 
-    /// Offers the full blocks of the first `tokens` tokens to host memory. If it has no room, the result is `false`,
-    /// and the next step tries again.
+    /// Copies the retained blocks among the first `tokens` tokens to host memory. Returns `false` if they do not fit,
+    /// in which case the next step retries.
     fn offload(&mut self, host: &mut HostPool, tokens: u32) -> bool {
         // By default, vLLM offloads only prompts (`offload_prompt_only`).
-        let full = self.held(tokens.min(self.job.prompt_tokens())) / self.block_tokens;
+        let end = self.full_blocks(tokens.min(self.job.prompt_tokens()));
         let blocks = self
-            .slots(self.offloaded_blocks as usize..full as usize)
-            .filter(|slot| self.retained(*slot).is_some())
-            .map(|(number, index)| (number as u32, self.chain.content(index)));
+            .entries(self.offloaded_blocks..end)
+            .filter(|entry| self.retained_block(*entry).is_some())
+            .map(|entry| (entry.group as u32, self.chain.content(entry.index)));
+
         let is_stored = host.store(blocks.collect());
         if is_stored {
-            self.offloaded_blocks = full;
+            self.offloaded_blocks = end;
         }
         is_stored
     }
 
-    /// Offers the full blocks of the first `tokens` tokens to the cache.
+    /// Offers the newly completed blocks among the first `tokens` tokens to the prefix cache.
     fn cache(&mut self, pool: &mut BlockPool, tokens: u32) {
-        let full = (self.held(tokens) / self.block_tokens) as usize;
-        for number in 0..self.tables.len() {
-            let fresh = self.tables[number].cached..full;
-            if !fresh.is_empty() {
-                let block = |index| (self.retained((number, index)), self.chain.content(index));
-                pool.cache(number as u32, fresh.map(block));
-                self.tables[number].cached = full;
+        let end = self.full_blocks(tokens) as usize;
+        for group in 0..self.tables.len() {
+            let completed = self.tables[group].cached..end;
+            if completed.is_empty() {
+                continue;
             }
+
+            let blocks = completed.map(|index| {
+                let retained = self.retained_block(TableEntry { group, index });
+                (retained, self.chain.content(index))
+            });
+            pool.cache(group as u32, blocks);
+            self.tables[group].cached = end;
         }
     }
 
-    /// Generates the rest of the response, one block at a time. No other request may hold blocks.
+    /// Generates the rest of the response immediately, one block at a time. No other request may hold blocks.
     pub(crate) fn decode_rest(&mut self, pool: &mut BlockPool, host: &mut HostPool) {
         while self.emitted < self.job.output_tokens() {
-            let room = self.block_tokens - self.computed % self.block_tokens;
-            let tokens = room.min(self.job.output_tokens() - self.emitted);
-            // A step needs all its input tokens, and generates one more.
+            let left_in_block = self.block_tokens - self.computed % self.block_tokens;
+            let tokens = left_in_block.min(self.job.output_tokens() - self.emitted);
+
+            // Treat these tokens as a single step: its inputs must exist beforehand, and it generates one more token.
             self.emitted += tokens - 1;
-            assert!(self.grow(pool, tokens), "a request alone fits");
+            let fits = self.grow(pool, tokens);
+            assert!(fits, "a single request always fits into the cache");
             self.fill(pool, host, tokens);
             self.computed += tokens;
             self.emitted += 1;
         }
     }
 
-    /// Returns the slots of all groups in a range of blocks, in the order of the blocks.
-    fn slots(&self, blocks: Range<usize>) -> impl DoubleEndedIterator<Item = Slot> + use<> {
+    /// Returns the table entries for a block range, ordered by block and then by group.
+    fn entries(&self, blocks: Range<u32>) -> impl DoubleEndedIterator<Item = TableEntry> + use<> {
         let groups = self.groups.len();
-        blocks.flat_map(move |index| (0..groups).map(move |number| (number, index)))
+        let indexes = blocks.start as usize..blocks.end as usize;
+        indexes.flat_map(move |index| (0..groups).map(move |group| TableEntry { group, index }))
     }
 
-    /// Releases all blocks. In both tiers, the end of the request is evicted before its start.
+    /// Releases all blocks, back to front, so that both memory tiers evict the request's tail before its prefix.
     pub(crate) fn release(&mut self, pool: &mut BlockPool, host: &mut HostPool) {
-        for (number, index) in self.slots(0..self.offloaded_blocks as usize).rev() {
-            let group = self.groups[number];
-            let [repeated, shared] = self.retained_prefixes();
-            let prefixes = [repeated, shared, self.hit.tokens() / self.block_tokens];
-            let needs = |prefix| group.needs(index as u32, prefix, self.block_tokens);
-            if group == Group::Full || prefixes.into_iter().any(needs) {
-                host.touch(number as u32, self.chain.key(index));
+        // Mark the host blocks that this request stored or reused as recently used.
+        let checkpoints = self.checkpoints();
+        let hit_blocks = self.hit.tokens() / self.block_tokens;
+        let prefixes = [checkpoints.prompt_end, checkpoints.branch_point, hit_blocks];
+        for entry in self.entries(0..self.offloaded_blocks).rev() {
+            if self.is_retained_for(entry, &prefixes) {
+                host.touch(entry.group as u32, self.chain.key(entry.index));
             }
         }
+
         for table in self.tables.drain(..) {
-            pool.release(&table.blocks.into_iter().flatten().collect::<Vec<_>>());
+            let blocks: Vec<_> = table.blocks.into_iter().flatten().collect();
+            pool.release(&blocks);
         }
-        (self.offloaded_blocks, self.computed, self.quiet_until) = (0, 0, 0);
+
+        self.offloaded_blocks = 0;
+        self.computed = 0;
+        self.next_block_change = 0;
     }
 }

@@ -1,31 +1,32 @@
-//! The counters and the load of an engine.
+//! An engine's metrics ([`Stats`]) and outstanding work ([`Backlog`]).
 
-/// Counters and gauges, with the meaning of vLLM's metrics.
+/// Counters and gauges that mirror vLLM's metrics.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Stats {
     /// Number of running requests.
     pub running: usize,
     /// Number of waiting requests.
     pub waiting: usize,
-    /// Number of blocks.
+    /// Cache size in blocks.
     pub blocks: u32,
     /// Number of referenced blocks.
     pub blocks_used: u32,
-    /// Prompt tokens of requests with a complete prefill.
+    /// Prompt tokens of all requests that finished their prefill.
     pub prompt_tokens: u64,
     /// Number of generated tokens.
     pub generated_tokens: u64,
     /// Prompt tokens that were looked up in the cache. Counts only the first admission of a request.
     pub queried_tokens: u64,
-    /// Looked up tokens that were cached on the device.
+    /// Queried tokens that were cached on the device.
     pub hit_tokens: u64,
     /// Prompt tokens that were looked up in host memory, because they were not on the device.
     pub host_queried_tokens: u64,
-    /// Looked up tokens that were loaded from host memory.
+    /// Queried tokens that were loaded from host memory.
     pub host_hit_tokens: u64,
     /// Computed prompt tokens, including those of preempted requests.
     pub prefilled_tokens: u64,
-    /// Microseconds spent on prompts and on reading contexts. The rest of a step does not grow with the load.
+    /// Time spent on prefill and on reading decode contexts. Excludes the fixed step time, which does not grow with
+    /// load.
     pub work_us: u64,
     /// Number of preemptions.
     pub preempted: u64,
@@ -38,8 +39,7 @@ pub struct Stats {
 /// The work that an engine has accepted and not completed.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Backlog {
-    /// Uncached prompt tokens that no complete step has computed. For a waiting request, this is the estimate at its
-    /// arrival.
+    /// Uncached prompt tokens that still await prefill. A waiting request contributes the estimate made on its arrival.
     pub queued_tokens: u64,
     /// Prompt tokens and generated tokens of all requests.
     pub context_tokens: u64,
@@ -48,9 +48,10 @@ pub struct Backlog {
 }
 
 impl Backlog {
-    /// Changes one request's part of the queued tokens.
-    pub(crate) fn requeue(&mut self, part: &mut u32, tokens: u32) {
-        self.queued_tokens = self.queued_tokens - u64::from(*part) + u64::from(tokens);
-        *part = tokens;
+    /// Sets one request's `contribution` to `tokens`, and adjusts the queued total to match.
+    pub(crate) fn set_queued(&mut self, contribution: &mut u32, tokens: u32) {
+        self.queued_tokens -= u64::from(*contribution);
+        self.queued_tokens += u64::from(tokens);
+        *contribution = tokens;
     }
 }

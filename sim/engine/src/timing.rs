@@ -1,84 +1,109 @@
-//! [`StepTimer`]: the prompt tokens that a step may compute, and the time that it takes.
+//! [`StepTimer`]: the token budget and the duration of an engine step (one forward pass).
 //!
-//! The time follows the roofline model. A step reads the weights while it computes, so the slower of the two counts.
-//! Then it reads the context of each decoding request:
+//! Durations follow the roofline model. A step reads the model weights while it computes, so the slower of the two
+//! determines its duration. Reading the context of each decoding request takes additional time:
 //!
 //! ```text
 //! max(decode_step_us, Σ (1 + position / attention_tokens) / prefill_tokens_per_s) + context / decode_read_tokens_per_s
 //! ```
+//!
+//! Prefill work is counted in *micro-tokens*, millionths of the cost of a prompt's first token. Dividing micro-tokens
+//! by tokens per second gives microseconds.
 
 use super::config::{EngineConfig, MICRO};
 
-/// The work of the step that is being scheduled, and the fractions that earlier steps have left.
+/// How many times faster loading from host memory is than prefill, unless a rate is configured.
+const HOST_SPEEDUP_DEFAULT: u64 = 4;
+const MICROSECONDS_PER_SECOND: u64 = 1_000_000;
+
+/// Adds up the work of the step being scheduled, and carries rounding remainders from one step to the next.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct StepTimer {
     /// Prompt tokens that the step can still compute.
     budget: u32,
-    /// Prefill of the step in micro-tokens at the start of a prompt. Divided by the rate, it is a time in microseconds.
+    /// The step's prefill work, in micro-tokens.
     work: u64,
-    /// Tokens that the decoding requests of the step read.
+    /// Total context length of the step's decoding requests.
     context_tokens: u64,
-    /// Budget below one token that the next step receives, in micro-tokens.
-    credit: u64,
-    /// The credit that this step has received. Its time has passed in earlier steps.
-    prepaid: u64,
-    /// Percent by which each step is longer than the model says.
+    /// The fractional token budget that carries over to the next step, in micro-tokens.
+    budget_remainder: u64,
+    /// The budget remainder that this step inherited. Earlier steps already accounted for its time.
+    prepaid_work: u64,
+    /// Extra time added to every step, in percent, to simulate a degraded worker.
     pub(crate) slowdown_percent: u64,
     /// See [`Stats::work_us`](crate::Stats::work_us).
     pub(crate) work_us: u64,
 }
 
 impl StepTimer {
-    /// Starts to schedule a step.
+    /// Begins a step with a fresh token budget.
     pub(crate) fn start(&mut self, config: &EngineConfig) {
-        self.prepaid = self.credit;
-        let credit = self.credit + config.step_credit();
-        self.credit = credit % MICRO;
-        self.budget = u32::try_from(credit / MICRO).unwrap_or(u32::MAX);
+        self.prepaid_work = self.budget_remainder;
+
+        let micro_tokens = self.budget_remainder + config.step_budget();
+        self.budget = u32::try_from(micro_tokens / MICRO).unwrap_or(u32::MAX);
+        self.budget_remainder = micro_tokens % MICRO;
     }
 
-    /// Returns the prompt tokens that the step can still compute.
+    /// Returns how many more prompt tokens the step can compute.
     pub(crate) const fn budget(&self) -> u32 {
         self.budget
     }
 
-    /// Adds the prefill of `tokens` after the first `position` tokens of a prompt.
-    pub(crate) fn prefill(&mut self, config: &EngineConfig, position: u32, tokens: u32) {
+    /// Adds a prefill chunk of `tokens` tokens that starts at `position` in its prompt.
+    pub(crate) fn add_prefill(&mut self, config: &EngineConfig, position: u32, tokens: u32) {
         self.budget -= tokens;
         self.work += u64::from(tokens) * MICRO;
-        // Each token attends to all tokens before it.
-        let (first, count) = (u128::from(position), u128::from(tokens));
-        let attended = count * first + count * count.saturating_sub(1) / 2;
-        let attention = (attended * u128::from(MICRO)).checked_div(config.attention_tokens.into());
-        self.work += attention.unwrap_or(0) as u64;
+
+        if config.attention_tokens > 0 {
+            // Each token attends to everything before the chunk, and to the earlier tokens within the chunk.
+            let tokens = u128::from(tokens);
+            let token_pairs = tokens * u128::from(position) + tokens * tokens.saturating_sub(1) / 2;
+            let attention_work =
+                token_pairs * u128::from(MICRO) / u128::from(config.attention_tokens);
+            self.work += attention_work as u64;
+        }
     }
 
-    /// Adds a load from host memory.
-    pub(crate) fn load(&mut self, config: &EngineConfig, tokens: u32) {
+    /// Adds the time to load `tokens` tokens from host memory, expressed as equivalent prefill work.
+    pub(crate) fn add_host_load(&mut self, config: &EngineConfig, tokens: u32) {
         let prefill_rate = u64::from(config.prefill_tokens_per_s);
-        let rate = config.host_tokens_per_s.unwrap_or(4 * prefill_rate);
-        self.work += u64::from(tokens) * (MICRO * prefill_rate / rate.max(1));
+        let load_rate = config
+            .host_tokens_per_s
+            .unwrap_or(HOST_SPEEDUP_DEFAULT * prefill_rate);
+        self.work += u64::from(tokens) * (MICRO * prefill_rate / load_rate.max(1));
     }
 
-    /// Adds a decoding request.
-    pub(crate) fn decode(&mut self, context_tokens: u32) {
+    /// Adds a decoding request with the given context length.
+    pub(crate) fn add_decode(&mut self, context_tokens: u32) {
         self.context_tokens += u64::from(context_tokens);
     }
 
-    /// Returns the length of the step in microseconds.
+    /// Finishes scheduling the step, and returns its duration in microseconds.
     pub(crate) fn finish(&mut self, config: &EngineConfig) -> u64 {
-        let rate = u64::from(config.prefill_tokens_per_s.max(1));
-        let work = self.work.saturating_sub(self.prepaid);
-        let prefill_us = work / rate;
-        // The next step takes the rest below a microsecond, so that the size of chunks does not change the time of a
-        // prompt.
+        let prefill_rate = u64::from(config.prefill_tokens_per_s.max(1));
+        let work = self.work.saturating_sub(self.prepaid_work);
+        let prefill_us = work / prefill_rate;
+
+        // Carry the sub-microsecond remainder over, so that a prompt's total time does not depend on the chunk size.
         let is_compute_bound = prefill_us >= config.decode_step_us;
-        self.work = if is_compute_bound { work % rate } else { 0 };
+        self.work = if is_compute_bound {
+            work % prefill_rate
+        } else {
+            0
+        };
+
+        // A read rate of zero means that reading the context is free.
         let context_tokens = std::mem::take(&mut self.context_tokens);
-        let read_us = (context_tokens * 1_000_000).checked_div(config.decode_read_tokens_per_s);
-        let read_us = read_us.unwrap_or(0);
-        let slowed = |us: u64| us + us * self.slowdown_percent / 100;
-        self.work_us += slowed(prefill_us + read_us);
-        slowed(prefill_us.max(config.decode_step_us) + read_us)
+        let read_us = (context_tokens * MICROSECONDS_PER_SECOND)
+            .checked_div(config.decode_read_tokens_per_s)
+            .unwrap_or(0);
+
+        self.work_us += self.with_slowdown(prefill_us + read_us);
+        self.with_slowdown(prefill_us.max(config.decode_step_us) + read_us)
+    }
+
+    const fn with_slowdown(&self, duration_us: u64) -> u64 {
+        duration_us + duration_us * self.slowdown_percent / 100
     }
 }

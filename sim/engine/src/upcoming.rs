@@ -1,14 +1,13 @@
 //! [`Upcoming`]: the blocks that waiting and prefilling requests are going to store on the device.
 //!
-//! Prefills run in the order of their arrival, so a new request finds these blocks in the cache unless they are evicted
-//! before.
+//! Prefills run in arrival order, so a new request will find these blocks cached unless they are evicted first.
 
 use std::collections::hash_map::Entry;
 
 use super::content::BlockKey;
 use super::hasher::FastMap;
 
-/// The number of requests for each group and key.
+/// A multiset that counts, for each attention group and block key, the requests that will store that block.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Upcoming(FastMap<(u32, BlockKey), u32>);
 
@@ -28,7 +27,7 @@ impl Upcoming {
             match self.0.entry(block) {
                 Entry::Occupied(entry) if *entry.get() == 1 => _ = entry.remove(),
                 Entry::Occupied(mut entry) => *entry.get_mut() -= 1,
-                Entry::Vacant(_) => unreachable!("a request removes the blocks that it has added"),
+                Entry::Vacant(_) => unreachable!("a request only removes blocks that it added"),
             }
         }
     }

@@ -265,7 +265,7 @@ fn history(ops: Vec<Op>, blocks: u64) -> (usize, u32, usize) {
             }
             Op::Step(steps) => {
                 for _ in 0..steps {
-                    engine.want_truth();
+                    engine.request_truth();
                     watch(&mut engine, &mut view);
                     now = engine.next_deadline().unwrap_or(MonoTime {
                         us: now.us + STEP_US,

@@ -1,12 +1,11 @@
-//! [`FreeQueue`]: the blocks without references in the order of their eviction, like vLLM's `FreeKVCacheBlockQueue`.
+//! [`FreeQueue`]: unreferenced blocks in eviction order, like vLLM's `FreeKVCacheBlockQueue`.
 
 use super::BlockId;
 
-/// A doubly linked ring over the numbers of the blocks. All changes take constant time.
+/// A circular doubly linked list of block indexes. All updates take constant time.
 #[derive(Clone, Debug)]
 pub(crate) struct FreeQueue {
-    /// One link for each block. The last one is the head of the ring: it is before the oldest block and after the
-    /// newest.
+    /// One link per block, plus a final sentinel that sits between the newest block and the oldest.
     links: Vec<Link>,
     len: u32,
 }
@@ -34,9 +33,9 @@ impl FreeQueue {
         self.len
     }
 
-    /// Returns the blocks, the oldest first.
+    /// Iterates from the oldest block to the newest.
     pub(crate) fn iter(&self) -> impl Iterator<Item = BlockId> + '_ {
-        let mut block = self.head();
+        let mut block = self.sentinel();
         (0..self.len).map(move |_| {
             block = self.links[block as usize].newer;
             BlockId(block)
@@ -58,11 +57,11 @@ impl FreeQueue {
     }
 
     pub(crate) fn push_oldest(&mut self, block: BlockId) {
-        self.insert_after(self.head(), block);
+        self.insert_after(self.sentinel(), block);
     }
 
     pub(crate) fn push_newest(&mut self, block: BlockId) {
-        self.insert_after(self.links[self.head() as usize].older, block);
+        self.insert_after(self.links[self.sentinel() as usize].older, block);
     }
 
     fn insert_after(&mut self, older: u32, block: BlockId) {
@@ -72,7 +71,7 @@ impl FreeQueue {
         self.len += 1;
     }
 
-    fn head(&self) -> u32 {
+    fn sentinel(&self) -> u32 {
         self.links.len() as u32 - 1
     }
 }
