@@ -27,7 +27,10 @@ fn main() -> ExitCode {
             Command::Play(args) => cli::play(&args).await,
             Command::Calibrate(args) => cli::calibrate(&args).await,
             Command::Demo(args) => demo::run(&args).await,
-            Command::Worker(args) => http::run(&args).await.map(|()| ExitCode::SUCCESS),
+            Command::Worker(args) => http::run(&args)
+                .await
+                .map(|()| ExitCode::SUCCESS)
+                .map_err(|error| error.to_string()),
             Command::Live(Live::Race(args)) => race::run(&args).await,
             Command::Live(Live::Cpu(args)) => cpu::run(&args).await,
             Command::Live(Live::Streams(args)) => streams::run(&args).await,

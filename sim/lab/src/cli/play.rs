@@ -12,7 +12,7 @@ use tokio::net::TcpListener;
 
 use super::history::SNAPSHOTS_MAX;
 use super::{hint, print};
-use covey_worker::http::asked_to_stop;
+use covey_worker::http::shutdown_signal;
 
 /// Largest size of a recording in bytes. The page loads it completely.
 const RECORDING_BYTES_MAX: u64 = 256 * 1024 * 1024;
@@ -122,7 +122,7 @@ pub(super) async fn serve(listener: TcpListener, recording: Recording) -> Result
     };
     let routes = router(info, Arc::clone(&history), Some(recording.lines.into()));
     let stopped = async move {
-        asked_to_stop().await;
+        shutdown_signal().await;
         history.close();
     };
     axum::serve(listener, routes)

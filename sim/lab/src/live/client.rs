@@ -56,7 +56,7 @@ impl Chat<'_> {
         let mut body =
             json!({"model": self.model, "messages": self.messages, "metadata": metadata});
         if form == Form::TokenIds {
-            let job = chat_job(body.to_string().as_bytes())?;
+            let job = chat_job(body.to_string().as_bytes()).map_err(|error| error.to_string())?;
             body = json!({"model": self.model, "prompt": job.prompt(), "metadata": metadata});
         }
         if form == Form::ForAnyProxy {

@@ -24,7 +24,7 @@ use super::report::{Run, finish, table};
 use super::setup::Setup;
 use super::{MODEL, Options, interruptible, up_to};
 use covey_sim::workload::{AgentRequests, Distribution, Shape, Workload};
-use covey_worker::http::fixed;
+use covey_worker::stub;
 
 /// Requests of 5 kB, half of which all have in common.
 const SHAPE: Shape = Shape {
@@ -173,7 +173,7 @@ async fn measure_conversations(
     let mut fleet = Fleet::start(&setup, &client).await?;
     let (urls, expected) = (
         &fleet.targets.urls,
-        serde_json::json!(fixed::TEXT).to_string(),
+        serde_json::json!(stub::TEXT).to_string(),
     );
     let send = async |(index, mut conversation): (usize, AgentRequests)| {
         let (url, mut errors) = (

@@ -14,9 +14,10 @@ use tokio::time::{Instant, sleep};
 
 use super::costs::{self, Cost, CostArgs, Costs};
 use super::fleet::MeshPage;
-use super::stubs::{Chat, Stubs};
+use super::streaming_chat::Chat;
 use super::{command, interruptible, up_to};
 use crate::launch::{self, Gateway, Mesh, Settings, Wait};
+use covey_worker::stub::StubWorkers;
 
 const TOKEN_INTERVAL: Duration = Duration::from_millis(10);
 
@@ -54,7 +55,9 @@ pub async fn run(args: &IdleArgs) -> Result<ExitCode, String> {
 }
 
 async fn measure(args: &IdleArgs, name: &'static str, program: &Path) -> Result<Vec<Cost>, String> {
-    let workers = Stubs::start(args.workers, TOKEN_INTERVAL).await?;
+    let workers = StubWorkers::start(super::MODEL, args.workers, TOKEN_INTERVAL)
+        .await
+        .map_err(|error| format!("a worker cannot listen: {error}"))?;
     let (mesh, mut gateways) = (Mesh::new()?, Vec::new());
     eprintln!("{name}: starting {} gateways", args.gateways);
     for index in 0..args.gateways {
@@ -141,7 +144,7 @@ struct Totals {
 }
 
 impl Totals {
-    fn read(gateways: &[Gateway], workers: &Stubs) -> Result<Self, String> {
+    fn read(gateways: &[Gateway], workers: &StubWorkers) -> Result<Self, String> {
         let snmp = std::fs::read_to_string("/proc/net/snmp").unwrap_or_default();
         Ok(Self {
             at: Instant::now(),

@@ -32,8 +32,8 @@ mod setup;
 mod simulated;
 pub mod soak;
 mod states;
+mod streaming_chat;
 pub mod streams;
-mod stubs;
 mod switch;
 mod tracer;
 
@@ -49,7 +49,7 @@ use tokio::time::Instant;
 
 use crate::launch::Wait;
 
-use covey_worker::http::asked_to_stop;
+use covey_worker::http::shutdown_signal;
 
 /// Model name of the engines.
 const MODEL: &str = "demo";
@@ -97,7 +97,7 @@ fn up_to(max: u64) -> RangedU64ValueParser<usize> {
 async fn interruptible<T>(scenario: impl Future<Output = Result<T, String>>) -> Result<T, String> {
     tokio::select! {
         result = scenario => result,
-        () = asked_to_stop() => Err("interrupted".to_owned()),
+        () = shutdown_signal() => Err("interrupted".to_owned()),
     }
 }
 

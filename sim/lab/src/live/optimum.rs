@@ -57,7 +57,7 @@ fn compute(load: &Load, order: &[(usize, usize)], cache_tokens: u64) -> Result<R
             answer,
         }
         .body(Form::Streamed)?;
-        let job = chat_job(body.to_string().as_bytes())?;
+        let job = chat_job(body.to_string().as_bytes()).map_err(|error| error.to_string())?;
         let prompt = u64::from(job.prompt_tokens());
         // Half of the 128 bits are sufficient for the blocks of one run.
         let mut chain: Vec<u64> = job

@@ -15,9 +15,10 @@ use tokio::time::sleep;
 
 use super::arm::{Arm, on_path};
 use super::costs::{self, Cost, CostArgs, Costs};
-use super::stubs::{Chat, Stubs};
+use super::streaming_chat::Chat;
 use super::{command, interruptible, up_to};
 use crate::launch::{self, Gateway, Settings};
+use covey_worker::stub::StubWorkers;
 
 const WORKERS: usize = 8;
 /// Requests that wait for their first token at the same time.
@@ -51,7 +52,10 @@ pub async fn run(args: &StreamsArgs) -> Result<ExitCode, String> {
 }
 
 async fn measure_all(args: &StreamsArgs) -> Result<Vec<Costs>, String> {
-    let workers = Stubs::start(WORKERS, Duration::from_secs(1) / args.tokens_per_s as u32).await?;
+    let token_interval = Duration::from_secs(1) / args.tokens_per_s as u32;
+    let workers = StubWorkers::start(super::MODEL, WORKERS, token_interval)
+        .await
+        .map_err(|error| format!("a worker cannot listen: {error}"))?;
     let (settings, mut all) = (Settings::new("gateway", &workers.urls), Vec::new());
     for (name, program) in args.costs.programs()? {
         let mut gateway = Gateway::start(name, command(program), &settings)?;

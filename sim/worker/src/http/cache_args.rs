@@ -2,14 +2,15 @@
 
 use clap::Args;
 use covey_crdt::limits::LANES_MAX;
-
 use covey_engine::{EngineConfig, Group};
+
+use super::WorkerError;
 
 /// Attention groups and the host tier of an engine.
 #[derive(Args, Clone, Debug)]
 pub struct CacheArgs {
-    /// Attention groups in the order of their numbers: full, recurrent, or sliding:TOKENS with the size of the window.
-    /// For example, sliding:64,sliding:64,full. Each group takes its own blocks from --cache-tokens
+    /// The model's attention groups, in order: full, recurrent, or sliding:TOKENS with the window size. Example:
+    /// sliding:64,sliding:64,full. Each group allocates separate blocks from --cache-tokens
     #[arg(
         long,
         value_name = "KINDS",
@@ -17,15 +18,14 @@ pub struct CacheArgs {
         default_value = "full"
     )]
     pub groups: Vec<Group>,
-    /// Size of the host memory to which prompts are offloaded, in tokens. Each group takes its own blocks from it. 0
-    /// turns offloading off
+    /// Host memory for KV cache offloading, in tokens, shared by all attention groups. 0 disables offloading
     #[arg(long, value_name = "TOKENS", default_value_t = 0, value_parser = clap::value_parser!(u64).range(0..=1 << 32))]
     pub host_tokens: u64,
-    /// Tokens that are loaded from host memory per second [default: 4 × --prefill-tokens-per-s]
+    /// Load rate from host memory, in tokens per second [default: 4 × --prefill-tokens-per-s]
     #[arg(long, value_name = "TOKENS", requires = "host_tokens", value_parser = clap::value_parser!(u64).range(1_000..))]
     pub host_tokens_per_s: Option<u64>,
-    /// Report offloaded blocks of full attention with their tokens, like vLLM's self_describing_kv_events. Default:
-    /// only their hashes
+    /// Include token IDs in the KV events for offloaded full-attention blocks, like vLLM's self_describing_kv_events.
+    /// By default, these events only contain hashes
     #[arg(long, requires = "host_tokens")]
     pub self_describing_events: bool,
 }
@@ -42,14 +42,12 @@ impl Default for CacheArgs {
 }
 
 impl CacheArgs {
-    /// Returns the default engine with these caches.
-    ///
-    /// # Errors
-    /// If there are no groups or too many.
-    pub(super) fn engine(&self) -> Result<EngineConfig, String> {
+    /// Applies these arguments to the default engine configuration. Fails if there are no groups, or too many.
+    pub(super) fn engine_config(&self) -> Result<EngineConfig, WorkerError> {
         if !(1..=LANES_MAX).contains(&self.groups.len()) {
-            return Err(format!("--groups needs 1 to {LANES_MAX} groups"));
+            return Err(WorkerError::GroupCount);
         }
+
         Ok(EngineConfig {
             groups: self.groups.clone(),
             host_tokens: self.host_tokens,

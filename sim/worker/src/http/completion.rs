@@ -1,39 +1,39 @@
-//! Bodies of completion requests.
+//! [`Completion`]: parses a chat or text completion request, and turns it into a job for the engine model.
 //!
-//! Unknown fields are ignored, as in engines.
+//! The response text is decided here, before the engine runs. It is either a *script*, which the client supplies in
+//! `covey_script`, or generated from the prompt. Like real engines, the parser ignores unknown fields.
 
+use covey_engine::Job;
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 
-use super::answer::Answer;
 use super::error::ApiError;
+use super::response_text::ResponseText;
 use super::route::Route;
 use super::template::{Message, render};
-use super::tokenize::Tokenize;
+use super::tokenize::Tokenization;
 use super::transfer::{Transfer, TransferFields};
-use covey_engine::Job;
 
-/// Length of a response without a script and `max_tokens`: OpenAI's default for plain completions.
-const ANSWER_TOKENS_DEFAULT: u32 = 16;
-/// Largest value of `max_tokens`, so that a wrong one does not keep the worker busy for hours.
-const ANSWER_TOKENS_MAX: u32 = 16_384;
+/// Response length for a request with neither a script nor `max_tokens`. Matches OpenAI's text completions.
+const OUTPUT_TOKENS_DEFAULT: u32 = 16;
+/// Upper limit for `max_tokens`, so that a mistake cannot keep the worker busy for hours.
+const OUTPUT_TOKENS_MAX: u32 = 16_384;
 
-/// A parsed request.
+/// A validated and tokenized request.
 #[derive(Clone, Debug)]
 pub(super) struct Completion {
     pub(super) route: Route,
     pub(super) model: Option<String>,
-    pub(super) answer: Answer,
-    /// The limit of the response that the client has set.
+    pub(super) response: ResponseText,
+    /// The client's output token limit.
     pub(super) tokens_max: Option<u32>,
     pub(super) stream: bool,
     pub(super) include_usage: bool,
-    /// Whether the response contains token IDs, so that the client can continue them.
+    /// Whether the response includes token IDs, which the client can append to its next prompt.
     pub(super) returns_ids: bool,
-    /// The request as processed by the engine.
     pub(super) job: Job,
-    /// Transfer of KV blocks that the request takes part in.
+    /// The request's role in prefill/decode (P/D) disaggregation, if any.
     pub(super) transfer: Option<Transfer>,
 }
 
@@ -48,19 +48,19 @@ struct ChatBody {
     tools: Option<Value>,
     max_completion_tokens: Option<u32>,
     #[serde(flatten)]
-    common: Common,
+    options: Options,
 }
 
 #[derive(Deserialize)]
 struct TextBody {
     prompt: Value,
     #[serde(flatten)]
-    common: Common,
+    options: Options,
 }
 
-/// Fields of both routes.
+/// Fields that chat and text completions have in common.
 #[derive(Deserialize)]
-struct Common {
+struct Options {
     model: Option<String>,
     max_tokens: Option<u32>,
     #[serde(default)]
@@ -76,7 +76,7 @@ struct Common {
     metadata: Option<Metadata>,
 }
 
-/// Metadata of OpenAI's API. Some routers remove unknown fields, but not this one.
+/// OpenAI's `metadata` field, which can carry a script through routers that strip unknown fields.
 #[derive(Deserialize)]
 struct Metadata {
     covey_script: Option<String>,
@@ -93,113 +93,100 @@ struct Script {
     answer: String,
 }
 
+/// Returns the job that a worker without a tokenizer would run for a chat request body.
+///
+/// # Errors
+/// If the body is not a valid chat request.
+pub fn chat_job(body: &[u8]) -> Result<Job, ApiError> {
+    let request = Completion::parse(Route::Chat, body, &Tokenization::FourBytes)?;
+    Ok(request.job)
+}
+
 impl Completion {
-    /// Parses a body.
-    pub(super) fn parse(route: Route, body: &[u8], tokenizer: &Tokenize) -> Result<Self, ApiError> {
-        let (prompt, tokens_max, common) = match route {
-            Route::Chat => {
-                let chat: ChatBody = parse(body)?;
-                if chat.messages.is_empty() {
-                    return Err(ApiError::bad(
-                        "messages",
-                        "messages is empty: send at least one",
-                    ));
-                }
-                let prompt = render(&chat.messages, chat.tools.as_ref());
-                let prompt = prompt.map_err(|error| ApiError::bad("messages", &error))?;
-                (
-                    Prompt::Text(prompt),
-                    chat.max_completion_tokens.or(chat.common.max_tokens),
-                    chat.common,
-                )
-            }
-            Route::Text => {
-                let text: TextBody = parse(body)?;
-                let forms =
-                    "prompt must be one string or one list of token ids: batches are not supported";
-                let prompt =
-                    Prompt::parse(&text.prompt).ok_or_else(|| ApiError::bad("prompt", forms))?;
-                (prompt, text.common.max_tokens, text.common)
-            }
+    /// Parses a request body, chooses the response text, and tokenizes both. Every error has status 400.
+    pub(super) fn parse(
+        route: Route,
+        body: &[u8],
+        tokenizer: &Tokenization,
+    ) -> Result<Self, ApiError> {
+        let (prompt, options) = match route {
+            Route::Chat => parse_chat(body)?,
+            Route::Text => parse_text(body)?,
         };
-        if tokens_max.is_some_and(|tokens| !(1..=ANSWER_TOKENS_MAX).contains(&tokens)) {
-            let message = format!("max_tokens must be between 1 and {ANSWER_TOKENS_MAX}");
-            return Err(ApiError::bad("max_tokens", &message));
-        }
-        if common.n.is_some_and(|n| n != 1) {
-            return Err(ApiError::bad(
-                "n",
-                "n must be 1: several choices are not supported",
-            ));
-        }
-        let script = common.covey_script.map(|script| script.answer);
-        let answer = match script.or(common.metadata.and_then(|metadata| metadata.covey_script)) {
-            Some(script) => {
-                let answer = Answer::scripted(&script, tokens_max);
-                match tokens_max {
-                    Some(tokens_max) => tokenizer.fit(answer, tokens_max),
-                    None => answer,
-                }
-            }
-            None => {
-                let tokens = tokens_max.unwrap_or(ANSWER_TOKENS_DEFAULT);
-                tokenizer.fit(Answer::generated(&prompt.bytes(), tokens), tokens)
-            }
+        options.validate()?;
+
+        let response = choose_response(&prompt, &options, tokenizer);
+        let returns_ids = options.return_token_ids || matches!(prompt, Prompt::Ids(_));
+        let (prompt_ids, response_ids) = match prompt {
+            Prompt::Text(text) => tokenizer.ids(route, body, &text, &response.text)?,
+            Prompt::Ids(ids) => (ids, tokenizer.response_ids(&response.text)),
         };
-        let returns_ids = common.return_token_ids || matches!(prompt, Prompt::Ids(_));
-        let (prompt, response) = match prompt {
-            Prompt::Text(prompt) => {
-                tokenizer
-                    .ids(route, body, &prompt, &answer.text)
-                    .map_err(|error| {
-                        ApiError::bad(
-                            if route == Route::Chat {
-                                "messages"
-                            } else {
-                                "prompt"
-                            },
-                            &error,
-                        )
-                    })?
-            }
-            Prompt::Ids(prompt) => (prompt, tokenizer.response_ids(&answer.text)),
-        };
+        let salt = options.cache_salt.unwrap_or_default();
+
         Ok(Self {
             route,
-            model: common.model,
-            answer,
-            tokens_max,
-            stream: common.stream,
-            include_usage: common
+            model: options.model,
+            response,
+            tokens_max: options.max_tokens,
+            stream: options.stream,
+            include_usage: options
                 .stream_options
-                .is_some_and(|options| options.include_usage),
+                .is_some_and(|stream| stream.include_usage),
             returns_ids,
-            transfer: Transfer::of(common.transfer)?,
-            job: Job::new(&common.cache_salt.unwrap_or_default(), &prompt, &response),
+            transfer: Transfer::from_fields(options.transfer)?,
+            job: Job::new(&salt, &prompt_ids, &response_ids),
         })
     }
 }
 
-impl Prompt {
-    /// Parses a string, a list of IDs, or a list with one of these.
-    fn parse(value: &Value) -> Option<Self> {
-        let only = value
-            .as_array()
-            .filter(|items| items.len() == 1)
-            .map(|items| &items[0]);
-        let value = only.filter(|only| !only.is_number()).unwrap_or(value);
-        if let Some(text) = value.as_str() {
-            return Some(Self::Text(text.to_owned()));
+impl Options {
+    /// Rejects values that this worker does not support.
+    fn validate(&self) -> Result<(), ApiError> {
+        if let Some(tokens) = self.max_tokens
+            && !(1..=OUTPUT_TOKENS_MAX).contains(&tokens)
+        {
+            let message = format!("max_tokens must be between 1 and {OUTPUT_TOKENS_MAX}");
+            return Err(ApiError::bad_request("max_tokens", &message));
         }
-        let ids = value.as_array().filter(|ids| !ids.is_empty())?;
-        let ids: Option<_> = ids
-            .iter()
-            .map(|id| id.as_u64().and_then(|id| u32::try_from(id).ok()))
-            .collect();
-        ids.map(Self::Ids)
+
+        if self.n.is_some_and(|choices| choices != 1) {
+            let message = "n must be 1: multiple choices are not supported";
+            return Err(ApiError::bad_request("n", message));
+        }
+        Ok(())
     }
 
-    fn bytes(&self) -> Vec<u8> {
+    /// Returns the client's script. The top-level field takes precedence over `metadata`.
+    fn script(&self) -> Option<&str> {
+        match &self.covey_script {
+            Some(script) => Some(&script.answer),
+            None => self.metadata.as_ref()?.covey_script.as_deref(),
+        }
+    }
+}
+
+impl Prompt {
+    /// Parses a string, a non-empty list of token IDs, or a batch that contains exactly one such prompt.
+    fn parse(value: &Value) -> Option<Self> {
+        let prompt = match value.as_array().map(Vec::as_slice) {
+            Some([only]) if !only.is_number() => only,
+            _ => value,
+        };
+        if let Some(text) = prompt.as_str() {
+            return Some(Self::Text(text.to_owned()));
+        }
+
+        let mut ids = Vec::new();
+        for id in prompt.as_array()? {
+            ids.push(u32::try_from(id.as_u64()?).ok()?);
+        }
+        if ids.is_empty() {
+            return None;
+        }
+        Some(Self::Ids(ids))
+    }
+
+    fn to_bytes(&self) -> Vec<u8> {
         match self {
             Self::Text(text) => text.as_bytes().to_vec(),
             Self::Ids(ids) => ids.iter().flat_map(|id| id.to_le_bytes()).collect(),
@@ -207,7 +194,49 @@ impl Prompt {
     }
 }
 
-fn parse<T: DeserializeOwned>(body: &[u8]) -> Result<T, ApiError> {
-    serde_json::from_slice(body)
-        .map_err(|error| ApiError::bad("body", &format!("the body is not a request: {error}")))
+/// Parses a chat completion body, and renders its messages with the built-in chat template.
+fn parse_chat(body: &[u8]) -> Result<(Prompt, Options), ApiError> {
+    let chat: ChatBody = parse_json(body)?;
+    if chat.messages.is_empty() {
+        let message = "messages is empty: send at least one";
+        return Err(ApiError::bad_request("messages", message));
+    }
+
+    let text = render(&chat.messages, chat.tools.as_ref())
+        .map_err(|error| ApiError::bad_request("messages", &error.to_string()))?;
+
+    let mut options = chat.options;
+    options.max_tokens = chat.max_completion_tokens.or(options.max_tokens);
+    Ok((Prompt::Text(text), options))
+}
+
+/// Parses a text completion body.
+fn parse_text(body: &[u8]) -> Result<(Prompt, Options), ApiError> {
+    let text: TextBody = parse_json(body)?;
+    let Some(prompt) = Prompt::parse(&text.prompt) else {
+        let message =
+            "prompt must be one string or one list of token ids: batches are not supported";
+        return Err(ApiError::bad_request("prompt", message));
+    };
+    Ok((prompt, text.options))
+}
+
+fn parse_json<T: DeserializeOwned>(body: &[u8]) -> Result<T, ApiError> {
+    serde_json::from_slice(body).map_err(|error| {
+        ApiError::bad_request("body", &format!("the body is not a request: {error}"))
+    })
+}
+
+/// Returns the client's script or generated text, truncated to the output token limit.
+fn choose_response(prompt: &Prompt, options: &Options, tokenizer: &Tokenization) -> ResponseText {
+    let Some(script) = options.script() else {
+        let tokens = options.max_tokens.unwrap_or(OUTPUT_TOKENS_DEFAULT);
+        return tokenizer.truncate(ResponseText::generated(&prompt.to_bytes(), tokens), tokens);
+    };
+
+    let response = ResponseText::scripted(script, options.max_tokens);
+    match options.max_tokens {
+        Some(tokens_max) => tokenizer.truncate(response, tokens_max),
+        None => response,
+    }
 }

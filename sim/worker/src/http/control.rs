@@ -1,5 +1,4 @@
-//! Routes with which operators control a worker, as in vLLM 0.32: adapters, sleep, and the reset of
-//! the cache.
+//! Operator endpoints that mirror vLLM 0.32: loading LoRA adapters, sleep mode, and resetting the prefix cache.
 
 use std::sync::Arc;
 
@@ -8,8 +7,8 @@ use axum::routing::post;
 use axum::{Json, Router};
 use serde_json::{Value, json};
 
+use super::driver::Fault;
 use super::error::ApiError;
-use super::host::Fault;
 use super::models::Adapter;
 use super::{Body, Server};
 
@@ -23,18 +22,20 @@ pub(super) fn routes() -> Router<Arc<Server>> {
 }
 
 async fn load(State(server): State<Arc<Server>>, body: Body) -> Result<&'static str, ApiError> {
-    server.models.load(adapter(body)?).map(|()| "Success")
+    server.models.load(parse_adapter(body)?)?;
+    Ok("Success")
 }
 
 async fn unload(State(server): State<Arc<Server>>, body: Body) -> Result<&'static str, ApiError> {
-    server.models.unload(&adapter(body)?).map(|()| "Success")
+    server.models.unload(&parse_adapter(body)?)?;
+    Ok("Success")
 }
 
-/// Makes new requests wait. Unlike in vLLM, running requests end normally, and keep the cache from
-/// being cleared.
+/// Clears the caches, and holds new requests until `/wake_up`. Unlike in vLLM, running requests finish normally, and a
+/// busy engine keeps its cache.
 async fn sleep(State(server): State<Arc<Server>>) -> Json<Value> {
     server.is_awake.send_replace(false);
-    clear_caches(&server);
+    server.ranks.apply_to_all(Fault::Reset);
     Json(json!({"status": "sleeping", "level": 1}))
 }
 
@@ -43,23 +44,16 @@ async fn wake_up(State(server): State<Arc<Server>>) -> Json<Value> {
     Json(json!({"status": "awake", "tags": null}))
 }
 
-/// Clears the caches. The status is 200 also if blocks are in use.
+/// Clears the caches. If blocks are in use, the status is still 200 and the body reports the failure.
 async fn reset(State(server): State<Arc<Server>>) -> Json<Value> {
-    Json(json!({"success": clear_caches(&server)}))
+    Json(json!({"success": server.ranks.apply_to_all(Fault::Reset)}))
 }
 
-/// Returns whether the caches of all ranks were cleared.
-fn clear_caches(server: &Server) -> bool {
-    server
-        .ranks
-        .all()
-        .iter()
-        .filter(|host| !host.apply(Fault::Reset))
-        .count()
-        == 0
-}
-
-fn adapter(body: Body) -> Result<Adapter, ApiError> {
-    serde_json::from_slice(&body?)
-        .map_err(|error| ApiError::bad("body", &format!("the body names no adapter: {error}")))
+fn parse_adapter(body: Body) -> Result<Adapter, ApiError> {
+    serde_json::from_slice(&body?).map_err(|error| {
+        ApiError::bad_request(
+            "body",
+            &format!("the body does not specify an adapter: {error}"),
+        )
+    })
 }

@@ -1,20 +1,19 @@
 //! Error responses in vLLM's format: a status and a JSON object.
 
-use std::fmt;
-
 use axum::Json;
 use axum::extract::rejection::BytesRejection;
 use axum::http::StatusCode;
 use axum::http::header::CONTENT_TYPE;
 use axum::response::{IntoResponse, Response};
+use covey_engine::Reject;
 use serde_json::json;
 
-use covey_engine::Reject;
-
-/// An error response. The cache has not changed.
-#[derive(Debug)]
-pub(super) struct ApiError {
+/// A failed request, as reported to the HTTP client.
+#[derive(Debug, thiserror::Error)]
+#[error("{message}")]
+pub struct ApiError {
     status: StatusCode,
+    /// The request field or header that caused the error.
     param: Option<&'static str>,
     message: String,
 }
@@ -28,13 +27,16 @@ impl ApiError {
         }
     }
 
-    /// Returns status 400. Fault: the client.
-    pub(super) fn bad(param: &'static str, message: &str) -> Self {
+    /// Creates a 400 error for an invalid request field.
+    pub(super) fn bad_request(param: &'static str, message: &str) -> Self {
         Self::new(StatusCode::BAD_REQUEST, Some(param), message)
     }
-}
 
-impl ApiError {
+    /// Creates a 500 error.
+    pub(super) fn internal(message: &str) -> Self {
+        Self::new(StatusCode::INTERNAL_SERVER_ERROR, None, message)
+    }
+
     fn body(&self) -> serde_json::Value {
         let code = self.status.as_u16();
         let kind = match code {
@@ -47,23 +49,17 @@ impl ApiError {
         json!({"error": {"message": self.message, "type": kind, "param": self.param, "code": code}})
     }
 
-    /// Returns the error as the only event of a stream.
-    pub(super) fn stream(&self) -> Response {
+    /// Returns a 200 response whose event stream contains only this error.
+    pub(super) fn to_event_stream(&self) -> Response {
         let events = format!("data: {}\n\ndata: [DONE]\n\n", self.body());
         ([(CONTENT_TYPE, "text/event-stream; charset=utf-8")], events).into_response()
-    }
-}
-
-impl fmt::Display for ApiError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.message)
     }
 }
 
 impl From<Reject> for ApiError {
     fn from(reject: Reject) -> Self {
         match reject {
-            Reject::TooLong { .. } => Self::bad("max_tokens", &reject.to_string()),
+            Reject::TooLong { .. } => Self::bad_request("max_tokens", &reject.to_string()),
             Reject::Busy { .. } => {
                 Self::new(StatusCode::SERVICE_UNAVAILABLE, None, &reject.to_string())
             }
@@ -74,10 +70,10 @@ impl From<Reject> for ApiError {
 impl From<BytesRejection> for ApiError {
     fn from(error: BytesRejection) -> Self {
         if error.status() == StatusCode::PAYLOAD_TOO_LARGE {
-            let message = format!("body is larger than {} bytes", super::BODY_BYTES_MAX);
+            let message = format!("body is larger than {} bytes", crate::BODY_BYTES_MAX);
             return Self::new(StatusCode::PAYLOAD_TOO_LARGE, Some("body"), &message);
         }
-        Self::bad("body", &error.body_text())
+        Self::bad_request("body", &error.body_text())
     }
 }
 

@@ -1,26 +1,29 @@
-//! [`ManualClock`]: lets a test advance the time of an engine, so that its results do not depend on the speed of the machine.
+//! [`ManualClock`]: lets a test advance an engine's time, so that results do not depend on the machine's speed.
 
 use std::sync::Arc;
+use std::time::Duration;
 
-use super::host::Host;
 use covey_engine::Stats;
 
-/// The clock of an engine that computes only in calls of [`Self::step`].
-pub struct ManualClock(Arc<Host>);
+use super::driver::Driver;
+
+/// A clock whose engine only makes progress when [`Self::step`] is called.
+pub struct ManualClock(Arc<Driver>);
 
 impl ManualClock {
-    /// Stops the time of an engine that does not run yet.
-    pub(super) fn new(host: &Arc<Host>) -> Self {
-        host.advance(0);
-        Self(Arc::clone(host))
+    /// Freezes the clock of an engine that is not running yet.
+    pub(super) fn new(driver: &Arc<Driver>) -> Self {
+        driver.advance(Duration::ZERO);
+        Self(Arc::clone(driver))
     }
 
-    /// Advances the time by one step of the engine.
+    /// Advances the clock by the engine's minimum step time.
     pub fn step(&self) {
-        self.0.advance(self.0.config().decode_step_us);
+        let step_time = Duration::from_micros(self.0.config().decode_step_us);
+        self.0.advance(step_time);
     }
 
-    /// Returns the counters and gauges of the engine.
+    /// Returns the engine's counters and gauges.
     #[must_use]
     pub fn stats(&self) -> Stats {
         self.0.stats()

@@ -1,4 +1,4 @@
-//! [`Models`]: the model of a worker, its context length and its LoRA adapters.
+//! [`Models`]: a worker's base model, context length and LoRA adapters.
 //!
 //! The routes mirror vLLM 0.32:
 //! <https://github.com/vllm-project/vllm/blob/v0.32.0/vllm/entrypoints/openai/models/serving.py>.
@@ -13,14 +13,14 @@ use serde_json::{Value, json};
 use super::completion::Completion;
 use super::error::ApiError;
 
-/// The names that a worker serves.
+/// The models that a worker serves.
 pub(super) struct Models {
     pub(super) base: String,
     pub(super) context_tokens: u64,
     adapters: Mutex<BTreeSet<String>>,
 }
 
-/// Body of the requests that load and unload an adapter.
+/// The request body for loading or unloading an adapter.
 #[derive(Deserialize)]
 pub(super) struct Adapter {
     lora_name: String,
@@ -35,34 +35,23 @@ impl Models {
         }
     }
 
-    /// Returns the body of `/v1/models`.
+    /// Returns the response body for `/v1/models`.
     pub(super) fn list(&self) -> Value {
-        // SMG 1.13 identifies the engine by `owned_by`. It reads no metrics of an unknown engine.
-        let card = |id: &str, parent: Option<&str>, context_tokens: Option<u64>| {
-            json!({
-                "id": id, "object": "model", "created": 0, "owned_by": "vllm",
-                "root": id, "parent": parent, "max_model_len": context_tokens,
-            })
-        };
-        let mut cards = vec![card(&self.base, None, Some(self.context_tokens))];
-        cards.extend(
-            self.adapters
-                .lock()
-                .iter()
-                .map(|name| card(name, Some(&self.base), None)),
-        );
+        let mut cards = vec![model_card(&self.base, None, Some(self.context_tokens))];
+        for adapter in self.adapters.lock().iter() {
+            cards.push(model_card(adapter, Some(&self.base), None));
+        }
         json!({"object": "list", "data": cards})
     }
 
-    /// Checks a request. Returns the name of its adapter, if it has one.
+    /// Checks a request's model name and length. Returns the adapter name, or `None` for the base model.
     ///
     /// # Errors
-    /// Status 404 for another model, and 400 if the request does not fit into the context.
-    pub(super) fn admit(&self, request: &Completion) -> Result<Option<String>, ApiError> {
+    /// Status 404 for an unknown model, or 400 if the request exceeds the context length.
+    pub(super) fn validate(&self, request: &Completion) -> Result<Option<String>, ApiError> {
         let adapter = request.model.clone().filter(|name| *name != self.base);
-        if let Some(name) = adapter
-            .as_ref()
-            .filter(|name| !self.adapters.lock().contains(*name))
+        if let Some(name) = &adapter
+            && !self.adapters.lock().contains(name)
         {
             let message = format!(
                 "the model `{name}` does not exist: this worker serves `{}`",
@@ -74,37 +63,30 @@ impl Models {
                 &message,
             ));
         }
-        // SGLang and older versions of vLLM count `max_tokens`. vLLM 0.32 shortens the response
-        // instead.
-        let output_tokens = request
-            .tokens_max
-            .unwrap_or_else(|| request.job.output_tokens());
+
+        // Count the full `max_tokens`, like SGLang and older vLLM versions. vLLM 0.32 truncates the response instead.
+        let output_tokens = request.tokens_max.unwrap_or(request.job.output_tokens());
         let tokens = u64::from(request.job.prompt_tokens()) + u64::from(output_tokens);
         if tokens > self.context_tokens {
             let message = format!(
                 "this model's maximum context length is {} tokens, but prompt and response have {tokens}",
                 self.context_tokens
             );
-            return Err(ApiError::bad("max_tokens", &message));
+            return Err(ApiError::bad_request("max_tokens", &message));
         }
+
         Ok(adapter)
     }
 
-    /// Loads an adapter.
-    ///
-    /// # Errors
-    /// If its name is in use.
+    /// Loads an adapter. Fails with status 400 if its name is already in use.
     pub(super) fn load(&self, Adapter { lora_name }: Adapter) -> Result<(), ApiError> {
         if lora_name == self.base || !self.adapters.lock().insert(lora_name) {
-            return Err(ApiError::bad("lora_name", "the name is in use"));
+            return Err(ApiError::bad_request("lora_name", "the name is in use"));
         }
         Ok(())
     }
 
-    /// Unloads an adapter.
-    ///
-    /// # Errors
-    /// If it is not loaded.
+    /// Unloads an adapter. Fails with status 404 if it is not loaded.
     pub(super) fn unload(&self, adapter: &Adapter) -> Result<(), ApiError> {
         if !self.adapters.lock().remove(&adapter.lora_name) {
             return Err(ApiError::new(
@@ -115,4 +97,18 @@ impl Models {
         }
         Ok(())
     }
+}
+
+/// Returns one `/v1/models` entry. An adapter's `parent` is its base model.
+fn model_card(id: &str, parent: Option<&str>, context_tokens: Option<u64>) -> Value {
+    json!({
+        "id": id,
+        "object": "model",
+        "created": 0,
+        // The SMG router (1.13) identifies engines by this field, and does not scrape unknown engines.
+        "owned_by": "vllm",
+        "root": id,
+        "parent": parent,
+        "max_model_len": context_tokens,
+    })
 }

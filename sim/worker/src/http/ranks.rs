@@ -1,75 +1,80 @@
-//! The data-parallel ranks of a worker, each with its own engine.
+//! [`Ranks`]: a worker's data-parallel ranks, each of which is a separate engine.
 //!
-//! As in vLLM, a header selects the rank of a request, and the least busy one is the default. In contrast to vLLM, a
-//! header that is not a number is rejected, because the gateway that sends it has an error.
+//! As in vLLM, a request header selects the rank, and the default is the least loaded one. Unlike vLLM, this worker
+//! rejects a non-numeric header, because that indicates a bug in the gateway.
 
 use std::sync::Arc;
 
 use axum::http::HeaderMap;
 
+use super::driver::{Driver, Fault};
 use super::error::ApiError;
-use super::host::Host;
 
 /// Header that selects a rank.
 const RANK_HEADER: &str = "x-data-parallel-rank";
-/// Weight of a waiting request compared with a running one.
+/// How many running requests a waiting request counts as when comparing load.
 const WAITING_WEIGHT: usize = 4;
 
-/// The engines in the order of their ranks, at least one.
-pub(super) struct Ranks(Vec<Arc<Host>>);
+/// The engines, indexed by rank. Never empty.
+pub(super) struct Ranks(Vec<Arc<Driver>>);
 
 impl Ranks {
-    pub(super) const fn new(hosts: Vec<Arc<Host>>) -> Self {
-        Self(hosts)
+    pub(super) const fn new(drivers: Vec<Arc<Driver>>) -> Self {
+        Self(drivers)
     }
 
-    pub(super) fn all(&self) -> &[Arc<Host>] {
+    pub(super) fn all(&self) -> &[Arc<Driver>] {
         &self.0
     }
 
-    pub(super) fn first(&self) -> &Host {
+    pub(super) fn first(&self) -> &Driver {
         &self.0[0]
     }
 
     pub(super) fn are_idle(&self) -> bool {
-        let mut all = self.0.iter().map(|host| host.stats());
-        all.all(|stats| stats.running + stats.waiting == 0)
+        (0..self.0.len()).all(|rank| self.load(rank) == 0)
     }
 
-    /// Returns the rank in the header; `None` without a header.
-    ///
-    /// # Errors
-    /// If the rank does not exist.
-    pub(super) fn named(&self, headers: &HeaderMap) -> Result<Option<usize>, ApiError> {
-        let Some(given) = headers.get(RANK_HEADER) else {
+    /// Injects a fault into every rank, even if it fails for some. Returns whether it succeeded for all of them.
+    pub(super) fn apply_to_all(&self, fault: Fault) -> bool {
+        let mut succeeded = true;
+        for driver in &self.0 {
+            succeeded &= driver.apply(fault);
+        }
+        succeeded
+    }
+
+    /// Returns the rank that the request header asks for, if any. Fails with status 400 if there is no such rank.
+    pub(super) fn requested(&self, headers: &HeaderMap) -> Result<Option<usize>, ApiError> {
+        let Some(value) = headers.get(RANK_HEADER) else {
             return Ok(None);
         };
-        let rank = given
-            .to_str()
-            .ok()
-            .and_then(|text| text.trim().parse().ok())
-            .filter(|rank| *rank < self.0.len());
-        let message = || {
-            format!(
-                "{RANK_HEADER} is {given:?}: this worker has the ranks 0 to {}",
-                self.0.len() - 1
-            )
-        };
-        rank.map(Some)
-            .ok_or_else(|| ApiError::bad(RANK_HEADER, &message()))
+
+        if let Ok(text) = value.to_str()
+            && let Ok(rank) = text.trim().parse::<usize>()
+            && rank < self.0.len()
+        {
+            return Ok(Some(rank));
+        }
+
+        let last = self.0.len() - 1;
+        let message = format!("{RANK_HEADER} is {value:?}: this worker has the ranks 0 to {last}");
+        Err(ApiError::bad_request(RANK_HEADER, &message))
     }
 
-    /// Returns the rank for a request: the one in the header or the least busy one.
-    ///
-    /// # Errors
-    /// If the rank in the header does not exist.
-    pub(super) fn select(&self, headers: &HeaderMap) -> Result<(usize, &Arc<Host>), ApiError> {
-        let load = |rank: &usize| {
-            let stats = self.0[*rank].stats();
-            stats.waiting * WAITING_WEIGHT + stats.running
+    /// Returns the [requested](Self::requested) rank, or else the least loaded one, together with its engine.
+    pub(super) fn select(&self, headers: &HeaderMap) -> Result<(usize, &Arc<Driver>), ApiError> {
+        let rank = match self.requested(headers)? {
+            Some(rank) => rank,
+            None => (0..self.0.len())
+                .min_by_key(|rank| self.load(*rank))
+                .unwrap_or(0),
         };
-        let least_busy = || (0..self.0.len()).min_by_key(load).unwrap_or_default();
-        let rank = self.named(headers)?.unwrap_or_else(least_busy);
         Ok((rank, &self.0[rank]))
+    }
+
+    fn load(&self, rank: usize) -> usize {
+        let stats = self.0[rank].stats();
+        stats.waiting * WAITING_WEIGHT + stats.running
     }
 }

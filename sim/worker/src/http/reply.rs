@@ -1,45 +1,53 @@
-//! Responses in vLLM's format: one JSON object, or server-sent events.
+//! [`Reply`]: turns engine events into a response in vLLM's format, either one JSON object or server-sent events.
+//!
+//! The response text is known in advance. The engine's events only determine when each part is sent.
 
 use std::io;
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use axum::body::{Body, Bytes};
-use axum::http::StatusCode;
 use axum::http::header::CONTENT_TYPE;
 use axum::response::{IntoResponse, Response};
+use covey_engine::Event;
 use futures_util::stream;
 use serde_json::{Value, json};
 
 use super::completion::Completion;
+use super::driver::RequestHandle;
 use super::error::ApiError;
-use super::host::Ticket;
 use super::route::Route;
-use covey_engine::Event;
 
 /// A response that is being generated. Dropping it cancels the request.
 pub(super) struct Reply {
     request: Completion,
-    ticket: Ticket,
+    handle: RequestHandle,
     id: String,
     created: u64,
     model: String,
     fingerprint: String,
     cached_tokens: u32,
-    /// Number of bytes of the text that were sent.
+    /// How much of the response text was already streamed.
     sent_bytes: usize,
-    /// Number of token IDs that were sent.
+    /// How many token IDs were already sent.
     sent_ids: usize,
     has_ended: bool,
 }
 
 impl Reply {
-    pub(super) fn new(request: Completion, ticket: Ticket, model: &str, fingerprint: &str) -> Self {
-        let kind = match request.route {
+    /// Prepares the response to a submitted request. `fingerprint` identifies the worker to the client.
+    pub(super) fn new(
+        request: Completion,
+        handle: RequestHandle,
+        model: &str,
+        fingerprint: &str,
+    ) -> Self {
+        let id_prefix = match request.route {
             Route::Chat => "chatcmpl",
             Route::Text => "cmpl",
         };
+
         Self {
-            id: format!("{kind}-{fingerprint}-{}", ticket.unique_id()),
+            id: format!("{id_prefix}-{fingerprint}-{}", handle.unique_id()),
             created: SystemTime::now()
                 .duration_since(UNIX_EPOCH)
                 .map_or(0, |since| since.as_secs()),
@@ -50,35 +58,32 @@ impl Reply {
             sent_ids: 0,
             has_ended: false,
             request,
-            ticket,
+            handle,
         }
     }
 
-    pub(super) const fn streams(&self) -> bool {
+    pub(super) const fn is_streaming(&self) -> bool {
         self.request.stream
     }
 
-    /// Waits for the end and returns the body of a non-streaming response.
+    /// Waits for the request to finish, and returns the non-streaming response body.
     ///
     /// # Errors
-    /// If the engine restarted before.
-    pub(super) async fn body(mut self) -> Result<Value, ApiError> {
+    /// Status 500 if the engine restarts in the meantime.
+    pub(super) async fn into_json(mut self) -> Result<Value, ApiError> {
         loop {
-            match self.ticket.next().await {
+            match self.handle.next().await {
                 Some(Event::Finished { .. }) => break,
                 Some(Event::Admitted { cached_tokens, .. }) => self.cached_tokens = cached_tokens,
                 Some(Event::Token { .. } | Event::Preempted { .. }) => {}
                 None => {
                     let message = "the engine restarted before the response was complete: send the request again";
-                    return Err(ApiError::new(
-                        StatusCode::INTERNAL_SERVER_ERROR,
-                        None,
-                        message,
-                    ));
+                    return Err(ApiError::internal(message));
                 }
             }
         }
-        let text = &self.request.answer.text;
+
+        let text = &self.request.response.text;
         let (object, choice) = match self.request.route {
             Route::Chat => {
                 let message = json!({"role": "assistant", "content": text, "tool_calls": []});
@@ -86,36 +91,34 @@ impl Reply {
             }
             Route::Text => ("text_completion", json!({"index": 0, "text": text})),
         };
-        let choice = self.with_ids(choice, self.request.job.output_tokens());
-        let mut body = self.envelope(
-            object,
-            &[finished(choice, Some(self.request.answer.finish_reason))],
-        );
+        let choice = self.with_token_ids(choice, self.request.job.output_tokens());
+        let choice = with_finish_reason(choice, Some(self.request.response.finish_reason));
+
+        let mut body = self.envelope(object, &[choice]);
         body["usage"] = self.usage();
         Ok(body)
     }
 
     /// Returns a stream with one event per token.
-    pub(super) fn stream(self) -> Response {
+    pub(super) fn into_stream(self) -> Response {
         let events = stream::unfold(self, |mut reply| async {
             let bytes = reply.next_events().await?;
             Some((bytes, reply))
         });
-        (
-            [(CONTENT_TYPE, "text/event-stream; charset=utf-8")],
-            Body::from_stream(events),
-        )
-            .into_response()
+
+        let headers = [(CONTENT_TYPE, "text/event-stream; charset=utf-8")];
+        (headers, Body::from_stream(events)).into_response()
     }
 
-    /// Returns the next server-sent events; `None` after the last one, and an error if the engine restarted before.
+    /// Waits until there are more server-sent events to write. Returns `None` at the end of the stream, or an error if
+    /// the engine restarted mid-response.
     async fn next_events(&mut self) -> Option<io::Result<Bytes>> {
         while !self.has_ended {
-            let text = match self.ticket.next().await {
-                Some(Event::Token { emitted, .. }) => self.token(emitted),
+            let text = match self.handle.next().await {
+                Some(Event::Token { emitted, .. }) => self.token_events(emitted),
                 Some(Event::Finished { .. }) => {
                     self.has_ended = true;
-                    self.end()
+                    self.final_events()
                 }
                 Some(Event::Admitted { cached_tokens, .. }) => {
                     self.cached_tokens = cached_tokens;
@@ -127,6 +130,7 @@ impl Reply {
                     return Some(Err(io::Error::other("the engine restarted")));
                 }
             };
+
             if !text.is_empty() {
                 return Some(Ok(Bytes::from(text)));
             }
@@ -134,40 +138,49 @@ impl Reply {
         None
     }
 
-    /// Returns the events for a generated token. A chat starts with an event that contains only the role.
-    fn token(&mut self, emitted: u32) -> String {
-        let answer = &self.request.answer.text;
-        let end =
-            answer.len() as u64 * u64::from(emitted) / u64::from(self.request.job.output_tokens());
-        let end = answer.floor_char_boundary(end as usize);
-        let piece = answer[self.sent_bytes..end].to_owned();
+    /// Returns the unsent text for the first `emitted` tokens. The text is spread evenly over the tokens without
+    /// splitting characters, so a piece can be empty.
+    fn take_text(&mut self, emitted: u32) -> String {
+        let text = &self.request.response.text;
+        let output_tokens = u64::from(self.request.job.output_tokens());
+        let end = text.len() as u64 * u64::from(emitted) / output_tokens;
+        let end = text.floor_char_boundary(end as usize);
+
+        let piece = text[self.sent_bytes..end].to_owned();
         self.sent_bytes = end;
+        piece
+    }
+
+    /// Returns the events for output token number `emitted`, counting from 1.
+    fn token_events(&mut self, emitted: u32) -> String {
         let mut text = String::new();
         if emitted == 1 && self.request.route == Route::Chat {
-            text = self.chunk(
-                json!({"index": 0, "delta": {"role": "assistant", "content": ""}}),
-                None,
-            );
+            // A chat stream opens with an event that only contains the role.
+            let choice = json!({"index": 0, "delta": {"role": "assistant", "content": ""}});
+            text = self.chunk(choice, None);
         }
+
+        let piece = self.take_text(emitted);
         if !piece.is_empty() || self.request.returns_ids {
             let choice = match self.request.route {
                 Route::Chat => json!({"index": 0, "delta": {"content": piece}}),
                 Route::Text => json!({"index": 0, "text": piece}),
             };
-            let choice = self.with_ids(choice, emitted);
+            let choice = self.with_token_ids(choice, emitted);
             text.push_str(&self.chunk(choice, None));
         }
         text
     }
 
-    /// Returns the last events: the reason for the end, the usage if requested, and `[DONE]`.
-    fn end(&mut self) -> String {
+    /// Returns the events that end a stream: the finish reason, the usage if requested, and `[DONE]`.
+    fn final_events(&mut self) -> String {
         let choice = match self.request.route {
             Route::Chat => json!({"index": 0, "delta": {}}),
             Route::Text => json!({"index": 0, "text": ""}),
         };
-        let choice = self.with_ids(choice, self.request.job.output_tokens());
-        let mut text = self.chunk(choice, Some(self.request.answer.finish_reason));
+        let choice = self.with_token_ids(choice, self.request.job.output_tokens());
+        let mut text = self.chunk(choice, Some(self.request.response.finish_reason));
+
         if self.request.include_usage {
             let mut usage = self.envelope(self.chunk_object(), &[]);
             usage["usage"] = self.usage();
@@ -183,22 +196,27 @@ impl Reply {
         }
     }
 
+    /// Formats a choice as one server-sent event.
     fn chunk(&self, choice: Value, finish_reason: Option<&str>) -> String {
         format!(
             "data: {}\n\n",
-            self.envelope(self.chunk_object(), &[finished(choice, finish_reason)])
+            self.envelope(
+                self.chunk_object(),
+                &[with_finish_reason(choice, finish_reason)]
+            )
         )
     }
 
-    /// Adds the token IDs up to `until` that were not sent before, if the client needs them.
-    fn with_ids(&mut self, mut choice: Value, until: u32) -> Value {
+    /// Adds the unsent IDs among the first `emitted` output tokens to `choice`, if the client wants token IDs.
+    fn with_token_ids(&mut self, mut choice: Value, emitted: u32) -> Value {
         if self.request.returns_ids {
-            choice["token_ids"] = json!(self.request.job.answer()[self.sent_ids..until as usize]);
-            self.sent_ids = until as usize;
+            choice["token_ids"] = json!(self.request.job.answer()[self.sent_ids..emitted as usize]);
+            self.sent_ids = emitted as usize;
         }
         choice
     }
 
+    /// Wraps `choices` in the fields that every response and stream chunk has.
     fn envelope(&self, object: &str, choices: &[Value]) -> Value {
         json!({
             "id": self.id,
@@ -211,10 +229,8 @@ impl Reply {
     }
 
     fn usage(&self) -> Value {
-        let (prompt, output) = (
-            self.request.job.prompt_tokens(),
-            self.request.job.output_tokens(),
-        );
+        let prompt = self.request.job.prompt_tokens();
+        let output = self.request.job.output_tokens();
         json!({
             "prompt_tokens": prompt,
             "total_tokens": prompt + output,
@@ -224,16 +240,16 @@ impl Reply {
     }
 }
 
-fn finished(mut choice: Value, reason: Option<&str>) -> Value {
+fn with_finish_reason(mut choice: Value, reason: Option<&str>) -> Value {
     choice["logprobs"] = Value::Null;
     choice["finish_reason"] = json!(reason);
     choice["stop_reason"] = Value::Null;
     choice
 }
 
-/// Returns the body of vLLM's render routes: the token IDs of the prompt. Some routers use them.
-pub(super) fn rendered(request: &Completion, model: &str) -> Value {
-    let generate = json!({
+/// Returns the response body for vLLM's `/render` routes, which some routers call to tokenize a prompt.
+pub(super) fn render_body(request: &Completion, model: &str) -> Value {
+    let tokenized = json!({
         "request_id": format!("render-{model}"),
         "model": model,
         "token_ids": request.job.prompt(),
@@ -244,8 +260,10 @@ pub(super) fn rendered(request: &Completion, model: &str) -> Value {
         "cache_salt": null,
         "priority": 0,
     });
+
+    // The text completions API accepts batches, so its result is a list.
     match request.route {
-        Route::Chat => generate,
-        Route::Text => json!([generate]),
+        Route::Chat => tokenized,
+        Route::Text => json!([tokenized]),
     }
 }

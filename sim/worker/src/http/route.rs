@@ -1,8 +1,9 @@
-//! Routes for completions. They differ in the format of requests and responses.
+//! [`Route`]: the two completion endpoints, which differ in their request and response formats.
 
-/// The two routes for completions.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Route {
+    /// `/v1/chat/completions`
     Chat,
+    /// `/v1/completions`
     Text,
 }

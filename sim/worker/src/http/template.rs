@@ -1,14 +1,14 @@
-//! The chat template of workers without a tokenizer, similar to ChatML.
+//! The built-in, ChatML-like chat template for workers without a tokenizer.
 //!
-//! Upholds: a rendered conversation with its response is a prefix of the next one, if the client returns the response
-//! unchanged. Gateways may render the same messages differently.
+//! A rendered conversation plus its response is a prefix of the next turn, as long as the client sends the response
+//! back unchanged. This lets follow-up turns hit the cache. Gateways may render the same messages differently.
 
 use std::fmt::Write as _;
 
 use serde::Deserialize;
 use serde_json::Value;
 
-/// A message of OpenAI's API. Fields that do not affect the prompt are ignored.
+/// An OpenAI chat message. Fields that do not affect the prompt are ignored.
 #[derive(Clone, Debug, Deserialize)]
 pub(super) struct Message {
     role: String,
@@ -19,35 +19,43 @@ pub(super) struct Message {
     tool_call_id: Option<String>,
 }
 
-/// Renders a conversation up to the start of the response.
-///
-/// # Errors
-/// If the content of a message is not text.
-pub(super) fn render(messages: &[Message], tools: Option<&Value>) -> Result<String, String> {
+/// The client sent content that the template cannot render. Each variant holds the message's index.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum RenderError {
+    #[error("messages[{0}].content has a part that is not text: only text is supported")]
+    NonTextPart(usize),
+    #[error("messages[{0}].content must be a string or a list of text parts")]
+    WrongType(usize),
+}
+
+/// Renders a conversation, up to the point where the assistant's response begins.
+pub(super) fn render(messages: &[Message], tools: Option<&Value>) -> Result<String, RenderError> {
     let mut text = String::new();
     if let Some(tools) = tools.filter(|tools| !tools.is_null()) {
         let _ = write!(text, "<|im_start|>tools\n{tools}<|im_end|>\n");
     }
+
     for (index, message) in messages.iter().enumerate() {
-        message
-            .render(&mut text)
-            .map_err(|why| format!("messages[{index}].content {why}"))?;
+        message.render(index, &mut text)?;
     }
     text.push_str("<|im_start|>assistant\n");
     Ok(text)
 }
 
 impl Message {
-    fn render(&self, text: &mut String) -> Result<(), String> {
+    /// Appends a header line with the role, then the content and any tool calls. `index` is only used in errors.
+    fn render(&self, index: usize, text: &mut String) -> Result<(), RenderError> {
         text.push_str("<|im_start|>");
         text.push_str(&self.role);
-        for (label, value) in [("name", &self.name), ("answers", &self.tool_call_id)] {
-            if let Some(value) = value {
-                let _ = write!(text, " {label}={value}");
-            }
+        if let Some(name) = &self.name {
+            let _ = write!(text, " name={name}");
+        }
+        if let Some(call_id) = &self.tool_call_id {
+            let _ = write!(text, " answers={call_id}");
         }
         text.push('\n');
-        self.push_content(text)?;
+
+        self.render_content(index, text)?;
         if let Some(calls) = &self.tool_calls {
             let _ = write!(text, "{calls}");
         }
@@ -55,22 +63,24 @@ impl Message {
         Ok(())
     }
 
-    fn push_content(&self, text: &mut String) -> Result<(), String> {
+    /// Appends the content, which may be absent, a string, or a list of text parts.
+    fn render_content(&self, index: usize, text: &mut String) -> Result<(), RenderError> {
         match &self.content {
-            Value::Null => Ok(()),
-            Value::String(content) => {
-                text.push_str(content);
-                Ok(())
+            Value::Null => {}
+            Value::String(content) => text.push_str(content),
+            Value::Array(parts) => {
+                for part in parts {
+                    let part_text = part["text"]
+                        .as_str()
+                        .ok_or(RenderError::NonTextPart(index))?;
+                    text.push_str(part_text);
+                }
             }
-            Value::Array(parts) => parts.iter().try_for_each(|part| {
-                let part = part.get("text").and_then(Value::as_str);
-                text.push_str(part.ok_or("has a part that is not text: only text is supported")?);
-                Ok(())
-            }),
             Value::Bool(_) | Value::Number(_) | Value::Object(_) => {
-                Err("must be a string or a list of text parts".to_owned())
+                return Err(RenderError::WrongType(index));
             }
         }
+        Ok(())
     }
 }
 
@@ -131,7 +141,7 @@ mod tests {
         let image = messages(
             r#"[{"role":"user","content":"a"},{"role":"user","content":[{"type":"image_url"}]}]"#,
         );
-        let why = render(&image, None).expect_err("no text");
+        let why = render(&image, None).expect_err("no text").to_string();
         assert!(
             why.starts_with("messages[1].content has a part that is not text"),
             "{why}"

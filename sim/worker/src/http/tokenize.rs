@@ -1,70 +1,60 @@
-//! Conversion of texts to token IDs.
+//! [`Tokenization`]: converts prompts and responses to token IDs.
 
 use std::path::Path;
 
-use covey_prompt::{Api, EngineDialect, Tokenizer, TokenizerOptions};
-
-use super::answer::Answer;
-use super::route::Route;
 use covey_engine::{text_tokens, tokens_in};
+use covey_prompt::{Api, EngineDialect, LoadTokenizer, Tokenizer, TokenizerOptions};
 
-/// A method of converting texts.
-pub(super) enum Tokenize {
-    /// Four bytes of UTF-8 are one token (R12).
+use super::error::ApiError;
+use super::response_text::ResponseText;
+use super::route::Route;
+
+/// How a worker tokenizes text.
+pub(super) enum Tokenization {
+    /// Four bytes of UTF-8 are one token, which is also the gateway's estimate (rule R12).
     FourBytes,
-    /// The tokenizer and the chat template of a model. Gateways use the same code, so differences between predicted and
-    /// reported tokens are differences between caches.
+    /// A real model's tokenizer and chat template. Gateways run the same code, so a wrong cache hit prediction cannot
+    /// be caused by different tokenization.
     Model(Box<Tokenizer>),
 }
 
-impl Tokenize {
-    /// Loads a `tokenizer.json` or the directory with it.
-    ///
-    /// # Errors
-    /// If a file is missing or invalid.
-    pub(super) fn load(path: Option<&Path>) -> Result<Self, String> {
+impl Tokenization {
+    /// Loads a `tokenizer.json`, given the file or its directory. Without a path, returns [`Self::FourBytes`].
+    pub(super) fn load(path: Option<&Path>) -> Result<Self, LoadTokenizer> {
         let Some(path) = path else {
             return Ok(Self::FourBytes);
         };
-        let loaded = Tokenizer::load(path, TokenizerOptions::default());
-        loaded
-            .map(|tokenizer| Self::Model(Box::new(tokenizer)))
-            .map_err(|error| format!("--tokenizer: {error}"))
+
+        let tokenizer = Tokenizer::load(path, TokenizerOptions::default())?;
+        Ok(Self::Model(Box::new(tokenizer)))
     }
 
-    /// Returns the IDs of the prompt and the response. `prompt` is the prompt of `body` as rendered by `template`.
+    /// Returns the token IDs of the prompt and of the response.
     ///
-    /// # Errors
-    /// If the prompt has no IDs.
+    /// A real tokenizer applies the model's chat template to the request `body`. Without one, the IDs come from
+    /// `prompt`, which the built-in template rendered.
     pub(super) fn ids(
         &self,
         route: Route,
         body: &[u8],
         prompt: &str,
         response: &str,
-    ) -> Result<(Vec<u32>, Vec<u32>), String> {
+    ) -> Result<(Vec<u32>, Vec<u32>), ApiError> {
         match self {
-            // Both texts are converted together, so that the next prompt has the same tokens.
             Self::FourBytes => {
+                // Tokenize both texts together, so that the token boundaries match the conversation's next prompt.
                 let mut ids = text_tokens(&[prompt.as_bytes(), response.as_bytes()].concat());
-                let response = ids.split_off(tokens_in(prompt.len()) as usize);
-                Ok((ids, response))
+                let response_ids = ids.split_off(tokens_in(prompt.len()) as usize);
+                Ok((ids, response_ids))
             }
             Self::Model(tokenizer) => {
-                let api = if route == Route::Chat {
-                    Api::Chat
-                } else {
-                    Api::Completions
-                };
-                Ok((
-                    model_ids(tokenizer, body, api)?,
-                    self.response_ids(response),
-                ))
+                let prompt_ids = tokenize_body(tokenizer, route, body)?;
+                Ok((prompt_ids, self.response_ids(response)))
             }
         }
     }
 
-    /// Returns the IDs of a response.
+    /// Returns the token IDs of a response.
     pub(super) fn response_ids(&self, response: &str) -> Vec<u32> {
         match self {
             Self::FourBytes => text_tokens(response.as_bytes()),
@@ -72,28 +62,40 @@ impl Tokenize {
         }
     }
 
-    /// Shortens a response to `tokens_max` tokens. It has at most this number of tokens of four bytes.
-    pub(super) fn fit(&self, mut answer: Answer, tokens_max: u32) -> Answer {
+    /// Truncates a response to `tokens_max` tokens. The caller must already have applied that limit at four bytes per
+    /// token, so only a real tokenizer can require further cuts.
+    pub(super) fn truncate(&self, mut response: ResponseText, tokens_max: u32) -> ResponseText {
         if matches!(self, Self::FourBytes) {
-            return answer;
+            return response;
         }
+
         let tokens_max = tokens_max as usize;
         loop {
-            let tokens = self.response_ids(&answer.text).len();
+            let tokens = self.response_ids(&response.text).len();
             if tokens <= tokens_max {
-                return answer;
+                return response;
             }
-            let bytes_max = (answer.text.len() * tokens_max / tokens).min(answer.text.len() - 1);
-            answer
-                .text
-                .truncate(answer.text.floor_char_boundary(bytes_max));
-            answer.finish_reason = "length";
+
+            // Shrink the text proportionally, and by at least one byte so that the loop terminates.
+            let text = &mut response.text;
+            let bytes_max = (text.len() * tokens_max / tokens).min(text.len() - 1);
+            text.truncate(text.floor_char_boundary(bytes_max));
+            response.finish_reason = "length";
         }
     }
 }
 
-fn model_ids(tokenizer: &Tokenizer, body: &[u8], api: Api) -> Result<Vec<u32>, String> {
+/// Tokenizes the prompt in a request body as vLLM would.
+fn tokenize_body(tokenizer: &Tokenizer, route: Route, body: &[u8]) -> Result<Vec<u32>, ApiError> {
+    let (api, prompt_field) = match route {
+        Route::Chat => (Api::Chat, "messages"),
+        Route::Text => (Api::Completions, "prompt"),
+    };
+
     tokenizer
         .token_ids(EngineDialect::Vllm, api, body)
-        .map_err(|error| format!("the prompt has no token ids: {}", error.name()))
+        .map_err(|error| {
+            let message = format!("cannot tokenize the prompt: {}", error.name());
+            ApiError::bad_request(prompt_field, &message)
+        })
 }

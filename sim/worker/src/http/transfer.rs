@@ -1,13 +1,17 @@
-//! Transfers of KV blocks: a prefill worker offers the blocks of a prompt, and a decode worker receives them before it
-//! generates the response.
+//! Simulated KV transfers for prefill/decode (P/D) disaggregation. A prefill worker *offers* a prompt's KV blocks, and
+//! a decode worker *claims* them before it generates the response.
 //!
-//! - vLLM (NIXL connector): the response of the prefill worker contains `kv_transfer_params`, and the decode worker
-//!   gets them unchanged.
-//! - SGLang: both workers get the same `bootstrap_room`, and the decode worker waits for the blocks.
+//! Two protocols are supported:
 //!
-//! Blocks are not sent. A decode worker requests the permission to use them, and simulates their content.
+//! - vLLM's NIXL connector. The prefill response contains `kv_transfer_params`, which the gateway passes on to the
+//!   decode worker.
+//! - SGLang. Both workers get the request with the same transfer ID, which SGLang calls a *room* (`bootstrap_room`).
+//!   The decode worker waits until the blocks are ready.
+//!
+//! No block data is sent. After a successful claim, the decode worker simply treats the prompt as computed.
 
 use std::collections::{HashMap, HashSet};
+use std::hash::{BuildHasher as _, RandomState};
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -21,22 +25,22 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::error::ApiError;
 
-/// Time for which a prefill worker keeps the blocks.
-const LEASE: Duration = Duration::from_secs(30);
-/// Time limit for receiving blocks. SGLang's is 300 s.
-const RECEIVE_MAX: Duration = Duration::from_secs(30);
-const POLL: Duration = Duration::from_millis(2);
+/// How long computed blocks can be claimed.
+const OFFER_TTL: Duration = Duration::from_secs(30);
+/// How long a decode worker waits for blocks. SGLang itself waits 300 s.
+const RECEIVE_TIMEOUT: Duration = Duration::from_secs(30);
+const POLL_INTERVAL: Duration = Duration::from_millis(2);
 
-/// Part of the requests that an SGLang worker processes.
+/// An SGLang worker's role in P/D disaggregation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub enum Mode {
-    /// It computes prompts.
+    /// Compute prompts for a decode worker.
     Prefill,
-    /// It generates responses, and cannot compute prompts.
+    /// Generate responses from prompts that a prefill worker computed.
     Decode,
 }
 
-/// Fields of a request that concern transfers.
+/// The request fields that control KV transfers.
 #[derive(Clone, Debug, Default, Deserialize)]
 pub(super) struct TransferFields {
     kv_transfer_params: Option<Value>,
@@ -45,209 +49,234 @@ pub(super) struct TransferFields {
     bootstrap_room: Option<u64>,
 }
 
-/// The transfer of a request.
+/// The KV transfer that a request asks for.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Transfer {
-    /// vLLM: the response must describe the blocks.
+    /// vLLM prefill: offer the blocks, and describe them in the response.
     Offer,
-    /// vLLM: the blocks with this ID are at this address.
+    /// vLLM decode: claim the offer `id` from the prefill worker at `address`.
     Receive { address: String, id: String },
-    /// SGLang: the prefill worker at this address has the room.
+    /// SGLang, either role: the prefill worker at `address` offers the blocks under the ID `room`.
     Room { address: String, room: u64 },
 }
 
 impl Transfer {
-    pub(super) fn of(fields: TransferFields) -> Result<Option<Self>, ApiError> {
+    /// Interprets a request's transfer fields. Returns `None` for an ordinary request, and status 400 if the fields are
+    /// incomplete.
+    pub(super) fn from_fields(fields: TransferFields) -> Result<Option<Self>, ApiError> {
         if let Some(room) = fields.bootstrap_room {
             let (Some(host), Some(port)) = (fields.bootstrap_host, fields.bootstrap_port) else {
-                return Err(ApiError::bad(
-                    "bootstrap_room",
-                    "bootstrap_host and bootstrap_port are missing",
-                ));
+                let message = "bootstrap_host and bootstrap_port are missing";
+                return Err(ApiError::bad_request("bootstrap_room", message));
             };
-            return Ok(Some(Self::Room {
-                address: format!("{host}:{port}"),
-                room,
-            }));
+            let address = format!("{host}:{port}");
+            return Ok(Some(Self::Room { address, room }));
         }
-        let Some(params) = fields.kv_transfer_params.filter(|params| !params.is_null()) else {
-            return Ok(None);
-        };
+
+        match fields.kv_transfer_params {
+            None | Some(Value::Null) => Ok(None),
+            Some(params) => Self::from_vllm_params(&params).map(Some),
+        }
+    }
+
+    /// Interprets vLLM's `kv_transfer_params`. Its flags say which phase runs on the *other* worker.
+    fn from_vllm_params(params: &Value) -> Result<Self, ApiError> {
         if params["do_remote_decode"] == true {
-            return Ok(Some(Self::Offer));
+            return Ok(Self::Offer);
         }
-        match (
-            params["remote_host"].as_str(),
-            params["remote_port"].as_u64(),
-            params["remote_request_id"].as_str(),
-        ) {
-            (Some(host), Some(port), Some(id)) if params["do_remote_prefill"] == true => {
-                Ok(Some(Self::Receive {
-                    address: format!("{host}:{port}"),
-                    id: id.to_owned(),
-                }))
-            }
-            _ => Err(ApiError::bad(
-                "kv_transfer_params",
-                "it describes no KV blocks",
-            )),
+
+        if params["do_remote_prefill"] == true
+            && let Some(host) = params["remote_host"].as_str()
+            && let Some(port) = params["remote_port"].as_u64()
+            && let Some(id) = params["remote_request_id"].as_str()
+        {
+            return Ok(Self::Receive {
+                address: format!("{host}:{port}"),
+                id: id.to_owned(),
+            });
         }
+
+        let message = "kv_transfer_params does not identify any KV blocks";
+        Err(ApiError::bad_request("kv_transfer_params", message))
     }
 }
 
-/// Blocks that are offered, by ID, with the end of their lease. Blocks that are still computed have none.
-type Offered = Arc<Mutex<HashMap<String, Option<Instant>>>>;
+/// Unclaimed offers, by ID.
+type Offers = Arc<Mutex<HashMap<String, OfferState>>>;
 
-/// The transfers of a worker.
+#[derive(Clone, Copy)]
+enum OfferState {
+    Prefilling,
+    Ready { expires: Instant },
+}
+
+/// A worker's side of all KV transfers.
 pub(super) struct Transfers {
+    /// The SGLang role, or `None` for a vLLM-like worker that can take either role.
     mode: Option<Mode>,
-    own: SocketAddr,
-    offered: Offered,
-    rooms: Mutex<HashSet<u64>>,
+    local_address: SocketAddr,
+    offers: Offers,
+    used_rooms: Mutex<HashSet<u64>>,
     client: reqwest::Client,
 }
 
-/// Blocks that are offered when the prompt is computed. If this is dropped before, they do not exist.
-pub(super) struct Offer {
-    id: String,
-    own: SocketAddr,
-    offered: Offered,
-    is_room: bool,
-    is_complete: bool,
-}
-
-impl Drop for Offer {
-    fn drop(&mut self) {
-        if !self.is_complete {
-            self.offered.lock().remove(&self.id);
-        }
-    }
-}
-
-impl Offer {
-    /// Offers the blocks, and returns the response with their description. In SGLang, the response follows the
-    /// transfer.
-    pub(super) async fn complete(mut self, mut response: Value) -> Value {
-        self.offered
-            .lock()
-            .insert(self.id.clone(), Some(Instant::now() + LEASE));
-        while self.is_room && self.offered.lock().contains_key(&self.id) {
-            sleep(POLL).await;
-        }
-        self.is_complete = true;
-        response["kv_transfer_params"] = json!({
-            "do_remote_prefill": true, "do_remote_decode": false, "remote_block_ids": [[0, 1]], "remote_engine_id": self.own,
-            "remote_request_id": self.id, "remote_host": self.own.ip(), "remote_port": self.own.port(), "tp_size": 1,
-        });
-        response
-    }
-}
-
 impl Transfers {
-    pub(super) fn new(mode: Option<Mode>, own: SocketAddr) -> Self {
-        // Fails if a provider is installed already.
+    /// Creates the state for a worker whose HTTP server listens on `local_address`.
+    pub(super) fn new(mode: Option<Mode>, local_address: SocketAddr) -> Self {
+        // reqwest needs a crypto provider even for plain HTTP. An error means that one is already installed.
         let _ = rustls::crypto::ring::default_provider().install_default();
         let client = reqwest::Client::builder()
             .no_proxy()
             .tls_certs_only([])
             .build()
             .expect("a client without TLS");
+
         Self {
             mode,
-            own,
-            offered: Offered::default(),
-            rooms: Mutex::default(),
+            local_address,
+            offers: Offers::default(),
+            used_rooms: Mutex::default(),
             client,
         }
     }
 
-    /// Returns whether the worker has to receive the blocks of the prompt.
-    pub(super) fn receives(&self, transfer: Option<&Transfer>) -> Result<bool, ApiError> {
-        match (self.mode, transfer) {
-            (Some(_), Some(Transfer::Room { .. })) => Ok(self.mode == Some(Mode::Decode)),
-            (Some(_), _) => Err(ApiError::bad(
-                "bootstrap_room",
-                "this worker processes only a part of each request",
-            )),
-            (None, transfer) => Ok(matches!(transfer, Some(Transfer::Receive { .. }))),
+    /// Returns whether this worker has to receive the prompt's blocks. An SGLang worker rejects requests without a
+    /// room, because it cannot serve them alone.
+    pub(super) fn must_receive(&self, transfer: Option<&Transfer>) -> Result<bool, ApiError> {
+        let Some(mode) = self.mode else {
+            return Ok(matches!(transfer, Some(Transfer::Receive { .. })));
+        };
+
+        if !matches!(transfer, Some(Transfer::Room { .. })) {
+            let message = "this worker only serves disaggregated requests";
+            return Err(ApiError::bad_request("bootstrap_room", message));
         }
+        Ok(mode == Mode::Decode)
     }
 
-    /// Receives the blocks. As in vLLM, the request fails if that is not possible.
+    /// Claims the blocks from the prefill worker. As in vLLM, a failed transfer fails the request.
     pub(super) async fn receive(&self, transfer: Option<&Transfer>) -> Result<(), ApiError> {
         let (address, id) = match transfer {
             Some(Transfer::Receive { address, id }) => (address, id.clone()),
             Some(Transfer::Room { address, room }) => (address, room.to_string()),
             Some(Transfer::Offer) | None => return Ok(()),
         };
+
         let url = format!("http://{address}/covey/transfer/{id}");
-        let received = timeout(RECEIVE_MAX, self.client.get(url).send()).await;
-        match received {
+        match timeout(RECEIVE_TIMEOUT, self.client.get(url).send()).await {
             Ok(Ok(response)) if response.status().is_success() => Ok(()),
-            _ => Err(ApiError::new(
-                StatusCode::INTERNAL_SERVER_ERROR,
-                None,
-                "the KV blocks cannot be received",
-            )),
+            _ => Err(ApiError::internal("the KV blocks cannot be received")),
         }
     }
 
-    /// Returns the offer that the request asks for.
-    ///
-    /// # Errors
-    /// If the room was used before.
+    /// Registers an offer if this worker is the prefill side of `transfer`. Fails if the request reuses a room.
     pub(super) fn offer(&self, transfer: Option<&Transfer>) -> Result<Option<Offer>, ApiError> {
         let id = match transfer {
-            Some(Transfer::Offer) => format!("{:016x}", rand_id(&self.offered)),
+            Some(Transfer::Offer) => random_id(),
             Some(Transfer::Room { room, .. }) if self.mode == Some(Mode::Prefill) => {
-                if !self.rooms.lock().insert(*room) {
-                    let message = "the room was used before";
+                let is_new = self.used_rooms.lock().insert(*room);
+                if !is_new {
                     return Err(ApiError::new(
                         StatusCode::INTERNAL_SERVER_ERROR,
                         Some("bootstrap_room"),
-                        message,
+                        "this bootstrap_room was already used",
                     ));
                 }
                 room.to_string()
             }
             Some(Transfer::Room { .. } | Transfer::Receive { .. }) | None => return Ok(None),
         };
-        self.offered.lock().insert(id.clone(), None);
-        let is_room = self.mode.is_some();
+
+        self.offers
+            .lock()
+            .insert(id.clone(), OfferState::Prefilling);
         Ok(Some(Offer {
             id,
-            own: self.own,
-            offered: Arc::clone(&self.offered),
-            is_room,
+            local_address: self.local_address,
+            offers: Arc::clone(&self.offers),
+            waits_for_claim: self.mode.is_some(),
             is_complete: false,
         }))
     }
 
-    /// Waits until the blocks are computed, and removes them.
-    pub(super) async fn take(&self, id: &str) -> Result<(), ApiError> {
+    /// Serves a decode worker's claim: waits until the blocks are ready, then removes the offer. Fails with status 404
+    /// if the offer is unknown or expired.
+    pub(super) async fn claim(&self, id: &str) -> Result<(), ApiError> {
         let start = Instant::now();
-        let missing = || ApiError::new(StatusCode::NOT_FOUND, None, "there are no such KV blocks");
+
         loop {
             {
-                let mut offered = self.offered.lock();
-                match offered.get(id) {
-                    Some(Some(until)) => {
-                        let is_valid = Instant::now() < *until;
-                        offered.remove(id);
-                        return if is_valid { Ok(()) } else { Err(missing()) };
+                let mut offers = self.offers.lock();
+                match offers.get(id).copied() {
+                    Some(OfferState::Ready { expires }) => {
+                        offers.remove(id);
+                        if Instant::now() >= expires {
+                            return Err(blocks_not_found());
+                        }
+                        return Ok(());
                     }
-                    Some(None) => {}
-                    // In SGLang, the decode worker can be first.
-                    None if self.mode.is_some() && start.elapsed() < RECEIVE_MAX => {}
-                    None => return Err(missing()),
+                    Some(OfferState::Prefilling) => {}
+                    // With SGLang, the claim can arrive before the prefill request does.
+                    None if self.mode.is_some() && start.elapsed() < RECEIVE_TIMEOUT => {}
+                    None => return Err(blocks_not_found()),
                 }
             }
-            sleep(POLL).await;
+
+            sleep(POLL_INTERVAL).await;
         }
     }
 }
 
-fn rand_id(offered: &Offered) -> u64 {
-    use std::hash::{BuildHasher as _, RandomState};
-    RandomState::new().hash_one(offered.lock().len())
+/// An offer whose prefill request is still in progress. Dropping it before completion withdraws the offer.
+pub(super) struct Offer {
+    id: String,
+    local_address: SocketAddr,
+    offers: Offers,
+    /// Whether to hold back the prefill response until the blocks are claimed, as SGLang does.
+    waits_for_claim: bool,
+    is_complete: bool,
+}
+
+impl Offer {
+    /// Marks the blocks as ready, and adds the `kv_transfer_params` for claiming them to the prefill `response`.
+    pub(super) async fn complete(mut self, mut response: Value) -> Value {
+        let expires = Instant::now() + OFFER_TTL;
+        self.offers
+            .lock()
+            .insert(self.id.clone(), OfferState::Ready { expires });
+
+        while self.waits_for_claim && self.offers.lock().contains_key(&self.id) {
+            sleep(POLL_INTERVAL).await;
+        }
+        self.is_complete = true;
+
+        response["kv_transfer_params"] = json!({
+            "do_remote_prefill": true,
+            "do_remote_decode": false,
+            "remote_block_ids": [[0, 1]],
+            "remote_engine_id": self.local_address,
+            "remote_request_id": self.id,
+            "remote_host": self.local_address.ip(),
+            "remote_port": self.local_address.port(),
+            "tp_size": 1,
+        });
+        response
+    }
+}
+
+impl Drop for Offer {
+    fn drop(&mut self) {
+        if !self.is_complete {
+            self.offers.lock().remove(&self.id);
+        }
+    }
+}
+
+fn blocks_not_found() -> ApiError {
+    ApiError::new(StatusCode::NOT_FOUND, None, "there are no such KV blocks")
+}
+
+/// Returns a random offer ID. Every `RandomState` has different keys, so hashing a constant is enough.
+fn random_id() -> String {
+    format!("{:016x}", RandomState::new().hash_one(0))
 }

@@ -1,6 +1,7 @@
-//! A worker whose responses, reports and KV events a test writes, also invalid ones. It has no cache and no timing.
+//! Test doubles whose responses, metrics and KV events are dictated by the test, and may be deliberately invalid.
 //!
-//! Tests that depend on a cache use the model in [`crate::http`]. Failures panic.
+//! Scripted workers model neither caching nor timing. Tests that need those use [`crate::http`]. Since this is test
+//! support code, setup failures panic.
 
 mod publisher;
 mod recorded;

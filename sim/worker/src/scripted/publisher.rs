@@ -1,4 +1,7 @@
-//! A socket for KV events that counts subscriptions. Events that are sent before a subscription has arrived are lost.
+//! [`Publisher`]: a ZeroMQ socket that sends scripted KV events.
+//!
+//! ZeroMQ drops messages that are sent before a subscription arrives. The publisher counts subscriptions, so that a
+//! test can wait for its gateways first.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -9,47 +12,36 @@ use zeromq::{Socket as _, SocketRecv as _, SocketSend as _, XPubSocket, ZmqMessa
 
 /// Publishes scripted KV events.
 pub struct Publisher {
-    /// `tcp://host:port`.
+    /// The socket's address, as `tcp://host:port`.
     pub endpoint: String,
-    /// Number of the next batch.
+    /// The next batch's sequence number. A test can change it to simulate a gap.
     pub seq: u64,
-    messages: mpsc::UnboundedSender<(ZmqMessage, oneshot::Sender<()>)>,
+    messages: mpsc::UnboundedSender<Outgoing>,
     subscriptions: Arc<AtomicUsize>,
 }
 
+struct Outgoing {
+    message: ZmqMessage,
+    /// Signalled once the message was handed to the socket.
+    sent: oneshot::Sender<()>,
+}
+
 impl Publisher {
-    /// Binds a free port.
+    /// Starts a publisher on a free loopback port.
     pub async fn start() -> Self {
         let mut socket = XPubSocket::new();
-        let endpoint = socket
-            .bind("tcp://127.0.0.1:0")
-            .await
-            .expect("it binds")
-            .to_string();
-        let (messages, mut queue) = mpsc::unbounded_channel();
-        let publisher = Self {
-            endpoint,
+        let endpoint = socket.bind("tcp://127.0.0.1:0").await.expect("a free port");
+
+        let (messages, queue) = mpsc::unbounded_channel();
+        let subscriptions = Arc::default();
+        tokio::spawn(run_socket(socket, queue, Arc::clone(&subscriptions)));
+
+        Self {
+            endpoint: endpoint.to_string(),
             seq: 0,
             messages,
-            subscriptions: Arc::default(),
-        };
-        let subscriptions = Arc::clone(&publisher.subscriptions);
-        tokio::spawn(async move {
-            loop {
-                tokio::select! {
-                    next = queue.recv() => {
-                        let Some((message, sent)) = next else { return };
-                        // Fails if a test has killed a subscriber.
-                        let _ = socket.send(message).await;
-                        let _ = sent.send(());
-                    }
-                    received = socket.recv() => {
-                        subscriptions.fetch_add(usize::from(received.is_ok()), Ordering::SeqCst);
-                    }
-                }
-            }
-        });
-        publisher
+            subscriptions,
+        }
     }
 
     /// Returns the number of subscriptions that have arrived.
@@ -57,35 +49,70 @@ impl Publisher {
         self.subscriptions.load(Ordering::SeqCst)
     }
 
-    /// Returns the port of its endpoint.
+    /// Returns the socket's port.
     pub fn port(&self) -> Option<u16> {
         self.endpoint.rsplit(':').next()?.parse().ok()
     }
 
-    /// Publishes the next batch.
+    /// Publishes a raw payload with the next sequence number, and waits until it is sent.
     pub async fn send(&mut self, payload: Vec<u8>) {
         let mut message = ZmqMessage::from("kv");
         message.push_back(self.seq.to_be_bytes().to_vec().into());
         message.push_back(payload.into());
         self.seq += 1;
-        let (sent, is_sent) = oneshot::channel();
-        let _ = self.messages.send((message, sent));
-        is_sent.await.expect("the socket is open");
+
+        let (sent, confirmation) = oneshot::channel();
+        let _ = self.messages.send(Outgoing { message, sent });
+        confirmation.await.expect("the socket is open");
     }
 
-    /// Publishes a batch of events of rank 0, with the present time.
+    /// Publishes `events` as one batch, with the current time and data-parallel rank 0.
     pub async fn publish(&mut self, events: &[Value]) {
         let now = std::time::UNIX_EPOCH.elapsed().unwrap_or_default();
         let payload = rmp_serde::to_vec(&(now.as_secs_f64(), events, 0));
         self.send(payload.expect("JSON can be encoded")).await;
     }
 
-    /// Publishes a prompt in the array format of vLLM. Its blocks have four tokens. Tokens and hashes count from
-    /// `first`.
+    /// Publishes a `BlockStored` event in vLLM's array format, for a prompt of `blocks` four-token blocks. Token IDs
+    /// and block hashes both count up from `first`.
     pub async fn stored(&mut self, first: u32, blocks: u32) {
-        let [hashes, tokens] =
-            [blocks, 4 * blocks].map(|count| Vec::from_iter(first..first + count));
-        let event = json!(["BlockStored", hashes, null, tokens, 4, null, "GPU"]);
+        const BLOCK_TOKENS: u32 = 4;
+
+        let hashes = Vec::from_iter(first..first + blocks);
+        let tokens = Vec::from_iter(first..first + blocks * BLOCK_TOKENS);
+        let event = json!([
+            "BlockStored",
+            hashes,
+            null,
+            tokens,
+            BLOCK_TOKENS,
+            null,
+            "GPU"
+        ]);
         self.publish(&[event]).await;
+    }
+}
+
+/// Sends queued messages and counts subscriptions, until the [`Publisher`] is dropped.
+async fn run_socket(
+    mut socket: XPubSocket,
+    mut queue: mpsc::UnboundedReceiver<Outgoing>,
+    subscriptions: Arc<AtomicUsize>,
+) {
+    loop {
+        tokio::select! {
+            next = queue.recv() => {
+                let Some(Outgoing { message, sent }) = next else { return };
+                // Sending fails if the test killed a subscriber, which is expected.
+                let _ = socket.send(message).await;
+                let _ = sent.send(());
+            }
+            // An XPUB socket delivers subscriptions as incoming messages.
+            received = socket.recv() => {
+                if received.is_ok() {
+                    subscriptions.fetch_add(1, Ordering::SeqCst);
+                }
+            }
+        }
     }
 }

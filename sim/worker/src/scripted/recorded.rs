@@ -1,14 +1,18 @@
-//! [`Recorded`]: an HTTP/1.1 request, byte for byte.
+//! [`Recorded`]: an HTTP/1.1 request as a scripted worker received it, and a minimal parser for it.
 
 use tokio::io::AsyncReadExt as _;
 use tokio::net::TcpStream;
+
+const CRLF: &[u8] = b"\r\n";
+const HEAD_END: &[u8] = b"\r\n\r\n";
+const CHUNKED_BODY_END: &[u8] = b"\r\n0\r\n\r\n";
 
 /// A received request.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Recorded {
     /// Request line and headers.
     pub head: String,
-    /// Without the framing of chunks.
+    /// The body, with any chunked transfer encoding removed.
     pub body: Vec<u8>,
 }
 
@@ -27,53 +31,65 @@ impl Recorded {
     }
 }
 
-/// Reads a request; `None` if it is invalid or incomplete.
-pub(super) async fn read(stream: &mut TcpStream) -> Option<Recorded> {
+/// Reads one request. Returns `None` if it is malformed or the connection closes early.
+pub(super) async fn read_request(stream: &mut TcpStream) -> Option<Recorded> {
     let mut bytes = Vec::new();
-    let end = loop {
-        if let Some(at) = bytes.windows(4).position(|window| window == b"\r\n\r\n") {
-            break at;
+    let head_len = loop {
+        if let Some(position) = find(&bytes, HEAD_END) {
+            break position;
         }
-        if stream.read_buf(&mut bytes).await.ok()? == 0 {
-            return None;
-        }
+        read_more(stream, &mut bytes).await?;
     };
-    let head = String::from_utf8(bytes[..end].to_vec()).ok()?;
+
     let mut request = Recorded {
-        head,
-        body: bytes[end + 4..].to_vec(),
+        head: String::from_utf8(bytes[..head_len].to_vec()).ok()?,
+        body: bytes[head_len + HEAD_END.len()..].to_vec(),
     };
+
     if request.header("transfer-encoding").is_some() {
-        while !request.body.ends_with(b"\r\n0\r\n\r\n") {
-            if stream.read_buf(&mut request.body).await.ok()? == 0 {
-                return None;
-            }
+        while !request.body.ends_with(CHUNKED_BODY_END) {
+            read_more(stream, &mut request.body).await?;
         }
-        request.body = joined(&request.body)?;
-        return Some(request);
-    }
-    let length = request
-        .header("content-length")
-        .and_then(|text| text.parse().ok())
-        .unwrap_or(0);
-    while request.body.len() < length {
-        if stream.read_buf(&mut request.body).await.ok()? == 0 {
-            return None;
+        request.body = decode_chunked(&request.body)?;
+    } else {
+        let body_len = request
+            .header("content-length")
+            .and_then(|text| text.parse().ok())
+            .unwrap_or(0);
+        while request.body.len() < body_len {
+            read_more(stream, &mut request.body).await?;
         }
     }
     Some(request)
 }
 
-/// Joins the chunks of a body.
-fn joined(mut chunked: &[u8]) -> Option<Vec<u8>> {
+/// Appends at least one byte to `buffer`. Returns `None` on an error or at the end of the stream.
+async fn read_more(stream: &mut TcpStream, buffer: &mut Vec<u8>) -> Option<()> {
+    match stream.read_buf(buffer).await {
+        Ok(0) | Err(_) => None,
+        Ok(_) => Some(()),
+    }
+}
+
+/// Removes the chunked transfer encoding from a complete body.
+fn decode_chunked(mut encoded: &[u8]) -> Option<Vec<u8>> {
     let mut body = Vec::new();
     loop {
-        let end = chunked.windows(2).position(|window| window == b"\r\n")?;
-        let length = usize::from_str_radix(std::str::from_utf8(&chunked[..end]).ok()?, 16).ok()?;
-        if length == 0 {
+        let line_len = find(encoded, CRLF)?;
+        let size_line = std::str::from_utf8(&encoded[..line_len]).ok()?;
+        let size = usize::from_str_radix(size_line, 16).ok()?;
+        if size == 0 {
             return Some(body);
         }
-        body.extend_from_slice(chunked.get(end + 2..end + 2 + length)?);
-        chunked = chunked.get(end + length + 4..)?;
+
+        let data = &encoded[line_len + CRLF.len()..];
+        body.extend_from_slice(data.get(..size)?);
+        encoded = data.get(size + CRLF.len()..)?;
     }
+}
+
+fn find(haystack: &[u8], needle: &[u8]) -> Option<usize> {
+    haystack
+        .windows(needle.len())
+        .position(|window| window == needle)
 }

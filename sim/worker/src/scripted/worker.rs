@@ -1,5 +1,8 @@
-//! [`FakeWorker`]: records its requests and responds as scripted. It has its own HTTP/1.1 server, because responses can be
-//! invalid.
+//! [`FakeWorker`]: records incoming requests, and responds according to a *script*, a function from a request to a list
+//! of [`Step`]s.
+//!
+//! The worker implements HTTP/1.1 by hand, so that it can send invalid responses. By default, *probes* (a gateway's
+//! health checks, metrics scrapes and discovery requests) bypass the script.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -10,7 +13,7 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::Semaphore;
 use tokio::task::JoinHandle;
 
-use super::recorded::{Recorded, read};
+use super::recorded::{Recorded, read_request};
 use super::state::{Dialect, State};
 use super::step::Step;
 
@@ -18,7 +21,7 @@ type Script = Arc<dyn Fn(&Recorded) -> Vec<Step> + Send + Sync>;
 
 /// A running worker. Dropping it closes its port.
 pub struct FakeWorker {
-    /// Its HTTP address.
+    /// The address that the worker listens on.
     pub address: SocketAddr,
     shared: Arc<Shared>,
     task: JoinHandle<()>,
@@ -26,18 +29,20 @@ pub struct FakeWorker {
 
 struct Shared {
     state: Mutex<State>,
-    /// `None`: the state answers as an engine would.
+    /// Without a script, [`State`] responds like a real engine.
     script: Mutex<Option<Script>>,
+    /// Each permit lets one [`Step::Await`] proceed.
     gate: Semaphore,
 }
 
 impl FakeWorker {
-    /// Starts a worker that answers probes without describing itself. The script answers all other requests.
+    /// Starts a worker on a free port. The worker passes health checks but lists no models, and `script` handles all
+    /// requests other than probes.
     pub async fn start(script: impl Fn(&Recorded) -> Vec<Step> + Send + Sync + 'static) -> Self {
         Self::start_at(([127, 0, 0, 1], 0).into(), script).await
     }
 
-    /// Does the same at an address.
+    /// Like [`Self::start`], but listens on `address`.
     pub async fn start_at(
         address: SocketAddr,
         script: impl Fn(&Recorded) -> Vec<Step> + Send + Sync + 'static,
@@ -49,14 +54,8 @@ impl FakeWorker {
             script: Mutex::new(Some(Arc::new(script))),
             gate: Semaphore::new(0),
         });
-        let served = Arc::clone(&shared);
-        let task = tokio::spawn(async move {
-            loop {
-                if let Ok((stream, _)) = listener.accept().await {
-                    tokio::spawn(serve(Arc::clone(&served), stream));
-                }
-            }
-        });
+
+        let task = tokio::spawn(accept_connections(listener, Arc::clone(&shared)));
         Self {
             address,
             shared,
@@ -64,16 +63,16 @@ impl FakeWorker {
         }
     }
 
-    /// Starts a worker whose script also answers probes.
+    /// Starts a worker whose script also handles probes.
     pub async fn for_all_paths(
         script: impl Fn(&Recorded) -> Vec<Step> + Send + Sync + 'static,
     ) -> Self {
         let worker = Self::start(script).await;
-        worker.state().answers_probes = false;
+        worker.state().handles_probes = false;
         worker
     }
 
-    /// Starts an idle vLLM that describes itself, and rejects what vLLM rejects.
+    /// Starts a worker that imitates an idle vLLM serving `model`. It rejects unknown models and oversized prompts.
     pub async fn serving(model: &'static str) -> Self {
         let worker = Self::start(|_| Vec::new()).await;
         *worker.shared.script.lock() = None;
@@ -82,7 +81,7 @@ impl FakeWorker {
         worker
     }
 
-    /// Starts one such worker for each entry.
+    /// Calls [`Self::serving`] for each model.
     pub async fn fleet(models: &[&'static str]) -> Vec<Self> {
         futures_util::future::join_all(models.iter().map(|model| Self::serving(model))).await
     }
@@ -92,36 +91,37 @@ impl FakeWorker {
         format!("http://{}", self.address)
     }
 
-    /// Returns its state, which a test can change at any time.
+    /// Locks the worker's state, which a test can change at any time.
     pub fn state(&self) -> MutexGuard<'_, State> {
         self.shared.state.lock()
     }
 
-    /// Returns its requests, without the probes that it has answered itself.
+    /// Returns the requests received so far, except for probes that bypassed the script.
     pub fn requests(&self) -> Vec<Recorded> {
         self.state().requests.clone()
     }
 
-    /// Returns the number of probes of a path.
+    /// Returns how often `path` was probed, ignoring trailing slashes.
     pub fn probes(&self, path: &str) -> usize {
         self.state()
             .probes
             .iter()
-            .filter(|it| it.path().trim_end_matches('/') == path)
+            .filter(|probe| probe.path().trim_end_matches('/') == path)
             .count()
     }
 
-    /// Returns the number of connections that were closed before the end of their response.
+    /// Returns how many connections the peer closed mid-response.
     pub fn hangups(&self) -> usize {
         self.state().hangups
     }
 
-    /// Ends this many [`Step::Await`].
+    /// Lets `steps` current or future [`Step::Await`] steps proceed.
     pub fn release(&self, steps: usize) {
         self.shared.gate.add_permits(steps);
     }
 
     /// Replaces the script.
+    #[deprecated = "later:answer->set_script"]
     pub fn answer(&self, script: impl Fn(&Recorded) -> Vec<Step> + Send + Sync + 'static) {
         *self.shared.script.lock() = Some(Arc::new(script));
     }
@@ -133,52 +133,69 @@ impl Drop for FakeWorker {
     }
 }
 
+async fn accept_connections(listener: TcpListener, worker: Arc<Shared>) {
+    loop {
+        if let Ok((stream, _)) = listener.accept().await {
+            tokio::spawn(serve(Arc::clone(&worker), stream));
+        }
+    }
+}
+
+/// Serves a single request, then closes the connection. A stopped worker leaves the connection hanging instead.
 async fn serve(worker: Arc<Shared>, mut stream: TcpStream) {
     if worker.state.lock().is_stopped {
         std::future::pending::<()>().await;
     }
-    let Some(request) = read(&mut stream).await else {
+    let Some(request) = read_request(&mut stream).await else {
         return;
     };
-    // A test can replace the script as soon as it sees the request.
+
+    // Fetch the script before recording the request, because the test may replace it as soon as it sees the request.
     let script = worker.script.lock().clone();
-    let page = worker.state.lock().receive(&request);
-    let steps = page.unwrap_or_else(|| match script {
-        Some(script) => script(&request),
-        None => worker.state.lock().respond(&request),
-    });
-    play(&worker, &mut stream, steps).await;
+    let probe_response = worker.state.lock().receive(&request);
+    let steps = match (probe_response, script) {
+        (Some(steps), _) => steps,
+        (None, Some(script)) => script(&request),
+        (None, None) => worker.state.lock().respond(&request),
+    };
+
+    for step in steps {
+        let is_open = run_step(step, &mut stream, &worker.gate).await;
+        if !is_open {
+            worker.state.lock().hangups += 1;
+            break;
+        }
+    }
     let _ = stream.shutdown().await;
 }
 
-async fn play(worker: &Shared, stream: &mut TcpStream, steps: Vec<Step>) {
-    for step in steps {
-        let alive = match step {
-            Step::Send(bytes) => stream.write_all(&bytes).await.is_ok(),
-            Step::Await => {
-                let mut byte = [0];
-                tokio::select! {
-                    permit = worker.gate.acquire() => { permit.expect("never closed").forget(); true }
-                    read = stream.read(&mut byte) => matches!(read, Ok(1)),
+/// Performs one step of a response. Returns `false` if the peer closed the connection.
+async fn run_step(step: Step, stream: &mut TcpStream, gate: &Semaphore) -> bool {
+    match step {
+        Step::Send(bytes) => stream.write_all(&bytes).await.is_ok(),
+        Step::Await => {
+            let mut byte = [0];
+            tokio::select! {
+                permit = gate.acquire() => {
+                    permit.expect("the semaphore is never closed").forget();
+                    true
                 }
+                // Reading is how we notice that the peer hung up.
+                read = stream.read(&mut byte) => matches!(read, Ok(1)),
             }
-            Step::Forever(bytes) => {
-                while stream.write_all(&bytes).await.is_ok() {}
-                false
-            }
-            Step::Echo => {
-                let (mut from, mut to) = stream.split();
-                let _ = tokio::io::copy(&mut from, &mut to).await;
-                false
-            }
-            Step::Pause(time) => {
-                tokio::time::sleep(time).await;
-                true
-            }
-        };
-        if !alive {
-            worker.state.lock().hangups += 1;
-            return;
+        }
+        Step::Forever(bytes) => {
+            while stream.write_all(&bytes).await.is_ok() {}
+            false
+        }
+        Step::Echo => {
+            let (mut reader, mut writer) = stream.split();
+            let _ = tokio::io::copy(&mut reader, &mut writer).await;
+            false
+        }
+        Step::Pause(duration) => {
+            tokio::time::sleep(duration).await;
+            true
         }
     }
 }

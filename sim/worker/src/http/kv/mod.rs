@@ -1,4 +1,6 @@
-//! KV events of the engines on ZMQ sockets, in vLLM's format.
+//! Command-line options and socket setup for publishing KV events over ZeroMQ.
+//!
+//! As in vLLM, each data-parallel rank has separate sockets, and the ranks use consecutive ports.
 
 mod publisher;
 
@@ -6,25 +8,25 @@ use std::time::Duration;
 
 use clap::Args;
 
-pub(super) use publisher::{Order, Orders, Publisher};
+pub(super) use publisher::{Command, Commands, Publisher};
 
-/// Attempts to find free ports with successive numbers.
-const FREE_PORTS_TRIES: u32 = 32;
+/// How many times to search for a range of consecutive free ports.
+const BIND_ATTEMPTS_MAX: u32 = 32;
 
 /// Arguments of `covey-sim worker` for KV events.
 #[derive(Args, Clone, Debug)]
 pub struct KvArgs {
-    /// Publish KV events on this address, for example tcp://*:5557. Port 0 selects a free port, which is printed. Each
-    /// further rank uses the next port
+    /// Publish KV events on this address, for example tcp://*:5557. Port 0 picks a free port and prints it.
+    /// Data-parallel ranks use consecutive ports
     #[arg(long, value_name = "ADDRESS")]
     pub kv_events: Option<String>,
-    /// Serve replays of KV events on this address
+    /// Replay missed KV events on this address
     #[arg(long, value_name = "ADDRESS", requires = "kv_events")]
     pub replay: Option<String>,
-    /// Number of batches that are kept for replays
+    /// Replay buffer size, in event batches
     #[arg(long, default_value_t = 10_000, value_parser = clap::value_parser!(u32).range(0..=1_000_000))]
     pub replay_steps: u32,
-    /// Delay of the publication in milliseconds
+    /// Delay each KV event batch by this many milliseconds
     #[arg(long, default_value_t = 0, value_parser = clap::value_parser!(u32).range(0..=600_000))]
     pub kv_delay_ms: u32,
 }
@@ -40,68 +42,89 @@ impl Default for KvArgs {
     }
 }
 
+/// Why the KV event sockets could not be bound. The operator has to choose another address.
+#[derive(Debug, thiserror::Error)]
+pub enum BindError {
+    /// The address is invalid or in use.
+    #[error("cannot bind {address}: {cause}")]
+    Socket {
+        /// The requested address.
+        address: String,
+        /// ZeroMQ's error.
+        cause: zeromq::ZmqError,
+    },
+    /// The address has no port, or the next rank's port would be out of range.
+    #[error("cannot derive the next rank's port from {0}")]
+    NoNextPort(String),
+}
+
 impl KvArgs {
-    /// Binds the sockets of all ranks. Returns no publisher without `--kv-events`.
-    ///
-    /// # Errors
-    /// If an address cannot be bound.
+    /// Binds one publisher per rank. Returns an empty list if KV events are disabled.
     pub(super) async fn bind(
         &self,
         block_tokens: u32,
         ranks: u32,
-    ) -> Result<Vec<Publisher>, String> {
+    ) -> Result<Vec<Publisher>, BindError> {
         let Some(events) = &self.kv_events else {
             return Ok(Vec::new());
         };
-        let selects_port = [Some(events), self.replay.as_ref()]
-            .into_iter()
-            .flatten()
-            .any(|address| address.ends_with(":0"));
-        if selects_port && ranks > 1 {
-            // The port after a free one can be in use.
-            for _ in 1..FREE_PORTS_TRIES {
-                if let Ok(bound) = self.bind_all(events, block_tokens, ranks).await {
-                    return Ok(bound);
+
+        // With port 0, rank 0 gets a free port, but the ports after it may be taken. Retrying picks a different range.
+        let replay = self.replay.as_deref().unwrap_or_default();
+        let picks_free_port = events.ends_with(":0") || replay.ends_with(":0");
+        if picks_free_port && ranks > 1 {
+            for _ in 1..BIND_ATTEMPTS_MAX {
+                if let Ok(publishers) = self.bind_consecutive(events, block_tokens, ranks).await {
+                    return Ok(publishers);
                 }
             }
         }
-        self.bind_all(events, block_tokens, ranks).await
+
+        self.bind_consecutive(events, block_tokens, ranks).await
     }
 
-    async fn bind_all(
+    /// Binds rank 0 to the configured addresses, and each later rank to the ports after its predecessor's.
+    async fn bind_consecutive(
         &self,
         events: &str,
         block_tokens: u32,
         ranks: u32,
-    ) -> Result<Vec<Publisher>, String> {
-        let mut bound: Vec<Publisher> = Vec::new();
+    ) -> Result<Vec<Publisher>, BindError> {
+        let mut events = events.to_owned();
+        let mut replay = self.replay.clone();
+        let mut publishers: Vec<Publisher> = Vec::new();
+
         for rank in 0..ranks {
-            let (events, replay) = match bound.last() {
-                None => (events.to_owned(), self.replay.clone()),
-                Some(last) => (
-                    next_port(&last.events)?,
-                    last.replay.as_deref().map(next_port).transpose()?,
-                ),
-            };
+            if let Some(previous) = publishers.last() {
+                events = next_port(&previous.events_address)?;
+                replay = previous
+                    .replay_address
+                    .as_deref()
+                    .map(next_port)
+                    .transpose()?;
+            }
+
             let config = publisher::Config {
                 rank,
                 block_tokens,
                 delay: Duration::from_millis(u64::from(self.kv_delay_ms)),
                 replay_steps: self.replay_steps as usize,
             };
-            bound.push(Publisher::bind(config, &events, replay.as_deref()).await?);
+            publishers.push(Publisher::bind(config, &events, replay.as_deref()).await?);
         }
-        Ok(bound)
+        Ok(publishers)
     }
 }
 
-/// Returns the address with the next port.
-fn next_port(address: &str) -> Result<String, String> {
-    let next = address
-        .rsplit_once(':')
-        .and_then(|(host, port)| Some((host, port.parse::<u16>().ok()?.checked_add(1)?)));
-    next.map(|(host, port)| format!("{host}:{port}"))
-        .ok_or_else(|| format!("{address} has no next port"))
+/// Returns `address` with its port incremented.
+fn next_port(address: &str) -> Result<String, BindError> {
+    if let Some((host, port)) = address.rsplit_once(':')
+        && let Ok(port) = port.parse::<u16>()
+        && let Some(next) = port.checked_add(1)
+    {
+        return Ok(format!("{host}:{next}"));
+    }
+    Err(BindError::NoNextPort(address.to_owned()))
 }
 
 #[cfg(test)]
@@ -111,8 +134,8 @@ mod tests {
     #[test]
     fn each_rank_uses_the_next_port() {
         assert_eq!(
-            next_port("tcp://0.0.0.0:5557"),
-            Ok("tcp://0.0.0.0:5558".to_owned())
+            next_port("tcp://0.0.0.0:5557").ok(),
+            Some("tcp://0.0.0.0:5558".to_owned())
         );
         assert!(next_port("tcp://0.0.0.0:65535").is_err() && next_port("ipc:///x").is_err());
     }

@@ -1,11 +1,15 @@
-//! The sockets of an engine: PUB for batches and ROUTER for replays. As in vLLM, one task serves both, so nothing is
-//! published during a replay.
+//! [`Publisher`]: an engine's ZeroMQ sockets for KV events.
+//!
+//! A PUB socket broadcasts each event batch. A subscriber that missed batches can request a *replay* from a ROUTER
+//! socket. As in vLLM, one task serves both sockets, so nothing is published during a replay.
 
 use std::collections::VecDeque;
 use std::sync::LazyLock;
 use std::time::Duration;
 
 use bytes::Bytes;
+use covey_engine::KvBatch;
+use covey_engine::payload;
 use serde_json::{Value, json};
 use tokio::runtime::{Builder, Runtime};
 use tokio::sync::mpsc;
@@ -13,97 +17,106 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 use zeromq::{PubSocket, RouterSocket, Socket, SocketRecv, SocketSend, ZmqMessage};
 
-use covey_engine::KvBatch;
-use covey_engine::payload;
+use super::BindError;
 
-/// Timeout for sending one message of a replay.
+/// Timeout for sending a single replay message.
 const REPLAY_SEND_TIMEOUT: Duration = Duration::from_secs(1);
-/// Time to bind the previous addresses after a restart, and the interval of the attempts.
+/// How long to keep trying to rebind the same addresses after a restart.
 const REBIND_TIMEOUT: Duration = Duration::from_secs(5);
-const REBIND_EVERY: Duration = Duration::from_millis(20);
-/// Sequence number of the last message of a replay: -1.
+const REBIND_INTERVAL: Duration = Duration::from_millis(20);
+/// The sequence number that ends a replay: -1 as a signed integer.
 const REPLAY_END: u64 = u64::MAX;
 
-/// Input of a publisher.
+/// A message from an engine to its publisher.
 #[derive(Debug)]
-pub(in crate::http) enum Order {
+pub(in crate::http) enum Command {
     /// Publish a batch.
     Batch {
-        /// Time of the engine's clock in seconds of Unix time.
+        /// The engine's wall clock, in Unix seconds.
         unix_s: f64,
-        /// The batch.
         batch: KvBatch,
     },
-    /// The engine has restarted.
+    /// The engine restarted. Forget its batches and disconnect all subscribers.
     Restart,
 }
 
-pub(in crate::http) type Orders = mpsc::UnboundedReceiver<Order>;
+pub(in crate::http) type Commands = mpsc::UnboundedReceiver<Command>;
 
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Config {
+    /// The engine's data-parallel rank.
     pub(super) rank: u32,
     pub(super) block_tokens: u32,
+    /// Artificial delay before each batch is published.
     pub(super) delay: Duration,
+    /// Replay buffer size, in batches.
     pub(super) replay_steps: usize,
 }
 
-/// Bound sockets.
+/// One engine's bound sockets. The addresses contain the actual ports, even if port 0 was requested.
 pub(in crate::http) struct Publisher {
     config: Config,
-    /// Address of the events, with the selected port.
-    pub(in crate::http) events: String,
-    /// Address of the replays.
-    pub(in crate::http) replay: Option<String>,
-    publish: PubSocket,
-    router: Option<RouterSocket>,
+    pub(in crate::http) events_address: String,
+    pub(in crate::http) replay_address: Option<String>,
+    events_socket: PubSocket,
+    replay_socket: Option<RouterSocket>,
+}
+
+struct EncodedBatch {
+    seq: u64,
+    payload: Bytes,
 }
 
 impl Publisher {
-    /// Binds both addresses.
-    ///
-    /// # Errors
-    /// If an address is invalid or in use.
+    /// Binds the event socket and, optionally, the replay socket. Fails if an address is invalid or in use.
     pub(super) async fn bind(
         config: Config,
         events: &str,
         replay: Option<&str>,
-    ) -> Result<Self, String> {
-        let (events, replay) = (events.to_owned(), replay.map(str::to_owned));
+    ) -> Result<Self, BindError> {
+        let events = events.to_owned();
+        let replay = replay.map(str::to_owned);
         on_socket_thread(async move { Self::open(config, &events, replay.as_deref()).await }).await
     }
 
-    async fn open(config: Config, events: &str, replay: Option<&str>) -> Result<Self, String> {
-        let (mut publish, mut router) = (PubSocket::new(), None);
-        let events = bind(&mut publish, events).await?;
-        let replay = match replay {
-            Some(replay) => Some(bind(router.insert(RouterSocket::new()), replay).await?),
-            None => None,
-        };
+    /// Implements [`Self::bind`]. Must run inside [`on_socket_thread`].
+    async fn open(config: Config, events: &str, replay: Option<&str>) -> Result<Self, BindError> {
+        let mut events_socket = PubSocket::new();
+        let events_address = bind_socket(&mut events_socket, events).await?;
+
+        let mut replay_socket = None;
+        let mut replay_address = None;
+        if let Some(replay) = replay {
+            let mut socket = RouterSocket::new();
+            replay_address = Some(bind_socket(&mut socket, replay).await?);
+            replay_socket = Some(socket);
+        }
+
         Ok(Self {
             config,
-            events,
-            replay,
-            publish,
-            router,
+            events_address,
+            replay_address,
+            events_socket,
+            replay_socket,
         })
     }
 
-    /// Returns its entry in `/kv_event_sources`.
+    /// Returns this publisher's entry in `/kv_event_sources`.
     pub(in crate::http) fn source(&self) -> Value {
         json!({
-            "enable_kv_cache_events": true, "publisher": "zmq", "endpoint": self.events,
-            "replay_endpoint": self.replay, "buffer_steps": self.config.replay_steps, "topic": "",
+            "enable_kv_cache_events": true,
+            "publisher": "zmq",
+            "endpoint": self.events_address,
+            "replay_endpoint": self.replay_address,
+            "buffer_steps": self.config.replay_steps,
+            "topic": "",
         })
     }
 
-    /// Publishes until all senders of orders are dropped.
-    ///
-    /// # Errors
-    /// If an address cannot be bound again after a restart.
-    pub(in crate::http) async fn run(mut self, mut orders: Orders) -> Result<(), String> {
+    /// Publishes until the command channel closes. Fails if an address cannot be rebound after a restart.
+    pub(in crate::http) async fn run(mut self, mut commands: Commands) -> Result<(), BindError> {
         on_socket_thread(async move {
-            while self.run_until_restart(&mut orders).await {
+            while self.run_until_restart(&mut commands).await {
                 self = self.rebind().await?;
             }
             Ok(())
@@ -111,130 +124,150 @@ impl Publisher {
         .await
     }
 
-    /// Binds the same addresses with new sockets, so that subscribers have to reconnect.
-    async fn rebind(self) -> Result<Self, String> {
-        let Self {
-            config,
-            events,
-            replay,
-            publish,
-            router,
-        } = self;
-        let _ = publish.close().await;
-        if let Some(router) = router {
-            let _ = router.close().await;
+    /// Binds new sockets to the same addresses, so that subscribers have to reconnect as after a real restart.
+    async fn rebind(self) -> Result<Self, BindError> {
+        let _ = self.events_socket.close().await;
+        if let Some(socket) = self.replay_socket {
+            let _ = socket.close().await;
         }
+
+        let replay = self.replay_address.as_deref();
         let deadline = Instant::now() + REBIND_TIMEOUT;
         loop {
-            match Self::open(config, &events, replay.as_deref()).await {
-                Err(_) if Instant::now() < deadline => sleep(REBIND_EVERY).await,
-                bound => return bound,
+            match Self::open(self.config, &self.events_address, replay).await {
+                Err(_) if Instant::now() < deadline => sleep(REBIND_INTERVAL).await,
+                result => return result,
             }
         }
     }
 
-    /// Publishes the batches of an engine. Returns `true` if the engine restarts, and `false` if all senders of orders
-    /// are dropped.
-    async fn run_until_restart(&mut self, orders: &mut Orders) -> bool {
-        let mut delayed: VecDeque<(Instant, u64, Bytes)> = VecDeque::new();
-        let mut kept: VecDeque<(u64, Bytes)> = VecDeque::new();
+    /// Publishes batches after the configured delay, and serves replays. Returns `true` when the engine restarts, or
+    /// `false` when the command channel closes.
+    async fn run_until_restart(&mut self, commands: &mut Commands) -> bool {
+        let mut delayed: VecDeque<(Instant, EncodedBatch)> = VecDeque::new();
+        let mut replay_buffer = VecDeque::new();
+
         loop {
-            let due = delayed.front().map(|(due, _, _)| *due);
+            let next_due = delayed.front().map(|(due, _)| *due);
             tokio::select! {
-                order = orders.recv() => match order {
-                    Some(Order::Batch { unix_s, batch }) => {
-                        let Config { rank, block_tokens, delay, .. } = self.config;
-                        let payload = Bytes::from(payload::encode(unix_s, rank, block_tokens, &batch.events));
-                        delayed.push_back((Instant::now() + delay, batch.seq, payload));
+                command = commands.recv() => match command {
+                    Some(Command::Batch { unix_s, batch }) => {
+                        let batch = self.encode(unix_s, &batch);
+                        delayed.push_back((Instant::now() + self.config.delay, batch));
                     }
-                    Some(Order::Restart) => return true,
+                    Some(Command::Restart) => return true,
                     None => return false,
                 },
-                () = sleep_until(due.unwrap_or_else(Instant::now)), if due.is_some() => {}
-                Some(request) = receive(&mut self.router) => self.send_replay(&request, &kept).await,
+                () = sleep_until(next_due.unwrap_or_else(Instant::now)), if next_due.is_some() => {}
+                Some(request) = next_replay_request(&mut self.replay_socket) => {
+                    self.send_replay(&request, &replay_buffer).await;
+                }
             }
-            while let Some((_, seq, payload)) =
-                delayed.pop_front_if(|(due, _, _)| *due <= Instant::now())
-            {
-                // A subscriber that is disconnected or too slow loses batches.
-                let _ = self.publish.send(message(None, seq, &payload)).await;
-                kept.push_back((seq, payload));
-                if kept.len() > self.config.replay_steps {
-                    kept.pop_front();
+
+            while let Some((_, batch)) = delayed.pop_front_if(|(due, _)| *due <= Instant::now()) {
+                // Delivery is best effort: disconnected or slow subscribers lose batches.
+                let _ = self.events_socket.send(message(None, &batch)).await;
+
+                replay_buffer.push_back(batch);
+                if replay_buffer.len() > self.config.replay_steps {
+                    replay_buffer.pop_front();
                 }
             }
         }
     }
 
-    /// Sends the kept batches from a sequence number on. Like engines, it ignores requests in other forms than
-    /// `[client, "", 8 bytes]`.
-    async fn send_replay(&mut self, request: &[Bytes], kept: &VecDeque<(u64, Bytes)>) {
-        let (Some(router), [client, empty, start]) = (&mut self.router, request) else {
+    fn encode(&self, unix_s: f64, batch: &KvBatch) -> EncodedBatch {
+        let config = &self.config;
+        let payload = payload::encode(unix_s, config.rank, config.block_tokens, &batch.events);
+        EncodedBatch {
+            seq: batch.seq,
+            payload: payload.into(),
+        }
+    }
+
+    /// Resends the buffered batches from the requested sequence number onwards, followed by an end marker.
+    ///
+    /// A request has three frames: the client's identity, an empty delimiter, and a big-endian `u64`. Real engines
+    /// ignore anything else, and so does this function.
+    async fn send_replay(&mut self, request: &[Bytes], buffer: &VecDeque<EncodedBatch>) {
+        let Some(socket) = &mut self.replay_socket else {
             return;
         };
-        let Some(start) = <[u8; 8]>::try_from(&start[..])
-            .ok()
-            .filter(|_| empty.is_empty())
-        else {
+        let [client, delimiter, start] = request else {
             return;
         };
-        let first = kept.partition_point(|(seq, _)| *seq < u64::from_be_bytes(start));
-        let end = (REPLAY_END, Bytes::new());
-        for (seq, payload) in kept.range(first..).chain([&end]) {
-            let sent = timeout(
-                REPLAY_SEND_TIMEOUT,
-                router.send(message(Some(client), *seq, payload)),
-            );
-            let Ok(Ok(())) = sent.await else { return };
+        let Ok(start) = <[u8; 8]>::try_from(&start[..]) else {
+            return;
+        };
+        if !delimiter.is_empty() {
+            return;
+        }
+
+        let first = buffer.partition_point(|batch| batch.seq < u64::from_be_bytes(start));
+        let end_marker = EncodedBatch {
+            seq: REPLAY_END,
+            payload: Bytes::new(),
+        };
+        for batch in buffer.range(first..).chain([&end_marker]) {
+            let send = socket.send(message(Some(client), batch));
+            let Ok(Ok(())) = timeout(REPLAY_SEND_TIMEOUT, send).await else {
+                return;
+            };
         }
     }
 }
 
-/// Runs a task on the one thread of all sockets, until it ends or the future is dropped.
+/// Runs `task` on the single thread that serves all sockets. Dropping the returned future cancels the task.
 ///
-/// zeromq 0.7 waits for the locks of its peers both by blocking and asynchronously (`refresh_single_peer_cache`). With
-/// several threads, a lock can pass to a task whose thread is blocked on it. With one, the locks are not contended.
+/// This avoids a deadlock in zeromq 0.7, which takes its peer locks both synchronously and asynchronously
+/// (`refresh_single_peer_cache`). With several threads, a lock can be handed to a task whose thread is blocked on that
+/// same lock. With a single thread, the locks are never contended.
 async fn on_socket_thread<T: Send + 'static>(task: impl Future<Output = T> + Send + 'static) -> T {
     static RUNTIME: LazyLock<Runtime> = LazyLock::new(|| {
-        let runtime = Builder::new_multi_thread()
+        Builder::new_multi_thread()
             .worker_threads(1)
             .enable_all()
-            .build();
-        runtime.expect("a thread can start")
+            .build()
+            .expect("failed to start the socket thread")
     });
+
+    // Unlike a `JoinHandle`, a `JoinSet` aborts its task when dropped.
     let mut tasks = JoinSet::new();
     tasks.spawn_on(task, RUNTIME.handle());
     tasks.join_all().await.remove(0)
 }
 
-/// Binds a socket. Returns the address with the selected port.
-async fn bind(socket: &mut impl Socket, address: &str) -> Result<String, String> {
-    let bound = socket.bind(&address.replace("//*:", "//0.0.0.0:")).await;
-    Ok(bound
-        .map_err(|error| format!("cannot bind {address}: {error}"))?
-        .to_string())
+/// Binds a socket and returns its actual address. The host `*` stands for all interfaces.
+async fn bind_socket(socket: &mut impl Socket, address: &str) -> Result<String, BindError> {
+    match socket.bind(&address.replace("//*:", "//0.0.0.0:")).await {
+        Ok(endpoint) => Ok(endpoint.to_string()),
+        Err(cause) => Err(BindError::Socket {
+            address: address.to_owned(),
+            cause,
+        }),
+    }
 }
 
-/// Returns the next request for a replay; `None` if the connection failed.
-async fn receive(router: &mut Option<RouterSocket>) -> Option<Vec<Bytes>> {
-    match router {
-        Some(router) => router.recv().await.ok().map(ZmqMessage::into_vec),
+/// Returns the frames of the next replay request, or `None` on a connection error. Never completes without a socket.
+async fn next_replay_request(socket: &mut Option<RouterSocket>) -> Option<Vec<Bytes>> {
+    match socket {
+        Some(socket) => socket.recv().await.ok().map(ZmqMessage::into_vec),
         None => std::future::pending().await,
     }
 }
 
-/// Returns the frames of a batch: an empty topic, the sequence number and the payload. Replays start with the client
-/// and an empty frame.
-fn message(client: Option<&Bytes>, seq: u64, payload: &Bytes) -> ZmqMessage {
-    let head = client
-        .into_iter()
-        .flat_map(|client| [client.clone(), Bytes::new()]);
-    let batch = [
-        Bytes::new(),
-        Bytes::copy_from_slice(&seq.to_be_bytes()),
-        payload.clone(),
-    ];
-    ZmqMessage::try_from(head.chain(batch).collect::<Vec<_>>()).expect("the message has frames")
+/// Frames a batch as `[topic, sequence number, payload]`. A replay is prefixed with the client's identity and an empty
+/// delimiter.
+fn message(replay_client: Option<&Bytes>, batch: &EncodedBatch) -> ZmqMessage {
+    let mut frames = Vec::new();
+    if let Some(client) = replay_client {
+        frames.extend([client.clone(), Bytes::new()]);
+    }
+
+    let topic = Bytes::new();
+    let seq = Bytes::copy_from_slice(&batch.seq.to_be_bytes());
+    frames.extend([topic, seq, batch.payload.clone()]);
+    ZmqMessage::try_from(frames).expect("the message has frames")
 }
 
 #[cfg(test)]
@@ -258,7 +291,7 @@ mod tests {
             .await
             .expect("it binds");
         let address = publisher
-            .replay
+            .replay_address
             .as_deref()
             .expect("an address")
             .trim_start_matches("tcp://");

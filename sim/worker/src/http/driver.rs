@@ -1,7 +1,7 @@
-//! Runs an engine in real time, with one ticket for each request.
+//! [`Driver`]: runs the virtual-time engine model against the system clock.
 //!
-//! After a restart, the engine has an empty cache and new hashes. Its KV events are sent to the publisher in their
-//! order. Upholds: dropping a ticket cancels the request, so a disconnected client releases its blocks.
+//! The driver forwards request events to each request's [`RequestHandle`], and KV events to the publisher, in order.
+//! Dropping a handle cancels its request, so a disconnected client releases its blocks.
 
 use std::collections::HashMap;
 use std::hash::{BuildHasher as _, RandomState};
@@ -9,22 +9,23 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+use covey_engine::{Engine, EngineConfig, Event, Job, KvBatch, KvTruth, Reject, RequestId, Stats};
 use covey_mesh::input::MonoTime;
 use parking_lot::{Mutex, MutexGuard};
 use serde::Deserialize;
 use tokio::sync::{Notify, mpsc, oneshot};
 use tokio::time::{Instant, sleep_until};
 
-use super::kv::{Order, Orders};
-use covey_engine::{Engine, EngineConfig, Event, Job, KvBatch, KvTruth, Reject, RequestId, Stats};
+use super::kv::{Command, Commands};
 
-/// A fault: the body of `POST /covey/fault`.
+/// A fault to inject. This is the body of `POST /covey/fault`.
 #[derive(Clone, Copy, Debug, PartialEq, Deserialize)]
 #[serde(tag = "kind", rename_all = "snake_case", deny_unknown_fields)]
 pub(super) enum Fault {
-    /// Restart the engine with an empty cache, new hashes and batches from number 0. Running requests fail.
+    /// Restart the engine. Running requests fail, the cache is emptied, block hashes change, and KV event batches are
+    /// numbered from 0 again.
     Restart {
-        /// Number of seconds by which the new clock is behind.
+        /// How far the engine's wall clock lags behind the system clock after the restart.
         #[serde(default)]
         clock_back_s: f64,
     },
@@ -32,58 +33,57 @@ pub(super) enum Fault {
     Reset,
 }
 
-/// All batches of KV events that an engine has created, each with the start of the engine in seconds of Unix time.
+/// Recorded KV event batches. Each is paired with the engine's start time in Unix seconds, which changes on restart.
 pub type History = Arc<Mutex<Vec<(f64, KvBatch)>>>;
 
-/// An engine in real time.
-pub(super) struct Host {
+/// Owns an engine and advances it in real time.
+pub(super) struct Driver {
     config: EngineConfig,
     started: Instant,
-    /// The engine's time in microseconds, if a test advances it instead of the system's clock.
+    /// The current time, if a test controls the clock. Unset when the system clock is used.
     manual_us: OnceLock<AtomicU64>,
-    state: Mutex<HostState>,
-    /// Notified when an idle engine receives a request.
+    state: Mutex<DriverState>,
+    /// Wakes [`Self::run`] when a request is submitted.
     submitted: Notify,
 }
 
-struct HostState {
+struct DriverState {
     engine: Engine,
-    /// Start of the engine by its own clock, in seconds of Unix time.
+    /// The engine's start time according to its possibly skewed clock, in Unix seconds.
     started_unix_s: f64,
     clock_back_s: f64,
     next_id: u64,
-    orders: mpsc::UnboundedSender<Order>,
+    publisher: mpsc::UnboundedSender<Command>,
     history: Option<History>,
-    /// Receivers of the content of the cache.
-    truths: Vec<oneshot::Sender<(KvTruth, f64)>>,
-    /// Receivers of the events of each request. A request has two more events than tokens.
-    tickets: HashMap<RequestId, mpsc::UnboundedSender<Event>>,
+    /// Pending calls to [`Driver::truth`].
+    truth_waiters: Vec<oneshot::Sender<(KvTruth, f64)>>,
+    /// The event channel of each unfinished request. The response length limits how far a channel can grow.
+    event_senders: HashMap<RequestId, mpsc::UnboundedSender<Event>>,
 }
 
-impl Host {
-    /// Creates an engine. The orders are for its publisher.
-    pub(super) fn new(config: EngineConfig) -> (Arc<Self>, Orders) {
-        let (sender, orders) = mpsc::unbounded_channel();
-        let state = HostState {
+impl Driver {
+    /// Creates an idle engine. Also returns the channel from which its KV event publisher should read.
+    pub(super) fn new(config: EngineConfig) -> (Arc<Self>, Commands) {
+        let (publisher, commands) = mpsc::unbounded_channel();
+        let state = DriverState {
             engine: new_engine(&config),
             started_unix_s: unix_s(),
             clock_back_s: 0.0,
             next_id: 0,
-            orders: sender,
+            publisher,
             history: None,
-            truths: Vec::new(),
-            tickets: HashMap::new(),
+            truth_waiters: Vec::new(),
+            event_senders: HashMap::new(),
         };
-        (
-            Arc::new(Self {
-                config,
-                started: Instant::now(),
-                manual_us: OnceLock::new(),
-                state: Mutex::new(state),
-                submitted: Notify::new(),
-            }),
-            orders,
-        )
+
+        let driver = Self {
+            config,
+            started: Instant::now(),
+            manual_us: OnceLock::new(),
+            state: Mutex::new(state),
+            submitted: Notify::new(),
+        };
+        (Arc::new(driver), commands)
     }
 
     pub(super) const fn config(&self) -> &EngineConfig {
@@ -94,41 +94,42 @@ impl Host {
         self.manual_us.get().is_some()
     }
 
-    /// Keeps all batches from now on.
+    /// Starts recording KV event batches.
     pub(super) fn keep_history(&self) -> History {
         Arc::clone(self.lock().history.get_or_insert_default())
     }
 
-    /// Returns the start of the engine by its own clock, in seconds of Unix time.
+    /// Returns the engine's start time according to its possibly skewed clock, in Unix seconds.
     pub(super) fn started_unix_s(&self) -> f64 {
         self.lock().started_unix_s
     }
 
-    /// Returns the content of the cache after the last batch, and the start of the engine. Waits for the end of the
-    /// current step.
+    /// Returns the cache contents as of the latest KV event batch, and the engine's start time. Waits for the current
+    /// step to end if that step is changing the cache.
     pub(super) async fn truth(&self) -> (KvTruth, f64) {
         loop {
-            let (sender, truth) = oneshot::channel();
+            let (sender, receiver) = oneshot::channel();
             {
                 let mut state = self.lock();
-                state.truths.push(sender);
-                state.engine.want_truth();
-                state.deliver();
+                state.truth_waiters.push(sender);
+                state.engine.request_truth();
+                state.forward_events();
             }
-            // A restart drops the sender. Then the new engine receives the request.
-            if let Ok(truth) = truth.await {
+
+            // A restart drops the sender. In that case, ask the new engine.
+            if let Ok(truth) = receiver.await {
                 return truth;
             }
         }
     }
 
-    /// Applies a fault. Returns `false` if the cache cannot be cleared, because the engine is busy.
+    /// Injects a fault. Returns `false` if the engine was too busy to clear its cache.
     pub(super) fn apply(&self, fault: Fault) -> bool {
         let mut state = self.lock();
         match fault {
             Fault::Reset => {
                 let is_cleared = state.engine.reset_cache(self.now());
-                state.deliver();
+                state.forward_events();
                 is_cleared
             }
             Fault::Restart { clock_back_s } => {
@@ -142,36 +143,41 @@ impl Host {
         self.lock().engine.stats()
     }
 
-    /// Submits a job. The ticket receives its events.
-    pub(super) fn submit(self: &Arc<Self>, job: Job) -> Result<Ticket, Reject> {
+    /// Queues a job in the engine, and returns a handle that receives its events.
+    pub(super) fn submit(self: &Arc<Self>, job: Job) -> Result<RequestHandle, Reject> {
         let mut state = self.lock();
         let id = RequestId(state.next_id);
         state.next_id += 1;
         state.engine.submit(self.now(), id, job)?;
+
         let (sender, events) = mpsc::unbounded_channel();
-        state.tickets.insert(id, sender);
-        state.deliver();
+        state.event_senders.insert(id, sender);
+        state.forward_events();
         drop(state);
+
         self.submitted.notify_one();
-        Ok(Ticket {
+        Ok(RequestHandle {
             id,
             events,
-            host: Arc::clone(self),
+            driver: Arc::clone(self),
         })
     }
 
-    /// Runs the engine until the future is dropped.
+    /// Completes each engine step when its deadline passes, until the future is dropped. Does nothing if a test
+    /// controls the clock.
     pub(super) async fn run(&self) {
         if self.has_manual_clock() {
             return std::future::pending().await;
         }
+
         loop {
             let deadline = {
                 let mut state = self.lock();
                 state.engine.step(self.now());
-                state.deliver();
+                state.forward_events();
                 state.engine.next_deadline()
             };
+
             match deadline {
                 Some(deadline) => tokio::select! {
                     () = sleep_until(self.started + Duration::from_micros(deadline.us)) => {}
@@ -182,20 +188,21 @@ impl Host {
         }
     }
 
-    /// Advances the engine's time. If this is called before [`Self::run`], the system's clock has no effect.
-    pub(super) fn advance(&self, us: u64) {
+    /// Advances the manual clock. The first call switches from the system clock, and must precede [`Self::run`].
+    pub(super) fn advance(&self, duration: Duration) {
         let mut state = self.lock();
         let manual_us = self.manual_us.get_or_init(AtomicU64::default);
-        manual_us.fetch_add(us, Ordering::Relaxed);
+        manual_us.fetch_add(duration.as_micros() as u64, Ordering::Relaxed);
+
         state.engine.step(self.now());
-        state.deliver();
+        state.forward_events();
     }
 
     fn cancel(&self, id: RequestId) {
         let mut state = self.lock();
-        state.tickets.remove(&id);
+        state.event_senders.remove(&id);
         state.engine.cancel(self.now(), id);
-        state.deliver();
+        state.forward_events();
     }
 
     fn now(&self) -> MonoTime {
@@ -206,53 +213,58 @@ impl Host {
         MonoTime { us }
     }
 
-    fn lock(&self) -> MutexGuard<'_, HostState> {
+    fn lock(&self) -> MutexGuard<'_, DriverState> {
         self.state.lock()
     }
 }
 
-impl HostState {
+impl DriverState {
+    /// Replaces the engine with a fresh one. Requests in flight fail, because their event channels close.
     fn restart(&mut self, config: &EngineConfig, clock_back_s: f64) {
         self.engine = new_engine(config);
         self.clock_back_s = clock_back_s;
         self.started_unix_s = unix_s() - clock_back_s;
-        self.tickets.clear();
-        self.truths.clear();
-        let _ = self.orders.send(Order::Restart);
+
+        self.event_senders.clear();
+        self.truth_waiters.clear();
+        let _ = self.publisher.send(Command::Restart);
     }
 
-    /// Sends all events to their receivers. Errors are ignored, because a receiver can be dropped at any time.
-    fn deliver(&mut self) {
+    /// Drains the engine's outputs to their receivers. Send errors are ignored, because a receiver may be dropped at
+    /// any time.
+    fn forward_events(&mut self) {
         while let Some(batch) = self.engine.poll_kv() {
             if let Some(history) = &self.history {
                 history.lock().push((self.started_unix_s, batch.clone()));
             }
-            let _ = self.orders.send(Order::Batch {
+            let _ = self.publisher.send(Command::Batch {
                 unix_s: unix_s() - self.clock_back_s,
                 batch,
             });
         }
+
         if let Some(truth) = self.engine.poll_truth() {
-            for sender in self.truths.drain(..) {
+            for sender in self.truth_waiters.drain(..) {
                 let _ = sender.send((truth.clone(), self.started_unix_s));
             }
         }
+
         while let Some(event) = self.engine.poll_event() {
             let (Event::Finished { id }
             | Event::Admitted { id, .. }
             | Event::Token { id, .. }
             | Event::Preempted { id }) = event;
-            if let Some(ticket) = self.tickets.get(&id) {
-                let _ = ticket.send(event);
+            if let Some(sender) = self.event_senders.get(&id) {
+                let _ = sender.send(event);
             }
             if matches!(event, Event::Finished { .. }) {
-                self.tickets.remove(&id);
+                self.event_senders.remove(&id);
             }
         }
     }
 }
 
-/// Creates an engine with a random seed for its hashes.
+/// Creates an engine with a random hash seed, so that block hashes differ between engines and across restarts.
 fn new_engine(config: &EngineConfig) -> Engine {
     Engine::new(EngineConfig {
         hash_seed: RandomState::new().hash_one(0),
@@ -268,26 +280,26 @@ fn unix_s() -> f64 {
 }
 
 /// Receives the events of a request. Dropping it cancels the request.
-pub(super) struct Ticket {
+pub(super) struct RequestHandle {
     id: RequestId,
     events: mpsc::UnboundedReceiver<Event>,
-    host: Arc<Host>,
+    driver: Arc<Driver>,
 }
 
-impl Ticket {
-    /// Returns the next event; `None` after the last one.
+impl RequestHandle {
+    /// Returns the next event, or `None` once the request has finished or the engine has restarted.
     pub(super) async fn next(&mut self) -> Option<Event> {
         self.events.recv().await
     }
 
-    /// Returns an ID that is unique across restarts: the start of the engine and the number of the request.
+    /// Returns a request ID that stays unique across restarts, because it includes the engine's start time.
     pub(super) fn unique_id(&self) -> String {
-        format!("{:.3}-{}", self.host.started_unix_s(), self.id.0)
+        format!("{:.3}-{}", self.driver.started_unix_s(), self.id.0)
     }
 }
 
-impl Drop for Ticket {
+impl Drop for RequestHandle {
     fn drop(&mut self) {
-        self.host.cancel(self.id);
+        self.driver.cancel(self.id);
     }
 }
