@@ -1,7 +1,7 @@
-//! The parts that the fuzz targets in `bin` share: seeds, inputs with several messages, and the limit of memory.
+//! Helpers shared by the fuzz targets in `bin`: seed inputs, multi-message inputs, and a memory limit.
 //!
-//! Seeds are created when a target starts, from recordings of engines and from the real encoders, so that they cannot
-//! become stale.
+//! Each target generates its seed corpus on startup, from engine captures and the real encoders, so the seeds cannot go
+//! stale.
 
 use std::path::Path;
 use std::{env, fs};
@@ -9,62 +9,65 @@ use std::{env, fs};
 use covey::Api;
 use serde_json::{Value, json};
 
-/// Memory that a decoder can hold at one time. Inputs have at most 8 KiB, so more is a length that was not checked.
+/// Peak memory allowed for a decoder. Inputs are at most 8 KiB, so exceeding this points to an unchecked length field.
 pub const MEMORY_BYTES_MAX: u64 = 1 << 20;
 /// Separates the messages of an input. Unlike a length prefix, it stays valid when the fuzzer inserts bytes.
 const SEPARATOR: &[u8] = b"\xfe\xfd\xfc";
 
-/// Runs a decoder.
+/// Runs `decode` while tracking its peak memory use.
 ///
 /// # Panics
-/// If it holds more than `bytes_max` at one time. libFuzzer's own limit for allocations works only with a sanitizer.
-pub fn within(bytes_max: u64, decode: impl FnOnce()) {
+/// If the peak exceeds `bytes_max`. libFuzzer has a similar limit, but that only works with a sanitizer.
+pub fn with_memory_limit(bytes_max: u64, decode: impl FnOnce()) {
     let bytes = allocation_counter::measure(decode).bytes_max;
     assert!(bytes <= bytes_max, "{bytes} bytes were allocated");
 }
 
-/// Returns the messages of an input.
+/// Splits a fuzz input into messages.
 pub fn split(input: &[u8]) -> impl Iterator<Item = &[u8]> {
     let mut rest = Some(input);
     std::iter::from_fn(move || {
         let bytes = rest.take()?;
-        let Some(at) = memchr::memmem::find(bytes, SEPARATOR) else {
+        let Some(end) = memchr::memmem::find(bytes, SEPARATOR) else {
             return Some(bytes);
         };
-        rest = Some(&bytes[at + SEPARATOR.len()..]);
-        Some(&bytes[..at])
+        rest = Some(&bytes[end + SEPARATOR.len()..]);
+        Some(&bytes[..end])
     })
 }
 
-/// Returns the input with these messages.
+/// Joins messages into a fuzz input. The inverse of [`split`].
 pub fn join(messages: &[impl AsRef<[u8]>]) -> Vec<u8> {
     let messages: Vec<_> = messages.iter().map(AsRef::as_ref).collect();
     messages.join(SEPARATOR)
 }
 
-/// Returns an input whose first byte selects a case, such as an API.
+/// Prefixes an input with the byte that selects a case, such as an API.
 pub fn with_case(case: usize, rest: impl AsRef<[u8]>) -> Vec<u8> {
     [&[case as u8], rest.as_ref()].concat()
 }
 
-/// Writes seeds into the directory `COVEY_FUZZ_CORPUS`, if it is set. libFuzzer reads the directory afterwards.
-pub fn seed(inputs: impl IntoIterator<Item = impl AsRef<[u8]>>) {
+/// Writes seed inputs to the directory in `COVEY_FUZZ_CORPUS`, if that variable is set. Call this from a target's
+/// `init` block, which runs before libFuzzer loads the corpus.
+pub fn write_seeds(inputs: impl IntoIterator<Item = impl AsRef<[u8]>>) {
     let Some(corpus) = env::var_os("COVEY_FUZZ_CORPUS") else {
         return;
     };
+
     for (number, input) in inputs.into_iter().enumerate() {
         let file = Path::new(&corpus).join(format!("seed-{number}"));
         fs::write(file, input).expect("the corpus can be written");
     }
 }
 
-/// Returns the tokenizers, models and requests of the tests of token IDs.
+/// Loads the fixtures of the tokenizer tests: tokenizers, models and requests.
 pub fn token_cases() -> Value {
     let text = include_str!("../../../gateway-plugin/tests/tokens/cases.json");
     serde_json::from_str(text).expect("JSON")
 }
 
-/// Returns request bodies of all APIs. The number is the position in [`Api::ALL`].
+/// Returns seed request bodies for every API, each with its API's index in [`Api::ALL`]. Combines hand-written examples
+/// with the requests from the tokenizer tests.
 pub fn requests() -> Vec<(usize, String)> {
     let image = json!({"type": "image_url", "image_url": {"url": "data:image/png;base64,AAAA"}});
     let mut requests = vec![
@@ -104,6 +107,7 @@ pub fn requests() -> Vec<(usize, String)> {
             json!({"model": "m", "token_ids": [1, 2, 3, 4, 5], "sampling_params": {"max_tokens": 9}}),
         ),
     ];
+
     for case in token_cases()["cases"].as_array().expect("a list") {
         let api = match case["api"].as_str() {
             Some("chat") => Api::Chat,
@@ -111,7 +115,16 @@ pub fn requests() -> Vec<(usize, String)> {
         };
         requests.push((api, case["request"].clone()));
     }
-    let number = |api| Api::ALL.iter().position(|other| *other == api);
-    let numbered = |(api, body): (Api, Value)| (number(api).expect("listed"), body.to_string());
-    requests.into_iter().map(numbered).collect()
+
+    requests
+        .into_iter()
+        .map(|(api, body)| (api_index(api), body.to_string()))
+        .collect()
+}
+
+fn api_index(api: Api) -> usize {
+    Api::ALL
+        .iter()
+        .position(|listed| *listed == api)
+        .expect("every API is listed")
 }

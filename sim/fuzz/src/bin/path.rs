@@ -1,8 +1,9 @@
-//! Request paths. An engine, or a proxy in front of it, must not read a forwarded path as another one.
+//! Fuzzes the gateway's path allowlist. A forwarded path must be unambiguous, so that neither an engine nor a proxy in
+//! front of it can resolve it to a different route.
 
 #![no_main]
 
-use covey_fuzz::{MEMORY_BYTES_MAX, seed, within};
+use covey_fuzz::{MEMORY_BYTES_MAX, with_memory_limit, write_seeds};
 use covey_gateway::fuzzing::is_forwarded;
 use libfuzzer_sys::fuzz_target;
 use percent_encoding::percent_decode_str;
@@ -16,17 +17,20 @@ const SEEDS: [&str; 6] = [
     "/%74okenize",
 ];
 
-fuzz_target!(init: seed(SEEDS), |path: &[u8]| {
-    within(MEMORY_BYTES_MAX, || check(&String::from_utf8_lossy(path)));
+fuzz_target!(init: write_seeds(SEEDS), |path: &[u8]| {
+    with_memory_limit(MEMORY_BYTES_MAX, || check(&String::from_utf8_lossy(path)));
 });
 
+/// Checks that a forwarded path is absolute, and has no double encoding, special characters or dot segments.
 fn check(path: &str) {
     if !is_forwarded(path) {
         return;
     }
+
     let decoded = percent_decode_str(path.trim_end_matches('/')).decode_utf8();
     let decoded = decoded.expect("a forwarded path is UTF-8");
     assert!(!decoded.contains(|c: char| c.is_control() || "%\\?#;".contains(c)));
+
     let mut segments = decoded.split('/');
     assert_eq!(segments.next(), Some(""));
     assert!(segments.all(|segment| !matches!(segment.trim(), "" | "." | "..")));

@@ -1,9 +1,9 @@
-//! The pages that a gateway reads from an engine: metrics, models and the sources of KV events.
+//! Fuzzes the parsers for the pages that a gateway fetches from engines: metrics, model lists and KV event sources.
 
 #![no_main]
 
 use covey::internal::fuzzing::read_page;
-use covey_fuzz::{MEMORY_BYTES_MAX, seed, within};
+use covey_fuzz::{MEMORY_BYTES_MAX, with_memory_limit, write_seeds};
 use libfuzzer_sys::fuzz_target;
 
 const SEEDS: [&str; 5] = [
@@ -26,6 +26,6 @@ sglang:num_queue_reqs{dp_rank="1",tp_rank="2"} +Inf
 "endpoint_port_base":5557,"topic":"kv","block_size":1,"dp_size":2}}"#,
 ];
 
-fuzz_target!(init: seed(SEEDS), |page: &[u8]| {
-    within(MEMORY_BYTES_MAX, || read_page(page));
+fuzz_target!(init: write_seeds(SEEDS), |page: &[u8]| {
+    with_memory_limit(MEMORY_BYTES_MAX, || read_page(page));
 });

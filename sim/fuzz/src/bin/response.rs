@@ -1,10 +1,10 @@
-//! Responses of each API, in pieces. The first byte selects the API. The events and the token counts must not
-//! depend on the pieces.
+//! Fuzzes response parsing. The input's first byte selects the API, and the rest is a body that arrives in pieces. The
+//! parsed events and token counts must not depend on where the body is split.
 
 #![no_main]
 
 use covey::Api;
-use covey_fuzz::{MEMORY_BYTES_MAX, join, seed, split, with_case, within};
+use covey_fuzz::{MEMORY_BYTES_MAX, join, split, with_case, with_memory_limit, write_seeds};
 use covey_prompt::AnswerForm;
 use covey_prompt::{Output, SseParser};
 use libfuzzer_sys::fuzz_target;
@@ -34,28 +34,41 @@ const FORMS: [AnswerForm; 5] = [
     AnswerForm::Text,
 ];
 
-fuzz_target!(init: seed(seeds()), |input: &[u8]| {
-    within(MEMORY_BYTES_MAX, || check(input));
+fuzz_target!(init: write_seeds(seeds()), |input: &[u8]| {
+    with_memory_limit(MEMORY_BYTES_MAX, || check(input));
 });
 
+/// Returns seeds for every API: each event as a non-streaming body, and each run of three events as a stream.
 fn seeds() -> Vec<Vec<u8>> {
-    let stream = |events: &[&str]| {
-        let framed = |event| format!(": ping\nevent: e\r\ndata: {event}\n\n");
-        join(&events.iter().map(framed).collect::<Vec<_>>())
-    };
     let mut bodies = EVENTS.map(Vec::from).to_vec();
-    bodies.extend(EVENTS.windows(3).map(stream));
-    let of = |api| bodies.iter().map(move |body| with_case(api, body));
-    (0..Api::ALL.len()).flat_map(of).collect()
+    bodies.extend(EVENTS.windows(3).map(event_stream));
+
+    let mut seeds = Vec::new();
+    for api in 0..Api::ALL.len() {
+        seeds.extend(bodies.iter().map(|body| with_case(api, body)));
+    }
+    seeds
 }
 
+/// Frames `events` as server-sent events, one per piece, with comments and mixed line endings.
+fn event_stream(events: &[&str]) -> Vec<u8> {
+    let pieces: Vec<_> = events
+        .iter()
+        .map(|event| format!(": ping\nevent: e\r\ndata: {event}\n\n"))
+        .collect();
+    join(&pieces)
+}
+
+/// Parses the body both piece by piece and as a whole, and compares the results.
 fn check(input: &[u8]) {
     let [case, rest @ ..] = input else { return };
     let pieces: Vec<_> = split(rest).collect();
     assert_eq!(events(&pieces), events(&[&pieces.concat()]));
+
     let mut output = Output::of(Api::ALL[usize::from(*case) % Api::ALL.len()]);
-    for (nth, piece) in pieces.iter().enumerate() {
-        output.read(piece, nth + 1 == pieces.len());
+    for (index, piece) in pieces.iter().enumerate() {
+        let is_last = index + 1 == pieces.len();
+        output.read(piece, is_last);
     }
     output.end();
 
@@ -63,16 +76,20 @@ fn check(input: &[u8]) {
     unsplit.read(&pieces.concat(), true);
     assert_eq!(output.tokens(), unsplit.tokens());
 
-    let answer = output.into_answer();
+    // Rendering the parsed response in any format must not panic.
+    let response = output.into_answer();
     std::hint::black_box((
-        answer.computed_ids(),
-        FORMS.map(|form| form.render(&answer)),
+        response.computed_ids(),
+        FORMS.map(|form| form.render(&response)),
     ));
 }
 
+/// Returns the payloads of the server-sent events in `pieces`.
 fn events(pieces: &[&[u8]]) -> Vec<Vec<u8>> {
-    let (mut parser, mut events) = (SseParser::default(), Vec::new());
+    let mut parser = SseParser::default();
+    let mut events = Vec::new();
     let mut add = |event: &[u8]| events.push(event.to_vec());
+
     for piece in pieces {
         parser.feed(piece, &mut add).expect("inputs are short");
     }

@@ -1,49 +1,80 @@
-//! Chat templates and tokenizers. The first byte selects API, model and engine. The cache of encoded text must not
-//! change any ID.
+//! Fuzzes chat templates and tokenizers, and checks that the tokenization cache never changes the resulting token IDs.
+//! The input's first byte selects the API, the engine and the model.
 
 #![no_main]
 
 use std::fs;
 use std::sync::LazyLock;
 
-use covey_fuzz::{MEMORY_BYTES_MAX, requests, seed, token_cases, with_case, within};
+use covey_fuzz::{
+    MEMORY_BYTES_MAX, requests, token_cases, with_case, with_memory_limit, write_seeds,
+};
 use covey_prompt::{Api, EngineDialect};
 use covey_prompt::{Tokenizer, TokenizerOptions};
 use libfuzzer_sys::fuzz_target;
 use serde_json::Value;
 
-/// Each model with a cache, and without one.
-static MODELS: LazyLock<Vec<[Tokenizer; 2]>> = LazyLock::new(|| {
+const ENGINES: [EngineDialect; 2] = [EngineDialect::Vllm, EngineDialect::Sglang];
+const CACHE_BYTES: usize = 1 << 20;
+/// How many engine and model combinations the seeds cycle through. Together with the API, they must fit into a byte.
+const SEED_COMBINATIONS: usize = 40;
+
+/// One model's tokenizer, with and without a cache.
+struct Model {
+    cached: Tokenizer,
+    uncached: Tokenizer,
+}
+
+static MODELS: LazyLock<Vec<Model>> = LazyLock::new(|| {
     let cases = token_cases();
-    let models = cases["models"].as_array().expect("a list").iter();
-    let both = |model| [1 << 20, 0].map(|cache_bytes| load(&cases, model, cache_bytes));
-    models.map(both).collect()
+    let models = cases["models"].as_array().expect("a list");
+    models
+        .iter()
+        .map(|model| Model {
+            cached: load(&cases, model, CACHE_BYTES),
+            uncached: load(&cases, model, 0),
+        })
+        .collect()
 });
 
 fuzz_target!(
     init: {
         LazyLock::force(&MODELS);
-        let requests = requests().into_iter().enumerate();
-        seed(requests.map(|(nth, (api, body))| with_case(nth % 40 * Api::ALL.len() + api, body)));
+        write_seeds(seeds());
     },
     |input: &[u8]| check(input)
 );
 
+fn seeds() -> Vec<Vec<u8>> {
+    let mut seeds = Vec::new();
+    for (index, (api, body)) in requests().into_iter().enumerate() {
+        let combination = index % SEED_COMBINATIONS;
+        seeds.push(with_case(combination * Api::ALL.len() + api, body));
+    }
+    seeds
+}
+
+/// Tokenizes the request body with and without the cache, and compares the results.
 fn check(input: &[u8]) {
     let [case, body @ ..] = input else { return };
+
+    // The case is a mixed-radix number whose digits are the API, the engine and the model.
     let case = usize::from(*case);
-    let (api, case) = (Api::ALL[case % Api::ALL.len()], case / Api::ALL.len());
-    let (engine, case) = ([EngineDialect::Vllm, EngineDialect::Sglang][case % 2], case / 2);
-    let [cached, whole] = &MODELS[case % MODELS.len()];
-    // The tokenizer library needs some hundred bytes for each byte of text, and builds its automata on demand.
-    within(16 * MEMORY_BYTES_MAX, || {
+    let api = Api::ALL[case % Api::ALL.len()];
+    let combination = case / Api::ALL.len();
+    let engine = ENGINES[combination % ENGINES.len()];
+    let model = &MODELS[combination / ENGINES.len() % MODELS.len()];
+
+    // The tokenizer library needs a few hundred bytes per byte of text, and builds its automata lazily.
+    with_memory_limit(16 * MEMORY_BYTES_MAX, || {
         assert_eq!(
-            cached.token_ids(engine, api, body),
-            whole.token_ids(engine, api, body)
+            model.cached.token_ids(engine, api, body),
+            model.uncached.token_ids(engine, api, body)
         );
     });
 }
 
+/// Loads a model from the test fixtures. The loader reads files, so this writes them to a temporary directory first.
 fn load(cases: &Value, model: &Value, cache_bytes: usize) -> Tokenizer {
     let directory = tempfile::tempdir().expect("a temporary directory");
     let tokenizer = &cases["tokenizers"][model["tokenizer"].as_str().expect("a name")];
@@ -51,8 +82,10 @@ fn load(cases: &Value, model: &Value, cache_bytes: usize) -> Tokenizer {
         ("tokenizer.json", tokenizer),
         ("tokenizer_config.json", &model["config"]),
     ] {
-        fs::write(directory.path().join(name), json.to_string()).expect("it can be written");
+        fs::write(directory.path().join(name), json.to_string())
+            .expect("the directory is writable");
     }
+
     let options = TokenizerOptions {
         cache_bytes,
         ..TokenizerOptions::default()

@@ -1,4 +1,8 @@
-//! A run of two nodes in virtual time, with placements, KV events, a repair and a hand-off.
+//! Records a run of two mesh nodes in virtual time, to give the fuzzer realistic node states and frames.
+//!
+//! The run replicates *placements* (records of where prompts were routed) and a *feed* (a worker's KV events). It also
+//! includes an anti-entropy *repair* after a partition, and a *hand-off*, in which one node passes its KV event
+//! subscriber's state to the other.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -18,11 +22,11 @@ use covey_mesh::node::{Node, NodeConfig};
 use covey_mesh::output::Output;
 
 const EPOCH_MS: u64 = 1_764_000_000_000;
-/// Delay of a frame.
+/// The simulation's time step, which is also the network delay.
 const STEP_MS: u64 = 10;
-/// Kinds of frames that the run must contain.
+/// How many distinct frame kinds the run must produce.
 const KINDS: usize = 11;
-/// Snapshots for each kind of frame. One byte selects among all of them.
+/// Limits the snapshots per frame kind, so that a single input byte can select any snapshot.
 const PER_KIND_MAX: usize = 16;
 
 /// A node just before it receives a frame.
@@ -30,65 +34,90 @@ pub struct Snapshot {
     pub node: Node,
     pub now_ms: u64,
     pub peer: ReplicaId,
-    /// That frame and the next one.
+    /// The frame that the node is about to receive, and the one after it.
     pub frames: Vec<Bytes>,
 }
 
 struct Run {
     nodes: [Node; 2],
     now_ms: u64,
-    /// Frames in transit, with their receivers.
+    /// Frames in transit, each with the index of its receiver.
     frames: VecDeque<(usize, Bytes)>,
     snapshots: Vec<Snapshot>,
 }
 
-/// Runs the scenario. Returns snapshots for each kind of frame.
+/// Runs the scenario, and returns a sample of snapshots that covers every frame kind.
 pub fn record() -> Vec<Snapshot> {
     let mut run = Run {
-        nodes: [node("a", 0), node("b", 1)],
+        nodes: [new_node("a", 0), new_node("b", 1)],
         now_ms: 0,
         frames: VecDeque::new(),
         snapshots: Vec::new(),
     };
     run.start();
-    (0..4).for_each(|position| run.write(position));
-    run.link(Link::Down, 100);
-    // These ops exceed the log, so the other node needs a repair.
-    (4..30).for_each(|position| run.write(position));
-    run.link(Link::Up, 3_000);
-    run.write(30);
-    run.end();
-    let mut kinds = BTreeMap::<_, Vec<_>>::new();
-    for snapshot in run.snapshots {
-        let kind = frame_kind(&snapshot.frames[0]).map(str::to_owned);
-        kinds.entry(kind).or_default().push(snapshot);
+    for position in 0..4 {
+        run.write(position);
     }
-    assert_eq!(kinds.len(), KINDS, "{:?}", kinds.keys());
-    let spread = |all: Vec<Snapshot>| {
-        let stride = all.len().div_ceil(PER_KIND_MAX);
-        all.into_iter().step_by(stride)
-    };
-    kinds.into_values().flat_map(spread).collect()
+
+    // Overflow the replication log during a partition, so that the other node needs a repair.
+    run.set_link(Link::Down, 100);
+    for position in 4..30 {
+        run.write(position);
+    }
+    run.set_link(Link::Up, 3_000);
+    run.write(30);
+
+    run.hand_off_to(0);
+    run.hand_off_to(1);
+    run.shut_down();
+    sample_by_kind(run.snapshots)
 }
 
-/// Gives a node an input and all deadlines that are due. Returns the frames that it sends.
-pub fn step(node: &mut Node, now_ms: u64, mut input: Option<Input>) -> Vec<Bytes> {
-    let (now, mut frames) = (MonoTime::from_ms(now_ms), Vec::new());
-    let elapsed = |node: &Node| (node.next_deadline()? <= now).then_some(Input::Elapsed);
-    while let Some(input) = input.take().or_else(|| elapsed(node)) {
-        node.handle(now, WallMs(EPOCH_MS + now_ms), input);
-        while let Some(output) = node.poll_output() {
-            if let Output::Send { bytes, .. } = output {
-                frames.push(bytes);
-            }
-        }
+/// Keeps at most [`PER_KIND_MAX`] evenly spaced snapshots for each frame kind.
+fn sample_by_kind(snapshots: Vec<Snapshot>) -> Vec<Snapshot> {
+    let mut by_kind = BTreeMap::<_, Vec<_>>::new();
+    for snapshot in snapshots {
+        let kind = frame_kind(&snapshot.frames[0]).map(str::to_owned);
+        by_kind.entry(kind).or_default().push(snapshot);
+    }
+    assert_eq!(by_kind.len(), KINDS, "{:?}", by_kind.keys());
+
+    let mut sample = Vec::new();
+    for snapshots in by_kind.into_values() {
+        let stride = snapshots.len().div_ceil(PER_KIND_MAX);
+        sample.extend(snapshots.into_iter().step_by(stride));
+    }
+    sample
+}
+
+/// Passes an optional input to a node, then fires all timers that are due. Returns the frames that the node sends.
+pub fn step(node: &mut Node, now_ms: u64, input: Option<Input>) -> Vec<Bytes> {
+    let mut frames = Vec::new();
+    if let Some(input) = input {
+        handle(node, now_ms, input, &mut frames);
+    }
+
+    let now = MonoTime::from_ms(now_ms);
+    while node.next_deadline().is_some_and(|deadline| deadline <= now) {
+        handle(node, now_ms, Input::Elapsed, &mut frames);
     }
     frames
 }
 
+fn handle(node: &mut Node, now_ms: u64, input: Input, sent: &mut Vec<Bytes>) {
+    node.handle(MonoTime::from_ms(now_ms), WallMs(EPOCH_MS + now_ms), input);
+    while let Some(output) = node.poll_output() {
+        if let Output::Send { bytes, .. } = output {
+            sent.push(bytes);
+        }
+    }
+}
+
 impl Run {
+    /// Connects the nodes, introduces one worker with KV events, and waits until the nodes take on its feed.
     fn start(&mut self) {
-        self.link(Link::Up, 3_000);
+        self.set_link(Link::Up, 3_000);
+
         let probed = Local::Probed {
             worker: worker(),
             started_at: Incarnation::unknown(),
@@ -96,91 +125,95 @@ impl Run {
             capacity_tokens: Some(100_000),
         };
         self.local(0, probed);
-        for nth in 0..2 {
-            let (is_listed, can) = (true, true);
-            self.local(
-                nth,
-                Local::Listed {
-                    worker: worker(),
-                    is_listed,
-                },
-            );
-            self.local(
-                nth,
-                Local::CanReadEvents {
-                    worker: worker(),
-                    can,
-                },
-            );
+
+        for node in 0..2 {
+            let listed = Local::Listed {
+                worker: worker(),
+                is_listed: true,
+            };
+            let has_events = Local::CanReadEvents {
+                worker: worker(),
+                can: true,
+            };
+            self.local(node, listed);
+            self.local(node, has_events);
         }
+
         self.wait(SETTLE_MS + 1_000);
     }
 
-    /// Writes a placement, load, a pending prompt, a register and a batch of KV events.
+    /// Writes one update of each kind: a placement, worker load, an in-flight prompt, a named value (register), and the
+    /// KV event batch at `position` in the feed.
     fn write(&mut self, position: u64) {
+        // Updates refer to the worker's incarnation, the current lifetime of its cache.
         let record = self.nodes[0].replica().record(&worker());
-        let incarnation = record.expect("it was probed").incarnation.clone();
+        let incarnation = record.expect("the worker was probed").incarnation.clone();
+        // Two-block prompts, with one of three shared first blocks.
         let chain: Arc<[_]> = [position % 3, 10 + position].map(BlockHash).into();
-        let place = Local::Place {
+
+        let placement = Local::Place {
             worker: worker(),
             keyspace: keyspace(),
             incarnation: incarnation.clone(),
             chain: chain.clone(),
             prompt_blocks: 0,
         };
-        let load = Load {
-            requests: 1,
-            queued_tokens: position,
-            ..Load::default()
-        };
-        self.local(0, place);
-        self.local(
-            0,
-            Local::Load {
-                worker: worker(),
-                load,
+        let load = Local::Load {
+            worker: worker(),
+            load: Load {
+                requests: 1,
+                queued_tokens: position,
+                ..Load::default()
             },
-        );
-        self.local(0, Local::Pending(vec![(worker(), chain)]));
-        let (name, value) = ("shared".into(), position.to_le_bytes().into());
-        self.local(0, Local::Register(Register { name, value }));
-        for nth in 0..2 {
-            if self.nodes[nth].feed_role(&worker()).ingests() {
-                let op = stored(incarnation.clone(), position);
-                self.local(nth, Local::FeedOp(Box::new(op)));
+        };
+        let pending = Local::Pending(vec![(worker(), chain)]);
+        let register = Local::Register(Register {
+            name: "shared".into(),
+            value: position.to_le_bytes().into(),
+        });
+        for update in [placement, load, pending, register] {
+            self.local(0, update);
+        }
+
+        for node in 0..2 {
+            if self.nodes[node].feed_role(&worker()).ingests() {
+                let op = feed_op(incarnation.clone(), position);
+                self.local(node, Local::FeedOp(Box::new(op)));
             }
         }
+
         self.wait(100);
     }
 
-    fn end(&mut self) {
-        for nth in 0..2 {
-            // A node asks for a hand-off only if the summary of its peer reports a usable state.
-            let report = FeedReport {
+    /// Makes `receiver` request a hand-off, and the other node respond to it.
+    fn hand_off_to(&mut self, receiver: usize) {
+        let donor = peer_of(receiver);
+
+        // A node only requests a hand-off once its peer has advertised a usable state.
+        let report = Local::FeedReport {
+            worker: worker(),
+            report: FeedReport {
                 health: FeedHealth::Exact,
                 ..FeedReport::default()
-            };
-            self.local(
-                1 - nth,
-                Local::FeedReport {
-                    worker: worker(),
-                    report,
-                },
-            );
-            self.wait(2_000);
-            self.local(nth, Local::RequestHandOff { worker: worker() });
-            self.wait(50);
-            let (to, state) = (self.nodes[nth].replica_id(), Some("state".into()));
-            self.local(
-                1 - nth,
-                Local::HandOff {
-                    to,
-                    worker: worker(),
-                    state,
-                },
-            );
-        }
-        for local in [
+            },
+        };
+        self.local(donor, report);
+        self.wait(2_000);
+
+        self.local(receiver, Local::RequestHandOff { worker: worker() });
+        self.wait(50);
+
+        let hand_off = Local::HandOff {
+            to: self.nodes[receiver].replica_id(),
+            worker: worker(),
+            state: Some("state".into()),
+        };
+        self.local(donor, hand_off);
+    }
+
+    /// Covers the remaining updates: node 0 labels, resets and removes the worker, and then leaves the mesh.
+    fn shut_down(&mut self) {
+        let updates = [
             Local::Labelled {
                 worker: worker(),
                 labels: vec!["label".into()],
@@ -188,57 +221,76 @@ impl Run {
             Local::Reset { worker: worker() },
             Local::Removed { worker: worker() },
             Local::Leave,
-        ] {
-            self.local(0, local);
+        ];
+
+        for update in updates {
+            self.local(0, update);
             self.wait(200);
         }
     }
 
-    fn link(&mut self, change: fn(ReplicaId) -> Link, wait_ms: u64) {
+    /// Brings the link up or down on both nodes, dropping any frames in transit, and then waits.
+    fn set_link(&mut self, change: fn(ReplicaId) -> Link, wait_ms: u64) {
         self.frames.clear();
-        for nth in 0..2 {
-            let peer = self.nodes[1 - nth].replica_id();
-            self.step(nth, Some(Input::Link(change(peer))));
+        for node in 0..2 {
+            let peer = self.nodes[peer_of(node)].replica_id();
+            self.step(node, Some(Input::Link(change(peer))));
         }
         self.wait(wait_ms);
     }
 
-    fn local(&mut self, nth: usize, local: Local) {
-        self.step(nth, Some(Input::Local(local)));
+    fn local(&mut self, node: usize, update: Local) {
+        self.step(node, Some(Input::Local(update)));
     }
 
-    fn step(&mut self, nth: usize, input: Option<Input>) {
-        let sent = step(&mut self.nodes[nth], self.now_ms, input);
-        self.frames
-            .extend(sent.into_iter().map(|frame| (1 - nth, frame)));
+    fn step(&mut self, node: usize, input: Option<Input>) {
+        for frame in step(&mut self.nodes[node], self.now_ms, input) {
+            self.frames.push_back((peer_of(node), frame));
+        }
     }
 
+    /// Advances virtual time, delivering frames and firing timers along the way.
     fn wait(&mut self, ms: u64) {
         for _ in 0..ms / STEP_MS {
             self.now_ms += STEP_MS;
-            for (nth, bytes) in std::mem::take(&mut self.frames) {
-                self.deliver(nth, bytes);
+            for (receiver, bytes) in std::mem::take(&mut self.frames) {
+                self.deliver(receiver, bytes);
             }
-            (0..2).for_each(|nth| self.step(nth, None));
+
+            self.step(0, None);
+            self.step(1, None);
         }
     }
 
-    fn deliver(&mut self, nth: usize, bytes: Bytes) {
-        let from = self.nodes[1 - nth].replica_id();
-        if let Some(before) = self.snapshots.iter_mut().rfind(|of| of.peer == from) {
-            before.frames.push(bytes.clone());
+    /// Takes a snapshot of `receiver`, then delivers a frame to it.
+    fn deliver(&mut self, receiver: usize, bytes: Bytes) {
+        let from = self.nodes[peer_of(receiver)].replica_id();
+
+        // This frame is also the second frame of the receiver's previous snapshot.
+        let previous = self
+            .snapshots
+            .iter_mut()
+            .rfind(|snapshot| snapshot.peer == from);
+        if let Some(previous) = previous {
+            previous.frames.push(bytes.clone());
         }
+
         self.snapshots.push(Snapshot {
-            node: self.nodes[nth].clone(),
+            node: self.nodes[receiver].clone(),
             now_ms: self.now_ms,
             peer: from,
             frames: vec![bytes.clone()],
         });
-        self.step(nth, Some(Input::Received { from, bytes }));
+        self.step(receiver, Some(Input::Received { from, bytes }));
     }
 }
 
-fn node(name: &str, nth: u64) -> Node {
+const fn peer_of(node: usize) -> usize {
+    1 - node
+}
+
+/// Creates a node with tiny size limits, so that a short run overflows its log and splits repairs into several frames.
+fn new_node(name: &str, index: u64) -> Node {
     let config = NodeConfig {
         name: GatewayName::new(name).expect("a name"),
         cluster: "c".to_owned(),
@@ -247,11 +299,12 @@ fn node(name: &str, nth: u64) -> Node {
         placement_ttl_ms: 3_600_000,
         expect_peers: true,
     };
-    let replica_id = ReplicaId::new(EPOCH_MS + nth, 7);
+    let replica_id = ReplicaId::new(EPOCH_MS + index, 7);
+
     let mut node = Node::new(
         config,
         replica_id,
-        nth,
+        index,
         MonoTime::default(),
         WallMs(EPOCH_MS),
     );
@@ -272,12 +325,14 @@ fn keyspace() -> Arc<Keyspace> {
     Arc::new(Keyspace::new(model, Unit::Bytes, 256, HashKeyId(0)).expect("a block size"))
 }
 
-/// Returns the op of a batch that stores one block, and removes that of the second last batch.
-fn stored(incarnation: Incarnation, position: u64) -> StoredOp {
-    let chain = |position: u64| [BlockHash(1_000 + position)];
-    let removed = position
-        .checked_sub(2)
-        .map(|old| Removed::of(&chain(old), 0));
+/// Builds the feed update at `position`, which stores one new block and evicts the block from two updates earlier.
+fn feed_op(incarnation: Incarnation, position: u64) -> StoredOp {
+    let chain_at = |position: u64| [BlockHash(1_000 + position)];
+    let mut removed = Vec::new();
+    if position >= 2 {
+        removed.push(Removed::of(&chain_at(position - 2), 0));
+    }
+
     StoredOp {
         worker: worker(),
         key: StoredKey {
@@ -293,8 +348,8 @@ fn stored(incarnation: Incarnation, position: u64) -> StoredOp {
         lanes: vec![StoredLane {
             keyspace: keyspace(),
             lane: LaneId::PLAIN,
-            added: vec![Added::of(&chain(position), 0)],
-            removed: Vec::from_iter(removed),
+            added: vec![Added::of(&chain_at(position), 0)],
+            removed,
         }],
     }
 }
