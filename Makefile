@@ -3,7 +3,7 @@
 
 .DEFAULT_GOAL := help
 .PHONY: help demo dashboard docs reference test test-build check slow-tests page-tests check-costs checks lint verify fix mutants coverage fuzz soak \
-  benchmark benchmark-build race cpu chart suite goodput bench bench-rivals dist image cargo release
+  benchmark benchmark-build race cpu chart suite goodput bench bench-baselines bench-rivals dist image cargo release
 
 TARGET := $(or $(CARGO_TARGET_DIR),target)
 PROGRAMS := -p covey-gateway --bin covey -p covey-lab --bin covey-sim
@@ -26,7 +26,7 @@ release demo test test-build slow-tests lint check-costs: export MALLOC_CONF ?= 
 endif
 
 help:
-	@awk -F ':.*## ' '/^[a-z%-]+:.*## / { sub("%", "NAME", $$1); printf "  make %-13s %s\n", $$1, $$2 }' Makefile
+	@awk -F ':.*## ' '/^[a-z%-]+:.*## / { sub("%", "NAME", $$1); printf "  make %-15s %s\n", $$1, $$2 }' Makefile
 	@echo "ARGS passes options and filters: make demo ARGS=--help; make test ARGS=pools::"
 
 cargo:
@@ -146,10 +146,14 @@ goodput: release ## Compare the capacity with other routing rules (TRACES=FOLDER
 bench: cargo ## Measure time and memory of the index
 	@cargo run --release -p covey-benches -- $(ARGS)
 
-RIVALS := --release --manifest-path benches/rivals/Cargo.toml --target-dir "$(TARGET)/rivals"
-bench-rivals: cargo ## Compare the index with the crate kv-index
-	@cargo test $(RIVALS)
-	@cargo run $(RIVALS) -- $(ARGS)
+BASELINES := --release --manifest-path benches/baselines/Cargo.toml --target-dir "$(TARGET)/baselines"
+bench-baselines: cargo ## Compare the index with the crate kv-index
+	@cargo test $(BASELINES)
+	@cargo run $(BASELINES) -- $(ARGS)
+
+bench-rivals:
+	@echo "warning: \`make bench-rivals\` was renamed to \`make bench-baselines\`" >&2
+	@$(MAKE) --no-print-directory bench-baselines
 
 dist: cargo dashboard ## Build the archive and the wheel into target/dist
 	@gateway-plugin/deploy/dist/build.sh

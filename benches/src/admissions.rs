@@ -1,58 +1,67 @@
-//! Admissions to a full pool: a request ends, and the first waiting one gets its slot.
+//! Benchmarks admission control in a saturated pool: a request ends, and the head of the queue takes over its slot.
+//!
+//! A queued request is a [`Dispatch`]. Once admitted, it becomes a [`Lease`], which holds a worker slot until dropped.
 
 use std::collections::VecDeque;
+use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
 
 use covey_router::{Clock, Config, Dispatch, Lease, Router, WorkerSpec};
 
-use crate::decisions::{keyspace, worker};
+use crate::decisions::keyspace;
+use crate::gateway::worker_id;
 
-/// A pool whose slots are all taken.
+/// A pool in which every worker is at its concurrency limit, with a queue of constant length.
 pub(crate) struct Admissions {
-    router: std::sync::Arc<Router>,
+    router: Arc<Router>,
     running: VecDeque<Lease>,
     waiting: VecDeque<Dispatch>,
 }
 
 impl Admissions {
-    pub(crate) fn new(workers: usize, waiting: usize) -> Self {
-        let spec = |no| {
-            let mut spec = WorkerSpec::new(worker(no));
-            (spec.models, spec.slots) = (vec![keyspace(0).model.clone()], 4.try_into().ok());
-            spec
-        };
-        let config = Config::new((0..workers).map(spec).collect());
+    /// Creates a pool of workers with four slots each, and submits requests until `queue_length` of them are waiting.
+    pub(crate) fn new(workers: usize, queue_length: usize) -> Self {
+        let config = Config::new((0..workers).map(worker_spec).collect());
         let router = Router::new(config, 1, Clock::new(|| 0)).expect("valid settings");
         let mut pool = Self {
             router,
             running: VecDeque::new(),
             waiting: VecDeque::new(),
         };
-        while pool.waiting.len() < waiting {
-            pool.arrive();
+
+        while pool.waiting.len() < queue_length {
+            pool.submit();
         }
-        // The first requests were not spread evenly, so the end of one of them may free no slot.
-        (0..pool.running.len()).for_each(|_| pool.admit_one());
+
+        // The initial requests are spread unevenly, so ending one may not free a slot. Replace them all to reach a
+        // steady state.
+        for _ in 0..pool.running.len() {
+            pool.admit_one();
+        }
         pool
     }
 
-    /// Ends requests until the first waiting one has a worker. A new one takes its place in the queue.
+    /// Ends the oldest running requests until the head of the queue is admitted, then refills the queue.
     pub(crate) fn admit_one(&mut self) {
-        let mut first = self.waiting.pop_front().expect("requests wait");
-        loop {
-            match poll(&mut first) {
-                Poll::Ready(lease) => break self.running.push_back(lease),
-                Poll::Pending => drop(self.running.pop_front().expect("requests run")),
+        let mut head = self.waiting.pop_front().expect("a request is waiting");
+        let lease = loop {
+            match poll(&mut head) {
+                Poll::Ready(lease) => break lease,
+                Poll::Pending => drop(self.running.pop_front().expect("a request is running")),
             }
-        }
-        self.arrive();
+        };
+        self.running.push_back(lease);
+
+        self.submit();
     }
 
-    fn arrive(&mut self) {
+    /// Submits a minimal request, which either starts or joins the queue.
+    fn submit(&mut self) {
         let request = self
             .router
             .read(Some(covey_prompt::Api::Completions), br#"{"prompt":"a"}"#);
         let mut dispatch = self.router.dispatch(request);
+
         match poll(&mut dispatch) {
             Poll::Ready(lease) => self.running.push_back(lease),
             Poll::Pending => self.waiting.push_back(dispatch),
@@ -60,8 +69,15 @@ impl Admissions {
     }
 }
 
+fn worker_spec(index: usize) -> WorkerSpec {
+    let mut spec = WorkerSpec::new(worker_id(index));
+    spec.models = vec![keyspace(0).model.clone()];
+    spec.slots = Some(4);
+    spec
+}
+
 fn poll(dispatch: &mut Dispatch) -> Poll<Lease> {
     dispatch
         .poll_lease(&mut Context::from_waker(Waker::noop()))
-        .map(|lease| lease.expect("the queue has a place"))
+        .map(|lease| lease.expect("the queue is not full"))
 }

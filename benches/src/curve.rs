@@ -1,68 +1,74 @@
-//! The cache curve of a pool behind a real node: its time for each placement, its memory, and its error on a trace.
+//! Benchmarks the *cache curve* estimator, which predicts a pool's cache hit rate at several cache sizes. Measures the
+//! estimator's time per update, its memory, and its error on a recorded trace.
 //!
-//! The time is that of the estimator. The report of a placement by the replica is part of the other rows of writes.
+//! The estimator's input is *placements*, the records of which worker each prompt was routed to. A real mesh node
+//! processes each placement and emits a [`Change::Touched`] notification. Only the handling of that notification is
+//! timed here, because the write benchmarks cover the rest.
 
-use std::iter::successors;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use anyhow::{Context as _, ensure};
 use covey_crdt::change::Change;
 use covey_crdt::hash::BlockHash;
 use covey_crdt::id::{BootId, Incarnation, WorkerId};
-use covey_crdt::table::{Table, mix};
+use covey_crdt::table::mix;
 use covey_mesh::host::Host;
 use covey_mesh::input::{Input, Local, MonoTime};
 use covey_mesh::output::Output;
 use covey_router::fleet::{CURVE_SIZES, Curve};
-use covey_router::{Clock, Config, MeshHost, Router, WorkerSpec};
-use serde_json::Value;
+use covey_router::{Clock, Config, MeshHost, Router};
 
 use crate::gateway::{Gateway, wall};
-use crate::prompt::{BLOCK_TOKENS, SHARED};
+use crate::prompt::{BLOCK_TOKENS, SHARED_BLOCKS};
 use crate::report::Report;
 use crate::timing::{median, timed};
-use crate::workload::{EVENT, LONG, Random};
+use crate::trace::Trace;
+use crate::workload::{EVENT_BLOCKS, LONG_BLOCKS, Random};
 
-/// Capacity of each worker.
+/// Cache capacity of each worker.
 const WORKER_TOKENS: u64 = 400_000;
-/// The half-life of the estimator. The exact computation has the same weights.
-const HALF_LIFE_MS: f64 = 1_200_000.0;
+const USERS: usize = 400;
+const TURNS_PER_CONVERSATION: usize = 16;
+const TURN_INTERVAL_MS: u64 = 5;
+/// The largest acceptable difference between an estimated and an exact hit rate, in percentage points.
+const ERROR_POINTS_MAX: f64 = 2.0;
 
-/// A pool with known capacity, in virtual time.
+/// A pool of workers with known capacity, in virtual time.
 pub(crate) struct Pool {
     gateway: Gateway,
+    /// Applies the node's changes to the router, and runs the estimator.
     pub(crate) host: MeshHost,
     now_ms: Arc<AtomicU64>,
     workers: Vec<WorkerId>,
     boot_id: BootId,
-    turn: usize,
+    /// The worker that received the latest uncached prompt.
+    round_robin: usize,
 }
 
 impl Pool {
-    pub(crate) fn new(workers: usize) -> Self {
-        let (mut gateway, now_ms) = (
-            Gateway::start("first", 0, false),
-            Arc::new(AtomicU64::new(0)),
-        );
-        let id = |nth| WorkerId::new(&format!("http://worker-{nth}"), 0).expect("a name");
-        let spec = |nth| {
-            let mut spec = WorkerSpec::new(id(nth));
-            spec.models = vec![gateway.keyspace.model.clone()];
-            spec
-        };
-        let (config, ms) = (
-            Config::new((0..workers).map(spec).collect()),
-            Arc::clone(&now_ms),
-        );
-        let clock = Clock::new(move || ms.load(Ordering::Relaxed) * 1_000);
-        gateway.router = Router::new(config, 0, clock).expect("valid settings");
+    /// Creates a pool of empty workers, and reports their capacity to the node.
+    pub(crate) fn new(worker_count: usize) -> Self {
+        let mut gateway = Gateway::start("first", 0, false);
+        let workers: Vec<_> = (0..worker_count)
+            .map(|index| WorkerId::new(&format!("http://worker-{index}"), 0).expect("a name"))
+            .collect();
+
+        // Replace the gateway's router with one that follows this pool's virtual clock.
+        let now_ms = Arc::new(AtomicU64::new(0));
+        let clock_ms = Arc::clone(&now_ms);
+        let clock = Clock::new(move || clock_ms.load(Ordering::Relaxed) * 1_000);
+        let specs = workers.iter().map(|id| gateway.worker_spec(id.clone()));
+        gateway.router =
+            Router::new(Config::new(specs.collect()), 0, clock).expect("valid settings");
+
         let mut pool = Self {
             host: gateway.router.mesh_host(gateway.node.replica_id(), None),
             gateway,
             now_ms,
-            workers: (0..workers).map(id).collect(),
+            workers,
             boot_id: BootId::new("boot").expect("a boot ID"),
-            turn: 0,
+            round_robin: 0,
         };
         for worker in pool.workers.clone() {
             pool.handle(Input::Local(Local::Probed {
@@ -75,63 +81,83 @@ impl Pool {
         pool
     }
 
-    /// Passes an input to the node. Returns the report of a placement, and applies all other changes.
+    /// Passes an input to the node, and applies the resulting changes. A placement notification is returned instead of
+    /// applied, so that the caller can measure it separately.
     fn handle(&mut self, input: Input) -> Option<Change> {
-        let (node, now_ms) = (&mut self.gateway.node, self.now_ms.load(Ordering::Relaxed));
+        let now_ms = self.now_ms.load(Ordering::Relaxed);
+        let node = &mut self.gateway.node;
         node.handle(MonoTime::from_ms(now_ms), wall(now_ms), input);
-        let mut touched = None;
+
+        let mut notification = None;
         while let Some(output) = node.poll_output() {
-            if let Output::Changed(change) = output {
-                if matches!(change, Change::Touched(_)) {
-                    touched = Some(change);
-                } else {
-                    self.host.on(Output::Changed(change));
-                }
+            let Output::Changed(change) = output else {
+                continue;
+            };
+            if matches!(change, Change::Touched(_)) {
+                notification = Some(change);
+            } else {
+                self.host.on(Output::Changed(change));
             }
         }
+
         self.host.publish();
-        touched
+        notification
     }
 
-    /// Places a prompt at a worker that has more than half of it, or at the next one. Returns the report for the host.
+    /// Places the prompt with the block hashes `chain` at time `at_ms`, using cache affinity or else round robin.
+    /// Returns the placement notification.
     fn place(&mut self, at_ms: u64, chain: &[BlockHash]) -> Option<Change> {
         self.now_ms.fetch_max(at_ms, Ordering::Relaxed);
         self.handle(Input::Elapsed);
-        let keyspace = Arc::clone(&self.gateway.keyspace);
-        let reading = self.gateway.router.link().reading();
-        let overlap = reading.lookup(&keyspace, chain);
-        let deepest = overlap.steps().first();
-        let holder = deepest
-            .filter(|step| 2 * step.depth as usize > chain.len())
-            .and_then(|step| reading.id(step.iter().next()?).cloned());
-        drop(reading);
-        self.turn = (self.turn + usize::from(holder.is_none())) % self.workers.len();
+
+        let worker = self.worker_with_most_of(chain).unwrap_or_else(|| {
+            self.round_robin = (self.round_robin + 1) % self.workers.len();
+            self.workers[self.round_robin].clone()
+        });
+
         self.handle(Input::Local(Local::Place {
-            worker: holder.unwrap_or_else(|| self.workers[self.turn].clone()),
-            keyspace,
+            worker,
+            keyspace: Arc::clone(&self.gateway.keyspace),
             incarnation: Incarnation::unknown().next(self.boot_id.clone()),
             chain: chain.into(),
             prompt_blocks: chain.len() as u32,
         }))
     }
 
-    /// Places turns of 400 conversations. They start with 20,000 tokens, and each turn adds 1,024.
-    pub(crate) fn converse(&mut self, turns: u64, mut report: impl FnMut(&mut MeshHost, Change)) {
-        let (mut random, mut done) = (Random(1), [0; 400]);
+    /// Returns the worker with the longest cached prefix, provided that it covers more than half of the prompt.
+    fn worker_with_most_of(&self, chain: &[BlockHash]) -> Option<WorkerId> {
+        let index = self.gateway.router.link().reading();
+        let overlap = index.lookup(&self.gateway.keyspace, chain);
+
+        let longest = overlap.steps().first()?;
+        if 2 * longest.depth as usize <= chain.len() {
+            return None;
+        }
+        index.id(longest.iter().next()?).cloned()
+    }
+
+    /// Simulates `turns` requests from randomly chosen users, and passes each notification to `on_placement`.
+    pub(crate) fn run_conversations(
+        &mut self,
+        turns: u64,
+        mut on_placement: impl FnMut(&mut MeshHost, Change),
+    ) {
+        let mut random = Random(1);
+        let mut turns_by_user = [0; USERS];
+
         for turn in 0..turns {
-            let user = random.below(done.len());
-            let conversation = 1 + user + done[user] / 16 * done.len();
-            let hash = |depth: usize| {
-                let owner = conversation * usize::from(depth >= SHARED);
-                BlockHash(mix(mix((owner << 32 | depth) as u64)))
-            };
-            let chain: Vec<_> = (0..LONG + done[user] % 16 * EVENT).map(hash).collect();
-            done[user] += 1;
-            let touched = self.place(turn * 5, &chain).expect("a new placement");
-            report(&mut self.host, touched);
+            let user = random.below(USERS);
+            let chain = next_prompt(user, turns_by_user[user]);
+            turns_by_user[user] += 1;
+
+            let notification = self
+                .place(turn * TURN_INTERVAL_MS, &chain)
+                .expect("a new placement");
+            on_placement(&mut self.host, notification);
         }
     }
 
+    /// Returns the current estimate, or `None` if there were too few requests.
     fn curve(&self) -> Option<Curve> {
         let router = &self.gateway.router;
         let roster = router.roster();
@@ -140,17 +166,39 @@ impl Pool {
     }
 }
 
+/// Returns the block hashes of a user's next prompt. A conversation starts at 20,000 tokens and grows by 1,024 per
+/// turn, until the user starts a new one.
+fn next_prompt(user: usize, earlier_turns: usize) -> Vec<BlockHash> {
+    let conversation = 1 + user + earlier_turns / TURNS_PER_CONVERSATION * USERS;
+    let blocks = LONG_BLOCKS + earlier_turns % TURNS_PER_CONVERSATION * EVENT_BLOCKS;
+
+    (0..blocks)
+        .map(|index| {
+            // All conversations start with the same system prompt.
+            let seed = if index < SHARED_BLOCKS {
+                0
+            } else {
+                conversation
+            };
+            BlockHash(mix(mix((seed << 32 | index) as u64)))
+        })
+        .collect()
+}
+
+/// Reports the estimator's time per placement and its memory use, for a small and a large pool.
 pub(crate) fn measure(report: &mut Report) {
     for workers in [32, 2_000] {
-        let (mut pool, mut ns) = (Pool::new(workers), Vec::new());
-        pool.converse(40_000, |host, change| {
-            ns.push(timed(|| host.on(Output::Changed(change))))
+        let mut pool = Pool::new(workers);
+        let mut times = Vec::new();
+        pool.run_conversations(40_000, |host, change| {
+            times.push(timed(|| host.on(Output::Changed(change))));
         });
-        let name = |what| format!("curve_{workers}_workers_{what}");
-        report.add(&name("mean"), "ns", mean(&ns), None);
-        report.add(&name("median"), "ns", median(ns), None);
-        let bytes = pool.curve().expect("enough requests").memory_bytes;
-        report.add(&name("memory"), "MB", bytes as f64 / 1e6, None);
+        let megabytes = pool.curve().expect("enough requests").memory_bytes as f64 / 1e6;
+
+        let prefix = format!("curve_{workers}_workers");
+        report.add(&format!("{prefix}_mean"), "ns", mean(&times), None);
+        report.add(&format!("{prefix}_median"), "ns", median(times), None);
+        report.add(&format!("{prefix}_memory"), "MB", megabytes, None);
     }
 }
 
@@ -158,102 +206,67 @@ fn mean(values: &[f64]) -> f64 {
     values.iter().sum::<f64>() / values.len() as f64
 }
 
-/// A request of a trace: its time in milliseconds, and the IDs of its whole blocks.
-type Request = (u64, Vec<u64>);
+/// Compares estimated and exact hit rates on an uncompressed trace in Mooncake's format, for several pool sizes. Fails
+/// if any error exceeds [`ERROR_POINTS_MAX`].
+pub(crate) fn check_accuracy(path: &str) -> anyhow::Result<()> {
+    let text = std::fs::read_to_string(path).with_context(|| format!("cannot read {path}"))?;
+    let trace = Trace::parse(&text).with_context(|| format!("{path} is not a Mooncake trace"))?;
 
-/// Compares the curve with an exact computation on an uncompressed trace in Mooncake's format.
-pub(crate) fn compare(path: &str) -> Result<(), String> {
-    let text =
-        std::fs::read_to_string(path).map_err(|error| format!("cannot read {path}: {error}"))?;
-    let (block_tokens, requests) = parse(&text).ok_or(format!("{path} has another format"))?;
-    // A block of the trace becomes several of the usual size.
-    let parts = (block_tokens / BLOCK_TOKENS as u64).max(1);
-    let split = |id: &u64| {
-        let first = mix(*id);
-        (0..parts).map(move |part| BlockHash(mix(mix(first ^ part))))
-    };
-    let mut error_max = 0.0_f64;
+    let mut error_points = 0.0_f64;
     for workers in [8, 32, 128] {
-        let (mut pool, mut ns) = (Pool::new(workers), Vec::new());
-        for (at_ms, ids) in &requests {
-            let chain: Vec<_> = ids.iter().flat_map(split).collect();
-            let touched = pool.place(*at_ms, &chain);
-            ns.extend(touched.map(|change| timed(|| pool.host.on(Output::Changed(change)))));
-        }
-        let curve = pool.curve().ok_or("the trace is too short")?;
-        let exact = exact(
-            &requests,
-            curve.capacity_tokens as f64 / block_tokens as f64,
-        );
-        println!("{workers} workers of {WORKER_TOKENS} tokens, sizes {CURVE_SIZES:?}");
-        println!("  exact   {exact:.3?}");
-        println!(
-            "  sampled {:.3?}, actual {:.3}",
-            curve.hit_ratios, curve.actual
-        );
-        let (mb, mean_ns) = (curve.memory_bytes as f64 / 1e6, mean(&ns));
-        println!(
-            "  {mb:.1} MB; ns per placement: mean {mean_ns:.0}, median {:.0}",
-            median(ns)
-        );
-        let errors = exact.iter().zip(curve.hit_ratios);
-        error_max = errors.fold(error_max, |max, (exact, it)| max.max((exact - it).abs()));
+        error_points = error_points.max(100.0 * replay(&trace, workers)?);
     }
-    println!("largest error: {:.1} points", 100.0 * error_max);
-    if error_max > 0.02 {
-        return Err("the error exceeds 2 points".to_owned());
-    }
+
+    println!("largest error: {error_points:.1} points");
+    ensure!(
+        error_points <= ERROR_POINTS_MAX,
+        "the error exceeds {ERROR_POINTS_MAX} points"
+    );
     Ok(())
 }
 
-/// Returns the tokens in a block, and the requests in the order of their times.
-fn parse(text: &str) -> Option<(u64, Vec<Request>)> {
-    let line = |line: &str| {
-        let line: Value = serde_json::from_str(line).ok()?;
-        let ids = line["hash_ids"].as_array()?.iter().map(Value::as_u64);
-        let request = (
-            line["timestamp"].as_f64()? as u64,
-            ids.collect::<Option<_>>()?,
-        );
-        Some((line["input_length"].as_u64()?, request))
-    };
-    let mut lines: Vec<(u64, Request)> = text.lines().map(line).collect::<Option<_>>()?;
-    lines.sort_by_key(|(_, (at_ms, _))| *at_ms);
-    let (tokens, (_, ids)) = lines.iter().max_by_key(|(tokens, _)| *tokens)?;
-    let block_tokens = 1 << (*tokens as f64 / ids.len().max(1) as f64).log2().round() as u32;
-    let whole = |(tokens, (at_ms, mut ids)): (u64, Request)| {
-        ids.truncate((tokens / block_tokens) as usize);
-        (at_ms, ids)
-    };
-    Some((block_tokens, lines.into_iter().map(whole).collect()))
-}
-
-/// Returns the hit ratios of LRU caches that see every block. A Fenwick tree counts the blocks that were used after
-/// another one.
-fn exact(requests: &[Request], capacity_blocks: f64) -> [f64; CURVE_SIZES.len()] {
-    let uses: usize = requests.iter().map(|(_, ids)| ids.len()).sum();
-    let (mut sums, mut last_use, mut now) =
-        (vec![0_i64; uses + 1], Table::<u64, usize>::default(), 0);
-    let (mut hits, mut all) = ([0.0; CURVE_SIZES.len()], 0.0);
-    let down = |at: &usize| Some(at & (at - 1)).filter(|next| *next > 0);
-    let up = |at: &usize| Some(at + (at & at.wrapping_neg())).filter(|next| *next <= uses);
-    let start_ms = requests.first().map_or(0, |(at_ms, _)| *at_ms);
-    for (at_ms, ids) in requests {
-        let weight = ((at_ms - start_ms) as f64 / HALF_LIFE_MS).exp2();
-        all += weight * ids.len() as f64;
-        for used in ids.iter().filter_map(|id| last_use.get(id)) {
-            let older: i64 = successors(Some(*used), down).map(|at| sums[at]).sum();
-            let newer = last_use.len() as f64 - older as f64;
-            for (hits, size) in hits.iter_mut().zip(CURVE_SIZES) {
-                *hits += weight * f64::from(newer < size * capacity_blocks);
-            }
-        }
-        // Engines evict the end of a prompt first.
-        for id in ids.iter().rev() {
-            now += 1;
-            successors(last_use.insert(*id, now), up).for_each(|at| sums[at] -= 1);
-            successors(Some(now), up).for_each(|at| sums[at] += 1);
+/// Replays a trace on a new pool, and prints the estimated and exact hit rates. Returns their largest difference.
+fn replay(trace: &Trace, workers: usize) -> anyhow::Result<f64> {
+    let mut pool = Pool::new(workers);
+    let mut times = Vec::new();
+    for request in &trace.requests {
+        let chain = split_blocks(&request.hash_ids, trace.block_tokens);
+        if let Some(change) = pool.place(request.arrival_ms(), &chain) {
+            times.push(timed(|| pool.host.on(Output::Changed(change))));
         }
     }
-    hits.map(|hits| hits / all)
+
+    // The curve's sizes are multiples of the pool's actual capacity.
+    let curve = pool.curve().context("the trace is too short")?;
+    let capacity_blocks = curve.capacity_tokens as f64 / trace.block_tokens as f64;
+    let exact = trace.lru_hit_rates(CURVE_SIZES.map(|size| size * capacity_blocks));
+
+    let megabytes = curve.memory_bytes as f64 / 1e6;
+    let mean_ns = mean(&times);
+    let median_ns = median(times);
+    println!("{workers} workers of {WORKER_TOKENS} tokens, sizes {CURVE_SIZES:?}");
+    println!("  exact   {exact:.3?}");
+    println!(
+        "  sampled {:.3?}, actual {:.3}",
+        curve.hit_ratios, curve.actual
+    );
+    println!("  {megabytes:.1} MB; ns per placement: mean {mean_ns:.0}, median {median_ns:.0}");
+
+    let errors = exact
+        .iter()
+        .zip(curve.hit_ratios)
+        .map(|(exact, estimate)| (exact - estimate).abs());
+    Ok(errors.fold(0.0, f64::max))
+}
+
+/// Splits a trace's large blocks into blocks of [`BLOCK_TOKENS`] tokens.
+fn split_blocks(ids: &[u64], trace_block_tokens: u64) -> Vec<BlockHash> {
+    let parts = (trace_block_tokens / BLOCK_TOKENS as u64).max(1);
+
+    let mut chain = Vec::new();
+    for &id in ids {
+        let seed = mix(id);
+        chain.extend((0..parts).map(|part| BlockHash(mix(mix(seed ^ part)))));
+    }
+    chain
 }

@@ -1,12 +1,16 @@
-//! Decisions in fleets with different numbers of pools: a lookup, the selection of a worker, and the end of its lease.
+//! Benchmarks routing decisions: an index lookup, worker selection, and releasing the resulting lease.
 //!
-//! The pools are interleaved in the list of workers, and each has its own keyspace. All workers of a pool have its
-//! system prompt, and each prompt has one holder.
+//! A *pool* is the set of workers that serve one model, and its *keyspace* defines how its prompts are hashed. Workers
+//! are assigned to pools round robin. Every worker has cached its pool's system prompt, and each request's full prompt
+//! is cached on exactly one worker.
+//!
+//! The router learns this either from *placements*, the record of where prompts were routed, or from *feeds*, the
+//! numbered sequences of each worker's KV events.
 
 use std::sync::Arc;
 
 use covey_crdt::hash::HashKey;
-use covey_crdt::id::{BootId, GatewayName, Incarnation, ModelName, ReplicaId, WorkerId};
+use covey_crdt::id::{BootId, GatewayName, Incarnation, ModelName, ReplicaId};
 use covey_crdt::keyspace::{Keyspace, Unit};
 use covey_crdt::lane::{LaneId, LaneKind, LaneMeta, Layout};
 use covey_crdt::lattice::Merged;
@@ -22,187 +26,206 @@ use covey_mesh::output::Output;
 use covey_prompt::{Request, RequestKey};
 use covey_router::{Clock, Config, Lease, MeshHost, Outcome, Router, WorkerSpec};
 
-use crate::prompt::{BLOCK_TOKENS, Prompt, SHARED};
+use crate::gateway::worker_id;
+use crate::prompt::{BLOCK_TOKENS, Prompt, SHARED_BLOCKS};
 use crate::report::Report;
-use crate::timing::{alternate, median, timed};
-use crate::workload::{LONG, prompts};
+use crate::timing::{compare, median, timed};
+use crate::workload::{LONG_BLOCKS, prompts};
 
 /// Size of each worker's cache in tokens.
 const CAPACITY_TOKENS: u64 = 1 << 20;
 /// Blocks in a sliding window.
 const WINDOW_BLOCKS: usize = 8;
-/// Time of the node, which does not advance.
-const NOW: (MonoTime, WallMs) = (MonoTime::from_ms(0), WallMs(1_700_000_000_000));
+/// The clocks stand still throughout the benchmark.
+const NOW: MonoTime = MonoTime::from_ms(0);
+const WALL_TIME: WallMs = WallMs(1_700_000_000_000);
 
-/// A router with coverage, and hashed requests that go to its pools in turn.
+/// A router with a populated index, and pre-hashed requests that cycle through its pools.
 pub(crate) struct Decisions {
     router: Arc<Router>,
     requests: Vec<Arc<Request>>,
 }
 
 impl Decisions {
-    pub(crate) fn new(pools: usize, pool_workers: usize, requests: usize) -> Self {
+    /// Builds `pools` pools of `pool_workers` workers each, and places every request's prompt on a pseudo-random worker
+    /// in its pool.
+    pub(crate) fn new(pools: usize, pool_workers: usize, request_count: usize) -> Self {
+        let workers = pools * pool_workers;
         let keyspaces: Vec<_> = (0..pools).map(keyspace).collect();
-        let spec = |no: usize| {
-            let mut spec = WorkerSpec::new(worker(no));
-            spec.models = vec![keyspaces[no % pools].model.clone()];
-            spec
-        };
-        let workers = (0..pools * pool_workers).map(spec).collect();
-        let router =
-            Router::new(Config::new(workers), 1, Clock::new(|| 0)).expect("valid settings");
-        router.link().connect(|_| true);
+        let router = new_router(&keyspaces, workers);
         let mut mesh = Mesh::new(&router);
-        let system: Vec<_> = keyspaces
+
+        let system_prompts: Vec<_> = keyspaces
             .iter()
-            .map(|keyspace| key(keyspace, &Prompt::new(0, SHARED)))
+            .map(|keyspace| hash_prompt(keyspace, &Prompt::new(0, SHARED_BLOCKS)))
             .collect();
-        for no in 0..pools * pool_workers {
-            mesh.probe(no);
-            mesh.place(no, &system[no % pools]);
+        for worker in 0..workers {
+            mesh.add_worker(worker);
+            mesh.place(worker, &system_prompts[worker % pools]);
         }
-        let request = |(nth, prompt): (usize, &Prompt)| {
-            let (pool, member) = (nth % pools, mix(nth as u64) as usize % pool_workers);
-            let key = key(&keyspaces[pool], prompt);
-            mesh.place(member * pools + pool, &key);
+
+        let mut requests = Vec::with_capacity(request_count);
+        for (index, prompt) in prompts(2, request_count, LONG_BLOCKS).iter().enumerate() {
+            let pool = index % pools;
+            let index_in_pool = mix(index as u64) as usize % pool_workers;
+            let key = hash_prompt(&keyspaces[pool], prompt);
+            mesh.place(index_in_pool * pools + pool, &key);
+
             let mut request = Request::hashed(key);
-            request.session = Some(mix(nth as u64));
+            request.session = Some(mix(index as u64));
             request.model = Some(keyspaces[pool].model.as_str().to_owned());
-            Arc::new(request)
-        };
-        let requests = prompts(2, requests, LONG)
-            .iter()
-            .enumerate()
-            .map(request)
-            .collect();
-        Self::checked(router, mesh, requests)
+            requests.push(Arc::new(request));
+        }
+
+        Self::publish_and_verify(router, mesh, requests)
     }
 
-    /// Returns one pool whose coverage comes from KV events. Its engines have `windows` groups with a sliding window
-    /// before the one with full attention. Each prompt has `blocks` blocks.
-    pub(crate) fn with_events(workers: usize, windows: u8, blocks: usize, requests: usize) -> Self {
+    /// Builds a single pool whose index is filled from KV events. The model has `window_groups` sliding-window
+    /// attention groups, followed by one full-attention group.
+    pub(crate) fn with_events(
+        workers: usize,
+        window_groups: u8,
+        prompt_blocks: usize,
+        request_count: usize,
+    ) -> Self {
         let keyspace = keyspace(0);
-        let spec = |no| {
-            let mut spec = WorkerSpec::new(worker(no));
-            spec.models = vec![keyspace.model.clone()];
-            spec
-        };
-        let config = Config::new((0..workers).map(spec).collect());
-        let router = Router::new(config, 1, Clock::new(|| 0)).expect("valid settings");
-        router.link().connect(|_| true);
+        let router = new_router(std::slice::from_ref(&keyspace), workers);
         let mut mesh = Mesh::new(&router);
-        (0..workers).for_each(|no| mesh.probe(no));
+        for worker in 0..workers {
+            mesh.add_worker(worker);
+        }
+
         let mut feeds = Feeds {
             replica: Replica::default(),
             incarnation: Incarnation::unknown().next(mesh.boot_id.clone()),
-            windows,
+            window_groups,
         };
-        let system = key(&keyspace, &Prompt::new(0, SHARED));
-        (0..workers).for_each(|no| feeds.store(no, &system, 0));
-        let request = |(nth, prompt): (usize, &Prompt)| {
-            let key = key(&keyspace, prompt);
-            feeds.store(mix(nth as u64) as usize % workers, &key, SHARED);
-            Arc::new(Request::hashed(key))
-        };
-        let prompts = prompts(2, requests, blocks);
-        let requests = prompts.iter().enumerate().map(request).collect();
+        let system_prompt = hash_prompt(&keyspace, &Prompt::new(0, SHARED_BLOCKS));
+        for worker in 0..workers {
+            feeds.store(worker, &system_prompt, 0);
+        }
+
+        let prompts = prompts(2, request_count, prompt_blocks);
+        let mut requests = Vec::with_capacity(request_count);
+        for (index, prompt) in prompts.iter().enumerate() {
+            let key = hash_prompt(&keyspace, prompt);
+            let worker = mix(index as u64) as usize % workers;
+            feeds.store(worker, &key, SHARED_BLOCKS);
+            requests.push(Arc::new(Request::hashed(key)));
+        }
+
+        // Copy the result into the router's index.
         for change in feeds.replica.take_changes() {
             mesh.host.on(Output::Changed(change));
         }
-        Self::checked(router, mesh, requests)
+        Self::publish_and_verify(router, mesh, requests)
     }
 
-    /// Checks that each request finds its holder.
-    fn checked(router: Arc<Router>, mut mesh: Mesh, requests: Vec<Arc<Request>>) -> Self {
+    /// Makes the index visible to the router, and checks that each request goes to the worker that cached its prompt.
+    fn publish_and_verify(
+        router: Arc<Router>,
+        mut mesh: Mesh,
+        requests: Vec<Arc<Request>>,
+    ) -> Self {
         assert_eq!(mesh.host.publish(), None);
         let decisions = Self { router, requests };
-        for nth in 0..decisions.requests.len() {
-            let lease = decisions.route(nth);
+
+        for index in 0..decisions.requests.len() {
+            let lease = decisions.route(index);
             let decision = lease.decision();
             assert_eq!(decision.outcome, Outcome::Hit);
             assert!(
-                decision.chosen.predicted_tokens > (SHARED * BLOCK_TOKENS) as u64,
-                "the holder is selected"
+                decision.chosen.predicted_tokens > (SHARED_BLOCKS * BLOCK_TOKENS) as u64,
+                "the selected worker has more than the system prompt"
             );
         }
         decisions
     }
 
-    /// Replaces the requests by first turns of the same length. No worker has more than their system prompt, so the
-    /// most workers are sampled.
+    /// Replaces the requests with new conversations of the same length. Only their system prompt is cached, which makes
+    /// the router sample the largest number of workers.
     fn with_first_turns(mut self) -> Self {
         let keyspace = keyspace(0);
-        let request = |prompt| Arc::new(Request::hashed(key(&keyspace, prompt)));
-        let prompts = prompts(3, self.requests.len(), LONG);
-        self.requests = prompts.iter().map(request).collect();
+        self.requests = prompts(3, self.requests.len(), LONG_BLOCKS)
+            .iter()
+            .map(|prompt| Arc::new(Request::hashed(hash_prompt(&keyspace, prompt))))
+            .collect();
         self
     }
 
-    pub(crate) fn route(&self, nth: usize) -> Lease {
+    /// Routes the request at `index`. The request counts as load until the lease is dropped.
+    pub(crate) fn route(&self, index: usize) -> Lease {
         self.router
-            .route(&self.requests[nth])
+            .route(&self.requests[index])
             .expect("all workers are eligible")
     }
 }
 
-/// Measures the time of a decision among 2,000 workers, in one pool and in 50, and for prompts without a holder.
+/// Reports the decision time with 2,000 workers: in one pool, in 50 pools, and in one pool for uncached prompts.
 pub(crate) fn measure(report: &mut Report) {
     const REQUESTS: usize = 2_000;
+
     let mut fleets = [
         Decisions::new(1, 2_000, REQUESTS),
         Decisions::new(50, 40, REQUESTS),
         Decisions::new(1, 2_000, REQUESTS).with_first_turns(),
     ];
-    let ns = alternate(&mut fleets, |fleet| {
-        [median((0..REQUESTS).map(|nth| timed(|| fleet.route(nth))))]
+    let times = compare(&mut fleets, |fleet| {
+        median((0..REQUESTS).map(|index| timed(|| fleet.route(index))))
     });
-    report.add("decision_2000", "ns", ns[0][0], None);
-    report.add("decision_2000_in_50", "ns", ns[1][0], None);
-    report.add("decision_2000_first_turn", "ns", ns[2][0], None);
+
+    report.add("decision_2000", "ns", times[0], None);
+    report.add("decision_2000_in_50", "ns", times[1], None);
+    report.add("decision_2000_first_turn", "ns", times[2], None);
 }
 
-/// The feeds of workers, in a replica of their own.
+/// Creates a router with one pool per keyspace. Its index updates are discarded, so routing never changes the index.
+fn new_router(keyspaces: &[Arc<Keyspace>], workers: usize) -> Arc<Router> {
+    let specs = (0..workers).map(|worker| {
+        let mut spec = WorkerSpec::new(worker_id(worker));
+        spec.models = vec![keyspaces[worker % keyspaces.len()].model.clone()];
+        spec
+    });
+
+    let router =
+        Router::new(Config::new(specs.collect()), 1, Clock::new(|| 0)).expect("valid settings");
+    router.link().connect(|_| true);
+    router
+}
+
+/// Builds the workers' feeds in a standalone copy of the replicated state. Each attention group is a *lane*, a cache
+/// that is evicted independently.
 struct Feeds {
     replica: Replica,
+    /// Identifies the current lifetime of the workers' caches.
     incarnation: Incarnation,
-    windows: u8,
+    window_groups: u8,
 }
 
 impl Feeds {
-    /// Stores the blocks of a prompt after the first `from`. Windows keep only its end, as vLLM does.
-    fn store(&mut self, no: usize, key: &RequestKey, from: usize) {
-        let meta = |group| LaneMeta {
-            lane: LaneId(group),
-            kind: if group < self.windows {
-                LaneKind::SlidingWindow
-            } else {
-                LaneKind::Full
-            },
-            window_tokens: u32::from(group < self.windows) * (WINDOW_BLOCKS * BLOCK_TOKENS) as u32,
-            block_tokens: BLOCK_TOKENS as u32,
+    /// Appends an update to the worker's feed that stores a prompt's blocks from `first_block` onwards in all lanes.
+    fn store(&mut self, worker: usize, key: &RequestKey, first_block: usize) {
+        let lanes: Vec<_> = (0..=self.window_groups)
+            .map(|group| self.lane(group))
+            .collect();
+        let lane_updates = lanes
+            .iter()
+            .map(|lane| lane_update(lane, key, first_block))
+            .collect();
+        // A model with only full attention needs no lane description.
+        let layout = if self.window_groups > 0 {
+            Layout::new(BLOCK_TOKENS as u32, lanes).map(Arc::new)
+        } else {
+            None
         };
-        let lanes: Vec<_> = (0..=self.windows).map(meta).collect();
-        // One block more than the window, because the last block of a repeated prompt is computed again.
-        let before_window = (key.chain().len() - from).saturating_sub(WINDOW_BLOCKS + 1) as u32;
-        let change = |meta: &LaneMeta| StoredLane {
-            keyspace: Arc::clone(key.keyspace()),
-            lane: meta.lane,
-            added: vec![Added {
-                skipped: if meta.kind == LaneKind::Full {
-                    0
-                } else {
-                    before_window
-                },
-                ..Added::of(key.chain(), from)
-            }],
-            removed: Vec::new(),
-        };
+
+        let worker = worker_id(worker);
         let position = self
             .replica
-            .feed(&worker(no))
+            .feed(&worker)
             .map_or(0, |feed| feed.key.position + 1);
         let op = StoredOp {
-            worker: worker(no),
+            worker,
             key: StoredKey {
                 incarnation: self.incarnation.clone(),
                 generation: Generation::default(),
@@ -212,16 +235,52 @@ impl Feeds {
             begins: position == 0,
             is_last: true,
             is_complete: true,
-            lanes: lanes.iter().map(change).collect(),
-            layout: Layout::new(BLOCK_TOKENS as u32, lanes)
-                .filter(|_| self.windows > 0)
-                .map(Arc::new),
+            lanes: lane_updates,
+            layout,
         };
+
         assert_eq!(self.replica.apply_feed(&op), Ok(Merged::Changed));
+    }
+
+    /// Describes an attention group's lane. Only the last group has full attention.
+    fn lane(&self, group: u8) -> LaneMeta {
+        let (kind, window_blocks) = if group < self.window_groups {
+            (LaneKind::SlidingWindow, WINDOW_BLOCKS)
+        } else {
+            (LaneKind::Full, 0)
+        };
+
+        LaneMeta {
+            lane: LaneId(group),
+            kind,
+            window_tokens: (window_blocks * BLOCK_TOKENS) as u32,
+            block_tokens: BLOCK_TOKENS as u32,
+        }
     }
 }
 
-/// A node without peers that fills the index of a router.
+/// Returns the blocks that one lane stores for a prompt. As in vLLM, a sliding window only keeps the prompt's end.
+fn lane_update(lane: &LaneMeta, key: &RequestKey, first_block: usize) -> StoredLane {
+    let skipped = if lane.kind == LaneKind::Full {
+        0
+    } else {
+        // Keep one block more than the window, because a repeated prompt recomputes its last block.
+        let new_blocks = key.chain().len() - first_block;
+        new_blocks.saturating_sub(WINDOW_BLOCKS + 1) as u32
+    };
+
+    StoredLane {
+        keyspace: Arc::clone(key.keyspace()),
+        lane: lane.lane,
+        added: vec![Added {
+            skipped,
+            ..Added::of(key.chain(), first_block)
+        }],
+        removed: Vec::new(),
+    }
+}
+
+/// A mesh node without peers, whose changes `host` applies to a router's index.
 struct Mesh {
     node: Node,
     host: MeshHost,
@@ -234,26 +293,26 @@ impl Mesh {
             placement_ttl_ms: 900_000,
             ..NodeConfig::new(GatewayName::new("first").expect("a name"))
         };
-        let replica_id = ReplicaId::new(NOW.1.0, 1);
+        let replica_id = ReplicaId::new(WALL_TIME.0, 1);
         Self {
-            node: Node::new(config, replica_id, 1, NOW.0, NOW.1),
+            node: Node::new(config, replica_id, 1, NOW, WALL_TIME),
             host: router.mesh_host(replica_id, None),
             boot_id: BootId::new("1764400000.5").expect("a boot ID"),
         }
     }
 
-    fn probe(&mut self, no: usize) {
+    fn add_worker(&mut self, worker: usize) {
         self.handle(Local::Probed {
-            worker: worker(no),
+            worker: worker_id(worker),
             started_at: Incarnation::unknown(),
             boot_id: self.boot_id.clone(),
             capacity_tokens: Some(CAPACITY_TOKENS),
         });
     }
 
-    fn place(&mut self, no: usize, key: &RequestKey) {
+    fn place(&mut self, worker: usize, key: &RequestKey) {
         self.handle(Local::Place {
-            worker: worker(no),
+            worker: worker_id(worker),
             keyspace: Arc::clone(key.keyspace()),
             incarnation: Incarnation::unknown().next(self.boot_id.clone()),
             chain: Arc::clone(key.chain()),
@@ -262,17 +321,14 @@ impl Mesh {
     }
 
     fn handle(&mut self, local: Local) {
-        self.node.handle(NOW.0, NOW.1, Input::Local(local));
+        self.node.handle(NOW, WALL_TIME, Input::Local(local));
         while let Some(output) = self.node.poll_output() {
             self.host.on(output);
         }
     }
 }
 
-pub(crate) fn worker(no: usize) -> WorkerId {
-    WorkerId::new(&format!("http://10.0.{}.{}:8000", no / 250, no % 250), 0).expect("a name")
-}
-
+/// Returns the keyspace of the pool with the given index.
 pub(crate) fn keyspace(pool: usize) -> Arc<Keyspace> {
     let model = ModelName::new(&format!("model-{pool:02}")).expect("a name");
     Arc::new(
@@ -281,7 +337,7 @@ pub(crate) fn keyspace(pool: usize) -> Arc<Keyspace> {
     )
 }
 
-fn key(keyspace: &Arc<Keyspace>, prompt: &Prompt) -> RequestKey {
+fn hash_prompt(keyspace: &Arc<Keyspace>, prompt: &Prompt) -> RequestKey {
     RequestKey::of_tokens(
         keyspace,
         &HashKey::ZERO,

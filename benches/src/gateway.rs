@@ -1,7 +1,11 @@
-//! Covey under test: a node in virtual time, and the router with its read index.
+//! [`Gateway`]: Covey as a benchmark subject. It combines a mesh node, running in virtual time, with a router.
 //!
-//! The time of a change includes state, digest, encoding, log, and the publication to both copies of the index. The
-//! node's timers run between the changes and are not timed.
+//! The node tracks *coverage*, which is the set of blocks that each worker has cached. Coverage comes either from
+//! *placements*, the record of where each prompt was routed, or from a worker's *feed*, its numbered sequence of KV
+//! events. Each update is called an *op*. An *incarnation* is one lifetime of a worker's cache.
+//!
+//! An update's measured time covers the replicated state, its digest, encoding, the op log, and publishing to both
+//! copies of the router's read index. The node's timers run between updates, and are not included.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -23,19 +27,25 @@ use covey_mesh::output::Output;
 use covey_router::{Clock, Config, MeshHost, Router, WorkerSpec};
 
 use crate::prompt::{BLOCK_TOKENS, Prompt};
-use crate::subject::{Pairs, Reader, Subject};
+use crate::subject::{Matches, Reader, Subject};
 use crate::timing::timed;
 use crate::workload::{PAIRS, WORKERS, Workload};
 
-/// Wall clock at the start in milliseconds.
+/// The wall clock at the start of virtual time, in Unix milliseconds.
 const WALL_MS: u64 = 1_700_000_000_000;
 
-/// Returns the wall clock at a time since the start.
+/// Returns the wall clock after `now_ms` of virtual time.
 pub(crate) const fn wall(now_ms: u64) -> WallMs {
     WallMs(WALL_MS + now_ms)
 }
 
-/// Returns a keyspace of the model.
+/// Returns a distinct, realistic worker ID for each index.
+pub(crate) fn worker_id(index: usize) -> WorkerId {
+    let url = format!("http://10.0.{}.{}:8000", index / 250, index % 250);
+    WorkerId::new(&url, 0).expect("a valid name")
+}
+
+/// Returns the benchmark model's keyspace (its hashing parameters) for blocks of `block_units` tokens or bytes.
 pub(crate) fn keyspace(unit: Unit, block_units: usize) -> Arc<Keyspace> {
     let model = ModelName::new("bench").expect("a name");
     Arc::new(
@@ -43,96 +53,79 @@ pub(crate) fn keyspace(unit: Unit, block_units: usize) -> Arc<Keyspace> {
     )
 }
 
-/// A gateway that gets a change every millisecond.
+/// A gateway that receives one update per virtual millisecond. Updates return their real duration in nanoseconds.
 pub struct Gateway {
     pub(crate) node: Node,
     pub(crate) router: Arc<Router>,
     pub(crate) keyspace: Arc<Keyspace>,
     pub(crate) now_ms: u64,
-    /// Frames for its peer, as the peer receives them.
+    /// Outgoing frames, already wrapped as inputs for the peer.
     pub(crate) sent: Vec<Input>,
-    /// Whether readers see all changes.
+    /// Whether all updates are visible to readers.
     pub(crate) is_published: bool,
     coverage: Coverage,
+    /// Applies the node's changes to the router's read index.
     host: MeshHost,
     incarnation: Incarnation,
-    /// The workers, each with the position of its feed.
-    workers: Vec<(WorkerId, u64)>,
+    workers: Vec<Worker>,
+}
+
+struct Worker {
+    id: WorkerId,
+    /// The position of the next op in this worker's feed.
+    feed_position: u64,
 }
 
 impl Gateway {
-    /// Creates a gateway that gets the coverage of its workers from placements or from events.
+    /// Creates a gateway with `workers` empty workers. `coverage` selects placements (`Placed`) or KV events (`Stored`).
     #[must_use]
     pub fn new(coverage: Coverage, workers: usize) -> Self {
-        let mut gateway = Self {
-            coverage,
-            ..Self::start("first", 0, false)
-        };
-        let spec = |no: usize| {
-            let id = WorkerId::new(&format!("http://10.0.{}.{}:8000", no / 250, no % 250), 0)
-                .expect("a name");
-            let mut spec = WorkerSpec::new(id);
-            spec.models = vec![gateway.keyspace.model.clone()];
-            spec
-        };
-        let config = Config::new((0..workers).map(spec).collect());
+        let mut gateway = Self::start("first", 0, false);
+        gateway.coverage = coverage;
+
+        let specs = (0..workers).map(|index| gateway.worker_spec(worker_id(index)));
+        let config = Config::new(specs.collect());
         gateway
             .router
             .configure(config.clone())
-            .expect("different workers");
-        for worker in config.workers.into_iter().map(|spec| spec.id) {
-            gateway.workers.push((worker.clone(), 0));
-            let (started_at, boot_id) =
-                (Incarnation::unknown(), gateway.incarnation.boot_id.clone());
-            gateway.change(Local::Probed {
-                worker: worker.clone(),
-                started_at,
-                boot_id,
-                capacity_tokens: None,
-            });
-            gateway.change(Local::CanReadEvents {
-                worker,
-                can: coverage == Coverage::Stored,
-            });
+            .expect("worker IDs are unique");
+        for spec in config.workers {
+            gateway.add_worker(spec.id);
         }
-        while coverage == Coverage::Stored
-            && !gateway
-                .workers
-                .iter()
-                .all(|(id, _)| gateway.node.feed_role(id).ingests())
-        {
+
+        // The node needs some time before it takes on the workers' feeds.
+        while coverage == Coverage::Stored && !gateway.ingests_all_feeds() {
             gateway.wait(MAINTENANCE_MS);
         }
         gateway
     }
 
-    /// Creates a gateway that has got the workload in pieces of `size` blocks.
-    pub(crate) fn with(workload: &Workload, coverage: Coverage, size: usize) -> Self {
+    /// Creates a gateway and loads the workload into it, in updates of `chunk_blocks` blocks.
+    pub(crate) fn with_workload(
+        workload: &Workload,
+        coverage: Coverage,
+        chunk_blocks: usize,
+    ) -> Self {
         let mut gateway = Self::new(coverage, WORKERS);
-        workload.store(&mut gateway, size);
+        workload.store(&mut gateway, chunk_blocks);
         assert_eq!(gateway.pairs(), PAIRS);
         gateway
     }
 
-    /// Creates a gateway without workers.
+    /// Creates a gateway without workers at virtual time `now_ms`. Set `expect_peers` if it will join another gateway.
     pub(crate) fn start(name: &str, now_ms: u64, expect_peers: bool) -> Self {
         let config = NodeConfig {
             placement_ttl_ms: 900_000,
             expect_peers,
             ..NodeConfig::new(GatewayName::new(name).expect("a name"))
         };
-        let (replica_id, router) = (
-            ReplicaId::new(WALL_MS + now_ms, 1),
-            Router::new(Config::new(Vec::new()), 0, Clock::default()).expect("valid settings"),
-        );
+        let replica_id = ReplicaId::new(WALL_MS + now_ms, 1);
+        let router =
+            Router::new(Config::new(Vec::new()), 0, Clock::default()).expect("valid settings");
+        let now = MonoTime::from_ms(now_ms);
+
         Self {
-            node: Node::new(
-                config,
-                replica_id,
-                1,
-                MonoTime::from_ms(now_ms),
-                wall(now_ms),
-            ),
+            node: Node::new(config, replica_id, 1, now, wall(now_ms)),
             host: router.mesh_host(replica_id, None),
             router,
             keyspace: keyspace(Unit::Tokens, BLOCK_TOKENS),
@@ -146,11 +139,45 @@ impl Gateway {
         }
     }
 
-    /// Passes an input to the node and publishes its changes. Returns the time in nanoseconds.
+    /// Returns the router settings for a worker that serves the benchmark model.
+    pub(crate) fn worker_spec(&self, id: WorkerId) -> WorkerSpec {
+        let mut spec = WorkerSpec::new(id);
+        spec.models = vec![self.keyspace.model.clone()];
+        spec
+    }
+
+    /// Tells the node that a worker of unknown capacity is up, and whether its KV events are available.
+    fn add_worker(&mut self, worker: WorkerId) {
+        self.workers.push(Worker {
+            id: worker.clone(),
+            feed_position: 0,
+        });
+
+        self.update(Local::Probed {
+            worker: worker.clone(),
+            started_at: Incarnation::unknown(),
+            boot_id: self.incarnation.boot_id.clone(),
+            capacity_tokens: None,
+        });
+        self.update(Local::CanReadEvents {
+            worker,
+            can: self.coverage == Coverage::Stored,
+        });
+    }
+
+    fn ingests_all_feeds(&self) -> bool {
+        self.workers
+            .iter()
+            .all(|worker| self.node.feed_role(&worker.id).ingests())
+    }
+
+    /// Passes an input to the node, queues its outgoing frames, and publishes its changes to the read index. Returns
+    /// the elapsed nanoseconds.
     pub(crate) fn handle(&mut self, input: Input) -> f64 {
         timed(|| {
             self.node
                 .handle(MonoTime::from_ms(self.now_ms), wall(self.now_ms), input);
+
             while let Some(output) = self.node.poll_output() {
                 if let Output::Send { bytes, .. } = output {
                     let from = self.node.replica_id();
@@ -159,17 +186,19 @@ impl Gateway {
                     self.host.on(output);
                 }
             }
+
             self.is_published = self.host.publish().is_none();
         })
     }
 
-    /// Advances the clock and runs the timers. Returns their time in nanoseconds.
+    /// Advances virtual time and runs any timers that are due. Returns the nanoseconds that they took.
     pub(crate) fn wait(&mut self, ms: u64) -> f64 {
         self.now_ms += ms;
+
         let is_due = self
             .node
             .next_deadline()
-            .is_some_and(|at| at <= MonoTime::from_ms(self.now_ms));
+            .is_some_and(|deadline| deadline <= MonoTime::from_ms(self.now_ms));
         if is_due {
             self.handle(Input::Elapsed)
         } else {
@@ -177,32 +206,40 @@ impl Gateway {
         }
     }
 
-    fn change(&mut self, local: Local) -> f64 {
+    /// Applies a local update one virtual millisecond from now.
+    fn update(&mut self, local: Local) -> f64 {
         self.wait(1);
         self.handle(Input::Local(local))
     }
 
+    /// Records that the prompt with the block hashes `chain` was routed to `worker`.
     pub(crate) fn place(&mut self, worker: usize, chain: &[BlockHash]) -> f64 {
-        let (worker, keyspace) = (self.workers[worker].0.clone(), Arc::clone(&self.keyspace));
-        self.change(Local::Place {
-            worker,
-            keyspace,
+        self.update(Local::Place {
+            worker: self.workers[worker].id.clone(),
+            keyspace: Arc::clone(&self.keyspace),
             incarnation: self.incarnation.clone(),
             chain: chain.into(),
             prompt_blocks: chain.len() as u32,
         })
     }
 
-    /// Returns the op that would place a chain in `after_ms` milliseconds.
-    pub(crate) fn touch(&self, worker: usize, chain: &[BlockHash], after_ms: u64) -> Op {
-        let (worker, keyspace) = (self.workers[worker].0.clone(), Arc::clone(&self.keyspace));
+    /// Places each of the workload's prompts on its assigned workers.
+    pub(crate) fn place_all(&mut self, workload: &Workload) {
+        for (worker, prompt) in workload.assignments() {
+            self.place(worker, &prompt.blocks);
+        }
+    }
+
+    /// Builds, without applying it, an op that places `chain` on `worker` with a timestamp `after_ms` from now.
+    pub(crate) fn placement_op(&self, worker: usize, chain: &[BlockHash], after_ms: u64) -> Op {
         let timestamp = Timestamp {
             hlc: Hlc::new(WALL_MS + self.now_ms + after_ms, 0),
             replica_id: self.node.replica_id(),
         };
+
         Op::Touch(Touch {
-            worker,
-            keyspace,
+            worker: self.workers[worker].id.clone(),
+            keyspace: Arc::clone(&self.keyspace),
             incarnation: self.incarnation.clone(),
             tip: Tip::of(chain),
             prompt_blocks: 0,
@@ -210,33 +247,40 @@ impl Gateway {
         })
     }
 
-    /// Sets the capacity of a worker to its number of placed blocks plus `more`.
-    pub(crate) fn limit(&mut self, worker: usize, more: isize) -> f64 {
-        let (worker, started_at) = (self.workers[worker].0.clone(), self.incarnation.clone());
+    /// Sets a worker's capacity to its currently placed blocks plus `spare_blocks`. A negative value evicts that many
+    /// of the least recently used blocks.
+    pub(crate) fn set_spare_capacity(&mut self, worker: usize, spare_blocks: isize) -> f64 {
+        let worker = self.workers[worker].id.clone();
         let blocks = self
             .node
             .replica()
             .totals(&worker)
             .expect("a known worker")
             .blocks;
-        let capacity_tokens = Some(blocks.strict_add_signed(more as i64) * BLOCK_TOKENS as u64);
-        self.change(Local::Probed {
+        let capacity_tokens =
+            Some(blocks.strict_add_signed(spare_blocks as i64) * BLOCK_TOKENS as u64);
+
+        self.update(Local::Probed {
             worker,
-            boot_id: started_at.boot_id.clone(),
-            started_at,
+            boot_id: self.incarnation.boot_id.clone(),
+            started_at: self.incarnation.clone(),
             capacity_tokens,
         })
     }
 
-    fn report(&mut self, worker: usize, added: Vec<Added>, removed: Vec<Removed>) -> f64 {
-        let (id, position) = self.workers[worker].clone();
-        self.workers[worker].1 += 1;
+    /// Applies one batch of KV events as the next op in the worker's feed.
+    fn append_to_feed(&mut self, worker: usize, added: Vec<Added>, removed: Vec<Removed>) -> f64 {
+        let worker = &mut self.workers[worker];
+        let position = worker.feed_position;
+        worker.feed_position += 1;
+
         let key = StoredKey {
             incarnation: self.incarnation.clone(),
             generation: Generation::default(),
             position,
             part: 0,
         };
+        // A lane is an independently evicted cache. These workers have only one.
         let lanes = vec![StoredLane {
             keyspace: Arc::clone(&self.keyspace),
             lane: LaneId::PLAIN,
@@ -244,7 +288,7 @@ impl Gateway {
             removed,
         }];
         let op = StoredOp {
-            worker: id,
+            worker: worker.id.clone(),
             key,
             begins: position == 0,
             is_last: true,
@@ -252,10 +296,11 @@ impl Gateway {
             layout: None,
             lanes,
         };
-        self.change(Local::FeedOp(Box::new(op)))
+
+        self.update(Local::FeedOp(Box::new(op)))
     }
 
-    /// Returns the number of pairs of worker and block.
+    /// Returns the number of (worker, block) pairs in the node's state.
     pub(crate) fn pairs(&self) -> usize {
         let counts = self.node.replica().counts();
         (counts.blocks + counts.stored_blocks) as usize
@@ -268,16 +313,16 @@ impl Subject for Gateway {
         match self.coverage {
             Coverage::Placed => self.place(worker, chain),
             Coverage::Stored => {
-                self.report(worker, vec![Added::of(chain, blocks.start)], Vec::new())
+                self.append_to_feed(worker, vec![Added::of(chain, blocks.start)], Vec::new())
             }
         }
     }
 
-    /// Placements are cut to a smaller capacity, which removes the same number of the least recent blocks.
+    /// Placements cannot be removed individually. Lowering the capacity evicts the same number of blocks instead.
     fn remove(&mut self, worker: usize, prompt: &Prompt, blocks: Range<usize>) -> f64 {
         match self.coverage {
-            Coverage::Placed => self.limit(worker, -blocks.len().cast_signed()),
-            Coverage::Stored => self.report(
+            Coverage::Placed => self.set_spare_capacity(worker, -blocks.len().cast_signed()),
+            Coverage::Stored => self.append_to_feed(
                 worker,
                 Vec::new(),
                 vec![Removed::of(&prompt.blocks[..blocks.end], blocks.start)],
@@ -299,15 +344,15 @@ struct IndexReader {
 }
 
 impl Reader for IndexReader {
-    fn list(&self, prompt: &Prompt, pairs: &mut Pairs) {
+    fn list(&self, prompt: &Prompt, matches: &mut Matches) {
         self.router
             .link()
             .reading()
             .lookup(&self.keyspace, &prompt.blocks)
-            .list(pairs);
+            .list(matches);
     }
 
-    fn look_up(&self, prompt: &Prompt, _: &mut Pairs) {
+    fn look_up(&self, prompt: &Prompt, _: &mut Matches) {
         std::hint::black_box(
             &self
                 .router

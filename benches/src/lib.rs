@@ -1,8 +1,9 @@
-//! Benchmarks of the index. `gateway-plugin/docs/index-cost.md` explains each row.
+//! Microbenchmarks for Covey's prefix index and router. `gateway-plugin/docs/index-cost.md` explains the results.
 //!
-//! All changes pass through a real node and both copies of the read index (`gateway`). A rival implements
-//! [`subject::Subject`] and runs the same workload in alternating rounds. Times are reported and never fail a run.
-//! Instruction counts do (`costs`).
+//! Updates take the production path through a mesh node and the read index (see [`gateway`]). A baseline index can
+//! implement [`subject::Subject`] to run the same workload in interleaved rounds.
+//!
+//! Timings are noisy, so they are only reported. CI checks instruction counts instead, with the `costs` command.
 
 #![expect(clippy::print_stdout, reason = "the results are the output")]
 
@@ -19,19 +20,21 @@ mod report;
 mod requests;
 pub mod subject;
 pub mod timing;
+mod trace;
 pub mod workload;
 mod writes;
 
 use std::process::ExitCode;
 
 use self::report::Report;
-use self::subject::Rival;
+use self::subject::Baseline;
 
-/// The allocator of the gateway.
+/// Use the same allocator as the gateway.
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
-type Group = fn(&mut Report, Option<Rival>);
+/// A set of benchmarks that can be selected on the command line.
+type Group = fn(&mut Report, Option<Baseline>);
 
 const GROUPS: [(&str, Group); 8] = [
     ("lookups", lookups::measure),
@@ -44,38 +47,44 @@ const GROUPS: [(&str, Group); 8] = [
     ("fleet", |report, _| memory::measure_fleet(report)),
 ];
 
-/// Runs the groups that the command line names, or all of them.
+/// Runs the command given on the command line. Without arguments, runs every benchmark group.
 #[must_use]
-pub fn main(rival: Option<Rival>) -> ExitCode {
+pub fn main(baseline: Option<Baseline>) -> ExitCode {
     let args: Vec<String> = std::env::args().skip(1).collect();
-    let result = match args.iter().map(String::as_str).collect::<Vec<_>>()[..] {
+    let args: Vec<&str> = args.iter().map(String::as_str).collect();
+
+    let result = match args.as_slice() {
         ["costs"] => costs::check(),
-        ["costs", "--write", ref reason @ ..] => costs::write(&reason.join(" ")),
-        ["curve", "--trace", path] => curve::compare(path),
-        // The program starts itself for measurements that need a separate process.
+        ["costs", "--write", reason @ ..] => costs::write(&reason.join(" ")),
+        ["curve", "--trace", path] => curve::check_accuracy(path),
+        // Internal commands: the program re-executes itself for measurements that need a separate process.
         ["--count", case] => costs::run(case),
-        ["--resident", case] => memory::run(case, rival),
-        ref groups => measure(groups, rival),
+        ["--resident", case] => memory::run(case, baseline),
+        groups => run_groups(groups, baseline),
     };
-    result
-        .inspect_err(|error| eprintln!("error: {error}"))
-        .map_or(ExitCode::FAILURE, |()| ExitCode::SUCCESS)
+
+    if let Err(error) = result {
+        eprintln!("error: {error:#}");
+        return ExitCode::FAILURE;
+    }
+    ExitCode::SUCCESS
 }
 
-fn measure(groups: &[&str], rival: Option<Rival>) -> Result<(), String> {
+/// Runs the selected groups, or all of them if the selection is empty, and saves the report.
+fn run_groups(selected: &[&str], baseline: Option<Baseline>) -> anyhow::Result<()> {
     let names = GROUPS.map(|(name, _)| name);
-    if let Some(unknown) = groups.iter().find(|group| !names.contains(group)) {
-        return Err(format!(
-            "there is no group {unknown:?}: choose from {}",
+    if let Some(unknown) = selected.iter().find(|name| !names.contains(name)) {
+        anyhow::bail!(
+            "unknown group {unknown:?}: choose from {}",
             names.join(", ")
-        ));
+        );
     }
-    let mut report = Report::new(rival.map(|rival| rival.name));
-    for (_, measure) in GROUPS
-        .iter()
-        .filter(|(name, _)| groups.is_empty() || groups.contains(name))
-    {
-        measure(&mut report, rival);
+
+    let mut report = Report::new(baseline.map(|baseline| baseline.name));
+    for (name, measure) in GROUPS {
+        if selected.is_empty() || selected.contains(&name) {
+            measure(&mut report, baseline);
+        }
     }
     report.write()
 }

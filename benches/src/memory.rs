@@ -1,244 +1,306 @@
-//! Memory: the growth of the resident set. Each index is measured in a separate process.
+//! Measures the index's memory use as growth of the resident set. Each case runs in a fresh process.
+//!
+//! Results are per *pair*, meaning one block cached on one worker. They are taken after loading the workload, and again
+//! after *churn*, which stores and evicts many more prompts. Covey learns about blocks either from *placements*, its
+//! record of where it routed each prompt, or from the engines' KV events.
 
 use std::ops::Range;
 use std::process::{Command, Stdio};
 
 use covey_crdt::change::Coverage;
+use covey_events::EngineCache;
 use covey_mesh::limits::{LOG_AGE_MS, Sizes};
 
 use crate::gateway::Gateway;
-use crate::lookups::warm;
-use crate::prompt::{Prompt, SHARED};
+use crate::lookups::time_warm;
+use crate::prompt::{Prompt, SHARED_BLOCKS};
 use crate::report::Report;
-use crate::subject::{Pairs, Rival, Subject};
+use crate::subject::{Baseline, Matches, Subject};
 use crate::timing::{median, timed};
-use crate::workload::{EVENT, LONG, PAIRS, Random, WORKERS, Workload};
-use crate::writes::{FIRST, SECOND, engine_cache};
+use crate::workload::{EVENT_BLOCKS, LONG_BLOCKS, PAIRS, Random, WORKERS, Workload, prompt_seed};
+use crate::writes::{FIRST_EVENT, SECOND_EVENT, engine_cache};
 
-/// Prompts of the churn, and those that are cached at the same time. Every fourth has a second holder for its first
-/// event.
-const CHURN: usize = 20_000;
-const LIVE: usize = 1_500;
-const LIVE_PAIRS: usize = LIVE * 2 * EVENT + LIVE / 4 * EVENT;
-/// The large fleet: each worker has the shared prefix and 25 prompts, 30,000 blocks in total.
+/// Number of prompts that churn stores.
+const CHURN_PROMPTS: usize = 20_000;
+/// Number of churn prompts that are cached at the same time.
+const LIVE_PROMPTS: usize = 1_500;
+/// One in this many churn prompts is partly cached on a second worker.
+const SECOND_WORKER_PERIOD: usize = 4;
+const LIVE_PAIRS: usize = (2 * LIVE_PROMPTS + LIVE_PROMPTS / SECOND_WORKER_PERIOD) * EVENT_BLOCKS;
+
+/// Size of the large fleet, in which each worker caches the shared prefix and [`FLEET_PROMPTS`] prompts.
 const FLEET_WORKERS: usize = 2_000;
 const FLEET_PROMPTS: usize = 25;
-const FLEET_PROMPT_BLOCKS: usize = SHARED + (30_000 - SHARED) / FLEET_PROMPTS;
+const FLEET_CACHE_BLOCKS: usize = 30_000;
+/// The blocks of a fleet prompt that follow the shared prefix.
+const FLEET_SUFFIX: Range<usize> =
+    SHARED_BLOCKS..SHARED_BLOCKS + (FLEET_CACHE_BLOCKS - SHARED_BLOCKS) / FLEET_PROMPTS;
 
-/// The allocator keeps some MB of free memory by default, which is as much as the whole index of the workload. These
-/// settings apply to Covey and to the rival.
+/// Makes mimalloc return freed memory immediately, for both Covey and the baseline. By default it keeps several
+/// megabytes, which is as much as the workload's whole index.
 const EXACT_ALLOCATOR: [(&str, &str); 2] =
     [("MIMALLOC_PURGE_DELAY", "0"), ("MIMALLOC_ALLOW_THP", "0")];
 
-/// Returns the size of the resident set without files, in bytes.
-fn resident() -> f64 {
-    let status =
-        std::fs::read_to_string("/proc/self/status").expect("memory is measured on Linux only");
-    let kib = status.lines().find_map(|line| {
-        line.strip_prefix("RssAnon:")?
-            .split_whitespace()
-            .next()?
-            .parse::<f64>()
-            .ok()
-    });
-    kib.expect("the kernel reports RssAnon") * 1_024.0
-}
+/// Reports bytes per pair for placements and for KV events, each with and without replication logs.
+pub(crate) fn measure(report: &mut Report, baseline: Option<Baseline>) {
+    let baseline_results = baseline
+        .is_some()
+        .then(|| run_in_child("baseline", &EXACT_ALLOCATOR));
 
-/// Runs a case in a new process. Returns its results.
-fn spawn(case: &str, environment: &[(&str, &str)]) -> Vec<f64> {
-    let mut command = Command::new(std::env::current_exe().expect("this program has a path"));
-    let output = command
-        .args(["--resident", case])
-        .envs(environment.iter().copied())
-        .stderr(Stdio::inherit())
-        .output();
-    serde_json::from_slice(&output.expect("this program can start itself").stdout)
-        .expect("the case prints its results")
-}
-
-pub(crate) fn measure(report: &mut Report, rival: Option<Rival>) {
-    let theirs = rival.map(|_| spawn("rival", &EXACT_ALLOCATOR));
-    for (case, names) in [
+    // Each case yields two rows: before and after churn.
+    let cases = [
         ("placed", ["fresh", "churned"]),
+        ("placed-logs", ["fresh_with_logs", "churned_with_logs"]),
         ("stored", ["events", "events_churned"]),
-    ] {
-        for (variant, suffix) in [("", ""), ("-logs", "_with_logs")] {
-            let ours = spawn(&format!("{case}{variant}"), &EXACT_ALLOCATOR);
-            for (nth, name) in names.iter().enumerate() {
-                report.add(
-                    &format!("bytes_per_pair_{name}{suffix}"),
-                    "bytes",
-                    ours[nth],
-                    theirs.as_ref().map(|all| all[nth]),
-                );
-            }
+        (
+            "stored-logs",
+            ["events_with_logs", "events_churned_with_logs"],
+        ),
+    ];
+    for (case, rows) in cases {
+        let results = run_in_child(case, &EXACT_ALLOCATOR);
+        for (index, row) in rows.iter().enumerate() {
+            let name = format!("bytes_per_pair_{row}");
+            let baseline = baseline_results.as_ref().map(|results| results[index]);
+            report.add(&name, "bytes", results[index], baseline);
         }
     }
-    report.add(
-        "ingest_bytes_per_block",
-        "bytes",
-        spawn("ingest", &EXACT_ALLOCATOR)[0],
-        None,
-    );
+
+    let results = run_in_child("ingest", &EXACT_ALLOCATOR);
+    report.add("ingest_bytes_per_block", "bytes", results[0], None);
 }
 
+/// Reports total memory and lookup times for the large fleet, with default allocator settings.
 pub(crate) fn measure_fleet(report: &mut Report) {
+    let rows = [
+        ("fleet_rss", "MB"),
+        ("fleet_lookup_warm", "ns"),
+        ("fleet_lookup_random", "ns"),
+    ];
+
     for (case, suffix) in [("fleet-placed", ""), ("fleet-stored", "_events")] {
-        let rows = [
-            ("fleet_rss", "MB"),
-            ("fleet_lookup_warm", "ns"),
-            ("fleet_lookup_random", "ns"),
-        ];
-        for ((name, unit), value) in rows.into_iter().zip(spawn(case, &[])) {
+        for ((name, unit), value) in rows.into_iter().zip(run_in_child(case, &[])) {
             report.add(&format!("{name}{suffix}"), unit, value, None);
         }
     }
 }
 
-/// Prints the results of a case.
-pub(crate) fn run(case: &str, rival: Option<Rival>) -> Result<(), String> {
-    let results = match (case, rival) {
-        ("placed" | "placed-logs", _) => of_placements(case.ends_with("logs")),
+/// Calls [`run`] in a new process, and returns the numbers that it prints.
+fn run_in_child(case: &str, environment: &[(&str, &str)]) -> Vec<f64> {
+    let output = Command::new(std::env::current_exe().expect("this program has a path"))
+        .args(["--resident", case])
+        .envs(environment.iter().copied())
+        .stderr(Stdio::inherit())
+        .output()
+        .expect("this program can start itself");
+
+    serde_json::from_slice(&output.stdout).expect("the case prints its results")
+}
+
+/// Runs one case in this process, and prints its results as a JSON array.
+pub(crate) fn run(case: &str, baseline: Option<Baseline>) -> anyhow::Result<()> {
+    let keeps_logs = case.ends_with("-logs");
+    let results = match (case, baseline) {
+        ("placed" | "placed-logs", _) => placement_bytes(new_gateway(Coverage::Placed, keeps_logs)),
         ("stored" | "stored-logs", _) => {
-            of_events(&mut gateway(Coverage::Stored, case.ends_with("logs")))
+            event_bytes(&mut new_gateway(Coverage::Stored, keeps_logs))
         }
-        ("rival", Some(rival)) => of_events(&mut *(rival.new)()),
-        ("ingest", _) => vec![of_ingest()],
-        ("fleet-placed", _) => of_fleet(Coverage::Placed),
-        ("fleet-stored", _) => of_fleet(Coverage::Stored),
-        _ => return Err(format!("there is no case {case:?}")),
+        ("baseline", Some(baseline)) => event_bytes(&mut *(baseline.new)()),
+        ("ingest", _) => vec![subscriber_bytes_per_block()],
+        ("fleet-placed", _) => fleet_results(Coverage::Placed),
+        ("fleet-stored", _) => fleet_results(Coverage::Stored),
+        _ => anyhow::bail!("unknown case {case:?}"),
     };
+
     println!("{results:?}");
     Ok(())
 }
 
-/// Returns a gateway that retains ops as usual, or none. The size of the logs depends on the rate of ops, not on the
-/// number of pairs.
-fn gateway(coverage: Coverage, has_logs: bool) -> Gateway {
+/// Returns this process's anonymous resident memory, which excludes mapped files.
+fn resident_bytes() -> f64 {
+    let status =
+        std::fs::read_to_string("/proc/self/status").expect("memory benchmarks require Linux");
+    let value = status
+        .lines()
+        .find_map(|line| line.strip_prefix("RssAnon:"))
+        .expect("the kernel reports RssAnon");
+
+    let kib: f64 = value
+        .trim_end_matches("kB")
+        .trim()
+        .parse()
+        .expect("RssAnon is a number");
+    kib * 1_024.0
+}
+
+/// Creates an empty gateway. Replication logs are optional, because their size depends on the write rate rather than on
+/// the number of pairs.
+fn new_gateway(coverage: Coverage, keeps_logs: bool) -> Gateway {
     let mut gateway = Gateway::new(coverage, WORKERS);
     gateway.node.set_sizes(Sizes {
-        log_age_ms: if has_logs { LOG_AGE_MS } else { 0 },
+        log_age_ms: if keeps_logs { LOG_AGE_MS } else { 0 },
         ..Sizes::default()
     });
     gateway
 }
 
-/// Returns the prompt of a round of the churn, and its events with their workers.
-fn churn(
-    round: usize,
-) -> (
-    Prompt,
-    impl DoubleEndedIterator<Item = (usize, Range<usize>)>,
-) {
-    let events = [(round % WORKERS, FIRST), (round % WORKERS, SECOND)];
-    let second = round
-        .is_multiple_of(4)
-        .then_some(((round + 1 + round / WORKERS) % WORKERS, FIRST));
-    (
-        Prompt::new(3 << 24 | round, SECOND.end),
-        events.into_iter().chain(second),
-    )
+/// The prompt that one round of churn stores.
+struct ChurnPrompt {
+    prompt: Prompt,
+    /// The worker that caches the whole prompt, in two events.
+    worker: usize,
+    /// A worker that only caches the first event's blocks.
+    second_worker: Option<usize>,
 }
 
-/// Returns the bytes per pair, fresh and after churn.
-fn of_events(subject: &mut dyn Subject) -> Vec<f64> {
-    let (workload, before) = (Workload::new(), resident());
-    workload.store(subject, EVENT);
-    let fresh = (resident() - before) / PAIRS as f64;
-    for round in 0..CHURN {
-        let (prompt, events) = churn(round);
-        events.for_each(|(worker, blocks)| _ = subject.store(worker, &prompt, blocks));
-        if let Some((prompt, events)) = round.checked_sub(LIVE).map(churn) {
-            events
-                .rev()
-                .for_each(|(worker, blocks)| _ = subject.remove(worker, &prompt, blocks));
+impl ChurnPrompt {
+    fn new(round: usize) -> Self {
+        let has_second_worker = round.is_multiple_of(SECOND_WORKER_PERIOD);
+        Self {
+            prompt: Prompt::new(prompt_seed(3, round), SECOND_EVENT.end),
+            worker: round % WORKERS,
+            second_worker: has_second_worker.then_some((round + 1 + round / WORKERS) % WORKERS),
         }
     }
-    vec![fresh, (resident() - before) / (PAIRS + LIVE_PAIRS) as f64]
-}
 
-/// As [`of_events`]. Capacities remove the old prompts of the churn. Those of the workload are used again, so that they
-/// stay.
-fn of_placements(has_logs: bool) -> Vec<f64> {
-    let (mut gateway, workload, before) = (
-        gateway(Coverage::Placed, has_logs),
-        Workload::new(),
-        resident(),
-    );
-    workload.store(&mut gateway, EVENT);
-    let fresh = (resident() - before) / PAIRS as f64;
-    (0..WORKERS).for_each(|worker| _ = gateway.limit(worker, (LIVE_PAIRS / WORKERS).cast_signed()));
-    for round in 0..CHURN {
-        let (prompt, events) = churn(round);
-        events.for_each(|(worker, blocks)| _ = gateway.store(worker, &prompt, blocks));
-        if round.is_multiple_of(LIVE * 2 / 3) {
-            workload
-                .held()
-                .into_iter()
-                .for_each(|(worker, prompt)| _ = gateway.place(worker, &prompt.blocks));
+    fn store(&self, subject: &mut dyn Subject) {
+        subject.store(self.worker, &self.prompt, FIRST_EVENT);
+        subject.store(self.worker, &self.prompt, SECOND_EVENT);
+        if let Some(worker) = self.second_worker {
+            subject.store(worker, &self.prompt, FIRST_EVENT);
         }
     }
-    vec![fresh, (resident() - before) / gateway.pairs() as f64]
-}
 
-fn fleet_prompt(worker: usize, nth: usize) -> Prompt {
-    Prompt::new(4 << 24 | worker << 8 | nth, FLEET_PROMPT_BLOCKS)
-}
-
-/// Returns the bytes per block in the tables of 60 engines with 10,000 to 80,000 blocks, after each has replaced its
-/// blocks twice.
-fn of_ingest() -> f64 {
-    let (before, own, sizes) = (resident(), SHARED..FLEET_PROMPT_BLOCKS, 8..68);
-    let engine = |prompts: usize| {
-        let mut cache = engine_cache();
-        for nth in 0..3 * prompts {
-            cache.apply(
-                nth.checked_sub(prompts)
-                    .map(|old| fleet_prompt(prompts, old).removed(own.clone()))
-                    .as_slice(),
-            );
-            cache.apply(&[fleet_prompt(prompts, nth).stored(own.clone())]);
+    fn remove(&self, subject: &mut dyn Subject) {
+        if let Some(worker) = self.second_worker {
+            subject.remove(worker, &self.prompt, FIRST_EVENT);
         }
-        cache
-    };
-    let engines: Vec<_> = sizes.clone().map(engine).collect();
-    (resident() - before) / (engines.len() * SHARED + sizes.sum::<usize>() * own.len()) as f64
+        subject.remove(self.worker, &self.prompt, SECOND_EVENT);
+        subject.remove(self.worker, &self.prompt, FIRST_EVENT);
+    }
 }
 
-/// Returns the whole resident set in MB after all prompts were replaced once, and the times of lookups.
-fn of_fleet(coverage: Coverage) -> Vec<f64> {
-    let (mut gateway, own) = (
-        Gateway::new(coverage, FLEET_WORKERS),
-        SHARED..FLEET_PROMPT_BLOCKS,
-    );
-    for worker in 0..FLEET_WORKERS {
-        gateway.limit(worker, 30_000);
-        gateway.store(worker, &Prompt::new(0, SHARED), 0..SHARED);
-    }
-    for nth in 0..2 * FLEET_PROMPTS {
-        for worker in 0..FLEET_WORKERS {
-            if let (Some(old), Coverage::Stored) = (nth.checked_sub(FLEET_PROMPTS), coverage) {
-                gateway.remove(worker, &fleet_prompt(worker, old), own.clone());
-            }
-            let prompt = fleet_prompt(worker, nth);
-            for from in own.clone().step_by(LONG / 4) {
-                gateway.store(worker, &prompt, from..own.end.min(from + LONG / 4));
-            }
+/// Returns the bytes per pair before and after churn, for an index that is fed by KV events.
+fn event_bytes(subject: &mut dyn Subject) -> Vec<f64> {
+    let workload = Workload::new();
+    let start_bytes = resident_bytes();
+    workload.store(subject, EVENT_BLOCKS);
+    let fresh = (resident_bytes() - start_bytes) / PAIRS as f64;
+
+    for round in 0..CHURN_PROMPTS {
+        ChurnPrompt::new(round).store(subject);
+        if let Some(oldest) = round.checked_sub(LIVE_PROMPTS) {
+            ChurnPrompt::new(oldest).remove(subject);
         }
     }
-    assert_eq!(gateway.pairs(), 60_000_000);
-    let (megabytes, reader, mut random) = (resident() / 1e6, gateway.reader(), Random(3));
-    let mut cached = std::iter::repeat_with(|| {
-        fleet_prompt(
-            random.below(FLEET_WORKERS),
-            FLEET_PROMPTS + random.below(FLEET_PROMPTS),
-        )
+
+    let churned = (resident_bytes() - start_bytes) / (PAIRS + LIVE_PAIRS) as f64;
+    vec![fresh, churned]
+}
+
+/// Returns the bytes per pair before and after churn, for a gateway that is fed by placements.
+fn placement_bytes(mut gateway: Gateway) -> Vec<f64> {
+    let workload = Workload::new();
+    let start_bytes = resident_bytes();
+    workload.store(&mut gateway, EVENT_BLOCKS);
+    let fresh = (resident_bytes() - start_bytes) / PAIRS as f64;
+
+    // Placements are never removed explicitly. Instead, a capacity limit evicts the least recently used ones.
+    for worker in 0..WORKERS {
+        gateway.set_spare_capacity(worker, (LIVE_PAIRS / WORKERS).cast_signed());
+    }
+
+    for round in 0..CHURN_PROMPTS {
+        ChurnPrompt::new(round).store(&mut gateway);
+        // Refresh the workload's prompts before they become old enough to be evicted.
+        if round.is_multiple_of(LIVE_PROMPTS * 2 / 3) {
+            gateway.place_all(&workload);
+        }
+    }
+
+    let churned = (resident_bytes() - start_bytes) / gateway.pairs() as f64;
+    vec![fresh, churned]
+}
+
+/// Returns a prompt that is unique to `worker` and `index`, apart from the shared prefix.
+fn fleet_prompt(worker: usize, index: usize) -> Prompt {
+    Prompt::new(prompt_seed(4, worker << 8 | index), FLEET_SUFFIX.end)
+}
+
+/// Returns the bytes per block in the tables that a KV event subscriber keeps, averaged over 60 engines with 10,000 to
+/// 80,000 blocks each.
+fn subscriber_bytes_per_block() -> f64 {
+    let prompt_counts = 8..68;
+    let start_bytes = resident_bytes();
+    let caches: Vec<_> = prompt_counts.clone().map(churned_engine_cache).collect();
+
+    let blocks = caches.len() * SHARED_BLOCKS + prompt_counts.sum::<usize>() * FLEET_SUFFIX.len();
+    (resident_bytes() - start_bytes) / blocks as f64
+}
+
+/// Returns a subscriber's tables for an engine that holds `prompt_count` prompts and has replaced all of them twice.
+fn churned_engine_cache(prompt_count: usize) -> EngineCache {
+    // Every engine has a different size, so the size also serves as its worker number.
+    let worker = prompt_count;
+    let mut cache = engine_cache();
+
+    for index in 0..3 * prompt_count {
+        if let Some(oldest) = index.checked_sub(prompt_count) {
+            cache.apply(&[fleet_prompt(worker, oldest).remove_event(FLEET_SUFFIX)]);
+        }
+        cache.apply(&[fleet_prompt(worker, index).store_event(FLEET_SUFFIX)]);
+    }
+    cache
+}
+
+/// Returns the large fleet's resident set in MB, followed by the lookup times for repeated and for random prompts.
+fn fleet_results(coverage: Coverage) -> Vec<f64> {
+    let gateway = churned_fleet(coverage);
+    let megabytes = resident_bytes() / 1e6;
+
+    // Only the second set of prompts is still cached.
+    let mut random = Random(3);
+    let mut cached_prompts = std::iter::repeat_with(|| {
+        let worker = random.below(FLEET_WORKERS);
+        fleet_prompt(worker, FLEET_PROMPTS + random.below(FLEET_PROMPTS))
     });
-    let few: Vec<Prompt> = cached.by_ref().take(200).collect();
-    let any = median(
-        cached
-            .take(10_000)
-            .map(|prompt| timed(|| reader.look_up(&prompt, &mut Pairs::new()))),
-    );
-    vec![megabytes, warm(&*reader, &few), any]
+    let repeated_prompts: Vec<Prompt> = cached_prompts.by_ref().take(200).collect();
+
+    let reader = gateway.reader();
+    let random_times = cached_prompts
+        .take(10_000)
+        .map(|prompt| timed(|| reader.look_up(&prompt, &mut Matches::new())));
+    let random_ns = median(random_times);
+    let warm_ns = time_warm(&*reader, &repeated_prompts);
+    vec![megabytes, warm_ns, random_ns]
+}
+
+/// Returns a gateway for the large fleet, after every worker has filled its cache and then replaced all its prompts.
+fn churned_fleet(coverage: Coverage) -> Gateway {
+    const CHUNK_BLOCKS: usize = LONG_BLOCKS / 4;
+
+    let mut gateway = Gateway::new(coverage, FLEET_WORKERS);
+    for worker in 0..FLEET_WORKERS {
+        gateway.set_spare_capacity(worker, FLEET_CACHE_BLOCKS.cast_signed());
+        gateway.store(worker, &Prompt::new(0, SHARED_BLOCKS), 0..SHARED_BLOCKS);
+    }
+
+    for index in 0..2 * FLEET_PROMPTS {
+        for worker in 0..FLEET_WORKERS {
+            // KV events report evictions explicitly, whereas the capacity limit evicts placements.
+            if coverage == Coverage::Stored && index >= FLEET_PROMPTS {
+                let oldest = fleet_prompt(worker, index - FLEET_PROMPTS);
+                gateway.remove(worker, &oldest, FLEET_SUFFIX);
+            }
+
+            let prompt = fleet_prompt(worker, index);
+            for start in FLEET_SUFFIX.step_by(CHUNK_BLOCKS) {
+                let end = FLEET_SUFFIX.end.min(start + CHUNK_BLOCKS);
+                gateway.store(worker, &prompt, start..end);
+            }
+        }
+    }
+
+    assert_eq!(gateway.pairs(), FLEET_WORKERS * FLEET_CACHE_BLOCKS);
+    gateway
 }

@@ -1,4 +1,7 @@
-//! Two gateways: a new one fetches the whole state, then applies the other's ops.
+//! Benchmarks replication between two gateways: the initial state transfer to a new gateway, and applying *ops*
+//! (replicated updates) afterwards.
+//!
+//! Each gateway's *replica* holds its copy of the state. Two replicas are equal when their digests match.
 
 use covey_crdt::change::Coverage;
 use covey_crdt::id::ReplicaId;
@@ -6,128 +9,136 @@ use covey_mesh::input::{Input, Link, Member};
 use covey_mesh::limits::LOG_AGE_MS;
 
 use crate::gateway::Gateway;
-use crate::prompt::{Prompt, SHARED};
+use crate::prompt::{Prompt, SHARED_BLOCKS};
 use crate::report::Report;
-use crate::timing::{alternate, median};
-use crate::workload::{EVENT, Workload, prompts};
+use crate::timing::{compare, compare_many, median};
+use crate::workload::{EVENT_BLOCKS, Workload, prompts};
 
-/// Blocks of an agent's conversation, and of its next turn.
-const BEFORE: usize = 1_000;
-const TURN: usize = 44;
+/// Length of an agent conversation before the measured turn.
+const HISTORY_BLOCKS: usize = 1_000;
+const TURN_BLOCKS: usize = 44;
+/// A prime stride that makes consecutive ops touch unrelated parts of the state.
+const SCATTER_STRIDE: usize = 31;
 
-/// Two linked gateways, and what the link has cost.
-pub(crate) struct Pair {
-    first: Gateway,
-    second: Gateway,
-    bytes: usize,
-    /// Time of both gateways in nanoseconds.
-    ns: f64,
+/// Two connected gateways. All writes go to the source, and replicate to the follower.
+pub(crate) struct GatewayPair {
+    source: Gateway,
+    follower: Gateway,
+    /// Bytes sent from the source to the follower.
+    sent_bytes: usize,
+    /// Time that both gateways spent on replication.
+    total_ns: f64,
 }
 
-impl Pair {
-    /// Starts a second gateway and runs until it has the state of the first.
-    fn join(mut first: Gateway) -> Self {
-        let mut second = Gateway::start("second", first.now_ms, true);
-        link(&mut first, second.node.replica_id());
-        link(&mut second, first.node.replica_id());
+impl GatewayPair {
+    /// Starts a follower, and runs both gateways until it has the source's state.
+    fn join(mut source: Gateway) -> Self {
+        let mut follower = Gateway::start("second", source.now_ms, true);
+        connect(&mut source, follower.node.replica_id());
+        connect(&mut follower, source.node.replica_id());
+
         let mut pair = Self {
-            first,
-            second,
-            bytes: 0,
-            ns: 0.0,
+            source,
+            follower,
+            sent_bytes: 0,
+            total_ns: 0.0,
         };
         pair.converge();
         pair
     }
 
-    /// Runs until the replicas are equal. Returns the time of the frame that made them equal.
+    /// Exchanges frames in steps of one virtual millisecond until the replicas are equal. Returns how many nanoseconds
+    /// the follower spent on the last frame that changed its replica.
     fn converge(&mut self) -> f64 {
-        let mut last = 0.0;
-        while self.first.node.replica().digest() != self.second.node.replica().digest() {
-            self.ns +=
-                self.first.wait(1) + self.second.wait(self.first.now_ms - self.second.now_ms);
-            for frame in std::mem::take(&mut self.first.sent) {
+        let mut last_change_ns = 0.0;
+
+        while self.source.node.replica().digest() != self.follower.node.replica().digest() {
+            self.total_ns += self.source.wait(1);
+            self.total_ns += self
+                .follower
+                .wait(self.source.now_ms - self.follower.now_ms);
+
+            for frame in std::mem::take(&mut self.source.sent) {
                 if let Input::Received { bytes, .. } = &frame {
-                    self.bytes += bytes.len();
+                    self.sent_bytes += bytes.len();
                 }
-                let before = self.second.node.replica().digest();
-                let ns = self.second.handle(frame);
-                last = if self.second.node.replica().digest() == before {
-                    last
-                } else {
-                    ns
-                };
-                self.ns += ns;
+
+                let digest_before = self.follower.node.replica().digest();
+                let frame_ns = self.follower.handle(frame);
+                if self.follower.node.replica().digest() != digest_before {
+                    last_change_ns = frame_ns;
+                }
+                self.total_ns += frame_ns;
             }
-            self.ns += self
-                .second
-                .sent
-                .drain(..)
-                .map(|frame| self.first.handle(frame))
-                .sum::<f64>();
+
+            for frame in self.follower.sent.drain(..) {
+                self.total_ns += self.source.handle(frame);
+            }
         }
-        last
+        last_change_ns
     }
 
-    /// Returns two gateways at which each worker has one conversation, and the conversations with their next turn.
+    /// Creates a converged pair that knows one conversation per worker. Also returns each conversation's next prompt.
     pub(crate) fn with_conversations(workers: usize) -> (Self, Vec<Prompt>) {
-        let (mut pair, all) = (
-            Self::join(Gateway::new(Coverage::Placed, workers)),
-            prompts(3, workers, BEFORE + TURN),
-        );
-        for len in [SHARED, BEFORE] {
-            for (worker, prompt) in all.iter().enumerate() {
-                pair.first.place(worker, &prompt.blocks[..len]);
+        let mut pair = Self::join(Gateway::new(Coverage::Placed, workers));
+        let next_prompts = prompts(3, workers, HISTORY_BLOCKS + TURN_BLOCKS);
+
+        for prefix_blocks in [SHARED_BLOCKS, HISTORY_BLOCKS] {
+            for (worker, prompt) in next_prompts.iter().enumerate() {
+                pair.source.place(worker, &prompt.blocks[..prefix_blocks]);
                 pair.converge();
             }
         }
-        (pair, all)
+        (pair, next_prompts)
     }
 
-    /// Places each conversation, in a scattered order. Returns the median time of the second gateway for a frame with
-    /// one op.
-    pub(crate) fn next_turns(&mut self, all: &[Prompt]) -> f64 {
-        median(
-            (0..all.len())
-                .map(|nth| nth * 31 % all.len())
-                .map(|worker| {
-                    self.first.place(worker, &all[worker].blocks);
-                    self.converge()
-                }),
-        )
+    /// Replicates each worker's next prompt as a separate op. Returns the follower's median time per op in nanoseconds.
+    pub(crate) fn replicate_turns(&mut self, prompts: &[Prompt]) -> f64 {
+        median((0..prompts.len()).map(|index| {
+            let worker = index * SCATTER_STRIDE % prompts.len();
+            self.source.place(worker, &prompts[worker].blocks);
+            self.converge()
+        }))
     }
 }
 
-fn link(gateway: &mut Gateway, peer: ReplicaId) {
+fn connect(gateway: &mut Gateway, peer: ReplicaId) {
     gateway.handle(Input::Link(Link::Up(peer)));
     gateway.handle(Input::Member(Member::Up(peer)));
 }
 
+/// Reports the cost of a state transfer, and the time to apply an op in fleets of 200 and 2,000 workers.
 pub(crate) fn measure(report: &mut Report) {
     let workload = Workload::new();
-    let results = alternate(&mut [Coverage::Placed, Coverage::Stored], |coverage| {
-        let mut first = Gateway::with(&workload, *coverage, EVENT);
-        // Otherwise the new gateway would pull the ops instead of the state.
-        first.wait(LOG_AGE_MS);
-        let pair = Pair::join(first);
-        [
-            pair.bytes as f64 / pair.second.node.replica().chains().blocks() as f64,
-            pair.ns / 1e6,
-        ]
+    // The state comes either from routed prompts (`Placed`) or from KV events (`Stored`).
+    let results = compare_many(&mut [Coverage::Placed, Coverage::Stored], |coverage| {
+        state_transfer_cost(&workload, *coverage)
     });
-    for ([bytes, ms], suffix) in results.into_iter().zip(["", "_events"]) {
+    for ([bytes, cpu_ms], suffix) in results.into_iter().zip(["", "_events"]) {
         report.add(
             &format!("snapshot_bytes_per_block{suffix}"),
             "bytes",
             bytes,
             None,
         );
-        report.add(&format!("bootstrap_cpu_ms{suffix}"), "ms", ms, None);
+        report.add(&format!("bootstrap_cpu_ms{suffix}"), "ms", cpu_ms, None);
     }
-    let ns = alternate(&mut [200, 2_000], |workers| {
-        let (mut pair, all) = Pair::with_conversations(*workers);
-        [pair.next_turns(&all)]
+
+    let times = compare(&mut [200, 2_000], |workers| {
+        let (mut pair, next_prompts) = GatewayPair::with_conversations(*workers);
+        pair.replicate_turns(&next_prompts)
     });
-    report.add("apply_op_200_workers", "ns", ns[0][0], None);
-    report.add("apply_op", "ns", ns[1][0], None);
+    report.add("apply_op_200_workers", "ns", times[0], None);
+    report.add("apply_op", "ns", times[1], None);
+}
+
+/// Transfers the workload to a new gateway. Returns the bytes per distinct block, and the total time in milliseconds.
+fn state_transfer_cost(workload: &Workload, coverage: Coverage) -> [f64; 2] {
+    let mut source = Gateway::with_workload(workload, coverage, EVENT_BLOCKS);
+    // Let the op log expire. Otherwise the follower would replay the ops instead of fetching the state.
+    source.wait(LOG_AGE_MS);
+
+    let pair = GatewayPair::join(source);
+    let blocks = pair.follower.node.replica().chains().blocks();
+    [pair.sent_bytes as f64 / blocks as f64, pair.total_ns / 1e6]
 }

@@ -1,4 +1,4 @@
-//! Generated prompts: their hashes, token ids and events.
+//! [`Prompt`]: synthetic prompts, as block hashes, token IDs or KV events.
 
 use std::ops::Range;
 
@@ -6,59 +6,60 @@ use covey_crdt::hash::BlockHash;
 use covey_crdt::table::mix;
 use covey_events::{Event, Removed, Stored};
 
-/// Tokens in a block.
+/// Tokens per block.
 pub const BLOCK_TOKENS: usize = 16;
-/// Blocks that all workers have.
-pub(crate) const SHARED: usize = 125;
+/// Length of the shared prefix, a system prompt that every worker has cached.
+pub(crate) const SHARED_BLOCKS: usize = 125;
+const VOCABULARY_SIZE: u32 = 150_000;
 
-/// A prompt with the hashes that indexes use.
+/// A prompt, represented by its block hashes.
 #[derive(Clone, Debug, Default)]
 pub struct Prompt {
-    /// Hash of the content of each block.
+    /// Each block's content hash, which is independent of the preceding blocks.
     pub contents: Vec<u64>,
-    /// Chained hashes.
+    /// Each block's chained hash, which identifies the whole prefix up to that block.
     pub blocks: Vec<BlockHash>,
 }
 
 impl Prompt {
-    /// Returns a prompt of `len` blocks: the shared prefix, then blocks that depend on `number`.
-    pub(crate) fn new(number: usize, len: usize) -> Self {
-        Self::default()
-            .branch(0, 0, SHARED)
-            .branch(SHARED, number, len)
+    /// Creates a prompt of `len` blocks: the shared prefix, followed by blocks derived from `seed`.
+    pub(crate) fn new(seed: usize, len: usize) -> Self {
+        let shared_prefix = Self::default().branch(0, 0, SHARED_BLOCKS);
+        shared_prefix.branch(SHARED_BLOCKS, seed, len)
     }
 
-    /// Returns a prompt of `len` blocks: the first `shared` ones of this prompt, then blocks that depend on `number`.
+    /// Creates a prompt of `len` blocks that matches this one for `common_blocks` blocks, and continues with blocks
+    /// derived from `seed`.
     #[must_use]
-    pub fn branch(&self, shared: usize, number: usize, len: usize) -> Self {
-        let own = (shared..len).map(|nth| mix(mix(number as u64) ^ nth as u64));
-        let contents: Vec<u64> = self.contents[..shared].iter().copied().chain(own).collect();
-        let mut last = 0;
-        let blocks = contents.iter().map(|content| {
-            last = mix(last ^ content);
-            BlockHash(last)
-        });
-        Self {
-            blocks: blocks.collect(),
-            contents,
+    pub fn branch(&self, common_blocks: usize, seed: usize, len: usize) -> Self {
+        let prefix = self.contents[..common_blocks].iter().copied();
+        let suffix = (common_blocks..len).map(|index| mix(mix(seed as u64) ^ index as u64));
+        let contents: Vec<u64> = prefix.chain(suffix).collect();
+
+        let mut blocks = Vec::with_capacity(contents.len());
+        let mut chained_hash = 0;
+        for content in &contents {
+            chained_hash = mix(chained_hash ^ content);
+            blocks.push(BlockHash(chained_hash));
         }
+
+        Self { contents, blocks }
     }
 
-    /// Returns token ids that are equal where the contents are.
+    /// Returns token IDs for a block range. Blocks with equal content hashes get equal tokens.
     pub(crate) fn tokens(&self, blocks: Range<usize>) -> Vec<u32> {
-        let tokens = |content: &u64| {
-            std::array::from_fn::<_, BLOCK_TOKENS, _>(|nth| (content >> (3 * nth)) as u32 % 150_000)
-        };
-        self.contents[blocks].iter().flat_map(tokens).collect()
+        self.contents[blocks]
+            .iter()
+            .copied()
+            .flat_map(block_token_ids)
+            .collect()
     }
 
-    /// Returns the event of an engine that stores blocks.
-    pub(crate) fn stored(&self, blocks: Range<usize>) -> Event {
+    /// Returns the KV event for storing a block range.
+    pub(crate) fn store_event(&self, blocks: Range<usize>) -> Event {
+        let hashes = self.blocks[blocks.clone()].iter().map(|block| block.0);
         Event::Stored(Box::new(Stored {
-            hashes: self.blocks[blocks.clone()]
-                .iter()
-                .map(|block| block.0)
-                .collect(),
+            hashes: hashes.collect(),
             parent: self.blocks[..blocks.start].last().map(|block| block.0),
             tokens: self.tokens(blocks),
             block_tokens: BLOCK_TOKENS as u32,
@@ -66,15 +67,17 @@ impl Prompt {
         }))
     }
 
-    /// Returns the event of an engine that removes blocks, the deepest first.
-    pub(crate) fn removed(&self, blocks: Range<usize>) -> Event {
+    /// Returns the KV event for evicting a block range, last block first.
+    pub(crate) fn remove_event(&self, blocks: Range<usize>) -> Event {
+        let hashes = self.blocks[blocks].iter().rev().map(|block| block.0);
         Event::Removed(Removed {
-            hashes: self.blocks[blocks]
-                .iter()
-                .rev()
-                .map(|block| block.0)
-                .collect(),
+            hashes: hashes.collect(),
             ..Removed::default()
         })
     }
+}
+
+/// Derives a block's token IDs from overlapping bit ranges of its content hash.
+fn block_token_ids(content: u64) -> [u32; BLOCK_TOKENS] {
+    std::array::from_fn(|index| (content >> (3 * index)) as u32 % VOCABULARY_SIZE)
 }

@@ -1,4 +1,4 @@
-//! The interface of an index under test.
+//! The interface that a prefix index implements in order to be benchmarked.
 
 use std::ops::Range;
 
@@ -6,37 +6,37 @@ use covey_router::fleet::WorkerNo;
 
 use crate::prompt::Prompt;
 
-/// Workers, each with its number of blocks.
-pub type Pairs = Vec<(WorkerNo, u32)>;
+/// A lookup result: each matching worker, and the length of its cached prefix in blocks.
+pub type Matches = Vec<(WorkerNo, u32)>;
 
-/// An index. A change returns its time in nanoseconds, without the conversion of its arguments.
+/// An index under test. Each update returns its duration in nanoseconds, excluding argument conversion.
 pub trait Subject: Send {
-    /// Stores blocks of a prompt. The worker has those before them.
+    /// Records that `worker` cached a range of the prompt's blocks. The worker must already have all earlier blocks.
     fn store(&mut self, worker: usize, prompt: &Prompt, blocks: Range<usize>) -> f64;
 
-    /// Removes blocks of a prompt.
+    /// Records that `worker` evicted a range of the prompt's blocks.
     fn remove(&mut self, worker: usize, prompt: &Prompt, blocks: Range<usize>) -> f64;
 
-    /// Returns a reader for any thread.
+    /// Returns a reader that can be shared between threads.
     fn reader(&self) -> Box<dyn Reader>;
 }
 
-/// Lookups in an index.
+/// The read side of an index.
 pub trait Reader: Sync {
-    /// Appends each worker that has a prefix of a prompt.
-    fn list(&self, prompt: &Prompt, pairs: &mut Pairs);
+    /// Appends every worker that has a prefix of `prompt` to `matches`.
+    fn list(&self, prompt: &Prompt, matches: &mut Matches);
 
-    /// Looks a prompt up, with the result in the cheapest form that has the depth of each worker.
-    fn look_up(&self, prompt: &Prompt, scratch: &mut Pairs) {
+    /// Runs the index's cheapest lookup that still determines every worker's prefix length, and discards the result.
+    fn look_up(&self, prompt: &Prompt, scratch: &mut Matches) {
         self.list(prompt, scratch);
     }
 }
 
-/// Another index.
+/// A third-party index to compare Covey with.
 #[derive(Clone, Copy, Debug)]
-pub struct Rival {
-    /// Its name in the results.
+pub struct Baseline {
+    /// The name shown in the report.
     pub name: &'static str,
-    /// Creates an empty index with the workers of the workload.
+    /// Creates an empty index that knows the workload's workers.
     pub new: fn() -> Box<dyn Subject>,
 }

@@ -1,39 +1,56 @@
-//! Times of single calls, and their quantiles. Each time includes one reading of the clock.
+//! Times individual calls and summarizes the samples. Every sample includes the cost of one clock read.
 
 use std::hint::black_box;
 use std::time::Instant;
 
-/// Rounds of each comparison. A row has the median of its rounds. Other users of the machine can slow several rounds in
-/// a row.
+/// Rounds per comparison. There are this many because other processes can slow down several consecutive rounds.
 const ROUNDS: usize = 15;
 
-/// Returns the time of a call in nanoseconds. It includes dropping the result.
+/// Returns how many nanoseconds `call` takes, including dropping its result.
 pub fn timed<T>(call: impl FnOnce() -> T) -> f64 {
     let start = Instant::now();
     drop(black_box(call()));
     start.elapsed().as_nanos() as f64
 }
 
-pub(crate) fn quantile(percent: usize, values: impl IntoIterator<Item = f64>) -> f64 {
+/// Returns a percentile of a non-empty sample, without interpolation.
+pub(crate) fn percentile(percent: usize, values: impl IntoIterator<Item = f64>) -> f64 {
     let mut values: Vec<f64> = values.into_iter().collect();
     values.sort_by(f64::total_cmp);
     values[(values.len() - 1) * percent / 100]
 }
 
 pub(crate) fn median(values: impl IntoIterator<Item = f64>) -> f64 {
-    quantile(50, values)
+    percentile(50, values)
 }
 
-/// Measures subjects in alternating rounds. Returns the medians of the `N` results of each.
-pub(crate) fn alternate<S, const N: usize>(
+/// Measures the subjects in interleaved rounds, so that machine noise affects them equally. Returns each subject's
+/// median.
+pub(crate) fn compare<S>(subjects: &mut [S], mut measure: impl FnMut(&mut S) -> f64) -> Vec<f64> {
+    compare_many(subjects, |subject| [measure(subject)]).into_flattened()
+}
+
+/// Like [`compare`], for a measurement that yields `N` metrics. Returns each subject's median for every metric.
+pub(crate) fn compare_many<S, const N: usize>(
     subjects: &mut [S],
     mut measure: impl FnMut(&mut S) -> [f64; N],
 ) -> Vec<[f64; N]> {
-    let rounds: Vec<Vec<[f64; N]>> = (0..ROUNDS)
-        .map(|_| subjects.iter_mut().map(&mut measure).collect())
-        .collect();
-    let medians = |subject: usize| {
-        std::array::from_fn(|nth| median(rounds.iter().map(|round| round[subject][nth])))
-    };
-    (0..subjects.len()).map(medians).collect()
+    let mut samples = vec![Vec::new(); subjects.len()];
+    for _ in 0..ROUNDS {
+        for (subject, rounds) in subjects.iter_mut().zip(&mut samples) {
+            rounds.push(measure(subject));
+        }
+    }
+
+    samples.iter().map(|rounds| medians(rounds)).collect()
+}
+
+/// Repeats a measurement that yields `N` metrics, and returns the median of each.
+pub(crate) fn median_of_rounds<const N: usize>(measure: impl FnMut() -> [f64; N]) -> [f64; N] {
+    let rounds: Vec<_> = std::iter::repeat_with(measure).take(ROUNDS).collect();
+    medians(&rounds)
+}
+
+fn medians<const N: usize>(rounds: &[[f64; N]]) -> [f64; N] {
+    std::array::from_fn(|metric| median(rounds.iter().map(|round| round[metric])))
 }

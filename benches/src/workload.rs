@@ -1,35 +1,46 @@
-//! The workload: 240 workers with 850,875 pairs of worker and block.
+//! [`Workload`]: the cache contents that the benchmarks start from, with 850,875 (worker, block) pairs on 240 workers.
 //!
-//! All workers have a shared prefix of 2,000 tokens. 1,000 short prompts have one holder each, and 488 long ones of
-//! 20,000 tokens have one or two.
+//! Every worker caches a shared prefix of 2,000 tokens. On top of that, 1,000 short prompts are cached on one worker
+//! each, and 488 long prompts of 20,000 tokens are cached on one or two workers.
 
 use covey_crdt::table::mix;
 
-use crate::prompt::{Prompt, SHARED};
-use crate::subject::{Rival, Subject};
+use crate::prompt::{Prompt, SHARED_BLOCKS};
+use crate::subject::{Baseline, Subject};
 
 /// Number of workers.
 pub const WORKERS: usize = 240;
-/// Blocks in one event.
-pub(crate) const EVENT: usize = 64;
-/// Blocks of a long prompt.
-pub(crate) const LONG: usize = 1_250;
-pub(crate) const PAIRS: usize = WORKERS * SHARED + 3 * SHORTS + (LONGS + DOUBLES) * (LONG - SHARED);
-const SHORTS: usize = 1_000;
-const LONGS: usize = 488;
-/// Long prompts with a second holder.
-const DOUBLES: usize = 239;
+/// Blocks per KV event.
+pub(crate) const EVENT_BLOCKS: usize = 64;
+/// Length of a long prompt, including the shared prefix.
+pub(crate) const LONG_BLOCKS: usize = 1_250;
+/// Length of a short prompt, excluding the shared prefix.
+const SHORT_SUFFIX_BLOCKS: usize = 3;
+const SHORT_PROMPTS: usize = 1_000;
+const LONG_PROMPTS: usize = 488;
+/// How many long prompts are also cached on a second worker.
+const DUPLICATED_PROMPTS: usize = 239;
 
+/// Total number of (worker, block) pairs.
+pub(crate) const PAIRS: usize = WORKERS * SHARED_BLOCKS
+    + SHORT_PROMPTS * SHORT_SUFFIX_BLOCKS
+    + (LONG_PROMPTS + DUPLICATED_PROMPTS) * (LONG_BLOCKS - SHARED_BLOCKS);
 const _: () = assert!(PAIRS == 850_875);
 
-/// Returns `count` prompts of `len` blocks. Prompts of different series have only the shared prefix in common.
-pub(crate) fn prompts(series: usize, count: usize, len: usize) -> Vec<Prompt> {
+/// Returns the first `count` prompts of a numbered series, each `blocks` long. Different prompts only have the shared
+/// prefix in common. The workload itself uses series 1 and 2.
+pub(crate) fn prompts(series: usize, count: usize, blocks: usize) -> Vec<Prompt> {
     (0..count)
-        .map(|nth| Prompt::new(series << 24 | nth, len))
+        .map(|index| Prompt::new(prompt_seed(series, index), blocks))
         .collect()
 }
 
-/// The prompts of the workload.
+/// Returns the content seed for prompt `index` of a series.
+pub(crate) const fn prompt_seed(series: usize, index: usize) -> usize {
+    series << 24 | index
+}
+
+/// The workload's prompts.
 pub(crate) struct Workload {
     pub(crate) shared: Prompt,
     pub(crate) short: Vec<Prompt>,
@@ -39,73 +50,91 @@ pub(crate) struct Workload {
 impl Workload {
     pub(crate) fn new() -> Self {
         Self {
-            shared: Prompt::new(0, SHARED),
-            short: prompts(1, SHORTS, SHARED + 3),
-            long: prompts(2, LONGS, LONG),
+            shared: Prompt::new(0, SHARED_BLOCKS),
+            short: prompts(1, SHORT_PROMPTS, SHARED_BLOCKS + SHORT_SUFFIX_BLOCKS),
+            long: prompts(2, LONG_PROMPTS, LONG_BLOCKS),
         }
     }
 
-    /// Returns the prompts with each of their holders.
-    pub(crate) fn held(&self) -> Vec<(usize, &Prompt)> {
+    /// Returns which worker caches which prompt, starting with the long prompts. The result is always the same.
+    pub(crate) fn assignments(&self) -> Vec<(usize, &Prompt)> {
         let mut random = Random(1);
-        let mut held: Vec<_> = self
-            .long
-            .iter()
-            .chain(&self.short)
+        let prompts = self.long.iter().chain(&self.short);
+        let mut assignments: Vec<_> = prompts
             .map(|prompt| (random.below(WORKERS), prompt))
             .collect();
-        held.extend_from_within(..DOUBLES);
-        held[..DOUBLES]
-            .iter_mut()
-            .for_each(|(worker, _)| *worker = (*worker + 1) % WORKERS);
-        held
+
+        // Duplicate some long prompts, and move one copy of each to the next worker.
+        assignments.extend_from_within(..DUPLICATED_PROMPTS);
+        for (worker, _) in &mut assignments[..DUPLICATED_PROMPTS] {
+            *worker = (*worker + 1) % WORKERS;
+        }
+        assignments
     }
 
-    /// Returns a new index of a rival that has the workload.
-    pub(crate) fn in_rival(&self, rival: Rival) -> Box<dyn Subject> {
-        let mut subject = (rival.new)();
-        self.store(&mut *subject, EVENT);
+    /// Creates a baseline index that contains the workload.
+    pub(crate) fn load_baseline(&self, baseline: Baseline) -> Box<dyn Subject> {
+        let mut subject = (baseline.new)();
+        self.store(&mut *subject, EVENT_BLOCKS);
         subject
     }
 
-    /// Stores the shared prefix, then all prompts in pieces of `size` blocks, in random order.
-    pub(crate) fn store(&self, subject: &mut dyn Subject, size: usize) {
+    /// Stores the shared prefix on every worker, and then all prompts, in writes of at most `chunk_blocks` blocks.
+    pub(crate) fn store(&self, subject: &mut dyn Subject, chunk_blocks: usize) {
         for worker in 0..WORKERS {
-            for from in (0..SHARED).step_by(size) {
-                subject.store(worker, &self.shared, from..SHARED.min(from + size));
+            for start in (0..SHARED_BLOCKS).step_by(chunk_blocks) {
+                let end = SHARED_BLOCKS.min(start + chunk_blocks);
+                subject.store(worker, &self.shared, start..end);
             }
         }
-        store(subject, self.held(), size);
+
+        store_interleaved(subject, self.assignments(), chunk_blocks);
     }
 }
 
-/// Stores prompts after the shared prefix in pieces of `size` blocks, in random order.
-pub(crate) fn store<'a>(
+/// A prompt whose blocks from `next_block` onwards still have to be stored.
+struct Unfinished<'a> {
+    worker: usize,
+    prompt: &'a Prompt,
+    next_block: usize,
+}
+
+/// Stores each prompt on its assigned worker, which must already have the shared prefix. Chunks of different prompts
+/// are interleaved at random, like concurrent prefills.
+pub(crate) fn store_interleaved<'a>(
     subject: &mut dyn Subject,
-    held: impl IntoIterator<Item = (usize, &'a Prompt)>,
-    size: usize,
+    assignments: impl IntoIterator<Item = (usize, &'a Prompt)>,
+    chunk_blocks: usize,
 ) {
-    let (mut random, mut due) = (
-        Random(2),
-        held.into_iter()
-            .map(|(worker, prompt)| (worker, prompt, SHARED))
-            .collect::<Vec<_>>(),
-    );
-    while !due.is_empty() {
-        let (worker, prompt, from) = due.swap_remove(random.below(due.len()));
-        subject.store(worker, prompt, from..prompt.blocks.len().min(from + size));
-        if from + size < prompt.blocks.len() {
-            due.push((worker, prompt, from + size));
+    let mut random = Random(2);
+    let mut unfinished: Vec<_> = assignments
+        .into_iter()
+        .map(|(worker, prompt)| Unfinished {
+            worker,
+            prompt,
+            next_block: SHARED_BLOCKS,
+        })
+        .collect();
+
+    while !unfinished.is_empty() {
+        let mut entry = unfinished.swap_remove(random.below(unfinished.len()));
+        let prompt_blocks = entry.prompt.blocks.len();
+        let end = prompt_blocks.min(entry.next_block + chunk_blocks);
+        subject.store(entry.worker, entry.prompt, entry.next_block..end);
+
+        if end < prompt_blocks {
+            entry.next_block = end;
+            unfinished.push(entry);
         }
     }
 }
 
-/// Reproducible random numbers.
+/// A small deterministic random number generator, created from a seed.
 #[derive(Debug)]
 pub struct Random(pub u64);
 
 impl Random {
-    /// Returns a number below `end`.
+    /// Returns a number in `0..end`.
     pub const fn below(&mut self, end: usize) -> usize {
         self.0 += 1 << 32;
         (mix(mix(self.0)) % end as u64) as usize

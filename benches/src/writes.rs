@@ -1,4 +1,8 @@
-//! Stores and removals, and the conversion of an engine's events to ops.
+//! Benchmarks index updates, and the ingestion of KV events.
+//!
+//! Updates come either from *placements*, the gateway's record of where it routed each prompt, or from the engines' KV
+//! events. Each update is an *op* that is applied to the *replica*, the gateway's copy of the replicated state, and
+//! then published to readers. A number in a row name is a block count.
 
 use std::ops::Range;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -11,18 +15,22 @@ use covey_crdt::lattice::Merged;
 use covey_events::{EngineCache, Event};
 
 use crate::gateway::Gateway;
-use crate::prompt::{Prompt, SHARED};
+use crate::prompt::{Prompt, SHARED_BLOCKS};
 use crate::report::Report;
-use crate::subject::{Pairs, Rival, Subject};
-use crate::timing::{alternate, median, quantile, timed};
-use crate::workload::{EVENT, LONG, WORKERS, Workload, prompts};
+use crate::subject::{Baseline, Matches, Reader, Subject};
+use crate::timing::{compare_many, median, median_of_rounds, percentile, timed};
+use crate::workload::{EVENT_BLOCKS, LONG_BLOCKS, WORKERS, Workload, prompts};
 
-/// The first and the second event of a new prompt.
-pub(crate) const FIRST: Range<usize> = SHARED..SHARED + EVENT;
-pub(crate) const SECOND: Range<usize> = FIRST.end..FIRST.end + EVENT;
-const READERS: usize = 4;
+/// The blocks in a new prompt's first KV event, right after the shared prefix.
+pub(crate) const FIRST_EVENT: Range<usize> = SHARED_BLOCKS..SHARED_BLOCKS + EVENT_BLOCKS;
+/// The blocks in a new prompt's second KV event.
+pub(crate) const SECOND_EVENT: Range<usize> = FIRST_EVENT.end..FIRST_EVENT.end + EVENT_BLOCKS;
+/// The single block that follows both events.
+const LAST_BLOCK: Range<usize> = SECOND_EVENT.end..SECOND_EVENT.end + 1;
+const READER_THREADS: usize = 4;
 
-const CHANGES: [&str; 6] = [
+/// Row names for the results of [`time_updates`].
+const UPDATE_ROWS: [&str; 6] = [
     "store_64",
     "store_64_append",
     "store_64_second_holder",
@@ -31,146 +39,186 @@ const CHANGES: [&str; 6] = [
     "remove_64",
 ];
 
-/// Returns the median time of each of [`CHANGES`].
-fn changes(subject: &mut dyn Subject, new: &[Prompt]) -> [f64; 6] {
-    let (all, last) = (|| new.iter().enumerate(), SECOND.end..SECOND.end + 1);
-    let mut store = |next: usize, blocks: Range<usize>| {
-        median(
-            all()
-                .map(|(nth, prompt)| subject.store((nth + next) % WORKERS, prompt, blocks.clone())),
-        )
-    };
-    let [branch, append, second, one] = [
-        store(0, FIRST),
-        store(0, SECOND),
-        store(1, FIRST),
-        store(0, last.clone()),
-    ];
-    let mut remove = |blocks: Range<usize>| {
-        median(all().map(|(nth, prompt)| subject.remove(nth % WORKERS, prompt, blocks.clone())))
-    };
-    [branch, append, second, one, remove(last), remove(SECOND)]
+#[derive(Clone, Copy)]
+enum IndexKind {
+    Covey(Coverage),
+    Baseline(Baseline),
 }
 
-/// Returns the median times for placing a long prompt again: from its hashes through the node, and from the tip of its
-/// op in a replica alone.
-fn retouches(workload: &Workload) -> [f64; 2] {
-    let (mut gateway, held) = (
-        Gateway::with(workload, Coverage::Placed, EVENT),
-        workload.held(),
-    );
-    let long = held
-        .iter()
-        .filter(|(_, prompt)| prompt.blocks.len() == LONG)
-        .cycle()
-        .take(5_000);
-    let whole = median(
-        long.clone()
-            .map(|(worker, prompt)| gateway.place(*worker, &prompt.blocks)),
-    );
-    let ops: Vec<_> = long
-        .zip(1..)
-        .map(|((worker, prompt), ms)| gateway.touch(*worker, &prompt.blocks, ms))
-        .collect();
-    let mut replica = gateway.node.replica().clone();
+/// Measures all write rows: plain updates, repeated placements, updates under read load, and event ingestion.
+pub(crate) fn measure(report: &mut Report, baseline: Option<Baseline>) {
+    let workload = Workload::new();
+    let new_prompts = prompts(3, 1_500, LAST_BLOCK.end);
+    measure_updates(report, baseline, &workload, &new_prompts);
+
+    let [full_path_ns, replica_ns] = median_of_rounds(|| time_repeated_placements(&workload));
+    report.add("retouch_1250", "ns", full_path_ns, None);
+    report.add("retouch_1250_by_tip", "ns", replica_ns, None);
+
+    let [p99_ns, staleness_ms] = median_of_rounds(|| time_stores_with_readers(&workload));
+    report.add("store_64_busy_readers_p99", "ns", p99_ns, None);
+    report.add("view_age_busy_readers_max", "ms", staleness_ms, None);
+
+    measure_ingestion(report, &new_prompts[..500]);
+}
+
+/// Reports [`UPDATE_ROWS`] for placements and for KV events, each next to the baseline index.
+fn measure_updates(
+    report: &mut Report,
+    baseline: Option<Baseline>,
+    workload: &Workload,
+    new_prompts: &[Prompt],
+) {
+    let mut kinds = vec![
+        IndexKind::Covey(Coverage::Placed),
+        IndexKind::Covey(Coverage::Stored),
+    ];
+    kinds.extend(baseline.map(IndexKind::Baseline));
+
+    // Every round needs a fresh index, because removing placements permanently lowers a worker's capacity.
+    let results = compare_many(&mut kinds, |kind| match *kind {
+        IndexKind::Covey(coverage) => {
+            let mut gateway = Gateway::with_workload(workload, coverage, EVENT_BLOCKS);
+            time_updates(&mut gateway, new_prompts)
+        }
+        IndexKind::Baseline(baseline) => {
+            time_updates(&mut *workload.load_baseline(baseline), new_prompts)
+        }
+    });
+
+    let baseline_times = results.get(2);
+    for (times, suffix) in results.iter().zip(["", "_event"]) {
+        for (row, name) in UPDATE_ROWS.iter().enumerate() {
+            let baseline_ns = baseline_times.map(|times| times[row]);
+            report.add(&format!("{name}{suffix}"), "ns", times[row], baseline_ns);
+        }
+    }
+}
+
+/// Stores new prompts piece by piece, then removes their ends. Returns the median time for each of [`UPDATE_ROWS`].
+fn time_updates(subject: &mut dyn Subject, prompts: &[Prompt]) -> [f64; 6] {
     [
-        whole,
-        median(
-            ops.iter()
-                .map(|op| timed(|| assert_eq!(replica.apply(op), Ok(Merged::Changed)))),
-        ),
+        time_each(prompts, |worker, prompt| {
+            subject.store(worker, prompt, FIRST_EVENT)
+        }),
+        time_each(prompts, |worker, prompt| {
+            subject.store(worker, prompt, SECOND_EVENT)
+        }),
+        // A second worker stores blocks that the index already knows.
+        time_each(prompts, |worker, prompt| {
+            subject.store((worker + 1) % WORKERS, prompt, FIRST_EVENT)
+        }),
+        time_each(prompts, |worker, prompt| {
+            subject.store(worker, prompt, LAST_BLOCK)
+        }),
+        time_each(prompts, |worker, prompt| {
+            subject.remove(worker, prompt, LAST_BLOCK)
+        }),
+        time_each(prompts, |worker, prompt| {
+            subject.remove(worker, prompt, SECOND_EVENT)
+        }),
     ]
 }
 
-/// Stores at full speed while more readers than cores are busy. Returns the 99th percentile in nanoseconds, and the
-/// largest age of the readers' view in milliseconds.
-fn with_readers(workload: &Workload) -> [f64; 2] {
-    let mut gateway = Gateway::with(workload, Coverage::Placed, EVENT);
-    let (reader, is_done, new) = (
-        gateway.reader(),
-        AtomicBool::new(false),
-        prompts(4, 30_000, FIRST.end),
+/// Assigns the prompts to workers round robin, and returns the median of the times that `update` reports.
+fn time_each(prompts: &[Prompt], mut update: impl FnMut(usize, &Prompt) -> f64) -> f64 {
+    let assignments = (0..WORKERS).cycle().zip(prompts);
+    median(assignments.map(|(worker, prompt)| update(worker, prompt)))
+}
+
+/// Places long prompts that are already in the index, which only refreshes their timestamps. Returns the median time
+/// for the full path through the gateway, and for applying a ready-made op to a bare replica.
+fn time_repeated_placements(workload: &Workload) -> [f64; 2] {
+    let mut gateway = Gateway::with_workload(workload, Coverage::Placed, EVENT_BLOCKS);
+    let mut assignments = workload.assignments();
+    assignments.retain(|(_, prompt)| prompt.blocks.len() == LONG_BLOCKS);
+    let placements = assignments.iter().cycle().take(5_000);
+
+    let full_path_ns = median(
+        placements
+            .clone()
+            .map(|(worker, prompt)| gateway.place(*worker, &prompt.blocks)),
     );
-    let (mut published_at, mut age) = (Instant::now(), Duration::ZERO);
+
+    // Increasing timestamps ensure that every op changes the replica.
+    let ops: Vec<_> = placements
+        .zip(1..)
+        .map(|((worker, prompt), after_ms)| gateway.placement_op(*worker, &prompt.blocks, after_ms))
+        .collect();
+    let mut replica = gateway.node.replica().clone();
+    let replica_ns = median(
+        ops.iter()
+            .map(|op| timed(|| assert_eq!(replica.apply(op), Ok(Merged::Changed)))),
+    );
+
+    [full_path_ns, replica_ns]
+}
+
+/// Stores prompts as fast as possible while several threads run lookups. Returns the p99 store time in nanoseconds, and
+/// the longest time in milliseconds for which an update stayed invisible to the readers.
+fn time_stores_with_readers(workload: &Workload) -> [f64; 2] {
+    let mut gateway = Gateway::with_workload(workload, Coverage::Placed, EVENT_BLOCKS);
+    let reader = gateway.reader();
+    let new_prompts = prompts(4, 30_000, FIRST_EVENT.end);
+    let is_done = AtomicBool::new(false);
+
     std::thread::scope(|scope| {
-        for _ in 0..READERS {
-            scope.spawn(|| {
-                let prompts = workload
-                    .long
-                    .iter()
-                    .cycle()
-                    .take_while(|_| !is_done.load(Ordering::Relaxed));
-                prompts.for_each(|prompt| reader.look_up(prompt, &mut Pairs::new()));
-            });
+        for _ in 0..READER_THREADS {
+            scope.spawn(|| look_up_until(&is_done, &*reader, &workload.long));
         }
-        let store = |(nth, prompt)| {
+
+        let mut times = Vec::with_capacity(new_prompts.len());
+        let mut up_to_date_at = Instant::now();
+        let mut staleness_max = Duration::ZERO;
+        for (index, prompt) in new_prompts.iter().enumerate() {
             if gateway.is_published {
-                published_at = Instant::now();
+                up_to_date_at = Instant::now();
             }
-            let ns = gateway.store(nth % WORKERS, prompt, FIRST);
-            age = age.max(published_at.elapsed());
-            ns
-        };
-        let p99 = quantile(99, new.iter().enumerate().map(store));
+            times.push(gateway.store(index % WORKERS, prompt, FIRST_EVENT));
+            staleness_max = staleness_max.max(up_to_date_at.elapsed());
+        }
+
         is_done.store(true, Ordering::Relaxed);
-        [p99, age.as_secs_f64() * 1e3]
+        [percentile(99, times), staleness_max.as_secs_f64() * 1e3]
     })
 }
 
-/// Returns the tables of an engine that has the shared prefix.
-pub(crate) fn engine_cache() -> EngineCache {
-    let mut cache = EngineCache::new(
-        ModelName::new("bench").expect("a name"),
-        HashKey::ZERO,
-        None,
-    );
-    cache.apply(&[Prompt::new(0, SHARED).stored(0..SHARED)]);
-    cache
+fn look_up_until(is_done: &AtomicBool, reader: &dyn Reader, prompts: &[Prompt]) {
+    for prompt in prompts.iter().cycle() {
+        if is_done.load(Ordering::Relaxed) {
+            break;
+        }
+        reader.look_up(prompt, &mut Matches::new());
+    }
 }
 
-pub(crate) fn measure(report: &mut Report, rival: Option<Rival>) {
-    let (workload, new) = (Workload::new(), prompts(3, 1_500, SECOND.end + 1));
-    // Each round has new indexes, because a capacity never grows again.
-    let mut kinds: Vec<_> = [Ok(Coverage::Placed), Ok(Coverage::Stored)]
-        .into_iter()
-        .chain(rival.map(Err))
-        .collect();
-    let ns = alternate(&mut kinds, |kind| match *kind {
-        Ok(coverage) => changes(&mut Gateway::with(&workload, coverage, EVENT), &new),
-        Err(rival) => changes(&mut *workload.in_rival(rival), &new),
-    });
-    for (ours, suffix) in ns.iter().zip(["", "_event"]) {
-        for (nth, name) in CHANGES.iter().enumerate() {
-            report.add(
-                &format!("{name}{suffix}"),
-                "ns",
-                ours[nth],
-                ns.get(2).map(|rival| rival[nth]),
-            );
-        }
-    }
-
-    let [whole, by_tip] = alternate(&mut [()], |()| retouches(&workload))[0];
-    report.add("retouch_1250", "ns", whole, None);
-    report.add("retouch_1250_by_tip", "ns", by_tip, None);
-    let [p99, age_ms] = alternate(&mut [()], |()| with_readers(&workload))[0];
-    report.add("store_64_busy_readers_p99", "ns", p99, None);
-    report.add("view_age_busy_readers_max", "ms", age_ms, None);
-
+/// Reports how long a subscriber takes to process a store event, the removal of one block, and the removal of the rest.
+fn measure_ingestion(report: &mut Report, prompts: &[Prompt]) {
     let mut cache = engine_cache();
-    let mut ingest = |name, event: fn(&Prompt) -> Event| {
-        let ns = new
+    let Range { start, end } = FIRST_EVENT;
+
+    let stores = prompts.iter().map(|prompt| prompt.store_event(start..end));
+    let median_ns = time_events(&mut cache, stores);
+    report.add("ingest_store_64", "ns", median_ns, None);
+
+    for blocks in [end - 1..end, start..end - 1] {
+        let name = format!("ingest_remove_{}", blocks.len());
+        let removals = prompts
             .iter()
-            .take(500)
-            .map(|prompt| [event(prompt)])
-            .map(|events| timed(|| cache.apply(&events)));
-        report.add(name, "ns", median(ns), None);
-    };
-    ingest("ingest_store_64", |prompt| prompt.stored(FIRST));
-    ingest("ingest_remove_1", |prompt| {
-        prompt.removed(FIRST.end - 1..FIRST.end)
-    });
-    ingest("ingest_remove_63", |prompt| {
-        prompt.removed(FIRST.start..FIRST.end - 1)
-    });
+            .map(|prompt| prompt.remove_event(blocks.clone()));
+        report.add(&name, "ns", time_events(&mut cache, removals), None);
+    }
+}
+
+/// Applies each event as a separate batch, and returns the median time in nanoseconds.
+fn time_events(cache: &mut EngineCache, events: impl Iterator<Item = Event>) -> f64 {
+    median(events.map(|event| timed(|| cache.apply(std::slice::from_ref(&event)))))
+}
+
+/// Returns a KV event subscriber's view of an engine that has cached the shared prefix.
+pub(crate) fn engine_cache() -> EngineCache {
+    let model = ModelName::new("bench").expect("a valid name");
+    let mut cache = EngineCache::new(model, HashKey::ZERO, None);
+    cache.apply(&[Prompt::new(0, SHARED_BLOCKS).store_event(0..SHARED_BLOCKS)]);
+    cache
 }

@@ -41,14 +41,15 @@ const STARTUP_PAUSES_MAX: usize = 400;
 const TIMEOUT: Duration = Duration::from_secs(900);
 
 /// Counts all cases with the `covey` binary in `build_directory`, and leaves one profile per case there.
-pub(super) fn count_all(build_directory: &Path) -> Result<Vec<(&'static str, u64)>, String> {
+pub(super) fn count_all(build_directory: &Path) -> anyhow::Result<Vec<(&'static str, u64)>> {
     let run_directory = build_directory.join("proxy-costs");
     run_cases(build_directory, &run_directory).map_err(|error| {
         let log = fs::read_to_string(run_directory.join("gateway.log")).unwrap_or_default();
-        format!("cannot count proxied requests: {error}\n{log}")
+        anyhow::anyhow!("cannot count proxied requests: {error}\n{log}")
     })
 }
 
+/// Starts a gateway in a clean `run_directory`, and returns each case's instructions per request.
 fn run_cases(build_directory: &Path, run_directory: &Path) -> io::Result<Vec<(&'static str, u64)>> {
     if run_directory.exists() {
         fs::remove_dir_all(run_directory)?;
@@ -88,6 +89,7 @@ struct Benchmark {
 }
 
 impl Benchmark {
+    /// Starts the stub workers and the gateway, and connects the client.
     fn start(binary: &Path, directory: &Path) -> io::Result<Self> {
         let (sender, chat_requests) = mpsc::channel();
         let mut workers = Vec::new();
@@ -106,6 +108,7 @@ impl Benchmark {
         })
     }
 
+    /// Advances the gateway's clock until its readiness check passes.
     fn wait_until_ready(&mut self) -> io::Result<()> {
         for _ in 0..STARTUP_PAUSES_MAX {
             self.gateway.advance_clock(PAUSE_MS)?;
@@ -144,7 +147,8 @@ impl Benchmark {
         self.gateway.take_profile()
     }
 
-    /// Plays both the client and the worker for one request, and lets the mesh thread apply the placement.
+    /// Acts as both the client and the worker for one request. Then lets the gateway's mesh thread record the prompt in
+    /// the index, so that this work is counted too.
     fn run_turn(&mut self, turn: &Turn) -> io::Result<()> {
         for piece in turn.request().as_bytes().chunks(UPLOAD_PIECE_BYTES) {
             self.gateway.wait_until_idle()?;

@@ -64,6 +64,7 @@ impl Turn {
         events
     }
 
+    /// Returns the message at `index`. A numeric prefix makes its text unique.
     fn message(&self, index: usize) -> Value {
         let mut content = format!("{:04} {index:04} ", self.conversation);
         content.push_str(&TEXT.repeat(CONTENT_BYTES.div_ceil(TEXT.len())));
@@ -78,6 +79,7 @@ impl Turn {
         json!({"role": role, "content": content})
     }
 
+    /// Returns the final chunk, which carries the token counts and no choices.
     fn usage_chunk(&self) -> Value {
         let prompt_tokens = self.messages * TOKENS_PER_MESSAGE;
 

@@ -12,6 +12,7 @@ use super::TIMEOUT;
 use crate::costs::callgrind;
 
 const POLL_INTERVAL: Duration = Duration::from_micros(500);
+/// The command byte that dumps the counts. Any other byte advances the clock by that many milliseconds.
 const DUMP_COMMAND: u8 = 0;
 
 /// The work of all gateway threads between two dumps.
@@ -105,6 +106,7 @@ impl GatewayProcess {
         self.wait_until_idle()
     }
 
+    /// Calls `poll` until it returns a value. Fails if the gateway exits or [`TIMEOUT`] passes.
     fn wait_for<T>(&mut self, description: &str, poll: impl Fn() -> Option<T>) -> io::Result<T> {
         let deadline = Instant::now() + TIMEOUT;
         while Instant::now() < deadline {
@@ -116,6 +118,7 @@ impl GatewayProcess {
             }
             sleep(POLL_INTERVAL);
         }
+
         Err(io::Error::other(format!(
             "timed out waiting for {description}"
         )))

@@ -1,4 +1,5 @@
-//! A stub worker. It answers probes like an idle vLLM, and leaves chat responses to the benchmark.
+//! A stub worker that responds to health checks, discovery requests and metrics scrapes like an idle vLLM. Chat
+//! responses are left to the benchmark.
 
 use std::io;
 use std::net::{SocketAddr, TcpListener, TcpStream};
@@ -31,6 +32,7 @@ pub(super) fn start(chat_requests: Sender<Connection>) -> io::Result<SocketAddr>
     Ok(address)
 }
 
+/// Reads requests from one keep-alive connection until it closes.
 fn serve(stream: TcpStream, chat_requests: &Sender<Connection>) -> io::Result<()> {
     let mut connection = Connection::new(stream)?;
     loop {
@@ -47,6 +49,7 @@ fn serve(stream: TcpStream, chat_requests: &Sender<Connection>) -> io::Result<()
     }
 }
 
+/// Returns the complete HTTP response to a health check, discovery request or metrics scrape.
 fn probe_response(path: &str) -> String {
     let (status, body) = match path {
         "/health" => ("200 OK", String::new()),
@@ -57,6 +60,7 @@ fn probe_response(path: &str) -> String {
         }
         _ => ("404 Not Found", String::new()),
     };
+
     format!(
         "HTTP/1.1 {status}\r\ncontent-length: {}\r\n\r\n{body}",
         body.len()

@@ -60,7 +60,7 @@ fn lookups_equal_those_of_the_reference_indexer() {
                 }
             }
             for prompt in [&prompt, &prompts[random.below(prompts.len())]] {
-                let mut pairs = Pairs::new();
+                let mut pairs = Matches::new();
                 covey.reader().list(prompt, &mut pairs);
                 let ours: BTreeMap<u32, u32> = pairs
                     .into_iter()
