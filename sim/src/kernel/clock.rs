@@ -1,17 +1,20 @@
-//! The wall clock of a gateway: its error, drift, jumps and stops.
+//! A gateway's simulated wall clock, which can be skewed, drift, jump and freeze.
+//!
+//! All `now_us` arguments are the true virtual time since the start of the run.
 
 use covey_crdt::timestamp::WallMs;
 
-/// Virtual wall time at the start, milliseconds since the Unix epoch.
+/// The true wall time at the start of a run, in milliseconds since the Unix epoch.
 pub(crate) const EPOCH_MS: u64 = 1_764_000_000_000;
-/// Largest error of a corrected clock in milliseconds.
-const CORRECTED_MS: i64 = 100;
+/// The maximum skew that remains after a clock is corrected.
+const RESIDUAL_SKEW_MS: i64 = 100;
 
 /// A wall clock.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Clock {
     offset_us: i64,
     drift_ppm: i64,
+    /// The clock's reading while it is frozen.
     stopped_at_us: Option<i64>,
 }
 
@@ -24,35 +27,38 @@ impl Clock {
         }
     }
 
+    /// Returns what the clock would read if it were not frozen, in microseconds since the Unix epoch.
     fn running_us(&self, now_us: u64) -> i64 {
-        let now = now_us as i64;
-        (EPOCH_MS as i64 * 1_000 + now + now / 1_000 * self.drift_ppm / 1_000)
-            .saturating_add(self.offset_us)
+        let elapsed_us = now_us as i64;
+        let drift_us = elapsed_us / 1_000 * self.drift_ppm / 1_000;
+        (EPOCH_MS as i64 * 1_000 + elapsed_us + drift_us).saturating_add(self.offset_us)
     }
 
-    /// Returns its time.
+    /// Reads the clock.
     pub(crate) fn wall(&self, now_us: u64) -> WallMs {
-        let us = self
+        let reading_us = self
             .stopped_at_us
             .unwrap_or_else(|| self.running_us(now_us));
-        WallMs(u64::try_from(us).unwrap_or(0) / 1_000)
+        WallMs(u64::try_from(reading_us).unwrap_or(0) / 1_000)
     }
 
+    /// Steps the clock forward, or backward if `ms` is negative.
     pub(crate) const fn step(&mut self, ms: i64) {
         self.offset_us = self.offset_us.saturating_add(ms.saturating_mul(1_000));
-        if let Some(us) = &mut self.stopped_at_us {
-            *us = us.saturating_add(ms.saturating_mul(1_000));
+        if let Some(frozen_us) = &mut self.stopped_at_us {
+            *frozen_us = frozen_us.saturating_add(ms.saturating_mul(1_000));
         }
     }
 
+    /// Freezes the clock at its current reading.
     pub(crate) fn stop(&mut self, now_us: u64) {
-        self.stopped_at_us = Some(
-            self.stopped_at_us
-                .unwrap_or_else(|| self.running_us(now_us)),
-        );
+        if self.stopped_at_us.is_none() {
+            self.stopped_at_us = Some(self.running_us(now_us));
+        }
     }
 
-    /// Continues at the time at which it stopped, or at the time that it would have without the stop.
+    /// Unfreezes the clock. With `catches_up`, the clock jumps ahead by the time it lost. Otherwise, it continues from
+    /// its frozen reading.
     pub(crate) fn resume(&mut self, now_us: u64, catches_up: bool) {
         if let Some(stopped) = self.stopped_at_us.take()
             && !catches_up
@@ -61,15 +67,15 @@ impl Clock {
         }
     }
 
-    /// Corrects the clock, or sets its error to `error_ms`.
+    /// Unfreezes the clock and removes its drift. Sets the skew to `error_ms` if given, and otherwise clamps it to
+    /// [`RESIDUAL_SKEW_MS`].
     pub(crate) fn correct(&mut self, now_us: u64, error_ms: Option<i64>) {
         self.resume(now_us, false);
-        let right = Self::default().running_us(now_us);
-        let error_now_ms = (self.running_us(now_us) - right) / 1_000;
-        *self = Self::new(
-            error_ms.unwrap_or_else(|| error_now_ms.clamp(-CORRECTED_MS, CORRECTED_MS)),
-            0,
-        );
+
+        let true_time_us = Self::default().running_us(now_us);
+        let skew_ms = (self.running_us(now_us) - true_time_us) / 1_000;
+        let residual_ms = skew_ms.clamp(-RESIDUAL_SKEW_MS, RESIDUAL_SKEW_MS);
+        *self = Self::new(error_ms.unwrap_or(residual_ms), 0);
     }
 }
 

@@ -1,16 +1,18 @@
-//! Scheduled events in order of time. Events with equal times have a random order, so that no result depends on the
-//! order of insertion.
+//! The priority queue of scheduled events. Ties are broken by a seeded random number, so that different seeds explore
+//! different orderings of simultaneous events.
 
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
 
 use crate::kernel::Random;
 
-/// Items in order of time.
+/// A min-heap of items, ordered by virtual time.
 pub(crate) struct EventQueue<T> {
-    /// Time, random number, index in `items`.
+    /// Entries are `(time in microseconds, tiebreaker, index into items)`.
     heap: BinaryHeap<Reverse<(u64, u64, usize)>>,
+    /// A slab that stores the items outside the heap, which keeps heap entries small.
     items: Vec<Option<T>>,
+    /// Vacant indexes in `items`.
     free: Vec<usize>,
     ties: Random,
 }
@@ -25,6 +27,7 @@ impl<T> EventQueue<T> {
         }
     }
 
+    /// Schedules an item for the virtual time `at_us`.
     pub(crate) fn push(&mut self, at_us: u64, item: T) {
         let index = self.free.pop().unwrap_or_else(|| {
             self.items.push(None);
@@ -34,6 +37,7 @@ impl<T> EventQueue<T> {
         self.heap.push(Reverse((at_us, self.ties.word(), index)));
     }
 
+    /// Removes the earliest item, and returns it with its scheduled time.
     pub(crate) fn pop(&mut self) -> Option<(u64, T)> {
         let Reverse((at_us, _, index)) = self.heap.pop()?;
         self.free.push(index);

@@ -1,7 +1,7 @@
-//! The parts of a simulation that know nothing about gateways: clocks, the queue of events, random numbers and the
-//! network.
+//! Building blocks for deterministic discrete-event simulation: clocks, the event queue, random number generators and a
+//! virtual network.
 //!
-//! Upholds: equal seeds give equal results.
+//! Nothing here reads real time or system randomness, so the same seed always produces the same run.
 
 pub(crate) mod clock;
 mod event_queue;

@@ -1,25 +1,23 @@
-//! Seeded random numbers. Each concern has its own sequence, so that a change in one concern does not change the
-//! others.
+//! Seeded random number generation. Each concern, such as network delays or faults, has an independent stream, so an
+//! extra draw in one part of the simulation does not affect the others.
 
 use rand_chacha::ChaCha8Rng;
 use rand_chacha::rand_core::{Rng, SeedableRng};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
-/// A seeded sequence of random numbers for one concern.
+/// A deterministic random number generator for one concern.
 #[derive(Clone, Debug)]
 pub struct Random(ChaCha8Rng);
 
 impl Random {
-    /// Returns the sequence of `concern` for `seed`.
+    /// Creates a generator. The `concern` label is hashed into the seed, so renaming it changes the stream.
     #[must_use]
     pub fn new(seed: u64, concern: &str) -> Self {
-        Self(ChaCha8Rng::seed_from_u64(xxh3_64_with_seed(
-            concern.as_bytes(),
-            seed,
-        )))
+        let stream_seed = xxh3_64_with_seed(concern.as_bytes(), seed);
+        Self(ChaCha8Rng::seed_from_u64(stream_seed))
     }
 
-    /// Returns any number.
+    /// Returns 64 random bits.
     pub fn word(&mut self) -> u64 {
         self.0.next_u64()
     }
@@ -34,7 +32,7 @@ impl Random {
         self.below(length as u64) as usize
     }
 
-    /// Returns a number from `from` to `to`, both included, or `from` if `to` is smaller.
+    /// Returns a number in `from..=to`, or `from` if the range is empty.
     pub fn between(&mut self, from: u64, to: u64) -> u64 {
         from + self.below(to.saturating_sub(from) + 1)
     }
@@ -46,6 +44,7 @@ impl Random {
 
     /// Returns a number in `0.0..1.0`.
     pub fn unit(&mut self) -> f64 {
+        // An `f64` has 53 bits of precision.
         (self.word() >> 11) as f64 / (1u64 << 53) as f64
     }
 
@@ -59,19 +58,25 @@ impl Random {
         self.exponential(2.0).sqrt() * (std::f64::consts::TAU * self.unit()).cos()
     }
 
-    /// Returns a number below `count`. Its probability is about proportional to `1 / (number + 1)^exponent`.
+    /// Samples `0..count` from an approximate Zipf distribution, in which the probability of `n` is proportional to `1
+    /// / (n + 1)^exponent`.
     pub fn zipf(&mut self, count: u64, exponent: f64) -> u64 {
         if exponent == 0.0 {
             return self.below(count);
         }
-        // This inverts the continuous power law, in which a rank has the interval around it.
-        let (from, to, power) = (0.5_f64, count as f64 + 0.5, 1.0 - exponent);
+
+        // Use inverse transform sampling on the continuous power law, then round to the nearest rank. An exponent of 1
+        // is a special case, because the general formula would divide by zero.
+        let from = 0.5_f64;
+        let to = count as f64 + 0.5;
+        let power = 1.0 - exponent;
         let rank = if power.abs() < 1e-6 {
             self.log_uniform(from, to)
         } else {
             (from.powf(power) + self.unit() * (to.powf(power) - from.powf(power)))
                 .powf(power.recip())
         };
+
         (rank.round() as u64).clamp(1, count) - 1
     }
 
@@ -81,6 +86,7 @@ impl Random {
     }
 
     /// Returns a log-uniform probability, rounded to millionths so that printing and parsing preserve it.
+    #[deprecated = "later:share->log_uniform_probability"]
     pub fn share(&mut self, from: f64, to: f64) -> f64 {
         (self.log_uniform(from, to) * 1e6).round() / 1e6
     }
@@ -90,7 +96,7 @@ impl Random {
         self.log_uniform(from as f64, to as f64 + 0.999) as u64
     }
 
-    /// Returns `value` or its negative.
+    /// Returns `value` with a random sign.
     pub fn sign(&mut self, value: u64) -> i64 {
         if self.chance(0.5) {
             value as i64
@@ -99,7 +105,7 @@ impl Random {
         }
     }
 
-    /// Shuffles a list.
+    /// Shuffles a list with the Fisher-Yates algorithm.
     pub fn shuffle<T>(&mut self, list: &mut [T]) {
         for last in (1..list.len()).rev() {
             list.swap(last, self.index(last + 1));

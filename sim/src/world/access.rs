@@ -1,4 +1,4 @@
-//! Access to a run from outside: execution until its end, its nodes, its result.
+//! The public interface for running a simulation to completion and inspecting its state and outcome.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
@@ -11,18 +11,18 @@ use crate::check::swarm::panic_text;
 use crate::scenario::Plan;
 
 impl World {
-    /// Returns whether the plan or the observer ends the run before this time.
+    /// Returns whether `at_us` is past the time limit set by the plan or the observer.
     pub(super) fn ends_before(&self, at_us: u64) -> bool {
         let ends = [self.plan.end_us, self.watch.until_us];
         ends.into_iter().flatten().any(|end_us| at_us > end_us)
     }
 
-    /// Executes all events. A panic of the core ends the run and is a violation.
+    /// Executes events until the run ends. A panic ends the run and is recorded as a violation.
     pub fn run_to_end(&mut self) {
         self.run_observed(|_| {});
     }
 
-    /// Runs like [`Self::run_to_end`], and calls `observe` between two events.
+    /// Like [`Self::run_to_end`], but calls `observe` between events.
     pub(crate) fn run_observed(&mut self, mut observe: impl FnMut(&Self)) {
         let run = || {
             while self.step() {
@@ -30,7 +30,7 @@ impl World {
             }
         };
         if let Err(panic) = catch_unwind(AssertUnwindSafe(run)) {
-            self.violation("panic", panic_text(panic.as_ref()).to_owned());
+            self.report_violation("panic", panic_text(panic.as_ref()).to_owned());
         }
     }
 
@@ -63,7 +63,7 @@ impl World {
         self.is_recovering
     }
 
-    /// Returns whether an automatic warm-up still runs.
+    /// Returns whether an automatic warm-up is in progress.
     #[must_use]
     pub const fn is_warming_up(&self) -> bool {
         self.is_warming_up
@@ -75,7 +75,7 @@ impl World {
         &self.plan
     }
 
-    /// Returns the requests so far, in the order of their arrival.
+    /// Returns all requests so far, in arrival order.
     #[must_use]
     pub fn served(&self) -> &[Served] {
         self.service
@@ -83,15 +83,15 @@ impl World {
             .map_or(&[], |service| service.served())
     }
 
-    /// Returns the oracle.
+    /// Returns the oracle, the reference model that replicas are checked against.
     #[must_use]
     pub const fn oracle(&self) -> &Oracle {
         &self.oracle
     }
 
-    /// Returns the running gateways: number, node, and monotonic time.
+    /// Returns the index, mesh node and monotonic time of each running gateway.
     pub fn running(&self) -> impl Iterator<Item = (usize, &Node, MonoTime)> {
         self.nodes()
-            .map(|(nth, _, node)| (nth, node, self.mono(nth)))
+            .map(|(index, _, node)| (index, node, self.mono_time(index)))
     }
 }

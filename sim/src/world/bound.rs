@@ -1,5 +1,7 @@
-//! The time within which the mesh must converge after the faults (I10): the sum of the steps that can follow each
-//! other.
+//! Computes the deadline for invariant I10: once faults stop, the mesh converges within a bounded time.
+//!
+//! The bound is the sum of all timeouts and transfers that can occur in sequence in the worst case. A repair session is
+//! an anti-entropy transfer, in which a gateway fetches missing state from a peer called the donor.
 
 use covey_mesh::limits::{
     ALL_JOINING_MS, ALONE_MS, EXCHANGE_MS, PERMIT_RETRY_MS, SESSION_MS, SETTLE_MS, STUCK_MS, Sizes,
@@ -8,13 +10,13 @@ use covey_mesh::limits::{
 
 use crate::scenario::{Defect, Plan};
 
-/// Both sides notice that a link is down, in milliseconds.
+/// The time for both ends to notice that a link is down.
 const LINKS_DOWN_MS: u64 = 6_000;
-/// Time between two connection attempts and a handshake in milliseconds.
+/// The time to wait for the next connection attempt and complete its handshake.
 const RECONNECT_MS: u64 = 1_500;
 
-/// Time without the transfer of state: broken links are replaced, a gateway joins, a repair session times out, and
-/// replicas stop waiting for lost ops twice (P6).
+/// The base convergence bound, excluding state transfer. Allows for broken links to reconnect, a gateway to join, a
+/// repair session to time out, and replicas to give up twice on operations that were lost (rule P6).
 pub const CONVERGE_MS: u64 = LINKS_DOWN_MS
     + RECONNECT_MS
     + ALONE_MS
@@ -24,35 +26,43 @@ pub const CONVERGE_MS: u64 = LINKS_DOWN_MS
     + 2 * STUCK_MS
     + 4 * EXCHANGE_MS;
 
-/// Additional time with engine events: owners settle, a transfer fails, replays fail, and a standby publishes.
+/// Extra time when KV events are enabled. Allows for subscriber roles to settle, a handoff and replays to fail, and a
+/// standby subscriber to take over.
 const FEEDS_MS: u64 = 2 * SETTLE_MS + TAKEOVER_MS + 20_000;
 
-/// Returns the part that depends on the plan alone.
-pub(super) fn of_plan(plan: &Plan) -> u64 {
-    // A donor that stops is given up after the session timeout, and every stop can last longer than that.
-    let slow = plan.broken.iter().filter_map(|broken| match broken.defect {
+/// Returns the part of the convergence bound that is known before the run starts.
+pub(super) fn initial_ms(plan: &Plan) -> u64 {
+    let defect_delays_ms = plan.broken.iter().filter_map(|broken| match broken.defect {
+        // A stalled donor is abandoned after the session timeout, and each stall can outlast that timeout.
         Defect::Slow { for_ms, .. } => Some(for_ms + SESSION_MS),
-        // Alone, a gateway cannot know that its clock is ahead. The others hold its ops until their clocks reach the
-        // timestamps.
+
+        // A gateway cannot tell by itself that its clock is ahead. Its peers defer its operations until their clocks
+        // catch up with the timestamps.
         Defect::Clock { ms } => u64::try_from(ms).ok(),
         Defect::Dead | Defect::Isolated | Defect::NoInbound | Defect::NoOutbound => None,
     });
-    CONVERGE_MS + slow.max().unwrap_or(0) + if plan.feeds.is_some() { FEEDS_MS } else { 0 }
+    let feeds_ms = if plan.feeds.is_some() { FEEDS_MS } else { 0 };
+
+    CONVERGE_MS + defect_delays_ms.max().unwrap_or(0) + feeds_ms
 }
 
-/// Repair sessions that can follow each other: one that is aborted and one that is completed, twice.
+/// The worst-case number of consecutive repair sessions: two that complete, each after an aborted one.
 pub(super) const SESSIONS: u64 = 4;
 
-/// Returns the further sessions that spread the effects of lost ops, which no log has. Each gateway can hold different
-/// ones and runs one session at a time, so a round of sessions at most doubles the gateways whose state it has.
+/// Returns how many extra sessions it takes to spread the effects of operations that are no longer in any log.
+///
+/// Each gateway may hold different effects and runs one session at a time, so a round of sessions at most doubles the
+/// number of gateways whose state it has merged.
 pub(super) fn spreading_sessions(gateways: usize) -> u64 {
     gateways.next_power_of_two().ilog2().into()
 }
 
-/// Returns the time of one repair session over a state of this size.
-pub(super) fn of_session(bytes: u64, records: u64, sizes: &Sizes, round_trip_ms: u64) -> u64 {
+/// Estimates the duration of a repair session that transfers `bytes` bytes in `records` worker records.
+pub(super) fn session_ms(bytes: u64, records: u64, sizes: &Sizes, round_trip_ms: u64) -> u64 {
     let sizes = sizes.bounded();
-    let (reply_bytes, window) = (sizes.reply_bytes.max(1) as u64, sizes.window_workers as u64);
-    let trips = bytes / reply_bytes + records / window + 2;
-    trips * round_trip_ms + bytes * 1_000 / sizes.repair_bytes_per_s
+    let reply_bytes = sizes.reply_bytes.max(1) as u64;
+    let window = sizes.window_workers as u64;
+
+    let round_trips = bytes / reply_bytes + records / window + 2;
+    round_trips * round_trip_ms + bytes * 1_000 / sizes.repair_bytes_per_s
 }

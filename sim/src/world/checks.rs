@@ -1,5 +1,11 @@
-//! Periodic checks of the invariants. Cheap ones compare digests of all nodes. Expensive ones expand one random node
-//! per second, and all different replicas after convergence.
+//! Runs the invariant checks periodically during a simulation.
+//!
+//! Cheap checks compare the state digests of all nodes. Expensive checks *expand* a replica, which means listing every
+//! cache block that it records, and compare the result with the oracle (the reference model). They cover one random
+//! node per second, and every distinct replica after convergence.
+//!
+//! A [`Slot`] is a gateway's simulated machine, and a node is the mesh state machine running on it. A node is *clean*
+//! if its version vector describes its state exactly.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -14,23 +20,28 @@ use super::outcome::Checks;
 use super::slot::Slot;
 use crate::check::invariants::{self, NodeState, Violation};
 
-/// Gateways ignore further boot IDs of an engine that had more than this within a minute.
+/// Gateways ignore an engine's new boot IDs once it has had more than this many within a minute.
 pub(super) const INCARNATIONS_MAX: usize = 4;
 
-/// Time between two cheap checks in microseconds.
+/// The interval between cheap checks.
 pub(super) const CHECK_US: u64 = 250_000;
+/// The interval between expensive checks.
+pub(super) const FULL_CHECK_US: u64 = 1_000_000;
 
 impl World {
+    /// Runs the expensive checks if `is_full` is set, or else the cheap ones, and schedules their next run.
     pub(super) fn check(&mut self, is_full: bool) {
-        let period = if is_full { 1_000_000 } else { CHECK_US };
-        self.after(period, Event::Check { is_full });
+        let period_us = if is_full { FULL_CHECK_US } else { CHECK_US };
+        self.schedule_after(period_us, Event::Check { is_full });
+
         if is_full {
             self.check_boot_ids();
             if self.watch.checks == Checks::Full {
-                self.check_one();
+                self.check_random_node();
             }
             return;
         }
+
         self.check_equal_vectors();
         self.check_repaired();
         if self.is_recovering {
@@ -38,55 +49,64 @@ impl World {
         }
     }
 
-    /// Returns the gateways that run.
+    /// Returns the index, slot and mesh node of each running gateway.
     pub(super) fn nodes(&self) -> impl Iterator<Item = (usize, &Slot, &Node)> {
         self.slots
             .iter()
             .enumerate()
-            .filter_map(|(nth, slot)| Some((nth, slot, slot.node.as_ref()?)))
+            .filter_map(|(slot_index, slot)| Some((slot_index, slot, slot.node.as_ref()?)))
     }
 
-    /// Checks I1 by digests.
+    /// Checks that clean nodes with equal version vectors have equal state (I1).
     fn check_equal_vectors(&mut self) {
+        // The invariant only applies while version vectors fully determine the state.
         if !self.oracle.is_exact() {
             return;
         }
-        let mut digests = BTreeMap::new();
-        let mut found = None;
-        for (_, slot, node) in self
-            .nodes()
-            .filter(|(_, _, node)| node.phase() == Phase::Clean)
-        {
-            let (other, known) = *digests
+
+        let mut first_by_vector = BTreeMap::new();
+        let mut mismatch = None;
+        for (_, slot, node) in self.nodes() {
+            if node.phase() != Phase::Clean {
+                continue;
+            }
+
+            let (other_name, other_replica) = *first_by_vector
                 .entry(node.vector().hash())
                 .or_insert((&slot.name, node.replica()));
-            let is_equal = node.replica().digest() == known.digest();
-            if !is_equal && !invariants::are_equal(&node.replica().expand(), &known.expand()) {
-                found = Some(format!(
-                    "{other} and {} have equal clean vectors and different digests",
+
+            // Expanding is expensive, so only do it when the digests differ.
+            let digests_match = node.replica().digest() == other_replica.digest();
+            if !digests_match
+                && !invariants::are_equal(&node.replica().expand(), &other_replica.expand())
+            {
+                mismatch = Some(format!(
+                    "{other_name} and {} have equal clean vectors and different digests",
                     slot.name
                 ));
             }
         }
+
         self.outcome
             .violations
-            .extend(found.map(|what| Violation::new("I1", what)));
+            .extend(mismatch.map(|message| Violation::new("I1", message)));
     }
 
-    /// Checks one random node completely, if it has changed since its last check.
-    fn check_one(&mut self) {
+    /// Runs all checks on one node, chosen at random from those that changed since they were last checked.
+    fn check_random_node(&mut self) {
         let changed = self
             .nodes()
             .filter(|(_, slot, _)| slot.moment != slot.checked);
-        let running: Vec<usize> = changed.map(|(nth, _, _)| nth).collect();
-        let Some(nth) = running
-            .get(self.random.checks.index(running.len()))
-            .copied()
-        else {
+        let candidates: Vec<usize> = changed.map(|(slot_index, _, _)| slot_index).collect();
+        let choice = self.random.checks.index(candidates.len());
+        let Some(&slot_index) = candidates.get(choice) else {
             return;
         };
-        let slot = &mut self.slots[nth];
+
+        let slot = &mut self.slots[slot_index];
         slot.checked = slot.moment;
+
+        // Values that may only grow must not have decreased since the last check (I4).
         if let Some(node) = &slot.node {
             self.outcome.violations.extend(slot.high_water.advance(
                 slot.name.as_str(),
@@ -94,80 +114,92 @@ impl World {
                 &self.oracle,
             ));
         }
-        self.check_nodes(&[nth]);
-        self.check_predictions(nth);
-        self.check_reports(nth);
+
+        self.check_nodes(&[slot_index]);
+        self.check_predictions(slot_index);
+        self.check_reports(slot_index);
     }
 
-    /// Checks all nodes. Only one of several equal replicas is expanded.
+    /// Checks all nodes. Identical replicas are only expanded once.
     pub(super) fn check_all(&mut self) {
         let mut seen = BTreeSet::new();
-        let different = self.nodes().filter(|(_, _, node)| {
+        let distinct = self.nodes().filter(|(_, _, node)| {
             seen.insert((
                 node.phase() == Phase::Clean,
                 node.vector().hash(),
                 node.replica().digest(),
             ))
         });
-        let different: Vec<usize> = different.map(|(nth, _, _)| nth).collect();
-        for nth in 0..self.slots.len() {
-            self.check_future_timestamps(nth);
-            self.check_consistency(nth);
+        let distinct: Vec<usize> = distinct.map(|(slot_index, _, _)| slot_index).collect();
+
+        for slot_index in 0..self.slots.len() {
+            self.check_future_timestamps(slot_index);
+            self.check_consistency(slot_index);
         }
+
         if self.watch.checks > Checks::Digests {
-            self.check_nodes(&different);
+            self.check_nodes(&distinct);
             // Equal replicas can have different indexes.
-            (0..self.slots.len()).for_each(|nth| self.check_predictions(nth));
+            for slot_index in 0..self.slots.len() {
+                self.check_predictions(slot_index);
+            }
         }
     }
 
-    /// Compares the incremental digests and counts of a node with recomputed ones.
-    fn check_consistency(&mut self, nth: usize) {
-        let slot = &self.slots[nth];
-        let Some(node) = slot
-            .node
-            .as_ref()
-            .filter(|_| self.watch.checks > Checks::Digests)
-        else {
+    /// Checks that a node stays within its memory bounds (I9), and that its incrementally maintained digests and counts
+    /// match a full recomputation.
+    fn check_consistency(&mut self, slot_index: usize) {
+        if self.watch.checks <= Checks::Digests {
             return;
-        };
-        let mut found = invariants::check_bounds(
+        }
+        let slot = &self.slots[slot_index];
+        let Some(node) = &slot.node else { return };
+
+        let mut violations = invariants::check_bounds(
             slot.name.as_str(),
             node,
             &self.bounds,
             slot.written.recent(),
         );
         if !node.replica().is_consistent() {
-            let what = format!(
+            let message = format!(
                 "{}: an incremental digest or count differs from a recomputed one",
                 slot.name
             );
-            found.push(Violation::new("I1", what));
+            violations.push(Violation::new("I1", message));
         }
-        self.outcome.violations.extend(found);
+        self.outcome.violations.extend(violations);
     }
 
-    /// Expands nodes and checks them block by block.
+    /// Expands the given nodes' replicas and compares every block with the oracle and the engines' real caches.
     fn check_nodes(&mut self, nodes: &[usize]) {
-        for nth in nodes {
-            self.check_future_timestamps(*nth);
-            self.check_consistency(*nth);
+        for slot_index in nodes {
+            self.check_future_timestamps(*slot_index);
+            self.check_consistency(*slot_index);
         }
-        let state = |nth: &usize| {
-            let slot = &self.slots[*nth];
-            Some(NodeState::of(slot.name.to_string(), slot.node.as_ref()?))
-        };
-        let states: Vec<NodeState> = nodes.iter().filter_map(state).collect();
+
+        let mut states = Vec::new();
+        for &slot_index in nodes {
+            let slot = &self.slots[slot_index];
+            if let Some(node) = &slot.node {
+                states.push(NodeState::of(slot.name.to_string(), node));
+            }
+        }
+
         let (claims, engines) = self.claims_and_engines();
-        let mut found = invariants::check(&states, &self.oracle, &engines);
-        found.extend(invariants::check_claims(&claims, &engines));
-        self.outcome.violations.extend(found);
-        self.set_state_marks(&states);
+        let mut violations = invariants::check(&states, &self.oracle, &engines);
+        violations.extend(invariants::check_claims(&claims, &engines));
+        self.outcome.violations.extend(violations);
+
+        self.count_rare_states(&states);
         self.check_lookups(nodes, &states);
     }
 
-    fn set_state_marks(&mut self, states: &[NodeState]) {
+    /// Counts rare conditions, so that a test campaign can verify that its seeds exercised them.
+    fn count_rare_states(&mut self, states: &[NodeState]) {
         let Some(node) = states.first() else { return };
+
+        // A hash collision occurs when two different prefixes (paths) end in the same block hash.
         let mut blocks = BTreeMap::new();
         let paths: BTreeSet<_> = node
             .state
@@ -179,63 +211,68 @@ impl World {
             let block = self.oracle.block(*path);
             block.is_some_and(|block| blocks.insert(block, *path).is_some())
         });
-        let has_cut = node.state.tombstone_watermark > covey_crdt::timestamp::Timestamp::ZERO;
-        let waits = self.nodes().any(|(_, _, node)| node.waits_for_clock());
-        let is_inexact = !self.oracle.is_exact();
-        let all = [
-            (has_collision, "hash-collision"),
-            (has_cut, "tombstone-cut"),
-            (waits, "held-for-clock"),
-            (is_inexact, "inexact"),
-        ];
-        all.into_iter()
-            .filter(|(is_set, _)| *is_set)
-            .for_each(|(_, counter)| self.increment_counter(counter));
+        if has_collision {
+            self.increment_counter("hash-collision");
+        }
+
+        if node.state.tombstone_watermark > covey_crdt::timestamp::Timestamp::ZERO {
+            self.increment_counter("tombstone-cut");
+        }
+        if self.nodes().any(|(_, _, node)| node.waits_for_clock()) {
+            self.increment_counter("held-for-clock");
+        }
+        if !self.oracle.is_exact() {
+            self.increment_counter("inexact");
+        }
     }
 
-    /// Checks that a node contains no timestamps beyond the tolerance of its clock (rules b and c).
-    fn check_future_timestamps(&mut self, nth: usize) {
-        let slot = &self.slots[nth];
-        // A suspended node has not read its clock.
-        let Some(node) = slot.node.as_ref().filter(|_| !slot.is_paused()) else {
+    /// Checks that no timestamp in a node's replica is ahead of the node's clock by more than the tolerated skew,
+    /// `EPS_MS` (clock rules b and c).
+    fn check_future_timestamps(&mut self, slot_index: usize) {
+        let slot = &self.slots[slot_index];
+        let Some(node) = slot.active_node() else {
             return;
         };
-        let limit = self.wall(nth).0 + EPS_MS + 10;
-        let newest = node.replica().holders().map(|(worker, _, placed)| {
+
+        let limit_ms = self.wall_time(slot_index).0 + EPS_MS + 10;
+        let newest_per_holder = node.replica().holders().map(|(worker, _, placed)| {
             let last = placed
                 .segments(None)
                 .last()
                 .map_or(placed.watermark().timestamp, |segment| segment.timestamp);
             (last.hlc.ms(), worker)
         });
-        if let Some((ms, worker)) = newest.max().filter(|(ms, _)| *ms > limit) {
-            let what = format!(
-                "{} has a timestamp of {ms} ms on {worker}; its clock allows {limit}",
+
+        if let Some((ms, worker)) = newest_per_holder.max().filter(|(ms, _)| *ms > limit_ms) {
+            let message = format!(
+                "{} has a timestamp of {ms} ms on {worker}; its clock allows {limit_ms}",
                 slot.name
             );
-            self.violation("rules b and c", what);
+            self.report_violation("rules b and c", message);
         }
     }
 
-    /// Checks I5 for incarnations: the counter does not exceed the number of boot IDs of the engine and of forced
-    /// raises (P12), and no other boot ID is used.
+    /// Checks that replicas only record worker incarnations (cache lifetimes) that really existed (I5).
+    ///
+    /// The boot ID must be one that the engine has used. The incarnation counter must not exceed the number of engine
+    /// starts plus the increments that an operator forced (rule P12).
     fn check_boot_ids(&mut self) {
-        let mut found = Vec::new();
-        for (worker, engine) in self
-            .engines
-            .iter()
-            .enumerate()
-            .filter(|(_, engine)| !engine.is_disturbed)
-        {
+        let mut violations = Vec::new();
+        for (worker, engine) in self.engines.iter().enumerate() {
+            if engine.is_disturbed {
+                continue;
+            }
             let id = self.worker_ids.get(worker);
             if self.oracle.may_be_forgotten(&id) {
                 continue;
             }
+
             let boot_ids: Vec<_> = engine
                 .boot_ids
                 .iter()
                 .map(|boot_id| self.worker_ids.boot_id(worker, *boot_id))
                 .collect();
+
             for (_, slot, node) in self.nodes() {
                 let Some(record) = node.replica().record(&id) else {
                     continue;
@@ -244,18 +281,20 @@ impl World {
                 if !boot_ids.contains(&incarnation.boot_id)
                     || incarnation.counter > engine.incarnations() as u64
                 {
-                    let what = format!(
+                    let message = format!(
                         "{}: {id} has {incarnation:?}, but its engine had {boot_ids:?}",
                         slot.name
                     );
-                    found.push(Violation::new("I5", what));
+                    violations.push(Violation::new("I5", message));
                 }
             }
         }
-        self.outcome.violations.extend(found);
+
+        self.outcome.violations.extend(violations);
     }
 
-    /// Checks I8 for expanded nodes.
+    /// Checks that prefix index lookups match a brute-force search of the expanded state (I8). `states` has one entry
+    /// for each of `nodes`.
     fn check_lookups(&mut self, nodes: &[usize], states: &[NodeState]) {
         let mut queries = self.truth.queries();
         queries.extend(self.recent_queries());
@@ -263,43 +302,48 @@ impl World {
             queries
                 .extend((0..4).map(|_| (crate::world::caches::keyspace(), feeds.lookup_chain())));
         }
-        for (nth, state) in nodes.iter().zip(states) {
-            let slot = &mut self.slots[*nth];
+
+        for (slot_index, state) in nodes.iter().zip(states) {
+            let slot = &mut self.slots[*slot_index];
             let Some(index) = &mut slot.index else {
                 continue;
             };
-            let found = index.check(slot.name.as_str(), &state.state, &slot.peer_loads, &queries);
-            self.outcome.violations.extend(found);
-            let found = index.check_pending(slot.name.as_str(), &slot.peer_pending);
-            self.outcome.violations.extend(found);
+
+            let violations =
+                index.check(slot.name.as_str(), &state.state, &slot.peer_loads, &queries);
+            self.outcome.violations.extend(violations);
+
+            let violations = index.check_pending(slot.name.as_str(), &slot.peer_pending);
+            self.outcome.violations.extend(violations);
         }
     }
 
-    /// Checks I12 for one node.
-    fn check_reports(&mut self, nth: usize) {
-        let slot = &self.slots[nth];
-        // A suspended node has not received the frames that wait for it. Reports about a copied replica ID are
-        // ambiguous.
-        let has_copy = (0..self.replica_ids.len()).any(|one| {
-            self.replica_ids[one].is_some_and(|replica_id| self.oracle.is_copied(replica_id))
-        });
-        let Some(node) = slot
-            .node
-            .as_ref()
-            .filter(|_| !slot.is_paused() && !has_copy)
-        else {
+    /// Checks that a node's status and dashboard data agree with the simulator's ground truth (I12).
+    fn check_reports(&mut self, slot_index: usize) {
+        // A suspended node has not yet received the frames that are waiting for it.
+        let Some(node) = self.slots[slot_index].active_node() else {
             return;
         };
-        let now = self.mono(nth);
-        let (status, view) = (node.status(now), node.view(now));
-        let mut found = invariants::check_status(&status, &self.status_truth(nth, node, &status));
+
+        // Reports are ambiguous if a cloned or restored machine reuses a replica ID.
+        let mut replica_ids = self.replica_ids.iter().flatten();
+        if replica_ids.any(|replica_id| self.oracle.is_copied(*replica_id)) {
+            return;
+        }
+
+        let now = self.mono_time(slot_index);
+        let status = node.status(now);
+        let view = node.view(now);
+
+        let mut violations =
+            invariants::check_status(&status, &self.status_truth(slot_index, node, &status));
         let is_converged = difference(&status).is_none();
-        found.extend(invariants::check_mesh_view(
+        violations.extend(invariants::check_mesh_view(
             &status,
             &view,
             is_converged,
-            &self.mesh_truth(nth, node, &view),
+            &self.mesh_truth(slot_index, node, &view),
         ));
-        self.outcome.violations.extend(found);
+        self.outcome.violations.extend(violations);
     }
 }

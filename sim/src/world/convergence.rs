@@ -1,6 +1,10 @@
-//! Convergence (I10): the differences that remain between the healthy gateways.
+//! Decides whether the healthy gateways have converged after fault injection ends (invariant I10).
 //!
-//! The defective minority is not included, and it must not prevent convergence.
+//! A plan can leave a minority of gateways permanently defective. Their state is not compared, and they must not
+//! prevent the others from converging.
+//!
+//! Besides the replicas, the comparison covers the load that each gateway announces to its peers. A replica ID
+//! identifies one lifetime of a gateway, and a boot ID identifies one engine process.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -15,16 +19,19 @@ use super::checks::INCARNATIONS_MAX;
 use super::slot::Slot;
 use crate::scenario::Defect;
 
+/// The load that each peer puts on each worker.
+type PeerLoads<'a> = BTreeMap<(ReplicaId, &'a WorkerId), Load>;
+
 impl World {
-    /// Returns whether a gateway has no lasting defect.
+    /// Returns whether a gateway is free of permanent defects.
     pub(super) fn is_healthy(&self, node: usize) -> bool {
         self.plan.defect(node).is_none()
     }
 
-    /// Returns a description of a difference between the healthy gateways, or an empty text if they have converged.
+    /// Describes the first reason why the healthy gateways have not converged. Returns an empty string if they have.
     pub(super) fn difference(&self) -> String {
-        for (nth, slot, node) in self.nodes() {
-            if let Some(clock) = self.expected_clock(nth)
+        for (index, slot, node) in self.nodes() {
+            if let Some(clock) = self.expected_clock(index)
                 && clock != node.clock()
             {
                 return format!(
@@ -35,55 +42,65 @@ impl World {
                 );
             }
         }
+
         let healthy: Vec<(usize, &Slot, &Node)> = self
             .nodes()
-            .filter(|(nth, _, _)| self.is_healthy(*nth))
+            .filter(|(index, _, _)| self.is_healthy(*index))
             .collect();
         for (_, slot, node) in &healthy {
             if node.phase() != Phase::Clean {
                 return format!("{} is {:?}", slot.name, node.phase());
             }
         }
+
         for pair in healthy.windows(2) {
-            let (one, other) = (pair[0].2, pair[1].2);
+            let (_, one_slot, one) = pair[0];
+            let (_, other_slot, other) = pair[1];
             if one.replica().digest() != other.replica().digest() {
                 return format!(
                     "the digests of {} and {} differ",
-                    pair[0].1.name, pair[1].1.name
+                    one_slot.name, other_slot.name
                 );
             }
-            // Ops with a future timestamp are held by some gateways, while others received their effects in a repair
-            // session.
+
+            // Version vectors may differ while operations have future timestamps: some gateways defer those operations,
+            // while others already received their effects through anti-entropy repair.
             let is_held = one.waits_for_clock() || other.waits_for_clock();
             if one.vector().hash() != other.vector().hash() && !is_held {
                 return format!(
                     "the vectors of {} and {} differ",
-                    pair[0].1.name, pair[1].1.name
+                    one_slot.name, other_slot.name
                 );
             }
         }
+
         let loads = healthy
             .iter()
-            .map(|(_, slot, node)| self.wrong_loads(slot, node));
+            .map(|(_, slot, node)| self.load_mismatch(slot, node));
         let pending = healthy
             .iter()
-            .map(|(_, slot, node)| self.wrong_pending(slot, node.replica_id()));
+            .map(|(_, slot, node)| self.pending_mismatch(slot, node.replica_id()));
         let worker = healthy
             .first()
-            .map(|(_, slot, node)| self.wrong_worker(slot, node));
-        let mut all = loads
+            .map(|(_, slot, node)| self.boot_id_mismatch(slot, node));
+        let mut mismatches = loads
             .chain(pending)
             .chain(worker)
             .chain(std::iter::once_with(|| self.outdated_feed()));
-        all.find(|what| !what.is_empty()).unwrap_or_default()
+        mismatches
+            .find(|message| !message.is_empty())
+            .unwrap_or_default()
     }
 
-    /// Checks that the incarnation of every worker has the boot ID of its engine.
-    fn wrong_worker(&self, slot: &Slot, node: &Node) -> String {
+    /// Describes a worker for which `node` does not have the engine's current boot ID. Returns an empty string if there
+    /// is none.
+    fn boot_id_mismatch(&self, slot: &Slot, node: &Node) -> String {
         for (worker, engine) in self.engines.iter().enumerate() {
+            // Gateways need not track an engine that flapped, was removed, or restarted too often.
             if engine.is_disturbed || engine.incarnations() > INCARNATIONS_MAX {
                 continue;
             }
+
             let id = self.worker_ids.get(worker);
             let boot_id = node
                 .replica()
@@ -93,13 +110,14 @@ impl World {
                 return format!("{} has the boot ID {boot_id:?} for {id}", slot.name);
             }
         }
+
         String::new()
     }
 
-    /// Returns the clock state that a gateway must report after the faults (P11, I12); `None` if it cannot determine
-    /// it.
-    fn expected_clock(&self, nth: usize) -> Option<ClockState> {
-        match self.plan.defect(nth) {
+    /// Returns the clock state that a gateway must report after recovery (rule P11), or `None` if its defect prevents
+    /// it from reliably comparing clocks with its peers.
+    fn expected_clock(&self, index: usize) -> Option<ClockState> {
+        match self.plan.defect(index) {
             None => Some(ClockState::Good),
             Some(Defect::Clock { ms }) => Some(if ms > 0 {
                 ClockState::Ahead
@@ -110,39 +128,47 @@ impl World {
         }
     }
 
-    /// Returns the replica IDs of the slow gateways other than `own`.
-    pub(super) fn late_writers(&self, own: ReplicaId) -> BTreeSet<ReplicaId> {
+    /// Returns the replica IDs whose announcements may reach `observer` late, because they belong to permanently slow
+    /// gateways.
+    pub(super) fn late_writers(&self, observer: ReplicaId) -> BTreeSet<ReplicaId> {
         let mut late = BTreeSet::new();
-        for (writer, slot, node) in self.nodes().filter(|(_, _, it)| it.replica_id() != own) {
-            if let Some(Defect::Slow { .. }) = self.plan.defect(writer) {
-                late.insert(node.replica_id());
-                // A clone can have ended a replica ID with which another gateway continues.
-                late.extend(
-                    slot.ended
-                        .filter(|it| !self.replica_ids.contains(&Some(*it))),
-                );
+        for (writer, slot, node) in self.nodes() {
+            let is_slow = matches!(self.plan.defect(writer), Some(Defect::Slow { .. }));
+            if !is_slow || node.replica_id() == observer {
+                continue;
+            }
+            late.insert(node.replica_id());
+
+            // Include the gateway's previous replica ID, unless a clone is still using it.
+            if let Some(previous) = slot.ended
+                && !self.replica_ids.contains(&Some(previous))
+            {
+                late.insert(previous);
             }
         }
         late
     }
 
-    /// Compares the load registers at a healthy gateway with those that were written. Loads of stopped and unreachable
-    /// gateways must not count. Those of a slow gateway may be late.
-    fn wrong_loads(&self, slot: &Slot, node: &Node) -> String {
-        let mut expected: BTreeMap<(ReplicaId, &WorkerId), Load> = BTreeMap::new();
+    /// Compares the peer loads known to a healthy gateway with the loads that its peers announced. Describes the
+    /// mismatch, or returns an empty string if there is none.
+    ///
+    /// Loads from stopped or unreachable peers must have been dropped. Loads from slow peers are ignored.
+    fn load_mismatch(&self, slot: &Slot, node: &Node) -> String {
+        let mut expected: PeerLoads<'_> = BTreeMap::new();
         let late = self.late_writers(node.replica_id());
-        for (writer, other, at) in self
-            .nodes()
-            .filter(|(_, _, other)| other.replica_id() != node.replica_id())
-        {
+        for (writer, peer_slot, peer) in self.nodes() {
+            if peer.replica_id() == node.replica_id() {
+                continue;
+            }
             if matches!(self.plan.defect(writer), None | Some(Defect::Clock { .. })) {
-                let loads = other
+                let loads = peer_slot
                     .own_loads
                     .iter()
                     .filter(|(_, load)| **load != Load::default());
-                expected.extend(loads.map(|(worker, load)| ((at.replica_id(), worker), *load)));
+                expected.extend(loads.map(|(worker, load)| ((peer.replica_id(), worker), *load)));
             }
         }
+
         let seen = slot.peer_loads.iter().filter(|((replica_id, _), load)| {
             **load != Load::default() && !late.contains(replica_id)
         });
@@ -152,29 +178,40 @@ impl World {
         if seen == expected {
             return String::new();
         }
-        let name = |replica_id: &ReplicaId| {
-            let slot = self
-                .replica_ids
-                .iter()
-                .position(|other| other.as_ref() == Some(replica_id));
-            slot.map_or_else(
-                || "an ended replica ID".to_owned(),
-                |slot| self.slots[slot].name.to_string(),
-            )
-        };
-        let differs = |of: &BTreeMap<(ReplicaId, &WorkerId), Load>, from: &BTreeMap<_, _>| {
-            let entries = of
-                .iter()
-                .filter(|(key, load)| from.get(*key) != Some(*load));
-            let describe = |((replica_id, worker), load): (&(ReplicaId, &WorkerId), &Load)| {
-                format!("{worker} of {}: {load:?}", name(replica_id))
-            };
-            entries.map(describe).take(2).collect::<Vec<_>>()
-        };
-        let (has, wrote) = (differs(&seen, &expected), differs(&expected, &seen));
+
+        let unexpected = self.describe_unmatched_loads(&seen, &expected);
+        let missing = self.describe_unmatched_loads(&expected, &seen);
         format!(
-            "{} has the loads {has:?}, but {wrote:?} were written",
+            "{} has the loads {unexpected:?}, but {missing:?} were written",
             slot.name
         )
+    }
+
+    /// Describes up to two entries of `loads` that are missing or different in `reference`.
+    fn describe_unmatched_loads(
+        &self,
+        loads: &PeerLoads<'_>,
+        reference: &PeerLoads<'_>,
+    ) -> Vec<String> {
+        loads
+            .iter()
+            .filter(|(key, load)| reference.get(*key) != Some(*load))
+            .take(2)
+            .map(|((replica_id, worker), load)| {
+                format!("{worker} of {}: {load:?}", self.gateway_name(*replica_id))
+            })
+            .collect()
+    }
+
+    /// Returns the name of the gateway that is using a replica ID.
+    fn gateway_name(&self, replica_id: ReplicaId) -> &str {
+        match self
+            .replica_ids
+            .iter()
+            .position(|id| *id == Some(replica_id))
+        {
+            Some(index) => self.slots[index].name.as_str(),
+            None => "a retired replica ID",
+        }
     }
 }

@@ -1,102 +1,113 @@
-//! Warm restarts: gateways save their replicas while they apply ops, and merge them at their next start.
+//! Simulates warm restarts. A gateway periodically saves its replica to disk while it keeps running, and merges the
+//! saved state when it next starts.
 //!
-//! A file is the list of its sections. Damaged files are ignored as a whole, so they are the same as a lost disk.
+//! A save is written one section at a time, and replaces the previous file only when complete. Corruption is not
+//! simulated: gateways ignore a damaged file entirely, which is equivalent to losing the disk.
 
 use covey_mesh::node::{Restore, RestoreError, Save};
 
 use super::World;
 use super::event::Event;
 
-/// The saved replica of a gateway.
+/// A gateway's persistent storage.
 #[derive(Default)]
 pub(super) struct Disk {
+    /// The sections of the last complete save.
     file: Vec<Vec<u8>>,
     /// The save in progress, and its sections so far.
-    open: Option<(Save, Vec<Vec<u8>>)>,
+    in_progress: Option<(Save, Vec<Vec<u8>>)>,
 }
 
 impl World {
-    /// Schedules the first save of a gateway. Gateways start at different times, so they do not save together.
+    /// Schedules a gateway's first save. Saves are staggered evenly across gateways.
     pub(super) fn schedule_saves(&mut self, node: usize) {
         if let Some(saves) = self.plan.saves {
-            let ms = saves.interval_ms + saves.interval_ms * node as u64 / self.plan.nodes as u64;
-            self.after(ms * 1_000, Event::Save { node });
+            let delay_ms =
+                saves.interval_ms + saves.interval_ms * node as u64 / self.plan.nodes as u64;
+            self.schedule_after(delay_ms * 1_000, Event::Save { node });
         }
     }
 
-    /// Continues the periodic save of a gateway.
+    /// Writes the next section of a periodic save, and schedules the following section or the next save.
     pub(super) fn continue_save(&mut self, node: usize) {
         let Some(saves) = self.plan.saves else { return };
-        let is_open = self.slots[node].is_paused() || self.save_section(node);
-        let ms = if is_open {
+        let has_more = self.slots[node].is_paused() || self.save_section(node);
+        let delay_ms = if has_more {
             saves.section_ms
         } else {
             saves.interval_ms
         };
-        self.after(ms * 1_000, Event::Save { node });
+        self.schedule_after(delay_ms * 1_000, Event::Save { node });
     }
 
     /// Saves the whole replica at a graceful shutdown.
     pub(super) fn save_at_shutdown(&mut self, node: usize) {
-        self.slots[node].disk.open = None;
+        self.slots[node].disk.in_progress = None;
         while self.plan.saves.is_some() && self.save_section(node) {}
     }
 
-    /// Writes one section. Returns whether more follow.
-    fn save_section(&mut self, nth: usize) -> bool {
-        let slot = &mut self.slots[nth];
-        let (open, Some(node)) = (slot.disk.open.take(), &slot.node) else {
+    /// Writes one section, starting a new save if none is in progress. Returns whether more sections follow.
+    fn save_section(&mut self, slot_index: usize) -> bool {
+        let slot = &mut self.slots[slot_index];
+        let in_progress = slot.disk.in_progress.take();
+        let Some(node) = &slot.node else {
             return false;
         };
         let Some((mut save, mut sections)) =
-            open.or_else(|| Some((node.start_save()?, Vec::new())))
+            in_progress.or_else(|| Some((node.start_save()?, Vec::new())))
         else {
             return false;
         };
+
         let Some(section) = node.save_section(&mut save) else {
             return false;
         };
         sections.push(section);
+
         if save.is_complete() {
             slot.disk.file = sections;
         } else {
-            slot.disk.open = Some((save, sections));
+            slot.disk.in_progress = Some((save, sections));
         }
-        slot.disk.open.is_some()
+        slot.disk.in_progress.is_some()
     }
 
-    /// Merges the file of a gateway into its new node.
-    pub(super) fn restore_from_disk(&mut self, nth: usize) {
-        let (now, wall) = (self.mono(nth), self.wall(nth));
+    /// Merges a gateway's saved replica into its newly started node, unless the plan says that the disk was lost.
+    pub(super) fn restore_from_disk(&mut self, slot_index: usize) {
+        let now = self.mono_time(slot_index);
+        let wall = self.wall_time(slot_index);
         let keeps_disk = self
             .plan
             .saves
-            .is_some_and(|saves| !crate::scenario::has_node(saves.lost_disks, nth));
-        let slot = &mut self.slots[nth];
-        slot.disk.open = None;
-        let Some(node) = slot
-            .node
-            .as_mut()
-            .filter(|_| keeps_disk && !slot.disk.file.is_empty())
-        else {
+            .is_some_and(|saves| !crate::scenario::has_node(saves.lost_disks, slot_index));
+
+        let slot = &mut self.slots[slot_index];
+        slot.disk.in_progress = None;
+        let Some(node) = &mut slot.node else { return };
+        if !keeps_disk || slot.disk.file.is_empty() {
             return;
-        };
+        }
+
         let mut restore = Restore::default();
         let mut sections = slot.disk.file.iter();
         let result =
             sections.try_for_each(|section| node.restore_section(now, wall, &mut restore, section));
+
+        // Tell the reference model if old replica IDs were pruned from the restored version vector.
         if node.vector().watermark() > covey_crdt::id::ReplicaId(0) {
             self.oracle.cut_vector(node);
         }
+
         match result {
             Ok(()) if slot.disk.file.len() > 1 => {
                 self.increment_counter("warm-restart-in-sections")
             }
             Ok(()) => self.increment_counter("warm-restart"),
             Err(RestoreError::FutureTimestamp) => self.increment_counter("warm-restart-future"),
-            Err(RestoreError::Malformed) => {
-                self.violation("codec", format!("gw-{nth} cannot read its saved replica"))
-            }
+            Err(RestoreError::Malformed) => self.report_violation(
+                "codec",
+                format!("gw-{slot_index} cannot read its saved replica"),
+            ),
         }
     }
 }

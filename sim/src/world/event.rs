@@ -1,4 +1,7 @@
-//! The events of a simulated run.
+//! The events that drive a simulation, and the trace hash that verifies that a run is deterministic.
+//!
+//! Gateways (`node`, `one`, `other`) and workers are identified by index. Most events are hashed through their `Debug`
+//! output, so renaming a variant or field changes the trace hashes.
 
 use covey_crdt::id::{BootId, Incarnation, ReplicaId, WorkerId};
 use covey_mesh::input::Member;
@@ -9,20 +12,23 @@ use super::serving::signal::Signal;
 use crate::kernel::network::{Frame, Route};
 use crate::scenario::Cut;
 
-/// The reply of a worker to a probe.
+/// The multiplier for Fibonacci hashing: 2^64 divided by the golden ratio.
+const GOLDEN_RATIO: u64 = 0x9e37_79b9_7f4a_7c15;
+
+/// A worker's reply to a probe.
 #[derive(Clone, Debug)]
 pub(super) struct ProbeReply {
     pub(super) node: usize,
     /// Replica ID of the gateway that sent the probe.
     pub(super) replica_id: ReplicaId,
     pub(super) worker: WorkerId,
-    /// Replicated incarnation when the probe was sent.
+    /// The worker's incarnation, as the gateway knew it when it sent the probe.
     pub(super) started_at: Incarnation,
     pub(super) boot_id: BootId,
     pub(super) capacity_tokens: u64,
 }
 
-/// An event.
+/// Something that is scheduled to happen at a virtual time.
 #[derive(Clone, Debug)]
 pub(super) enum Event {
     /// The next frame of a route arrives.
@@ -30,10 +36,11 @@ pub(super) enum Event {
         route: Route,
         connection: u32,
     },
-    /// The deadline of a node has passed.
+    /// A node's timer fires.
     Timer {
         node: usize,
     },
+    /// A gateway process starts.
     Start {
         node: usize,
     },
@@ -48,7 +55,7 @@ pub(super) enum Event {
         other: usize,
         replica_ids: (ReplicaId, ReplicaId),
     },
-    /// A link that has been silent since this time reaches its idle timeout.
+    /// The idle timeout expires on a link that went silent at `since_us`.
     LinkTimeout {
         one: usize,
         other: usize,
@@ -71,7 +78,7 @@ pub(super) enum Event {
         node: usize,
         member: Member,
     },
-    /// The membership service reports a replica ID as down, if it has ended.
+    /// The membership service reports a replica ID as down, unless it is still in use.
     MemberDown {
         node: usize,
         replica_id: ReplicaId,
@@ -81,22 +88,22 @@ pub(super) enum Event {
         node: usize,
         replica_id: ReplicaId,
     },
-    /// A fault of the plan.
+    /// The plan's `nth` fault is injected.
     Fault {
         nth: usize,
     },
-    /// The continuation of a fault. It has no effect after the fault phase.
+    /// A later step of a fault. Ignored after the fault phase.
     FollowUp(FollowUp),
-    /// A node learns that it must not push to a peer, or that it can push again.
+    /// A send queue is checked to apply or release backpressure.
     CheckBlocked {
         node: usize,
         to: usize,
     },
-    /// A gateway that stays slow stops again.
+    /// A permanently slow gateway stalls again. `broken` indexes the plan's defective gateways.
     Stall {
         broken: usize,
     },
-    /// A suspended gateway continues.
+    /// A suspended gateway resumes.
     Resume {
         node: usize,
     },
@@ -106,19 +113,20 @@ pub(super) enum Event {
     },
     /// A node receives a generated placement.
     Request,
+    /// An event on the request path.
     Serving(Signal),
     /// An engine publishes a batch of events.
     Engine {
         worker: usize,
     },
-    /// Something happens to a subscriber of engine events.
+    /// A KV event subscriber receives an input.
     Subscriber(Box<SubscriberSignal>),
     /// A gateway probes its workers.
     Probe {
         node: usize,
     },
     ProbeReply(Box<ProbeReply>),
-    /// The load of a gateway changes.
+    /// A gateway's load changes.
     Load {
         node: usize,
     },
@@ -130,7 +138,7 @@ pub(super) enum Event {
     Recovery,
 }
 
-/// The continuation of a fault.
+/// A later step of a fault, such as healing a partition or restarting a stopped gateway.
 #[derive(Clone, Debug)]
 pub(super) enum FollowUp {
     Cut {
@@ -163,6 +171,7 @@ pub(super) enum FollowUp {
         node: usize,
         catches_up: bool,
     },
+    /// A gateway reverts to the wire version that its peers use.
     OldVersion {
         node: usize,
     },
@@ -172,13 +181,16 @@ pub(super) enum FollowUp {
         every_ms: u64,
         until_us: u64,
     },
+    /// A worker's address stops flapping between two engines.
     OneEngine {
         worker: usize,
     },
+    /// A gateway learns that service discovery removed a worker.
     Removed {
         node: usize,
         worker: WorkerId,
     },
+    /// Service discovery lists a worker again.
     Returned {
         worker: usize,
     },
@@ -188,15 +200,17 @@ pub(super) enum FollowUp {
 }
 
 impl Event {
-    /// Returns the hash of all events up to this one. `next_frame` is the frame that a delivery is about.
+    /// Folds this event into the running trace hash. For a delivery, `next_frame` is the frame being delivered.
+    ///
+    /// Frequent events are packed into one word, with a high bit to distinguish their kind. Rare events take the slower
+    /// path of hashing their `Debug` output.
     #[expect(clippy::wildcard_enum_match_arm, reason = "other events are rare")]
-    pub(super) fn trace(&self, next_frame: Option<&Frame>, now_us: u64, before: u64) -> u64 {
-        let mix = |word: u64| {
-            (before ^ now_us)
-                .wrapping_mul(0x9e37_79b9_7f4a_7c15)
-                .rotate_left(31)
-                ^ word
-        };
+    pub(super) fn trace(&self, next_frame: Option<&Frame>, now_us: u64, previous_hash: u64) -> u64 {
+        let state = (previous_hash ^ now_us)
+            .wrapping_mul(GOLDEN_RATIO)
+            .rotate_left(31);
+        let mix = |word: u64| state ^ word;
+
         match self {
             Self::Deliver { route, .. } => {
                 let route = (route.from as u64) << 32 | (route.to as u64) << 8 | route.class as u64;

@@ -1,16 +1,22 @@
-//! The effects of faults and their continuation until the end of the fault phase.
+//! Injects the plan's faults into the simulation.
+//!
+//! A fault with several steps, such as a partition that later heals, schedules a [`FollowUp`] for each later step.
+//! Gateways (`node`) and workers are identified by index. A [`Cut`] is a network partition. The counters record which
+//! situations a run exercised.
 
 use covey_mesh::input::{Input, Local, Member};
 
 use super::World;
 use super::event::FollowUp;
+use super::links::CLOSE_US;
 use crate::scenario::{Cut, Fault};
 
-/// A jump of a clock by more than ten years, in milliseconds.
-const FAR_MS: i64 = 315_360_000_000;
+/// Clock jumps of more than ten years are counted separately.
+const TEN_YEARS_MS: i64 = 315_360_000_000;
 
 impl World {
-    pub(super) fn fault(&mut self, fault: Fault) {
+    /// Applies a fault and schedules its follow-up steps, if any.
+    pub(super) fn inject_fault(&mut self, fault: Fault) {
         match fault {
             Fault::Cut { cut, for_ms } => self.cut(cut, for_ms),
             Fault::Flap {
@@ -28,6 +34,7 @@ impl World {
                 self.increment_counter("heal");
                 self.paths_changed();
             }
+
             Fault::Crash { node } => self.stop(node),
             Fault::Restart { node } => self.start(node),
             Fault::Leave { node } => self.leave(node),
@@ -37,13 +44,14 @@ impl World {
                 down_ms,
                 leave,
             } => self.rolling_restart(gap_ms, down_ms, leave),
-            Fault::Restore { node, after_ms } => self.save(node, after_ms),
+            Fault::Restore { node, after_ms } => self.schedule_rollback(node, after_ms),
             Fault::Clone { node, of } => self.clone_machine(node, of),
             Fault::SameName { node, of } => self.restart_with_name(node, of),
             Fault::NewerVersion { node, for_ms } => {
-                self.set_newer(node, true);
+                self.set_newer_version(node, true);
                 self.follow_up(for_ms * 1_000, FollowUp::OldVersion { node });
             }
+
             Fault::Step { node, ms } => self.step_clock(node, ms),
             Fault::Freeze {
                 node,
@@ -54,6 +62,7 @@ impl World {
                 self.slots[node].clock.stop(self.now_us);
                 self.follow_up(for_ms * 1_000, FollowUp::ClockResumes { node, catches_up });
             }
+
             Fault::Suspect { node, of, for_ms } => self.suspect(node, of, for_ms),
             Fault::MemberFlap {
                 node,
@@ -70,11 +79,13 @@ impl World {
                 });
             }
             Fault::StaleMember { node } => {
+                // Report the gateway's previous, retired replica ID as alive.
                 if let Some(replica_id) = self.slots[node].ended {
                     self.increment_counter("membership-wrong");
                     self.report_to_others(node, Member::Up(replica_id));
                 }
             }
+
             Fault::BlockOwner { worker, for_ms } => self.block_owner(worker, for_ms),
             Fault::FreezeOwners { worker, for_ms } => {
                 for node in self.owners_of(worker) {
@@ -83,6 +94,7 @@ impl World {
                 }
             }
             Fault::Surge { percent } => self.surge(percent),
+
             Fault::Add { .. }
             | Fault::Drain { .. }
             | Fault::Undrain { .. }
@@ -98,15 +110,16 @@ impl World {
             | Fault::Capacity { .. }
             | Fault::Raise { .. }
             | Fault::Label { .. }
-            | Fault::Reset { .. } => self.worker_fault(fault),
+            | Fault::Reset { .. } => self.inject_worker_fault(fault),
         }
     }
 
+    /// Applies a fault or an operator action that targets workers.
     #[expect(
         clippy::wildcard_enum_match_arm,
         reason = "`fault` handles the other faults"
     )]
-    fn worker_fault(&mut self, fault: Fault) {
+    fn inject_worker_fault(&mut self, fault: Fault) {
         match fault {
             Fault::WorkerRestart { worker } => self.restart_worker(worker),
             Fault::WorkersDown {
@@ -126,7 +139,8 @@ impl World {
             Fault::WorkerOldBootId { worker, process } => self.repeat_boot_id(worker, process),
             Fault::WorkerFlap { worker, for_ms } => {
                 let engine = &mut self.engines[worker];
-                (engine.flaps, engine.is_disturbed) = (true, true);
+                engine.flaps = true;
+                engine.is_disturbed = true;
                 self.follow_up(for_ms * 1_000, FollowUp::OneEngine { worker });
             }
             Fault::Remove { worker, for_ms } => self.remove_worker(worker, for_ms),
@@ -136,8 +150,9 @@ impl World {
                 is_reported,
             } => self.deploy(worker, count, is_reported),
             Fault::Capacity { worker, tokens } => {
-                let capacity = std::mem::replace(&mut self.engines[worker].capacity_tokens, tokens);
-                self.increment_counter(if tokens > capacity {
+                let old_tokens =
+                    std::mem::replace(&mut self.engines[worker].capacity_tokens, tokens);
+                self.increment_counter(if tokens > old_tokens {
                     "capacity-grew"
                 } else {
                     "capacity-shrank"
@@ -171,51 +186,60 @@ impl World {
         }
     }
 
-    /// Changes the wire version of a gateway. Its connections are replaced.
-    pub(super) fn set_newer(&mut self, node: usize, is_newer: bool) {
-        if std::mem::replace(&mut self.slots[node].is_newer, is_newer) != is_newer {
-            (0..self.slots.len())
-                .filter(|other| *other != node)
-                .for_each(|other| self.break_link(node, other, 200_000));
+    /// Switches a gateway to or from a wire version that its peers cannot parse. A switch breaks all its links.
+    pub(super) fn set_newer_version(&mut self, node: usize, is_newer: bool) {
+        if self.slots[node].is_newer == is_newer {
+            return;
+        }
+        self.slots[node].is_newer = is_newer;
+
+        for peer in (0..self.slots.len()).filter(|peer| *peer != node) {
+            self.break_link(node, peer, CLOSE_US);
         }
     }
 
+    /// Steps a gateway's wall clock by `ms`, and wakes its node so that it notices.
     fn step_clock(&mut self, node: usize, ms: i64) {
-        if ms.abs() > FAR_MS {
+        if ms.abs() > TEN_YEARS_MS {
             self.increment_counter("clock-far");
         }
         self.slots[node].clock.step(ms);
         self.handle(node, Input::Elapsed);
     }
 
-    fn suspect(&mut self, node: usize, of: usize, for_ms: u64) {
-        if let Some(replica_id) = self.replica_ids[of] {
+    /// Simulates a false positive in the failure detector: `node` believes that `suspected` is down for `for_ms`.
+    fn suspect(&mut self, node: usize, suspected: usize, for_ms: u64) {
+        if let Some(replica_id) = self.replica_ids[suspected] {
             self.increment_counter("membership-wrong");
             self.handle(node, Input::Member(Member::Down(replica_id)));
             self.report_member(node, Member::Up(replica_id), for_ms * 1_000, for_ms * 1_000);
         }
     }
 
+    /// Immediately delivers a membership report to every gateway but `except`.
     fn report_to_others(&mut self, except: usize, member: Member) {
         for other in (0..self.slots.len()).filter(|other| *other != except) {
             self.handle(other, Input::Member(member));
         }
     }
 
+    /// Restarts an engine with the boot ID of an earlier process. Does nothing if there was no such process, or if the
+    /// engine already has that boot ID.
     fn repeat_boot_id(&mut self, worker: usize, process: u64) {
         let boot_ids = &mut self.engines[worker].boot_ids;
-        let Some(boot_id) = boot_ids
-            .get(process as usize)
-            .copied()
-            .filter(|boot_id| boot_ids.last() != Some(boot_id))
-        else {
+        let Some(&boot_id) = boot_ids.get(process as usize) else {
             return;
         };
+        if boot_ids.last() == Some(&boot_id) {
+            return;
+        }
+
         boot_ids.push(boot_id);
         self.increment_counter("boot-id-repeated");
         self.restart_engine(worker);
     }
 
+    /// Partitions the network for `for_ms`.
     fn cut(&mut self, cut: Cut, for_ms: u64) {
         let number = self.network.cut(cut);
         self.increment_counter("cut");
@@ -223,35 +247,44 @@ impl World {
         self.follow_up(for_ms * 1_000, FollowUp::CutEnds { number });
     }
 
+    /// Runs one cycle of a flapping partition, which is active for `on_ms` and healed for `off_ms`. The cycle repeats
+    /// until `until_us`.
     fn flap(&mut self, cut: Cut, on_ms: u64, off_ms: u64, until_us: u64) {
-        if self.now_us < until_us {
-            self.cut(cut, on_ms);
-            self.follow_up(
-                (on_ms + off_ms) * 1_000,
-                FollowUp::Flap {
-                    cut,
-                    on_ms,
-                    off_ms,
-                    until_us,
-                },
-            );
+        if self.now_us >= until_us {
+            return;
         }
+
+        self.cut(cut, on_ms);
+        let next_cycle = FollowUp::Flap {
+            cut,
+            on_ms,
+            off_ms,
+            until_us,
+        };
+        self.follow_up((on_ms + off_ms) * 1_000, next_cycle);
     }
 
+    /// Isolates the gateways in the bitmask `nodes` in random order, one every `step_ms`. Then reconnects them at the
+    /// same pace, in another random order.
     fn stagger(&mut self, nodes: u64, step_ms: u64) {
         self.increment_counter("stagger");
-        let mut down: Vec<usize> = (0..self.slots.len())
+
+        let mut isolate_order: Vec<usize> = (0..self.slots.len())
             .filter(|node| crate::scenario::has_node(nodes, *node))
             .collect();
-        let mut up = down.clone();
-        self.random.faults.shuffle(&mut down);
-        self.random.faults.shuffle(&mut up);
-        let steps = down.len() as u64;
-        for (nth, node) in (0..).zip(down) {
-            let back = up.iter().position(|other| *other == node).unwrap_or(0) as u64;
-            let for_ms = (steps + back - nth) * step_ms;
+        let mut heal_order = isolate_order.clone();
+        self.random.faults.shuffle(&mut isolate_order);
+        self.random.faults.shuffle(&mut heal_order);
+
+        let steps = isolate_order.len() as u64;
+        for (isolate_step, node) in (0..).zip(isolate_order) {
+            let heal_step = heal_order
+                .iter()
+                .position(|other| *other == node)
+                .unwrap_or(0) as u64;
+            let for_ms = (steps + heal_step - isolate_step) * step_ms;
             self.follow_up(
-                nth * step_ms * 1_000,
+                isolate_step * step_ms * 1_000,
                 FollowUp::Cut {
                     cut: Cut::Isolate { node },
                     for_ms,
@@ -260,15 +293,17 @@ impl World {
         }
     }
 
+    /// Restarts all gateways, one every `gap_ms`. They shut down gracefully if `leave` is set, and crash otherwise.
     fn rolling_restart(&mut self, gap_ms: u64, down_ms: u64, leave: bool) {
         self.increment_counter("rolling-restart");
         for node in 0..self.slots.len() {
-            let at_us = node as u64 * gap_ms * 1_000;
-            self.follow_up(at_us, FollowUp::Stop { node, leave });
-            self.follow_up(at_us + down_ms * 1_000, FollowUp::Start { node });
+            let delay_us = node as u64 * gap_ms * 1_000;
+            self.follow_up(delay_us, FollowUp::Stop { node, leave });
+            self.follow_up(delay_us + down_ms * 1_000, FollowUp::Start { node });
         }
     }
 
+    /// Executes a follow-up step of an earlier fault.
     pub(super) fn continue_fault(&mut self, next: FollowUp) {
         match next {
             FollowUp::Cut { cut, for_ms } => self.cut(cut, for_ms),
@@ -297,7 +332,7 @@ impl World {
                 self.slots[node].clock.resume(self.now_us, catches_up);
                 self.handle(node, Input::Elapsed);
             }
-            FollowUp::OldVersion { node } => self.set_newer(node, false),
+            FollowUp::OldVersion { node } => self.set_newer_version(node, false),
             FollowUp::MemberFlap {
                 node,
                 is_up,
@@ -305,15 +340,15 @@ impl World {
                 until_us,
             } => {
                 if let Some(replica_id) = self.replica_ids[node] {
-                    self.report_to_others(
-                        node,
-                        if is_up {
-                            Member::Up(replica_id)
-                        } else {
-                            Member::Down(replica_id)
-                        },
-                    );
+                    let report = if is_up {
+                        Member::Up(replica_id)
+                    } else {
+                        Member::Down(replica_id)
+                    };
+                    self.report_to_others(node, report);
                 }
+
+                // Continue past the deadline if necessary, so that the last report says that the gateway is up.
                 if self.now_us < until_us || !is_up {
                     let next = FollowUp::MemberFlap {
                         node,
@@ -334,7 +369,9 @@ impl World {
             FollowUp::Returned { worker } => {
                 self.engines[worker].is_removed = false;
                 self.increment_counter("worker-returned");
-                (0..self.slots.len()).for_each(|slot| self.report_listing(slot, worker));
+                for slot in 0..self.slots.len() {
+                    self.report_listing(slot, worker);
+                }
             }
         }
     }

@@ -1,17 +1,19 @@
-//! The simulated mesh: real nodes in virtual time, one event at a time.
+//! A deterministic discrete-event simulation that runs the real mesh code in virtual time.
 //!
-//! Gateways get their work in one of two ways. If the plan has clients, real routers send their requests to engines
-//! (`serving`). Otherwise, the nodes receive generated ops (`random_ops`), including ones that no router would write.
+//! A [`Plan`] describes the gateways, workers, traffic and faults of a run. Each gateway has a *slot*, its simulated
+//! machine, which runs a *node*, the mesh state machine. If the plan has clients, real routers send their requests to
+//! simulated engines (`serving`). Otherwise, the nodes receive random operations (`random_ops`), including some that no
+//! router would write. *Feeds* carry the engines' KV cache events.
 //!
-//! A run has three phases. In the fault phase, the plan's faults and requests occur. Then everything except a defective
-//! minority recovers, and the replicas must converge within a bound that depends on the plan (I10). In the quiet phase,
-//! the mesh must stay equal and send only its regular exchanges.
+//! A run has three phases. During the *fault phase*, requests arrive and faults are injected. During *recovery*, all
+//! faults end, and the replicas must converge within a bounded time (invariant I10), even if a minority of gateways
+//! remains dead, partitioned, slow or skewed. During the *quiet phase*, the replicas must stay equal and send only
+//! periodic messages.
 //!
-//! A seed determines the plan. Each class of faults draws from its own random numbers, so the
-//! shrinker can remove one class without changing the others. In some plans, a minority of the
-//! gateways stays dead, partitioned, slow or with a wrong clock. The oracle stores every op and
-//! computes the state that a version vector stands for. Coverage counters count rare events; a long
-//! swarm fails if a required one stays at zero.
+//! Each class of faults has a separate random stream, so the shrinker can remove one class from a failing plan without
+//! affecting the others. The *oracle* is a reference model that stores every operation and computes the expected state
+//! for any version vector. *Coverage counters* count rare situations, and a long test campaign fails if a required one
+//! never occurred.
 
 mod access;
 mod bound;
@@ -54,6 +56,7 @@ use crate::kernel::Random;
 use crate::kernel::network::Network;
 use crate::kernel::{Clock, EventQueue};
 use crate::scenario::{Fault, FeedPlan, Plan};
+use checks::{CHECK_US, FULL_CHECK_US};
 use event::{Event, FollowUp};
 use feeds::Feeds;
 use pending::Announced;
@@ -70,11 +73,13 @@ pub use outcome::{Checks, Outcome, Process, Served, TrueOrigin, Watch};
 pub(crate) use outcome::{GroupGauges, WorkloadGauges};
 pub use snapshot::WorldSnapshot;
 
-/// Gateways without a start time start within this time, in milliseconds.
-const START_MS: u64 = 300;
+/// Gateways without a planned start time start at a random point in this window.
+const START_WINDOW_MS: u64 = 300;
+/// When the first random operation is generated, in plans without clients.
+const FIRST_PLACEMENT_US: u64 = 50_000;
 
-/// Random numbers, one sequence per concern.
-struct Randoms {
+/// An independent random stream for each concern.
+struct RandomStreams {
     starts: Random,
     links: Random,
     members: Random,
@@ -86,7 +91,8 @@ struct Randoms {
     refusals: Random,
 }
 
-impl Randoms {
+impl RandomStreams {
+    /// Derives all streams from the seed. The labels are part of the derivation and must not change.
     fn new(seed: u64) -> Self {
         let random = |concern: &str| Random::new(seed, concern);
         Self {
@@ -117,34 +123,35 @@ pub struct World {
     worker_ids: WorkerIds,
     random_ops: RandomOps,
     announced: Announced,
-    random: Randoms,
-    /// Gateways that have not noticed yet that their link with a replica ID is down, with the number of the pending
-    /// report.
+    random: RandomStreams,
+    /// Broken links that a gateway has not noticed yet, keyed by gateway index and peer. The value identifies the
+    /// pending notification.
     half_open: BTreeMap<(usize, ReplicaId), u64>,
     engines: Vec<Engine>,
     feeds: Option<Feeds>,
     service: Option<Service>,
     bounds: Bounds,
-    /// Whether the times of the plan have not started yet.
+    /// Whether the caches are still warming up. The plan's timeline starts afterwards.
     is_warming_up: bool,
     /// Whether the fault phase has ended.
     is_recovering: bool,
     quiet: Option<Quiet>,
-    /// Number of commands for subscribers of engine events, and of changed registers. Roles change for some time after convergence.
+    /// Counts commands to KV event subscribers and updates to router registers. Both can continue for a while after
+    /// convergence, which delays the idle traffic measurement.
     role_changes: u64,
-    /// Whether the bound includes the time to spread the effects of lost ops.
+    /// Whether the convergence bound was extended for spreading the effects of lost operations.
     is_spreading: bool,
-    /// Whether the bound includes a session with a gateway that stays slow.
+    /// Whether the convergence bound was extended for a repair from a permanently slow gateway.
     needs_slow_donor: bool,
     is_done: bool,
     outcome: Outcome,
     watch: Watch,
     truth: Truth,
-    /// Mesh events of the present event, for the tracer.
+    /// The mesh events emitted during the current simulation event, buffered for the tracer.
     mesh_events: Vec<(usize, String)>,
 }
 
-/// Runs a plan. A panic of the core is a violation.
+/// Runs a plan to completion. A panic is reported as a violation.
 #[must_use]
 pub fn run(plan: &Plan) -> Outcome {
     let mut world = World::new(plan.clone(), Watch::default());
@@ -153,14 +160,14 @@ pub fn run(plan: &Plan) -> Outcome {
 }
 
 impl World {
-    /// Creates the mesh at the start of a plan.
+    /// Creates a simulation that is ready to run `plan`.
     #[must_use]
     pub fn new(plan: Plan, watch: Watch) -> Self {
         Self::create(plan, watch, false)
     }
 
-    /// Creates a world that only measures. With `is_warming_up`, requests arrive, but the times of the plan start only
-    /// at [`Self::end_warmup`].
+    /// Creates a simulation for benchmarking, with invariant checks disabled. If `is_warming_up` is set, requests
+    /// arrive but the plan's timeline does not start until [`Self::end_warmup`].
     pub(crate) fn measuring(plan: Plan, is_warming_up: bool) -> Self {
         let watch = Watch {
             checks: Checks::Off,
@@ -169,33 +176,38 @@ impl World {
         Self::create(plan, watch, is_warming_up)
     }
 
-    /// Moves the times of the plan so that its requests start now, and end `cooldown_ms` later than planned. Returns the
-    /// shift in milliseconds.
+    /// Ends the warm-up by shifting the plan's timeline to start now, and extends the traffic by `cooldown_ms`. Returns
+    /// the shift in milliseconds.
     pub(crate) fn end_warmup(&mut self, cooldown_ms: u64) -> u64 {
         let (Some(serving), Some(service)) = (&mut self.plan.serving, &mut self.service) else {
             return 0;
         };
+
         let now_ms = self.now_us / 1_000;
-        let shift_ms = now_ms - std::mem::replace(&mut serving.from_ms, now_ms);
+        let shift_ms = now_ms - serving.from_ms;
+        serving.from_ms = now_ms;
         self.plan.faults_ms += shift_ms + cooldown_ms;
-        self.plan
-            .events
-            .iter_mut()
-            .for_each(|event| event.at_ms += shift_ms);
+        for event in &mut self.plan.events {
+            event.at_ms += shift_ms;
+        }
+
         service.end_warmup();
         self.is_warming_up = false;
         self.schedule_faults();
         shift_ms
     }
 
+    /// Builds the initial state and schedules the first events.
     fn create(mut plan: Plan, watch: Watch, is_warming_up: bool) -> Self {
+        // This routing method needs KV events, even if the plan does not configure them.
         if plan
             .serving
             .as_ref()
-            .is_some_and(|it| it.method == Method::MeshEvents)
+            .is_some_and(|serving| serving.method == Method::MeshEvents)
         {
             plan.feeds.get_or_insert(FeedPlan::RELIABLE);
         }
+
         let seed = plan.seed;
         let cuts_tombstones = plan.sizes.tombstones < covey_crdt::limits::TOMBSTONES_MAX;
         let mut world = Self {
@@ -208,11 +220,14 @@ impl World {
             worker_ids: WorkerIds::new(plan.workers, seed),
             random_ops: RandomOps::new(&plan),
             announced: Announced::new(),
-            random: Randoms::new(seed),
+            random: RandomStreams::new(seed),
             half_open: BTreeMap::new(),
             engines: vec![Engine::new(0, plan.capacity_tokens); plan.workers],
             feeds: plan.feeds.map(|feeds| Feeds::new(seed, feeds)),
-            service: plan.serving.as_ref().map(|it| Service::new(&plan, it)),
+            service: plan
+                .serving
+                .as_ref()
+                .map(|serving| Service::new(&plan, serving)),
             bounds: Bounds::new(&plan.sizes),
             is_warming_up,
             is_recovering: false,
@@ -222,7 +237,7 @@ impl World {
             needs_slow_donor: false,
             is_done: false,
             outcome: Outcome {
-                bound_ms: bound::of_plan(&plan),
+                bound_ms: bound::initial_ms(&plan),
                 ..Outcome::default()
             },
             truth: Truth::new(&plan),
@@ -230,21 +245,26 @@ impl World {
             mesh_events: Vec::new(),
             plan,
         };
+
         if !world.plan.starts_ms.is_empty() {
             world.increment_counter("joint-start");
         }
-        (0..world.plan.nodes).for_each(|nth| world.add_slot(nth));
+        for node in 0..world.plan.nodes {
+            world.add_slot(node);
+        }
         world.schedule_plan();
         world
     }
 
+    /// Schedules every fault in the plan. Overdue faults are injected immediately.
     fn schedule_faults(&mut self) {
         for nth in 0..self.plan.events.len() {
             let at_us = self.now_us.max(self.plan.events[nth].at_ms * 1_000);
-            self.at(at_us, Event::Fault { nth });
+            self.schedule_at(at_us, Event::Fault { nth });
         }
     }
 
+    /// Starts the workers, and schedules the faults, the traffic and the invariant checks.
     fn schedule_plan(&mut self) {
         if !self.is_warming_up {
             self.schedule_faults();
@@ -255,79 +275,99 @@ impl World {
                 FollowUp::Stall { nth },
             );
         }
+
         for worker in 0..self.plan.workers {
-            self.engines[worker].capacity_tokens = self.planned_capacity_tokens(worker);
-            self.start_engine(worker, 0);
-            if self
-                .plan
-                .events
-                .iter()
-                .any(|it| it.fault == Fault::Add { worker })
-            {
-                self.withhold_worker(worker);
-            }
-            if self.feeds.is_some() && self.service.is_none() {
-                self.at(
-                    60_000 + 7_000 * (worker as u64 % 100),
-                    Event::Engine { worker },
-                );
-            }
+            self.add_worker(worker);
         }
+
         if self.service.is_some() {
             self.start_service();
         } else {
-            self.at(50_000, Event::Request);
+            self.schedule_at(FIRST_PLACEMENT_US, Event::Request);
         }
+
         if self.watch.checks == Checks::Off {
             return;
         }
-        self.at(250_000, Event::Check { is_full: false });
-        self.at(1_000_000, Event::Check { is_full: true });
-        self.at(self.plan.faults_ms * 1_000, Event::Recovery);
+        self.schedule_at(CHECK_US, Event::Check { is_full: false });
+        self.schedule_at(FULL_CHECK_US, Event::Check { is_full: true });
+        self.schedule_at(self.plan.faults_ms * 1_000, Event::Recovery);
     }
 
-    fn add_slot(&mut self, nth: usize) {
-        let name = GatewayName::new(&format!("gw-{nth}")).expect("a valid name");
-        let offset_ms = self.plan.offsets_ms.get(nth).copied().unwrap_or(0);
-        let drift_ppm = self.plan.drifts_ppm.get(nth).copied().unwrap_or(0);
+    /// Starts a worker's engine. A worker that the plan adds later is kept offline until then.
+    fn add_worker(&mut self, worker: usize) {
+        self.engines[worker].capacity_tokens = self.planned_capacity_tokens(worker);
+        self.start_engine(worker, 0);
+
+        let is_added_later = self
+            .plan
+            .events
+            .iter()
+            .any(|event| event.fault == Fault::Add { worker });
+        if is_added_later {
+            self.withhold_worker(worker);
+        }
+
+        // Without clients, engines generate KV events on a timer. Stagger their first batches.
+        if self.feeds.is_some() && self.service.is_none() {
+            let first_batch_us = 60_000 + 7_000 * (worker as u64 % 100);
+            self.schedule_at(first_batch_us, Event::Engine { worker });
+        }
+    }
+
+    /// Adds a gateway's machine, and schedules its start and its periodic events.
+    fn add_slot(&mut self, index: usize) {
+        let name = GatewayName::new(&format!("gw-{index}")).expect("a valid name");
+        let offset_ms = self.plan.offsets_ms.get(index).copied().unwrap_or(0);
+        let drift_ppm = self.plan.drifts_ppm.get(index).copied().unwrap_or(0);
         self.slots
             .push(Slot::new(name, Clock::new(offset_ms, drift_ppm)));
-        let early = self.random.starts.below(START_MS * 1_000);
-        let at = self.plan.starts_ms.get(nth).map_or(early, |ms| ms * 1_000);
-        self.at(at, Event::Start { node: nth });
-        self.schedule_saves(nth);
-        let peers = if self.plan.has_mesh() { nth } else { 0 };
+
+        let random_start_us = self.random.starts.below(START_WINDOW_MS * 1_000);
+        let start_us = self
+            .plan
+            .starts_ms
+            .get(index)
+            .map_or(random_start_us, |ms| ms * 1_000);
+        self.schedule_at(start_us, Event::Start { node: index });
+        self.schedule_saves(index);
+
+        // Start one dial loop for each pair of gateways.
+        let peers = if self.plan.has_mesh() { index } else { 0 };
         for other in 0..peers {
-            let at = self.random.links.between(20_000, 200_000);
-            self.at(
-                at,
+            let dial_us = self.random.links.between(20_000, 200_000);
+            self.schedule_at(
+                dial_us,
                 Event::Dial {
                     one: other,
-                    other: nth,
+                    other: index,
                 },
             );
         }
+
+        // Real routers probe workers and report load themselves. Without routers, both are generated.
         if self.service.is_some() {
             return;
         }
-        let (probe, load) = (
-            self.random.probes.between(1_000, 400_000),
-            self.random.loads.between(1_000, 900_000),
-        );
-        self.at(probe, Event::Probe { node: nth });
-        self.at(load, Event::Load { node: nth });
+        let probe_us = self.random.probes.between(1_000, 400_000);
+        let load_us = self.random.loads.between(1_000, 900_000);
+        self.schedule_at(probe_us, Event::Probe { node: index });
+        self.schedule_at(load_us, Event::Load { node: index });
     }
 
-    fn at(&mut self, at_us: u64, event: Event) {
+    /// Schedules an event at an absolute virtual time, and records the current event as its cause.
+    fn schedule_at(&mut self, at_us: u64, event: Event) {
         self.queue.push(at_us, (self.outcome.events, event));
     }
 
-    fn after(&mut self, us: u64, event: Event) {
-        self.at(self.now_us + us, event);
+    /// Schedules an event relative to the current time.
+    fn schedule_after(&mut self, delay_us: u64, event: Event) {
+        self.schedule_at(self.now_us + delay_us, event);
     }
 
-    fn follow_up(&mut self, us: u64, next: FollowUp) {
-        self.after(us, Event::FollowUp(next));
+    /// Schedules a later step of a fault.
+    fn follow_up(&mut self, delay_us: u64, next: FollowUp) {
+        self.schedule_after(delay_us, Event::FollowUp(next));
     }
 
     /// Executes the next event. Returns `false` if the run has ended.
@@ -338,6 +378,7 @@ impl World {
         if self.ends_before(at_us) {
             return false;
         }
+
         self.now_us = at_us;
         if let Some(service) = &self.service {
             service.set_time(at_us);
@@ -345,6 +386,8 @@ impl World {
         if self.is_outdated(&event) {
             return true;
         }
+
+        // Hash and describe the event first, because executing a delivery consumes its frame.
         let next_frame = if let Event::Deliver { route, .. } = &event {
             self.network.next(*route)
         } else {
@@ -353,13 +396,16 @@ impl World {
         self.outcome.trace = event.trace(next_frame, at_us, self.outcome.trace);
         self.outcome.events += 1;
         let step = self.is_traced().then(|| self.describe(cause, &event));
+
         self.execute(event);
         self.run_feed_tasks();
         self.finish_step(step);
+
         self.outcome.violations.is_empty() && !self.is_done
     }
 
-    /// Returns whether an event was replaced or its link has broken since it was scheduled.
+    /// Returns whether an event should be skipped, because its timer was rescheduled or its frame was dropped. The
+    /// queue does not support cancellation, so such events are discarded when they come due.
     #[expect(
         clippy::wildcard_enum_match_arm,
         reason = "other events are never replaced"
@@ -379,6 +425,7 @@ impl World {
         }
     }
 
+    /// Dispatches an event to its handler.
     fn execute(&mut self, event: Event) {
         match event {
             Event::Deliver { route, .. } => self.deliver(route),
@@ -417,7 +464,7 @@ impl World {
             Event::ReplicaIdTaken { node, replica_id } => self.replica_id_taken(node, replica_id),
             Event::Fault { nth } => {
                 if !self.is_recovering {
-                    self.fault(self.plan.events[nth].fault);
+                    self.inject_fault(self.plan.events[nth].fault);
                 }
             }
             Event::FollowUp(next) => {
@@ -429,7 +476,7 @@ impl World {
             Event::Stall { broken } => self.stall(broken),
             Event::Resume { node } => self.resume(node),
             Event::Save { node } => self.continue_save(node),
-            Event::Request => self.request(),
+            Event::Request => self.place_random_request(),
             Event::Serving(signal) => self.serve(signal),
             Event::Engine { worker } => self.engine_step(worker),
             Event::Subscriber(event) => self.subscriber_event(*event),
@@ -441,23 +488,27 @@ impl World {
         }
     }
 
-    fn mono(&self, node: usize) -> MonoTime {
+    /// Reads a gateway's monotonic clock.
+    fn mono_time(&self, node: usize) -> MonoTime {
         MonoTime {
             us: self.now_us - self.slots[node].mono_zero_us,
         }
     }
 
-    fn wall(&self, node: usize) -> WallMs {
+    /// Reads a gateway's wall clock, which may be wrong.
+    fn wall_time(&self, node: usize) -> WallMs {
         self.slots[node].clock.wall(self.now_us)
     }
 
+    /// Increments a coverage counter to record that the run exercised a situation.
     fn increment_counter(&mut self, counter: &'static str) {
         *self.outcome.coverage_counters.entry(counter).or_default() += 1;
     }
 
-    fn violation(&mut self, invariant: &'static str, what: String) {
+    /// Records an invariant violation, which ends the run after the current event.
+    fn report_violation(&mut self, invariant: &'static str, message: String) {
         self.outcome
             .violations
-            .push(Violation::new(invariant, what));
+            .push(Violation::new(invariant, message));
     }
 }

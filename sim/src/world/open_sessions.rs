@@ -1,7 +1,7 @@
-//! [`OpenSessions`]: places the turns of generated sessions on workers without a router, for the long scenarios.
+//! Generates realistic multi-turn conversations for long scenarios that run without a router.
 //!
-//! The sessions come from [`Shape`]. Their turns are taken in random order at the plan's rate, and mostly stay on one
-//! worker.
+//! [`Shape`] generates the sessions. Their turns are interleaved at random, and a session usually stays on one worker.
+//! Each turn yields a *chain*: the block hashes of the conversation so far.
 
 use std::sync::Arc;
 use std::vec;
@@ -16,14 +16,14 @@ use crate::workload::{ClientRequest, Distribution, Shape};
 
 /// Number of different shared prefixes (system prompts).
 const PREFIXES: u64 = 8;
-/// Probability that a turn goes to another worker than the previous one.
+/// The probability that a session picks a new random worker before a turn.
 const MOVE_CHANCE: f64 = 0.1;
 
-/// A constant number of sessions. A new one replaces each that has ended.
+/// A fixed-size set of active sessions. Finished sessions are replaced by new ones.
 #[derive(Debug)]
 pub(super) struct OpenSessions {
     shape: Shape,
-    /// Draws the sessions.
+    /// Generates the contents of new sessions.
     outlines: Random,
     /// Selects the next session and its worker.
     random: Random,
@@ -35,26 +35,28 @@ pub(super) struct OpenSessions {
 
 #[derive(Debug)]
 struct Session {
-    /// The turns that are not placed yet.
+    /// The remaining turns.
     turns: vec::IntoIter<ClientRequest>,
     worker: usize,
 }
 
 impl OpenSessions {
-    /// Starts the sessions of a plan. Returns `None` if its chains have random lengths.
-    pub(super) fn of(plan: &Plan) -> Option<Self> {
+    /// Starts the plan's sessions. Returns `None` if `turn_blocks` is 0, which selects random chains instead.
+    pub(super) fn from_plan(plan: &Plan) -> Option<Self> {
+        // The system prompt takes an eighth of the longest chain, and the turns fill the rest.
         let shared_blocks = plan.depth_max / 8;
         let turns = (plan.depth_max - shared_blocks).checked_div(plan.turn_blocks)?;
         let block_tokens = u64::from(BLOCK_TOKENS);
+
         // The message and the response are each half of a turn.
-        let half = plan.turn_blocks * block_tokens / 2;
-        let mut all = Self {
+        let half_turn_tokens = plan.turn_blocks * block_tokens / 2;
+        let mut open = Self {
             shape: Shape {
                 prefixes: PREFIXES,
                 shared: Distribution::constant(shared_blocks * block_tokens),
-                first: Distribution::constant(half),
-                next: Distribution::constant(half),
-                output: Distribution::constant(half),
+                first: Distribution::constant(half_turn_tokens),
+                next: Distribution::constant(half_turn_tokens),
+                output: Distribution::constant(half_turn_tokens),
                 turns: Distribution::constant(turns.max(1)),
                 ..Shape::SINGLE
             },
@@ -65,20 +67,23 @@ impl OpenSessions {
             workers: plan.workers,
             seed: plan.seed,
         };
-        all.sessions = (0..plan.sessions).map(|_| all.start()).collect();
-        Some(all)
+
+        open.sessions = (0..plan.sessions).map(|_| open.start()).collect();
+        Some(open)
     }
 
-    /// Returns the worker and the chain of the next turn of a random session. The chain includes the response.
+    /// Advances a random session by one turn. Returns its worker index and its chain, including the response.
     pub(super) fn turn(&mut self) -> (usize, Arc<[BlockHash]>) {
-        let nth = self.random.index(self.sessions.len());
-        if self.sessions[nth].turns.as_slice().is_empty() {
-            self.sessions[nth] = self.start();
+        let index = self.random.index(self.sessions.len());
+        if self.sessions[index].turns.as_slice().is_empty() {
+            self.sessions[index] = self.start();
         }
-        let session = &mut self.sessions[nth];
+
+        let session = &mut self.sessions[index];
         if self.random.chance(MOVE_CHANCE) {
             session.worker = self.random.index(self.workers);
         }
+
         let turn = session.turns.next().expect("a session has a turn");
         let depth = (turn.prompt_tokens + turn.output_tokens) / BLOCK_TOKENS;
         let hash = |id: &u64| BlockHash(xxh3_64_with_seed(&id.to_le_bytes(), self.seed));
@@ -86,6 +91,7 @@ impl OpenSessions {
         (session.worker, chain)
     }
 
+    /// Generates a new session on a random worker.
     fn start(&mut self) -> Session {
         self.started += 1;
         let turns = self.shape.session(self.started, &mut self.outlines);
@@ -111,7 +117,7 @@ mod tests {
             workers: 9,
             ..Plan::from_seed(1)
         };
-        let mut sessions = OpenSessions::of(&plan).expect("chains grow");
+        let mut sessions = OpenSessions::from_plan(&plan).expect("chains grow");
         let turns: Vec<_> = (0..200).map(|_| sessions.turn().1.to_vec()).collect();
         assert!(turns.iter().all(|chain| (10..=40).contains(&chain.len())));
         assert!(
@@ -134,7 +140,7 @@ mod tests {
             "sessions share prefixes only"
         );
         assert!(
-            OpenSessions::of(&Plan {
+            OpenSessions::from_plan(&Plan {
                 turn_blocks: 0,
                 ..plan
             })

@@ -1,15 +1,15 @@
-//! Options and result of a run.
+//! The options for observing a simulation run, and the results that it produces.
 
 use std::collections::BTreeMap;
 
 use crate::check::invariants::Violation;
 use crate::check::trace::Tracer;
 
-/// Extent of the checks that expand replicas block by block.
+/// How thoroughly invariants are checked. Expanding a replica lists all its blocks, which is expensive.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, serde::Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Checks {
-    /// Checks nothing and records no ops. For runs that only measure.
+    /// Disables all checks and their bookkeeping. Used for benchmarks.
     #[serde(skip)]
     Off,
     /// Compares digests only. For replicas that are too large to expand.
@@ -21,32 +21,32 @@ pub enum Checks {
     Full,
 }
 
-/// Observation of a run. It does not change the run.
+/// Options for observing a run. They do not affect the simulated system's behaviour.
 #[derive(Default)]
 pub struct Watch {
     /// Receives every event.
     pub tracer: Option<Box<dyn Tracer>>,
-    /// Extent of the checks.
+    /// How thoroughly invariants are checked.
     pub checks: Checks,
-    /// End of the run in virtual microseconds.
+    /// Stops the run at this virtual time.
     pub until_us: Option<u64>,
 }
 
-/// A gateway or a worker, by its number.
+/// A gateway or a worker, identified by index.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Process {
     /// A gateway.
     Gateway(usize),
-    /// The engine of a worker.
+    /// A worker's engine.
     Worker(usize),
 }
 
 /// The state of a workload at one moment.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct WorkloadGauges {
-    /// Requests that wait or run.
+    /// Requests that are queued or running.
     pub(crate) in_flight: usize,
-    /// Those that have no first token.
+    /// In-flight requests that are still waiting for their first token.
     pub(crate) waiting: usize,
     pub(crate) sessions_live: usize,
     pub(crate) sessions_ended: usize,
@@ -55,7 +55,7 @@ pub(crate) struct WorkloadGauges {
 /// The state of a group of workers at one moment.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct GroupGauges {
-    /// Number of engines that run.
+    /// The number of running engines.
     pub(crate) running: usize,
     /// Sum of [`covey_engine::Stats::work_us`] over all engines so far.
     pub(crate) work_us: u64,
@@ -63,55 +63,55 @@ pub(crate) struct GroupGauges {
     pub(crate) computed_tokens: u64,
 }
 
-/// The course of one request, including the retries of its client.
+/// The record of one request, including any client retries.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Served {
-    /// Virtual time of its arrival in microseconds.
+    /// The virtual time when the request first arrived.
     pub arrived_us: u64,
-    /// Time from its arrival to its first token in microseconds. Without streaming, the client does not see that token.
+    /// The time to first token (TTFT). Also recorded for non-streaming requests, whose clients cannot observe it.
     pub first_token_us: Option<u64>,
-    /// Time from its arrival to the end of a complete response in microseconds; `None` if it has failed or still runs.
+    /// The end-to-end latency, or `None` if the request failed or is still running.
     pub completed_us: Option<u64>,
-    /// Virtual time at which its client received the last error, or gave up. A request that still runs at the end has
-    /// neither failed nor completed.
+    /// The virtual time when the client received its final error or gave up. A request that is still running when the
+    /// run ends counts as neither failed nor completed.
     pub failed_at_us: Option<u64>,
-    /// The process whose end has made it fail.
+    /// The process whose failure broke the request.
     pub broken_by: Option<Process>,
-    /// Number of its workload.
+    /// The index of the request's workload.
     pub workload: usize,
-    /// Further attempts of its client.
+    /// The number of client retries.
     pub retries: u32,
-    /// Length of the prefix that other sessions can have, too.
+    /// The length of the prefix that other sessions may share.
     pub shared_tokens: u32,
-    /// The gateway that received it.
+    /// The gateway that received the request.
     pub gateway: usize,
-    /// The worker of its last attempt.
+    /// The worker that handled the last attempt.
     pub worker: Option<usize>,
-    /// Length of its prompt.
+    /// The prompt length.
     pub prompt_tokens: u32,
     /// Prompt tokens that the engine found in its cache.
     pub cached_tokens: u32,
-    /// Length of its response.
+    /// The response length.
     pub output_tokens: u32,
-    /// Whether its session had a request before.
+    /// Whether the request continues an existing session.
     pub is_followup: bool,
-    /// Empty unless the run [records it](super::World::record_origins).
+    /// Where the prompt's prefix was cached. Empty unless [recording is enabled](super::World::record_origins).
     pub origin: TrueOrigin,
 }
 
-/// Where the start of a prompt had really been computed when it was sent.
+/// Ground truth for attributing cache misses: where a prompt's prefix had been computed when it was sent.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct TrueOrigin {
-    /// The most tokens in the cache of another worker that is not drained.
+    /// The longest prefix cached on any other worker, excluding drained workers.
     pub elsewhere_tokens: u32,
-    /// The tokens that any earlier request had.
+    /// The longest prefix shared with any earlier request.
     pub known_tokens: u32,
-    /// Whether the last worker that had them has stopped or is drained.
+    /// Whether the last worker to compute the known prefix was stopped or drained.
     pub is_lost: bool,
 }
 
 impl Served {
-    /// Returns whether its client has received an error, or has given up.
+    /// Returns whether the client received an error or gave up.
     #[must_use]
     pub const fn has_failed(&self) -> bool {
         self.failed_at_us.is_some()
@@ -121,25 +121,25 @@ impl Served {
 /// Result of a run.
 #[derive(Clone, Debug, Default)]
 pub struct Outcome {
-    /// Violations. The run ends with the event that causes the first one.
+    /// Invariant violations. The run stops after the first event that causes one.
     pub violations: Vec<Violation>,
-    /// Hash of all events. Equal plans have equal hashes.
+    /// A hash of all events. The same plan always produces the same hash.
     pub trace: u64,
     /// Number of events.
     pub events: u64,
-    /// Number of inputs and outputs of nodes.
+    /// The number of inputs and outputs that mesh nodes processed.
     pub core_events: u64,
     /// Number of ops that were written.
     pub ops: u64,
     /// Number of frames that were sent.
     pub frames: u64,
-    /// Bytes of all frames.
+    /// The total size of all sent frames.
     pub bytes: u64,
     /// Virtual milliseconds between the end of the faults and convergence.
     pub converged_ms: Option<u64>,
     /// Largest allowed value of `converged_ms`.
     pub bound_ms: u64,
-    /// Count of each coverage counter.
+    /// How often each situation of interest occurred.
     pub coverage_counters: BTreeMap<&'static str, u64>,
     /// Virtual microseconds at the end of the run.
     pub ended_us: u64,

@@ -1,4 +1,9 @@
-//! Processes and replica IDs: start, stop, suspension, new replica IDs, and copies of machines.
+//! The lifecycle of gateway processes: starting, crashing, shutting down, suspending, and restoring or cloning a
+//! machine snapshot.
+//!
+//! A `slot` is the index of a gateway's simulated machine, and a node is the mesh state machine running on it. Each
+//! start gets a new replica ID, the identity under which the node writes. Snapshots are hazardous because they bring
+//! back a replica ID that has already been used.
 
 use covey_crdt::id::ReplicaId;
 use covey_mesh::host::Host;
@@ -8,35 +13,37 @@ use covey_mesh::node::{Node, NodeConfig};
 
 use super::World;
 use super::event::{Event, FollowUp};
+use super::links::CLOSE_US;
 use super::outcome::Checks;
 use super::slot::MachineCopy;
 use crate::check::invariants::{HighWater, PeerPending, ReadIndex};
 use crate::kernel::Random;
 use crate::scenario::Defect;
 
-/// Peers notice a graceful close within this time, in microseconds.
-const CLOSE_US: u64 = 200_000;
-
 impl World {
-    /// Breaks all links of a gateway. Each peer notices it within `most_us`.
-    fn break_links(&mut self, slot: usize, replica_id: ReplicaId, most_us: u64) {
+    /// Breaks all of a gateway's links. Each peer notices within `delay_us_max`.
+    fn break_links(&mut self, slot: usize, replica_id: ReplicaId, delay_us_max: u64) {
         for other in 0..self.slots.len() {
             if other != slot && self.network.disconnect(slot, other) {
-                self.report_down(other, replica_id, most_us);
+                self.schedule_link_down(other, replica_id, delay_us_max);
                 self.report_ended(other, replica_id);
             }
         }
+
         self.half_open.retain(|(node, _), _| *node != slot);
         self.slots[slot].blocked.clear();
     }
 
+    /// Kills a gateway process, if it is running. Peers may take up to the idle timeout to notice.
     pub(super) fn stop(&mut self, slot: usize) {
         let Some(replica_id) = self.replica_ids[slot].take() else {
             return;
         };
+
         self.kill_router(slot);
         self.drop_subscribers(slot);
         self.break_links(slot, replica_id, self.plan.links.idle_timeout_ms * 1_000);
+
         let state = &mut self.slots[slot];
         state.node = None;
         state.timer_us = None;
@@ -45,27 +52,29 @@ impl World {
         state.ended = Some(replica_id);
     }
 
-    /// Returns the next replica ID of a slot, and random numbers for its node. They depend only on the slot and the
-    /// number of its replica IDs.
+    /// Generates a replica ID with a start time later than `after_ms`, and a random stream for the node. The random
+    /// bits depend only on the seed, the slot and how many IDs the slot has used.
     fn next_replica_id(&mut self, slot: usize, after_ms: u64) -> (ReplicaId, Random) {
         let mut random = Random::new(
             self.plan.seed,
             &format!("life {slot} {}", self.slots[slot].replica_ids),
         );
         self.slots[slot].replica_ids += 1;
-        let started_ms = self.wall(slot).0.max(after_ms + 1);
-        let id = u128::from(random.word()) << 64 | u128::from(random.word());
-        (ReplicaId::new(started_ms, id), random)
+
+        let started_ms = self.wall_time(slot).0.max(after_ms + 1);
+        let random_bits = u128::from(random.word()) << 64 | u128::from(random.word());
+        (ReplicaId::new(started_ms, random_bits), random)
     }
 
-    /// Starts a process if none runs in the slot.
+    /// Starts a gateway process, unless one is already running or the plan keeps this gateway dead.
     pub(super) fn start(&mut self, slot: usize) {
         let stays_dead = self.is_recovering && self.plan.defect(slot) == Some(Defect::Dead);
         if self.slots[slot].node.is_some() || stays_dead {
             return;
         }
+
         let (replica_id, mut random) = self.next_replica_id(slot, 0);
-        let wall = self.wall(slot);
+        let wall = self.wall_time(slot);
         let state = &mut self.slots[slot];
         let config = NodeConfig {
             cluster: "sim".to_owned(),
@@ -73,6 +82,8 @@ impl World {
             expect_peers: self.plan.has_mesh(),
             ..NodeConfig::new(state.name.clone())
         };
+
+        // Discard what was tracked for the previous process.
         state.process = 0;
         state.mono_zero_us = self.now_us;
         state.reported_clock = ClockState::Good;
@@ -83,10 +94,13 @@ impl World {
         state.own_pending.clear();
         state.peer_pending = PeerPending::default();
         state.index = (self.watch.checks == Checks::Full).then(|| ReadIndex::new(replica_id));
+
         let mut node = Node::new(config, replica_id, random.word(), MonoTime::default(), wall);
         node.set_sizes(self.plan.sizes);
         state.node = Some(node);
         self.replica_ids[slot] = Some(replica_id);
+
+        // Load the saved state, discover the workers, and let the node take its first step.
         self.restore_from_disk(slot);
         self.start_router(slot, replica_id);
         self.list_all(slot);
@@ -95,26 +109,30 @@ impl World {
         self.probe_all(slot);
     }
 
-    /// Gives a running node a new replica ID. The process and its replica continue.
+    /// Gives a running node a new replica ID without restarting its process. All its links are closed.
     pub(super) fn change_replica_id(&mut self, slot: usize, after_ms: u64) {
         let Some(old) = self.replica_ids[slot] else {
             return;
         };
         self.break_links(slot, old, CLOSE_US);
+
         let (replica_id, _) = self.next_replica_id(slot, after_ms);
-        let (mono, wall) = (self.mono(slot), self.wall(slot));
+        let mono = self.mono_time(slot);
+        let wall = self.wall_time(slot);
         self.replica_ids[slot] = Some(replica_id);
         let state = &mut self.slots[slot];
         state.ended = Some(old);
         state.process = 0;
         state.sent = [(0, 0); 3];
+
         if let Some(node) = &mut state.node {
             node.adopt_replica_id(replica_id, mono, wall);
             if node.vector().replica_ids().len() == 0 {
-                // The clock has stepped back, so the node discarded its replica.
+                // The clock jumped backward, so the node discarded its replica.
                 state.high_water = HighWater::default();
             }
         }
+
         if let Some(gateway) = &mut state.gateway {
             gateway.host.replica_id_changed(replica_id);
         }
@@ -123,6 +141,7 @@ impl World {
         self.finish_turn(slot);
     }
 
+    /// Shuts a gateway down gracefully: it notifies its peers, saves its replica and finishes its requests.
     pub(super) fn leave(&mut self, slot: usize) {
         self.dismiss_router(slot);
         self.handle(slot, Input::Local(Local::Leave));
@@ -130,22 +149,27 @@ impl World {
         self.stop(slot);
     }
 
-    pub(super) fn restart_with_name(&mut self, slot: usize, of: usize) {
+    /// Restarts a gateway with the same name as `source`, to simulate a misconfiguration.
+    pub(super) fn restart_with_name(&mut self, slot: usize, source: usize) {
         self.stop(slot);
-        self.slots[slot].name = self.slots[of].name.clone();
+        self.slots[slot].name = self.slots[source].name.clone();
         self.start(slot);
     }
 
-    fn copy(&self, slot: usize) -> Option<Box<MachineCopy>> {
+    /// Takes a snapshot of a gateway's machine. Returns `None` if the gateway is not running.
+    fn snapshot_machine(&self, slot: usize) -> Option<Box<MachineCopy>> {
         let state = &self.slots[slot];
         let node = state.node.clone()?;
+
+        // Collect every peer that the node believes to be connected, even if the link has already broken.
         let linked = (0..self.slots.len()).filter(|other| self.network.is_up(slot, *other));
         let half_open = self
             .half_open
             .keys()
             .filter(|(node, _)| *node == slot)
             .map(|(_, replica_id)| *replica_id);
-        // A suspended node has not processed the end of these links.
+
+        // A suspended node has not yet processed these link-down notifications.
         let postponed = state.postponed.iter().filter_map(|input| {
             if let Input::Link(Link::Down(replica_id)) = input {
                 Some(*replica_id)
@@ -153,8 +177,9 @@ impl World {
                 None
             }
         });
+
         Some(Box::new(MachineCopy {
-            mono: self.mono(slot),
+            mono: self.mono_time(slot),
             own_loads: state.own_loads.clone(),
             peer_loads: state.peer_loads.clone(),
             own_pending: state.own_pending.clone(),
@@ -168,44 +193,50 @@ impl World {
         }))
     }
 
-    pub(super) fn save(&mut self, slot: usize, after_ms: u64) {
-        if let Some(copy) = self.copy(slot) {
+    /// Takes a snapshot of a gateway's machine, and schedules a rollback to it after `after_ms`.
+    pub(super) fn schedule_rollback(&mut self, slot: usize, after_ms: u64) {
+        if let Some(copy) = self.snapshot_machine(slot) {
             self.slots[slot].copy = Some(copy);
             self.follow_up(after_ms * 1_000, FollowUp::Restore { node: slot });
         }
     }
 
-    /// Restores a gateway from a snapshot. Its peers have seen its later ops, and the node has no record of them.
+    /// Rolls a gateway back to its snapshot. The node forgets operations that its peers have already seen.
     pub(super) fn restore(&mut self, slot: usize) {
         if let Some(copy) = self.slots[slot].copy.take() {
             self.increment_counter("restored");
-            self.continue_copy(slot, *copy);
+            self.resume_snapshot(slot, *copy);
         }
     }
 
-    pub(super) fn clone_machine(&mut self, slot: usize, of: usize) {
-        if self.slots[of].is_paused() {
+    /// Replaces the gateway in `slot` with a clone of `source`, including its name and replica ID.
+    pub(super) fn clone_machine(&mut self, slot: usize, source: usize) {
+        if self.slots[source].is_paused() {
             return;
         }
-        if let Some(copy) = self.copy(of) {
+        if let Some(copy) = self.snapshot_machine(source) {
             self.increment_counter("cloned");
-            self.slots[slot].name = self.slots[of].name.clone();
-            self.continue_copy(slot, *copy);
+            self.slots[slot].name = self.slots[source].name.clone();
+            self.resume_snapshot(slot, *copy);
         }
     }
 
-    /// Continues a copied node in a slot. All its links are down.
-    fn continue_copy(&mut self, slot: usize, copy: MachineCopy) {
+    /// Replaces a slot's process with one resumed from a snapshot. All its links start out down.
+    fn resume_snapshot(&mut self, slot: usize, copy: MachineCopy) {
         self.stop(slot);
         self.truth.forget_summaries(slot);
+
         let replica_id = copy.node.replica_id();
         let process = self
             .oracle
             .copy_process(replica_id, copy.node.vector().seq(replica_id));
-        // Both processes execute events that waited for the gateway to join.
-        self.engines
-            .iter_mut()
-            .for_each(|engine| engine.raised *= 2);
+
+        // The snapshot may contain queued operator commands that raise a worker's incarnation. Both processes execute
+        // them, so the checks must allow for twice as many.
+        for engine in &mut self.engines {
+            engine.raised *= 2;
+        }
+
         let state = &mut self.slots[slot];
         state.process = process;
         state.mono_zero_us = self.now_us.saturating_sub(copy.mono.us);
@@ -218,6 +249,7 @@ impl World {
         state.index = None;
         state.node = Some(copy.node);
         self.replica_ids[slot] = Some(replica_id);
+
         for peer in copy.linked {
             self.handle(slot, Input::Link(Link::Down(peer)));
         }
@@ -225,18 +257,22 @@ impl World {
         self.handle(slot, Input::Elapsed);
     }
 
+    /// Suspends a running gateway for `for_ms`. Overlapping suspensions last until the latest one ends.
     pub(super) fn pause(&mut self, slot: usize, for_ms: u64) {
         if self.slots[slot].node.is_none() {
             return;
         }
+
         let until_us = self.now_us + for_ms * 1_000;
         let until = &mut self.slots[slot].paused_until_us;
         *until = Some(until.unwrap_or(0).max(until_us));
-        self.at(until_us, Event::Resume { node: slot });
+        self.schedule_at(until_us, Event::Resume { node: slot });
+
         self.increment_counter("paused");
         self.paths_changed();
     }
 
+    /// Resumes a gateway, unless its suspension was extended.
     pub(super) fn resume(&mut self, slot: usize) {
         if self.slots[slot]
             .paused_until_us
@@ -246,12 +282,13 @@ impl World {
         }
     }
 
-    /// Continues a suspended gateway: first its timers, then the postponed inputs in order. Frames follow from the
-    /// network.
+    /// Resumes a suspended gateway immediately. Its timers fire first, then it handles the postponed inputs in order,
+    /// and finally the network delivers the waiting frames.
     pub(super) fn end_pause(&mut self, slot: usize) {
         if self.slots[slot].paused_until_us.take().is_none() {
             return;
         }
+
         self.truth.record_resume(self.now_us, slot);
         self.handle(slot, Input::Elapsed);
         while let Some(input) = self.slots[slot].postponed.pop_front() {

@@ -1,51 +1,73 @@
-//! The quiet phase: a converged mesh without requests must stay equal and send only its regular frames.
+//! The quiet phase at the end of a run: a converged, idle mesh must stay converged (invariant I10) and send only
+//! periodic messages.
+//!
+//! Those messages are *exchanges*, which compare version vectors, and *summaries*, which feed the dashboard. The phase
+//! waits for traffic to settle, then measures it against a budget. Background activity, such as an expiring cache
+//! entry, restarts the measurement. *Held* operations were received but cannot be applied yet, for example because
+//! their timestamps are in the future.
 
 use covey_mesh::limits::{EXCHANGE_MS, SUMMARY_MS, SUMMARY_WORKERS, Sizes};
 
 use super::World;
 
-/// Replicas may differ for this time while an op spreads, for example an expiry, in milliseconds.
+/// How long replicas may differ while an operation, such as an expiry, propagates.
 const SPREAD_MS: u64 = 1_500;
-/// The links of a gateway with a new replica ID are replaced within this time, in milliseconds.
+/// The time a gateway needs to reconnect after changing its replica ID.
 const NEW_REPLICA_ID_MS: u64 = 5_000;
-/// Held ops of a fast clock become valid within this time, in milliseconds.
-const SETTLED_MS: u64 = 180_000;
-/// Time between convergence and the measurement in milliseconds. Open requests are answered by then.
+/// The time limit for the quiet phase. Long enough for held operations from a fast clock to become valid.
+const QUIET_PHASE_MS_MAX: u64 = 180_000;
+/// The delay before measuring, which lets outstanding protocol requests complete.
 const SETTLE_MS: u64 = 1_000;
-/// The measurement is repeated at most this often if the vectors change during it.
+/// How many times background activity may restart the measurement.
 const MEASUREMENTS_MAX: u32 = 8;
-/// Most exchanges with a peer per period, in percent. Periods have a jitter of a quarter.
+/// The allowed exchange rate, as a percentage of the nominal rate. Periods have 25% jitter.
 const EXCHANGES_PERCENT: u64 = 135;
-/// Most bytes of an exchange without changes.
+/// The maximum size of an exchange that reports no changes.
 const EXCHANGE_BYTES: u64 = 420;
-/// Most summaries to a peer per period, in percent.
+/// The allowed summary rate, as a percentage of the nominal rate.
 const SUMMARIES_PERCENT: u64 = 135;
-/// Most bytes of a summary: fixed part, per gateway, per worker or feed.
-const SUMMARY_BYTES: [u64; 3] = [460, 48, 72];
+/// The size budget for a summary's fixed fields.
+const SUMMARY_BASE_BYTES: u64 = 460;
+/// The size budget for each gateway in a summary.
+const SUMMARY_GATEWAY_BYTES: u64 = 48;
+/// The size budget for each worker or KV event feed in a summary.
+const SUMMARY_ROW_BYTES: u64 = 72;
 
-/// State of the measurement.
+/// A fingerprint that changes whenever the mesh does something other than idle.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+struct Activity {
+    vector_hash: u64,
+    role_changes: u64,
+}
+
+/// The current interval of the quiet phase, which is spent either settling or measuring.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Quiet {
     since_us: u64,
-    /// Time at which the replicas were equal last.
+    /// When the replicas were last seen to be equal.
     equal_us: u64,
-    /// Hash of the vectors and number of commands for subscribers of engine events at the start.
-    activity: (u64, u64),
+    /// The activity fingerprint at the start of the interval.
+    activity: Activity,
     pub(super) is_measuring: bool,
+    /// How many times the measurement was restarted.
     measurements: u32,
 }
 
 impl World {
+    /// Enters the quiet phase, starting with a settling interval.
     pub(super) fn start_quiet(&mut self) {
         let measurements = self.quiet.map_or(0, |quiet| quiet.measurements);
         self.restart_quiet(false, measurements);
     }
 
+    /// Resets the traffic counters and starts a new settling or measuring interval.
     fn restart_quiet(&mut self, is_measuring: bool, measurements: u32) {
         for slot in &mut self.slots {
             slot.quiet_sent = (0, 0);
         }
-        let (now_us, activity) = (self.now_us, self.activity());
+
+        let now_us = self.now_us;
+        let activity = self.activity();
         self.quiet = Some(Quiet {
             since_us: now_us,
             equal_us: now_us,
@@ -55,28 +77,35 @@ impl World {
         });
     }
 
+    /// Checks that the mesh is still converged, and ends the current interval when it is due. `difference` describes
+    /// how the gateways differ, and is empty if they agree.
     pub(super) fn check_quiet(&mut self, difference: &str) {
         let Some(mut quiet) = self.quiet else { return };
         let converged_ms = self.plan.faults_ms + self.outcome.converged_ms.unwrap_or(0);
-        if self.now_us / 1_000 > converged_ms + SETTLED_MS {
-            return self.violation(
+        if self.now_us / 1_000 > converged_ms + QUIET_PHASE_MS_MAX {
+            return self.report_violation(
                 "I10",
                 format!("not settled after convergence: {difference}"),
             );
         }
+
+        // Tolerate a difference for as long as an operation needs to propagate.
         if difference.is_empty() || self.has_held_ops() {
             quiet.equal_us = self.now_us;
             self.quiet = Some(quiet);
         } else if self.now_us - quiet.equal_us > self.spread_ms() * 1_000 {
-            return self.violation("I10", format!("no longer converged: {difference}"));
+            return self.report_violation("I10", format!("no longer converged: {difference}"));
         }
+
         let quiet_us = self.now_us - quiet.since_us;
         let needed_ms = if quiet.is_measuring {
             self.plan.quiet_ms
         } else {
             SETTLE_MS
         };
-        // A slow link can hold requests from before the convergence for seconds. Their replies are not idle traffic.
+
+        // A slow link can delay protocol requests from before convergence by seconds. Wait for them, so that their
+        // replies are not counted as idle traffic.
         let is_settled = quiet.is_measuring || !self.has_frame_from_before(quiet.since_us);
         if difference.is_empty() && quiet_us >= needed_ms * 1_000 && is_settled {
             self.end_interval(quiet);
@@ -85,11 +114,12 @@ impl World {
 
     /// Returns whether a frame that was sent before `before_us` is in transit between two healthy gateways.
     fn has_frame_from_before(&self, before_us: u64) -> bool {
-        let healthy = || (0..self.slots.len()).filter(|nth| self.is_healthy(*nth));
+        let healthy = || (0..self.slots.len()).filter(|index| self.is_healthy(*index));
         healthy().any(|from| healthy().any(|to| self.network.has_older_frame(from, to, before_us)))
     }
 
-    /// Ends the measurement, or repeats it if an op was written or the subscriber of a feed changed.
+    /// Advances from settling to measuring, or from measuring to the end of the run. Starts over if there was
+    /// background activity during the interval.
     fn end_interval(&mut self, quiet: Quiet) {
         let has_changed = self.activity() != quiet.activity || self.has_held_ops();
         if has_changed && quiet.measurements < MEASUREMENTS_MAX {
@@ -107,16 +137,17 @@ impl World {
         }
     }
 
-    /// Returns the time that an op needs to reach all gateways. A periodic session that transfers it first keeps the
-    /// replica dirty until its end. Ops of a defective gateway may need repair sessions.
+    /// Returns how long an operation may take to reach all gateways. This includes repair time, because a periodic
+    /// anti-entropy session may transfer the operation first, and a defective gateway's operations may require repair.
     fn spread_ms(&self) -> u64 {
-        // A gateway with a replica ID that does not fit into the vectors takes a new one with its first op, and its
-        // links are replaced.
+        // If version vectors are small, a gateway's replica ID may have been pruned. The gateway then takes a new ID
+        // when it next writes, and has to reconnect.
         let new_replica_id_ms = if self.plan.sizes.replica_ids < Sizes::default().replica_ids {
             NEW_REPLICA_ID_MS
         } else {
             0
         };
+
         let usual_ms = SPREAD_MS + self.repair_ms() + new_replica_id_ms;
         if self.plan.broken.is_empty() {
             usual_ms
@@ -125,71 +156,76 @@ impl World {
         }
     }
 
-    /// Returns whether a healthy gateway holds ops. Replicas can differ for a moment when such ops become valid.
+    /// Returns whether any healthy gateway has held operations. Replicas can differ briefly when these are applied.
     fn has_held_ops(&self) -> bool {
-        let mut healthy = self.nodes().filter(|(nth, _, _)| self.is_healthy(*nth));
+        let mut healthy = self.nodes().filter(|(index, _, _)| self.is_healthy(*index));
         healthy.any(|(_, _, node)| node.waits_for_clock() || node.held_ops() > 0)
     }
 
-    fn activity(&self) -> (u64, u64) {
-        let mut healthy = self.nodes().filter(|(nth, _, _)| self.is_healthy(*nth));
-        (
-            healthy
+    /// Returns the current activity fingerprint, using the first healthy gateway's version vector.
+    fn activity(&self) -> Activity {
+        let mut healthy = self.nodes().filter(|(index, _, _)| self.is_healthy(*index));
+        Activity {
+            vector_hash: healthy
                 .next()
                 .map_or(0, |(_, _, node)| node.vector().hash()),
-            self.role_changes,
-        )
-    }
-
-    /// Counts a frame to a healthy gateway. Periodic repair sessions (P13) are not counted.
-    pub(super) fn count_quiet(&mut self, from: usize, to: usize, bytes: &[u8]) {
-        let is_measuring =
-            self.quiet.is_some_and(|quiet| quiet.is_measuring) && self.is_healthy(to);
-        let is_repair = || {
-            covey_mesh::frame_kind(bytes)
-                .is_some_and(|kind| kind.starts_with("Repair") || kind.starts_with("Content"))
-        };
-        if is_measuring && !is_repair() {
-            let (frames, all) = &mut self.slots[from].quiet_sent;
-            *frames += 1;
-            *all += bytes.len() as u64;
+            role_changes: self.role_changes,
         }
     }
 
+    /// Counts a frame as idle traffic if it is sent to a healthy gateway during the measurement. Periodic repair
+    /// sessions (rule P13) are exempt.
+    pub(super) fn count_quiet(&mut self, from: usize, to: usize, bytes: &[u8]) {
+        let is_measuring =
+            self.quiet.is_some_and(|quiet| quiet.is_measuring) && self.is_healthy(to);
+        if !is_measuring {
+            return;
+        }
+
+        let is_repair = covey_mesh::frame_kind(bytes)
+            .is_some_and(|kind| kind.starts_with("Repair") || kind.starts_with("Content"));
+        if !is_repair {
+            let (frames, total_bytes) = &mut self.slots[from].quiet_sent;
+            *frames += 1;
+            *total_bytes += bytes.len() as u64;
+        }
+    }
+
+    /// Checks that no healthy gateway sent more frames or bytes than its periodic messages account for.
     fn check_idle_traffic(&mut self, quiet: Quiet) {
-        let ms = (self.now_us - quiet.since_us) / 1_000;
-        let peers = (0..self.slots.len())
+        let elapsed_ms = (self.now_us - quiet.since_us) / 1_000;
+        let healthy: Vec<usize> = (0..self.slots.len())
             .filter(|node| self.is_healthy(*node))
-            .count() as u64
-            - 1;
-        let exchanges = peers * (ms * EXCHANGES_PERCENT / 100 / EXCHANGE_MS + 2);
+            .collect();
+        let peers = healthy.len() as u64 - 1;
+
+        let exchanges = peers * (elapsed_ms * EXCHANGES_PERCENT / 100 / EXCHANGE_MS + 2);
         let feeds = if self.feeds.is_some() {
             self.engines.len() as u64
         } else {
             0
         };
-        let summaries = peers * (ms * SUMMARIES_PERCENT / 100 / SUMMARY_MS + 1);
-        let [fixed, per_gateway, per_worker] = SUMMARY_BYTES;
+        let summaries = peers * (elapsed_ms * SUMMARIES_PERCENT / 100 / SUMMARY_MS + 1);
+
         let rows = self.engines.len().min(SUMMARY_WORKERS) as u64 + feeds;
-        let summary_bytes = fixed + per_gateway * self.slots.len() as u64 + per_worker * rows;
-        // A periodic repair session ends with an exchange.
+        let summary_bytes = SUMMARY_BASE_BYTES
+            + SUMMARY_GATEWAY_BYTES * self.slots.len() as u64
+            + SUMMARY_ROW_BYTES * rows;
+
+        // Allow one more exchange, because a periodic repair session ends with one.
         let exchanges = exchanges + 1;
-        let (frames_max, bytes_max) = (
-            exchanges + summaries,
-            exchanges * EXCHANGE_BYTES + summaries * summary_bytes,
-        );
-        for nth in (0..self.slots.len())
-            .filter(|nth| self.is_healthy(*nth))
-            .collect::<Vec<_>>()
-        {
-            let (frames, bytes) = self.slots[nth].quiet_sent;
+        let frames_max = exchanges + summaries;
+        let bytes_max = exchanges * EXCHANGE_BYTES + summaries * summary_bytes;
+
+        for index in healthy {
+            let (frames, bytes) = self.slots[index].quiet_sent;
             if frames > frames_max || bytes > bytes_max {
-                let name = &self.slots[nth].name;
-                let what = format!(
-                    "{name} sent {frames} frames with {bytes} bytes to {peers} peers in {ms} ms without changes; at most \
+                let name = &self.slots[index].name;
+                let message = format!(
+                    "{name} sent {frames} frames with {bytes} bytes to {peers} peers in {elapsed_ms} ms without changes; at most \
                      {frames_max} frames with {bytes_max} bytes are allowed"
                 );
-                self.violation("idle traffic", what);
+                self.report_violation("idle traffic", message);
             }
         }
     }

@@ -1,8 +1,8 @@
-//! [`RandomOps`]: placements and loads that nodes receive directly, in plans without routers.
+//! Generates random placements and loads to fuzz the mesh protocol in plans without routers.
 //!
-//! They test the protocol, and include ops that no router would write: chains of any length on any worker, and
-//! truncated hashes. If the plan sets `turn_blocks`, the chains are those of generated sessions instead
-//! ([`OpenSessions`]).
+//! A *placement* records that a worker accepted a *chain*, the block hashes of a prompt. The generator includes cases
+//! that no router would produce: chains of any length on any worker, and hashes truncated to force collisions. If the
+//! plan sets `turn_blocks`, the chains come from [`OpenSessions`] instead.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -16,6 +16,10 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 use super::open_sessions::OpenSessions;
 use crate::kernel::Random;
 use crate::scenario::Plan;
+
+const MINUTE_US: f64 = 6e7;
+/// The probability that a placement is for the second model.
+const SECOND_MODEL_CHANCE: f64 = 0.15;
 
 /// A chain that a gateway places on a worker.
 #[derive(Debug)]
@@ -34,45 +38,42 @@ pub(super) struct RandomOps {
     workers: u64,
     sessions: u64,
     depth_max: u64,
+    /// The mean time between placements.
     gap_us: f64,
+    /// Truncates block hashes to the plan's `hash_bits`.
     mask: u64,
     keyspaces: [Arc<Keyspace>; 2],
     seed: u64,
-    /// Complete chains of the sessions that were used.
+    /// Memoizes each session's full chain.
     chains: BTreeMap<u64, Arc<[BlockHash]>>,
     loads: Random,
     open_sessions: Option<OpenSessions>,
 }
 
 impl RandomOps {
+    /// Creates a generator for the plan, with two models that each have a keyspace (a hash namespace).
     pub(super) fn new(plan: &Plan) -> Self {
-        let keyspace = |model: &str| {
-            let model = ModelName::new(model).expect("a valid name");
-            Arc::new(
-                Keyspace::new(model, Unit::Bytes, 256, HashKeyId(0)).expect("a valid block size"),
-            )
-        };
         Self {
             random: Random::new(plan.seed, "traffic"),
             nodes: plan.nodes as u64,
             workers: plan.workers as u64,
             sessions: plan.sessions,
             depth_max: plan.depth_max,
-            gap_us: 6e7 / plan.ops_per_min as f64,
+            gap_us: MINUTE_US / plan.ops_per_min as f64,
             mask: if plan.hash_bits == 64 {
                 u64::MAX
             } else {
                 (1 << plan.hash_bits) - 1
             },
-            keyspaces: [keyspace("large"), keyspace("small")],
+            keyspaces: [byte_keyspace("large"), byte_keyspace("small")],
             seed: plan.seed,
             chains: BTreeMap::new(),
             loads: Random::new(plan.seed, "loads"),
-            open_sessions: OpenSessions::of(plan),
+            open_sessions: OpenSessions::from_plan(plan),
         }
     }
 
-    /// Creates a second sequence of the same chains, so that lookups do not change the placements.
+    /// Creates an independent generator over the same chains, so that drawing lookups does not affect placements.
     pub(super) fn for_lookups(plan: &Plan) -> Self {
         Self {
             random: Random::new(plan.seed, "lookups"),
@@ -85,7 +86,7 @@ impl RandomOps {
         self.random.exponential(self.gap_us) as u64 + 1
     }
 
-    /// Returns the next placement.
+    /// Draws the next placement: a conversation turn if the plan has them, or else a random prefix of a random session.
     pub(super) fn placement(&mut self) -> Placement {
         if let Some(sessions) = &mut self.open_sessions {
             let (worker, chain) = sessions.turn();
@@ -97,12 +98,15 @@ impl RandomOps {
                 chain,
             };
         }
+
         let session = self.random.below(self.sessions);
         let depth = self.random.between(1, self.depth_max);
-        let keyspace = Arc::clone(&self.keyspaces[usize::from(self.random.chance(0.15))]);
+        let keyspace =
+            Arc::clone(&self.keyspaces[usize::from(self.random.chance(SECOND_MODEL_CHANCE))]);
         let node = self.random.below(self.nodes) as usize;
         let worker = self.random.below(self.workers) as usize;
         let chain = Arc::from(&self.session(session)[..depth as usize]);
+
         Placement {
             node,
             worker,
@@ -111,54 +115,58 @@ impl RandomOps {
         }
     }
 
-    /// Returns the number of blocks of a chain before the first one that another chain has at the same depth. Only
-    /// truncated hashes have such aliases. The read index can confuse them, the replica must not (P2).
-    pub(super) fn before_alias(&mut self, chain: &[BlockHash]) -> usize {
-        let sessions = if self.mask == u64::MAX {
-            0
-        } else {
-            self.sessions
-        };
-        let first_alias = |session| {
+    /// Returns the length of the longest prefix of `chain` that is free of hash collisions.
+    ///
+    /// A collision occurs when another session's chain diverges from `chain`, yet has the same hash at a later depth.
+    /// Only truncated hashes collide. The lookup index may confuse such blocks, but the replica must not (rule P2).
+    pub(super) fn collision_free_len(&mut self, chain: &[BlockHash]) -> usize {
+        let mut length = chain.len();
+        if self.mask == u64::MAX {
+            return length;
+        }
+
+        for session in 0..self.sessions {
             let other = self.session(session);
-            let mut pairs = chain
+            let collision = chain
                 .iter()
                 .zip(other.iter())
                 .enumerate()
-                .skip_while(|(_, (one, other))| one == other);
-            pairs
-                .find(|(_, (one, other))| one == other)
-                .map(|(nth, _)| nth)
-        };
-        (0..sessions)
-            .filter_map(first_alias)
-            .min()
-            .unwrap_or(chain.len())
+                .skip_while(|(_, (ours, theirs))| ours == theirs)
+                .find(|(_, (ours, theirs))| ours == theirs);
+            if let Some((depth, _)) = collision {
+                length = length.min(depth);
+            }
+        }
+        length
     }
 
+    /// Returns a session's full chain, computing it on first use.
     fn session(&mut self, session: u64) -> Arc<[BlockHash]> {
         if let Some(chain) = self.chains.get(&session) {
             return Arc::clone(chain);
         }
+
         let chain: Arc<[BlockHash]> = (0..self.depth_max)
-            .map(|at| self.block(session, at))
+            .map(|depth| self.block(session, depth))
             .collect();
         self.chains.insert(session, Arc::clone(&chain));
         chain
     }
 
-    /// Session `s` shares a random number of blocks with session `s / 2`.
-    fn block(&self, session: u64, at: u64) -> BlockHash {
-        let branch = xxh3_64_with_seed(&session.to_le_bytes(), self.seed) % self.depth_max;
-        if session > 0 && at < branch {
-            return self.block(session / 2, at);
+    /// Returns a session's block hash at `depth`. Sessions form a binary tree, in which session `s` shares a prefix of
+    /// random length with session `s / 2`.
+    fn block(&self, session: u64, depth: u64) -> BlockHash {
+        let branch_depth = xxh3_64_with_seed(&session.to_le_bytes(), self.seed) % self.depth_max;
+        if session > 0 && depth < branch_depth {
+            return self.block(session / 2, depth);
         }
+
         let mut bytes = session.to_le_bytes().to_vec();
-        bytes.extend_from_slice(&at.to_le_bytes());
+        bytes.extend_from_slice(&depth.to_le_bytes());
         BlockHash(xxh3_64_with_seed(&bytes, self.seed) & self.mask)
     }
 
-    /// Returns the number of a random worker, and a load.
+    /// Draws a worker index and a load for that worker.
     pub(super) fn load(&mut self) -> (usize, Load) {
         let worker = self.loads.below(self.workers) as usize;
         let load = Load {
@@ -168,4 +176,10 @@ impl RandomOps {
         };
         (worker, load)
     }
+}
+
+/// Returns a keyspace that hashes a model's prompts in 256-byte blocks.
+fn byte_keyspace(model: &str) -> Arc<Keyspace> {
+    let model = ModelName::new(model).expect("a valid name");
+    Arc::new(Keyspace::new(model, Unit::Bytes, 256, HashKeyId(0)).expect("a valid block size"))
 }

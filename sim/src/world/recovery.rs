@@ -1,32 +1,48 @@
-//! The end of the fault phase: everything except a minority recovers, and the others must converge in time (I10).
+//! The recovery phase: all faults end, and the healthy gateways must converge within a bounded time (invariant I10).
+//! The plan may leave a minority of gateways with a permanent [`Defect`].
+//!
+//! The bound grows with the repair work that turns out to be needed. A *repair session* is an anti-entropy transfer
+//! from a peer called the *donor*. A `slot` is the index of a gateway's simulated machine.
 
 use covey_crdt::id::ReplicaId;
-use covey_mesh::input::{Input, Member};
+use covey_mesh::input::Input;
 
 use super::checks::CHECK_US;
 use super::event::Event;
 use super::{World, bound};
 use crate::scenario::{Broken, Cut, Defect};
 
-/// If no peer notices that two gateways have one replica ID, one of them learns it after this time, in microseconds.
+/// How long it takes a cloned gateway to learn about its duplicate replica ID if no peer detects it first.
 const REPLICA_ID_TAKEN_US: u64 = 5_000_000;
 
+// Approximate encoded sizes, for estimating how long a repair session takes.
+const SEGMENT_BYTES: u64 = 48;
+const RECORD_BYTES: u64 = 64;
+const BLOCK_BYTES: u64 = 8;
+
 impl World {
+    /// Ends the fault phase: heals the network, restores all workers and gateways, and applies the permanent defects.
     pub(super) fn start_recovery(&mut self) {
         self.is_recovering = true;
         self.network.recover();
+
         let healthy: Vec<usize> = (0..self.slots.len())
             .filter(|slot| self.is_healthy(*slot))
             .collect();
-        (0..self.engines.len()).for_each(|worker| self.revive_worker(worker));
+        for worker in 0..self.engines.len() {
+            self.revive_worker(worker);
+        }
         for engine in &mut self.engines {
-            (engine.flaps, engine.is_removed) = (false, false);
+            engine.flaps = false;
+            engine.is_removed = false;
             // The healthy gateways must converge without the others, so one of them must reach the worker.
             if !healthy.iter().any(|slot| engine.is_listed_by(*slot)) {
                 engine.listed_by = u64::MAX;
             }
         }
+
         for slot in 0..self.slots.len() {
+            // Release all backpressure. `unblock` only notifies the node about peers that are in the set.
             for replica_id in std::mem::take(&mut self.slots[slot].blocked) {
                 self.slots[slot].blocked.insert(replica_id);
                 self.unblock(slot, replica_id);
@@ -34,17 +50,21 @@ impl World {
             self.recover(slot);
         }
         self.paths_changed();
+
         for slot in 0..self.slots.len() {
-            // Copied machines have the configuration of an earlier time.
+            // A machine restored from a snapshot may have an outdated worker list.
             self.list_all(slot);
             self.register_feeds(slot);
             self.probe_all(slot);
         }
+
         self.report_true_members();
         self.apply_defects();
         self.outcome.bound_ms += self.repair_ms();
     }
 
+    /// Restores a gateway's clock, wire version and name, and makes sure that it is running. A permanent clock defect
+    /// is applied here instead of being corrected.
     fn recover(&mut self, slot: usize) {
         let error_ms = match self.plan.defect(slot) {
             Some(Defect::Clock { ms }) => Some(ms),
@@ -53,18 +73,22 @@ impl World {
         let state = &mut self.slots[slot];
         state.clock.correct(self.now_us, error_ms);
         state.copy = None;
-        self.set_newer(slot, false);
+
+        self.set_newer_version(slot, false);
         if self.slots[slot].name != self.slots[slot].first_name {
             self.stop(slot);
             self.slots[slot].name = self.slots[slot].first_name.clone();
         }
+
         self.end_pause(slot);
         self.start(slot);
         self.handle(slot, Input::Elapsed);
-        let replica_id = self.replica_ids[slot]
-            .filter(|replica_id| self.replica_ids[..slot].contains(&Some(*replica_id)));
-        if let Some(replica_id) = replica_id {
-            self.after(
+
+        // If clones share a replica ID, all but the first must eventually give it up.
+        if let Some(replica_id) = self.replica_ids[slot]
+            && self.replica_ids[..slot].contains(&Some(replica_id))
+        {
+            self.schedule_after(
                 REPLICA_ID_TAKEN_US,
                 Event::ReplicaIdTaken {
                     node: slot,
@@ -74,11 +98,12 @@ impl World {
         }
     }
 
+    /// Sends every gateway accurate membership reports, to override any false ones from the fault phase.
     fn report_true_members(&mut self) {
         for node in 0..self.slots.len() {
             for other in (0..self.slots.len()).filter(|other| *other != node) {
                 if let Some(replica_id) = self.replica_ids[other] {
-                    self.report_member(node, Member::Up(replica_id), 100_000, 600_000);
+                    self.report_member_up(node, replica_id);
                 }
                 if let Some(replica_id) = self.slots[other].ended {
                     self.report_ended(node, replica_id);
@@ -87,9 +112,10 @@ impl World {
         }
     }
 
+    /// Applies and counts the plan's permanent defects. Clock defects were already applied by [`Self::recover`].
     fn apply_defects(&mut self) {
-        for nth in 0..self.plan.broken.len() {
-            let Broken { node, defect } = self.plan.broken[nth];
+        for index in 0..self.plan.broken.len() {
+            let Broken { node, defect } = self.plan.broken[index];
             match defect {
                 Defect::Dead => {
                     self.increment_counter("left-dead");
@@ -101,19 +127,20 @@ impl World {
                 Defect::Clock { .. } => self.increment_counter("left-clock"),
                 Defect::Slow { .. } => {
                     self.increment_counter("left-slow");
-                    self.stall(nth);
+                    self.stall(index);
                 }
             }
         }
     }
 
+    /// Starts a network partition that never heals.
     fn cut_permanently(&mut self, cut: Cut) {
         let _ = self.network.cut(cut);
         self.increment_counter("left-cut");
         self.paths_changed();
     }
 
-    /// Suspends a gateway that stays slow, and schedules its next suspension.
+    /// Suspends a permanently slow gateway and schedules its next stall. `broken` is an index into `plan.broken`.
     pub(super) fn stall(&mut self, broken: usize) {
         let Broken {
             node,
@@ -122,17 +149,18 @@ impl World {
         else {
             return;
         };
+
         self.pause(node, for_ms);
-        self.after(every_ms * 1_000, Event::Stall { broken });
+        self.schedule_after(every_ms * 1_000, Event::Stall { broken });
     }
 
-    /// Returns the time of the repair sessions that can follow each other.
+    /// Returns the worst-case duration of consecutive repair sessions.
     pub(super) fn repair_ms(&self) -> u64 {
         bound::SESSIONS * self.session_ms(0)
     }
 
-    /// Returns the time that a repair session over the largest replica takes with the sizes of this plan, if each reply
-    /// is late by `stall_ms`.
+    /// Estimates how long a repair session takes to transfer the largest replica, if each reply is delayed by
+    /// `stall_ms`.
     fn session_ms(&self, stall_ms: u64) -> u64 {
         let sizes = self.nodes().map(|(_, _, node)| {
             let replica = node.replica();
@@ -141,13 +169,14 @@ impl World {
                 .map(|(_, _, placed)| placed.segments(None).count())
                 .sum();
             let records = replica.counts().workers + replica.counts().removed;
-            (
-                segments as u64 * 48 + records * 64 + 8 * replica.chains().blocks(),
-                records,
-            )
+            let bytes = segments as u64 * SEGMENT_BYTES
+                + records * RECORD_BYTES
+                + replica.chains().blocks() * BLOCK_BYTES;
+            (bytes, records)
         });
         let (bytes, records) = sizes.max().unwrap_or_default();
-        bound::of_session(
+
+        bound::session_ms(
             bytes,
             records,
             &self.plan.sizes,
@@ -155,7 +184,8 @@ impl World {
         )
     }
 
-    /// Extends the bound once, when replicas with equal vectors differ after the faults because ops were lost.
+    /// Extends the convergence bound, at most once, when lost operations have left replicas with equal version vectors
+    /// but different state.
     pub(super) fn allow_spreading(&mut self) {
         if self.is_recovering && !self.oracle.is_exact() && !self.is_spreading {
             self.is_spreading = true;
@@ -164,24 +194,25 @@ impl World {
         }
     }
 
-    /// Extends the bound once, when a repair session needs a gateway that stays slow, because no healthy one has all
-    /// its ops.
+    /// Extends the convergence bound, at most once, if `donor` is permanently slow and has operations that no healthy
+    /// gateway can provide.
     pub(super) fn allow_slow_donor(&mut self, donor: ReplicaId) {
         if !self.is_recovering || self.needs_slow_donor {
             return;
         }
-        let Some((nth, _, node)) = self.nodes().find(|(_, _, node)| node.replica_id() == donor)
+        let Some((index, _, node)) = self.nodes().find(|(_, _, node)| node.replica_id() == donor)
         else {
             return;
         };
-        let Some(Defect::Slow { for_ms, .. }) = self.plan.defect(nth) else {
+        let Some(Defect::Slow { for_ms, .. }) = self.plan.defect(index) else {
             return;
         };
-        let is_unique = |(writer, seq)| {
-            let mut healthy = self.nodes().filter(|(nth, ..)| self.is_healthy(*nth));
+
+        let has_unique_ops = node.vector().replica_ids().any(|(writer, seq)| {
+            let mut healthy = self.nodes().filter(|(index, ..)| self.is_healthy(*index));
             healthy.all(|(_, _, other)| other.vector().seq(writer) < seq)
-        };
-        if node.vector().replica_ids().any(is_unique) {
+        });
+        if has_unique_ops {
             self.needs_slow_donor = true;
             self.outcome.bound_ms += self.session_ms(for_ms);
         }
@@ -190,25 +221,27 @@ impl World {
     /// Checks whether the mesh has converged in time, and whether it stays converged.
     pub(super) fn check_recovery(&mut self) {
         if self.is_draining() {
-            // The last placements and events follow the last request, so the time to converge starts there.
+            // Requests in flight still change the replicated state, so push the deadline back until they finish.
             self.outcome.bound_ms += CHECK_US / 1_000;
             return;
         }
+
         let difference = self.difference();
         if self.quiet.is_some() {
             return self.check_quiet(&difference);
         }
+
         if difference.is_empty() {
             self.check_all();
             self.outcome.converged_ms = Some(self.now_us / 1_000 - self.plan.faults_ms);
             self.start_quiet();
             self.is_done = self.plan.quiet_ms == 0;
         } else if self.now_us > (self.plan.faults_ms + self.outcome.bound_ms) * 1_000 {
-            let what = format!(
+            let message = format!(
                 "not converged {} ms after the faults: {difference}",
                 self.outcome.bound_ms
             );
-            self.violation("I10", what);
+            self.report_violation("I10", message);
         }
     }
 }

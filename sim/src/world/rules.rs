@@ -1,5 +1,7 @@
-//! Rules that a snapshot does not show: the conditions for writing ops and for some mesh events, and the effect of a
-//! reset.
+//! Checks protocol rules that concern state transitions and so cannot be verified from a snapshot: when a node may
+//! write operations, when it may report clock problems, and what a cache reset must remove.
+//!
+//! A `slot` is the index of a gateway's simulated machine, and a node is its mesh state machine.
 
 use covey_crdt::id::WorkerId;
 use covey_mesh::mesh_event::{ClockState, DropReason, MeshEvent};
@@ -10,104 +12,117 @@ use super::World;
 use crate::check::invariants::Violation;
 use crate::scenario::{Defect, Fault, Plan};
 
-/// Clock state and number of own ops before a turn.
+/// A node's clock state and the number of operations it had written, captured before it handles an input.
 pub(super) struct Before {
     clock: ClockState,
     written: u64,
 }
 
 impl Before {
-    pub(super) fn of(node: &Node) -> Self {
+    pub(super) fn capture(node: &Node) -> Self {
         Self {
             clock: node.clock(),
             written: node.vector().seq(node.replica_id()),
         }
     }
 
-    /// Checks that a gateway writes no ops while its clock is ahead (rule a) or while it joins (rule e).
+    /// Checks that the node wrote no operations while its clock was ahead (rule a) or while it was joining (rule e).
     pub(super) fn check(&self, name: &str, node: &Node) -> Option<Violation> {
-        // The number becomes 0 if the own replica ID is cut from the vector (P14).
+        // Nothing was written. The count can also drop to 0 if the node's ID is pruned from the vector (rule P14).
         if node.vector().seq(node.replica_id()) <= self.written {
             return None;
         }
+
         if self.clock == ClockState::Ahead && node.clock() == ClockState::Ahead {
             return Some(Violation::new(
                 "rule a",
                 format!("{name} wrote an op although its clock is ahead"),
             ));
         }
-        let is_joining = node.phase() == Phase::Joining;
-        is_joining
-            .then(|| Violation::new("rule e", format!("{name} wrote an op before it had joined")))
+        if node.phase() == Phase::Joining {
+            return Some(Violation::new(
+                "rule e",
+                format!("{name} wrote an op before it had joined"),
+            ));
+        }
+        None
     }
 }
 
 impl World {
-    /// Checks that the mesh events of a node are consistent (P11).
+    /// Checks a node's clock reports (rule P11). The node must not raise a false alarm, and may only drop operations
+    /// because of its clock after reporting that the clock is ahead.
     pub(super) fn check_event(&mut self, slot: usize, event: &MeshEvent) {
         if let MeshEvent::Clock { state, .. } = event {
             self.slots[slot].reported_clock = *state;
-            if *state != ClockState::Good && has_right_clocks(&self.plan) {
-                let (name, state) = (&self.slots[slot].name, state.name());
-                self.violation(
+            if *state != ClockState::Good && has_accurate_clocks(&self.plan) {
+                let name = &self.slots[slot].name;
+                let state = state.name();
+                self.report_violation(
                     "P11",
                     format!("{name} reports its clock as {state}, but all clocks are right"),
                 );
             }
         }
-        let is_silent = matches!(
+
+        let is_clock_drop = matches!(
             event,
             MeshEvent::Dropped {
                 why: DropReason::Clock
             }
         );
-        if is_silent && self.slots[slot].reported_clock != ClockState::Ahead {
-            let what = format!(
+        if is_clock_drop && self.slots[slot].reported_clock != ClockState::Ahead {
+            let message = format!(
                 "{} drops ops because of its clock, which is not ahead",
                 self.slots[slot].name
             );
-            self.violation("P11", what);
+            self.report_violation("P11", message);
         }
     }
 
-    /// Checks that a reset removed all placements of a worker, including those with timestamps of other clocks (R4).
+    /// Checks that a cache reset removed all blocks recorded for a worker, including those timestamped by other
+    /// gateways (rule R4).
     pub(super) fn check_reset(&mut self, slot: usize, worker: &WorkerId) {
-        let Some(node) = self.slots[slot]
-            .node
-            .as_ref()
-            .filter(|_| !self.slots[slot].is_paused())
-        else {
+        let Some(node) = self.slots[slot].active_node() else {
             return;
         };
+
+        // A node cannot write the reset in these states.
         if node.clock() == ClockState::Ahead || node.phase() == Phase::Joining {
             return;
         }
+
+        // A holder is one of a worker's caches.
         let holders = node.replica().holders();
-        let left = holders
+        let remaining = holders
             .filter(|(holder, _, placed)| *holder == worker && placed.blocks() > 0)
             .count();
-        if left > 0 {
-            let what = format!(
-                "{} reset {worker}, but {left} holders have blocks",
+        if remaining > 0 {
+            let message = format!(
+                "{} reset {worker}, but {remaining} holders have blocks",
                 self.slots[slot].name
             );
-            self.violation("R4", what);
+            self.report_violation("R4", message);
         }
     }
 }
 
 /// Returns whether all clocks show the true time during the whole run.
-fn has_right_clocks(plan: &Plan) -> bool {
-    // The monotonic clock of a restored or cloned machine continues at the time of its copy.
-    let moves_clock = |fault| {
+fn has_accurate_clocks(plan: &Plan) -> bool {
+    // Restoring or cloning a machine counts as a clock fault, because its monotonic clock resumes from the snapshot.
+    let has_clock_fault = plan.events.iter().any(|event| {
         matches!(
-            fault,
+            event.fault,
             Fault::Step { .. } | Fault::Freeze { .. } | Fault::Restore { .. } | Fault::Clone { .. }
         )
-    };
-    let is_wrong = |defect| matches!(defect, Defect::Clock { .. });
+    });
+    let has_clock_defect = plan
+        .broken
+        .iter()
+        .any(|broken| matches!(broken.defect, Defect::Clock { .. }));
+
     plan.offsets_ms.is_empty()
         && plan.drifts_ppm.is_empty()
-        && !plan.events.iter().any(|event| moves_clock(event.fault))
-        && !plan.broken.iter().any(|broken| is_wrong(broken.defect))
+        && !has_clock_fault
+        && !has_clock_defect
 }

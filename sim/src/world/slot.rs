@@ -1,4 +1,5 @@
-//! One gateway: its node, clock, configuration and the data of its host.
+//! A [`Slot`] is the simulated machine that a gateway runs on. It outlives process restarts, and holds the mesh node,
+//! router, clock and disk, along with bookkeeping for the invariant checks.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -12,39 +13,43 @@ use super::serving::Gateway;
 use crate::check::invariants::{HighWater, OwnPending, PeerPending, ReadIndex, ReplicaMoment};
 use crate::kernel::Clock;
 
-/// Every gateway runs maintenance, which trims its logs, within this time in microseconds.
-const MAINTAINED_US: u64 = 250_000;
+/// The maximum interval between a gateway's maintenance passes, which trim its operation logs.
+const MAINTENANCE_PERIOD_US: u64 = 250_000;
 
-/// Size of the ops that a gateway has retained in the present and in the previous period of [`MAINTAINED_US`].
+/// The bytes added to a gateway's logs during the current and previous maintenance periods. The memory bound check
+/// allows for these bytes, because they may not have been trimmed yet.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Written {
     period: u64,
-    now: usize,
-    before: usize,
+    current_bytes: usize,
+    previous_bytes: usize,
 }
 
 impl Written {
-    /// Counts the ops of a turn by the gateway's clock, which can stop.
+    /// Counts newly logged bytes. `now` is read from the gateway's monotonic clock.
     pub(super) const fn add(&mut self, now: MonoTime, bytes: usize) {
-        let period = now.us / MAINTAINED_US;
+        let period = now.us / MAINTENANCE_PERIOD_US;
         if period != self.period {
-            self.before = if period == self.period + 1 {
-                self.now
+            let is_consecutive = period == self.period + 1;
+            self.previous_bytes = if is_consecutive {
+                self.current_bytes
             } else {
                 0
             };
-            (self.period, self.now) = (period, 0);
+            self.current_bytes = 0;
+            self.period = period;
         }
-        self.now += bytes;
+
+        self.current_bytes += bytes;
     }
 
-    /// Returns the size of the ops since the last maintenance, or more.
+    /// Returns an upper bound on the bytes logged since the last maintenance pass.
     pub(super) const fn recent(self) -> usize {
-        self.before + self.now
+        self.previous_bytes + self.current_bytes
     }
 }
 
-/// A copy of a running gateway.
+/// A snapshot of a running gateway, like a virtual machine snapshot.
 pub(super) struct MachineCopy {
     pub(super) node: Node,
     pub(super) mono: MonoTime,
@@ -52,33 +57,33 @@ pub(super) struct MachineCopy {
     pub(super) peer_loads: BTreeMap<(ReplicaId, WorkerId), Load>,
     pub(super) own_pending: OwnPending,
     pub(super) peer_pending: PeerPending,
-    /// Replica IDs with which the node had a link.
+    /// The peers that the node believed to be connected.
     pub(super) linked: Vec<ReplicaId>,
 }
 
-/// A gateway.
+/// A gateway's simulated machine.
 pub(super) struct Slot {
-    /// Its configured name at the start.
+    /// The gateway's original name.
     pub(super) first_name: GatewayName,
-    /// Its present name.
+    /// The gateway's current name, which a fault may have changed.
     pub(super) name: GatewayName,
-    /// Its node; `None` if it does not run.
+    /// The mesh state machine, or `None` while the process is down.
     pub(super) node: Option<Node>,
-    /// Its router; `None` if it routes no requests.
+    /// The router, or `None` if this gateway does not run one.
     pub(super) gateway: Option<Gateway>,
-    /// Number of replica IDs so far.
+    /// The number of replica IDs generated so far.
     pub(super) replica_ids: u64,
-    /// The last replica ID that has ended.
+    /// The most recently retired replica ID.
     pub(super) ended: Option<ReplicaId>,
-    /// Number of the process among those with the same replica ID.
+    /// Distinguishes processes that share a replica ID after a clone or restore.
     pub(super) process: u32,
-    /// Virtual time at which its monotonic clock was 0.
+    /// The virtual time when the monotonic clock read 0.
     pub(super) mono_zero_us: u64,
     pub(super) clock: Clock,
     /// Clock state that the node reported last.
     pub(super) reported_clock: ClockState,
     pub(super) timer_us: Option<u64>,
-    /// End of the present suspension.
+    /// When the current suspension ends.
     pub(super) paused_until_us: Option<u64>,
     /// Inputs that arrived during the suspension.
     pub(super) postponed: VecDeque<Input>,
@@ -86,7 +91,7 @@ pub(super) struct Slot {
     pub(super) disk: Disk,
     /// Peers to which the node must not push.
     pub(super) blocked: BTreeSet<ReplicaId>,
-    /// Whether its frames have a newer wire version.
+    /// Whether outgoing frames carry a wire version that peers cannot parse.
     pub(super) is_newer: bool,
     pub(super) high_water: HighWater,
     pub(super) own_loads: BTreeMap<WorkerId, Load>,
@@ -94,20 +99,22 @@ pub(super) struct Slot {
     pub(super) peer_loads: BTreeMap<(ReplicaId, WorkerId), Load>,
     pub(super) own_pending: OwnPending,
     pub(super) peer_pending: PeerPending,
-    /// Its read index; `None` if the node continued from a copy.
+    /// The prefix index for checking lookups. `None` without full checks, or after resuming from a snapshot.
     pub(super) index: Option<ReadIndex>,
     /// Frames and bytes sent to healthy peers in the quiet phase.
     pub(super) quiet_sent: (u64, u64),
     /// Frames and bytes sent since the process started, by class.
     pub(super) sent: [(u64, u64); 3],
-    /// Size of the ops that were retained recently.
+    /// The bytes recently added to the node's logs.
     pub(super) written: Written,
-    /// State after the last turn, and at the last complete check.
+    /// A summary of the replica after the last input.
     pub(super) moment: Option<(ReplicaId, ReplicaMoment)>,
+    /// The value of `moment` at the last full check.
     pub(super) checked: Option<(ReplicaId, ReplicaMoment)>,
 }
 
 impl Slot {
+    /// Creates a machine whose gateway has not started yet.
     pub(super) fn new(name: GatewayName, clock: Clock) -> Self {
         Self {
             first_name: name.clone(),
@@ -145,19 +152,28 @@ impl Slot {
         self.paused_until_us.is_some()
     }
 
-    /// Stores an input for a suspended gateway. A suspended process routes no requests and has no timers. Its frames
-    /// wait in the network.
+    /// Returns the mesh node, unless the gateway is stopped or suspended.
+    pub(super) const fn active_node(&self) -> Option<&Node> {
+        if self.is_paused() {
+            None
+        } else {
+            self.node.as_ref()
+        }
+    }
+
+    /// Queues a discovery, link or membership input until the suspended gateway resumes. Other inputs are dropped,
+    /// because a suspended process routes no requests and fires no timers. Incoming frames wait in the network.
     pub(super) fn postpone(&mut self, input: Input) {
         let is_discovery = matches!(
             input,
             Input::Local(Local::Listed { .. } | Local::Removed { .. })
         );
-        if is_discovery
-            || matches!(
-                input,
-                Input::Link(_) | Input::Member(_) | Input::ReplicaIdTaken
-            )
-        {
+        let is_connectivity = matches!(
+            input,
+            Input::Link(_) | Input::Member(_) | Input::ReplicaIdTaken
+        );
+
+        if is_discovery || is_connectivity {
             self.postponed.push_back(input);
         }
     }

@@ -1,7 +1,7 @@
-//! Data of the whole mesh for the dashboard: the reports of all gateways or the view of one of them, and the present
-//! faults.
+//! Snapshots of the simulated mesh and its active faults, for the dashboard.
 //!
-//! Reading the data does not change the run.
+//! A snapshot shows either one gateway's view of the mesh, or a global view in which every gateway reports on itself.
+//! Taking a snapshot does not affect the run.
 
 use std::collections::BTreeMap;
 
@@ -15,111 +15,115 @@ use crate::check::trace::node_name;
 use crate::kernel::clock::EPOCH_MS;
 use crate::scenario::{Cut, has_node};
 
-/// A clock with a larger error is shown as a fault, in milliseconds. The mesh tolerates smaller errors.
+/// Clock skew above this threshold is shown as a fault. The mesh tolerates smaller skew.
 const CLOCK_ERROR_MS: u64 = 250;
 
-/// Data of the mesh at one moment.
+/// The state of the mesh at one moment.
 #[derive(Clone, Debug, Default)]
 pub struct WorldSnapshot {
     /// Virtual milliseconds since the start.
     pub t_ms: u64,
     /// View of one gateway, or the reports of all gateways about themselves.
     pub view: MeshView,
-    /// Status of that gateway.
+    /// The viewing gateway's status, or `None` in the global view.
     pub status: Option<Status>,
-    /// Names and last replica IDs of gateways that do not run.
+    /// The name and last replica ID of each stopped gateway.
     pub stopped: Vec<(String, String)>,
     /// Names of suspended gateways. They send no reports.
     pub paused: Vec<String>,
     /// Health and capacity of the workers, as a router knows them. Empty in a plan without requests.
     pub workers: BTreeMap<WorkerId, WorkerView>,
-    /// The pools of the same router.
+    /// The worker pools, according to the router that provided `workers`.
     pub pools: Vec<ModelView>,
-    /// Present faults, without their start times.
+    /// The active faults. Their start times are not filled in.
     pub faults: Vec<FaultView>,
 }
 
 impl World {
-    /// Returns the view of a gateway, or the reports of all gateways for `None`. Returns `None` if the gateway does not
-    /// run.
+    /// Returns the mesh as the gateway `viewer` sees it, or the global view if `viewer` is `None`.
     ///
-    /// A run that only measures starts with its first request, as the times in its scenario file do. It has no snapshot
-    /// before that.
+    /// Returns `None` if the viewer is stopped or suspended, or if the timeline has not started. In benchmark runs,
+    /// which have checks disabled, the timeline starts with the traffic, as it does in the scenario file.
     #[must_use]
     pub fn snapshot(&self, viewer: Option<usize>) -> Option<WorldSnapshot> {
         if self.is_warming_up {
             return None;
         }
-        let serving = self
-            .plan
-            .serving
-            .as_ref()
-            .filter(|_| self.watch.checks == Checks::Off);
-        let start_ms = serving.map_or(0, |serving| serving.from_ms);
+
+        let start_ms = match &self.plan.serving {
+            Some(serving) if self.watch.checks == Checks::Off => serving.from_ms,
+            _ => 0,
+        };
         let router = self.router_of(viewer);
         let router = router.as_deref();
         let mut snapshot = WorldSnapshot {
             t_ms: (self.now_us / 1_000).checked_sub(start_ms)?,
             workers: router
-                .map(|it| WorkerView::of_all(it, &[]))
+                .map(|router| WorkerView::of_all(router, &[]))
                 .unwrap_or_default(),
             pools: router.map(ModelView::of_all).unwrap_or_default(),
             faults: self.faults(),
             ..WorldSnapshot::default()
         };
+
         if let Some(slot) = viewer {
-            let node = self.slots[slot]
-                .node
-                .as_ref()
-                .filter(|_| !self.slots[slot].is_paused())?;
-            snapshot.status = Some(node.status(self.mono(slot)));
-            snapshot.view = node.view(self.mono(slot));
+            let node = self.slots[slot].active_node()?;
+            snapshot.status = Some(node.status(self.mono_time(slot)));
+            snapshot.view = node.view(self.mono_time(slot));
         } else {
-            for (nth, slot) in self.slots.iter().enumerate() {
-                let Some(node) = &slot.node else {
-                    snapshot.stopped.extend(
-                        slot.ended
-                            .map(|replica_id| (slot.name.to_string(), replica_id.to_string())),
-                    );
-                    continue;
-                };
-                let mut view = node.view(self.mono(nth));
-                if view.gateways.is_empty() {
-                    continue;
-                }
-                snapshot.view.gateways.push(view.gateways.swap_remove(0));
-                snapshot.view.loads.append(&mut view.loads);
-                snapshot.view.capacities.append(&mut view.capacities);
-                if slot.is_paused() {
-                    snapshot.paused.push(slot.name.to_string());
-                }
-            }
+            self.add_self_reports(&mut snapshot);
         }
-        snapshot
-            .view
-            .gateways
-            .iter_mut()
-            .for_each(|report| set_times_since_start(report, start_ms));
+
+        for report in &mut snapshot.view.gateways {
+            set_times_since_start(report, start_ms);
+        }
         Some(snapshot)
     }
 
+    /// Builds the global view from each gateway's report about itself, and lists stopped and suspended gateways.
+    fn add_self_reports(&self, snapshot: &mut WorldSnapshot) {
+        for (index, slot) in self.slots.iter().enumerate() {
+            let Some(node) = &slot.node else {
+                if let Some(replica_id) = slot.ended {
+                    snapshot
+                        .stopped
+                        .push((slot.name.to_string(), replica_id.to_string()));
+                }
+                continue;
+            };
+            let mut view = node.view(self.mono_time(index));
+            if view.gateways.is_empty() {
+                continue;
+            }
+
+            // The first report in a view describes the viewing gateway itself.
+            snapshot.view.gateways.push(view.gateways.swap_remove(0));
+            snapshot.view.loads.append(&mut view.loads);
+            snapshot.view.capacities.append(&mut view.capacities);
+            if slot.is_paused() {
+                snapshot.paused.push(slot.name.to_string());
+            }
+        }
+    }
+
+    /// Describes the active network partitions, gateway faults and worker outages.
     fn faults(&self) -> Vec<FaultView> {
-        let fault = |kind: &str, gateways: Vec<String>, text: String| FaultView {
-            kind: kind.to_owned(),
-            gateways,
-            text,
-            since_ms: 0,
-        };
         let cuts = self.network.cuts().map(|cut| {
             let (gateways, text) = self.describe_cut(cut);
-            fault("partition", gateways, text)
+            fault_view("partition", gateways, text)
         });
         let mut faults: Vec<FaultView> = cuts.collect();
-        for (nth, slot) in self.slots.iter().enumerate() {
+
+        for (index, slot) in self.slots.iter().enumerate() {
             let name = slot.name.to_string();
             let mut add =
-                |kind: &str, text: String| faults.push(fault(kind, vec![name.clone()], text));
-            let error_ms = self.wall(nth).0.abs_diff(EPOCH_MS + self.now_us / 1_000);
+                |kind: &str, text: String| faults.push(fault_view(kind, vec![name.clone()], text));
+            let error_ms = self
+                .wall_time(index)
+                .0
+                .abs_diff(EPOCH_MS + self.now_us / 1_000);
+
+            // A gateway that has never had a replica ID has simply not started yet.
             if slot.node.is_none() && slot.replica_ids > 0 {
                 add("down", format!("{name} does not run"));
             }
@@ -141,17 +145,21 @@ impl World {
                 add("version", format!("{name} uses a newer wire version"));
             }
         }
+
         let down = self.engines.iter().filter(|engine| engine.is_down).count();
         if down > 0 {
             let text = format!("{down} of {} workers do not run", self.engines.len());
-            faults.push(fault("down", Vec::new(), text));
+            faults.push(fault_view("down", Vec::new(), text));
         }
         faults
     }
 
+    /// Returns the names of the gateways that a partition affects, and a description. For a split, lists the smaller
+    /// side.
     fn describe_cut(&self, cut: Cut) -> (Vec<String>, String) {
         let single =
             |node: usize, text: &str| (vec![node_name(node)], text.replace("{}", &node_name(node)));
+
         match cut {
             Cut::Split { side } => {
                 let (one, other): (Vec<usize>, Vec<usize>) =
@@ -180,13 +188,20 @@ impl World {
     }
 }
 
-/// Converts the wall clock times of a report to times since the start of the run.
+/// Converts a report's wall clock times to times since the start of the run.
 fn set_times_since_start(report: &mut GatewayReport, start_ms: u64) {
     let since_start = |ms: Option<u64>| ms.map(|ms| ms.saturating_sub(EPOCH_MS + start_ms));
     for worker in report.workers.rows_mut() {
-        (worker.watermark_ms, worker.newest_ms) = (
-            since_start(worker.watermark_ms),
-            since_start(worker.newest_ms),
-        );
+        worker.watermark_ms = since_start(worker.watermark_ms);
+        worker.newest_ms = since_start(worker.newest_ms);
+    }
+}
+
+fn fault_view(kind: &str, gateways: Vec<String>, text: String) -> FaultView {
+    FaultView {
+        kind: kind.to_owned(),
+        gateways,
+        text,
+        since_ms: 0,
     }
 }

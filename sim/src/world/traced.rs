@@ -1,4 +1,5 @@
-//! The connection between a run and its tracer. Without a tracer, no event is described.
+//! Reports simulation events to an optional tracer, which records them for debugging. Events are only formatted if the
+//! tracer asks for them.
 
 use bytes::Bytes;
 use covey_mesh::class::Class;
@@ -7,7 +8,11 @@ use covey_mesh::mesh_event::MeshEvent;
 use super::{Event, World};
 use crate::check::trace::{Step, node_name};
 
+/// Subscriber events are truncated to this length, because a KV event batch can contain thousands of blocks.
+const SUBSCRIBER_CHARS_MAX: usize = 160;
+
 impl World {
+    /// Returns whether a tracer wants a description of every event.
     pub(super) fn is_traced(&self) -> bool {
         self.watch
             .tracer
@@ -15,7 +20,8 @@ impl World {
             .is_some_and(|tracer| tracer.wants_steps())
     }
 
-    /// Describes an event before its execution.
+    /// Describes an event that is about to execute. `cause` is the sequence number of the event that scheduled it.
+    /// [`Self::finish_step`] fills in the results afterwards.
     #[expect(
         clippy::wildcard_enum_match_arm,
         reason = "most events have a short `Debug` text"
@@ -36,16 +42,22 @@ impl World {
                 (frame.cause, text)
             }
             Event::Fault { nth } => (cause, format!("{:?}", self.plan.events[*nth].fault)),
-            // A batch of engine events can contain thousands of blocks.
-            Event::Subscriber(_) => (cause, format!("{event:?}").chars().take(160).collect()),
-            // A check is caused by the one before it.
+            Event::Subscriber(_) => (
+                cause,
+                format!("{event:?}")
+                    .chars()
+                    .take(SUBSCRIBER_CHARS_MAX)
+                    .collect(),
+            ),
+            // Each check is scheduled by the previous one, which is not a useful cause to show.
             Event::Check { .. } => (0, format!("{event:?}")),
             _ => (cause, format!("{event:?}")),
         };
+
         Step {
             t_us: self.now_us,
             seq: self.outcome.events,
-            node: self.place(event),
+            node: self.event_gateway(event),
             cause,
             digest: None,
             hash: self.outcome.trace,
@@ -55,8 +67,8 @@ impl World {
         }
     }
 
-    /// Returns the gateway where an event takes place.
-    fn place(&self, event: &Event) -> Option<usize> {
+    /// Returns the index of the gateway where an event occurs, or `None` if it is not tied to one gateway.
+    fn event_gateway(&self, event: &Event) -> Option<usize> {
         match event {
             Event::Deliver { route, .. } => Some(route.to),
             Event::Timer { node }
@@ -87,27 +99,32 @@ impl World {
         }
     }
 
-    /// Sends the description of an event to the tracer after its execution.
+    /// Adds an executed event's results to its description, and passes it to the tracer.
     pub(super) fn finish_step(&mut self, step: Option<Step>) {
         let Some(mut step) = step else { return };
         step.mesh_events = std::mem::take(&mut self.mesh_events);
-        let node = step.node.and_then(|nth| self.slots[nth].node.as_ref());
+        let node = step.node.and_then(|index| self.slots[index].node.as_ref());
         step.digest = node.map(|node| node.replica().digest());
+
         if let Some(tracer) = &mut self.watch.tracer {
             tracer.step(step);
         }
     }
 
+    /// Passes a node's mesh event to the tracer. Also attaches it to the current step, unless it is a routine `Sent` or
+    /// `Applied` event.
     pub(super) fn trace_event(&mut self, node: usize, event: &MeshEvent) {
         let Some(mut tracer) = self.watch.tracer.take() else {
             return;
         };
+
         if tracer.wants_steps()
             && !matches!(event, MeshEvent::Sent { .. } | MeshEvent::Applied { .. })
         {
             self.mesh_events.push((node, format!("{event:?}")));
         }
-        tracer.record_event(node, self.mono(node), event);
+
+        tracer.record_event(node, self.mono_time(node), event);
         self.watch.tracer = Some(tracer);
     }
 

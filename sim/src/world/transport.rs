@@ -1,4 +1,7 @@
-//! Frames between gateways: sending, delivery, full queues, newer versions.
+//! Carries frames between mesh nodes over the virtual network, and applies backpressure when send queues fill up.
+//!
+//! The simulator identifies gateways by index, while nodes address each other by replica ID. A [`Route`] is one
+//! direction and traffic class of a link. Only the first frame on each route has a delivery event scheduled.
 
 use bytes::Bytes;
 use covey_crdt::id::ReplicaId;
@@ -12,10 +15,14 @@ use crate::kernel::network::{Frame, Route, Sent};
 
 /// A wire version that no gateway can parse.
 const NEWER_VERSION: u16 = WIRE_VERSION + 1;
-/// Longest delay of the first frame after a partition: the transport sends it again, in microseconds.
+/// The maximum retransmission delay for the first frame after a partition heals.
 const RETRANSMIT_US: u64 = 200_000;
+/// The maximum time for a gateway to notice that a send queue overflow broke its link.
+const OVERFLOW_NOTICE_US: u64 = 500_000;
 
 impl World {
+    /// Sends a frame from gateway `from`, whose ID is `replica_id`. The frame is dropped if there is no link to `to`. A
+    /// queue overflow or a lost frame breaks the link.
     pub(super) fn send(
         &mut self,
         from: usize,
@@ -28,6 +35,7 @@ impl World {
             return;
         };
         self.count_quiet(from, to, &bytes);
+
         let bytes = if self.slots[from].is_newer {
             with_newer_version(&bytes)
         } else {
@@ -41,22 +49,23 @@ impl World {
             cause: self.outcome.events,
             due_us: 0,
         };
+
         match self.network.send(route, self.now_us, frame) {
             Sent::Queued {
                 deliver_us,
                 is_blocked,
             } => {
                 if is_blocked {
-                    self.after(0, Event::CheckBlocked { node: from, to });
+                    self.schedule_after(0, Event::CheckBlocked { node: from, to });
                 }
                 if let Some(at_us) = deliver_us {
                     let connection = self.network.connection(from, to);
-                    self.at(at_us, Event::Deliver { route, connection });
+                    self.schedule_at(at_us, Event::Deliver { route, connection });
                 }
             }
             Sent::Overflow => {
                 self.increment_counter("queue-overflow");
-                self.break_link(from, to, 500_000);
+                self.break_link(from, to, OVERFLOW_NOTICE_US);
             }
             Sent::Lost => {
                 self.increment_counter("link-lost");
@@ -65,35 +74,38 @@ impl World {
         }
     }
 
-    /// Delivers the next frame of a route, or suspends the route if frames do not arrive at present.
+    /// Delivers a route's next frame and schedules the one after it. Suspends the route instead if it is partitioned or
+    /// the receiver is paused.
     pub(super) fn deliver(&mut self, route: Route) {
         let Route { from, to, .. } = route;
         if !self.network.passes(from, to) || self.slots[to].is_paused() {
             self.increment_counter("frame-delayed");
             return self.network.suspend(route);
         }
+
         let Some((frame, next_us)) = self.network.take(route, self.now_us) else {
             return;
         };
         if let Some(at_us) = next_us {
             let connection = self.network.connection(from, to);
-            self.at(at_us, Event::Deliver { route, connection });
+            self.schedule_at(at_us, Event::Deliver { route, connection });
         }
-        let is_checked = self.watch.checks > Checks::Off;
-        match is_checked
-            .then(|| covey_mesh::frame_kind(&frame.bytes))
-            .flatten()
-        {
-            Some("Exchange") => {
-                self.truth
-                    .record_exchange(self.now_us, to, frame.sender, frame.sent_us)
+
+        // Record when status information arrives, so that the checks know what the receiver should report.
+        if self.watch.checks > Checks::Off {
+            match covey_mesh::frame_kind(&frame.bytes) {
+                Some("Exchange") => {
+                    self.truth
+                        .record_exchange(self.now_us, to, frame.sender, frame.sent_us)
+                }
+                Some("Summary") => {
+                    self.truth
+                        .record_summary(self.now_us, to, frame.sender, frame.sent_us)
+                }
+                _ => {}
             }
-            Some("Summary") => {
-                self.truth
-                    .record_summary(self.now_us, to, frame.sender, frame.sent_us)
-            }
-            _ => {}
         }
+
         self.handle(
             to,
             Input::Received {
@@ -103,19 +115,21 @@ impl World {
         );
     }
 
-    /// Continues the routes on which frames arrive again, and starts the idle timeout of links that are silent. Must be
-    /// called after every change of partitions and suspensions.
+    /// Starts the idle timeout on links that just went silent, and resumes routes that can deliver again. Must be
+    /// called whenever a partition or a gateway suspension starts or ends.
     pub(super) fn paths_changed(&mut self) {
         for other in 0..self.slots.len() {
             for one in 0..other {
                 if !self.network.is_up(one, other) {
                     continue;
                 }
+
                 let is_paused = self.slots[one].is_paused() || self.slots[other].is_paused();
                 let is_silent = is_paused || !self.network.passes_both(one, other);
                 if self.network.set_silent(one, other, is_silent, self.now_us) {
-                    let (since_us, timeout_ms) = (self.now_us, self.plan.links.idle_timeout_ms);
-                    self.after(
+                    let since_us = self.now_us;
+                    let timeout_ms = self.plan.links.idle_timeout_ms;
+                    self.schedule_after(
                         timeout_ms * 1_000,
                         Event::LinkTimeout {
                             one,
@@ -124,46 +138,51 @@ impl World {
                         },
                     );
                 }
+
                 self.resume_routes(one, other);
                 self.resume_routes(other, one);
             }
         }
     }
 
+    /// Resumes the suspended routes in one direction of a link, if frames can be delivered again.
     fn resume_routes(&mut self, from: usize, to: usize) {
         if !self.network.passes(from, to) || self.slots[to].is_paused() {
             return;
         }
+
         for class in Class::ALL {
             let route = Route { from, to, class };
             if self.network.resume(route) {
-                let (us, connection) = (
-                    self.random.links.below(RETRANSMIT_US),
-                    self.network.connection(from, to),
-                );
-                self.after(us, Event::Deliver { route, connection });
+                let delay_us = self.random.links.below(RETRANSMIT_US);
+                let connection = self.network.connection(from, to);
+                self.schedule_after(delay_us, Event::Deliver { route, connection });
             }
         }
     }
 
-    /// Reports to a node that it must stop pushing to a peer, or that it can push again.
+    /// Tells a node to stop pushing updates to a peer whose send queue is nearly full. Reschedules itself until the
+    /// queue has drained, and then unblocks the node.
     pub(super) fn check_blocked(&mut self, node: usize, to: usize) {
-        let Some(replica_id) = self.replica_ids[to].filter(|_| self.network.is_up(node, to)) else {
+        let Some(replica_id) = self.replica_ids[to] else {
             return;
         };
-        if !self.network.is_blocked(node, to) {
+        if !self.network.is_up(node, to) || !self.network.is_blocked(node, to) {
             return;
         }
+
         if self.slots[node].blocked.insert(replica_id) {
             self.increment_counter("blocked");
             self.handle(node, Input::Link(Link::Blocked(replica_id)));
         }
+
         match self.network.unblock(node, to, self.now_us) {
             Ok(()) => self.unblock(node, replica_id),
-            Err(wait_us) => self.after(wait_us, Event::CheckBlocked { node, to }),
+            Err(wait_us) => self.schedule_after(wait_us, Event::CheckBlocked { node, to }),
         }
     }
 
+    /// Tells a node that it may push updates to a peer again, if it was blocked.
     pub(super) fn unblock(&mut self, node: usize, replica_id: ReplicaId) {
         if self.slots[node].blocked.remove(&replica_id) {
             self.increment_counter("writable");
@@ -172,7 +191,7 @@ impl World {
     }
 }
 
-/// Changes the version of a frame, which is its first field.
+/// Returns a copy of `frame` with [`NEWER_VERSION`] in its leading version field.
 fn with_newer_version(frame: &Bytes) -> Bytes {
     let mut bytes = frame.to_vec();
     bytes[..2].copy_from_slice(&NEWER_VERSION.to_le_bytes());

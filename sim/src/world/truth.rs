@@ -1,4 +1,8 @@
-//! True values for the checks of lookups (I8), status and summaries (I12), recorded during the run.
+//! Records ground truth for checking that index lookups (invariant I8) and status reports (I12) are accurate.
+//!
+//! A gateway learns about its peers from periodic *exchange* and *summary* frames, so its reports are always slightly
+//! stale. To check them, the simulator keeps a short history of frame arrivals and of each replica's state. A
+//! [`ReplicaMoment`] summarizes that state at one point in time. A `slot` is a gateway's index.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -14,21 +18,21 @@ use super::random_ops::RandomOps;
 use crate::check::invariants::{MeshTruth, PeerTruth, Query, ReplicaMoment, StatusTruth};
 use crate::scenario::Plan;
 
-/// Values are kept for this time in microseconds. Reports about earlier moments are not checked.
-const KEPT_US: u64 = 10_000_000;
-/// Chains that are looked up in each index at each check.
+/// How long history is kept. Reports about older states are not checked.
+const RETENTION_US: u64 = 10_000_000;
+/// The number of lookups per index and check.
 const QUERIES: usize = 4;
 
-/// Arrival and sending times of frames by receiver and sender.
+/// The `(arrived_us, sent_us)` times of recent frames, keyed by receiver and sender.
 type Arrivals = BTreeMap<(usize, ReplicaId), VecDeque<(u64, u64)>>;
 
-/// Recorded values.
+/// The recent history of all replicas, and of the frames that reported on them.
 pub(super) struct Truth {
-    /// Values of each replica with their start times, oldest first.
+    /// Each replica's states and the times when they took effect, oldest first.
     moments: BTreeMap<ReplicaId, VecDeque<(u64, ReplicaMoment)>>,
     exchanges: Arrivals,
     summaries: Arrivals,
-    /// End of the last suspension of each gateway.
+    /// When each gateway last resumed from a suspension.
     resumed: BTreeMap<usize, u64>,
     lookups: RandomOps,
 }
@@ -44,7 +48,7 @@ impl Truth {
         }
     }
 
-    /// Records the values that a replica has from now on.
+    /// Records a replica's new state, and prunes expired history.
     pub(super) fn record_moment(
         &mut self,
         now_us: u64,
@@ -53,141 +57,175 @@ impl Truth {
     ) {
         let moments = self.moments.entry(replica_id).or_default();
         moments.push_back((now_us, moment));
-        // The last values before the kept time were valid at its start.
+
+        // Keep the newest entry from before the retention window, since it was still in effect when the window began.
         while moments
             .get(1)
-            .is_some_and(|(from_us, _)| from_us + KEPT_US < now_us)
+            .is_some_and(|(from_us, _)| from_us + RETENTION_US < now_us)
         {
             moments.pop_front();
         }
     }
 
+    /// Records the arrival of an exchange frame.
     pub(super) fn record_exchange(
         &mut self,
         now_us: u64,
-        at: usize,
+        receiver: usize,
         from: ReplicaId,
         sent_us: u64,
     ) {
-        record(
-            self.exchanges.entry((at, from)).or_default(),
+        record_arrival(
+            self.exchanges.entry((receiver, from)).or_default(),
             now_us,
             sent_us,
         );
     }
 
-    pub(super) fn record_summary(&mut self, now_us: u64, at: usize, from: ReplicaId, sent_us: u64) {
-        record(
-            self.summaries.entry((at, from)).or_default(),
+    /// Records the arrival of a summary frame.
+    pub(super) fn record_summary(
+        &mut self,
+        now_us: u64,
+        receiver: usize,
+        from: ReplicaId,
+        sent_us: u64,
+    ) {
+        record_arrival(
+            self.summaries.entry((receiver, from)).or_default(),
             now_us,
             sent_us,
         );
     }
 
-    /// Forgets the arrivals at a gateway that continues from a copy. The ages of its summaries lack the time since the
-    /// copy.
-    pub(super) fn forget_summaries(&mut self, at: usize) {
-        self.summaries.retain(|(slot, _), _| *slot != at);
+    /// Forgets the summaries received by a gateway that is being restored from a snapshot. The ages that it reports
+    /// omit the time since the snapshot, so they cannot be matched to arrivals.
+    pub(super) fn forget_summaries(&mut self, receiver: usize) {
+        self.summaries.retain(|(slot, _), _| *slot != receiver);
     }
 
-    pub(super) fn record_resume(&mut self, now_us: u64, at: usize) {
-        self.resumed.insert(at, now_us);
+    pub(super) fn record_resume(&mut self, now_us: u64, receiver: usize) {
+        self.resumed.insert(receiver, now_us);
     }
 
-    /// Returns the milliseconds since the last exchange of a replica ID arrived; `None` if none is recorded.
-    fn arrived_ms(&self, now_us: u64, at: usize, replica_id: ReplicaId) -> Option<u64> {
-        let (arrived_us, _) = self.exchanges.get(&(at, replica_id))?.back()?;
+    /// Returns the time since a peer's last exchange arrived, or since the receiver resumed if that was later. Returns
+    /// `None` if no exchange was recorded.
+    fn arrived_ms(&self, now_us: u64, receiver: usize, replica_id: ReplicaId) -> Option<u64> {
+        let (arrived_us, _) = self.exchanges.get(&(receiver, replica_id))?.back()?;
         let received_us = self
             .resumed
-            .get(&at)
+            .get(&receiver)
             .map_or(*arrived_us, |resumed_us| *resumed_us.max(arrived_us));
         Some((now_us - received_us) / 1_000)
     }
 
-    /// Returns the values of a replica before, during and after the event at this time.
-    fn around(
+    /// Returns every state that a replica had at `at_us`. There are several if the state changed at that instant.
+    fn moments_at(
         &self,
         replica_id: ReplicaId,
         at_us: u64,
     ) -> impl Iterator<Item = ReplicaMoment> + '_ {
-        let moments = self.moments.get(&replica_id);
-        let end = move |nth: usize| {
-            moments
-                .and_then(|all| all.get(nth + 1))
-                .map_or(u64::MAX, |(from_us, _)| *from_us)
-        };
-        let all = moments.into_iter().flatten().enumerate();
-        all.filter(move |(nth, (from_us, _))| *from_us <= at_us && end(*nth) >= at_us)
-            .map(|(_, (_, moment))| *moment)
+        self.moments
+            .get(&replica_id)
+            .into_iter()
+            .flat_map(move |history| {
+                history
+                    .iter()
+                    .enumerate()
+                    .filter_map(move |(index, &(from_us, moment))| {
+                        let until_us = history
+                            .get(index + 1)
+                            .map_or(u64::MAX, |(next_us, _)| *next_us);
+                        (from_us..=until_us).contains(&at_us).then_some(moment)
+                    })
+            })
     }
 
-    /// Returns the values of a replica ID when it sent the frame that arrived `age_ms` ago; empty if they are not
-    /// recorded.
-    fn when_sent(
+    /// Returns the states that a peer may have had when it sent the frame that arrived `age_ms` ago. The result is
+    /// empty if the history does not cover that frame.
+    fn moments_when_sent(
         &self,
         arrivals: &Arrivals,
         now_us: u64,
-        at: usize,
+        receiver: usize,
         replica_id: ReplicaId,
         age_ms: u64,
     ) -> Vec<ReplicaMoment> {
-        let Some(arrivals) = arrivals.get(&(at, replica_id)) else {
+        let Some(arrivals) = arrivals.get(&(receiver, replica_id)) else {
             return Vec::new();
         };
-        // Ages are whole milliseconds of monotonic clocks that start within a millisecond.
-        let around_us = now_us.saturating_sub(age_ms * 1_000);
-        let then = arrivals
+
+        // Ages are reported in whole milliseconds, so match arrivals with a tolerance of 1 ms.
+        let expected_us = now_us.saturating_sub(age_ms * 1_000);
+        let matching = arrivals
             .iter()
-            .filter(|(arrived_us, _)| arrived_us.abs_diff(around_us) <= 1_000);
-        let sent: Vec<u64> = then.map(|(_, sent_us)| *sent_us).collect();
-        if sent.iter().any(|sent_us| sent_us + KEPT_US <= now_us) {
+            .filter(|(arrived_us, _)| arrived_us.abs_diff(expected_us) <= 1_000);
+        let send_times: Vec<u64> = matching.map(|(_, sent_us)| *sent_us).collect();
+
+        if send_times
+            .iter()
+            .any(|sent_us| sent_us + RETENTION_US <= now_us)
+        {
             return Vec::new();
         }
-        sent.into_iter()
-            .flat_map(|sent_us| self.around(replica_id, sent_us))
+        send_times
+            .into_iter()
+            .flat_map(|sent_us| self.moments_at(replica_id, sent_us))
             .collect()
     }
 
-    /// Returns chains to look up: those of placements, some of them with an additional unknown block.
+    /// Draws block hash chains to look up. Every second chain gets an unknown block appended, to test partial matches.
+    /// Chains are cut off before any hash collision.
     pub(super) fn queries(&mut self) -> Vec<Query> {
-        let query = |nth: usize| {
+        let mut queries = Vec::with_capacity(QUERIES);
+        for index in 0..QUERIES {
             let placement = self.lookups.placement();
             let mut chain = placement.chain.to_vec();
-            if nth % 2 == 1 {
-                chain.push(BlockHash(nth as u64));
+            if index % 2 == 1 {
+                chain.push(BlockHash(index as u64));
             }
-            chain.truncate(self.lookups.before_alias(&chain));
-            (placement.keyspace, chain)
-        };
-        (0..QUERIES).map(query).collect()
+            chain.truncate(self.lookups.collision_free_len(&chain));
+            queries.push((placement.keyspace, chain));
+        }
+        queries
     }
 }
 
 /// Records an arrival and removes old ones.
-fn record(arrivals: &mut VecDeque<(u64, u64)>, now_us: u64, sent_us: u64) {
+fn record_arrival(arrivals: &mut VecDeque<(u64, u64)>, now_us: u64, sent_us: u64) {
     arrivals.push_back((now_us, sent_us));
     while arrivals
         .front()
-        .is_some_and(|(arrived_us, _)| arrived_us + KEPT_US < now_us)
+        .is_some_and(|(arrived_us, _)| arrived_us + RETENTION_US < now_us)
     {
         arrivals.pop_front();
     }
 }
 
+/// Returns how many operations `peer` has applied that `node` has not.
+fn ops_behind(node: &Node, peer: &Node) -> u64 {
+    peer.vector()
+        .replica_ids()
+        .map(|(replica_id, seq)| seq.saturating_sub(node.vector().seq(replica_id)))
+        .sum()
+}
+
 impl World {
-    /// Returns the true values for the status of a node.
+    /// Returns the ground truth for checking a node's `status`: its state, how many operations it is missing, and what
+    /// it can know about each peer.
     pub(super) fn status_truth(&self, slot: usize, node: &Node, status: &Status) -> StatusTruth {
         let missing = self
             .oracle
             .last_ops()
             .map(|(replica_id, last)| last.saturating_sub(node.vector().seq(replica_id)))
             .sum();
-        // The oracle does not record the ops of feeds.
+
+        // The reference model does not record operations from KV events, so there is no upper bound with them.
         let unapplied = if self.feeds.is_some() {
             u64::MAX
         } else {
             missing
         };
+
         let mut peers = BTreeMap::new();
         for (other, _, peer) in self.nodes().filter(|(other, _, _)| *other != slot) {
             let replica_id = peer.replica_id();
@@ -197,33 +235,38 @@ impl World {
                 .iter()
                 .find(|peer| peer.replica_id == name)
                 .and_then(|peer| peer.last_seen_ms);
-            let moments = last_seen_ms.map(|ms| {
-                self.truth
-                    .when_sent(&self.truth.exchanges, self.now_us, slot, replica_id, ms)
+            let moments = last_seen_ms.map(|age_ms| {
+                self.truth.moments_when_sent(
+                    &self.truth.exchanges,
+                    self.now_us,
+                    slot,
+                    replica_id,
+                    age_ms,
+                )
             });
-            let is_cut = node.vector().watermark() != ReplicaId(0)
+
+            // Replication lag cannot be computed once entries were pruned from either version vector.
+            let is_pruned = node.vector().watermark() != ReplicaId(0)
                 || peer.vector().watermark() != ReplicaId(0);
-            let lag = || {
-                peer.vector()
-                    .replica_ids()
-                    .map(|(replica_id, seq)| seq.saturating_sub(node.vector().seq(replica_id)))
-                    .sum()
-            };
+
             let truth = PeerTruth {
                 moments: moments.unwrap_or_default(),
                 may_be_linked: self.network.is_up(slot, other)
                     || self.half_open.contains_key(&(slot, replica_id)),
-                lag_ops: (!is_cut).then(lag),
+                lag_ops: (!is_pruned).then(|| ops_behind(node, peer)),
                 vector: Some(peer.vector().hash()),
             };
             peers.insert(name, truth);
         }
+
+        // The node may still report a link whose failure it has not noticed yet.
         for (_, replica_id) in self.half_open.keys().filter(|(node, _)| *node == slot) {
             peers.entry(replica_id.to_string()).or_insert(PeerTruth {
                 may_be_linked: true,
                 ..PeerTruth::default()
             });
         }
+
         StatusTruth {
             own: ReplicaMoment::of(node),
             unapplied,
@@ -231,32 +274,36 @@ impl World {
         }
     }
 
-    /// Returns the true values for the data that a node provides to the dashboard.
+    /// Returns the ground truth for checking `view`, the data that a node provides to the dashboard.
     pub(super) fn mesh_truth(&self, slot: usize, node: &Node, view: &MeshView) -> MeshTruth {
         let state = &self.slots[slot];
+
+        // Sum each worker's load over this gateway and its peers.
         let mut loads: BTreeMap<_, Load> = BTreeMap::new();
-        let of_peers = state
+        let peer_loads = state
             .peer_loads
             .iter()
             .map(|((_, worker), load)| (worker, load));
         for (worker, load) in state
             .own_loads
             .iter()
-            .chain(of_peers)
+            .chain(peer_loads)
             .filter(|(_, load)| **load != Load::default())
         {
             let sum = loads.entry(worker.clone()).or_default();
             *sum = sum.plus(*load);
         }
-        // A copied replica ID has several replicas.
-        let unique = view
+
+        // Skip the first report, which describes the node itself. Also skip cloned replica IDs, whose history is
+        // ambiguous.
+        let peer_reports = view
             .gateways
             .iter()
             .skip(1)
             .filter(|report| !self.oracle.is_copied(report.replica_id));
-        let summaries = unique.filter_map(|report| {
+        let summaries = peer_reports.filter_map(|report| {
             let arrivals = &self.truth.summaries;
-            let moments = self.truth.when_sent(
+            let moments = self.truth.moments_when_sent(
                 arrivals,
                 self.now_us,
                 slot,
@@ -265,6 +312,7 @@ impl World {
             );
             (!moments.is_empty()).then_some((report.replica_id, moments))
         });
+
         let others = self
             .nodes()
             .filter(|(other, _, _)| *other != slot)
@@ -275,6 +323,7 @@ impl World {
                 self.truth.arrived_ms(self.now_us, slot, replica_id),
             )
         });
+
         MeshTruth {
             workers: MeshTruth::workers(&node.replica().expand()),
             sent: state.sent,

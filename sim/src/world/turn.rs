@@ -1,4 +1,8 @@
-//! Turns of a node: one input, then all its outputs.
+//! Drives the mesh nodes, which are state machines without I/O. In one *turn*, a node handles a single input, and the
+//! simulator then executes all resulting outputs.
+//!
+//! Unless checks are disabled, each turn is also checked against the protocol rules and recorded in the oracle, the
+//! reference model. A slot is a gateway's simulated machine.
 
 use covey_crdt::change::Change;
 use covey_crdt::id::{ReplicaId, WorkerId};
@@ -16,41 +20,50 @@ use crate::check::coverage_counters;
 use crate::check::invariants;
 
 impl World {
-    pub(super) fn handle(&mut self, nth: usize, input: Input) {
-        let (mono, wall) = (self.mono(nth), self.wall(nth));
-        let slot = &mut self.slots[nth];
+    /// Runs one turn of a gateway's node. A stopped gateway ignores the input, and a suspended one may postpone it.
+    pub(super) fn handle(&mut self, slot_index: usize, input: Input) {
+        let mono = self.mono_time(slot_index);
+        let wall = self.wall_time(slot_index);
+        let slot = &mut self.slots[slot_index];
         let Some(node) = &mut slot.node else { return };
         if slot.paused_until_us.is_some() {
             return slot.postpone(input);
         }
+
         if self.watch.checks == Checks::Off {
             node.handle(mono, wall, input);
-            return self.finish_turn(nth);
+            return self.finish_turn(slot_index);
         }
-        let lost = if let Input::Link(Link::Down(peer)) | Input::Member(Member::Down(peer)) = input
-        {
-            Some(peer)
-        } else {
-            None
-        };
-        let (before, retained) = (Before::of(node), node.retained_bytes());
+
+        // Capture what the checks need before the node consumes the input.
+        let lost_peer =
+            if let Input::Link(Link::Down(peer)) | Input::Member(Member::Down(peer)) = input {
+                Some(peer)
+            } else {
+                None
+            };
+        let before = Before::capture(node);
+        let retained_before = node.retained_bytes();
+
         node.handle(mono, wall, input);
         self.outcome.core_events += 1;
         self.outcome
             .violations
             .extend(before.check(slot.name.as_str(), node));
         slot.written
-            .add(mono, node.retained_bytes().saturating_sub(retained));
-        self.finish_turn(nth);
-        if let Some(peer) = lost {
-            self.check_withdrawn(nth, peer);
+            .add(mono, node.retained_bytes().saturating_sub(retained_before));
+
+        self.finish_turn(slot_index);
+        if let Some(peer) = lost_peer {
+            self.check_withdrawn(slot_index, peer);
         }
     }
 
-    /// Records the new state of a node and executes its outputs.
-    pub(super) fn finish_turn(&mut self, nth: usize) {
-        let slot = &mut self.slots[nth];
+    /// Records a node's new state for the checks, executes its outputs and updates its timer.
+    pub(super) fn finish_turn(&mut self, slot_index: usize) {
+        let slot = &mut self.slots[slot_index];
         let Some(node) = &slot.node else { return };
+
         if self.watch.checks > Checks::Off {
             self.oracle.record_process(node, slot.process);
         }
@@ -62,160 +75,196 @@ impl World {
                     .record_moment(self.now_us, node.replica_id(), moment);
             }
         }
-        self.take_outputs(nth);
-        self.set_timer(nth);
+
+        self.take_outputs(slot_index);
+        self.set_timer(slot_index);
     }
 
-    fn set_timer(&mut self, nth: usize) {
-        let slot = &mut self.slots[nth];
+    /// Schedules a timer event for the node's next deadline, unless an earlier one is already pending.
+    fn set_timer(&mut self, slot_index: usize) {
+        let slot = &mut self.slots[slot_index];
         let Some(deadline) = slot.node.as_ref().and_then(|node| node.next_deadline()) else {
             return;
         };
-        let at = (slot.mono_zero_us + deadline.us).max(self.now_us + 1);
-        if slot.timer_us.is_none_or(|timer| timer > at) {
-            slot.timer_us = Some(at);
-            self.at(at, Event::Timer { node: nth });
+
+        let due_us = (slot.mono_zero_us + deadline.us).max(self.now_us + 1);
+        if slot.timer_us.is_none_or(|timer_us| timer_us > due_us) {
+            slot.timer_us = Some(due_us);
+            self.schedule_at(due_us, Event::Timer { node: slot_index });
         }
     }
 
-    fn take_outputs(&mut self, nth: usize) {
-        let Some(replica_id) = self.replica_ids[nth] else {
+    /// Drains and executes a node's outputs. Also checks that the node sent a bounded number of frames, and that it
+    /// closed the link after receiving a malformed frame.
+    fn take_outputs(&mut self, slot_index: usize) {
+        let Some(replica_id) = self.replica_ids[slot_index] else {
             return;
         };
-        let (mut outputs, mut frames, mut new_replica_id, mut malformed) = (0, 0, None, None);
-        while let Some(output) = self.slots[nth]
+
+        let mut outputs = 0;
+        let mut frames = 0;
+        let mut new_replica_id = None;
+        let mut peer_to_close = None;
+        while let Some(output) = self.slots[slot_index]
             .node
             .as_mut()
             .and_then(|node| node.poll_output())
         {
             outputs += 1;
-            // The world runs the links and the subscribers itself.
-            if let Some(gateway) = &mut self.slots[nth].gateway
+
+            // Forward the output to the router, except for network and KV event I/O, which is simulated here.
+            if let Some(gateway) = &mut self.slots[slot_index].gateway
                 && !matches!(output, Output::Send { .. } | Output::Feed(_))
             {
                 gateway.host.on(output.clone());
             }
+
             match output {
                 Output::Send { to, class, bytes } => {
                     frames += 1;
-                    self.count_sent(nth, class, bytes.len());
-                    self.trace_frame(nth, class, &bytes);
-                    self.send(nth, replica_id, to, class, bytes);
+                    self.count_sent(slot_index, class, bytes.len());
+                    self.trace_frame(slot_index, class, &bytes);
+                    self.send(slot_index, replica_id, to, class, bytes);
                 }
                 Output::Close { peer } => {
-                    malformed = malformed.filter(|replica_id| *replica_id != peer);
-                    self.close(nth, peer);
+                    peer_to_close = peer_to_close.filter(|replica_id| *replica_id != peer);
+                    self.close(slot_index, peer);
                 }
                 Output::Load {
                     replica_id,
                     worker,
                     load,
-                } => self.receive_load(nth, (replica_id, worker), load),
+                } => self.receive_load(slot_index, (replica_id, worker), load),
                 Output::Pending {
                     replica_id,
                     worker,
                     hashes,
-                } => self.receive_pending(nth, (replica_id, worker), hashes),
-                // Only routers write and read them.
+                } => self.receive_pending(slot_index, (replica_id, worker), hashes),
+                // Registers only matter to the router, which received this output above.
                 Output::Register { .. } => {}
                 Output::MeshEvent(event) => {
                     if let MeshEvent::Malformed { peer, .. } = event {
-                        malformed = Some(peer);
+                        peer_to_close = Some(peer);
                     }
-                    self.record_event(nth, &event);
+                    self.record_event(slot_index, &event);
                 }
-                Output::Feed(command) => self.feed_command(nth, command),
-                Output::Changed(change) => self.receive_change(nth, change),
+                Output::Feed(command) => self.feed_command(slot_index, command),
+                Output::Changed(change) => self.receive_change(slot_index, change),
                 Output::NewReplicaId { why, after_ms } => new_replica_id = Some((why, after_ms)),
             }
         }
-        if malformed.is_some() {
-            self.violation(
+
+        if peer_to_close.is_some() {
+            self.report_violation(
                 "codec",
                 format!(
                     "{} kept a link whose frame did not parse",
-                    self.slots[nth].name
+                    self.slots[slot_index].name
                 ),
             );
         }
         self.outcome.core_events += outputs;
         self.outcome.violations.extend(invariants::check_turn(
-            self.slots[nth].name.as_str(),
+            self.slots[slot_index].name.as_str(),
             frames,
         ));
+
+        // Change the replica ID last, because the outputs above belong to the old ID.
         if let Some((why, after_ms)) = new_replica_id {
-            self.adopt_replica_id(nth, replica_id, why, after_ms);
+            self.adopt_replica_id(slot_index, replica_id, why, after_ms);
         }
     }
 
-    fn receive_change(&mut self, nth: usize, change: Change) {
-        self.feed_change(nth, &change);
-        if let Some(index) = &mut self.slots[nth].index {
+    /// Forwards a replica change to the gateway's KV event subscribers and its lookup index.
+    fn receive_change(&mut self, slot_index: usize, change: Change) {
+        self.feed_change(slot_index, &change);
+        if let Some(index) = &mut self.slots[slot_index].index {
             index.changed(change);
         }
     }
 
-    fn receive_load(&mut self, nth: usize, of: (ReplicaId, WorkerId), load: Option<Load>) {
-        let slot = &mut self.slots[nth];
+    /// Records a peer's load on a worker for the checks. `None` means that the load was withdrawn.
+    fn receive_load(
+        &mut self,
+        slot_index: usize,
+        (peer, worker): (ReplicaId, WorkerId),
+        load: Option<Load>,
+    ) {
+        let slot = &mut self.slots[slot_index];
         if self.watch.checks == Checks::Off {
             return;
         }
+
         let load = load.unwrap_or_default();
         if let Some(index) = &mut slot.index {
-            index.load(of.0, &of.1, load);
+            index.load(peer, &worker, load);
         }
-        slot.peer_loads.insert(of, load);
+        slot.peer_loads.insert((peer, worker), load);
     }
 
-    fn count_sent(&mut self, nth: usize, class: Class, bytes: usize) {
+    /// Adds a frame to the global and per-gateway traffic counters.
+    fn count_sent(&mut self, slot_index: usize, class: Class, bytes: usize) {
         self.outcome.frames += 1;
         self.outcome.bytes += bytes as u64;
-        let (frames, all) = &mut self.slots[nth].sent[class as usize];
+
+        let (frames, total_bytes) = &mut self.slots[slot_index].sent[class as usize];
         *frames += 1;
-        *all += bytes as u64;
+        *total_bytes += bytes as u64;
     }
 
-    fn adopt_replica_id(&mut self, nth: usize, old: ReplicaId, why: NewReplicaId, after_ms: u64) {
+    /// Grants a node's request for a new replica ID, unless its ID has already changed.
+    fn adopt_replica_id(
+        &mut self,
+        slot_index: usize,
+        old: ReplicaId,
+        why: NewReplicaId,
+        after_ms: u64,
+    ) {
         self.increment_counter(coverage_counters::of_new_replica_id(why));
-        if self.replica_ids[nth] == Some(old) {
-            self.change_replica_id(nth, after_ms);
+        if self.replica_ids[slot_index] == Some(old) {
+            self.change_replica_id(slot_index, after_ms);
         }
     }
 
-    /// Returns whether the state of a node differs from that of a peer.
+    /// Returns whether a node's state differs from a peer's. A peer that is no longer running counts as different.
     fn differs(&self, node: &Node, peer: ReplicaId) -> bool {
-        let nth = self
+        let slot_index = self
             .replica_ids
             .iter()
             .position(|replica_id| *replica_id == Some(peer));
-        let peer = nth.and_then(|nth| self.slots[nth].node.as_ref());
+        let peer = slot_index.and_then(|slot_index| self.slots[slot_index].node.as_ref());
         peer.is_none_or(|peer| {
             !invariants::are_equal(&node.replica().expand(), &peer.replica().expand())
         })
     }
 
+    /// Traces, counts and checks a mesh event. Some events also update the oracle or extend the convergence deadline.
     #[expect(
         clippy::wildcard_enum_match_arm,
         reason = "most mesh events have no effect on the checks"
     )]
-    fn record_event(&mut self, nth: usize, event: &MeshEvent) {
-        self.trace_event(nth, event);
+    fn record_event(&mut self, slot_index: usize, event: &MeshEvent) {
+        self.trace_event(slot_index, event);
         if self.watch.checks == Checks::Off {
             return;
         }
-        self.check_event(nth, event);
+
+        self.check_event(slot_index, event);
         self.increment_counter(coverage_counters::of_event(event));
-        let Some(node) = &self.slots[nth].node else {
+
+        let Some(node) = &self.slots[slot_index].node else {
             return;
         };
         match event {
             MeshEvent::TargetsDropped { .. } => self.oracle.dropped_targets(node),
-            MeshEvent::RepairDone { .. } => self.mark_repaired(nth),
+            MeshEvent::RepairDone { .. } => self.mark_repaired(slot_index),
             MeshEvent::VectorCut { .. } => self.oracle.cut_vector(node),
+
+            // While no operations were lost, equal version vectors must imply equal state (I1).
             MeshEvent::DigestMismatch { peer }
                 if self.oracle.is_exact() && self.differs(node, *peer) =>
             {
-                self.violation(
+                self.report_violation(
                     "I1",
                     "two clean replicas with equal vectors have different digests".to_owned(),
                 );
@@ -225,11 +274,11 @@ impl World {
                 donor,
                 why: RepairReason::Trimmed,
             } => self.allow_slow_donor(*donor),
-            MeshEvent::RemovedAgain { worker } => self.removed_as_unlisted(nth, worker),
+            MeshEvent::RemovedAgain { worker } => self.removed_as_unlisted(slot_index, worker),
             MeshEvent::Malformed { .. } => {
-                self.violation(
+                self.report_violation(
                     "codec",
-                    format!("{} could not parse a frame", self.slots[nth].name),
+                    format!("{} could not parse a frame", self.slots[slot_index].name),
                 );
             }
             _ => {}

@@ -1,11 +1,13 @@
-//! [`WorkerIds`]: the IDs under which gateways know the workers of a plan, and the boot IDs of their engines.
+//! Maps the plan's worker indexes to the worker IDs that gateways use, and derives engine boot IDs.
+//!
+//! When a deployment replaces a worker, the new worker keeps the index but gets a new ID.
 
 use std::collections::BTreeMap;
 
 use covey_crdt::id::{BootId, WorkerId};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
-/// Maps the numbers of workers to their present IDs, and back.
+/// A two-way mapping between worker indexes and current worker IDs.
 #[derive(Debug)]
 pub(super) struct WorkerIds {
     seed: u64,
@@ -17,7 +19,7 @@ pub(super) struct WorkerIds {
 impl WorkerIds {
     pub(super) fn new(workers: usize, seed: u64) -> Self {
         let ids: Vec<WorkerId> = (0..workers)
-            .map(|nth| worker_id(&format!("worker-{nth}")))
+            .map(|index| worker_id(&format!("worker-{index}")))
             .collect();
         Self {
             seed,
@@ -27,27 +29,27 @@ impl WorkerIds {
         }
     }
 
-    /// Returns the present ID of a worker.
-    pub(super) fn get(&self, nth: usize) -> WorkerId {
-        self.ids[nth].clone()
+    /// Returns a worker's current ID.
+    pub(super) fn get(&self, index: usize) -> WorkerId {
+        self.ids[index].clone()
     }
 
-    /// Returns the number of a worker, or `None` if it was replaced.
+    /// Returns a worker's index, or `None` if the worker was replaced.
     pub(super) fn number(&self, worker: &WorkerId) -> Option<usize> {
         self.numbers.get(worker).copied()
     }
 
-    /// Replaces a worker by one with a new address. Returns the ID of the old one.
-    pub(super) fn replace(&mut self, nth: usize) -> WorkerId {
+    /// Assigns a new ID to the worker at `index`, and returns the old ID.
+    pub(super) fn replace(&mut self, index: usize) -> WorkerId {
         self.replaced += 1;
-        let new = worker_id(&format!("worker-{nth}-{}", self.replaced));
-        let old = std::mem::replace(&mut self.ids[nth], new.clone());
+        let new = worker_id(&format!("worker-{index}-{}", self.replaced));
+        let old = std::mem::replace(&mut self.ids[index], new.clone());
         self.numbers.remove(&old);
-        self.numbers.insert(new, nth);
+        self.numbers.insert(new, index);
         old
     }
 
-    /// Returns the boot ID of an engine process. The order of boot IDs has no meaning.
+    /// Returns the boot ID of an engine process. Boot IDs are hashed so that gateways cannot rely on their order.
     pub(super) fn boot_id(&self, worker: usize, process: u64) -> BootId {
         let hash = xxh3_64_with_seed(&(worker as u64).to_le_bytes(), self.seed ^ process);
         BootId::new(&format!("{hash:x}")).expect("a valid boot ID")

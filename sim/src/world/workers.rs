@@ -1,4 +1,9 @@
-//! Workers and their gateways: requests, probes, load registers, deployments.
+//! The worker lifecycle as gateways see it: service discovery, probes, restarts and deployments. Also drives the random
+//! requests and loads in plans without routers.
+//!
+//! A gateway *lists* a worker if the worker is in its configuration. A probe returns the engine's *boot ID*, which
+//! identifies its process. A new boot ID starts a new *incarnation*, one lifetime of the worker's cache. A `slot` is a
+//! gateway's index.
 
 use std::ops::Range;
 
@@ -10,32 +15,32 @@ use super::World;
 use super::event::{Event, FollowUp, ProbeReply};
 use crate::workload::MODEL;
 
-/// Workers that a gateway probes in one round, unless there are very many.
+/// The number of workers that a gateway probes per round, unless the fleet is very large.
 const PROBES: usize = 12;
-/// A gateway probes all workers within this number of rounds.
+/// In a large fleet, each round probes one in this many workers.
 const PROBE_ROUNDS: usize = 40;
 /// Probability that a worker rejects a request.
 const REFUSAL_CHANCE: f64 = 0.03;
-/// All gateways learn that a worker was removed within this time, in microseconds.
+/// The maximum time for a gateway to learn that a worker was removed.
 const REMOVAL_US: u64 = 2_000_000;
 
 /// The engine at a worker's address.
 #[derive(Clone, Debug)]
 pub(super) struct Engine {
-    /// Numbers of the boot IDs of all processes. The last one is the present boot ID.
+    /// The boot number of each process so far, ending with the current one. Boot IDs are derived from these.
     pub(super) boot_ids: Vec<u64>,
     pub(super) capacity_tokens: u64,
-    /// Whether two engines answer at present.
+    /// Whether two different engines are currently responding at this address.
     pub(super) flaps: bool,
-    /// Whether its process was killed and has not started again.
+    /// Whether the process was killed and has not restarted yet.
     pub(super) is_down: bool,
-    /// Whether discovery does not list it at present.
+    /// Whether the worker is currently missing from service discovery.
     pub(super) is_removed: bool,
-    /// Whether two engines have answered, or it was removed. Its incarnation is then not checked.
+    /// Whether the worker has ever flapped or been removed, which exempts it from incarnation checks.
     pub(super) is_disturbed: bool,
-    /// Number of times that an operator raised its incarnation.
+    /// How many times an operator forced a new incarnation.
     pub(super) raised: usize,
-    /// The gateways that list it, as bits.
+    /// A bitmask of the gateways that list this worker.
     pub(super) listed_by: u64,
 }
 
@@ -62,33 +67,34 @@ impl Engine {
         *self.boot_ids.last().expect("an engine has a boot ID")
     }
 
-    /// Returns the number of incarnations that gateways can have seen.
+    /// Returns an upper bound on the number of incarnations that gateways have seen.
     pub(super) const fn incarnations(&self) -> usize {
         self.boot_ids.len() + self.raised
     }
 }
 
 impl World {
-    pub(super) fn request(&mut self) {
+    /// Simulates a request without a router, and schedules the next one. A random gateway writes a *placement*, which
+    /// records that a worker accepted a chain of prompt blocks.
+    pub(super) fn place_random_request(&mut self) {
         if self.is_recovering {
             return;
         }
-        let gap = self.random_ops.gap_us();
-        self.after(gap, Event::Request);
+
+        let gap_us = self.random_ops.gap_us();
+        self.schedule_after(gap_us, Event::Request);
         let mut placement = self.random_ops.placement();
-        if let Some(feeds) = self
-            .feeds
-            .as_mut()
-            .filter(|_| placement.chain.len().is_multiple_of(3))
+
+        // With KV events, about a third of the placements use chains that the engines also report.
+        if let Some(feeds) = &mut self.feeds
+            && placement.chain.len().is_multiple_of(3)
         {
-            (placement.keyspace, placement.chain) =
-                (crate::world::caches::keyspace(), feeds.any_chain().into());
+            placement.keyspace = crate::world::caches::keyspace();
+            placement.chain = feeds.any_chain().into();
         }
+
         let slot = placement.node;
-        if self.slots[slot].is_paused() {
-            return;
-        }
-        let Some(node) = &self.slots[slot].node else {
+        let Some(node) = self.slots[slot].active_node() else {
             return;
         };
         let worker = self.worker_ids.get(placement.worker);
@@ -100,10 +106,12 @@ impl World {
             return;
         };
         let incarnation = record.incarnation.clone();
-        // The cache of a worker that rejects the request does not contain its blocks (I6).
+
+        // A worker does not cache a request that it rejects, so nothing may be placed (invariant I6).
         if self.random.refusals.chance(REFUSAL_CHANCE) {
             return;
         }
+
         self.oracle.accept(&worker, &incarnation, &placement.chain);
         let place = Local::Place {
             worker,
@@ -115,9 +123,12 @@ impl World {
         self.handle(slot, Input::Local(place));
     }
 
+    /// Probes a range of workers and schedules the gateway's next round. In a large fleet, the range starts at a random
+    /// worker.
     pub(super) fn probe(&mut self, slot: usize) {
-        let again = self.random.probes.between(300_000, 1_200_000);
-        self.after(again, Event::Probe { node: slot });
+        let interval_us = self.random.probes.between(300_000, 1_200_000);
+        self.schedule_after(interval_us, Event::Probe { node: slot });
+
         let workers = self.engines.len();
         let count = PROBES.max(workers.div_ceil(PROBE_ROUNDS)).min(workers);
         let first = if workers > PROBES {
@@ -125,12 +136,13 @@ impl World {
         } else {
             0
         };
-        for nth in 0..count {
-            self.probe_one(slot, (first + nth) % workers);
+
+        for offset in 0..count {
+            self.probe_one(slot, (first + offset) % workers);
         }
     }
 
-    /// Reports whether the configuration of a gateway contains a worker.
+    /// Tells a gateway's router and mesh node whether a worker is in its configuration.
     pub(super) fn list(&mut self, slot: usize, worker: WorkerId, is_listed: bool) {
         if let Some(gateway) = &mut self.slots[slot].gateway {
             gateway.list(&worker, is_listed);
@@ -138,7 +150,7 @@ impl World {
         self.handle(slot, Input::Local(Local::Listed { worker, is_listed }));
     }
 
-    /// Reports all workers of the configuration to a gateway that has started.
+    /// Sends a gateway its complete worker list.
     pub(super) fn list_all(&mut self, slot: usize) {
         for worker in 0..self.engines.len() {
             self.report_listing(slot, worker);
@@ -153,10 +165,11 @@ impl World {
         }
     }
 
-    /// Changes the gateways that list a worker and have its event endpoint.
+    /// Makes only the gateways in the bitmask `nodes` list a worker and have access to its KV events.
     pub(super) fn change_lists(&mut self, worker: usize, nodes: u64) {
         self.engines[worker].listed_by = nodes;
         self.increment_counter("partial-list");
+
         for slot in 0..self.slots.len() {
             self.report_listing(slot, worker);
             if self.feeds.is_some() {
@@ -165,21 +178,25 @@ impl World {
         }
     }
 
-    /// Accepts that a gateway has removed a running worker, if it had no stable link with any gateway that lists it
-    /// (R5).
+    /// Handles a gateway removing a worker that nobody seems to list. The removal is legitimate if the gateway neither
+    /// lists the worker nor has a stable link to a peer that does (rule R5). In that case, the worker is exempted from
+    /// incarnation checks.
     pub(super) fn removed_as_unlisted(&mut self, slot: usize, worker: &WorkerId) {
         let Some(worker) = self.worker_ids.number(worker) else {
             return;
         };
-        let is_stable = |other: usize| {
-            let up_us = self.now_us - self.network.connected_us(slot, other);
-            self.network.is_up(slot, other) && up_us >= UNLISTED_MS * 1_000
-        };
-        let mut listing =
-            (0..self.slots.len()).filter(|nth| self.engines[worker].is_listed_by(*nth));
-        if !listing.any(|other| other == slot || is_stable(other)) {
+
+        let mut listing_gateways =
+            (0..self.slots.len()).filter(|gateway| self.engines[worker].is_listed_by(*gateway));
+        if !listing_gateways.any(|other| other == slot || self.has_stable_link(slot, other)) {
             self.engines[worker].is_disturbed = true;
         }
+    }
+
+    /// Returns whether two gateways have been connected for at least [`UNLISTED_MS`].
+    fn has_stable_link(&self, one: usize, other: usize) -> bool {
+        let uptime_us = self.now_us - self.network.connected_us(one, other);
+        self.network.is_up(one, other) && uptime_us >= UNLISTED_MS * 1_000
     }
 
     pub(super) fn probe_all(&mut self, slot: usize) {
@@ -188,47 +205,47 @@ impl World {
         }
     }
 
+    /// Probes a worker for its boot ID and cache size. The values are read now but delivered after a delay, so they can
+    /// be stale on arrival.
     pub(super) fn probe_one(&mut self, slot: usize, worker: usize) {
-        let Some(replica_id) = self.replica_ids[slot].filter(|_| !self.slots[slot].is_paused())
-        else {
+        let Some(replica_id) = self.replica_ids[slot] else {
             return;
         };
+        if self.slots[slot].is_paused() {
+            return;
+        }
         let engine = &self.engines[worker];
         if engine.is_down || engine.is_removed || !engine.is_listed_by(slot) {
             return;
         }
+
+        // While the address flaps, half of the probes reach a second engine with a different boot ID.
         let mut boot_id = engine.boot_id();
         if engine.flaps && self.random.probes.chance(0.5) {
             boot_id = boot_id.wrapping_add(1_000);
         }
-        // As for real engines, placements are cut to the size of the larger tier.
-        let host_tokens = self.service.as_ref().map_or(0, |it| it.host_tokens(worker));
-        let assumed = self
+
+        // As with real engines, the capacity is that of the larger tier: device or host memory.
+        let host_tokens = self
+            .service
+            .as_ref()
+            .map_or(0, |service| service.host_tokens(worker));
+        let assumed_tokens = self
             .plan
             .serving
             .as_ref()
-            .and_then(|it| it.assumed_cache_tokens);
-        let capacity_tokens = assumed.unwrap_or(engine.capacity_tokens.max(host_tokens));
+            .and_then(|serving| serving.assumed_cache_tokens);
+        let capacity_tokens = assumed_tokens.unwrap_or(engine.capacity_tokens.max(host_tokens));
         let boot_id = self.worker_ids.boot_id(worker, boot_id);
+
         let Some(node) = &self.slots[slot].node else {
             return;
         };
         let record = node.replica().record(&self.worker_ids.get(worker));
         let started_at =
             record.map_or_else(Incarnation::unknown, |record| record.incarnation.clone());
-        let delay_ms = if self.is_recovering {
-            0
-        } else {
-            self.plan.probe_delay_ms
-        };
-        // Replies to probes of the fault phase arrive before its end.
-        let left_us = (self.plan.faults_ms * 1_000).saturating_sub(self.now_us);
-        let additional_us = self.random.probes.below(delay_ms * 1_000 + 1).min(left_us);
-        let us = self
-            .random
-            .probes
-            .between(1_000, 400_000)
-            .max(additional_us);
+
+        let delay_us = self.draw_probe_delay_us();
         let worker = self.worker_ids.get(worker);
         let reply = ProbeReply {
             node: slot,
@@ -238,9 +255,24 @@ impl World {
             boot_id,
             capacity_tokens,
         };
-        self.after(us, Event::ProbeReply(Box::new(reply)));
+        self.schedule_after(delay_us, Event::ProbeReply(Box::new(reply)));
     }
 
+    /// Draws a probe's response time. The plan can inject a longer delay, which never outlasts the fault phase.
+    fn draw_probe_delay_us(&mut self) -> u64 {
+        let injected_ms_max = if self.is_recovering {
+            0
+        } else {
+            self.plan.probe_delay_ms
+        };
+        let until_recovery_us = (self.plan.faults_ms * 1_000).saturating_sub(self.now_us);
+
+        let injected_us = self.random.probes.below(injected_ms_max * 1_000 + 1);
+        let normal_us = self.random.probes.between(1_000, 400_000);
+        normal_us.max(injected_us.min(until_recovery_us))
+    }
+
+    /// Delivers a probe reply, unless the probe was cancelled or the gateway's replica ID has changed since.
     pub(super) fn probe_reply(&mut self, reply: ProbeReply) {
         // A gateway cancels the probes of a worker that it no longer lists.
         let worker = self.worker_ids.number(&reply.worker);
@@ -249,6 +281,7 @@ impl World {
         if is_cancelled || self.replica_ids[reply.node] != Some(reply.replica_id) {
             return;
         }
+
         let ProbeReply {
             node,
             worker,
@@ -269,15 +302,19 @@ impl World {
         );
     }
 
+    /// Makes a gateway announce a random load and random in-flight prompts for one worker, and schedules the next
+    /// change.
     pub(super) fn change_load(&mut self, slot: usize) {
         if self.is_recovering {
             return;
         }
-        let again = self.random.loads.between(20_000, 1_500_000);
-        self.after(again, Event::Load { node: slot });
+
+        let interval_us = self.random.loads.between(20_000, 1_500_000);
+        self.schedule_after(interval_us, Event::Load { node: slot });
         if self.slots[slot].is_paused() || self.replica_ids[slot].is_none() {
             return;
         }
+
         let (worker, load) = self.random_ops.load();
         let worker = self.worker_ids.get(worker);
         self.slots[slot].own_loads.insert(worker.clone(), load);
@@ -285,14 +322,15 @@ impl World {
         self.handle(slot, Input::Local(Local::Load { worker, load }));
     }
 
-    /// Starts a new process of an engine, which has a new boot ID.
+    /// Restarts a worker's engine with a new boot ID.
     pub(super) fn restart_worker(&mut self, worker: usize) {
         let boot_ids = &mut self.engines[worker].boot_ids;
-        let new = boot_ids.iter().max().map_or(0, |most| most + 1);
+        let new = boot_ids.iter().max().map_or(0, |highest| highest + 1);
         boot_ids.push(new);
         self.restart_engine(worker);
     }
 
+    /// Kills the given workers' engines, and schedules their restart after `for_ms`.
     pub(super) fn kill_workers(&mut self, workers: Range<usize>, for_ms: u64) {
         for worker in workers.clone() {
             self.increment_counter("worker-killed");
@@ -302,28 +340,29 @@ impl World {
         self.stop_servers(workers);
     }
 
-    /// Returns the size of a new cache of a worker.
+    /// Returns a worker's initial cache size.
     pub(super) fn planned_capacity_tokens(&self, worker: usize) -> u64 {
         self.service
             .as_ref()
-            .map_or(self.plan.capacity_tokens, |it| {
-                it.group(worker).cache_tokens
+            .map_or(self.plan.capacity_tokens, |service| {
+                service.group(worker).cache_tokens
             })
     }
 
-    /// Returns the model of a worker's events.
+    /// Returns the model that a worker serves.
     pub(super) fn model_of(&self, worker: usize) -> ModelName {
         let name = self
             .service
             .as_ref()
-            .map_or(MODEL, |it| &it.group(worker).model);
+            .map_or(MODEL, |service| &service.group(worker).model);
         ModelName::new(name).expect("the plan is checked")
     }
 
     /// Keeps a worker out of the fleet until it is added.
     pub(super) fn withhold_worker(&mut self, worker: usize) {
         let engine = &mut self.engines[worker];
-        (engine.is_down, engine.is_removed) = (true, true);
+        engine.is_down = true;
+        engine.is_removed = true;
         self.stop_servers(worker..worker + 1);
     }
 
@@ -334,42 +373,50 @@ impl World {
         }
     }
 
+    /// Removes a worker from service discovery for `for_ms`. Its engine keeps running.
     pub(super) fn remove_worker(&mut self, worker: usize, for_ms: u64) {
         let engine = &mut self.engines[worker];
-        (engine.is_removed, engine.is_disturbed) = (true, true);
+        engine.is_removed = true;
+        engine.is_disturbed = true;
+
         self.report_removal(worker);
         self.follow_up(for_ms * 1_000, FollowUp::Returned { worker });
     }
 
+    /// Notifies each gateway of a worker's removal after a random delay.
     fn report_removal(&mut self, worker: usize) {
         for node in 0..self.slots.len() {
-            let us = self.random.faults.below(REMOVAL_US);
+            let delay_us = self.random.faults.below(REMOVAL_US);
             let worker = self.worker_ids.get(worker);
-            self.follow_up(us, FollowUp::Removed { node, worker });
+            self.follow_up(delay_us, FollowUp::Removed { node, worker });
         }
     }
 
-    /// Replaces workers by new ones with new addresses.
+    /// Replaces `count` workers, starting at index `first`, with new workers at new addresses. Unless `is_reported` is
+    /// set, the old workers vanish from the worker lists without an explicit removal notice.
     pub(super) fn deploy(&mut self, first: usize, count: usize, is_reported: bool) {
         for worker in first..first + count {
             self.increment_counter("worker-replaced");
             if is_reported {
                 self.report_removal(worker);
             }
+
             let old = self.worker_ids.replace(worker);
-            let (boot_id, capacity_tokens) = (
-                self.engines[worker].boot_id() + 1,
-                self.planned_capacity_tokens(worker),
-            );
+            let boot_id = self.engines[worker].boot_id() + 1;
+            let capacity_tokens = self.planned_capacity_tokens(worker);
             self.engines[worker] = Engine::new(boot_id, capacity_tokens);
             self.replace_engine(worker, &old);
+
             for slot in 0..self.slots.len() {
                 self.list(slot, old.clone(), false);
                 self.list(slot, self.worker_ids.get(worker), true);
             }
         }
+
         for slot in 0..self.slots.len() {
-            (first..first + count).for_each(|worker| self.probe_one(slot, worker));
+            for worker in first..first + count {
+                self.probe_one(slot, worker);
+            }
         }
     }
 }

@@ -1,8 +1,11 @@
-//! The virtual network. Links are reliable and ordered per traffic class, like QUIC streams: frames are never lost,
-//! duplicated, damaged or reordered while a link is up. A link that breaks loses all frames in transit.
+//! The virtual network between gateways, which are identified by index.
 //!
-//! A partition stops delivery. If it is shorter than the idle timeout of connections, the frames arrive late. Otherwise
-//! the link breaks (`world::links`).
+//! Links are reliable and ordered per traffic class, like QUIC streams: frames are never lost, duplicated, corrupted or
+//! reordered while a link is up. When a link breaks, all frames in transit are lost.
+//!
+//! A network partition (a [`Cut`]) stalls delivery. If the partition heals before the connection's idle timeout, the
+//! frames arrive late. Otherwise, the link breaks. The network only computes delivery times; the caller schedules the
+//! deliveries and timeouts.
 
 mod queues;
 mod stream;
@@ -17,8 +20,10 @@ use queues::{QueueSize, SendQueues};
 pub use stream::Frame;
 use stream::FrameStream;
 
-/// Longest one-way delay after the faults in milliseconds.
+/// The maximum one-way delay after fault injection ends.
 const RECOVERED_DELAY_MS: u64 = 50;
+/// The jitter that every link has, in addition to the configured jitter.
+const BASE_JITTER_US: u64 = 100;
 
 /// One direction and traffic class of a link.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -36,7 +41,7 @@ pub struct Route {
 pub enum Sent {
     /// The frame is in transit.
     Queued {
-        /// Time of the delivery to schedule in microseconds, unless one is already scheduled for the route.
+        /// When the caller must schedule a delivery, or `None` if no new delivery event is needed.
         deliver_us: Option<u64>,
         /// Whether the sender must stop pushing to this peer.
         is_blocked: bool,
@@ -51,12 +56,12 @@ pub enum Sent {
 #[derive(Clone, Copy, Debug, Default)]
 struct Link {
     is_up: bool,
-    /// Number of connections so far.
+    /// Incremented on every connect, so that events from earlier connections can be ignored.
     connection: u32,
     connected_us: u64,
-    /// The gateway that has closed the link. Its last frames are still in transit.
+    /// The gateway that closed the link. Its last frames are still in transit.
     closed_by: Option<usize>,
-    /// Time since which one side has received nothing.
+    /// When traffic stopped flowing in at least one direction.
     silent_since_us: Option<u64>,
 }
 
@@ -65,15 +70,16 @@ struct Link {
 pub struct Network {
     nodes: usize,
     plan: NetworkPlan,
+    /// Active partitions by ID.
     cuts: BTreeMap<u64, Cut>,
     cuts_started: u64,
-    /// Per ordered pair: whether a partition stops frames.
+    /// Whether a partition blocks traffic, for each sender and receiver.
     stopped: Vec<bool>,
-    /// Per unordered pair.
+    /// One link for each unordered pair of gateways.
     links: Vec<Link>,
-    /// Per ordered pair and class.
+    /// The frames in transit on each [`Route`].
     streams: Vec<FrameStream>,
-    /// Per ordered pair, for gateways with small send queues.
+    /// Send queues by sender and receiver. Only modelled for the gateways in `has_small_queues`.
     queues: BTreeMap<(usize, usize), SendQueues>,
     has_small_queues: Vec<bool>,
     delays: Random,
@@ -81,13 +87,14 @@ pub struct Network {
 }
 
 impl Network {
-    /// Creates a network of `nodes` gateways without links.
+    /// Creates a network of `nodes` gateways with all links down.
     #[must_use]
     pub fn new(seed: u64, nodes: usize, plan: NetworkPlan) -> Self {
         let mut has_small_queues = vec![false; nodes];
         for node in plan.queues.iter().flat_map(|queues| &queues.nodes) {
             has_small_queues[*node] = true;
         }
+
         Self {
             nodes,
             cuts: BTreeMap::new(),
@@ -103,7 +110,7 @@ impl Network {
         }
     }
 
-    /// Starts a partition and returns its number.
+    /// Starts a partition and returns its ID for [`Self::end_cut`].
     pub fn cut(&mut self, cut: Cut) -> u64 {
         self.cuts_started += 1;
         self.cuts.insert(self.cuts_started, cut);
@@ -124,11 +131,12 @@ impl Network {
         self.apply_cuts();
     }
 
-    /// Returns the current partitions in the order of their start.
+    /// Returns the active partitions, oldest first.
     pub fn cuts(&self) -> impl Iterator<Item = Cut> + '_ {
         self.cuts.values().copied()
     }
 
+    /// Recomputes which paths the active partitions block.
     fn apply_cuts(&mut self) {
         for from in 0..self.nodes {
             for to in 0..self.nodes {
@@ -138,14 +146,16 @@ impl Network {
         }
     }
 
-    /// Ends all faults. Only a delay of at most 50 ms remains.
+    /// Ends all network faults, and caps the one-way delay at 50 ms.
     pub fn recover(&mut self) {
         self.heal();
+
         let delay_ms = self.plan.delay_ms.min(RECOVERED_DELAY_MS);
         self.plan = NetworkPlan {
             delay_ms,
             ..NetworkPlan::default()
         };
+
         self.queues.clear();
         self.has_small_queues.fill(false);
     }
@@ -162,6 +172,7 @@ impl Network {
         self.passes(one, other) && self.passes(other, one)
     }
 
+    /// Returns the index into `links`, which is the same for either argument order.
     const fn link(&self, one: usize, other: usize) -> usize {
         if one < other {
             one * self.nodes + other
@@ -170,6 +181,7 @@ impl Network {
         }
     }
 
+    /// Returns the index into `streams`.
     const fn stream(&self, route: Route) -> usize {
         (route.from * self.nodes + route.to) * Class::ALL.len() + route.class as usize
     }
@@ -180,13 +192,13 @@ impl Network {
         self.links[self.link(one, other)].is_up
     }
 
-    /// Returns the number of the current or last connection of two gateways.
+    /// Returns the sequence number of the latest connection between two gateways.
     #[must_use]
     pub fn connection(&self, one: usize, other: usize) -> u32 {
         self.links[self.link(one, other)].connection
     }
 
-    /// Returns the start time of the current or last connection in microseconds.
+    /// Returns when the latest connection between two gateways was established.
     #[must_use]
     pub fn connected_us(&self, one: usize, other: usize) -> u64 {
         self.links[self.link(one, other)].connected_us
@@ -194,11 +206,12 @@ impl Network {
 
     /// Connects two gateways. Returns `false` if they were already connected.
     pub fn connect(&mut self, one: usize, other: usize, now_us: u64) -> bool {
-        let link = self.link(one, other);
-        let link = &mut self.links[link];
+        let index = self.link(one, other);
+        let link = &mut self.links[index];
         if link.is_up {
             return false;
         }
+
         *link = Link {
             is_up: true,
             connection: link.connection + 1,
@@ -208,12 +221,13 @@ impl Network {
         true
     }
 
-    /// Breaks a link with all frames in transit. Returns `false` if there was none.
+    /// Breaks a link and drops all frames in transit. Returns `false` if the link was already down.
     pub fn disconnect(&mut self, one: usize, other: usize) -> bool {
         let link = self.link(one, other);
         if !std::mem::take(&mut self.links[link].is_up) {
             return false;
         }
+
         for (from, to) in [(one, other), (other, one)] {
             self.queues.remove(&(from, to));
             for class in Class::ALL {
@@ -224,43 +238,45 @@ impl Network {
         true
     }
 
-    /// Closes a link. Frames of the gateway that closes it still arrive; all others are dropped. Returns the arrival
-    /// time of the last frame in microseconds.
-    pub fn close(&mut self, by: usize, other: usize) -> Option<u64> {
-        let link = self.link(by, other);
-        self.links[link].closed_by = Some(by);
+    /// Starts a graceful close. Frames already sent by `closer` still arrive, while frames in the other direction are
+    /// dropped. Returns the last frame's arrival time in microseconds, if any are in transit.
+    pub fn close(&mut self, closer: usize, other: usize) -> Option<u64> {
+        let link = self.link(closer, other);
+        self.links[link].closed_by = Some(closer);
+
         let route = |from, to, class| Route { from, to, class };
         for class in Class::ALL {
-            let stream = self.stream(route(other, by, class));
+            let stream = self.stream(route(other, closer, class));
             self.streams[stream].clear();
         }
+
         Class::ALL
             .into_iter()
-            .filter_map(|class| self.streams[self.stream(route(by, other, class))].last_us())
+            .filter_map(|class| self.streams[self.stream(route(closer, other, class))].last_us())
             .max()
     }
 
-    /// Records whether a link is silent. Returns `true` if the silence has just started.
+    /// Records whether traffic on a link is stalled. Returns `true` if the link just went silent, in which case the
+    /// caller starts the idle timeout.
     pub fn set_silent(&mut self, one: usize, other: usize, is_silent: bool, now_us: u64) -> bool {
         let link = self.link(one, other);
         let since = &mut self.links[link].silent_since_us;
-        let starts = is_silent && since.is_none();
+        let went_silent = is_silent && since.is_none();
         *since = is_silent.then(|| since.unwrap_or(now_us));
-        starts
+        went_silent
     }
 
-    /// Returns the time since which a link has been silent in microseconds.
+    /// Returns when a link went silent, or `None` if traffic is flowing.
     #[must_use]
     pub fn silent_since_us(&self, one: usize, other: usize) -> Option<u64> {
         self.links[self.link(one, other)].silent_since_us
     }
 
-    /// Sends a frame on a link that is up.
+    /// Sends a frame on a connected link, applying random link failures, queueing delay and network delay.
     pub fn send(&mut self, route: Route, now_us: u64, mut frame: Frame) -> Sent {
-        if self.links[self.link(route.from, route.to)]
-            .closed_by
-            .is_some()
-        {
+        // A link that is closing silently discards new frames.
+        let link = &self.links[self.link(route.from, route.to)];
+        if link.closed_by.is_some() {
             return Sent::Queued {
                 deliver_us: None,
                 is_blocked: false,
@@ -269,17 +285,20 @@ impl Network {
         if self.plan.break_chance > 0.0 && self.breaks.chance(self.plan.break_chance) {
             return Sent::Lost;
         }
-        let (mut leaves_us, mut is_blocked) = (now_us, false);
+
+        let mut departure_us = now_us;
+        let mut is_blocked = false;
         if let Some(size) = self.queue_size(route.from) {
             let queues = self.queues.entry((route.from, route.to)).or_default();
             let Some(queued) = queues.push(size, now_us, route.class, frame.bytes.len() as u64)
             else {
                 return Sent::Overflow;
             };
-            leaves_us += queued.drain_us;
+            departure_us += queued.drain_us;
             is_blocked = queued.is_blocked;
         }
-        frame.due_us = leaves_us + self.delay_us();
+
+        frame.due_us = departure_us + self.delay_us();
         let stream = self.stream(route);
         Sent::Queued {
             deliver_us: self.streams[stream].push(frame),
@@ -287,22 +306,26 @@ impl Network {
         }
     }
 
+    /// Returns a gateway's send queue size, or `None` if its queues are unbounded.
     fn queue_size(&self, from: usize) -> Option<QueueSize> {
-        let queues = self
-            .plan
-            .queues
-            .as_ref()
-            .filter(|_| self.has_small_queues[from])?;
+        let queues = self.plan.queues.as_ref()?;
+        if !self.has_small_queues[from] {
+            return None;
+        }
+
         Some(QueueSize {
             bytes: queues.bytes,
             bytes_per_s: queues.bytes_per_s,
         })
     }
 
+    /// Draws a frame's one-way delay, including jitter.
     fn delay_us(&mut self) -> u64 {
         self.plan.delay_ms * 1_000
             + self.plan.delay_rest_us.map_or(0, u64::from)
-            + self.delays.below(self.plan.jitter_ms * 1_000 + 100)
+            + self
+                .delays
+                .below(self.plan.jitter_ms * 1_000 + BASE_JITTER_US)
     }
 
     /// Returns the frame that is delivered next on a route.
@@ -320,25 +343,25 @@ impl Network {
             .any(|frame| frame.sent_us < before_us)
     }
 
-    /// Removes the next frame of a route, and returns it with the time of the following delivery in microseconds.
+    /// Pops a route's next frame. Also returns the delivery time of the frame after it, in microseconds.
     pub fn take(&mut self, route: Route, now_us: u64) -> Option<(Frame, Option<u64>)> {
         let stream = self.stream(route);
         self.streams[stream].take(now_us)
     }
 
-    /// Records that the next frame of a route cannot be delivered at present.
+    /// Marks a route as stalled because its next frame cannot be delivered yet.
     pub fn suspend(&mut self, route: Route) {
         let stream = self.stream(route);
         self.streams[stream].suspend();
     }
 
-    /// Continues a suspended route. Returns `true` if a delivery must be scheduled.
+    /// Resumes a route. Returns `true` if it was suspended, in which case the caller must schedule a delivery.
     pub fn resume(&mut self, route: Route) -> bool {
         let stream = self.stream(route);
         self.streams[stream].resume()
     }
 
-    /// Returns whether a sender must not push to a peer.
+    /// Returns whether backpressure prevents a sender from pushing updates to a peer.
     #[must_use]
     pub fn is_blocked(&self, from: usize, to: usize) -> bool {
         self.queues
@@ -346,10 +369,10 @@ impl Network {
             .is_some_and(SendQueues::is_blocked)
     }
 
-    /// Checks whether a blocked sender can continue.
+    /// Unblocks a sender if its queue has drained enough.
     ///
     /// # Errors
-    /// Microseconds until the next check.
+    /// If the queue is still too full, returns how many microseconds to wait before trying again.
     pub fn unblock(&mut self, from: usize, to: usize, now_us: u64) -> Result<(), u64> {
         match (self.queue_size(from), self.queues.get_mut(&(from, to))) {
             (Some(size), Some(queues)) => queues.unblock(size, now_us),
@@ -363,7 +386,7 @@ impl Network {
         self.plan.delay_ms
     }
 
-    /// Returns the longest round trip after the faults in milliseconds.
+    /// Returns the maximum round-trip time after fault injection ends.
     #[must_use]
     pub fn recovered_round_trip_ms(&self) -> u64 {
         2 * self.plan.delay_ms.min(RECOVERED_DELAY_MS) + 1

@@ -1,12 +1,13 @@
-//! Bounded send queues of a gateway towards one peer, one per traffic class.
+//! A gateway's bounded send queues for one peer, one per traffic class. Each queue is a leaky bucket that drains at a
+//! fixed rate.
 //!
-//! They behave like those of the driver: the node receives `Blocked` when the push queue is three quarters full, and
-//! `Writable` when it has drained to one quarter. An overflow breaks the link. A frame larger than the queue is
-//! accepted if the queue is empty.
+//! Backpressure works as in the real network driver. The sender is blocked when its push queue, which carries new
+//! updates, is three quarters full, and unblocked when the queue has drained to one quarter. An overflow breaks the
+//! link. An empty queue accepts any frame, even one that exceeds its capacity.
 
 use covey_mesh::class::Class;
 
-/// Size and rate of each queue.
+/// The capacity and drain rate of each queue.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct QueueSize {
     pub(super) bytes: u64,
@@ -14,39 +15,43 @@ pub(super) struct QueueSize {
 }
 
 impl QueueSize {
+    /// Returns the time needed to send `bytes`.
     const fn drain_us(self, bytes: u64) -> u64 {
         bytes * 1_000_000 / self.bytes_per_s
     }
 }
 
-/// Result of adding a frame.
+/// The result of enqueueing a frame.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Queued {
     /// Microseconds until the frame leaves.
     pub(super) drain_us: u64,
-    /// Whether the node must stop pushing from now on.
+    /// Whether this frame caused the sender to become blocked.
     pub(super) is_blocked: bool,
 }
 
+/// A queue's fill level, as of `drained_at_us`.
 #[derive(Clone, Copy, Debug, Default)]
 struct Queue {
     bytes: u64,
-    at_us: u64,
+    drained_at_us: u64,
 }
 
 impl Queue {
+    /// Removes the bytes that were sent since the last drain.
     fn drain(&mut self, size: QueueSize, now_us: u64) {
-        let sent = u128::from(now_us - self.at_us) * u128::from(size.bytes_per_s) / 1_000_000;
-        if sent > 0 {
+        let sent_bytes =
+            u128::from(now_us - self.drained_at_us) * u128::from(size.bytes_per_s) / 1_000_000;
+        if sent_bytes > 0 {
             self.bytes = self
                 .bytes
-                .saturating_sub(u64::try_from(sent).unwrap_or(u64::MAX));
-            self.at_us = now_us;
+                .saturating_sub(u64::try_from(sent_bytes).unwrap_or(u64::MAX));
+            self.drained_at_us = now_us;
         }
     }
 }
 
-/// The queues towards one peer.
+/// The send queues for one peer, indexed by traffic class.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct SendQueues {
     queues: [Queue; 3],
@@ -54,7 +59,7 @@ pub(super) struct SendQueues {
 }
 
 impl SendQueues {
-    /// Adds a frame. Returns `None` if it does not fit.
+    /// Enqueues a frame of `bytes` bytes. Returns `None` if the queue would overflow.
     pub(super) fn push(
         &mut self,
         size: QueueSize,
@@ -68,24 +73,29 @@ impl SendQueues {
             return None;
         }
         queue.bytes += bytes;
-        let blocks = class == Class::Push && queue.bytes > size.bytes / 4 * 3 && !self.is_blocked;
-        self.is_blocked |= blocks;
+
+        let high_water_bytes = size.bytes / 4 * 3;
+        let becomes_blocked =
+            class == Class::Push && queue.bytes > high_water_bytes && !self.is_blocked;
+        self.is_blocked |= becomes_blocked;
+
         Some(Queued {
             drain_us: size.drain_us(queue.bytes),
-            is_blocked: blocks,
+            is_blocked: becomes_blocked,
         })
     }
 
-    /// Checks whether the node can push again; otherwise returns the microseconds until the next check.
+    /// Unblocks the sender if the push queue has drained enough. Otherwise, returns the microseconds left to wait.
     pub(super) fn unblock(&mut self, size: QueueSize, now_us: u64) -> Result<(), u64> {
         let queue = &mut self.queues[Class::Push as usize];
         queue.drain(size, now_us);
-        let most = size.bytes / 4;
-        if queue.bytes <= most {
+
+        let low_water_bytes = size.bytes / 4;
+        if queue.bytes <= low_water_bytes {
             self.is_blocked = false;
             return Ok(());
         }
-        Err(size.drain_us(queue.bytes - most) + 1)
+        Err(size.drain_us(queue.bytes - low_water_bytes) + 1)
     }
 
     pub(super) const fn is_blocked(&self) -> bool {

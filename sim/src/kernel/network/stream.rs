@@ -1,4 +1,4 @@
-//! Frames in transit on one direction and traffic class of a link. They stay in order.
+//! An ordered stream of frames in transit, for one direction and traffic class of a link.
 
 use std::collections::VecDeque;
 
@@ -8,22 +8,23 @@ use covey_crdt::id::ReplicaId;
 /// A frame in transit.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Frame {
-    /// Replica ID of the sender.
+    /// The sender's replica ID.
     pub sender: ReplicaId,
-    /// The frame.
+    /// The encoded frame.
     pub bytes: Bytes,
-    /// Time at which it was sent in virtual microseconds.
+    /// The virtual time when the frame was sent.
     pub sent_us: u64,
-    /// Number of the event in which it was sent.
+    /// The sequence number of the simulation event that sent the frame.
     pub cause: u64,
-    /// Time of its arrival in virtual microseconds. The network sets it.
+    /// The virtual arrival time. Set by the network.
     pub due_us: u64,
 }
 
-/// Frames in transit in order. At most one delivery is scheduled at a time.
+/// A FIFO queue of frames. Only the first frame has a delivery event scheduled.
 #[derive(Clone, Debug, Default)]
 pub(super) struct FrameStream {
     frames: VecDeque<Frame>,
+    /// The latest arrival time so far. New frames arrive after it, so that jitter cannot reorder them.
     last_us: u64,
     is_suspended: bool,
 }
@@ -43,10 +44,11 @@ impl FrameStream {
         self.frames.back().map(|frame| frame.due_us)
     }
 
-    /// Adds a frame. Returns the time of its delivery if no delivery is scheduled.
+    /// Appends a frame. If the stream was empty, returns the delivery time that the caller must schedule.
     pub(super) fn push(&mut self, mut frame: Frame) -> Option<u64> {
         frame.due_us = frame.due_us.max(self.last_us + 1);
         self.last_us = frame.due_us;
+
         let deliver_us = self.frames.is_empty().then_some(frame.due_us);
         self.frames.push_back(frame);
         deliver_us
@@ -55,16 +57,15 @@ impl FrameStream {
     /// Removes the first frame, and returns it with the time of the next delivery.
     pub(super) fn take(&mut self, now_us: u64) -> Option<(Frame, Option<u64>)> {
         let frame = self.frames.pop_front()?;
-        Some((
-            frame,
-            self.frames.front().map(|next| next.due_us.max(now_us)),
-        ))
+        let next_delivery_us = self.frames.front().map(|next| next.due_us.max(now_us));
+        Some((frame, next_delivery_us))
     }
 
     pub(super) const fn suspend(&mut self) {
         self.is_suspended = true;
     }
 
+    /// Resumes the stream, and returns whether it was suspended.
     pub(super) const fn resume(&mut self) -> bool {
         std::mem::replace(&mut self.is_suspended, false)
     }

@@ -1,6 +1,8 @@
-//! Caches of simulated engines: the blocks of all lanes after each batch, and the events of each batch.
+//! The history of each simulated engine's KV cache, which is the ground truth for checking KV event replication.
 //!
-//! The caches are small and change often.
+//! An engine reports cache changes in numbered batches of events. A *position* is the number of batches published so
+//! far, and the cache contents are recorded at every position. A *lane* is an independently evicted part of the cache:
+//! one attention group in one memory tier. A *chain* is the sequence of block hashes for a prompt.
 
 mod turns;
 
@@ -24,7 +26,7 @@ pub use short::BLOCK_TOKENS;
 /// A block in a lane.
 pub type LaneBlock = (LaneId, BlockHash);
 
-/// Returns the keyspace of the events.
+/// Returns the keyspace (model, block size and hash scheme) that the simulated KV events use.
 #[must_use]
 pub fn keyspace() -> Arc<Keyspace> {
     let model = ModelName::new(crate::workload::MODEL).expect("a valid name");
@@ -33,7 +35,7 @@ pub fn keyspace() -> Arc<Keyspace> {
     )
 }
 
-/// Returns the chain of a conversation in the block hashes of the mesh.
+/// Returns a conversation's first `depth` blocks, hashed the way gateways hash them.
 #[must_use]
 pub fn chain(session: u64, depth: u64) -> Vec<BlockHash> {
     let mut hasher = BlockHasher::new(&keyspace(), &HashKey::ZERO, b"");
@@ -45,16 +47,20 @@ pub fn chain(session: u64, depth: u64) -> Vec<BlockHash> {
     chain
 }
 
-/// Returns the blocks of all lanes of an engine, including copies. `names` has the mesh hash of each block.
-pub(super) fn blocks_of(engine: &Engine, names: &HashMap<BlockKey, BlockHash>) -> Vec<LaneBlock> {
-    let named = engine.contents().map(|(tier, group, content)| {
+/// Returns all blocks in an engine's cache, including duplicates. `mesh_hashes` maps the engine's block keys to the
+/// hashes that gateways use.
+pub(super) fn blocks_of(
+    engine: &Engine,
+    mesh_hashes: &HashMap<BlockKey, BlockHash>,
+) -> Vec<LaneBlock> {
+    let blocks = engine.contents().map(|(tier, group, content)| {
         let lane = LaneId::of(group as u8, tier).expect("plans have few groups");
-        (lane, names[&content.key])
+        (lane, mesh_hashes[&content.key])
     });
-    named.collect()
+    blocks.collect()
 }
 
-/// Returns a chain that an engine may hold.
+/// Draws a random chain that an engine may have cached.
 #[must_use]
 pub fn any_chain(random: &mut Random) -> Vec<BlockHash> {
     chain(random.below(SESSIONS), random.between(1, DEPTH_MAX))
@@ -63,9 +69,9 @@ pub fn any_chain(random: &mut Random) -> Vec<BlockHash> {
 /// A prompt to look up.
 #[derive(Clone, Debug)]
 pub struct Prompt {
-    /// Its whole blocks.
+    /// The hashes of the prompt's complete blocks.
     pub chain: Vec<BlockHash>,
-    /// Its length, at least 1.
+    /// The prompt length, which is at least 1.
     pub tokens: u32,
 }
 
@@ -79,32 +85,34 @@ pub fn any_prompt(random: &mut Random) -> Prompt {
     }
 }
 
-/// Cache of one engine process.
+/// The cache history of one engine process.
 #[derive(Clone, Debug)]
 pub struct Cache {
-    /// Number of the process's token.
+    /// The boot number that identifies the engine process.
+    #[deprecated = "later:token->boot_number"]
     pub token: u64,
     groups: Vec<Group>,
-    /// `None` if the engine serves clients.
+    /// Generates cache activity. `None` if the engine serves clients instead.
     turns: Option<Box<Turns>>,
-    /// The last batches, for replays.
+    /// The replay buffer: the most recent batches and their sequence numbers.
     kept: VecDeque<(u64, Arc<Vec<Event>>)>,
     kept_max: usize,
-    /// Copies of blocks before the first batch and after each batch.
+    /// The cache contents at each position, including duplicate blocks.
     states: Vec<Vec<LaneBlock>>,
-    /// Numbers of the batches that have cleared the device.
+    /// The sequence numbers of the batches that cleared device memory.
     resets: Vec<u64>,
-    /// Numbers of the first batches that have stored on the device for only some groups, and for all.
+    /// The first batch that stored device blocks for only some attention groups.
     first_partial: Option<u64>,
+    /// The first batch that stored device blocks for all attention groups.
     first_whole: Option<u64>,
 }
 
 impl Cache {
-    /// Creates the empty cache of an engine that computes random turns of the conversations. `seed` is that of the
-    /// engine's own block hashes.
+    /// Creates an empty cache for an engine that generates its own random requests. `seed` seeds the engine's block
+    /// hashes, the cache holds about `copies_max` blocks, and the last `kept_max` batches can be replayed.
     #[must_use]
     pub fn new(
-        token: u64,
+        boot_number: u64,
         seed: u64,
         plan: &CachePlan,
         copies_max: usize,
@@ -112,15 +120,15 @@ impl Cache {
     ) -> Self {
         Self {
             turns: Some(Box::new(Turns::new(plan, seed, copies_max))),
-            ..Self::recording(token, &plan.groups, kept_max)
+            ..Self::recording(boot_number, &plan.groups, kept_max)
         }
     }
 
     /// Creates the empty cache of an engine that serves clients. Its batches come from [`Self::push`].
     #[must_use]
-    pub fn recording(token: u64, groups: &[Group], kept_max: usize) -> Self {
+    pub fn recording(boot_number: u64, groups: &[Group], kept_max: usize) -> Self {
         Self {
-            token,
+            token: boot_number,
             groups: groups.to_vec(),
             turns: None,
             kept: VecDeque::new(),
@@ -132,7 +140,7 @@ impl Cache {
         }
     }
 
-    /// Returns the number of the next batch.
+    /// Returns the current position, which is also the next batch's sequence number.
     #[must_use]
     pub fn position(&self) -> u64 {
         self.states.len() as u64 - 1
@@ -145,20 +153,25 @@ impl Cache {
         Some(copies.iter().copied().collect())
     }
 
-    /// Returns whether a block was in host memory at the last reset before a position, and has stayed there.
+    /// Returns whether a block in host memory survived the last reset before `position`, and stayed cached until then.
     #[must_use]
     pub fn has_outlived_reset(&self, block: &LaneBlock, position: u64) -> bool {
-        let reset = self.resets.iter().rfind(|seq| **seq < position);
-        block.0.tier() != Tier::Device
-            && reset.is_some_and(|seq| {
-                let states = &self.states[*seq as usize..=position as usize];
-                states.iter().all(|copies| copies.contains(block))
-            })
+        let (lane, _) = block;
+        if lane.tier() == Tier::Device {
+            return false;
+        }
+        let Some(&reset) = self.resets.iter().rfind(|seq| **seq < position) else {
+            return false;
+        };
+
+        let since_reset = &self.states[reset as usize..=position as usize];
+        since_reset.iter().all(|blocks| blocks.contains(block))
     }
 
-    /// Returns whether the stores that a subscriber has received before a position can have omitted a group.
+    /// Returns whether a subscriber at `position` may be unaware of some attention groups.
     ///
-    /// That happens at a decode worker: vLLM reports nothing for a window or a state that has skipped all received blocks.
+    /// This can happen on a decode worker, where vLLM emits no events for a sliding-window or recurrent-state group
+    /// that skipped all transferred blocks.
     #[must_use]
     pub fn can_hide_groups(&self, position: u64, has_all_batches: bool) -> bool {
         let is_before = |seq: Option<u64>| seq.is_some_and(|seq| seq < position);
@@ -171,7 +184,7 @@ impl Cache {
         &self.groups
     }
 
-    /// Returns the prefix of a prompt that this engine reuses if it has these blocks.
+    /// Returns the cache hit that this engine would get for a prompt if its cache contained `blocks`.
     #[must_use]
     pub fn hit(
         &self,
@@ -186,12 +199,12 @@ impl Cache {
         Hit::find(&self.groups, BLOCK_TOKENS, prompt_tokens, &holds)
     }
 
-    /// Returns the retained batches from number `from` on.
+    /// Returns the buffered batches whose sequence number is at least `from`.
     pub fn replay(&self, from: u64) -> impl Iterator<Item = &(u64, Arc<Vec<Event>>)> {
         self.kept.iter().filter(move |(seq, _)| *seq >= from)
     }
 
-    /// Stores and removes blocks. Returns the number and the events of the batch.
+    /// Generates the next batch of random cache activity, which may be empty. Returns its sequence number and events.
     pub fn step(&mut self, random: &mut Random) -> (u64, Arc<Vec<Event>>) {
         let seq = self.position();
         let changed = self.turns.as_mut().and_then(|turns| turns.step(random));
@@ -200,27 +213,29 @@ impl Cache {
         self.push(events, blocks)
     }
 
-    /// Adds a batch of events with the blocks after it. Returns the number and the events of the batch.
+    /// Records a batch of events and the resulting cache contents. Returns the batch's sequence number and events.
     pub fn push(&mut self, events: Vec<Event>, blocks: Vec<LaneBlock>) -> (u64, Arc<Vec<Event>>) {
         let seq = self.position();
         self.states.push(blocks);
         if events.contains(&Event::Cleared) {
             self.resets.push(seq);
         }
-        let group = |event: &Event| match event {
-            Event::Stored(stored) => (stored.medium == Tier::Device).then_some(stored.group),
-            Event::Removed(_) | Event::Cleared | Event::Unknown => None,
-        };
-        match events
+
+        let stored_groups: BTreeSet<_> = events
             .iter()
-            .filter_map(group)
-            .collect::<BTreeSet<_>>()
-            .len()
-        {
-            0 => {}
-            listed if listed < self.groups.len() => _ = self.first_partial.get_or_insert(seq),
-            _ => _ = self.first_whole.get_or_insert(seq),
+            .filter_map(|event| match event {
+                Event::Stored(stored) => (stored.medium == Tier::Device).then_some(stored.group),
+                Event::Removed(_) | Event::Cleared | Event::Unknown => None,
+            })
+            .collect();
+        if !stored_groups.is_empty() {
+            if stored_groups.len() < self.groups.len() {
+                self.first_partial.get_or_insert(seq);
+            } else {
+                self.first_whole.get_or_insert(seq);
+            }
         }
+
         let events = Arc::new(events);
         self.kept.push_back((seq, Arc::clone(&events)));
         if self.kept.len() > self.kept_max {

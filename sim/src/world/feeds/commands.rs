@@ -1,10 +1,15 @@
-//! Outputs of nodes that concern subscribers: roles, transfers of state, changes of feeds and incarnations.
+//! Applies mesh node outputs to the gateway's KV event subscribers.
+//!
+//! A *subscriber* receives one worker's KV events, and the replicated result is that worker's *feed*. The mesh assigns
+//! each gateway a role per worker, which decides whether it subscribes. When roles move, the old subscriber hands off
+//! its state to the new one. Outputs are queued as [`Task`]s and run at the end of the current simulation event. `node`
+//! is a gateway's index.
 
 use bytes::Bytes;
 use covey_crdt::change::{Change, FeedView};
 use covey_crdt::hash::HashKey;
 use covey_crdt::id::{ReplicaId, WorkerId};
-use covey_events::subscriber::{Input as In, Subscriber, SubscriberConfig};
+use covey_events::subscriber::{Input as SubscriberInput, Subscriber, SubscriberConfig};
 use covey_mesh::feed::Role;
 use covey_mesh::input::{Input, Local};
 use covey_mesh::output::FeedCommand;
@@ -12,27 +17,30 @@ use covey_mesh::output::FeedCommand;
 use super::super::World;
 use super::{Signal, SimSubscriber, Task};
 
-/// Time between a subscription request and the subscription in microseconds.
-const CONNECT_US: (u64, u64) = (2_000, 400_000);
+/// The minimum time to establish a subscription.
+const CONNECT_US_MIN: u64 = 2_000;
+/// The maximum time to establish a subscription.
+const CONNECT_US_MAX: u64 = 400_000;
 
 impl World {
-    /// Reports to a node that it can read the events of the workers that it lists.
+    /// Tells a node which workers' KV events it can subscribe to.
     pub(in crate::world) fn register_feeds(&mut self, node: usize) {
         if self.feeds.is_some() {
             (0..self.engines.len()).for_each(|worker| self.register_feed(node, worker));
         }
     }
 
+    /// Tells a node whether it can subscribe to a worker, which requires the worker to be in its configuration.
     pub(in crate::world) fn register_feed(&mut self, node: usize, worker: usize) {
         let can = self.engines[worker].is_listed_by(node);
         let worker = self.worker_ids.get(worker);
         self.handle(node, Input::Local(Local::CanReadEvents { worker, can }));
     }
 
-    /// Starts the subscribers of a copied node. It has their roles already.
+    /// Recreates the subscribers of a node that was restored from a snapshot, based on the roles it already has.
     pub(in crate::world) fn start_subscribers(&mut self, node: usize) {
-        for number in 0..self.engines.len() {
-            let worker = self.worker_ids.get(number);
+        for worker_index in 0..self.engines.len() {
+            let worker = self.worker_ids.get(worker_index);
             let role = self.slots[node]
                 .node
                 .as_ref()
@@ -43,48 +51,49 @@ impl World {
         }
     }
 
-    /// Reports the new replica ID of a gateway to its subscribers.
+    /// Tells a gateway's subscribers about its new replica ID.
     pub(in crate::world) fn change_subscriber_replica_id(
         &mut self,
         node: usize,
         replica_id: ReplicaId,
     ) {
-        let mono = self.mono(node);
+        let mono = self.mono_time(node);
         let Some(feeds) = &mut self.feeds else { return };
-        let subscribers = feeds
-            .subscribers
-            .values_mut()
-            .filter_map(|subscribers| subscribers.get_mut(&node));
-        subscribers.for_each(|subscriber| subscriber.inner.handle(mono, In::ReplicaId(replica_id)));
+
+        for subscribers in feeds.subscribers.values_mut() {
+            if let Some(subscriber) = subscribers.get_mut(&node) {
+                subscriber
+                    .inner
+                    .handle(mono, SubscriberInput::ReplicaId(replica_id));
+            }
+        }
     }
 
+    /// Queues a change to a feed or worker record for the gateway's subscriber. Feed updates are also recorded in the
+    /// reference model, and their replication lag is reported to the tracer.
     pub(in crate::world) fn feed_change(&mut self, node: usize, change: &Change) {
         let Some(feeds) = &mut self.feeds else { return };
-        if let (
-            Change::Feed {
-                worker,
-                feed: Some(feed),
-            },
-            Some(tracer),
-        ) = (change, &mut self.watch.tracer)
-            && let Some(published_us) = feeds.published_us(worker, feed.key.position)
-        {
-            tracer.feed_op((self.now_us - published_us) / 1_000);
-        }
+
         if let Change::Feed { worker, feed } = change {
-            feed.iter()
-                .for_each(|feed| self.oracle.record_feed(worker, &feed.key.incarnation));
-            feeds
-                .tasks
-                .push_back((node, Task::Feed(worker.clone(), feed.as_deref().cloned())));
+            if let Some(feed) = feed {
+                if let Some(tracer) = &mut self.watch.tracer
+                    && let Some(published_us) = feeds.published_us(worker, feed.key.position)
+                {
+                    let lag_ms = (self.now_us - published_us) / 1_000;
+                    tracer.feed_op(lag_ms);
+                }
+                self.oracle.record_feed(worker, &feed.key.incarnation);
+            }
+
+            let task = Task::Feed(worker.clone(), feed.as_deref().cloned());
+            feeds.tasks.push_back((node, task));
         } else if let Change::Worker(view) = change {
-            feeds.tasks.push_back((
-                node,
-                Task::Incarnation(view.worker.clone(), view.incarnation.clone()),
-            ));
+            let task = Task::Incarnation(view.worker.clone(), view.incarnation.clone());
+            feeds.tasks.push_back((node, task));
         }
     }
 
+    /// Queues a node's command for one of its subscribers.
     pub(in crate::world) fn feed_command(&mut self, node: usize, command: FeedCommand) {
         self.role_changes += 1;
         if let Some(feeds) = &mut self.feeds {
@@ -92,7 +101,7 @@ impl World {
         }
     }
 
-    /// Executes the outputs of nodes that were stored during the present event.
+    /// Runs all queued tasks, including any that they queue in turn.
     pub(in crate::world) fn run_feed_tasks(&mut self) {
         while let Some((node, task)) = self
             .feeds
@@ -103,6 +112,7 @@ impl World {
         }
     }
 
+    /// Runs one task. Role changes and exports are handled here, and all other tasks become subscriber inputs.
     fn run_feed_task(&mut self, node: usize, task: Task) {
         let (worker, input) = match task {
             Task::Command(FeedCommand::Role { worker, role }) => {
@@ -112,61 +122,70 @@ impl World {
                 return self.export(node, to, worker);
             }
             Task::Command(FeedCommand::HandedOff { worker, state }) => {
-                (worker, In::HandedOff(state))
+                (worker, SubscriberInput::HandedOff(state))
             }
-            Task::Command(FeedCommand::OpenGeneration { worker }) => (worker, In::Restart),
-            Task::Feed(worker, feed) => (worker, In::Feed(feed)),
-            Task::Incarnation(worker, incarnation) => (worker, In::Incarnation(incarnation)),
+            Task::Command(FeedCommand::OpenGeneration { worker }) => {
+                (worker, SubscriberInput::Restart)
+            }
+            Task::Feed(worker, feed) => (worker, SubscriberInput::Feed(feed)),
+            Task::Incarnation(worker, incarnation) => {
+                (worker, SubscriberInput::Incarnation(incarnation))
+            }
         };
-        let mono = self.mono(node);
-        let Some(number) = self.worker_ids.number(&worker) else {
+
+        let mono = self.mono_time(node);
+        let Some(worker_index) = self.worker_ids.number(&worker) else {
             return;
         };
-        if let Some(subscriber) = self
-            .feeds
-            .as_mut()
-            .and_then(|feeds| feeds.subscriber(node, number))
-        {
+        if let Some(subscriber) = self.subscriber_mut(node, worker_index) {
             subscriber.inner.handle(mono, input);
-            self.take_subscriber_outputs(node, number);
+            self.take_subscriber_outputs(node, worker_index);
         }
     }
 
+    /// Hands off a subscriber's state to the peer `to`. The handoff is empty if there is no state to export.
     fn export(&mut self, node: usize, to: ReplicaId, worker: WorkerId) {
-        let Some(number) = self.worker_ids.number(&worker) else {
+        let Some(worker_index) = self.worker_ids.number(&worker) else {
             return;
         };
-        let subscriber = self
-            .feeds
-            .as_mut()
-            .and_then(|feeds| feeds.subscriber(node, number));
+
+        let subscriber = self.subscriber_mut(node, worker_index);
         let state = subscriber
             .and_then(|subscriber| subscriber.inner.export())
             .map(Bytes::from);
         if state.is_some() {
             self.increment_counter("hand-off");
         }
+
         self.handle(node, Input::Local(Local::HandOff { to, worker, state }));
     }
 
-    /// Starts or stops reading the events of a worker.
+    /// Applies a gateway's new role for a worker by stopping, updating or creating its subscriber.
     fn set_role(&mut self, node: usize, worker: &WorkerId, role: Role) {
-        let (Some(number), Some(replica_id)) =
-            (self.worker_ids.number(worker), self.replica_ids[node])
-        else {
+        let Some(worker_index) = self.worker_ids.number(worker) else {
             return;
         };
-        let mono = self.mono(node);
-        let model = self.model_of(number);
+        let Some(replica_id) = self.replica_ids[node] else {
+            return;
+        };
+        let mono = self.mono_time(node);
+        let model = self.model_of(worker_index);
         let Some(feeds) = &mut self.feeds else { return };
+
         if !role.ingests() {
-            feeds.subscribers.entry(number).or_default().remove(&node);
+            feeds
+                .subscribers
+                .entry(worker_index)
+                .or_default()
+                .remove(&node);
             return;
         }
-        if let Some(subscriber) = feeds.subscriber(node, number) {
-            subscriber.inner.handle(mono, In::Role(role));
-            return self.take_subscriber_outputs(node, number);
+        if let Some(subscriber) = feeds.subscriber(node, worker_index) {
+            subscriber.inner.handle(mono, SubscriberInput::Role(role));
+            return self.take_subscriber_outputs(node, worker_index);
         }
+
+        // Create a subscriber, and initialize it with what the replica already knows about the worker.
         let mut inner = Subscriber::new(SubscriberConfig {
             worker: worker.clone(),
             model,
@@ -175,22 +194,20 @@ impl World {
             rank: None,
             has_replay: true,
         });
-        inner.handle(mono, In::Role(role));
+        inner.handle(mono, SubscriberInput::Role(role));
         let replica = self.slots[node]
             .node
             .as_ref()
             .map(covey_mesh::node::Node::replica);
         if let Some(record) = replica.and_then(|replica| replica.record(worker)) {
-            inner.handle(mono, In::Incarnation(record.incarnation.clone()));
+            inner.handle(
+                mono,
+                SubscriberInput::Incarnation(record.incarnation.clone()),
+            );
         }
-        inner.handle(
-            mono,
-            In::Feed(
-                replica
-                    .and_then(|replica| replica.feed(worker))
-                    .map(FeedView::of),
-            ),
-        );
+        let feed = replica.and_then(|replica| replica.feed(worker));
+        inner.handle(mono, SubscriberInput::Feed(feed.map(FeedView::of)));
+
         feeds.connections += 1;
         let subscriber = SimSubscriber {
             inner,
@@ -201,12 +218,13 @@ impl World {
         };
         feeds
             .subscribers
-            .entry(number)
+            .entry(worker_index)
             .or_default()
             .insert(node, subscriber);
-        let wait_us = feeds.delivery.between(CONNECT_US.0, CONNECT_US.1);
-        self.signal(self.now_us + wait_us, node, number, Signal::Connected);
-        self.start_reports(node, number);
-        self.take_subscriber_outputs(node, number);
+
+        let wait_us = feeds.delivery.between(CONNECT_US_MIN, CONNECT_US_MAX);
+        self.signal_subscriber(self.now_us + wait_us, node, worker_index, Signal::Connected);
+        self.start_reports(node, worker_index);
+        self.take_subscriber_outputs(node, worker_index);
     }
 }

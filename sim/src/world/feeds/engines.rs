@@ -1,4 +1,7 @@
-//! Engines: batches, restarts, replacements, replies to replay requests.
+//! The engine side of KV event subscriptions: publishing batches, restarting, and serving replay requests.
+//!
+//! Engines publish cache changes in numbered batches. A subscriber that detects a gap asks the engine to replay the
+//! missing batches from a bounded buffer. Gateways (`node`) and workers are identified by index.
 
 use covey_crdt::id::WorkerId;
 use covey_events::Event as KvEvent;
@@ -8,10 +11,15 @@ use covey_mesh::input::{Input, Local};
 use super::super::World;
 use super::super::event::Event;
 use super::Signal;
-use crate::kernel::Random;
 use crate::scenario::CachePlan;
 use crate::world::caches::{Cache, LaneBlock};
 
+/// The maximum time for a subscriber to notice that its engine restarted.
+const DISCONNECT_US_MAX: u64 = 20_000;
+/// The interval between the messages of a replay.
+const REPLAY_GAP_US: u64 = 50;
+
+/// Builds a batch with a fingerprint that depends on its sequence number and on the engine process.
 fn batch(seq: u64, process: u64, events: &[KvEvent]) -> Box<Batch> {
     let print = xxhash_rust::xxh3::xxh3_64_with_seed(&seq.to_le_bytes(), process);
     Box::new(Batch {
@@ -24,23 +32,30 @@ fn batch(seq: u64, process: u64, events: &[KvEvent]) -> Box<Batch> {
 }
 
 impl World {
-    /// An engine changes its cache and publishes a batch of events.
+    /// Publishes a batch of random cache activity and schedules the next one. Only used in plans without clients, and
+    /// stops when the fault phase ends.
     pub(in crate::world) fn engine_step(&mut self, worker: usize) {
-        let id = self.worker_ids.get(worker);
-        let Some(feeds) = self.feeds.as_mut().filter(|_| !self.is_recovering) else {
+        if self.is_recovering {
             return;
-        };
-        let gap_us = feeds.plan.batch_ms * 1_000;
-        let gap_us = gap_us / 2 + feeds.engine_steps.below(gap_us + 1);
-        let cache = feeds.processes.get_mut(&id).and_then(|all| all.last_mut());
+        }
+        let id = self.worker_ids.get(worker);
+        let Some(feeds) = &mut self.feeds else { return };
+
+        let mean_gap_us = feeds.plan.batch_ms * 1_000;
+        let gap_us = mean_gap_us / 2 + feeds.engine_steps.below(mean_gap_us + 1);
+
+        let cache = feeds
+            .processes
+            .get_mut(&id)
+            .and_then(|processes| processes.last_mut());
         let (seq, events) = cache
             .expect("every worker has an engine")
             .step(&mut feeds.engine_steps);
         self.send_batch(worker, seq, &events);
-        self.after(gap_us, Event::Engine { worker });
+        self.schedule_after(gap_us, Event::Engine { worker });
     }
 
-    /// An engine that serves requests publishes a batch of events, after which it has these blocks.
+    /// Records and publishes a batch from an engine that serves clients. `blocks` is the resulting cache content.
     pub(in crate::world) fn publish_events(
         &mut self,
         worker: usize,
@@ -49,24 +64,30 @@ impl World {
     ) {
         let id = self.worker_ids.get(worker);
         let Some(feeds) = &mut self.feeds else { return };
-        let cache = feeds.processes.get_mut(&id).and_then(|all| all.last_mut());
+
+        let cache = feeds
+            .processes
+            .get_mut(&id)
+            .and_then(|processes| processes.last_mut());
         let (seq, events) = cache
             .expect("every worker has an engine")
             .push(events, blocks);
         self.send_batch(worker, seq, &events);
     }
 
-    /// Sends a batch of the present process of an engine to its subscribers.
+    /// Sends a batch to a worker's connected subscribers, with random loss, duplication and delay.
     fn send_batch(&mut self, worker: usize, seq: u64, events: &[KvEvent]) {
         let id = self.worker_ids.get(worker);
         let Some(feeds) = &mut self.feeds else { return };
         let process = feeds.processes[&id].len() as u64;
         feeds.batches_us.entry(id).or_default().push(self.now_us);
+
         let subscribers = feeds.subscribers.get(&worker).into_iter().flatten();
         let subscribers: Vec<usize> = subscribers
             .filter(|(_, subscriber)| subscriber.is_connected)
             .map(|(node, _)| *node)
             .collect();
+
         let mut deliveries = Vec::new();
         for node in subscribers {
             if feeds.delivery.chance(feeds.plan.loss) {
@@ -78,41 +99,48 @@ impl World {
                 deliveries.push((node, at_us, Signal::Message(batch(seq, process, events))));
             }
         }
+
         for (node, at_us, signal) in deliveries {
-            self.signal(at_us, node, worker, signal);
+            self.signal_subscriber(at_us, node, worker, signal);
         }
     }
 
-    /// Starts an engine process with an empty cache.
+    /// Starts an engine process with an empty cache. If KV events are enabled, also starts a new cache history.
     pub(in crate::world) fn start_engine(&mut self, worker: usize, boot_id: u64) {
         self.engines[worker].is_down = false;
         self.start_server(worker);
+
         let id = self.worker_ids.get(worker);
         let Some(feeds) = &mut self.feeds else { return };
         feeds.batches_us.remove(&id);
         let processes = feeds.processes.entry(id).or_default();
+
         if let Some(service) = &self.service {
-            let (groups, kept) = (
-                &service.group(worker).engine.cache.groups,
-                feeds.plan.kept as usize,
-            );
-            return processes.push(Cache::recording(boot_id, groups, kept));
+            // Client requests drive this cache, so its history only needs recording.
+            let groups = &service.group(worker).engine.cache.groups;
+            let replay_batches = feeds.plan.kept as usize;
+            return processes.push(Cache::recording(boot_id, groups, replay_batches));
         }
+
+        // Give each process a distinct hash seed, and rotate through the plan's cache layouts.
         let seed = (worker as u64 + 1) << 32 | boot_id << 16 | processes.len() as u64;
-        let kind = (worker + processes.len()).checked_rem(self.plan.caches.len());
-        let kind = kind.map_or_else(CachePlan::default, |nth| self.plan.caches[nth].clone());
+        let layout = match (worker + processes.len()).checked_rem(self.plan.caches.len()) {
+            Some(index) => self.plan.caches[index].clone(),
+            None => CachePlan::default(),
+        };
         processes.push(Cache::new(
             boot_id,
             seed,
-            &kind,
+            &layout,
             feeds.plan.copies as usize,
             feeds.plan.kept as usize,
         ));
     }
 
-    /// Restarts the engine of a worker. Its subscriptions break.
+    /// Restarts a worker's engine, which disconnects its subscribers.
     pub(in crate::world) fn restart_engine(&mut self, worker: usize) {
         self.start_engine(worker, self.engines[worker].boot_id());
+
         let Some(feeds) = &self.feeds else { return };
         let subscribers: Vec<usize> = feeds
             .subscribers
@@ -122,14 +150,15 @@ impl World {
             .map(|(node, _)| *node)
             .collect();
         for node in subscribers {
-            let us = self.random.faults.below(20_000);
-            self.signal(self.now_us + us, node, worker, Signal::ConnectionLost);
+            let delay_us = self.random.faults.below(DISCONNECT_US_MAX);
+            self.signal_subscriber(self.now_us + delay_us, node, worker, Signal::ConnectionLost);
         }
     }
 
-    /// Starts the engine of a worker that has replaced `old`.
+    /// Starts the engine of the worker that replaces `old`, and moves all gateways' subscriptions over to it.
     pub(in crate::world) fn replace_engine(&mut self, worker: usize, old: &WorkerId) {
         self.start_engine(worker, self.engines[worker].boot_id());
+
         let Some(feeds) = &mut self.feeds else { return };
         feeds.subscribers.remove(&worker);
         for node in 0..self.slots.len() {
@@ -144,40 +173,46 @@ impl World {
         }
     }
 
-    /// Breaks the subscription of a gateway.
+    /// Breaks a gateway's subscription to a worker.
     pub(in crate::world) fn unsubscribe(&mut self, node: usize, worker: usize) {
-        self.signal(self.now_us + 1, node, worker, Signal::ConnectionLost);
+        self.signal_subscriber(self.now_us + 1, node, worker, Signal::ConnectionLost);
     }
 
-    /// Replies to a replay request: completely, in part, or not at all.
+    /// Serves the replay request with ID `ask` by resending the buffered batches, starting at sequence number `from`.
+    /// During the fault phase, the response may be lost or truncated.
     pub(super) fn replay(&mut self, node: usize, worker: usize, ask: u64, from: u64) {
-        let (id, is_recovering) = (self.worker_ids.get(worker), self.is_recovering);
+        let id = self.worker_ids.get(worker);
         let Some(feeds) = &mut self.feeds else { return };
-        let fails = |chance: f64, random: &mut Random| !is_recovering && random.chance(chance);
-        if fails(feeds.plan.replay_lost, &mut feeds.delivery) {
+        if !self.is_recovering && feeds.delivery.chance(feeds.plan.replay_lost) {
             return;
         }
+
         let Some(processes) = feeds.processes.get(&id) else {
             return;
         };
-        let (process, cache) = (processes.len() as u64, processes.last().expect("a process"));
+        let process = processes.len() as u64;
+        let cache = processes.last().expect("a process");
         let mut batches: Vec<_> = cache
             .replay(from)
             .map(|(seq, events)| batch(*seq, process, events))
             .collect();
-        let is_cut = fails(feeds.plan.replay_cut, &mut feeds.delivery);
-        if is_cut {
+
+        let is_truncated = !self.is_recovering && feeds.delivery.chance(feeds.plan.replay_cut);
+        if is_truncated {
             let keep = feeds.delivery.index(batches.len() + 1);
             batches.truncate(keep);
         }
+
         let mut at_us = self.now_us + 1_000 + feeds.delivery.below(100_000);
         for batch in batches {
-            at_us += 50;
-            self.signal(at_us, node, worker, Signal::Replayed { ask, batch });
+            at_us += REPLAY_GAP_US;
+            self.signal_subscriber(at_us, node, worker, Signal::Replayed { ask, batch });
         }
-        if !is_cut {
-            self.signal(
-                at_us + 50,
+
+        // A truncated replay never sends its end marker.
+        if !is_truncated {
+            self.signal_subscriber(
+                at_us + REPLAY_GAP_US,
                 node,
                 worker,
                 Signal::ReplayEnded {

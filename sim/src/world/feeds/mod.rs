@@ -1,8 +1,8 @@
-//! Engine events and the gateways that read them: subscriptions and replays with their faults, and the subscribers of
-//! each gateway.
+//! Simulates KV event subscriptions between engines and gateways, including lost, duplicated and replayed messages.
 //!
-//! The subscriber is the gateway's own code. Its sockets are replaced by delays and probabilities. Outputs of a node
-//! that concern subscribers are processed after the present event, so that no node handles two inputs at the same time.
+//! A *subscriber* receives one worker's KV events and publishes them to the mesh as a *feed*. Subscribers run the real
+//! gateway code, with sockets replaced by random delays and losses. Node outputs for subscribers are deferred to the
+//! end of the current simulation event, so that a node is never re-entered while its outputs are being processed.
 
 mod commands;
 mod engines;
@@ -22,18 +22,18 @@ use crate::kernel::Random;
 use crate::scenario::FeedPlan;
 use crate::world::caches::{Cache, any_chain};
 
-/// The subscriber of a gateway for one worker.
+/// A gateway's subscriber for one worker, and its simulated connection.
 pub(super) struct SimSubscriber {
     inner: Subscriber,
-    /// Number of the present connection. Events of earlier connections have no effect.
+    /// Identifies the current connection. Messages from earlier connections are ignored.
     connection: u64,
     is_connected: bool,
     timer_us: Option<u64>,
-    /// Arrival time of the last message. Messages stay in order.
+    /// The latest arrival time so far, used to keep messages in order.
     last_us: u64,
 }
 
-/// Something that happens to a subscriber.
+/// A connection event, message or timer for a subscriber.
 #[derive(Clone, Debug)]
 pub(super) enum Signal {
     Connected,
@@ -46,7 +46,7 @@ pub(super) enum Signal {
 }
 
 impl Signal {
-    /// Returns the kind and the number of the batch, for the hash of the run.
+    /// Returns a tag for the variant and the batch's sequence number, for the trace hash.
     pub(super) fn trace(&self) -> (u64, u64) {
         match self {
             Self::Connected => (0, 0),
@@ -64,26 +64,26 @@ impl Signal {
 #[derive(Clone, Debug)]
 pub(super) struct SubscriberSignal {
     pub(super) node: usize,
-    /// Number of the gateway's process.
+    /// The origin of the gateway's monotonic clock, which identifies its process across restarts.
     pub(super) start: u64,
     pub(super) worker: usize,
     pub(super) connection: u64,
     pub(super) signal: Signal,
 }
 
-/// An output of a node that concerns its subscribers.
+/// A deferred node output for the gateway's subscribers.
 pub(super) enum Task {
     Command(FeedCommand),
     Feed(WorkerId, Option<FeedView>),
     Incarnation(WorkerId, Incarnation),
 }
 
-/// All engine events and subscribers.
+/// The state of all KV event publishers and subscribers.
 pub(super) struct Feeds {
     plan: FeedPlan,
-    /// Caches of all processes of each engine, also of replaced workers. The last one is the present process.
+    /// The cache history of each worker's engine processes, oldest first. Includes replaced workers.
     processes: BTreeMap<WorkerId, Vec<Cache>>,
-    /// Times of the batches of the present process of each engine.
+    /// When each worker's current process published each of its batches.
     batches_us: BTreeMap<WorkerId, Vec<u64>>,
     /// Subscribers by worker and gateway.
     subscribers: BTreeMap<usize, BTreeMap<usize, SimSubscriber>>,
@@ -126,26 +126,25 @@ impl Feeds {
         self.subscribers.get_mut(&worker)?.get_mut(&node)
     }
 
-    /// Returns the cache of the present process of a worker.
+    /// Returns the cache history of a worker's current process.
     fn cache(&self, worker: &WorkerId) -> Option<&Cache> {
         self.processes.get(worker)?.last()
     }
 
-    /// Returns the time of the batch that led to a position.
+    /// Returns when a worker published the batch that advanced its feed to `position`.
     fn published_us(&self, worker: &WorkerId, position: u64) -> Option<u64> {
-        self.batches_us
-            .get(worker)?
-            .get(usize::try_from(position.checked_sub(1)?).ok()?)
-            .copied()
+        let seq = usize::try_from(position.checked_sub(1)?).ok()?;
+        self.batches_us.get(worker)?.get(seq).copied()
     }
 
-    /// Returns the arrival time of the next message for a subscriber.
+    /// Draws the arrival time of a subscriber's next message, preserving message order.
     fn arrival_us(&mut self, now_us: u64, node: usize, worker: usize) -> u64 {
         let delay_us =
             self.plan.delay_ms * 1_000 + self.delivery.below(self.plan.jitter_ms * 1_000 + 1) + 100;
         let Some(subscriber) = self.subscriber(node, worker) else {
             return now_us + delay_us;
         };
+
         subscriber.last_us = (now_us + delay_us).max(subscriber.last_us + 1);
         subscriber.last_us
     }

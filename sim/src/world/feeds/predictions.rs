@@ -1,4 +1,7 @@
-//! The moments at which the predictions of gateways are compared with the hits of engines.
+//! Checks that the cache hits a gateway predicts from KV events match the hits that the engines would really get.
+//!
+//! A *feed* is a worker's cache content as replicated from its KV events. A *lane* is one attention group in one memory
+//! tier. `node` is a gateway's index.
 
 use super::super::World;
 use super::super::outcome::Checks;
@@ -10,15 +13,15 @@ use crate::world::caches::any_prompt;
 const PROMPTS: usize = 8;
 
 impl World {
-    /// Records that a gateway has received state by repair. The next periodic check includes it.
+    /// Marks a gateway for the next periodic check, because it received state through anti-entropy repair.
     pub(in crate::world) fn mark_repaired(&mut self, node: usize) {
         if let Some(feeds) = &mut self.feeds {
             feeds.repaired.insert(node);
         }
     }
 
-    /// Checks the gateways that have joined or were repaired since the last call, before further ops can hide a missing
-    /// layout.
+    /// Checks the gateways that joined or were repaired since the last call. If a repair omitted a worker's cache
+    /// layout, later updates could mask the bug, so this check runs promptly.
     pub(in crate::world) fn check_repaired(&mut self) {
         let Some(feeds) = &mut self.feeds else { return };
         for node in std::mem::take(&mut feeds.repaired) {
@@ -28,22 +31,28 @@ impl World {
         }
     }
 
-    /// Checks I7 and I8 for all feeds of a gateway.
+    /// Looks up random prompts in a gateway's index, and checks that the result for each feed matches the engine's
+    /// cache (invariants I7 and I8).
     pub(in crate::world) fn check_predictions(&mut self, node: usize) {
         let slot = &mut self.slots[node];
         let (Some(feeds), Some(node), Some(index)) = (&mut self.feeds, &slot.node, &mut slot.index)
         else {
             return;
         };
-        // Other workloads do not contain the prompts that are looked up.
+
+        // The random prompts only occur in the short test workload.
         let workload = self.plan.serving.as_ref().map(|serving| &serving.workload);
-        if workload.is_some_and(|it| !matches!(it, Source::Short { .. })) {
+        if workload.is_some_and(|source| !matches!(source, Source::Short { .. })) {
             return;
         }
+
         let prompts = [(); PROMPTS].map(|()| any_prompt(&mut feeds.lookups));
         let processes = feeds.processes.iter();
-        let engines = EngineStates::new(processes.map(|(worker, all)| (worker.clone(), &all[..])));
-        let (replica, mut hits) = (node.replica(), Vec::new());
+        let engines =
+            EngineStates::new(processes.map(|(worker, caches)| (worker.clone(), &caches[..])));
+
+        let replica = node.replica();
+        let mut hits = Vec::new();
         for (worker, feed) in replica.feeds() {
             let indexed = IndexedFeed {
                 name: slot.name.as_str(),
@@ -55,6 +64,8 @@ impl World {
                 Err(violation) => self.outcome.violations.push(violation),
             }
         }
+
+        // Record whether the run exercised the harder cases.
         if hits
             .iter()
             .any(|hit| (1..hit.shared_tokens).contains(&hit.device_tokens))

@@ -1,4 +1,8 @@
-//! Progress of feeds: the caches that replicas must contain, and the feeds that are not up to date.
+//! Compares KV event feeds with the engines' real caches, for the invariant and convergence checks.
+//!
+//! A *feed* is a worker's cache content as replicated from its KV events, and its *position* counts the event batches
+//! applied. A *subscriber* is the part of a gateway that receives those events. A *lane* is one attention group in one
+//! memory tier.
 
 use covey_mesh::feed::FeedHealth;
 use covey_mesh::feed::Role;
@@ -8,42 +12,48 @@ use super::super::checks::INCARNATIONS_MAX;
 use crate::check::invariants::{EngineStates, ExactClaim};
 
 impl World {
-    /// Returns the subscribers that report an exact state, and the caches of all engines.
+    /// Returns the cache contents of every subscriber that claims to mirror its engine exactly, and the engines' cache
+    /// histories to verify those claims against.
     pub(in crate::world) fn claims_and_engines(&self) -> (Vec<ExactClaim>, EngineStates<'_>) {
         let Some(feeds) = &self.feeds else {
             return (Vec::new(), EngineStates::default());
         };
-        let subscribers = feeds
-            .subscribers
-            .iter()
-            .flat_map(|(worker, subscribers)| subscribers.iter().map(move |of| (*worker, of)));
-        let claims = subscribers
-            .filter(|(_, (_, subscriber))| subscriber.inner.state().health == FeedHealth::Exact);
-        let claims = claims.filter_map(|(worker, (node, subscriber))| {
-            let key = subscriber.inner.key()?;
-            let blocks = subscriber
-                .inner
-                .cache()
-                .contents()
-                .iter()
-                .flat_map(|net| net.added_blocks().map(|block| (net.lane, block)))
-                .collect();
-            let name = self.slots[*node].name.to_string();
-            Some(ExactClaim {
-                name,
-                worker: self.worker_ids.get(worker),
-                key,
-                blocks,
-            })
-        });
+
+        let mut claims = Vec::new();
+        for (&worker, subscribers) in &feeds.subscribers {
+            for (node, subscriber) in subscribers {
+                if subscriber.inner.state().health != FeedHealth::Exact {
+                    continue;
+                }
+                let Some(key) = subscriber.inner.key() else {
+                    continue;
+                };
+
+                let blocks = subscriber
+                    .inner
+                    .cache()
+                    .contents()
+                    .iter()
+                    .flat_map(|content| content.added_blocks().map(|block| (content.lane, block)))
+                    .collect();
+                let name = self.slots[*node].name.to_string();
+                claims.push(ExactClaim {
+                    name,
+                    worker: self.worker_ids.get(worker),
+                    key,
+                    blocks,
+                });
+            }
+        }
+
         let engines = feeds
             .processes
             .iter()
             .map(|(worker, processes)| (worker.clone(), &processes[..]));
-        (claims.collect(), EngineStates::new(engines))
+        (claims, EngineStates::new(engines))
     }
 
-    /// Describes the subscribers of a worker.
+    /// Describes the role, health and position of each of a worker's subscribers, for failure messages.
     fn describe_subscribers(&self, worker: usize) -> Vec<String> {
         let id = self.worker_ids.get(worker);
         let subscribers = self
@@ -51,56 +61,59 @@ impl World {
             .iter()
             .filter_map(|feeds| feeds.subscribers.get(&worker))
             .flatten();
-        let describe = |(node, subscriber): (&usize, &super::SimSubscriber)| {
-            let (slot, inner) = (&self.slots[*node], &subscriber.inner);
+
+        let mut descriptions = Vec::new();
+        for (node, subscriber) in subscribers {
+            let slot = &self.slots[*node];
             let role = slot
                 .node
                 .as_ref()
                 .map_or(Role::Off, |node| node.feed_role(&id));
-            let (phase, key) = (
-                inner.state().health,
-                inner.key().map(|key| (key.generation, key.position)),
-            );
-            format!("{} {role:?} {phase:?} {key:?}", slot.name)
-        };
-        subscribers.map(describe).collect()
+            let health = subscriber.inner.state().health;
+            let key = subscriber
+                .inner
+                .key()
+                .map(|key| (key.generation, key.position));
+            descriptions.push(format!("{} {role:?} {health:?} {key:?}", slot.name));
+        }
+        descriptions
     }
 
-    /// Returns a description of a feed that is not up to date after the faults, or an empty text.
+    /// Describes the first feed on a healthy gateway that has not caught up with its engine, or that contains blocks
+    /// the engine does not have. Returns an empty string if all feeds are up to date.
     pub(in crate::world) fn outdated_feed(&self) -> String {
         let Some(feeds) = &self.feeds else {
             return String::new();
         };
+
         for (worker, engine) in self.engines.iter().enumerate() {
-            // Gateways ignore boot IDs that change too often.
+            // Gateways need not track an engine that flapped, was removed, or restarted too often.
             if engine.is_disturbed || engine.incarnations() > INCARNATIONS_MAX {
                 continue;
             }
             let id = self.worker_ids.get(worker);
             let cache = feeds.cache(&id).expect("every worker has an engine");
-            let held = cache.at(cache.position()).expect("the present state");
-            for (_, slot, node) in self.nodes().filter(|(nth, _, _)| self.is_healthy(*nth)) {
+            let cached = cache.at(cache.position()).expect("the present state");
+
+            for (_, slot, node) in self.nodes().filter(|(index, _, _)| self.is_healthy(*index)) {
                 let feed = node.replica().feed(&id);
                 if feed.is_none_or(|feed| feed.key.position != cache.position() || !feed.is_last) {
-                    let at =
+                    let progress =
                         feed.map(|feed| (feed.key.generation, feed.key.position, feed.is_last));
-                    let (name, position, subscribers) = (
-                        &slot.name,
-                        cache.position(),
-                        self.describe_subscribers(worker),
-                    );
+                    let name = &slot.name;
+                    let position = cache.position();
+                    let subscribers = self.describe_subscribers(worker);
                     return format!(
-                        "{name} has the feed of {id} at {at:?}, not at {position}; subscribers: {subscribers:?}"
+                        "{name} has the feed of {id} at {progress:?}, not at {position}; subscribers: {subscribers:?}"
                     );
                 }
-                let sets = feed.into_iter().flat_map(|feed| feed.lanes());
-                if !sets
-                    .flat_map(|((_, lane), set)| {
-                        set.blocks(node.replica().chains())
-                            .map(|block| (*lane, block))
-                    })
-                    .all(|block| held.contains(&block))
-                {
+
+                let mut lanes = feed.into_iter().flat_map(|feed| feed.lanes());
+                let has_stale_block = lanes.any(|((_, lane), set)| {
+                    set.blocks(node.replica().chains())
+                        .any(|block| !cached.contains(&(*lane, block)))
+                });
+                if has_stale_block {
                     return format!(
                         "{} has blocks of {id} that the engine does not hold",
                         slot.name

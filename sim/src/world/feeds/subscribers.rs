@@ -1,32 +1,41 @@
-//! Subscribers: their connections, signals, timers and reports.
+//! Drives the KV event subscribers: delivers their inputs, executes their outputs, and runs their timers.
+//!
+//! A *subscriber* is a state machine without I/O that receives one worker's KV events on one gateway. It is addressed
+//! by the gateway's index (`node`) and the worker's index. A [`Signal`] is a scheduled input for it.
 
-use covey_events::subscriber::{Input as In, Output as Out};
+use covey_events::subscriber::{Input as SubscriberInput, Output as SubscriberOutput};
 use covey_mesh::feed::FeedReport;
 use covey_mesh::input::{Input, Local};
 
 use super::super::World;
 use super::super::event::Event;
-use super::{Signal, SubscriberSignal};
+use super::{Signal, SimSubscriber, SubscriberSignal};
 use crate::check::coverage_counters;
 
-/// Period of reports in microseconds.
+/// The interval between a subscriber's progress reports.
 const REPORT_US: u64 = 500_000;
-/// Time until a broken or rejected subscription is tried again, in microseconds.
-const RETRY_US: (u64, u64) = (100_000, 600_000);
-/// Time after which a suspended gateway reads a message again, in microseconds.
+/// The minimum delay before a subscriber reconnects.
+const RETRY_US_MIN: u64 = 100_000;
+/// The maximum delay before a subscriber reconnects.
+const RETRY_US_MAX: u64 = 600_000;
+/// How long a signal is postponed if its gateway is suspended.
 const PAUSED_US: u64 = 20_000;
 
 impl World {
-    /// Schedules a signal for a subscriber.
-    pub(super) fn signal(&mut self, at_us: u64, node: usize, worker: usize, signal: Signal) {
+    /// Schedules a signal for a subscriber, if it exists. The signal is tagged with the current process and connection,
+    /// so that it can be discarded if either changes.
+    pub(super) fn signal_subscriber(
+        &mut self,
+        at_us: u64,
+        node: usize,
+        worker: usize,
+        signal: Signal,
+    ) {
         let start = self.slots[node].mono_zero_us;
-        let Some(subscriber) = self
-            .feeds
-            .as_mut()
-            .and_then(|feeds| feeds.subscriber(node, worker))
-        else {
+        let Some(subscriber) = self.subscriber_mut(node, worker) else {
             return;
         };
+
         let event = SubscriberSignal {
             node,
             start,
@@ -34,16 +43,28 @@ impl World {
             connection: subscriber.connection,
             signal,
         };
-        self.at(at_us, Event::Subscriber(Box::new(event)));
+        self.schedule_at(at_us, Event::Subscriber(Box::new(event)));
     }
 
+    /// Returns a gateway's subscriber for a worker, if it has one.
+    pub(super) fn subscriber_mut(
+        &mut self,
+        node: usize,
+        worker: usize,
+    ) -> Option<&mut SimSubscriber> {
+        self.feeds.as_mut()?.subscriber(node, worker)
+    }
+
+    /// Delivers a signal to its subscriber, and executes the resulting outputs.
     pub(in crate::world) fn subscriber_event(&mut self, event: SubscriberSignal) {
+        // Discard signals that were meant for an earlier gateway process.
         if self.slots[event.node].mono_zero_us != event.start {
             return;
         }
         if self.slots[event.node].is_paused() {
-            return self.after(PAUSED_US, Event::Subscriber(Box::new(event)));
+            return self.schedule_after(PAUSED_US, Event::Subscriber(Box::new(event)));
         }
+
         let SubscriberSignal {
             node,
             worker,
@@ -51,70 +72,77 @@ impl World {
             signal,
             ..
         } = event;
-        let (mono, now_us) = (self.mono(node), self.now_us);
-        let Some(subscriber) = self
-            .feeds
-            .as_mut()
-            .and_then(|feeds| feeds.subscriber(node, worker))
-        else {
+        let mono = self.mono_time(node);
+        let now_us = self.now_us;
+        let Some(subscriber) = self.subscriber_mut(node, worker) else {
             return;
         };
+
+        // Only timers and reports outlive a connection.
         if subscriber.connection != connection && !matches!(signal, Signal::Timer | Signal::Report)
         {
             return;
         }
+
         match signal {
             Signal::Connected => {
                 subscriber.is_connected = true;
                 subscriber.last_us = 0;
-                subscriber.inner.handle(mono, In::Connected);
+                subscriber.inner.handle(mono, SubscriberInput::Connected);
             }
-            Signal::Message(batch) => subscriber.inner.handle(mono, In::Message(batch)),
+            Signal::Message(batch) => subscriber
+                .inner
+                .handle(mono, SubscriberInput::Message(batch)),
             Signal::Replayed { ask, batch } => {
-                subscriber.inner.handle(mono, In::Replayed { ask, batch });
+                subscriber
+                    .inner
+                    .handle(mono, SubscriberInput::Replayed { ask, batch });
             }
-            Signal::ReplayEnded { ask, how } => {
-                subscriber.inner.handle(mono, In::ReplayEnded { ask, how })
-            }
+            Signal::ReplayEnded { ask, how } => subscriber
+                .inner
+                .handle(mono, SubscriberInput::ReplayEnded { ask, how }),
             Signal::ConnectionLost => {
-                subscriber.inner.handle(mono, In::Lost);
+                subscriber.inner.handle(mono, SubscriberInput::Lost);
                 self.reconnect(node, worker);
             }
             Signal::Timer => {
+                // Ignore a timer event that was superseded.
                 if subscriber.timer_us.is_none_or(|timer| timer > now_us) {
                     return;
                 }
                 subscriber.timer_us = None;
-                subscriber.inner.handle(mono, In::Elapsed);
+                subscriber.inner.handle(mono, SubscriberInput::Elapsed);
             }
             Signal::Report => {
                 self.report_progress(node, worker);
-                self.signal(now_us + REPORT_US, node, worker, Signal::Report);
+                self.signal_subscriber(now_us + REPORT_US, node, worker, Signal::Report);
             }
         }
+
         self.take_subscriber_outputs(node, worker);
     }
 
+    /// Drops a subscriber's connection, and schedules a new one after a random delay.
     fn reconnect(&mut self, node: usize, worker: usize) {
         let Some(feeds) = &mut self.feeds else { return };
         feeds.connections += 1;
         let connection = feeds.connections;
-        let wait_us = feeds.delivery.between(RETRY_US.0, RETRY_US.1);
+        let wait_us = feeds.delivery.between(RETRY_US_MIN, RETRY_US_MAX);
+
         if let Some(subscriber) = feeds.subscriber(node, worker) {
-            (subscriber.connection, subscriber.is_connected) = (connection, false);
-            self.signal(self.now_us + wait_us, node, worker, Signal::Connected);
+            subscriber.connection = connection;
+            subscriber.is_connected = false;
+            self.signal_subscriber(self.now_us + wait_us, node, worker, Signal::Connected);
         }
     }
 
+    /// Reports a subscriber's health and position in the event stream to its mesh node.
     fn report_progress(&mut self, node: usize, worker: usize) {
-        let now = self.mono(node);
-        let Some(subscriber) = self
-            .feeds
-            .as_mut()
-            .and_then(|feeds| feeds.subscriber(node, worker))
-        else {
+        let now = self.mono_time(node);
+        let Some(subscriber) = self.subscriber_mut(node, worker) else {
             return;
         };
+
         let state = subscriber.inner.state();
         let report = FeedReport {
             health: state.health,
@@ -123,70 +151,74 @@ impl World {
             lag_ms: None,
             position: subscriber.inner.key().map_or(0, |key| key.position),
         };
+
         let worker = self.worker_ids.get(worker);
         self.handle(node, Input::Local(Local::FeedReport { worker, report }));
     }
 
-    /// Executes the outputs of a subscriber and schedules its timer.
+    /// Drains and executes a subscriber's outputs, then updates its timer.
     pub(super) fn take_subscriber_outputs(&mut self, node: usize, worker: usize) {
         loop {
-            let Some(subscriber) = self
-                .feeds
-                .as_mut()
-                .and_then(|feeds| feeds.subscriber(node, worker))
-            else {
+            let Some(subscriber) = self.subscriber_mut(node, worker) else {
                 return;
             };
             let Some(output) = subscriber.inner.poll_output() else {
                 break;
             };
+
             let id = self.worker_ids.get(worker);
             match output {
-                Out::Ask { ask, from } => self.replay(node, worker, ask, from),
-                Out::AskHandOff => {
+                SubscriberOutput::Ask { ask, from } => self.replay(node, worker, ask, from),
+                SubscriberOutput::AskHandOff => {
                     self.handle(node, Input::Local(Local::RequestHandOff { worker: id }))
                 }
-                Out::Reconnect => self.reconnect(node, worker),
-                Out::Publish(op) => self.handle(node, Input::Local(Local::FeedOp(Box::new(op)))),
-                Out::Reset => self.handle(node, Input::Local(Local::Reset { worker: id })),
-                Out::Probe => self.probe_one(node, worker),
-                Out::State(_) => self.report_progress(node, worker),
-                Out::SubscriberEvent(event) => {
+                SubscriberOutput::Reconnect => self.reconnect(node, worker),
+                SubscriberOutput::Publish(op) => {
+                    self.handle(node, Input::Local(Local::FeedOp(Box::new(op))))
+                }
+                SubscriberOutput::Reset => {
+                    self.handle(node, Input::Local(Local::Reset { worker: id }))
+                }
+                SubscriberOutput::Probe => self.probe_one(node, worker),
+                SubscriberOutput::State(_) => self.report_progress(node, worker),
+                SubscriberOutput::SubscriberEvent(event) => {
                     self.increment_counter(coverage_counters::of_subscriber(&event))
                 }
             }
         }
-        let (now_us, zero_us) = (self.now_us, self.slots[node].mono_zero_us);
-        let Some(subscriber) = self
-            .feeds
-            .as_mut()
-            .and_then(|feeds| feeds.subscriber(node, worker))
-        else {
+
+        self.set_subscriber_timer(node, worker);
+    }
+
+    /// Schedules a timer for a subscriber's next deadline, unless an earlier one is already pending.
+    fn set_subscriber_timer(&mut self, node: usize, worker: usize) {
+        let now_us = self.now_us;
+        let mono_zero_us = self.slots[node].mono_zero_us;
+        let Some(subscriber) = self.subscriber_mut(node, worker) else {
             return;
         };
-        let due = subscriber
-            .inner
-            .next_deadline()
-            .map(|due| (zero_us + due.us).max(now_us + 1));
-        if let Some(due) = due.filter(|due| subscriber.timer_us.is_none_or(|timer| timer > *due)) {
-            subscriber.timer_us = Some(due);
-            self.signal(due, node, worker, Signal::Timer);
+        let Some(deadline) = subscriber.inner.next_deadline() else {
+            return;
+        };
+
+        let due_us = (mono_zero_us + deadline.us).max(now_us + 1);
+        if subscriber.timer_us.is_none_or(|timer_us| timer_us > due_us) {
+            subscriber.timer_us = Some(due_us);
+            self.signal_subscriber(due_us, node, worker, Signal::Timer);
         }
     }
 
-    /// Removes the subscribers of a gateway that has stopped.
+    /// Removes a stopped gateway's subscribers and their queued tasks.
     pub(in crate::world) fn drop_subscribers(&mut self, node: usize) {
-        if let Some(feeds) = &mut self.feeds {
-            feeds
-                .subscribers
-                .values_mut()
-                .for_each(|subscribers| _ = subscribers.remove(&node));
-            feeds.tasks.retain(|(of, _)| *of != node);
+        let Some(feeds) = &mut self.feeds else { return };
+        for subscribers in feeds.subscribers.values_mut() {
+            subscribers.remove(&node);
         }
+        feeds.tasks.retain(|(owner, _)| *owner != node);
     }
 
     /// Starts the periodic reports of a new subscriber.
     pub(super) fn start_reports(&mut self, node: usize, worker: usize) {
-        self.signal(self.now_us + REPORT_US, node, worker, Signal::Report);
+        self.signal_subscriber(self.now_us + REPORT_US, node, worker, Signal::Report);
     }
 }

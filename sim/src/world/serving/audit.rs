@@ -1,6 +1,12 @@
-//! The true course of requests and caches, recorded for the checks of I6, I7, I8, I11 and I14.
+//! Tracks what really happens to each request, so that these invariants can be checked:
 //!
-//! A run that only measures records nothing. The checks themselves are in [`crate::check::invariants`].
+//! - Gateways only record cache blocks that a worker really computed (I6).
+//! - KV event feeds and index lookups are accurate (I7, I8).
+//! - The mesh never fails or delays a request that a worker could serve (I11).
+//! - Each tenant gets its fair part of a gateway's queue, and a rejected request publishes nothing (I14).
+//!
+//! The checks themselves are in [`crate::check::invariants`]. Nothing is tracked when checks are disabled. `node` is
+//! the index of a request's gateway, or `None` if that gateway has left the mesh and is only finishing its requests.
 
 use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::sync::Arc;
@@ -19,33 +25,33 @@ use crate::workload::MODEL;
 
 /// Number of recent requests whose chains the checks look up.
 const QUERIES: usize = 4;
-/// If requests are in flight although no engine has had one for this time, they are lost. In microseconds.
+/// In-flight requests are considered lost if all engines have been idle for this long.
 const LOST_US: u64 = 30_000_000;
 
-/// The records of a run.
+/// The ground truth about requests.
 #[derive(Default)]
 pub(super) struct Audit {
-    /// The requests that wait or that a worker has, by their numbers.
-    requests: BTreeMap<usize, Course>,
-    /// Mesh hash of each block that an engine has received. It is never iterated.
-    pub(super) names: HashMap<BlockKey, BlockHash>,
+    /// The waiting and running requests, by ID.
+    requests: BTreeMap<usize, RequestState>,
+    /// Maps each engine block key to the hash that gateways use. Never iterated, so hash order cannot affect a run.
+    pub(super) mesh_hashes: HashMap<BlockKey, BlockHash>,
     recent: VecDeque<Query>,
-    /// Last time after the faults at which an engine had a request.
+    /// The last time during recovery that any engine had a request.
     busy_us: u64,
 }
 
 impl Audit {
     /// Forgets the state of a request.
-    pub(super) fn end(&mut self, nth: usize) {
-        self.requests.remove(&nth);
+    pub(super) fn end(&mut self, request_id: usize) {
+        self.requests.remove(&request_id);
     }
 }
 
 /// The state of a request.
-enum Course {
-    /// It has got a place at this gateway.
-    Waiting { node: usize, kind: Wait },
-    /// A worker has it. Its gateway knew this incarnation then.
+enum RequestState {
+    /// The request is waiting at a gateway.
+    Waiting { node: usize, kind: WaitList },
+    /// The request is running on a worker. `incarnation` is the worker's cache lifetime as the gateway knew it then.
     Sent {
         worker: WorkerId,
         incarnation: Incarnation,
@@ -54,28 +60,34 @@ enum Course {
     },
 }
 
-/// A kind of waiting places.
+/// Where a request waits at a gateway. Each list has a separate size limit.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Wait {
-    /// The queue for full engines. A request leaves it when it is admitted.
+enum WaitList {
+    /// The pool's admission queue, for requests whose workers are at capacity.
     Queue,
-    /// The list of requests that have no worker to wait for.
+    /// The list of requests that are waiting for a worker to appear.
     Workers,
 }
 
 impl World {
-    /// Returns the number and the router of a gateway whose requests are checked.
+    /// Returns a gateway's index and router, or `None` if it has no router or checks are disabled.
     fn audited(&self, node: Option<usize>) -> Option<(usize, &Router)> {
-        let node = node.filter(|_| self.watch.checks > Checks::Off)?;
+        if self.watch.checks == Checks::Off {
+            return None;
+        }
+        let node = node?;
         Some((node, &self.slots[node].gateway.as_ref()?.router))
     }
 
-    fn requested_model(&self, nth: usize) -> &str {
+    fn requested_model(&self, request_id: usize) -> &str {
         let service = self.service.as_ref().expect("a service");
-        &service.clients.plan(&service.in_flight[&nth].sent).model
+        &service
+            .clients
+            .plan(&service.in_flight[&request_id].sent)
+            .model
     }
 
-    /// Returns what the router of a gateway has published; `None` if it is not checked.
+    /// Returns what a gateway's router has published to the mesh, or `None` if the gateway is not audited.
     pub(super) fn published(&self, node: Option<usize>) -> Option<Published> {
         let (_, router) = self.audited(node)?;
         Some(Published {
@@ -84,146 +96,173 @@ impl World {
         })
     }
 
-    /// Checks a request that has to wait at its gateway.
-    pub(super) fn audit_waiting(&mut self, nth: usize, node: Option<usize>) {
+    /// Records that a request has to wait at its gateway, and checks that its tenant was entitled to the queue space.
+    pub(super) fn audit_waiting(&mut self, request_id: usize, node: Option<usize>) {
         let Some((node, router)) = self.audited(node) else {
             return;
         };
+
         let roster = router.roster();
-        let model = roster.models().find(Some(self.requested_model(nth)));
-        let queued = model.map_or(0, |it| it.pool().waiting());
-        let needs_room = model.is_some_and(|it| it.pool().waiting_for_room() > 0);
-        let [queue, workers] = self.places(nth, node, router, false);
-        let (kind, places) = if queued > queue.taken {
-            (Wait::Queue, queue)
+        let model = roster.models().find(Some(self.requested_model(request_id)));
+        let queued = model.map_or(0, |model| model.pool().waiting());
+        let needs_headroom = model.is_some_and(|model| model.pool().waiting_for_room() > 0);
+
+        // The occupancy excludes this request. If the router's queue is longer, this request must be in it.
+        let [queue, workers] = self.occupancy(request_id, node, router, false);
+        let (kind, occupancy) = if queued > queue.taken {
+            (WaitList::Queue, queue)
         } else {
-            self.check_first_attempt(nth, node, Unrouted::Delayed);
-            (Wait::Workers, workers)
+            self.check_first_attempt(request_id, node, Unrouted::Delayed);
+            (WaitList::Workers, workers)
         };
-        // A request keeps its place also if another pool appears, and the shares shrink.
-        if matches!(self.service().audit.requests.get(&nth), Some(Course::Waiting { kind: had, .. }) if *had == kind)
+
+        // Only check new entries. A request keeps its place even if a new pool appears and the limits shrink.
+        if let Some(RequestState::Waiting { kind: previous, .. }) =
+            self.service().audit.requests.get(&request_id)
+            && *previous == kind
         {
             return;
         }
-        let found = places.check_granted(self.slots[node].name.as_str());
-        self.outcome.violations.extend(found);
-        if kind == Wait::Queue {
+        let violations = occupancy.check_granted(self.slots[node].name.as_str());
+        self.outcome.violations.extend(violations);
+
+        if kind == WaitList::Queue {
             self.increment_counter("request-queued");
-            if needs_room {
+            if needs_headroom {
                 self.increment_counter("room-awaited");
             }
-            if places.own == 0 && 2 * places.taken >= places.limit {
+
+            // A tenant with nothing queued got in, although other tenants have filled half of the queue.
+            if occupancy.own == 0 && 2 * occupancy.taken >= occupancy.limit {
                 self.increment_counter("key-passed-flood");
             }
         }
+
         let requests = &mut self.service().audit.requests;
-        requests.insert(nth, Course::Waiting { node, kind });
+        requests.insert(request_id, RequestState::Waiting { node, kind });
     }
 
-    /// Checks a request to which its router gives no worker.
-    pub(super) fn audit_unrouted(&mut self, nth: usize, node: Option<usize>, why: &Rejection) {
+    /// Checks that the router had a valid reason to reject a request.
+    pub(super) fn audit_unrouted(
+        &mut self,
+        request_id: usize,
+        node: Option<usize>,
+        why: &Rejection,
+    ) {
         let Some((node, router)) = self.audited(node) else {
             return;
         };
+
         if *why == Rejection::QueueFull {
-            // A request that waits for a cold start keeps its place when it is woken, until its turn in this instant.
-            let places = self.places(nth, node, router, true);
-            let found = Places::check_refused(&places, self.slots[node].name.as_str());
-            self.outcome.violations.extend(found);
+            // Include woken requests: one that waited for a cold start occupies its place until it is polled again.
+            let occupancy = self.occupancy(request_id, node, router, true);
+            let violations = Places::check_refused(&occupancy, self.slots[node].name.as_str());
+            self.outcome.violations.extend(violations);
             self.increment_counter("queue-full");
         }
-        self.check_first_attempt(nth, node, Unrouted::Rejected(why));
+        self.check_first_attempt(request_id, node, Unrouted::Rejected(why));
     }
 
-    /// Checks a request that a worker has not taken. `before` is the state of its router before the selection.
+    /// Checks that a request rejected by its worker published nothing to the mesh (I14). `before` is what the router
+    /// had published before it selected the worker.
     pub(super) fn audit_rejected(
         &mut self,
-        nth: usize,
+        request_id: usize,
         node: Option<usize>,
         before: Option<Published>,
     ) {
         if let (Some(slot), Some(before), Some(after)) = (node, before, self.published(node)) {
-            let found = before.check_rejected(after, self.slots[slot].name.as_str());
-            self.outcome.violations.extend(found);
+            let violations = before.check_rejected(after, self.slots[slot].name.as_str());
+            self.outcome.violations.extend(violations);
             self.increment_counter("request-rejected");
-            self.service().audit.end(nth);
+            self.service().audit.end(request_id);
         }
     }
 
-    /// Records that an engine has taken a request.
-    pub(super) fn audit_sent(&mut self, nth: usize, node: Option<usize>, worker: usize) {
+    /// Records that an engine accepted a request, along with the blocks that the engine will compute for it.
+    pub(super) fn audit_sent(&mut self, request_id: usize, node: Option<usize>, worker: usize) {
         if self.watch.checks == Checks::Off {
             return;
         }
-        self.count_kind(nth);
+        self.count_kind(request_id);
+
         let role = self.service().group(worker).role;
         let worker = self.worker_ids.get(worker);
         let router = self.audited(node).map(|(_, router)| router);
         let incarnation = router.map(|router| router.link().incarnation(&worker));
         let has_events = self.feeds.is_some();
+
         let service = self.service();
-        let (request, audit) = (&service.in_flight[&nth], &mut service.audit);
+        let request = &service.in_flight[&request_id];
+        let audit = &mut service.audit;
         let Some(exchange) = &request.exchange else {
             return;
         };
+
+        // Remember how gateways hash these blocks, so that feeds can be compared with the engine's cache.
         if has_events {
-            let (model, block_tokens) = (
-                &service.clients.plan(&request.sent).model,
-                service.clients.block_tokens,
-            );
+            let model = &service.clients.plan(&request.sent).model;
+            let block_tokens = service.clients.block_tokens;
             let key = token_key(model, block_tokens, &request.job.token_ids());
             let blocks = request.job.chain(block_tokens);
             let keys = blocks.iter().map(|block| block.key);
-            audit.names.extend(keys.zip(key.chain().iter().copied()));
+            audit
+                .mesh_hashes
+                .extend(keys.zip(key.chain().iter().copied()));
         }
+
+        // Keep the request as a query for the lookup checks.
         let key = exchange.key();
         audit
             .recent
             .push_front((Arc::clone(key.keyspace()), exchange.chain().to_vec()));
         audit.recent.truncate(QUERIES);
-        // A prefill worker does not compute the response, and a decode worker is never a holder.
+
+        // A prefill worker does not compute the response, and gateways record no placements for decode workers.
         let chain = match role {
             WorkerRole::Both => exchange.chain(),
             WorkerRole::Prefill => Arc::clone(key.chain()),
-            WorkerRole::Decode => return audit.end(nth),
+            WorkerRole::Decode => return audit.end(request_id),
         };
+
         // A gateway that has left publishes nothing.
         if let Some(incarnation) = incarnation {
-            let course = Course::Sent {
+            let state = RequestState::Sent {
                 worker,
                 incarnation,
                 chain,
                 prompt_blocks: key.chain().len(),
             };
-            audit.requests.insert(nth, course);
+            audit.requests.insert(request_id, state);
         }
     }
 
-    fn count_kind(&mut self, nth: usize) {
+    /// Counts the less common request types, to record that the run exercised them.
+    fn count_kind(&mut self, request_id: usize) {
         let service = self.service();
-        let sent = &service.in_flight[&nth].sent;
+        let sent = &service.in_flight[&request_id].sent;
         let plan = service.clients.plan(sent);
         let counters = [
             plan.bytes_per_token.map(|_| "request-text"),
             (!sent.is_stream).then_some("request-non-streaming"),
             (plan.model != MODEL).then_some("request-second-pool"),
         ];
-        counters
-            .into_iter()
-            .flatten()
-            .for_each(|counter| self.increment_counter(counter));
+
+        for counter in counters.into_iter().flatten() {
+            self.increment_counter(counter);
+        }
     }
 
-    /// Records that an engine has computed the prompt of a request, or also its response. Only these blocks may be
-    /// placed (I6).
-    pub(super) fn audit_computed(&mut self, nth: usize, has_response: bool) {
+    /// Tells the reference model that an engine computed a request's prompt, and its response if `has_response` is set.
+    /// Gateways may only record these blocks as cached (I6).
+    pub(super) fn audit_computed(&mut self, request_id: usize, has_response: bool) {
         let Some(service) = &self.service else { return };
-        if let Some(Course::Sent {
+        if let Some(RequestState::Sent {
             worker,
             incarnation,
             chain,
             prompt_blocks,
-        }) = service.audit.requests.get(&nth)
+        }) = service.audit.requests.get(&request_id)
         {
             let prompt = &chain[..*prompt_blocks];
             let computed = if has_response { &chain[..] } else { prompt };
@@ -231,73 +270,91 @@ impl World {
         }
     }
 
-    /// Returns the places of both kinds at a gateway, without the request that asks for one.
-    fn places(&self, nth: usize, node: usize, router: &Router, with_woken: bool) -> [Places; 2] {
-        let (service, config) = (self.service.as_ref().expect("a service"), router.config());
-        // With several pools, each has half of the places.
+    /// Returns the occupancy of a gateway's two wait lists, indexed by [`WaitList`] and excluding the given request.
+    /// `taken` counts all requests, and `own` counts those from the same tenant.
+    ///
+    /// `include_woken` also counts queued requests that were woken but not yet polled.
+    fn occupancy(
+        &self,
+        request_id: usize,
+        node: usize,
+        router: &Router,
+        include_woken: bool,
+    ) -> [Places; 2] {
+        let service = self.service.as_ref().expect("a service");
+        let config = router.config();
+
+        // With several pools, each may use half of the limit.
         let parts = router.roster().models().pools().len().clamp(1, 2);
-        let mut places = [Places {
+        let mut occupancy = [Places {
             limit: config.waiting_max.div_ceil(parts),
-            is_shared: service.clients.has_several_keys,
+            is_shared: service.clients.is_multi_tenant,
             taken: 0,
             own: 0,
         }; 2];
-        let key = |nth: usize| service.in_flight[&nth].sent.request.client;
-        for (&other, course) in &service.audit.requests {
-            let Course::Waiting { node: at, kind } = *course else {
+
+        let tenant = |request_id: usize| service.in_flight[&request_id].sent.request.client;
+        for (&other, state) in &service.audit.requests {
+            let RequestState::Waiting {
+                node: waiting_at,
+                kind,
+            } = *state
+            else {
                 continue;
             };
+
             let request = &service.in_flight[&other];
             let is_woken = request.exchange.as_ref().is_some_and(Exchange::is_woken);
             // After a graceful restart, the request waits at the previous router.
-            let is_here = at == node && request.node == Some(node);
-            let is_in_same_queue = (with_woken || !is_woken)
-                && self.requested_model(other) == self.requested_model(nth);
-            if other != nth && is_here && (kind == Wait::Workers || is_in_same_queue) {
-                places[kind as usize].taken += 1;
-                places[kind as usize].own += usize::from(key(other) == key(nth));
+            let is_here = waiting_at == node && request.node == Some(node);
+            let is_in_same_queue = (include_woken || !is_woken)
+                && self.requested_model(other) == self.requested_model(request_id);
+
+            if other != request_id && is_here && (kind == WaitList::Workers || is_in_same_queue) {
+                occupancy[kind as usize].taken += 1;
+                occupancy[kind as usize].own += usize::from(tenant(other) == tenant(request_id));
             }
         }
-        places
+        occupancy
     }
 
-    /// Checks I11, unless a worker has failed the request before.
-    fn check_first_attempt(&mut self, nth: usize, node: usize, answer: Unrouted<'_>) {
+    /// Checks that a request was not delayed or rejected for lack of workers while a usable one existed (I11). Retries
+    /// are exempt.
+    fn check_first_attempt(&mut self, request_id: usize, node: usize, outcome: Unrouted<'_>) {
         let (Some(service), Some((_, router))) = (&self.service, self.audited(Some(node))) else {
             return;
         };
-        if !service.in_flight[&nth]
-            .exchange
-            .as_ref()
-            .is_some_and(Exchange::is_first_attempt)
-        {
+        let exchange = service.in_flight[&request_id].exchange.as_ref();
+        if !exchange.is_some_and(Exchange::is_first_attempt) {
             return;
         }
-        let usable = router
+
+        let usable_workers = router
             .roster()
             .workers()
-            .filter(|it| {
-                it.spec().role.generates()
-                    && it.spec().models[0].as_str() == self.requested_model(nth)
+            .filter(|worker| {
+                worker.spec().role.generates()
+                    && worker.spec().models[0].as_str() == self.requested_model(request_id)
             })
-            .filter(|it| self.is_usable(it))
+            .filter(|worker| self.is_usable(worker))
             .count();
-        let found = check_unrouted(self.slots[node].name.as_str(), answer, usable);
-        self.outcome.violations.extend(found);
+        let violations = check_unrouted(self.slots[node].name.as_str(), outcome, usable_workers);
+        self.outcome.violations.extend(violations);
     }
 
-    /// Returns whether no operator has removed, replaced or drained a worker so far. A gateway may learn late that this
-    /// has ended.
+    /// Returns whether a worker has never been removed, replaced or drained. A worker that has since returned does not
+    /// count, because a gateway may not know about its return yet.
     fn is_usable(&self, worker: &Worker) -> bool {
-        let Some(number) = self.worker_ids.number(worker.id()) else {
+        let Some(index) = self.worker_ids.number(worker.id()) else {
             return false;
         };
+
         let mut events = self.plan.events.iter();
         let was_drained = events.any(|event| {
-            matches!(event.fault, Fault::Label { worker, is_set: true, .. } | Fault::Drain { worker, .. } if worker == number)
+            matches!(event.fault, Fault::Label { worker, is_set: true, .. } | Fault::Drain { worker, .. } if worker == index)
                 && event.at_ms * 1_000 <= self.now_us
         });
-        !was_drained && !self.engines[number].is_disturbed
+        !was_drained && !self.engines[index].is_disturbed
     }
 
     /// Returns the chains of recent requests.
@@ -308,18 +365,24 @@ impl World {
         service.audit.recent.iter().cloned().collect()
     }
 
-    /// Returns whether requests are still in flight after the faults, and checks that they make progress.
+    /// Returns whether requests are still in flight during recovery. Reports a violation if they are stuck while all
+    /// engines are idle.
     pub(in crate::world) fn is_draining(&mut self) -> bool {
-        let Some(service) = self.service.as_mut().filter(|it| !it.is_idle()) else {
+        let Some(service) = self.service.as_mut().filter(|service| !service.is_idle()) else {
             return false;
         };
-        let mut engines = service.servers.iter().filter_map(|it| it.engine.as_ref());
-        if service.audit.busy_us == 0 || engines.any(|it| it.backlog().requests > 0) {
+
+        let mut engines = service
+            .servers
+            .iter()
+            .filter_map(|server| server.engine.as_ref());
+        if service.audit.busy_us == 0 || engines.any(|engine| engine.backlog().requests > 0) {
             service.audit.busy_us = self.now_us;
         }
+
         if self.now_us - service.audit.busy_us > LOST_US {
-            let what = format!("{} requests wait for idle engines", service.in_flight.len());
-            self.violation("I11", what);
+            let message = format!("{} requests wait for idle engines", service.in_flight.len());
+            self.report_violation("I11", message);
         }
         true
     }

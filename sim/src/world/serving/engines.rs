@@ -1,4 +1,7 @@
-//! The engines of the workers: their processes, steps, replies and KV events.
+//! Runs the inference engine model on each worker, and forwards its responses and KV events.
+//!
+//! An engine works in *steps*, each one iteration of continuous batching. The simulator schedules an event for the end
+//! of each step. Gateways (`node`) and workers are identified by index.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;
@@ -16,25 +19,25 @@ use super::super::{Checks, GroupGauges, World};
 use super::Signal;
 use super::requests::Reply;
 
-/// The machine of a worker.
+/// A worker's machine, which outlives engine restarts.
 #[derive(Debug, Default)]
 pub(super) struct Server {
-    /// Number of its group.
+    /// The index of the worker's group.
     pub(super) group: usize,
-    /// End of the grace period if it is drained, in microseconds.
+    /// When the grace period ends, if the worker is being drained.
     pub(super) drained_us: Option<u64>,
-    /// The last start or end of a process.
+    /// When the engine last started or stopped.
     pub(super) changed_us: u64,
-    /// Times until which gateways cannot connect to it.
+    /// For each blocked gateway, when it can connect to this worker again.
     pub(super) blocked_until_us: BTreeMap<usize, u64>,
     slowdown_percent: i64,
-    /// Work of its earlier processes.
+    /// The work done by earlier engine processes.
     past_work_us: u64,
     /// `None` while no process runs.
     pub(super) engine: Option<Engine>,
-    /// Time of the scheduled end of its step.
+    /// When the next step event is scheduled.
     step_us: Option<u64>,
-    /// The cached blocks after each batch of events that is not published yet. Empty if they are not checked.
+    /// The cache contents after each unpublished KV event batch. Empty if checks are disabled.
     states: VecDeque<Vec<LaneBlock>>,
 }
 
@@ -46,6 +49,7 @@ impl Server {
         }
     }
 
+    /// Adds this worker's statistics to its group's totals.
     pub(super) fn add_to(&self, gauges: &mut GroupGauges) {
         gauges.work_us += self.past_work_us;
         if let Some(stats) = self.engine.as_ref().map(Engine::stats) {
@@ -57,13 +61,18 @@ impl Server {
 
     fn stop(&mut self, now_us: u64) {
         self.changed_us = now_us;
-        self.past_work_us += self.engine.take().map_or(0, |it| it.stats().work_us);
-        (self.step_us, self.drained_us) = (None, None);
+        self.past_work_us += self
+            .engine
+            .take()
+            .map_or(0, |engine| engine.stats().work_us);
+        self.step_us = None;
+        self.drained_us = None;
         self.states.clear();
     }
 }
 
 impl World {
+    /// Adds `percent` to a worker's slowdown. A negative value undoes an earlier slowdown.
     pub(in crate::world) fn slow_down(&mut self, worker: usize, percent: i64) {
         let Some(service) = &mut self.service else {
             return;
@@ -75,13 +84,14 @@ impl World {
         }
     }
 
-    /// Drains a worker with a grace period, or ends its drain.
+    /// Starts draining a worker with a grace period of `grace_ms`, or cancels the drain if that is `None`.
     pub(in crate::world) fn set_drain(&mut self, worker: usize, grace_ms: Option<u64>) {
         let Some(service) = &mut self.service else {
             return;
         };
         service.servers[worker].drained_us = grace_ms.map(|ms| self.now_us + ms * 1_000);
-        // Without a mesh, the operator has to tell each gateway.
+
+        // Tell every gateway directly, because some routing methods have no mesh to replicate the drain.
         for node in 0..self.slots.len() {
             let Some(router) = self.router(node) else {
                 continue;
@@ -92,12 +102,13 @@ impl World {
         }
     }
 
-    /// Starts the engine of a worker with an empty cache, in place of the one that runs.
+    /// Starts a worker's engine with an empty cache, killing any engine that is already running.
     pub(in crate::world) fn start_server(&mut self, worker: usize) {
         self.stop_servers(worker..worker + 1);
         let Some(service) = &mut self.service else {
             return;
         };
+
         let process = &self.engines[worker];
         let hash_seed = (worker as u64 + 1) << 32 | process.boot_ids.len() as u64;
         let block_tokens = service.clients.block_tokens;
@@ -108,69 +119,83 @@ impl World {
                 .config(process.capacity_tokens, block_tokens, hash_seed);
         config.has_events = self.feeds.is_some();
         service.servers[worker].engine = Some(Engine::new(config));
+
+        // Apply the machine's existing slowdown to the new engine.
         self.slow_down(worker, 0);
     }
 
-    /// Kills engines. The connections of their requests break, and no retry reaches one of them.
+    /// Kills the given workers' engines and breaks their requests.
     pub(in crate::world) fn stop_servers(&mut self, workers: Range<usize>) {
-        if let Some(service) = &mut self.service {
-            service.servers[workers.clone()]
-                .iter_mut()
-                .for_each(|it| it.stop(self.now_us));
-            workers.for_each(|worker| self.break_requests_at(worker));
+        let Some(service) = &mut self.service else {
+            return;
+        };
+
+        // Stop all engines first, so that a broken request is not retried on one that is about to stop.
+        for server in &mut service.servers[workers.clone()] {
+            server.stop(self.now_us);
+        }
+        for worker in workers {
+            self.break_requests_at(worker);
         }
     }
 
-    /// Sends a request to an engine.
+    /// Sends a request to an engine. Fails if the engine is unreachable, or with the HTTP status of its rejection.
     pub(super) fn submit_job(
         &mut self,
-        nth: usize,
+        request_id: usize,
         worker: usize,
         job: Job,
     ) -> Result<(), Failure> {
-        let (now, node) = (self.advance(worker), self.service().in_flight[&nth].node);
-        let is_reachable = self.reaches(node, worker);
-        let engine = self.service().servers[worker]
-            .engine
-            .as_mut()
-            .filter(|_| is_reachable);
-        let submitted = engine
-            .ok_or(Failure::Unreachable)?
-            .submit(now, RequestId(nth as u64), job);
-        // The engine can have completed a step. Its replies are handled in an event of their own.
+        let now = self.advance(worker);
+        let node = self.service().in_flight[&request_id].node;
+        if !self.reaches(node, worker) {
+            return Err(Failure::Unreachable);
+        }
+        let Some(engine) = &mut self.service().servers[worker].engine else {
+            return Err(Failure::Unreachable);
+        };
+        let submitted = engine.submit(now, RequestId(request_id as u64), job);
+
+        // Advancing the engine may have completed a step. Handle its results in a separate event.
         self.schedule_step(worker, self.now_us);
+
         submitted.map_err(|reject| match reject {
             Reject::TooLong { .. } => Failure::Status(400),
             Reject::Busy { .. } => Failure::Status(503),
         })
     }
 
-    pub(super) fn cancel_job(&mut self, nth: usize, worker: usize) {
+    /// Cancels a request on its engine, if the engine is still running.
+    pub(super) fn cancel_job(&mut self, request_id: usize, worker: usize) {
         let now = self.advance(worker);
         if let Some(engine) = &mut self.service().servers[worker].engine {
-            engine.cancel(now, RequestId(nth as u64));
+            engine.cancel(now, RequestId(request_id as u64));
             self.schedule_step(worker, self.now_us);
         }
     }
 
-    /// Completes the steps of an engine that have ended. Returns the present time.
+    /// Advances an engine to the current time, which it returns. If checks are enabled, records the cache contents
+    /// after each KV event batch.
     fn advance(&mut self, worker: usize) -> MonoTime {
-        let (now, is_checked) = (
-            MonoTime { us: self.now_us },
-            self.watch.checks > Checks::Off,
-        );
+        let now = MonoTime { us: self.now_us };
+        let is_checked = self.watch.checks > Checks::Off;
         let service = self.service();
-        let (server, names) = (&mut service.servers[worker], &service.audit.names);
+        let server = &mut service.servers[worker];
+        let mesh_hashes = &service.audit.mesh_hashes;
+
         if let Some(engine) = &mut server.engine {
             engine.step_observed(now, |engine| {
                 if is_checked {
-                    server.states.push_back(caches::blocks_of(engine, names));
+                    server
+                        .states
+                        .push_back(caches::blocks_of(engine, mesh_hashes));
                 }
             });
         }
         now
     }
 
+    /// Schedules a step event, unless one is already due by `at_us`.
     fn schedule_step(&mut self, worker: usize, at_us: u64) {
         let step_us = &mut self.service().servers[worker].step_us;
         if step_us.is_none_or(|step_us| step_us > at_us) {
@@ -179,30 +204,36 @@ impl World {
         }
     }
 
-    /// Completes the steps of an engine that have ended, and passes on their results.
+    /// Handles a step event: advances the engine, schedules its next step, and forwards its KV events and responses.
     pub(super) fn step_engine(&mut self, worker: usize) {
         let now_us = self.advance(worker).us;
         let service = self.service();
-        let (block_tokens, server) = (service.clients.block_tokens, &mut service.servers[worker]);
-        let is_due = server
-            .step_us
-            .take_if(|step_us| *step_us == now_us)
-            .is_some();
-        let Some(engine) = server.engine.as_mut().filter(|_| is_due) else {
+        let block_tokens = service.clients.block_tokens;
+        let server = &mut service.servers[worker];
+
+        // Ignore a step event that was superseded.
+        if server.step_us != Some(now_us) {
+            return;
+        }
+        server.step_us = None;
+        let Some(engine) = &mut server.engine else {
             return;
         };
+
         let deadline = engine.next_deadline();
         let batches: Vec<_> = std::iter::from_fn(|| engine.poll_kv()).collect();
         let events: Vec<_> = std::iter::from_fn(|| engine.poll_event()).collect();
         if let Some(deadline) = deadline {
             self.schedule_step(worker, deadline.us);
         }
+
         for batch in batches {
-            // As between real programs, the events pass through the engine's encoder and the gateway's decoder.
+            // Round-trip the events through vLLM's wire format, as in a real deployment.
             let events = decode(&payload::vllm(block_tokens, &batch.events)).events;
             let blocks = self.service().servers[worker].states.pop_front();
             self.publish_events(worker, events, blocks.unwrap_or_default());
         }
+
         for event in events {
             match event {
                 Event::Admitted { id, cached_tokens } => {

@@ -1,4 +1,8 @@
-//! [`Exchange`]: one request at a real router. It makes the same calls as the proxy.
+//! Drives one request through a real router, making the same calls as the HTTP proxy.
+//!
+//! The router grants a [`Lease`] for each selected worker, which counts the request as load until it ends. With
+//! prefill/decode (P/D) disaggregation, a request holds a second lease for its prefill worker. There is no async
+//! runtime: a waker adds the request to a shared list, and the simulator polls it again.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -15,16 +19,16 @@ use parking_lot::Mutex;
 use super::super::Served;
 use super::clients::{Clients, Sent};
 
-/// Indexes of the waiting requests that their routers have woken.
+/// The IDs of waiting requests that are ready to be polled again.
 pub(super) type Woken = Arc<Mutex<Vec<usize>>>;
 
-/// A request between its arrival at a router and its end. Dropping it is a client that disconnects.
+/// A request's state at its router. Dropping it simulates a client disconnect.
 pub(super) struct Exchange {
     dispatch: Dispatch,
     lease: Option<Lease>,
-    /// The lease of the worker that computes the prompt for a decode worker.
+    /// The prefill worker's lease, while a disaggregated prefill is running.
     prefill: Option<Lease>,
-    /// Its decision, once it has done that.
+    /// The routing decision for the prefill worker, once the prefill has completed.
     pub(super) prefill_decision: Option<Arc<Decision>>,
     waiter: Arc<Waiter>,
     is_first_attempt: bool,
@@ -37,8 +41,9 @@ enum Response {
     TokenIds(Vec<u32>),
 }
 
+/// A request's waker.
 struct Waiter {
-    nth: usize,
+    request_id: usize,
     woken: Woken,
     /// Whether the request was woken since it was last polled.
     is_woken: AtomicBool,
@@ -47,25 +52,28 @@ struct Waiter {
 impl Wake for Waiter {
     fn wake(self: Arc<Self>) {
         let mut woken = self.woken.lock();
-        woken.push(self.nth);
+        woken.push(self.request_id);
         self.is_woken.store(true, Ordering::Relaxed);
     }
 }
 
 impl Exchange {
-    /// Passes a completion to a router. With `has_tokenizer`, the router also learns the tokens of a text.
+    /// Submits a completion request to a router. The prompt is sent as text if the workload sets `bytes_per_token`, and
+    /// as token IDs otherwise. With `has_tokenizer`, a text prompt also gets its token hashes.
     pub(super) fn new(
         router: &Arc<Router>,
-        nth: usize,
+        request_id: usize,
         sent: &Sent,
         clients: &Clients,
         has_tokenizer: bool,
         woken: &Woken,
     ) -> Self {
-        let (request, plan, block_tokens) =
-            (&sent.request, clients.plan(sent), clients.block_tokens);
+        let request = &sent.request;
+        let plan = clients.plan(sent);
+        let block_tokens = clients.block_tokens;
         let job = request.job(sent.served as u64, block_tokens);
-        let key = || token_key(&plan.model, block_tokens, &job.prompt());
+        let hash_tokens = || token_key(&plan.model, block_tokens, &job.prompt());
+
         let (mut routed, response) = match plan.bytes_per_token {
             Some(bytes_per_token) => {
                 let (prompt, response) =
@@ -73,27 +81,31 @@ impl Exchange {
                 let head = format!(r#"{{"model":{},"prompt":""#, serde_json::json!(plan.model));
                 let body = [head.as_bytes(), &prompt, br#""}"#].concat();
                 let mut routed = router.read(Some(Api::Completions), &body);
-                // A gateway sees this in the messages of a chat.
+
+                // A real gateway infers this from the chat messages.
                 routed.prompt.is_first_turn = !request.is_followup;
                 if has_tokenizer {
-                    routed.prompt.set_engine_key(key());
+                    routed.prompt.set_engine_key(hash_tokens());
                 }
                 (routed, Response::Text(response))
             }
             None => {
-                let mut routed = Request::hashed(key());
-                (routed.api, routed.model) = (Some(Api::Completions), Some(plan.model.clone()));
+                let mut routed = Request::hashed(hash_tokens());
+                routed.api = Some(Api::Completions);
+                routed.model = Some(plan.model.clone());
                 (routed, Response::TokenIds(job.answer().into_owned()))
             }
         };
+
         routed.is_stream = sent.is_stream;
         routed.session = request.session;
         routed.priority = plan.priority;
         routed.client = Client::new(request.client);
         routed.client.weight = plan.weight.unwrap_or(1.0);
-        routed.client.is_alone = !clients.has_several_keys;
+        routed.client.is_alone = !clients.is_multi_tenant;
+
         let waiter = Waiter {
-            nth,
+            request_id,
             woken: Arc::clone(woken),
             is_woken: AtomicBool::new(false),
         };
@@ -108,12 +120,12 @@ impl Exchange {
         }
     }
 
-    /// Returns whether the request has no worker.
+    /// Returns whether the request is still waiting for a worker.
     pub(super) const fn is_waiting(&self) -> bool {
         self.lease.is_none()
     }
 
-    /// Returns whether the router has ended the wait of the request, which has not continued yet.
+    /// Returns whether the router woke the request since it was last polled.
     pub(super) fn is_woken(&self) -> bool {
         self.waiter.is_woken.load(Ordering::Relaxed)
     }
@@ -123,12 +135,12 @@ impl Exchange {
         self.is_first_attempt
     }
 
-    /// Returns the decision for its present worker.
+    /// Returns the routing decision for the current worker.
     pub(super) fn decision(&self) -> Option<&Decision> {
         self.lease.as_ref().map(|lease| &**lease.decision())
     }
 
-    /// Returns the selected worker, unless the request waits.
+    /// Polls the router for a worker, and keeps the lease if one is granted.
     pub(super) fn select(&mut self) -> Poll<Result<WorkerId, Rejection>> {
         self.waiter.is_woken.store(false, Ordering::Relaxed);
         let waker = Waker::from(Arc::clone(&self.waiter));
@@ -136,28 +148,29 @@ impl Exchange {
         polled.map_ok(|lease| self.lease.insert(lease).worker().id().clone())
     }
 
-    /// Records that the worker did not take the request. Returns whether it goes to another one.
+    /// Reports a failed attempt. Returns whether the router will retry the request.
     pub(super) fn retry(&mut self, failure: Failure) -> bool {
         let lease = self.lease.take().expect("the attempt has a worker");
         self.is_first_attempt = false;
         self.dispatch.retry(lease, failure)
     }
 
-    /// Returns the worker that computes the prompt, unless the selected one does that itself.
+    /// Selects a prefill worker. Returns `None` if the decode worker should compute the prompt itself.
     pub(super) fn select_prefill(&mut self) -> Option<WorkerId> {
-        // A decode worker of vLLM can do without one, so there is no rejection.
+        // A vLLM decode worker can prefill locally, so the request is not rejected if no prefill worker is available.
         self.prefill = self.dispatch.prefill(self.lease.as_mut()?).ok()?;
         self.prefill
             .as_ref()
             .map(|lease| lease.worker().id().clone())
     }
 
-    /// Records that the prefill worker has failed. Returns whether the request can continue.
+    /// Releases the prefill lease after a failure. Returns whether the request can continue.
     pub(super) fn fail_prefill(&mut self, failure: Failure) -> bool {
         let mut lease = self
             .prefill
             .take()
             .expect("the attempt has a prefill worker");
+
         if let Failure::Status(status) = failure {
             lease.responded(status);
         }
@@ -166,30 +179,30 @@ impl Exchange {
         } else {
             lease.finish(End::Failed);
         }
+
         self.dispatch.prefill_failed(failure)
     }
 
-    /// Passes the response of the prefill worker to the router.
+    /// Reports a successful prefill to the router, as a response with one output token.
     pub(super) fn complete_prefill(&mut self, served: &Served) {
-        if let Some(lease) = self.prefill.take() {
-            self.prefill_decision = Some(Arc::clone(lease.decision()));
-            complete(
-                lease,
-                r#""text":"x""#,
-                &Served {
-                    output_tokens: 1,
-                    ..*served
-                },
-            );
-        }
+        let Some(lease) = self.prefill.take() else {
+            return;
+        };
+        self.prefill_decision = Some(Arc::clone(lease.decision()));
+
+        let usage = Served {
+            output_tokens: 1,
+            ..*served
+        };
+        complete(lease, r#""text":"x""#, &usage);
     }
 
-    /// Returns the hashes by which the router places the prompt.
+    /// Returns the prompt hashes that the router uses for cache-aware routing.
     pub(super) fn key(&self) -> &RequestKey {
         &self.dispatch.request().prompt.key
     }
 
-    /// Returns the blocks of the prompt and the response.
+    /// Returns the block hashes of the prompt followed by the response.
     pub(super) fn chain(&self) -> Arc<[BlockHash]> {
         match &self.response {
             Response::Text(text) => self.key().extended(text),
@@ -197,6 +210,7 @@ impl Exchange {
         }
     }
 
+    /// Reports the first streamed token to the router.
     pub(super) fn first_token(&mut self) {
         if let Some(lease) = &mut self.lease {
             lease.responded(200);
@@ -204,7 +218,7 @@ impl Exchange {
         }
     }
 
-    /// Passes the end of the response to the router: the output and the usage.
+    /// Reports the finished response and its token usage to the router.
     pub(super) fn complete(mut self, served: &Served) {
         let output = match &self.response {
             Response::Text(text) => format!(r#""text":"{}""#, String::from_utf8_lossy(text)),
@@ -223,7 +237,7 @@ impl Exchange {
     }
 }
 
-/// Returns the hashes by which KV events name these tokens.
+/// Hashes tokens the same way as the blocks in KV events.
 pub(super) fn token_key(model: &str, block_tokens: u32, tokens: &[u32]) -> RequestKey {
     let model = ModelName::new(model).expect("the plan is checked");
     let keyspace = Keyspace::new(model, Unit::Tokens, block_tokens, HashKey::ZERO.id());
@@ -231,6 +245,8 @@ pub(super) fn token_key(model: &str, block_tokens: u32, tokens: &[u32]) -> Reque
     RequestKey::of_tokens(&keyspace, &HashKey::ZERO, Scope::default(), tokens)
 }
 
+/// Feeds an OpenAI-style response body to a lease and finishes it. `output` is the JSON field with the generated
+/// output.
 fn complete(mut lease: Lease, output: &str, served: &Served) {
     let body = format!(
         r#"{{"choices":[{{"index":0,{output}}}],"usage":{{"prompt_tokens":{},"completion_tokens":{},"prompt_tokens_details":{{"cached_tokens":{}}}}}}}"#,

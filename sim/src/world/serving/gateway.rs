@@ -1,4 +1,7 @@
-//! [`Gateway`]: the real router of one simulated gateway, with the product's default settings, and its connection to the node.
+//! Connects a real router to a simulated gateway's mesh node.
+//!
+//! In production, the router and the node run on different threads. Here, the router's operations collect in an inbox
+//! that the simulator drains, and the simulator decides when to tick the router and sample its load.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -15,20 +18,21 @@ use parking_lot::Mutex;
 use super::prober::Prober;
 use super::stats::Stats;
 
-/// Shortest time between two samples of the load in microseconds, as in the driver of real gateways.
+/// The minimum interval between load samples, as in the real mesh driver.
 const SAMPLE_US: u64 = 10_000;
 
-/// A router between the start and the end of its process.
+/// The router of a running gateway process, and the state needed to drive it.
 pub(in crate::world) struct Gateway {
     pub(super) router: Arc<Router>,
     /// Receives the outputs of the node.
     pub(in crate::world) host: MeshHost,
-    /// Time until which it may announce the prompts of clients that have given up.
+    /// Until this time, the gateway may still announce the prompts of abandoned requests.
     pub(in crate::world) keeps_pending_until_us: u64,
     pub(super) stats: Stats,
     inbox: Arc<Inbox>,
-    /// The workers that discovery reports, and whether the router has other ones.
+    /// The workers that service discovery reports.
     listed: BTreeSet<WorkerId>,
+    /// Whether `listed` changed since the router was last configured.
     is_list_changed: bool,
     last_sample: LoadSample,
     /// Time of the last sample, or of the next one if it is scheduled.
@@ -38,7 +42,7 @@ pub(in crate::world) struct Gateway {
     pub(super) prober: Prober,
 }
 
-/// What the router has passed to the mesh thread.
+/// The state shared between the router and the simulated mesh thread.
 #[derive(Default)]
 struct Inbox {
     ops: Mutex<Vec<Local>>,
@@ -65,11 +69,12 @@ impl Sink for InboxSink {
 }
 
 impl Gateway {
-    /// Creates a gateway without workers.
+    /// Creates a router with no workers, and connects it to an empty inbox.
     pub(super) fn new(config: Config, seed: u64, clock: Clock, replica_id: ReplicaId) -> Self {
         let router = Router::new(config, seed, clock).expect("valid settings");
         let inbox = Arc::new(Inbox::default());
         router.link().connect(InboxSink(Arc::clone(&inbox)));
+
         Self {
             host: router.mesh_host(replica_id, None),
             router,
@@ -86,13 +91,13 @@ impl Gateway {
         }
     }
 
-    /// Returns the router of a gateway whose node has left. Its view is stale from now on.
+    /// Detaches the router from a node that is leaving the mesh. The router treats its mesh state as stale from now on.
     pub(super) fn into_router(self) -> Arc<Router> {
         self.inbox.is_joining.store(true, Ordering::Relaxed);
         self.router
     }
 
-    /// Adds a worker to the configuration or removes it, from the next [`Self::refresh`] on.
+    /// Adds or removes a worker. The change takes effect at the next [`Self::refresh`].
     pub(in crate::world) fn list(&mut self, worker: &WorkerId, is_listed: bool) {
         self.is_list_changed |= if is_listed {
             self.listed.insert(worker.clone())
@@ -101,7 +106,7 @@ impl Gateway {
         };
     }
 
-    /// Makes the changes of the node and of discovery visible to the router.
+    /// Publishes the latest worker list and mesh state to the router.
     pub(super) fn refresh(&mut self, is_joining: bool, spec: impl Fn(&WorkerId) -> WorkerSpec) {
         if std::mem::take(&mut self.is_list_changed) {
             let mut config = Config::clone(&self.router.config());
@@ -109,18 +114,16 @@ impl Gateway {
             self.router.configure(config).expect("the IDs differ");
             self.prober.list(&self.router);
         }
+
         self.inbox.is_joining.store(is_joining, Ordering::Relaxed);
         let _no_concurrent_reader = self.host.publish();
     }
 
-    /// Calls the tick of the router if a real gateway would.
+    /// Runs the router's periodic work if the router asked for it, or if the idle interval has elapsed.
     pub(super) fn tick(&mut self, now_us: u64) {
-        if self
-            .router
-            .poll_tick(&mut Context::from_waker(Waker::noop()))
-            .is_ready()
-            || now_us >= self.ticked_us + micros(IDLE_TICK)
-        {
+        let mut context = Context::from_waker(Waker::noop());
+        let is_requested = self.router.poll_tick(&mut context).is_ready();
+        if is_requested || now_us >= self.ticked_us + micros(IDLE_TICK) {
             self.ticked_us = now_us;
             self.router.tick();
         }
@@ -132,11 +135,13 @@ impl Gateway {
         std::mem::take(&mut ops)
     }
 
-    /// Returns the time of the next sample, if the load has changed and none is scheduled.
+    /// Returns when the caller must take the next load sample, or `None` if the load is unchanged or a sample is
+    /// already scheduled.
     pub(super) fn schedule_sample(&mut self, now_us: u64) -> Option<u64> {
         if self.is_sample_scheduled || !self.inbox.is_load_changed.load(Ordering::Relaxed) {
             return None;
         }
+
         self.is_sample_scheduled = true;
         self.sample_us = now_us.max(self.sample_us + SAMPLE_US);
         Some(self.sample_us)
@@ -147,10 +152,11 @@ impl Gateway {
         self.is_sample_scheduled = false;
     }
 
-    /// Returns the changes of the load and of the pending prompts since the last sample.
+    /// Returns what changed since the last sample: loads, in-flight prompts, and the registers that routers share.
     pub(super) fn sample(&mut self) -> Vec<Local> {
         self.is_sample_scheduled = false;
         self.inbox.is_load_changed.store(false, Ordering::Relaxed);
+
         let mut loads = Vec::new();
         self.host.sample_load(&mut loads);
         let mut changed = self.last_sample.update(loads, self.host.sample_pending());

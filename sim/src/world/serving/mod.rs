@@ -1,4 +1,4 @@
-//! Requests in the simulated world: clients send them to gateways, whose real routers select engines.
+//! The simulated request path: clients send requests to gateways, whose real routers select the engines.
 //!
 //! A load balancer sends each request to a random gateway that is ready. It learns of faults without delay. Messages
 //! between clients, gateways and engines take no time, and partitions affect only the mesh. A gateway that shuts down
@@ -7,10 +7,10 @@
 //! | question | module |
 //! |---|---|
 //! | When do requests arrive? | `clients` |
-//! | What happens to one? | `requests`; its calls of the router are in `exchange` |
+//! | How is a request handled? | `requests`, with the router calls in `exchange` |
 //! | How does a router learn about the mesh and the workers? | `routers`, `gateway`; `prober`, `probes` |
 //! | What do the engines do? | `engines` |
-//! | What do the checks know about it? | `audit` |
+//! | What is recorded for the invariant checks? | `audit` |
 
 mod audit;
 mod clients;
@@ -45,26 +45,26 @@ pub(super) use gateway::Gateway;
 use requests::{InFlight, Reply};
 use signal::Signal;
 
-/// The clients, the engines and the requests between them. The routers are in the slots of their gateways.
+/// The clients, engines and in-flight requests. Each router is stored with its gateway.
 pub(super) struct Service {
     method: Method,
-    /// The settings of each gateway, without its workers.
+    /// The router configuration for all gateways, excluding the worker list.
     config: Config,
     groups: Vec<WorkerGroup>,
     clients: Clients,
     servers: Vec<Server>,
     /// Number of attempts that clients have sent.
     sent: usize,
-    /// Attempts by their numbers.
+    /// In-flight attempts by request ID. Each client retry gets a new ID.
     in_flight: BTreeMap<usize, InFlight>,
     woken: Woken,
-    /// Replies that wait for a suspended gateway.
+    /// Worker replies that are held until a suspended gateway resumes.
     postponed: Vec<(usize, Reply)>,
-    /// Routers of gateways that have left and still complete requests.
+    /// Routers that are finishing their requests after a graceful shutdown.
     departed: Vec<Arc<Router>>,
-    /// Selects the workers if the method is not Covey's.
-    rival: Option<Rival>,
-    /// Time of all routers in microseconds.
+    /// The baseline algorithm that replaces Covey's routers, if one is being benchmarked.
+    baseline: Option<Rival>,
+    /// The virtual time that all routers read, in microseconds.
     clock: Arc<AtomicU64>,
     balancer: Random,
     audit: Audit,
@@ -72,31 +72,38 @@ pub(super) struct Service {
 }
 
 impl Service {
+    /// Creates the plan's clients, worker machines and router configuration. Engines and routers are started later.
     pub(super) fn new(plan: &Plan, serving: &Serving) -> Self {
-        let (clients, groups) = (Clients::new(plan.traffic(), plan.seed), plan.groups());
+        let clients = Clients::new(plan.traffic(), plan.seed);
+        let groups = plan.groups();
         let block_tokens = clients.block_tokens;
+
         let mut config = Config::new(Vec::new());
         config.policy = serving.method.policy().unwrap_or_default();
         config.waiting_max = serving.gateway_waiting_max.unwrap_or(config.waiting_max);
         config.worker_capacity_tokens = serving.assumed_cache_tokens;
         config.slo = serving.slo.unwrap_or_default();
         config.tuning = serving.tuning.unwrap_or_default();
+
+        // Only Covey's full routing methods use admission control.
         if !matches!(serving.method, Method::Mesh | Method::MeshEvents) {
-            let any = covey_router::ANY_MODEL;
+            let any_model = covey_router::ANY_MODEL;
             config.admission.insert(
-                covey_crdt::id::ModelName::new(any).expect("a valid name"),
+                covey_crdt::id::ModelName::new(any_model).expect("a valid name"),
                 false,
             );
         }
+
         if matches!(serving.workload, Source::Short { .. }) {
-            // The prompts of the swarm are shorter than the defaults.
+            // The randomized tests use very short prompts, so scale these sizes down to match.
             config.mesh.block_bytes = 4 * block_tokens;
             config.prefill_tokens_min = 3 * u64::from(block_tokens);
         }
+
         let servers = groups
             .iter()
             .enumerate()
-            .flat_map(|(nth, group)| (0..group.workers).map(move |_| Server::new(nth)));
+            .flat_map(|(index, group)| (0..group.workers).map(move |_| Server::new(index)));
         Self {
             method: serving.method,
             config,
@@ -108,7 +115,7 @@ impl Service {
             woken: Woken::default(),
             postponed: Vec::new(),
             departed: Vec::new(),
-            rival: Rival::of(plan, serving, block_tokens),
+            baseline: Rival::of(plan, serving, block_tokens),
             clock: Arc::default(),
             balancer: Random::new(plan.seed, "load balancer"),
             origins: None,
@@ -116,7 +123,7 @@ impl Service {
         }
     }
 
-    /// Sets the time of the routers.
+    /// Advances the routers' clock.
     pub(super) fn set_time(&self, now_us: u64) {
         self.clock.store(now_us, Ordering::Relaxed);
     }
@@ -125,7 +132,7 @@ impl Service {
         &self.clients.served
     }
 
-    /// Returns whether no client waits for a response.
+    /// Returns whether all requests have finished, including their retries.
     pub(super) fn is_idle(&self) -> bool {
         self.in_flight.is_empty() && !self.clients.is_waiting()
     }
@@ -145,7 +152,7 @@ impl Service {
 }
 
 impl World {
-    /// Records the origin of each prompt from now on. It needs memory for every block of the run.
+    /// Starts recording where each prompt's prefix was cached. Memory use grows with every distinct block in the run.
     pub fn record_origins(&mut self) {
         let service = self.service();
         service.origins = Some(origins::Origins::new(service.clients.block_tokens));
@@ -155,29 +162,30 @@ impl World {
     pub(crate) fn workload_gauges(&self) -> Vec<WorkloadGauges> {
         self.service
             .as_ref()
-            .map(|it| it.clients.gauges())
+            .map(|service| service.clients.gauges())
             .unwrap_or_default()
     }
 
-    /// Returns the state of each group of workers.
+    /// Returns the state of each worker group.
     pub(crate) fn group_gauges(&self) -> Vec<GroupGauges> {
         let Some(service) = &self.service else {
             return Vec::new();
         };
-        let mut all = vec![GroupGauges::default(); service.groups.len()];
+        let mut gauges = vec![GroupGauges::default(); service.groups.len()];
         for server in &service.servers {
-            server.add_to(&mut all[server.group]);
+            server.add_to(&mut gauges[server.group]);
         }
-        all
+        gauges
     }
 
+    /// Adds `percent` to the load of all workloads. A negative value reduces the load.
     pub(super) fn surge(&mut self, percent: i64) {
         if let Some(service) = &mut self.service {
             service.clients.surge_percent += percent;
         }
     }
 
-    /// Returns the service of a plan that has one.
+    /// Returns the request path's state. Panics if the plan has no clients.
     fn service(&mut self) -> &mut Service {
         self.service
             .as_mut()
@@ -185,7 +193,7 @@ impl World {
     }
 
     fn signal_at(&mut self, at_us: u64, signal: Signal) {
-        self.at(at_us, Event::Serving(signal));
+        self.schedule_at(at_us, Event::Serving(signal));
     }
 
     /// Schedules the periodic work.
@@ -193,11 +201,12 @@ impl World {
         self.signal_at(0, Signal::Tick);
     }
 
+    /// Dispatches a request path event, then polls any waiting requests that it woke.
     pub(super) fn serve(&mut self, signal: Signal) {
         match signal {
-            Signal::Send { session } => self.arrive(session),
-            Signal::Timeout { nth } => self.time_out(nth),
-            Signal::Transferred { nth } => self.reply(nth, Reply::Transferred),
+            Signal::Send { session } => self.send_next_request(session),
+            Signal::Timeout { request_id } => self.time_out(request_id),
+            Signal::Transferred { request_id } => self.reply(request_id, Reply::Transferred),
             Signal::Step { worker } => self.step_engine(worker),
             Signal::Tick => self.tick_routers(),
             Signal::Sample { node } => self.sample_load(node),
@@ -208,6 +217,7 @@ impl World {
                 accounted,
             } => self.record_total(node, worker, requests, accounted),
         }
+
         self.continue_woken();
     }
 }

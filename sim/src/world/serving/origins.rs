@@ -1,4 +1,5 @@
-//! [`Origins`]: the last worker of every block of a run. Tests compare it with the samples that gateways keep.
+//! Tracks which worker last computed each block. This is the ground truth for testing the gateways' sampled estimate of
+//! cache misses by cause.
 
 use covey_crdt::table::Table;
 
@@ -7,7 +8,7 @@ use crate::workload::ClientRequest;
 
 pub(super) struct Origins {
     block_tokens: u32,
-    /// By the ID of the block; `None` if its engine has stopped since.
+    /// The last worker for each block ID, or `None` if its engine has since stopped.
     workers: Table<u64, Option<usize>>,
 }
 
@@ -19,6 +20,7 @@ impl Origins {
         }
     }
 
+    /// Records that `worker` computed a request's complete blocks. The final output token is never cached.
     pub(super) fn record(&mut self, request: &ClientRequest, worker: usize) {
         let blocks = (request.prompt_tokens + request.output_tokens - 1) / self.block_tokens;
         self.workers.extend(
@@ -30,29 +32,34 @@ impl Origins {
         );
     }
 
+    /// Marks all blocks on a stopped worker as lost.
     pub(super) fn lose(&mut self, worker: usize) {
-        self.workers
-            .values_mut()
-            .for_each(|it| _ = it.take_if(|it| *it == worker));
+        for owner in self.workers.values_mut() {
+            if *owner == Some(worker) {
+                *owner = None;
+            }
+        }
     }
 
-    pub(super) fn of(
+    /// Finds the longest prefix of a request's prompt that was computed before, and whether its worker is gone.
+    /// `elsewhere_tokens` is the best cache hit on any other worker, and is passed through to the result.
+    pub(super) fn lookup(
         &self,
         request: &ClientRequest,
         elsewhere_tokens: u32,
         is_drained: impl Fn(usize) -> bool,
     ) -> TrueOrigin {
-        let blocks = request
-            .blocks
-            .iter()
-            .take(((request.prompt_tokens - 1) / self.block_tokens) as usize);
-        let last = (1..)
+        // The last prompt token is always recomputed, so it cannot be part of a cache hit.
+        let reusable_blocks = (request.prompt_tokens - 1) / self.block_tokens;
+        let blocks = request.blocks.iter().take(reusable_blocks as usize);
+        let deepest_known = (1..)
             .zip(blocks.map_while(|id| self.workers.get(id)))
             .last();
+
         TrueOrigin {
             elsewhere_tokens,
-            known_tokens: last.map_or(0, |(blocks, _)| blocks * self.block_tokens),
-            is_lost: last.is_some_and(|(_, worker)| worker.is_none_or(is_drained)),
+            known_tokens: deepest_known.map_or(0, |(blocks, _)| blocks * self.block_tokens),
+            is_lost: deepest_known.is_some_and(|(_, worker)| worker.is_none_or(is_drained)),
         }
     }
 }

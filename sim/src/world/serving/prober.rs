@@ -1,4 +1,7 @@
-//! [`Prober`]: the tasks with which one gateway probes its workers. The router decides when, as in a real gateway.
+//! Schedules a gateway's worker probes: health checks, model lists and metrics scrapes.
+//!
+//! A real gateway runs async probe tasks. This is a minimal executor with one task per worker, in which the router
+//! still decides when each probe is due.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -10,16 +13,17 @@ use parking_lot::Mutex;
 
 use crate::check::invariants::i16_probes::View;
 
-/// The workers by the time at which their task runs next; 0 if it was woken.
+/// The run queue, as `(due time in microseconds, worker)`. Woken tasks are due at time 0.
 type Agenda = Arc<Mutex<BTreeSet<(u64, WorkerNo)>>>;
 
 #[derive(Default)]
 pub(super) struct Prober {
     agenda: Agenda,
-    /// What the last check has found, by the worker's number in the plan.
+    /// The gateway's view of each worker at the last invariant check, by worker index.
     pub(super) views: BTreeMap<usize, View>,
 }
 
+/// The waker for one worker's probe task.
 struct Task {
     agenda: Agenda,
     worker: WorkerNo,
@@ -32,44 +36,45 @@ impl Wake for Task {
 }
 
 impl Prober {
-    /// Starts the tasks of new workers.
+    /// Wakes the task of every configured worker, which also starts tasks for new workers.
     pub(super) fn list(&self, router: &Router) {
         self.agenda
             .lock()
-            .extend(router.roster().workers().map(|it| (0, it.no())));
+            .extend(router.roster().workers().map(|worker| (0, worker.no())));
     }
 
-    /// Runs the tasks until one of them sends a probe.
+    /// Returns the next due probe and records its start, or returns `None` if no probe is due.
     pub(super) fn next(&self, router: &Router, now_us: u64) -> Option<(Arc<Worker>, Probe)> {
         loop {
-            let (_, no) = self
+            // Pop the earliest task that is due.
+            let (_, worker_no) = self
                 .agenda
                 .lock()
                 .extract_if(..(now_us + 1, WorkerNo(0)), |_| true)
                 .next()?;
             let roster = router.roster();
-            let Some(worker) = roster.worker(no).filter(|_| roster.is_listed(no)) else {
+            let Some(worker) = roster.worker(worker_no) else {
                 continue;
             };
+            if !roster.is_listed(worker_no) {
+                continue;
+            }
+
+            // Ask the router which probe is due first. The router wakes the task if that changes.
             let waker = Waker::from(Arc::new(Task {
                 agenda: Arc::clone(&self.agenda),
-                worker: no,
+                worker: worker_no,
             }));
-            let due = |probe| {
-                (
-                    router
-                        .probes()
-                        .due_us(worker, probe, now_us, &mut Context::from_waker(&waker)),
-                    probe,
-                )
-            };
+            let mut context = Context::from_waker(&waker);
+            let probes = router.probes();
             let (due_us, probe) = [Probe::Health, Probe::Models, Probe::Metrics]
-                .map(due)
                 .into_iter()
-                .min_by_key(|it| it.0)?;
-            self.agenda.lock().insert((due_us, no));
+                .map(|probe| (probes.due_us(worker, probe, now_us, &mut context), probe))
+                .min_by_key(|(due_us, _)| *due_us)?;
+
+            self.agenda.lock().insert((due_us, worker_no));
             if due_us <= now_us {
-                router.probes().record_start(worker, probe);
+                probes.record_start(worker, probe);
                 return Some((Arc::clone(worker), probe));
             }
         }

@@ -1,4 +1,10 @@
-//! The answers of the engines to probes, and the check that each gateway learns the state of each worker in time.
+//! Simulates the workers' responses to probes, and checks that every gateway notices worker failures and restarts in
+//! time (invariant I16).
+//!
+//! Gateways share the probing work: a worker's *owners* probe it on behalf of the whole mesh. `node` and `worker` are
+//! simulator indexes, while `listed` is the router's record of a worker.
+
+use std::collections::BTreeMap;
 
 use covey_router::fleet::{Check, Description, Hits, Probe, Report, Requests, Worker};
 use covey_router::{REGISTERS_SETTLE, Router, micros};
@@ -7,19 +13,25 @@ use super::super::{Checks, World};
 use super::Signal;
 use crate::check::invariants::i16_probes::{Truth, View};
 
+/// The interval between checks of the gateways' views of worker health.
+const HEALTH_CHECK_US: u64 = 100_000;
+
 impl World {
+    /// Runs all of a gateway's due probes, and reports the results to its router immediately.
     pub(super) fn send_probes(&mut self, node: usize, router: &Router) {
-        let (probes, now_us) = (router.probes(), self.now_us);
+        let probes = router.probes();
+        let now_us = self.now_us;
+
         while let Some((listed, probe)) = self.slots[node]
             .gateway
             .as_ref()
-            .and_then(|it| it.prober.next(router, now_us))
+            .and_then(|gateway| gateway.prober.next(router, now_us))
         {
-            // A worker that a deployment has replaced has no number.
+            // `None` means that the worker is unreachable, or was replaced by a deployment.
             let worker = self
                 .worker_ids
                 .number(listed.id())
-                .filter(|it| self.reaches(Some(node), *it));
+                .filter(|worker| self.reaches(Some(node), *worker));
             if self.watch.checks > Checks::Off {
                 self.increment_counter(if probe == Probe::Metrics {
                     "metrics-read"
@@ -27,6 +39,7 @@ impl World {
                     "worker-probed"
                 });
             }
+
             match (probe, worker) {
                 (Probe::Health, Some(_)) => probes.record_check(&listed, Check::Passed),
                 (Probe::Health, None) => probes.record_check(&listed, Check::Failed),
@@ -42,25 +55,26 @@ impl World {
 
     /// Returns whether a gateway can open a connection to a worker.
     pub(super) fn reaches(&self, node: Option<usize>, worker: usize) -> bool {
-        let blocked = self
+        let blocked_until_us = self
             .service
             .as_ref()
             .zip(node)
-            .and_then(|(it, node)| it.servers[worker].blocked_until_us.get(&node));
-        !self.engines[worker].is_down && blocked.is_none_or(|until_us| self.now_us >= *until_us)
+            .and_then(|(service, node)| service.servers[worker].blocked_until_us.get(&node));
+        !self.engines[worker].is_down
+            && blocked_until_us.is_none_or(|until_us| self.now_us >= *until_us)
     }
 
-    /// Returns the gateways that probe a worker for all.
+    /// Returns up to two gateways that probe a worker on behalf of the mesh.
     pub(in crate::world) fn owners_of(&self, worker: usize) -> Vec<usize> {
         let is_owner = |node: &usize| {
             self.router(*node)
-                .and_then(|it| it.worker(&self.worker_ids.get(worker)))
-                .is_some_and(|it| it.is_owned())
+                .and_then(|router| router.worker(&self.worker_ids.get(worker)))
+                .is_some_and(|listed| listed.is_owned())
         };
         (0..self.slots.len()).filter(is_owner).take(2).collect()
     }
 
-    /// Lets the connections of one owner to its worker fail.
+    /// Prevents a worker's first owner from connecting to it for `for_ms`.
     pub(in crate::world) fn block_owner(&mut self, worker: usize, for_ms: u64) {
         if let Some(&node) = self.owners_of(worker).first() {
             self.increment_counter("owner-blocked");
@@ -71,15 +85,22 @@ impl World {
         }
     }
 
+    /// Scrapes a worker's metrics and reports them to the router.
     fn read_metrics(&mut self, node: usize, worker: usize, router: &Router, listed: &Worker) {
         let boot_id = self
             .worker_ids
             .boot_id(worker, self.engines[worker].boot_id());
-        let (now_us, capacity_tokens) = (self.now_us, self.engines[worker].capacity_tokens);
+        let now_us = self.now_us;
+        let capacity_tokens = self.engines[worker].capacity_tokens;
         let service = self.service();
-        let Some(stats) = service.servers[worker].engine.as_ref().map(|it| it.stats()) else {
+        let Some(stats) = service.servers[worker]
+            .engine
+            .as_ref()
+            .map(|engine| engine.stats())
+        else {
             return;
         };
+
         let requests = Requests {
             running: stats.running as u32,
             waiting: stats.waiting as u32,
@@ -102,6 +123,8 @@ impl World {
         router
             .probes()
             .record_report(listed, &report, &link.incarnation(listed.id()));
+
+        // Compare the request counts later, once the peers' load reports have had time to arrive.
         let total = Signal::Total {
             node,
             worker,
@@ -109,11 +132,13 @@ impl World {
             accounted: link.accounted(listed).requests,
         };
         self.signal_at(now_us + micros(REGISTERS_SETTLE), total);
-        // The boot ID takes the same way as in plans without requests, on which it can be late or come from another
-        // engine.
+
+        // Also send the boot ID through the simulated probe path, which can delay it or reach a different engine.
         self.probe_one(node, worker);
     }
 
+    /// Lets a router detect external load on a worker. `requests` is the count that the worker reported in a scrape,
+    /// and `accounted` is the count that the gateways knew about at that time.
     pub(super) fn record_total(
         &mut self,
         node: usize,
@@ -130,24 +155,33 @@ impl World {
         }
     }
 
-    /// Compares what each gateway believes about each worker with the truth (I16).
+    /// Compares each gateway's view of each worker with the worker's real state (I16).
     pub(super) fn check_health(&mut self) {
-        if self.watch.checks == Checks::Off || !self.now_us.is_multiple_of(100_000) {
+        if self.watch.checks == Checks::Off || !self.now_us.is_multiple_of(HEALTH_CHECK_US) {
             return;
         }
+
         for node in 0..self.slots.len() {
-            let Some(gateway) = &self.slots[node].gateway else {
+            let slot = &mut self.slots[node];
+            let is_paused = slot.is_paused();
+            let Some(gateway) = &mut slot.gateway else {
                 continue;
             };
-            let (roster, mut views) = (gateway.router.roster(), std::collections::BTreeMap::new());
-            for listed in roster.workers().filter(|_| !self.slots[node].is_paused()) {
+
+            // A suspended gateway cannot notice anything, so its history starts over when it resumes.
+            if is_paused {
+                gateway.prober.views.clear();
+                continue;
+            }
+
+            let roster = gateway.router.roster();
+            let mut views = BTreeMap::new();
+            for listed in roster.workers() {
                 let Some(worker) = self.worker_ids.number(listed.id()) else {
                     continue;
                 };
-                let (engine, server) = (
-                    &self.engines[worker],
-                    &self.service.as_ref().expect("a service").servers[worker],
-                );
+                let engine = &self.engines[worker];
+                let server = &self.service.as_ref().expect("a service").servers[worker];
                 let truth = Truth {
                     is_down: engine.is_down,
                     boot_id: self.worker_ids.boot_id(worker, engine.boot_id()),
@@ -155,20 +189,18 @@ impl World {
                         .changed_us
                         .max(server.blocked_until_us.get(&node).copied().unwrap_or(0)),
                 };
+
                 let before = gateway.prober.views.get(&worker).copied();
                 let view = View::of(listed, &truth, before, self.now_us);
                 self.outcome.violations.extend(view.check(
-                    self.slots[node].name.as_str(),
+                    slot.name.as_str(),
                     worker,
                     &truth,
                     self.now_us,
                 ));
                 views.insert(worker, view);
             }
-            self.slots[node]
-                .gateway
-                .iter_mut()
-                .for_each(|it| it.prober.views.clone_from(&views));
+            gateway.prober.views = views;
         }
     }
 }

@@ -1,4 +1,11 @@
-//! The course of a request: its arrival at a gateway, the selection of a worker, retries, and the response.
+//! The lifecycle of a request: load balancing, worker selection, failover and the response.
+//!
+//! Workers are selected either by a real Covey router, through an [`Exchange`], or by a baseline algorithm that is
+//! being benchmarked. With prefill/decode (P/D) disaggregation, a prefill worker computes the prompt and its KV blocks
+//! are then transferred to the decode worker. A request can fail over until its client has received output.
+//!
+//! Gateways (`node`) and workers are identified by index. *Flushing* a router passes its updates to the mesh, and the
+//! *audit* records what happened for the invariant checks.
 
 use std::task::Poll;
 use std::time::Duration;
@@ -14,28 +21,28 @@ use super::exchange::Exchange;
 use crate::compare::Candidate;
 use crate::scenario::WorkerRole;
 
-/// Most workers that a rival tries for a request. HAProxy's default is three retries.
-const RIVAL_ATTEMPTS: usize = 4;
+/// The maximum number of workers that a baseline tries per request. Matches HAProxy's default of three retries.
+const BASELINE_ATTEMPTS_MAX: usize = 4;
 
-/// Time in which an automatic warm-up reaches the full load, in microseconds. With empty caches, that load can start a
-/// collapse that a running fleet would never have.
+/// How long an automatic warm-up takes to ramp up to full load. Full load on cold caches could trigger a congestion
+/// collapse that a warm fleet would never see.
 const WARMUP_RAMP_US: f64 = 30e6;
-/// Time for which a prompt stays pending after its client has left, in microseconds.
+/// How long a gateway may keep announcing a prompt after its client disconnects.
 const PENDING_AFTER_ABORT_US: u64 = 30_000_000;
 
-/// An attempt of a client that has arrived and has not ended.
+/// A client's attempt that is still in progress.
 pub(super) struct InFlight {
     pub(super) sent: Sent,
-    /// Its gateway; `None` if that has left and only completes its requests.
+    /// The request's gateway, or `None` if that gateway has left the mesh and is only finishing its requests.
     pub(super) node: Option<usize>,
     pub(super) job: Job,
     arrived_us: u64,
-    /// The worker whose engine has it.
+    /// The worker that is currently running the request.
     worker: Option<usize>,
     stage: Stage,
-    /// The workers that have failed it.
+    /// The workers that rejected the request or were unreachable.
     tried: Vec<usize>,
-    /// `None` with the method of a rival.
+    /// The request's state at its router. `None` when a baseline does the routing.
     pub(super) exchange: Option<Exchange>,
 }
 
@@ -44,7 +51,7 @@ pub(super) struct InFlight {
 enum Stage {
     /// One worker computes the prompt and the response.
     Whole,
-    /// A prefill worker computes the prompt for this worker, or the KV blocks are on their way.
+    /// A prefill worker is computing the prompt for the worker `decode`, or the KV blocks are being transferred.
     Prefill { decode: usize },
     /// The decode worker has received the prompt.
     Decode,
@@ -61,74 +68,84 @@ pub(super) enum Reply {
     Broken(usize),
 }
 
-/// The end of an attempt of a client.
+/// How a client's attempt ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Ending {
     Completed,
-    /// It has found no worker, or its client has given up.
+    /// No worker was available, or the client gave up.
     Unserved(Fate<'static>),
     Broken(Process),
 }
 
-/// The error has the name that a real gateway has for it.
+/// Uses the same error label as a real gateway.
 const NO_WORKER: Ending = Ending::Unserved(Fate::Broken("no_worker"));
 
 impl World {
-    /// Returns whether clients still send new requests.
+    /// Returns whether clients are still sending new requests.
     pub(super) fn has_arrivals(&self) -> bool {
-        let runs_to_end = self.plan.serving.as_ref().is_some_and(|it| it.runs_to_end);
-        self.is_warming_up
-            || self.now_us <= self.plan.faults_ms * 1_000
-            || (runs_to_end
-                && self
-                    .service
-                    .as_ref()
-                    .is_some_and(|it| !it.clients.is_done()))
-    }
+        if self.is_warming_up || self.now_us <= self.plan.faults_ms * 1_000 {
+            return true;
+        }
 
-    /// Starts the sessions of the next `for_us` microseconds.
-    pub(super) fn start_sessions(&mut self, for_us: u64) {
-        let origin_us = self
+        let runs_to_end = self
             .plan
             .serving
             .as_ref()
-            .map_or(0, |it| it.from_ms * 1_000);
-        let from_us = self.now_us.max(origin_us);
+            .is_some_and(|serving| serving.runs_to_end);
+        runs_to_end
+            && self
+                .service
+                .as_ref()
+                .is_some_and(|service| !service.clients.is_done())
+    }
+
+    /// Schedules the sessions that begin in the next `for_us` microseconds.
+    pub(super) fn start_sessions(&mut self, for_us: u64) {
+        // Skip any part of the window that lies before the start of the traffic.
+        let traffic_start_us = self
+            .plan
+            .serving
+            .as_ref()
+            .map_or(0, |serving| serving.from_ms * 1_000);
+        let from_us = self.now_us.max(traffic_start_us);
         let Some(for_us) = (self.now_us + for_us).checked_sub(from_us) else {
             return;
         };
-        let (at_ms, ramp) = match (self.is_warming_up, from_us - origin_us) {
-            (true, since_us) => (0, (since_us as f64 / WARMUP_RAMP_US).min(1.0)),
-            (false, since_us) => (since_us / 1_000, 1.0),
+
+        // During warm-up, scenario time stands still at 0 while the load ramps up.
+        let elapsed_us = from_us - traffic_start_us;
+        let (at_ms, ramp) = if self.is_warming_up {
+            (0, (elapsed_us as f64 / WARMUP_RAMP_US).min(1.0))
+        } else {
+            (elapsed_us / 1_000, 1.0)
         };
+
         for (after_us, session) in self.service().clients.start(at_ms, ramp, for_us) {
             self.signal_at(from_us + after_us, Signal::Send { session });
         }
     }
 
-    fn in_flight(&mut self, nth: usize) -> &mut InFlight {
+    fn in_flight(&mut self, request_id: usize) -> &mut InFlight {
         self.service()
             .in_flight
-            .get_mut(&nth)
+            .get_mut(&request_id)
             .expect("the request has not ended")
     }
 
-    /// Returns a random gateway that is ready, or else one that runs.
-    fn balance(&mut self, sent: &Sent) -> Option<usize> {
-        let nodes = self.slots.len().min(
-            self.service()
-                .clients
-                .plan(sent)
-                .gateways
-                .unwrap_or(usize::MAX),
-        );
-        let has_routers = self.service().rival.is_none();
+    /// Acts as the load balancer. Picks a random gateway whose mesh state is fresh, and falls back to any running
+    /// gateway. Returns `None` if all are down.
+    fn pick_gateway(&mut self, sent: &Sent) -> Option<usize> {
+        // A workload can be restricted to the first few gateways.
+        let gateways_max = self.service().clients.plan(sent).gateways;
+        let nodes = self.slots.len().min(gateways_max.unwrap_or(usize::MAX));
+        let has_routers = self.service().baseline.is_none();
         let mut running: Vec<usize> = (0..nodes)
             .filter(|node| {
                 let slot = &self.slots[*node];
                 slot.node.is_some() && !slot.is_paused() && slot.gateway.is_some() == has_routers
             })
             .collect();
+
         let mut fallback = None;
         while !running.is_empty() {
             let node = running.swap_remove(self.service().balancer.index(running.len()));
@@ -142,26 +159,31 @@ impl World {
         fallback
     }
 
-    pub(super) fn arrive(&mut self, session: usize) {
+    /// Sends a session's next request to a gateway. After the traffic has ended, only retries are sent.
+    pub(super) fn send_next_request(&mut self, session: usize) {
         let now_us = self.now_us;
         if !self.has_arrivals() && !self.service().clients.is_retrying(session) {
             return;
         }
         let Some(sent) = self.service().clients.send(session, now_us) else {
+            // The session is over, which may free a closed-loop client to start another.
             return self.start_sessions(0);
         };
-        let node = self.balance(&sent);
+
+        let node = self.pick_gateway(&sent);
         let service = self.service.as_mut().expect("a plan with requests");
         service.sent += 1;
         service.clients.served[sent.served].gateway = node.unwrap_or(0);
-        let (nth, clients) = (service.sent, &service.clients);
+        let request_id = service.sent;
+        let clients = &service.clients;
+
         let gateway = node.and_then(|node| self.slots[node].gateway.as_ref());
         let timeout_ms = clients.plan(&sent).timeout_ms;
         let in_flight = InFlight {
-            exchange: gateway.map(|it| {
+            exchange: gateway.map(|gateway| {
                 Exchange::new(
-                    &it.router,
-                    nth,
+                    &gateway.router,
+                    request_id,
                     &sent,
                     clients,
                     self.feeds.is_some(),
@@ -176,113 +198,130 @@ impl World {
             stage: Stage::Whole,
             tried: Vec::new(),
         };
-        service.in_flight.insert(nth, in_flight);
+        service.in_flight.insert(request_id, in_flight);
+
         if let Some(timeout_ms) = timeout_ms {
-            self.signal_at(now_us + timeout_ms * 1_000, Signal::Timeout { nth });
+            self.signal_at(now_us + timeout_ms * 1_000, Signal::Timeout { request_id });
         }
         match node {
-            None => self.end_request(nth, NO_WORKER),
-            Some(_) => self.route(nth),
+            None => self.end_request(request_id, NO_WORKER),
+            Some(_) => self.route(request_id),
         }
     }
 
-    /// Ends a request whose client has received nothing so far.
-    pub(super) fn time_out(&mut self, nth: usize) {
-        if self.service().in_flight.contains_key(&nth) && !self.has_output(nth) {
+    /// Handles a client timeout by abandoning the request, unless it has finished or started streaming.
+    pub(super) fn time_out(&mut self, request_id: usize) {
+        if self.service().in_flight.contains_key(&request_id) && !self.has_output(request_id) {
             self.increment_counter("request-abandoned");
-            let node = self.in_flight(nth).node;
+            let node = self.in_flight(request_id).node;
             if let Some(gateway) = node.and_then(|node| self.slots[node].gateway.as_mut()) {
                 gateway.keeps_pending_until_us = self.now_us + PENDING_AFTER_ABORT_US;
             }
-            self.end_request(nth, Ending::Unserved(Fate::Left));
+            self.end_request(request_id, Ending::Unserved(Fate::Left));
         }
     }
 
-    /// Returns whether a request has passed its commit point.
-    fn has_output(&mut self, nth: usize) -> bool {
+    /// Returns whether the client has received streamed output, after which the request cannot be retried.
+    fn has_output(&mut self, request_id: usize) -> bool {
         let service = self.service();
-        let sent = &service.in_flight[&nth].sent;
+        let sent = &service.in_flight[&request_id].sent;
         sent.is_stream && service.clients.served[sent.served].first_token_us.is_some()
     }
 
-    /// Continues the requests that their routers have admitted.
+    /// Polls the waiting requests that their routers woke, until none are left.
     pub(super) fn continue_woken(&mut self) {
         loop {
             let woken = std::mem::take(&mut *self.service().woken.lock());
             if woken.is_empty() {
                 return;
             }
-            woken.into_iter().for_each(|nth| self.route(nth));
+            for request_id in woken {
+                self.route(request_id);
+            }
         }
     }
 
-    /// Sends a request to the workers that its router selects, until one takes it or the request has to wait.
-    fn route(&mut self, nth: usize) {
+    /// Selects a worker and sends the request to it. Repeats after a failure, until a worker accepts the request, the
+    /// request has to wait, or it is rejected.
+    fn route(&mut self, request_id: usize) {
         loop {
-            let Some(node) = self.service().in_flight.get(&nth).map(|it| it.node) else {
+            let Some(node) = self
+                .service()
+                .in_flight
+                .get(&request_id)
+                .map(|request| request.node)
+            else {
                 return;
             };
             let published = self.published(node);
-            let worker = match self.in_flight(nth).exchange.as_mut() {
+
+            let worker = match self.in_flight(request_id).exchange.as_mut() {
                 Some(exchange) if !exchange.is_waiting() => return,
                 Some(exchange) => match exchange.select() {
-                    Poll::Pending => return self.audit_waiting(nth, node),
+                    Poll::Pending => return self.audit_waiting(request_id, node),
                     Poll::Ready(Err(why)) => {
-                        self.audit_unrouted(nth, node, &why);
-                        let is_overload = !matches!(why, Rejection::NoWorker(_));
-                        return self.end_request(
-                            nth,
-                            if is_overload {
-                                Ending::Unserved(Fate::Shed("overloaded"))
-                            } else {
-                                NO_WORKER
-                            },
-                        );
+                        self.audit_unrouted(request_id, node, &why);
+                        let ending = if matches!(why, Rejection::NoWorker(_)) {
+                            NO_WORKER
+                        } else {
+                            Ending::Unserved(Fate::Shed("overloaded"))
+                        };
+                        return self.end_request(request_id, ending);
                     }
-                    // A worker that a deployment has replaced has no number.
+                    // A worker that was replaced by a deployment has no index, and counts as unreachable below.
                     Poll::Ready(Ok(id)) => self.worker_ids.number(&id),
                 },
-                None => match self.select_by_rival(nth, false) {
-                    None => return self.end_request(nth, NO_WORKER),
+                None => match self.select_by_baseline(request_id, false) {
+                    None => return self.end_request(request_id, NO_WORKER),
                     worker => worker,
                 },
             };
+
             let sent = worker
                 .ok_or(Failure::Unreachable)
-                .and_then(|worker| self.start_attempt(nth, worker));
-            let is_retried = sent.err().map(|failure| self.may_retry(nth, failure));
-            if is_retried.is_some() {
-                self.audit_rejected(nth, node, published);
-            }
-            node.into_iter().for_each(|node| self.flush_router(node));
-            match is_retried {
-                None => return,
-                Some(false) => return self.end_request(nth, NO_WORKER),
-                Some(true) => {}
+                .and_then(|worker| self.start_attempt(request_id, worker));
+            let Err(failure) = sent else {
+                return self.flush_if_attached(node);
+            };
+
+            let should_retry = self.may_retry(request_id, failure);
+            self.audit_rejected(request_id, node, published);
+            self.flush_if_attached(node);
+            if !should_retry {
+                return self.end_request(request_id, NO_WORKER);
             }
         }
     }
 
-    /// Reports a failure before the commit point. Returns whether the request goes to another worker.
-    fn may_retry(&mut self, nth: usize, failure: Failure) -> bool {
-        self.service().audit.end(nth);
-        let request = self.in_flight(nth);
+    /// Flushes a request's router, unless its gateway has left the mesh.
+    fn flush_if_attached(&mut self, node: Option<usize>) {
+        if let Some(node) = node {
+            self.flush_router(node);
+        }
+    }
+
+    /// Reports a failure that occurred before any output. Returns whether the request should fail over.
+    fn may_retry(&mut self, request_id: usize, failure: Failure) -> bool {
+        self.service().audit.end(request_id);
+        let request = self.in_flight(request_id);
         match &mut request.exchange {
             Some(exchange) => exchange.retry(failure),
-            None => request.tried.len() < RIVAL_ATTEMPTS,
+            None => request.tried.len() < BASELINE_ATTEMPTS_MAX,
         }
     }
 
-    /// Lets the rival select a prefill worker, or one that generates.
-    fn select_by_rival(&mut self, nth: usize, is_prefill: bool) -> Option<usize> {
+    /// Asks the baseline to select a prefill worker if `is_prefill` is set, or else a worker that generates the
+    /// response. Returns `None` if no worker is eligible, or if the prompt is too short for a separate prefill.
+    fn select_by_baseline(&mut self, request_id: usize, is_prefill: bool) -> Option<usize> {
         let now_us = self.now_us;
         let service = self.service();
         let InFlight {
             sent, job, tried, ..
-        } = &service.in_flight[&nth];
+        } = &service.in_flight[&request_id];
         if is_prefill && u64::from(job.prompt_tokens()) < service.config.prefill_tokens_min {
             return None;
         }
+
         let model = &service.clients.plan(sent).model;
         let candidates = service
             .servers
@@ -294,7 +333,11 @@ impl World {
                     && (group.role == WorkerRole::Prefill) == is_prefill
                     && server.drained_us.is_none_or(|until_us| now_us < until_us)
                     && !tried.contains(&worker);
-                let engine = server.engine.as_ref().filter(|_| is_usable)?;
+                if !is_usable {
+                    return None;
+                }
+
+                let engine = server.engine.as_ref()?;
                 Some(Candidate {
                     worker,
                     group,
@@ -302,204 +345,254 @@ impl World {
                     is_in_grace: server.drained_us.is_some(),
                 })
             });
+
         let gateway = service.clients.served[sent.served].gateway;
         service
-            .rival
+            .baseline
             .as_mut()?
             .select(gateway, &sent.request, job, candidates.collect())
     }
 
-    /// Sends a request to its selected worker, or first to a prefill worker.
-    fn start_attempt(&mut self, nth: usize, worker: usize) -> Result<(), Failure> {
+    /// Starts a request on its selected worker. For a decode worker, first tries prefill workers until one accepts. If
+    /// none does, the decode worker computes the whole request.
+    fn start_attempt(&mut self, request_id: usize, worker: usize) -> Result<(), Failure> {
         while self.service().group(worker).role == WorkerRole::Decode {
-            let selected = match self.in_flight(nth).exchange.as_mut() {
+            // `Some(None)` means that the selected prefill worker no longer exists.
+            let selected = match self.in_flight(request_id).exchange.as_mut() {
                 Some(exchange) => exchange
                     .select_prefill()
                     .map(|id| self.worker_ids.number(&id)),
-                None => self.select_by_rival(nth, true).map(Some),
+                None => self.select_by_baseline(request_id, true).map(Some),
             };
             let Some(prefill) = selected else { break };
+
             let stage = Stage::Prefill { decode: worker };
             match prefill
                 .ok_or(Failure::Unreachable)
-                .and_then(|prefill| self.send_request(nth, prefill, stage))
+                .and_then(|prefill| self.send_request(request_id, prefill, stage))
             {
                 Ok(()) => return Ok(()),
-                // A request can always continue after a refusal.
-                Err(failure) => _ = self.fail_prefill(nth, failure),
+                // A refused prefill never ends the request, so try the next prefill worker.
+                Err(failure) => _ = self.fail_prefill(request_id, failure),
             }
         }
-        self.send_request(nth, worker, Stage::Whole)
+
+        self.send_request(request_id, worker, Stage::Whole)
     }
 
     /// Reports a failure of the prefill worker. Returns whether the request can continue.
-    fn fail_prefill(&mut self, nth: usize, failure: Failure) -> bool {
+    fn fail_prefill(&mut self, request_id: usize, failure: Failure) -> bool {
         self.increment_counter("prefill-failed");
-        self.service().audit.end(nth);
-        self.in_flight(nth)
+        self.service().audit.end(request_id);
+        self.in_flight(request_id)
             .exchange
             .as_mut()
-            .is_none_or(|it| it.fail_prefill(failure))
+            .is_none_or(|exchange| exchange.fail_prefill(failure))
     }
 
-    fn send_request(&mut self, nth: usize, worker: usize, stage: Stage) -> Result<(), Failure> {
-        let job = self.in_flight(nth).job.clone();
+    /// Submits one stage of a request to a worker's engine and records the assignment. Fails if the worker is
+    /// unreachable or rejects the request.
+    fn send_request(
+        &mut self,
+        request_id: usize,
+        worker: usize,
+        stage: Stage,
+    ) -> Result<(), Failure> {
+        let job = self.in_flight(request_id).job.clone();
         let job = match stage {
             Stage::Whole => job,
             Stage::Prefill { .. } => job.prompt_only(),
             Stage::Decode => job.received(),
         };
-        self.submit_job(nth, worker, job)
-            .inspect_err(|_| self.in_flight(nth).tried.push(worker))?;
-        let service = self.service.as_mut().expect("a plan with requests");
-        let request = service.in_flight.get_mut(&nth).expect("it was just sent");
-        (request.worker, request.stage) = (Some(worker), stage);
-        let served = &mut service.clients.served[request.sent.served];
-        (served.worker, served.first_token_us) = (Some(worker), None);
-        if let Some(rival) = &mut service.rival {
-            rival.record_start(worker, &request.sent.request);
+        if let Err(failure) = self.submit_job(request_id, worker, job) {
+            self.in_flight(request_id).tried.push(worker);
+            return Err(failure);
         }
-        if let Some(origins) = service.origins.as_ref().filter(|_| stage != Stage::Decode) {
-            let usable = service
+
+        let service = self.service.as_mut().expect("a plan with requests");
+        let request = service
+            .in_flight
+            .get_mut(&request_id)
+            .expect("it was just sent");
+        request.worker = Some(worker);
+        request.stage = stage;
+        let served = &mut service.clients.served[request.sent.served];
+        served.worker = Some(worker);
+        served.first_token_us = None;
+        if let Some(baseline) = &mut service.baseline {
+            baseline.record_start(worker, &request.sent.request);
+        }
+
+        // Record where else the prompt was cached, as ground truth for cache miss attribution.
+        if let Some(origins) = &service.origins
+            && stage != Stage::Decode
+        {
+            let other_servers = service
                 .servers
                 .iter()
                 .enumerate()
-                .filter(|(other, it)| *other != worker && it.drained_us.is_none());
-            let elsewhere = usable
-                .filter_map(|(_, it)| Some(it.engine.as_ref()?.hit(&request.job).tokens()))
+                .filter(|(other, server)| *other != worker && server.drained_us.is_none());
+            let best_hit_tokens = other_servers
+                .filter_map(|(_, server)| Some(server.engine.as_ref()?.hit(&request.job).tokens()))
                 .max();
             let is_drained = |worker: usize| service.servers[worker].drained_us.is_some();
-            served.origin = origins.of(&request.sent.request, elsewhere.unwrap_or(0), is_drained);
+            served.origin = origins.lookup(
+                &request.sent.request,
+                best_hit_tokens.unwrap_or(0),
+                is_drained,
+            );
         }
+
         let node = request.node;
-        self.audit_sent(nth, node, worker);
+        self.audit_sent(request_id, node, worker);
         Ok(())
     }
 
-    /// Records that no engine has the request any more. Returns the worker that had it.
-    fn leave_worker(&mut self, nth: usize) -> Option<usize> {
+    /// Detaches a request from the worker that was running it, and returns that worker.
+    fn leave_worker(&mut self, request_id: usize) -> Option<usize> {
         let service = self.service();
-        let request = service.in_flight.get_mut(&nth)?;
+        let request = service.in_flight.get_mut(&request_id)?;
         let worker = request.worker.take()?;
-        if let Some(rival) = &mut service.rival {
-            rival.record_end(worker, &request.sent.request);
+        if let Some(baseline) = &mut service.baseline {
+            baseline.record_end(worker, &request.sent.request);
         }
         Some(worker)
     }
 
-    /// Records the tokens that the engine of a request has found in its cache. Received tokens do not count.
-    pub(super) fn record_cached(&mut self, nth: usize, cached_tokens: u32) {
+    /// Records a request's cache hit. The decode stage is ignored, because transferred tokens are not cache hits.
+    pub(super) fn record_cached(&mut self, request_id: usize, cached_tokens: u32) {
         let service = self.service();
         if let Some(request) = service
             .in_flight
-            .get(&nth)
-            .filter(|it| it.stage != Stage::Decode)
+            .get(&request_id)
+            .filter(|request| request.stage != Stage::Decode)
         {
             service.clients.served[request.sent.served].cached_tokens = cached_tokens;
         }
     }
 
-    /// Passes a reply to the gateway of a request, and from there to the client.
-    pub(super) fn reply(&mut self, nth: usize, reply: Reply) {
-        // A paused gateway gets the reply later. It must not get a second one, which would break the next attempt.
+    /// Delivers a worker's reply to the request's gateway, and advances the request to its next stage. The reply is
+    /// postponed if the gateway is suspended.
+    pub(super) fn reply(&mut self, request_id: usize, reply: Reply) {
+        // Detach from the worker even if the reply is postponed. Otherwise, a later crash of that worker would produce
+        // a second final reply, which would break the request's next attempt.
         if matches!(reply, Reply::Completed | Reply::Broken(_)) {
-            self.leave_worker(nth);
+            self.leave_worker(request_id);
         }
         let service = self.service.as_mut().expect("a plan with requests");
-        let Some(request) = service.in_flight.get_mut(&nth) else {
+        let Some(request) = service.in_flight.get_mut(&request_id) else {
             return;
         };
         let node = request.node;
-        // After a pause, the replies to a request stay in order.
+
+        // Also queue behind earlier postponed replies, to keep a request's replies in order.
         if node.is_some_and(|node| self.slots[node].is_paused())
-            || service.postponed.iter().any(|(other, _)| *other == nth)
+            || service
+                .postponed
+                .iter()
+                .any(|(other, _)| *other == request_id)
         {
-            return service.postponed.push((nth, reply));
+            return service.postponed.push((request_id, reply));
         }
+
         let served = &mut service.clients.served[request.sent.served];
-        if let Some((origins, worker)) = service
-            .origins
-            .as_mut()
-            .zip(served.worker)
-            .filter(|_| matches!(reply, Reply::FirstToken))
+        if matches!(reply, Reply::FirstToken)
+            && let Some(origins) = &mut service.origins
+            && let Some(worker) = served.worker
         {
             origins.record(&request.sent.request, worker);
         }
+
         match (reply, request.stage) {
+            // The client never sees the prefill worker's token.
             (Reply::FirstToken, Stage::Prefill { .. }) => {}
             (Reply::FirstToken, _) => {
                 served.first_token_us = Some(self.now_us - served.arrived_us);
-                if request.sent.is_stream {
-                    request.exchange.iter_mut().for_each(Exchange::first_token);
+                if request.sent.is_stream
+                    && let Some(exchange) = &mut request.exchange
+                {
+                    exchange.first_token();
                 }
             }
             (Reply::Completed, Stage::Prefill { decode }) => {
-                request
-                    .exchange
-                    .iter_mut()
-                    .for_each(|it| it.complete_prefill(served));
-                self.start_transfer(nth, decode);
+                if let Some(exchange) = &mut request.exchange {
+                    exchange.complete_prefill(served);
+                }
+                self.start_transfer(request_id, decode);
             }
-            (Reply::Completed, _) => self.end_request(nth, Ending::Completed),
+            (Reply::Completed, _) => self.end_request(request_id, Ending::Completed),
             (Reply::Transferred, Stage::Prefill { decode }) => {
                 self.increment_counter("request-transferred");
-                if let Err(failure) = self.send_request(nth, decode, Stage::Decode) {
-                    self.retry_or_end(nth, decode, failure);
+                if let Err(failure) = self.send_request(request_id, decode, Stage::Decode) {
+                    self.retry_or_end(request_id, decode, failure);
                 }
             }
             (Reply::Transferred, _) => unreachable!("a transfer follows a prefill"),
             (Reply::Broken(prefill), Stage::Prefill { decode }) => {
-                if !self.fail_prefill(nth, Failure::Broken) {
-                    self.end_request(nth, Ending::Broken(Process::Worker(prefill)));
-                } else if let Err(failure) = self.start_attempt(nth, decode) {
-                    self.retry_or_end(nth, decode, failure);
+                if !self.fail_prefill(request_id, Failure::Broken) {
+                    self.end_request(request_id, Ending::Broken(Process::Worker(prefill)));
+                } else if let Err(failure) = self.start_attempt(request_id, decode) {
+                    self.retry_or_end(request_id, decode, failure);
                 }
             }
-            (Reply::Broken(worker), _) => self.retry_or_end(nth, worker, Failure::Broken),
+            (Reply::Broken(worker), _) => self.retry_or_end(request_id, worker, Failure::Broken),
         }
-        node.into_iter().for_each(|node| self.flush_router(node));
+
+        self.flush_if_attached(node);
     }
 
-    /// Sends a decode worker the KV blocks that it lacks.
-    fn start_transfer(&mut self, nth: usize, decode: usize) {
+    /// Starts transferring the KV blocks that the decode worker does not already have, and schedules their arrival.
+    fn start_transfer(&mut self, request_id: usize, decode: usize) {
         let service = self.service();
-        let (job, engine) = (
-            &service.in_flight[&nth].job,
-            service.servers[decode].engine.as_ref(),
+        let job = &service.in_flight[&request_id].job;
+        let engine = service.servers[decode].engine.as_ref();
+
+        let missing_tokens =
+            job.prompt_tokens() - engine.map_or(0, |engine| engine.hit(job).device_tokens);
+        let transfer_us = u64::from(missing_tokens) * 1_000_000
+            / service.group(decode).engine.transfer_tokens_per_s;
+        self.signal_at(
+            self.now_us + transfer_us,
+            Signal::Transferred { request_id },
         );
-        let tokens = job.prompt_tokens() - engine.map_or(0, |it| it.hit(job).device_tokens);
-        let us = u64::from(tokens) * 1_000_000 / service.group(decode).engine.transfer_tokens_per_s;
-        self.signal_at(self.now_us + us, Signal::Transferred { nth });
     }
 
-    fn retry_or_end(&mut self, nth: usize, worker: usize, failure: Failure) {
-        if !self.has_output(nth) && self.may_retry(nth, failure) {
+    /// Handles a worker failure by failing over if possible, or else by failing the request.
+    fn retry_or_end(&mut self, request_id: usize, worker: usize, failure: Failure) {
+        if !self.has_output(request_id) && self.may_retry(request_id, failure) {
             self.increment_counter("request-repeated");
-            self.route(nth);
+            self.route(request_id);
         } else {
-            self.end_request(nth, Ending::Broken(Process::Worker(worker)));
+            self.end_request(request_id, Ending::Broken(Process::Worker(worker)));
         }
     }
 
-    /// Adds a request that ends to the results of its gateway.
-    fn count_request(&mut self, nth: usize, ending: Ending) -> Option<()> {
+    /// Adds a finished request to its gateway's dashboard statistics. Returns `None` if the request has no router that
+    /// could count it.
+    fn count_request(&mut self, request_id: usize, ending: Ending) -> Option<()> {
         let service = self.service.as_ref()?;
-        let (request, clients) = (service.in_flight.get(&nth)?, &service.clients);
-        let (gateway, exchange) = (
-            self.slots[request.node?].gateway.as_mut()?,
-            request.exchange.as_ref()?,
-        );
-        let (served, key) = (
-            &clients.served[request.sent.served],
-            format!("key-{}", request.sent.request.client),
-        );
-        let since = |us: u64| Duration::from_micros(us.saturating_sub(request.arrived_us));
-        // Only a complete response has a usage.
+        let request = service.in_flight.get(&request_id)?;
+        let gateway = self.slots[request.node?].gateway.as_mut()?;
+        let exchange = request.exchange.as_ref()?;
+        let clients = &service.clients;
+        let served = &clients.served[request.sent.served];
+        let tenant = format!("key-{}", request.sent.request.client);
+
+        let since_arrival =
+            |at_us: u64| Duration::from_micros(at_us.saturating_sub(request.arrived_us));
+        // Only a complete response reports token usage.
         let reported = |tokens: u32| (ending == Ending::Completed).then_some(u64::from(tokens));
+
+        // A gateway can only observe the time to first token on a streaming response.
         let has_stream = request.sent.is_stream && !exchange.is_waiting();
+        let first_token = match served.first_token_us {
+            Some(ttft_us) if has_stream => Some(since_arrival(served.arrived_us + ttft_us)),
+            _ => None,
+        };
+
         let ended = Ended {
             decision: exchange.prefill_decision.as_deref().or(exchange.decision()),
-            key: clients.has_several_keys.then_some(&key),
+            key: clients.is_multi_tenant.then_some(&tenant),
             fate: match ending {
                 Ending::Completed => Fate::Completed,
                 Ending::Unserved(fate) => fate,
@@ -507,18 +600,16 @@ impl World {
             },
             waited: exchange
                 .decision()
-                .map_or(since(self.now_us), |it| it.waited),
-            first_token: served
-                .first_token_us
-                .filter(|_| has_stream)
-                .map(|us| since(served.arrived_us + us)),
-            duration: since(self.now_us),
+                .map_or(since_arrival(self.now_us), |decision| decision.waited),
+            first_token,
+            duration: since_arrival(self.now_us),
             prompt_tokens: reported(served.prompt_tokens),
             cached_tokens: reported(served.cached_tokens),
             output_tokens: reported(served.output_tokens),
             ..Ended::default()
         };
-        let worker = exchange.decision().map(|it| &it.chosen.worker);
+
+        let worker = exchange.decision().map(|decision| &decision.chosen.worker);
         gateway.stats.count(
             &gateway.router,
             &clients.plan(&request.sent).model,
@@ -528,48 +619,53 @@ impl World {
         Some(())
     }
 
-    fn end_request(&mut self, nth: usize, ending: Ending) {
-        self.count_request(nth, ending);
-        if let Some(worker) = self.leave_worker(nth) {
-            self.cancel_job(nth, worker);
+    /// Ends an attempt: cancels any remaining engine work, records the result, notifies the router, and schedules the
+    /// client's retry or next turn.
+    fn end_request(&mut self, request_id: usize, ending: Ending) {
+        self.count_request(request_id, ending);
+        if let Some(worker) = self.leave_worker(request_id) {
+            self.cancel_job(request_id, worker);
         }
+
         let now_us = self.now_us;
         let service = self.service.as_mut().expect("a plan with requests");
-        let Some(request) = service.in_flight.remove(&nth) else {
+        let Some(request) = service.in_flight.remove(&request_id) else {
             return;
         };
-        service.audit.end(nth);
+        service.audit.end(request_id);
+
         let served = &mut service.clients.served[request.sent.served];
         match ending {
             Ending::Completed => served.completed_us = Some(now_us - served.arrived_us),
             Ending::Unserved(_) => served.failed_at_us = Some(now_us),
             Ending::Broken(process) => {
-                (served.failed_at_us, served.broken_by) = (Some(now_us), Some(process))
+                served.failed_at_us = Some(now_us);
+                served.broken_by = Some(process);
             }
         }
+
         if let Some(exchange) = request.exchange {
             match (ending, request.stage) {
                 (Ending::Completed, _) => exchange.complete(served),
-                // The selected worker is not at fault.
+                // The selected worker is not at fault, so release it without reporting a failure.
                 (Ending::Unserved(_), _) | (_, Stage::Prefill { .. }) => drop(exchange),
                 (Ending::Broken(_), _) => exchange.fail(),
             }
         }
+
         if let Some(pause_us) = service.clients.receive(&request.sent, now_us) {
             let session = request.sent.session;
             self.signal_at(now_us + pause_us, Signal::Send { session });
         }
-        request
-            .node
-            .into_iter()
-            .for_each(|node| self.flush_router(node));
+        self.flush_if_attached(request.node);
     }
 
-    /// Returns the indexes of the requests in flight for which a condition holds.
-    fn requests_where(&mut self, holds: impl Fn(&InFlight) -> bool) -> Vec<usize> {
-        let all = self.service.iter().flat_map(|service| &service.in_flight);
-        all.filter(|(_, request)| holds(request))
-            .map(|(nth, _)| *nth)
+    /// Returns the IDs of the in-flight requests that match `predicate`.
+    fn requests_where(&mut self, predicate: impl Fn(&InFlight) -> bool) -> Vec<usize> {
+        let requests = self.service.iter().flat_map(|service| &service.in_flight);
+        requests
+            .filter(|(_, request)| predicate(request))
+            .map(|(request_id, _)| *request_id)
             .collect()
     }
 
@@ -584,27 +680,30 @@ impl World {
 
     /// Breaks the connections to an engine that has stopped.
     pub(super) fn break_requests_at(&mut self, worker: usize) {
-        self.service()
-            .origins
-            .iter_mut()
-            .for_each(|it| it.lose(worker));
-        for nth in self.requests_where(|request| request.worker == Some(worker)) {
-            self.reply(nth, Reply::Broken(worker));
+        if let Some(origins) = &mut self.service().origins {
+            origins.lose(worker);
+        }
+        for request_id in self.requests_where(|request| request.worker == Some(worker)) {
+            self.reply(request_id, Reply::Broken(worker));
         }
     }
 
-    /// Ends the router of a gateway that is killed. Its requests fail, and their engines cancel them.
+    /// Destroys a crashed gateway's router. Its requests fail and are cancelled on their engines.
     pub(in crate::world) fn kill_router(&mut self, node: usize) {
         self.slots[node].gateway = None;
-        for nth in self.requests_where(|request| request.node == Some(node)) {
-            self.end_request(nth, Ending::Broken(Process::Gateway(node)));
+        for request_id in self.requests_where(|request| request.node == Some(node)) {
+            self.end_request(request_id, Ending::Broken(Process::Gateway(node)));
         }
-        if let Some(rival) = self.service.as_mut().and_then(|it| it.rival.as_mut()) {
-            rival.forget(node);
+        if let Some(baseline) = self
+            .service
+            .as_mut()
+            .and_then(|service| service.baseline.as_mut())
+        {
+            baseline.forget(node);
         }
     }
 
-    /// Lets the router of a gateway that shuts down gracefully complete its requests.
+    /// Detaches a gateway's router during a graceful shutdown, so that it can finish its requests.
     pub(in crate::world) fn dismiss_router(&mut self, node: usize) {
         let Some(service) = &mut self.service else {
             return;
@@ -613,8 +712,9 @@ impl World {
         service
             .departed
             .extend(gateway.map(super::Gateway::into_router));
+
         for request in service.in_flight.values_mut() {
-            request.node.take_if(|of| *of == node);
+            request.node.take_if(|owner| *owner == node);
         }
     }
 }

@@ -1,4 +1,5 @@
-//! What a real gateway does for its router besides requests: ticks, and samples of the load.
+//! The background work that a real gateway does for its router: periodic ticks, load sampling, and moving state between
+//! the router and the mesh node. `node` is a gateway's index.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -14,38 +15,43 @@ use super::{Gateway, Signal};
 use crate::compare::Method;
 use crate::scenario::{WorkerGroup, WorkerRole};
 
-/// Ticks between two updates of the state of the peers.
+/// The number of ticks between peer status updates.
 const PEERS_TICKS: u64 = 12;
-/// Ticks between two reports of the results of routing.
+/// The number of ticks between routing statistics reports, which are sent once per second.
 const STATS_TICKS: u64 = 1_000_000 / TICK_US;
 const TICK_US: u64 = TICK.as_micros() as u64;
-/// Time after the last arrival at which a run that only measures ends, although requests are in flight.
+/// How long a benchmark run waits for in-flight requests after the traffic ends.
 const DRAIN_US_MAX: u64 = 300_000_000;
 
 impl World {
-    /// Starts the router of a gateway, unless the plan has no requests or the method is that of a rival.
+    /// Starts a gateway's router, unless the plan has no clients or a baseline does the routing.
     pub(in crate::world) fn start_router(&mut self, node: usize, replica_id: ReplicaId) {
         let Some(service) = &self.service else { return };
-        if service.rival.is_some() {
+        if service.baseline.is_some() {
             return;
         }
+
         let mut config = service.config.clone();
         config.models = vec![self.model_of(0)];
         let time = Arc::clone(&service.clock);
         let clock = Clock::new(move || time.load(Ordering::Relaxed));
+
         // The low bits of a replica ID are random.
         let seed = replica_id.0 as u64;
         self.slots[node].gateway = Some(Gateway::new(config, seed, clock, replica_id));
     }
 
-    /// Returns the router of a gateway that runs at present.
+    /// Returns a gateway's router, unless the gateway is stopped or suspended.
     pub(super) fn router(&self, node: usize) -> Option<Arc<Router>> {
         let slot = &self.slots[node];
-        let gateway = slot.gateway.as_ref().filter(|_| !slot.is_paused())?;
+        if slot.is_paused() {
+            return None;
+        }
+        let gateway = slot.gateway.as_ref()?;
         Some(Arc::clone(&gateway.router))
     }
 
-    /// Makes the changes of a node visible to its router.
+    /// Publishes the latest mesh state and worker list to a gateway's router.
     pub(super) fn refresh_router(&mut self, node: usize) {
         let slot = &mut self.slots[node];
         if let (Some(gateway), Some(node), Some(service)) =
@@ -57,7 +63,7 @@ impl World {
         }
     }
 
-    /// Passes the ops of a router to its node, and schedules a sample if its load has changed.
+    /// Passes a router's queued operations to its mesh node, and schedules a load sample if the load changed.
     pub(super) fn flush_router(&mut self, node: usize) {
         let Some(gateway) = &mut self.slots[node].gateway else {
             return;
@@ -71,6 +77,7 @@ impl World {
         }
     }
 
+    /// Samples a router's load, in-flight prompts and shared registers, and passes the changes to its mesh node.
     pub(super) fn sample_load(&mut self, node: usize) {
         let is_paused = self.slots[node].is_paused();
         let Some(gateway) = &mut self.slots[node].gateway else {
@@ -79,79 +86,109 @@ impl World {
         if is_paused {
             return gateway.skip_sample();
         }
-        for local in gateway.sample() {
-            self.role_changes += u64::from(matches!(local, Local::Register(_)));
-            if let Local::Load { worker, load } = &local
+
+        for update in gateway.sample() {
+            // Register updates count as activity, which postpones the idle traffic check.
+            self.role_changes += u64::from(matches!(update, Local::Register(_)));
+
+            // Remember what was announced, so that the checks can compare it with what the peers receive.
+            if let Local::Load { worker, load } = &update
                 && self.watch.checks > Checks::Off
             {
                 self.slots[node].own_loads.insert(worker.clone(), *load);
             }
-            if let Local::Pending(sets) = &local
+            if let Local::Pending(sets) = &update
                 && self.watch.checks > Checks::Off
             {
                 self.record_routed(node, sets);
             }
-            self.handle(node, Input::Local(local));
+
+            self.handle(node, Input::Local(update));
         }
     }
 
+    /// Runs one tick of periodic work for all routers and clients, and schedules the next tick.
     pub(super) fn tick_routers(&mut self) {
         let now_us = self.now_us;
         self.signal_at(now_us + TICK_US, Signal::Tick);
+
         for node in 0..self.slots.len() {
-            let Some(router) = self.router(node) else {
-                // A gateway that continues from a copy has no router. The mesh converges only if it still reports boot IDs.
-                if self.is_recovering && (now_us / TICK_US).is_multiple_of(STATS_TICKS) {
-                    (0..self.plan.workers).for_each(|worker| self.probe_one(node, worker));
-                }
-                continue;
-            };
-            self.refresh_router(node);
-            if let Some(mesh) = &self.slots[node].node
-                && (now_us / TICK_US).is_multiple_of(PEERS_TICKS)
-            {
-                let mut status = mesh.status(self.mono(node));
-                // A gateway that reaches none of its seeds uses the fallback.
-                status.has_met_no_peer |= self.service().method == Method::Hash;
-                router.probes().record_peers(&status);
-            }
-            if (now_us / TICK_US).is_multiple_of(STATS_TICKS)
-                && let Some(stats) = self.routing_stats(node)
-            {
-                self.handle(node, Input::Local(Local::RoutingStats(Box::new(stats))));
-            }
-            self.slots[node]
-                .gateway
-                .iter_mut()
-                .for_each(|it| it.tick(now_us));
-            self.send_probes(node, &router);
-            self.flush_router(node);
+            self.tick_router(node);
         }
         self.check_health();
-        for (nth, reply) in std::mem::take(&mut self.service().postponed) {
-            self.reply(nth, reply);
+
+        // Retry the replies that were held for suspended gateways.
+        for (request_id, reply) in std::mem::take(&mut self.service().postponed) {
+            self.reply(request_id, reply);
         }
+
         if self.has_arrivals() {
             self.start_sessions(TICK_US);
         } else if self.watch.checks == Checks::Off {
+            // Without checks there is no recovery phase, so the run ends when the requests have drained.
             self.is_done =
                 self.service().is_idle() || now_us > self.plan.faults_ms * 1_000 + DRAIN_US_MAX;
         }
+
+        // Keep ticking the routers of gateways that shut down, for as long as a request still references them.
         let service = self.service();
-        // Each request holds its router.
         service
             .departed
             .retain(|router| Arc::strong_count(router) > 1);
-        service.departed.iter().for_each(|router| _ = router.tick());
-        if let Some(rival) = self.service.as_mut().and_then(|it| it.rival.as_mut()) {
-            rival.synchronize(|from, to| self.network.passes_both(from, to));
+        for router in &service.departed {
+            let _ = router.tick();
         }
+
+        // A baseline's replicas share state wherever the network is not partitioned.
+        if let Some(baseline) = self
+            .service
+            .as_mut()
+            .and_then(|service| service.baseline.as_mut())
+        {
+            baseline.synchronize(|from, to| self.network.passes_both(from, to));
+        }
+    }
+
+    /// Runs one gateway's periodic work: peer status, statistics, the router's tick and worker probes.
+    fn tick_router(&mut self, node: usize) {
+        let tick = self.now_us / TICK_US;
+        let Some(router) = self.router(node) else {
+            // A gateway restored from a snapshot has no router, but must still report boot IDs for the mesh to converge.
+            if self.is_recovering && tick.is_multiple_of(STATS_TICKS) {
+                for worker in 0..self.plan.workers {
+                    self.probe_one(node, worker);
+                }
+            }
+            return;
+        };
+        self.refresh_router(node);
+
+        if let Some(mesh) = &self.slots[node].node
+            && tick.is_multiple_of(PEERS_TICKS)
+        {
+            let mut status = mesh.status(self.mono_time(node));
+            // The hash method is simulated by reporting that no peer was reached, which triggers the hashing fallback.
+            status.has_met_no_peer |= self.service().method == Method::Hash;
+            router.probes().record_peers(&status);
+        }
+        if tick.is_multiple_of(STATS_TICKS)
+            && let Some(stats) = self.routing_stats(node)
+        {
+            self.handle(node, Input::Local(Local::RoutingStats(Box::new(stats))));
+        }
+
+        if let Some(gateway) = &mut self.slots[node].gateway {
+            gateway.tick(self.now_us);
+        }
+        self.send_probes(node, &router);
+        self.flush_router(node);
     }
 }
 
+/// Builds the router's configuration for a worker.
 fn spec(id: &WorkerId, group: &WorkerGroup) -> WorkerSpec {
     let mut spec = WorkerSpec::new(id.clone());
-    // Workers with equal URLs would be the ranks of one engine.
+    // Each worker needs a distinct URL, or the router would treat them as data-parallel ranks of one engine.
     spec.url = format!("http://{id}");
     spec.models = vec![ModelName::new(&group.model).expect("the plan is checked")];
     spec.role = match group.role {

@@ -1,21 +1,21 @@
-//! [`Signal`]: the events of a run that concern requests.
+//! The simulation events on the request path.
 
 /// Something that happens to requests, routers or engines.
 #[derive(Clone, Copy, Debug)]
 pub(in crate::world) enum Signal {
-    /// The client of a session continues.
+    /// A session's client sends its next request or retry.
     Send { session: usize },
-    /// The timeout of a client has passed.
-    Timeout { nth: usize },
-    /// The KV blocks of a prompt have reached its decode worker.
-    Transferred { nth: usize },
-    /// A step of an engine ends.
+    /// A client's timeout expires.
+    Timeout { request_id: usize },
+    /// A prompt's KV blocks arrive at the decode worker.
+    Transferred { request_id: usize },
+    /// An engine finishes a step.
     Step { worker: usize },
-    /// The periodic work of all routers is due.
+    /// All routers run their periodic work.
     Tick,
     /// A gateway publishes its load.
     Sample { node: usize },
-    /// A gateway compares the requests that a worker has reported with those of all gateways.
+    /// A gateway compares a worker's reported request count with the count that the gateways account for.
     Total {
         node: usize,
         worker: usize,
@@ -25,17 +25,17 @@ pub(in crate::world) enum Signal {
 }
 
 impl Signal {
-    /// Returns a number for the hash of the run.
+    /// Packs the event into one word for the trace hash. Changing a tag changes the hashes.
     pub(in crate::world) const fn trace(self) -> u64 {
-        let (kind, number) = match self {
+        let (tag, subject) = match self {
             Self::Send { session } => (0, session),
-            Self::Timeout { nth } => (6, nth),
-            Self::Transferred { nth } => (7, nth),
+            Self::Timeout { request_id } => (6, request_id),
+            Self::Transferred { request_id } => (7, request_id),
             Self::Step { worker } => (1, worker),
             Self::Tick => (2, 0),
             Self::Sample { node } => (3, node),
             Self::Total { node, worker, .. } => (5, worker << 8 | node),
         };
-        (number as u64) << 4 | kind
+        (subject as u64) << 4 | tag
     }
 }

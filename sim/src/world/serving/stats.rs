@@ -1,4 +1,4 @@
-//! The results, settings and problems that each gateway sends to its peers. The dashboard shows them.
+//! The routing statistics, settings and problems that each gateway shares with its peers for the dashboard.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -20,7 +20,7 @@ pub(super) struct Stats {
 }
 
 impl Stats {
-    /// Counts a request that has ended. `worker` has generated its response.
+    /// Counts a finished request for its model and, if it was routed, for the worker that served it.
     pub(super) fn count(
         &mut self,
         router: &Router,
@@ -34,18 +34,26 @@ impl Stats {
         let Some((decision, worker)) = ended.decision.zip(worker) else {
             return;
         };
+
+        // A worker's latency excludes the time that the request spent queued at the gateway.
         let attempt = Ended {
             waited: Duration::ZERO,
-            first_token: ended.first_token.map(|it| it.saturating_sub(ended.waited)),
+            first_token: ended
+                .first_token
+                .map(|ttft| ttft.saturating_sub(ended.waited)),
             duration: ended.duration.saturating_sub(ended.waited),
             ..ended
         };
         self.results.count_attempt(worker, &attempt);
-        let (sums, name) = (&mut self.sums, decision.outcome.name());
+
+        let sums = &mut self.sums;
+        let name = decision.outcome.name();
         match sums.outcomes.iter_mut().find(|(known, _)| known == name) {
             Some((_, count)) => *count += 1,
             None => sums.outcomes.push((name.to_owned(), 1)),
         }
+
+        // Compare predicted and actual cache hits only for responses that reported their usage.
         if let Some(cached_tokens) = ended.cached_tokens {
             sums.measured += 1;
             sums.prompt_tokens += ended.prompt_tokens.unwrap_or(0);
@@ -56,12 +64,14 @@ impl Stats {
 }
 
 impl World {
-    /// Returns the report of a gateway that has a router.
+    /// Builds the statistics report that a gateway sends to its peers. Returns `None` if it has no router.
     pub(super) fn routing_stats(&mut self, node: usize) -> Option<RoutingStats> {
         let in_flight = self.requests_at(node) as u64;
         let gateway = self.slots[node].gateway.as_mut()?;
-        let (router, stats) = (&gateway.router, &mut gateway.stats);
+        let router = &gateway.router;
+        let stats = &mut gateway.stats;
         let settings = shared_settings(&router.config()).into_iter();
+
         Some(RoutingStats {
             in_flight,
             batches: stats.results.batches(router),
@@ -73,7 +83,7 @@ impl World {
         })
     }
 
-    /// Returns the router of a gateway; for `None`, that of the first gateway that is not suspended.
+    /// Returns the router of the gateway `viewer`, or the first active router if `viewer` is `None`.
     pub(in crate::world) fn router_of(&self, viewer: Option<usize>) -> Option<Arc<Router>> {
         let mut nodes =
             (0..self.slots.len()).filter(|node| viewer.is_none_or(|viewer| viewer == *node));
