@@ -167,7 +167,7 @@ impl World {
         });
         mismatches.next().map_or_else(String::new, |(peer, _)| {
             format!(
-                "{} has other pending prompts than {peer} announces",
+                "{} disagrees with {peer} about its pending prompts",
                 slot.name
             )
         })

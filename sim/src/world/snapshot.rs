@@ -125,7 +125,7 @@ impl World {
 
             // A gateway that has never had a replica ID has simply not started yet.
             if slot.node.is_none() && slot.replica_ids > 0 {
-                add("down", format!("{name} does not run"));
+                add("down", format!("{name} is down"));
             }
             if slot.is_paused() {
                 add("pause", format!("{name} is suspended"));
@@ -133,12 +133,12 @@ impl World {
             if error_ms >= 60_000 {
                 add(
                     "clock",
-                    format!("the clock of {name} is wrong by {} min", error_ms / 60_000),
+                    format!("{name}'s clock is off by {} min", error_ms / 60_000),
                 );
             } else if error_ms > CLOCK_ERROR_MS {
                 add(
                     "clock",
-                    format!("the clock of {name} is wrong by less than a minute"),
+                    format!("{name}'s clock is off by less than a minute"),
                 );
             }
             if slot.is_newer {
@@ -148,7 +148,7 @@ impl World {
 
         let down = self.engines.iter().filter(|engine| engine.is_down).count();
         if down > 0 {
-            let text = format!("{down} of {} workers do not run", self.engines.len());
+            let text = format!("{down} of {} workers are down", self.engines.len());
             faults.push(fault_view("down", Vec::new(), text));
         }
         faults

@@ -381,7 +381,10 @@ impl World {
         }
 
         if self.now_us - service.audit.busy_us > LOST_US {
-            let message = format!("{} requests wait for idle engines", service.in_flight.len());
+            let message = format!(
+                "{} requests are stuck on idle engines",
+                service.in_flight.len()
+            );
             self.report_violation("I11", message);
         }
         true

@@ -153,7 +153,7 @@ impl World {
     fn tick_router(&mut self, node: usize) {
         let tick = self.now_us / TICK_US;
         let Some(router) = self.router(node) else {
-            // A gateway restored from a snapshot has no router, but must still report boot IDs for the mesh to converge.
+            // A gateway restored from a snapshot has no router, but convergence still needs its boot ID probes.
             if self.is_recovering && tick.is_multiple_of(STATS_TICKS) {
                 for worker in 0..self.plan.workers {
                     self.probe_one(node, worker);
