@@ -132,8 +132,6 @@ async fn serve_metrics(
         lifecycle: Arc::clone(&gateway.lifecycle),
         budgets: Arc::clone(&gateway.frontend.budgets),
         keys: gateway.frontend.keys.usage(),
-        #[cfg(feature = "otel")]
-        exports_spans: gateway.config().traces.is_some(),
     };
     let text = metrics::text(scrape);
     let text = if is_open {

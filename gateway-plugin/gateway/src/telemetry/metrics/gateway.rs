@@ -55,22 +55,6 @@ pub(super) fn write(
     process(page)
 }
 
-#[cfg(feature = "otel")]
-pub(super) fn spans(page: &mut Page<'_>) -> Result<(), Error> {
-    let spans = crate::telemetry::otel::span_counts();
-    let outcomes = [
-        ("exported", spans.exported),
-        ("dropped", spans.dropped),
-        ("failed", spans.failed),
-    ];
-    page.counters(
-        "covey_trace_spans",
-        "Spans that were exported, dropped at a full queue, or refused by the collector",
-        "outcome",
-        outcomes,
-    )
-}
-
 pub(super) fn workers(page: &mut Page<'_>, covey: &Covey) -> Result<(), Error> {
     let (router, roster) = (covey.router(), covey.router().roster());
     let ids: Vec<String> = roster

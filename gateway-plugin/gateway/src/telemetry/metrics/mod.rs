@@ -13,8 +13,8 @@ mod models;
 mod peers;
 mod predictions;
 mod process;
-// Other builds lack some metrics. The tests of the workspace have this feature.
-#[cfg(all(test, feature = "otel", target_os = "linux"))]
+// Most process metrics exist only on Linux.
+#[cfg(all(test, target_os = "linux"))]
 mod reference;
 
 use std::collections::BTreeSet;
@@ -40,8 +40,6 @@ pub(crate) struct Scrape {
     pub(crate) keys: Vec<Arc<KeyUsage>>,
     pub(crate) status: Arc<Status>,
     pub(crate) snapshot: Option<Arc<MeshSnapshot>>,
-    #[cfg(feature = "otel")]
-    pub(crate) exports_spans: bool,
 }
 
 /// Returns all metrics as OpenMetrics text.
@@ -61,10 +59,7 @@ pub(crate) fn text(scrape: Scrape) -> String {
         );
         gateway::write(page, &scrape.lifecycle, &scrape.budgets, router)?;
         gateway::workers(page, covey)?;
-        #[cfg(feature = "otel")]
-        if scrape.exports_spans {
-            gateway::spans(page)?;
-        }
+
         Counters::write(page, [([], &*telemetry.counters)].into_iter())?;
         let keys = scrape.keys.iter();
         KeyCounters::write(

@@ -74,7 +74,6 @@ async fn scrape(state_dir: &Path) -> String {
         })],
         status: Arc::new(status),
         snapshot: Some(Arc::new(snapshot())),
-        exports_spans: true,
         covey,
     }))
 }

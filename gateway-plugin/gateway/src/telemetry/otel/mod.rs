@@ -1,10 +1,12 @@
-//! Sends traces of routing decisions to an OpenTelemetry collector (OTLP over HTTP, feature `otel`). They consist of
-//! the spans with the target `covey::decision`.
+//! Exports request traces to an OpenTelemetry collector, using OTLP over HTTP (Cargo feature `otel`).
 //!
-//! Upholds I11: requests put spans into a bounded queue without waiting. If it is full, spans are dropped and counted.
+//! Only spans with the target `covey::decision` are exported. The SDK's batch processor buffers them in a bounded queue
+//! and drops them when it is full, so a slow or dead collector never delays a request (I11).
 
 mod client;
-mod queue;
+mod exporter;
+
+use std::time::Duration;
 
 use axum::http::HeaderMap;
 use opentelemetry::propagation::TextMapPropagator;
@@ -14,7 +16,9 @@ use opentelemetry_http::HeaderExtractor;
 use opentelemetry_otlp::{Protocol, SpanExporter, WithExportConfig, WithHttpConfig};
 use opentelemetry_sdk::Resource;
 use opentelemetry_sdk::propagation::TraceContextPropagator;
-use opentelemetry_sdk::trace::{Sampler, SdkTracerProvider, SpanExporter as _};
+use opentelemetry_sdk::trace::{
+    BatchConfigBuilder, BatchSpanProcessor, Sampler, SdkTracerProvider,
+};
 use tracing::{Span, Subscriber};
 use tracing_opentelemetry::OpenTelemetrySpanExt;
 use tracing_subscriber::Layer;
@@ -22,35 +26,30 @@ use tracing_subscriber::filter::{LevelFilter, Targets};
 use tracing_subscriber::registry::LookupSpan;
 
 use self::client::Client;
-use self::queue::Queue;
-pub(crate) use self::queue::span_counts;
+use self::exporter::BlockingExporter;
 use crate::config::{Config, Traces};
 use crate::telemetry::DECISION_TARGET;
 
-/// Traces cannot be sent. Fault: the endpoint, or the TLS configuration of the system.
+/// The maximum number of spans waiting for export. A typical request produces eight.
+const QUEUED_SPANS_MAX: usize = 4_096;
+/// How often a partial batch is exported.
+const EXPORT_INTERVAL: Duration = Duration::from_millis(200);
+/// How long shutdown waits for the remaining spans to be exported.
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// The exporter could not start, usually because of an invalid endpoint or the system's TLS configuration.
 #[derive(Debug, thiserror::Error)]
 #[error("traces.endpoint: traces cannot be sent: {0}")]
 pub struct StartError(String);
 
-/// Number of spans since the process started, by result.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct SpanCounts {
-    /// Accepted by the collector.
-    pub exported: u64,
-    /// Dropped because the queue was full.
-    pub dropped: u64,
-    /// Lost in a batch that the collector did not accept in time.
-    pub failed: u64,
-}
-
-/// Ends the export when it is dropped. Queued spans are sent for at most two seconds.
+/// A guard that stops the exporter when dropped, after flushing queued spans for up to two seconds.
 #[derive(Debug)]
 pub struct Exporting(SdkTracerProvider);
 
 impl Drop for Exporting {
     fn drop(&mut self) {
-        // An error means that spans were left in the queue. They are counted.
-        let _ = self.0.shutdown();
+        // If the collector does not respond in time, the remaining spans are lost.
+        let _ = self.0.shutdown_with_timeout(SHUTDOWN_TIMEOUT);
     }
 }
 
@@ -65,27 +64,16 @@ pub fn start<S>(
 where
     S: Subscriber + for<'span> LookupSpan<'span> + Send + Sync,
 {
-    let client = Client::new().map_err(|error| StartError(error.to_string()))?;
-    let exporter = SpanExporter::builder()
-        .with_http()
-        .with_http_client(client)
-        .with_protocol(Protocol::HttpBinary)
-        .with_endpoint(traces.endpoint.as_str())
-        .with_timeout(client::TIMEOUT);
-    let mut exporter = exporter
-        .build()
-        .map_err(|error| StartError(error.to_string()))?;
-    let resource = resource(config);
-    exporter.set_resource(&resource);
-    let queue = Queue::start(exporter).map_err(|error| StartError(error.to_string()))?;
+    let processor = batch_processor(traces).map_err(|error| StartError(error.to_string()))?;
+
+    // If the client sends a trace context, its sampling decision takes precedence.
+    let sampler = Sampler::ParentBased(Box::new(Sampler::TraceIdRatioBased(traces.sample)));
     let provider = SdkTracerProvider::builder()
-        .with_resource(resource)
-        // If the client sends a trace context, its sampling decision is used.
-        .with_sampler(Sampler::ParentBased(Box::new(Sampler::TraceIdRatioBased(
-            traces.sample,
-        ))))
-        .with_span_processor(queue)
+        .with_resource(resource(config))
+        .with_sampler(sampler)
+        .with_span_processor(processor)
         .build();
+
     let layer = tracing_opentelemetry::layer()
         .with_tracer(provider.tracer("covey"))
         .with_location(false)
@@ -98,6 +86,25 @@ where
     Ok((layer, Exporting(provider)))
 }
 
+/// Starts the background thread that sends batches of spans to the collector.
+fn batch_processor(traces: &Traces) -> Result<BatchSpanProcessor, Box<dyn std::error::Error>> {
+    let exporter = SpanExporter::builder()
+        .with_http()
+        .with_http_client(Client::new()?)
+        .with_protocol(Protocol::HttpBinary)
+        .with_endpoint(traces.endpoint.as_str())
+        .with_timeout(client::TIMEOUT)
+        .build()?;
+    let exporter = BlockingExporter::new(exporter)?;
+
+    let config = BatchConfigBuilder::default()
+        .with_max_queue_size(QUEUED_SPANS_MAX)
+        .with_scheduled_delay(EXPORT_INTERVAL)
+        .build();
+    Ok(BatchSpanProcessor::new(exporter, config))
+}
+
+/// Returns the attributes that identify this gateway in every trace.
 fn resource(config: &Config) -> Resource {
     let attributes = [
         KeyValue::new("service.version", env!("CARGO_PKG_VERSION")),
@@ -115,7 +122,7 @@ pub(crate) fn set_parent(span: &Span, headers: &HeaderMap) {
     let parent = TraceContextPropagator::new()
         .extract_with_context(&Context::new(), &HeaderExtractor(headers));
     if parent.span().span_context().is_valid() {
-        // Fails if the layer of this module is not installed.
+        // Setting the parent fails harmlessly when trace export is disabled.
         let _ = span.set_parent(parent);
     }
 }

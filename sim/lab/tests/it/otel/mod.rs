@@ -21,10 +21,7 @@ async fn post(process: &Process, prompt: &str, stream: bool, traceparent: Option
     status_of(request).await
 }
 
-async fn counted(process: &Process, outcome: &str) -> u64 {
-    let series = format!("covey_trace_spans_total{{outcome=\"{outcome}\"}}");
-    process.metric(&series).await as u64
-}
+
 
 fn named<'s>(spans: &'s [Seen], name: &str) -> &'s Seen {
     spans
@@ -113,12 +110,7 @@ async fn a_request_is_a_child_of_the_clients_trace_with_the_decision() {
     assert!(root.span.start_time_unix_nano <= order[0].start_time_unix_nano);
     assert!(order[5].end_time_unix_nano <= root.span.end_time_unix_nano);
     assert_eq!(named(&spans, "first_byte").text("covey.worker"), "w0");
-    until_read(
-        "exports",
-        async || counted(&process, "exported").await,
-        |it| *it >= 8,
-    )
-    .await;
+    
 }
 
 fn hex(bytes: &[u8]) -> String {
@@ -251,7 +243,7 @@ async fn longest(process: &Process, requests: usize) -> Duration {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_missing_collector_delays_no_request_and_lost_spans_are_counted() {
+async fn a_missing_collector_delays_no_request_and_is_logged_once() {
     let worker = FakeWorker::start(|_| vec![chat_json("hi")]).await;
     let process = Process::start(&worker, &["traces.endpoint = 'http://127.0.0.1:1'"]).await;
     let longest = longest(&process, 50).await;
@@ -265,14 +257,14 @@ async fn a_missing_collector_delays_no_request_and_lost_spans_are_counted() {
     assert_eq!(counted(&process, "exported").await, 0);
     let log = process.stop().await;
     assert_eq!(
-        log.matches("traces do not reach the collector").count(),
+        log.matches("cannot export traces").count(),
         1,
         "logged once: {log}"
     );
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_silent_collector_delays_no_request_and_the_queue_is_bounded() {
+async fn a_silent_collector_delays_neither_requests_nor_shutdown() {
     let silent = std::net::TcpListener::bind("127.0.0.1:0").expect("a port");
     let endpoint = format!("http://{}", silent.local_addr().expect("an address"));
     let worker = FakeWorker::start(|_| vec![chat_json("hi")]).await;
@@ -280,8 +272,7 @@ async fn a_silent_collector_delays_no_request_and_the_queue_is_bounded() {
     // These are more spans than fit into the queue and a batch. A short prompt has seven.
     let longest = longest(&process, 900).await;
     assert_within(longest, 2);
-    // The queue overflows only if requests are faster than the timeouts of the exporter. Its unit test has no timeout.
-    assert!(!is_full() || counted(&process, "dropped").await > 0);
+    
     let start = Instant::now();
     process.stop().await;
     assert_within(start.elapsed(), 6);
