@@ -42,29 +42,37 @@ use crate::gateway::Gateway;
 use crate::lifecycle::Readiness;
 use crate::telemetry::metrics::{self, Scrape};
 
-/// Returns the router of the admin port.
-pub(crate) fn router(gateway: Arc<Gateway>, history: &Arc<History>) -> Router {
+/// Formats a report as `covey status` prints it. The caller supplies this function, because the command-line tools
+/// depend on this module.
+type RenderStatus = fn(&MeshReport) -> String;
+
+/// Returns all admin routes, behind the access checks in [`guard`].
+pub(crate) fn router(
+    gateway: Arc<Gateway>,
+    history: &Arc<History>,
+    render_status: RenderStatus,
+) -> Router {
     #[cfg(debug_assertions)]
     let tested = gateway.config().test_hooks.then(|| gateway.mesh().clone());
     let guard = from_fn_with_state(Arc::clone(&gateway), guard::protect);
+    let report_state = (Arc::clone(&gateway), Arc::clone(history));
+
     let info = dashboard::Info {
         mode: "live".to_owned(),
         label: gateway.router().config().mesh.name.to_string(),
         package_version: env!("CARGO_PKG_VERSION").to_owned(),
     };
+    let plain =
+        get(move |state| serve_plain(state, render_status)).with_state(report_state.clone());
+    let dashboard = dashboard::router_with_plain_page(info, Arc::clone(history), None, plain);
+
     let router = Router::new()
         .route(
             "/metrics",
-            get(serve_metrics).with_state((Arc::clone(&gateway), Arc::clone(history))),
+            get(serve_metrics).with_state(report_state.clone()),
         )
-        .route(
-            "/mesh",
-            get(serve_mesh).with_state((Arc::clone(&gateway), Arc::clone(history))),
-        )
-        .route(
-            "/doctor",
-            get(doctor::serve).with_state((Arc::clone(&gateway), Arc::clone(history))),
-        )
+        .route("/mesh", get(serve_mesh).with_state(report_state.clone()))
+        .route("/doctor", get(doctor::serve).with_state(report_state))
         .route("/decisions", get(decisions::serve_last))
         .route("/decisions/{*id}", get(decisions::serve_one))
         .route("/api/requests", get(decisions::serve_requests))
@@ -83,7 +91,7 @@ pub(crate) fn router(gateway: Arc<Gateway>, history: &Arc<History>) -> Router {
         .route("/healthz", get(async || "ok\n"))
         .route("/readyz", get(readyz))
         .with_state(gateway)
-        .merge(dashboard::router(info, Arc::clone(history), None));
+        .merge(dashboard);
     #[cfg(debug_assertions)]
     let router = router.merge(tested.map(test_hooks::router).unwrap_or_default());
     router.layer(guard)
@@ -142,6 +150,25 @@ async fn serve_metrics(
     ([(CONTENT_TYPE, content_type)], text).into_response()
 }
 
+/// Serves the text of `covey status`, for browsers without JavaScript and binaries without the dashboard.
+async fn serve_plain(
+    State((gateway, history)): State<(Arc<Gateway>, Arc<History>)>,
+    render_status: RenderStatus,
+) -> Response {
+    let status = gateway.status().await;
+
+    // Sanitizing the report visits every worker, which must not block requests in a large fleet.
+    let rendering = spawn_blocking(move || {
+        let report = MeshReport::of(&gateway, &status, &history);
+        render_status(&printable::printable_report(&report))
+    });
+    match rendering.await {
+        Ok(text) => dashboard::plain_page(&text),
+        Err(_) => StatusCode::INTERNAL_SERVER_ERROR.into_response(),
+    }
+}
+
+/// Lists this gateway's KV event subscribers.
 async fn serve_feeds(State(gateway): State<Arc<Gateway>>) -> Response {
     let body =
         serde_json::to_string(&gateway.covey().subscribers()).expect("plain data serializes");

@@ -130,7 +130,7 @@ pub async fn start(config: Config, source: ConfigSource) -> Result<Running, RunE
     let admin_server = tokio::spawn(admin::server::serve(
         admin_socket,
         gateway.frontend.budgets.operator_connections(),
-        admin::router(Arc::clone(&gateway), &history),
+        admin::router(Arc::clone(&gateway), &history, crate::cli::status::render),
         stop_admin.subscribe(),
     ));
 

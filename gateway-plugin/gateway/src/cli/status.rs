@@ -3,6 +3,8 @@
 //! Each list has a bounded length, and starts with the unusual entries. The verdicts are determined in
 //! [`covey_status`].
 
+mod results_text;
+
 use std::fmt::Write as _;
 
 use covey_mesh::status::{PeerStatus, Phase};
@@ -15,7 +17,6 @@ use super::incidents;
 use crate::admin::printable::{json_line, printable_report};
 use crate::admin::{Assessment, MeshReport, Rollout};
 use crate::cli::args::StatusArgs;
-use crate::dashboard::results_text;
 
 /// Largest number of entries of a list.
 const ROWS_MAX: usize = 10;
@@ -35,7 +36,7 @@ pub async fn status(args: &StatusArgs) -> Result<(bool, String), ToolError> {
     Ok((report.assessment.is_fine(), text))
 }
 
-fn render(report: &MeshReport) -> String {
+pub(crate) fn render(report: &MeshReport) -> String {
     let assessment = &report.assessment;
     let sections = [
         verdicts(report),

@@ -1,12 +1,10 @@
-//! The dashboard over HTTP: the page, the plain page, and the snapshots that they show. A gateway serves it live,
-//! `covey-sim play` with a recording.
+//! Serves the web dashboard and the mesh snapshots that it displays. A gateway serves live snapshots, and `covey-sim
+//! play` serves a recording.
 
 mod assets;
 mod history;
-mod plain;
-pub(crate) mod results_text;
 mod routes;
 
 pub use assets::is_built;
 pub use history::{CLIENTS_MAX, History};
-pub use routes::{Info, Recording, router};
+pub use routes::{Info, Recording, plain_page, router, router_with_plain_page};

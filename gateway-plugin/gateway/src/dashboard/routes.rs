@@ -2,17 +2,17 @@
 
 use std::convert::Infallible;
 use std::sync::Arc;
-use std::time::{SystemTime, UNIX_EPOCH};
 
 use axum::Router;
 use axum::body::Body;
 use axum::extract::{Path, Query, State};
 use axum::http::header::{
-    CACHE_CONTROL, CONTENT_SECURITY_POLICY, CONTENT_TYPE, REFERRER_POLICY, X_CONTENT_TYPE_OPTIONS,
+    CACHE_CONTROL, CONTENT_SECURITY_POLICY, CONTENT_TYPE, REFERRER_POLICY, REFRESH,
+    X_CONTENT_TYPE_OPTIONS,
 };
 use axum::http::{HeaderMap, HeaderValue, StatusCode};
 use axum::response::{IntoResponse, Redirect, Response};
-use axum::routing::get;
+use axum::routing::{MethodRouter, get};
 use bytes::Bytes;
 use covey_status::WorkerOrder;
 use futures_util::stream;
@@ -20,8 +20,8 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::Mutex;
 use tokio::task::spawn_blocking;
 
+use super::assets;
 use super::history::{CLIENTS_MAX, History};
-use super::{assets, plain};
 
 /// The pages can only load files from this port.
 const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self' data:; connect-src 'self'; \
@@ -53,12 +53,24 @@ struct Served {
     search: Arc<Mutex<()>>,
 }
 
-/// Returns the routes. The page shows the recording if there is one, and the snapshots of `history` otherwise.
+/// Returns the dashboard routes for a server without a gateway. The page shows `recording` if there is one, and
+/// otherwise the snapshots in `history`.
 pub fn router(info: Info, history: Arc<History>, recording: Option<Recording>) -> Router {
+    let plain =
+        get(async || plain_page("The text status is only available from a running gateway.\n"));
+    router_with_plain_page(info, history, recording, plain)
+}
+
+/// Like [`router`], but serves `/plain` with the given handler, which should respond with [`plain_page`].
+pub fn router_with_plain_page(
+    info: Info,
+    history: Arc<History>,
+    recording: Option<Recording>,
+    plain: MethodRouter,
+) -> Router {
     Router::new()
         .route("/", get(page))
-        .route("/plain", get(plain_page))
-        .route("/plain.css", get(plain_style))
+        .route_service("/plain", plain)
         .route("/assets/{*name}", get(asset))
         .route("/api/info", get(api_info))
         .route("/api/snapshot", get(api_snapshot))
@@ -98,20 +110,16 @@ async fn asset(Path(name): Path<String>, headers: HeaderMap) -> Response {
     assets::serve(&format!("assets/{name}"), &headers)
 }
 
-async fn plain_page(State(served): State<Served>) -> Response {
-    let now = SystemTime::now().duration_since(UNIX_EPOCH).ok();
-    let now_ms = now.filter(|_| served.recording.is_none());
-    let now_ms = now_ms.and_then(|now| u64::try_from(now.as_millis()).ok());
-    let html = plain::render(
-        &served.info.label,
-        served.history.latest().as_deref(),
-        now_ms,
-    );
-    ([(CONTENT_TYPE, "text/html; charset=utf-8")], html).into_response()
-}
+/// Returns `status` as a plain text page that browsers reload every two seconds. If this binary has no dashboard, the
+/// page also explains how to build it.
+pub fn plain_page(status: &str) -> Response {
+    let mut text = status.to_owned();
+    if !assets::is_built() {
+        text.push_str("\nThis binary does not include the dashboard. ");
+        text.push_str("To add it, install npm, run `make dashboard` and rebuild Covey.\n");
+    }
 
-async fn plain_style() -> Response {
-    ([(CONTENT_TYPE, "text/css; charset=utf-8")], plain::STYLE).into_response()
+    ([(REFRESH, "2")], text).into_response()
 }
 
 async fn api_info(State(served): State<Served>) -> Response {

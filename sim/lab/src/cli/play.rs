@@ -108,7 +108,7 @@ pub(super) async fn serve(listener: TcpListener, recording: Recording) -> Result
     }
     if !is_built() {
         hint(
-            "This build contains only the plain page. For the full page, install npm, run `make dashboard` and build again.",
+            "This build does not include the dashboard. To add it, install npm, run `make dashboard` and build again.",
         );
     }
     let history = Arc::new(History::default());

@@ -196,20 +196,23 @@ async fn a_page_can_only_load_files_from_this_port() {
         assert!(!policy.contains("unsafe"), "{path}: {policy}");
     }
     let html = alone.page("/").await;
-    assert!(
-        html.contains("<!doctype html>") || html.contains("<!DOCTYPE html>"),
+    assert_eq!(
+        html.to_lowercase().contains("<!doctype html>"),
+        dashboard::is_built(),
         "{html}"
     );
-    // The namespace of SVG is not requested.
+    // The SVG namespace is never fetched, and URLs in plain text load nothing.
     let html = html.replace("http://www.w3.org/2000/svg", "");
-    assert!(
-        !html.contains("http://") && !html.contains("https://"),
-        "{html}"
-    );
+    let has_url = html.contains("http://") || html.contains("https://");
+    assert!(!(dashboard::is_built() && has_url), "{html}");
     assert_eq!(html.contains("make dashboard"), !dashboard::is_built());
-    let plain = alone.page("/plain").await;
+    // The text includes names from peers, so browsers must not interpret it as markup.
+    let plain = response_of(alone.admin_get("/plain")).await;
+    assert_eq!(plain.headers()["content-type"], "text/plain; charset=utf-8");
+    assert_eq!(plain.headers()["x-content-type-options"], "nosniff");
+    let plain = plain.text().await.expect("a body");
     assert!(
-        plain.contains("this gateway is alone") && !plain.contains("<script"),
+        plain.contains("this gateway is alone") && plain.starts_with("requests:"),
         "{plain}"
     );
     let info = response_of(alone.admin_get("/api/info")).await;
