@@ -3,7 +3,7 @@
 //! The page, the commands, `/readyz` and the metrics follow this list. To add a kind:
 //! 1. Add an entry to the list below.
 //! 2. Detect the problem. If one gateway can, report it with [`problem`]: in [`crate::own`] if the router shows it,
-//!    or else in `gateway/src/admin/own_report.rs`. If it takes the reports of several gateways, create a `Finding`
+//!    or else in `gateway/src/admin/local_report.rs`. If it takes the reports of several gateways, create a `Finding`
 //!    with its sentences in the module `findings`, and leave out `reported` here.
 //! 3. Add its alert and the alert's test in `gateway-plugin/ops`, and its entry in `gateway-plugin/docs/runbook.md`.
 //!

@@ -1,6 +1,7 @@
-//! [`Assessment`]: the verdicts, incidents and results of the last snapshot, as `/mesh` and `/doctor` report them.
+//! The mesh health summary that `/mesh` and `/doctor` report, taken from the latest dashboard snapshot.
 //!
-//! Upholds I12: without a recent snapshot, both verdicts are `unknown`.
+//! There are two verdicts: whether requests are being served, and whether the gateways' replicas have converged. Both
+//! are `unknown` without a recent snapshot, because missing data must never look healthy (I12).
 
 use std::collections::BTreeMap;
 
@@ -11,47 +12,49 @@ use covey_status::{
 };
 use serde::{Deserialize, Serialize};
 
-/// State of the whole mesh, as one gateway sees it. Times are milliseconds since 1970.
+/// The state of the whole mesh as one gateway sees it. Timestamps are Unix times in milliseconds.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Assessment {
-    /// Time of the snapshot.
+    /// When the snapshot was taken.
     pub t_ms: u64,
     /// Whether the replicas have converged.
     pub verdict: Verdict,
     /// Reason for `verdict`.
     pub why: String,
-    /// Time of the last change of `verdict`.
+    /// When `verdict` last changed.
     pub since_ms: u64,
     /// Whether requests are served.
     pub serving: ServingView,
-    /// All current problems, the worst first.
+    /// All current problems, most severe first.
     pub incidents: Vec<Incident>,
-    /// Recent results of all requests.
+    /// Recent throughput, latency and cache statistics over all requests.
     pub results: ResultsView,
     /// Pools with their results and cache curves.
     pub models: Vec<ModelView>,
     /// The tenants with the most requests in flight.
     pub tenants: Vec<TenantView>,
-    /// The results of the workers of the snapshot, by ID: first those that fail or are slow.
+    /// Request statistics by worker ID. Failing and slow workers come first.
     pub worker_results: Vec<(String, ResultsView)>,
-    /// State group of each gateway for which it is known. The replicas of a group are equal, except for ops in flight.
+    /// Each gateway's state group, if known. Gateways in one group have equal replicas, apart from updates in flight.
     pub groups: BTreeMap<String, u32>,
-    /// Workers by the state of their feeds.
+    /// Worker counts by the state of their KV event feed.
     pub feeds: FeedCounts,
 }
 
 impl Assessment {
-    /// Returns the content of the last snapshot, if it is recent at `now_ms`.
-    pub(crate) fn of(snapshot: Option<&MeshSnapshot>, now_ms: u64) -> Self {
+    /// Summarizes `snapshot`. The verdicts are `unknown` if it is missing, or stale at `now_ms`.
+    pub(crate) fn from_snapshot(snapshot: Option<&MeshSnapshot>, now_ms: u64) -> Self {
         let Some(snapshot) = snapshot else {
             return Self::unknown("the gateway has just started".to_owned());
         };
+
         let age_ms = now_ms.saturating_sub(snapshot.t_ms);
         if age_ms > SILENT_MS_MAX {
             let age = duration(age_ms);
-            return Self::unknown(format!("the last snapshot of the gateway is {age} old"));
+            return Self::unknown(format!("the gateway's latest snapshot is {age} old"));
         }
+
         let group = |row: &GatewayView| Some((row.name.clone(), row.group?));
         Self {
             t_ms: snapshot.t_ms,
@@ -66,14 +69,14 @@ impl Assessment {
             worker_results: snapshot
                 .workers
                 .iter()
-                .filter_map(|it| Some((it.view.id.clone(), it.results.clone()?)))
+                .filter_map(|worker| Some((worker.view.id.clone(), worker.results.clone()?)))
                 .collect(),
             groups: snapshot.gateways.iter().filter_map(group).collect(),
             feeds: snapshot.feeds,
         }
     }
 
-    /// Returns whether the mesh has converged, has no incident, and does not fail requests.
+    /// Returns whether the mesh has converged, has no incidents, and is not failing requests.
     #[must_use]
     pub fn is_fine(&self) -> bool {
         let is_failing = matches!(self.serving.word, Serving::Failing | Serving::Outage);
@@ -104,9 +107,9 @@ mod tests {
 
     #[test]
     fn a_missing_or_stale_snapshot_is_unknown() {
-        assert!(Assessment::of(Some(&converged()), SILENT_MS_MAX).is_fine());
+        assert!(Assessment::from_snapshot(Some(&converged()), SILENT_MS_MAX).is_fine());
         for snapshot in [None, Some(&converged())] {
-            let it = Assessment::of(snapshot, SILENT_MS_MAX + 1);
+            let it = Assessment::from_snapshot(snapshot, SILENT_MS_MAX + 1);
             assert_eq!(it.verdict, Verdict::Unknown);
             assert!(it.serving.word == Serving::Unknown && !it.is_fine());
         }
@@ -118,7 +121,7 @@ mod tests {
         failing.serving.word = Serving::Outage;
         with_incident.incidents.push(Incident::default());
         for snapshot in [failing, with_incident] {
-            assert!(!Assessment::of(Some(&snapshot), 0).is_fine());
+            assert!(!Assessment::from_snapshot(Some(&snapshot), 0).is_fine());
         }
     }
 }

@@ -1,5 +1,7 @@
-//! Routing decisions with the results of their requests. `/decisions` lists those of this gateway. `/decisions/ID` and
-//! `/api/requests` ask all gateways through the mesh.
+//! Endpoints that explain recent routing decisions.
+//!
+//! Each gateway stores only the decisions that it made, and lists them at `/decisions`. `/decisions/ID` and
+//! `/api/requests` query all gateways over the mesh (scatter-gather), so an operator can ask any of them.
 
 use std::cmp::Reverse;
 use std::sync::Arc;
@@ -20,12 +22,12 @@ use crate::telemetry::decisions::{
 };
 
 /// Number of decisions listed by default.
-const LISTED: usize = 20;
-/// Largest number of decisions listed.
+const LISTED_DEFAULT: usize = 20;
+/// The maximum number of decisions that `/decisions` lists.
 const LISTED_MAX: usize = 1_000;
-/// Number of requests of all gateways that the page lists.
+/// The maximum number of requests that the dashboard lists, across all gateways.
 const REQUESTS_MAX: usize = 50;
-/// Start of the response if there is no decision about a request.
+/// The prefix of the error message for an unknown request ID. The admin client checks for it.
 pub(crate) const NO_DECISION: &str = "no decision";
 
 fn report(gateway: &Gateway, decisions: Vec<DecisionView>) -> DecisionsReport {
@@ -42,7 +44,7 @@ pub(crate) struct ListQuery {
     last: Option<usize>,
 }
 
-/// Returns the last decisions. 404: there is no such worker.
+/// Lists this gateway's latest decisions. Responds with 404 if the query filters by an unknown worker.
 pub(crate) async fn serve_last(
     State(gateway): State<Arc<Gateway>>,
     Query(query): Query<ListQuery>,
@@ -61,11 +63,12 @@ pub(crate) async fn serve_last(
         );
         return (StatusCode::NOT_FOUND, reason).into_response();
     }
-    let count = query.last.unwrap_or(LISTED).min(LISTED_MAX);
+
+    let count = query.last.unwrap_or(LISTED_DEFAULT).min(LISTED_MAX);
     Json(report(&gateway, gateway.decisions().last(worker, count))).into_response()
 }
 
-/// Returns the decisions about one request. 404: there are none.
+/// Serves the decisions for one request as JSON, or 404 if there are none.
 pub(crate) async fn serve_one(
     State(gateway): State<Arc<Gateway>>,
     Path(id): Path<String>,
@@ -73,25 +76,27 @@ pub(crate) async fn serve_one(
     find(&gateway, id).await.map(Json).into_response()
 }
 
-/// Returns the same as the text of `covey explain`.
+/// Serves the decisions for one request in the text format of `covey explain`.
 pub(crate) async fn serve_text(
     State(gateway): State<Arc<Gateway>>,
     Path(id): Path<String>,
 ) -> Response {
     find(&gateway, id)
         .await
-        .map(|it| text::text(&printable_report(&it)))
+        .map(|report| text::text(&printable_report(&report)))
         .into_response()
 }
 
+/// Collects a request's latest decisions from all gateways, oldest first. The error explains why none were found.
 async fn find(gateway: &Arc<Gateway>, id: String) -> Result<DecisionsReport, (StatusCode, String)> {
     let (mut found, unanswered) =
-        ask_all::<DecisionView>(gateway, Wanted::Request(id.clone())).await;
-    found.sort_by_key(|it| it.unix_ms);
+        query_all_gateways::<DecisionView>(gateway, PeerQuery::Request(id.clone())).await;
+    found.sort_by_key(|decision| decision.unix_ms);
     found.drain(..found.len().saturating_sub(PER_REQUEST_MAX));
     if !found.is_empty() {
         return Ok(report(gateway, found));
     }
+
     let mut reason = match gateway.decisions().capacity() {
         0 => format!("{NO_DECISION} is stored by this gateway: the setting decisions is 0"),
         count => format!(
@@ -100,7 +105,7 @@ async fn find(gateway: &Arc<Gateway>, id: String) -> Result<DecisionsReport, (St
         ),
     };
     if !unanswered.is_empty() {
-        reason = format!("{reason}; no answer from {}", list(&unanswered));
+        reason = format!("{reason}; no response from {}", list(&unanswered));
     }
     Err((StatusCode::NOT_FOUND, reason + "\n"))
 }
@@ -120,81 +125,86 @@ enum Order {
     Slow,
 }
 
-/// Returns the recent or the slow requests of all gateways.
+/// Lists the newest or slowest requests across all gateways, along with the gateways that did not respond.
 pub(crate) async fn serve_requests(
     State(gateway): State<Arc<Gateway>>,
     Query(query): Query<RequestsQuery>,
 ) -> Response {
     let (mut requests, unanswered) =
-        ask_all::<RequestRow>(&gateway, Wanted::List(query.order)).await;
-    requests.sort_by_key(|it| {
-        Reverse(if query.order == Order::Slow {
-            it.silence_ms
-        } else {
-            it.unix_ms
-        })
+        query_all_gateways::<RequestRow>(&gateway, PeerQuery::List(query.order)).await;
+
+    requests.sort_by_key(|request| match query.order {
+        Order::Slow => Reverse(request.silence_ms),
+        Order::Recent => Reverse(request.unix_ms),
     });
     requests.truncate(REQUESTS_MAX);
+
     Json(serde_json::json!({"requests": requests, "unanswered": unanswered})).into_response()
 }
 
-/// A question between gateways. It and its answer are JSON, so that versions can add fields.
+/// A query from one gateway to another. Queries and responses are JSON, so that later versions can add fields.
 #[derive(Debug, Serialize, Deserialize)]
-enum Wanted {
+enum PeerQuery {
+    /// Asks for the [`DecisionView`]s with this request ID.
     Request(String),
+    /// Asks for the first [`RequestRow`]s in this order.
     List(Order),
 }
 
-/// Returns the answers of all gateways, and the names of those that have not answered.
-async fn ask_all<T: DeserializeOwned>(
+/// Runs a query locally and on every peer. Returns the combined results, and the names of the peers that sent no usable
+/// response.
+async fn query_all_gateways<T: DeserializeOwned>(
     gateway: &Arc<Gateway>,
-    wanted: Wanted,
+    query: PeerQuery,
 ) -> (Vec<T>, Vec<String>) {
-    let question = serde_json::to_vec(&wanted).expect("plain data");
-    let (own, peers) = tokio::join!(answer(gateway, &question), gateway.mesh().ask(&question));
-    let (mut all, mut unanswered) = (
-        serde_json::from_slice::<Vec<T>>(&own).unwrap_or_default(),
-        Vec::new(),
-    );
-    for (peer, answer) in peers {
-        match answer.and_then(|it| serde_json::from_slice::<Vec<T>>(&it).ok()) {
-            Some(items) => all.extend(items),
+    let query = serde_json::to_vec(&query).expect("plain data");
+    let (local, peers) = tokio::join!(run_query(gateway, &query), gateway.mesh().ask(&query));
+
+    let mut results = serde_json::from_slice::<Vec<T>>(&local).unwrap_or_default();
+    let mut unanswered = Vec::new();
+    for (peer, response) in peers {
+        match response.and_then(|json| serde_json::from_slice::<Vec<T>>(&json).ok()) {
+            Some(items) => results.extend(items),
             None => unanswered.push(peer.to_string()),
         }
     }
-    (all, unanswered)
+
+    (results, unanswered)
 }
 
-/// Answers the questions of peers, one at a time, until the task is aborted.
+/// Responds to queries from peers, one at a time, until the task is aborted.
 pub(crate) async fn answer_peers(gateway: Arc<Gateway>) {
     loop {
         let question = gateway.mesh().question().await;
-        let answer = answer(&gateway, &question.bytes).await;
-        question.answer(&answer);
+        let response = run_query(&gateway, &question.bytes).await;
+        question.answer(&response);
     }
 }
 
-/// Returns a JSON array; nothing for a question of a later version.
-async fn answer(gateway: &Arc<Gateway>, question: &[u8]) -> Vec<u8> {
-    let (gateway, wanted) = (Arc::clone(gateway), serde_json::from_slice(question));
-    // It reads all stored decisions, for which requests must not wait.
-    let answer = spawn_blocking(move || {
-        let (decisions, name) = (
-            gateway.decisions(),
-            gateway.router().config().mesh.name.to_string(),
-        );
-        match wanted? {
-            Wanted::List(order) => {
+/// Runs an encoded [`PeerQuery`] against the local decisions and returns a JSON array. Returns no bytes if the query
+/// cannot be parsed, for example because it comes from a newer version.
+async fn run_query(gateway: &Arc<Gateway>, query: &[u8]) -> Vec<u8> {
+    let gateway = Arc::clone(gateway);
+    let query = serde_json::from_slice(query);
+
+    // A query may scan all stored decisions, which must not block a request thread.
+    let scan = spawn_blocking(move || {
+        let decisions = gateway.decisions();
+        let name = gateway.router().config().mesh.name.to_string();
+
+        match query? {
+            PeerQuery::List(order) => {
                 serde_json::to_vec(&decisions.rows(&name, order == Order::Slow, REQUESTS_MAX))
             }
-            Wanted::Request(id) => {
+            PeerQuery::Request(id) => {
                 let mut found = decisions.of_request(&id);
-                found
-                    .iter_mut()
-                    .for_each(|it| it.gateway = Some(name.clone()));
+                for decision in &mut found {
+                    decision.gateway = Some(name.clone());
+                }
                 serde_json::to_vec(&found)
             }
         }
     });
-    answer.await.ok().and_then(Result::ok).unwrap_or_default()
+
+    scan.await.ok().and_then(Result::ok).unwrap_or_default()
 }

@@ -1,5 +1,7 @@
-//! `/doctor`: models without workers, workers that cannot work, and the probable cause of wrong
-//! predictions. That cause is found by [`covey_router::fleet::Detector`].
+//! The `/doctor` endpoint, which supplies the diagnostics for `covey doctor`.
+//!
+//! The report covers models without workers, unhealthy workers, and the likely cause of mispredicted cache hits, as
+//! diagnosed by [`covey_router::fleet::Detector`].
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -17,41 +19,44 @@ use crate::config::Config;
 use crate::dashboard::History;
 use crate::gateway::Gateway;
 
-/// Predictions of a gateway.
+/// One gateway's diagnostics.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DoctorReport {
-    /// Incidents of the whole mesh, the worst first.
+    /// Incidents across the mesh, most severe first.
     pub incidents: Vec<Incident>,
-    /// Time of the incidents in milliseconds since 1970.
+    /// When the incidents were observed, as Unix time in milliseconds.
     pub t_ms: u64,
     /// Configuration errors.
     pub warnings: Vec<String>,
-    /// Models that the settings name and no worker serves.
+    /// Models that appear in the configuration, but that no worker serves.
     pub models_without_workers: BTreeSet<String>,
     /// All pools.
     pub models: Vec<PoolDetails>,
-    /// Results of the self-check, for the kinds of requests that were checked.
+    /// Self-check results by request kind. The self-check verifies that KV events match the gateway's tokenization.
     pub checks: Vec<SelfCheckView>,
     /// All workers.
     pub workers: Vec<WorkerDetails>,
-    /// Number of requests that were looked up by text although there is a block size in tokens, by reason.
+    /// Requests that could not be tokenized and fell back to a text lookup, counted by reason.
     pub untokenized: BTreeMap<String, u64>,
 }
 
 impl DoctorReport {
-    fn of(gateway: &Gateway, history: &History) -> Self {
-        let assessment = Assessment::of(history.latest().as_deref(), unix_ms());
-        let (router, config) = (gateway.router(), gateway.config());
+    /// Gathers the diagnostics from the router and the latest snapshot.
+    fn collect(gateway: &Gateway, history: &History) -> Self {
+        let assessment = Assessment::from_snapshot(history.latest().as_deref(), unix_ms());
+        let router = gateway.router();
+        let config = gateway.config();
         let roster = router.roster();
         let untokenized = router.untokenized().filter(|(_, count)| *count > 0);
         let warnings = config.warnings().into_iter();
+
         Self {
             incidents: assessment.incidents,
             t_ms: assessment.t_ms,
             warnings: warnings
                 .chain(gateway.lifecycle.refused_workers())
                 .collect(),
-            models_without_workers: without_workers(&config, roster.models()),
+            models_without_workers: models_without_workers(&config, roster.models()),
             models: PoolDetails::of_all(router),
             checks: roster
                 .models()
@@ -74,35 +79,39 @@ impl DoctorReport {
     }
 }
 
-/// Returns the names in the settings to which no worker responds.
-fn without_workers(config: &Config, models: &Models) -> BTreeSet<String> {
+/// Returns the models that are mentioned anywhere in the configuration but have no worker, which may indicate a typo.
+fn models_without_workers(config: &Config, models: &Models) -> BTreeSet<String> {
     let covey = &config.covey;
-    let listed = [&covey.models, &covey.adapters, &covey.expected_models]
+    let configured = [&covey.models, &covey.adapters, &covey.expected_models]
         .into_iter()
-        .flatten();
-    let keys = covey
-        .routing_mode
-        .keys()
+        .flatten()
+        .chain(covey.routing_mode.keys())
         .chain(covey.tokens.tokenizers.keys())
-        .chain(covey.tokens.attention_chunks.keys());
-    let names = listed.chain(keys).chain(config.aliases.values());
-    let has_none = |id: &String| {
-        models
-            .find(Some(id))
-            .is_none_or(|model| model.workers().is_empty())
-    };
-    let allowed = config.keys.iter().flat_map(|key| &key.models).flatten();
-    let allowed = allowed.filter(|name| !config.aliases.contains_key(*name));
-    names
+        .chain(covey.tokens.attention_chunks.keys())
+        .chain(config.aliases.values())
         .filter(|name| name.as_str() != ANY_MODEL)
-        .map(|name| ModelCard::base(name).id())
-        .chain(allowed.cloned())
-        .filter(has_none)
+        .map(|name| ModelCard::base(name).id());
+
+    // An API key's allowlist may contain model aliases, whose targets are already included above.
+    let allowlisted = config
+        .keys
+        .iter()
+        .flat_map(|key| &key.models)
+        .flatten()
+        .filter(|name| !config.aliases.contains_key(*name));
+
+    configured
+        .chain(allowlisted.cloned())
+        .filter(|id| {
+            models
+                .find(Some(id))
+                .is_none_or(|model| model.workers().is_empty())
+        })
         .collect()
 }
 
 pub(super) async fn serve(
     State((gateway, history)): State<(Arc<Gateway>, Arc<History>)>,
 ) -> Json<DoctorReport> {
-    Json(DoctorReport::of(&gateway, &history))
+    Json(DoctorReport::collect(&gateway, &history))
 }

@@ -1,6 +1,7 @@
-//! Protects the admin port against other users of the network and against web pages of other sites.
+//! Access control for the admin port, including protection against DNS rebinding and cross-site request forgery (CSRF).
 //!
-//! Changes need the token. Reading needs only a known host name: the admin port belongs into a private network.
+//! Requests that change the gateway need the admin token, which is optional on loopback. Read-only requests need only
+//! an allowed `Host` header, so the admin port belongs on a private network.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -14,45 +15,50 @@ use axum::response::{IntoResponse, Response};
 use crate::config::Config;
 use crate::gateway::Gateway;
 
-/// Rejects a request that is not allowed, with the reason.
+/// Middleware that rejects unauthorized requests with an explanation.
 pub(super) async fn protect(
     State(gateway): State<Arc<Gateway>>,
     request: Request,
     next: Next,
 ) -> Response {
-    let is_reading = matches!(*request.method(), Method::GET | Method::HEAD);
-    match check(&gateway.config(), request.headers(), is_reading) {
+    let is_read_only = matches!(*request.method(), Method::GET | Method::HEAD);
+    match authorize(&gateway.config(), request.headers(), is_read_only) {
         Err(refusal) => refusal.into_response(),
         Ok(()) => next.run(request).await,
     }
 }
 
-fn check(
+/// Checks the host and, for requests that make changes, the origin and bearer token. The error is the response to send.
+fn authorize(
     config: &Config,
     headers: &HeaderMap,
-    is_reading: bool,
+    is_read_only: bool,
 ) -> Result<(), (StatusCode, &'static str)> {
-    let text = |name: HeaderName| headers.get(name).and_then(|value| value.to_str().ok());
-    let host = text(HOST).unwrap_or_default();
-    // Browsers always send the header, but the probes of some load balancers do not.
-    let is_probe = is_reading && !headers.contains_key(HOST);
-    if !is_probe && !is_known(host, &config.admin_hosts) {
+    let header = |name: HeaderName| headers.get(name).and_then(|value| value.to_str().ok());
+    let host = header(HOST).unwrap_or_default();
+
+    // Some load balancer health checks omit `Host`. Allowing them is safe, because browsers always send it.
+    let is_probe = is_read_only && !headers.contains_key(HOST);
+    if !is_probe && !is_allowed_host(host, &config.admin_hosts) {
         return Err((
             StatusCode::FORBIDDEN,
             "unknown host name: add it to the setting admin.hosts, or use an IP address\n",
         ));
     }
-    if is_reading {
+    if is_read_only {
         return Ok(());
     }
-    if text(ORIGIN)
-        .is_some_and(|origin| origin.split_once("://").map(|(_, from)| from) != Some(host))
-    {
+
+    let is_cross_site = header(ORIGIN).is_some_and(|origin| {
+        origin.split_once("://").map(|(_, origin_host)| origin_host) != Some(host)
+    });
+    if is_cross_site {
         return Err((
             StatusCode::FORBIDDEN,
-            "a page of another site must not change this gateway\n",
+            "a page on another site is not allowed to change this gateway\n",
         ));
     }
+
     if config.admin_token.is_none() && config.admin_listen.ip().is_loopback() {
         return Ok(());
     }
@@ -62,7 +68,7 @@ fn check(
             "set admin.token_file to allow requests that change the gateway\n",
         ));
     };
-    match text(AUTHORIZATION).and_then(|value| value.strip_prefix("Bearer ")) {
+    match header(AUTHORIZATION).and_then(|value| value.strip_prefix("Bearer ")) {
         Some(given) if token.matches(given.as_bytes()) => Ok(()),
         _ => Err((
             StatusCode::UNAUTHORIZED,
@@ -71,12 +77,16 @@ fn check(
     }
 }
 
-/// A page can give its own host name any address, but it cannot send another name.
-fn is_known(host: &str, names: &[String]) -> bool {
+/// Returns whether a `Host` header holds an IP address, `localhost` or one of `names`.
+///
+/// This check defeats DNS rebinding: a malicious site can point its host name at the gateway, but the browser still
+/// sends that name.
+fn is_allowed_host(host: &str, names: &[String]) -> bool {
     let without_port = host
         .rsplit_once(':')
         .filter(|(_, port)| port.bytes().all(|byte| byte.is_ascii_digit()));
     let name = without_port.map_or(host, |(name, _)| name);
+
     let is_address = name
         .trim_start_matches('[')
         .trim_end_matches(']')
@@ -101,7 +111,7 @@ mod tests {
             "localhost:9080",
             "Covey.Internal:9080",
         ] {
-            assert!(is_known(host, &names), "{host}");
+            assert!(is_allowed_host(host, &names), "{host}");
         }
         for host in [
             "",
@@ -109,7 +119,7 @@ mod tests {
             "localhost.evil.example",
             "127.0.0.1.evil.example",
         ] {
-            assert!(!is_known(host, &names), "{host}");
+            assert!(!is_allowed_host(host, &names), "{host}");
         }
     }
 }

@@ -1,14 +1,14 @@
-//! The admin port (`/metrics`, `/mesh`, `/doctor`, `/decisions`, `/healthz`, `/readyz`, the dashboard). Its clients are
-//! in [`crate::cli`].
+//! The admin HTTP server: metrics, health checks, status reports, worker management and the dashboard. The command-line
+//! tools in [`crate::cli`] are its clients.
 //!
-//! Only `/reload`, `/trace`, `POST /workers/…` and `/test/…` change the gateway. The last one exists only with the flag
+//! Only `/reload`, `/trace`, `POST /workers/…` and `/test/…` change the gateway. The test routes require
 //! `--test-hooks`.
 
 mod assessment;
 pub(crate) mod decisions;
 pub(crate) mod doctor;
 mod guard;
-mod own_report;
+mod local_report;
 pub(crate) mod printable;
 pub(crate) mod report;
 mod rollout;
@@ -53,7 +53,7 @@ pub(crate) fn router(
     render_status: RenderStatus,
 ) -> Router {
     #[cfg(debug_assertions)]
-    let tested = gateway.config().test_hooks.then(|| gateway.mesh().clone());
+    let mesh_under_test = gateway.config().test_hooks.then(|| gateway.mesh().clone());
     let guard = from_fn_with_state(Arc::clone(&gateway), guard::protect);
     let report_state = (Arc::clone(&gateway), Arc::clone(history));
 
@@ -92,20 +92,24 @@ pub(crate) fn router(
         .route("/readyz", get(readyz))
         .with_state(gateway)
         .merge(dashboard);
+
     #[cfg(debug_assertions)]
-    let router = router.merge(tested.map(test_hooks::router).unwrap_or_default());
+    let router = router.merge(mesh_under_test.map(test_hooks::router).unwrap_or_default());
     router.layer(guard)
 }
 
-/// Reads the configuration again. Returns the settings that need a restart, or 422 with the error.
+/// Reloads the configuration. Responds with the changed settings that need a restart, or with 422 and the error.
 async fn reload(State(gateway): State<Arc<Gateway>>) -> Response {
     match spawn_blocking(move || gateway.reload()).await {
-        Ok(Ok(fixed)) => axum::Json(serde_json::json!({"needs_restart": fixed})).into_response(),
+        Ok(Ok(needs_restart)) => {
+            axum::Json(serde_json::json!({"needs_restart": needs_restart})).into_response()
+        }
         Ok(Err(error)) => (StatusCode::UNPROCESSABLE_ENTITY, format!("{error}\n")).into_response(),
         Err(_) => StatusCode::INTERNAL_SERVER_ERROR.into_response(),
     }
 }
 
+/// The readiness probe. Responds with 503 and the reason while the gateway should not receive traffic.
 async fn readyz(State(gateway): State<Arc<Gateway>>) -> Response {
     let (readiness, text) = gateway.lifecycle.readiness_text();
     let status = if readiness == Readiness::Ready {
@@ -116,8 +120,7 @@ async fn readyz(State(gateway): State<Arc<Gateway>>) -> Response {
     (status, text).into_response()
 }
 
-/// Returns the metrics as OpenMetrics if the client accepts this format, as Prometheus does. Otherwise, returns the
-/// older text format.
+/// Serves all metrics: as OpenMetrics if the client accepts it, and otherwise in the classic Prometheus text format.
 async fn serve_metrics(
     State((gateway, history)): State<(Arc<Gateway>, Arc<History>)>,
     headers: HeaderMap,
@@ -126,12 +129,13 @@ async fn serve_metrics(
         .get(ACCEPT)
         .and_then(|value| value.to_str().ok())
         .unwrap_or_default();
-    let is_open = accepted.contains("application/openmetrics-text");
-    let content_type = if is_open {
+    let wants_open_metrics = accepted.contains("application/openmetrics-text");
+    let content_type = if wants_open_metrics {
         "application/openmetrics-text; version=1.0.0; charset=utf-8"
     } else {
         "text/plain; version=0.0.4; charset=utf-8"
     };
+
     let scrape = Scrape {
         status: gateway.status().await,
         snapshot: history.latest(),
@@ -141,11 +145,12 @@ async fn serve_metrics(
         budgets: Arc::clone(&gateway.frontend.budgets),
         keys: gateway.frontend.keys.usage(),
     };
+
     let text = metrics::text(scrape);
-    let text = if is_open {
+    let text = if wants_open_metrics {
         text
     } else {
-        metrics::classic(&text)
+        metrics::to_prometheus_text(&text)
     };
     ([(CONTENT_TYPE, content_type)], text).into_response()
 }
@@ -159,7 +164,7 @@ async fn serve_plain(
 
     // Sanitizing the report visits every worker, which must not block requests in a large fleet.
     let rendering = spawn_blocking(move || {
-        let report = MeshReport::of(&gateway, &status, &history);
+        let report = MeshReport::collect(&gateway, &status, &history);
         render_status(&printable::printable_report(&report))
     });
     match rendering.await {
@@ -175,9 +180,10 @@ async fn serve_feeds(State(gateway): State<Arc<Gateway>>) -> Response {
     ([(CONTENT_TYPE, "application/json")], body).into_response()
 }
 
+/// Serves the [`MeshReport`] behind `covey status`.
 async fn serve_mesh(State((gateway, history)): State<(Arc<Gateway>, Arc<History>)>) -> Response {
     let status = gateway.status().await;
-    let report = MeshReport::of(&gateway, &status, &history);
+    let report = MeshReport::collect(&gateway, &status, &history);
     let body = serde_json::to_string(&report).expect("plain data serializes");
     ([(CONTENT_TYPE, "application/json")], body).into_response()
 }

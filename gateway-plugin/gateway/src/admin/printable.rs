@@ -1,15 +1,18 @@
-//! Makes texts from the network safe for a terminal. They must not contain escape sequences, line breaks or characters
-//! that change the direction of writing.
+//! Sanitizes untrusted text before it is printed to a terminal.
+//!
+//! Names and messages from the network could otherwise forge output with escape sequences, line breaks or Unicode
+//! bidirectional overrides.
 
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 
-/// Largest number of characters of one text.
+/// The maximum length of a sanitized string, in characters.
 const SHOWN_MAX: usize = 500;
-/// Stands for the part that was cut off.
-const MORE: &str = "...";
+/// Marks a truncated string.
+const ELLIPSIS: &str = "...";
 
+/// Returns `false` for control characters and for invisible formatting characters, such as zero-width spaces.
 fn is_printable(c: char) -> bool {
     let is_invisible = matches!(
         c,
@@ -19,7 +22,7 @@ fn is_printable(c: char) -> bool {
     !(c.is_control() || is_invisible)
 }
 
-/// Returns the text in one line, without unprintable characters, cut to a bounded length.
+/// Returns `text` as a single line without unprintable characters, truncated to [`SHOWN_MAX`] characters.
 pub(crate) fn printable(text: &str) -> String {
     let line = text.trim().chars().map(|c| {
         if matches!(c, '\n' | '\r' | '\t') {
@@ -32,14 +35,15 @@ pub(crate) fn printable(text: &str) -> String {
         .filter(|c| is_printable(*c))
         .take(SHOWN_MAX + 1)
         .collect();
+
     if shown.len() > SHOWN_MAX {
-        shown.truncate(SHOWN_MAX - MORE.len());
-        shown.extend(MORE.chars());
+        shown.truncate(SHOWN_MAX - ELLIPSIS.len());
+        shown.extend(ELLIPSIS.chars());
     }
     shown.into_iter().collect()
 }
 
-/// Returns a copy of a report in which all texts are printable.
+/// Returns a copy of `report` with every string sanitized, by round-tripping it through JSON.
 pub(crate) fn printable_report<T: Serialize + DeserializeOwned>(report: &T) -> T {
     let json = serde_json::to_value(report).expect("plain data serializes");
     serde_json::from_value(printable_json(json)).expect("the types of all fields are unchanged")
@@ -60,6 +64,7 @@ fn printable_json(value: Value) -> Value {
 /// Returns the report as one line of JSON in which unprintable characters are escaped.
 pub(crate) fn json_line(report: &impl Serialize) -> String {
     let json = serde_json::to_string(report).expect("plain data serializes");
+
     let mut out = String::with_capacity(json.len() + 1);
     for c in json.chars() {
         if is_printable(c) {

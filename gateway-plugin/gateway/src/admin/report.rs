@@ -1,4 +1,8 @@
-//! `/mesh`: state and counters of a gateway as JSON, for `covey status` and scripts. Unknown values are `null`.
+//! The `/mesh` report: a gateway's state and counters as JSON, for `covey status` and scripts. Unknown values are
+//! `null`.
+//!
+//! Each gateway holds a *replica* of the shared cache index, and an *op* is one update to it. A *placement* is the op
+//! that records which worker accepted a prompt.
 
 use std::collections::BTreeMap;
 
@@ -20,7 +24,7 @@ use crate::telemetry::Latency;
 /// Summary of a histogram.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Quantiles {
-    /// Number of values. If it is 0, the other fields are 0, too.
+    /// The number of samples. Without samples, all other fields are 0.
     pub count: u64,
     /// Median.
     pub p50: u64,
@@ -31,7 +35,7 @@ pub struct Quantiles {
 }
 
 impl Quantiles {
-    fn of(latency: &Latency) -> Self {
+    fn from_latency(latency: &Latency) -> Self {
         let (count, [p50, p99, max]) = latency.quantiles([0.5, 0.99, 1.0]);
         Self {
             count,
@@ -43,12 +47,12 @@ impl Quantiles {
 }
 
 impl From<covey_mesh_net::Quantiles> for Quantiles {
-    fn from(q: covey_mesh_net::Quantiles) -> Self {
+    fn from(quantiles: covey_mesh_net::Quantiles) -> Self {
         Self {
-            count: q.count,
-            p50: q.p50,
-            p99: q.p99,
-            max: q.max,
+            count: quantiles.count,
+            p50: quantiles.p50,
+            p99: quantiles.p99,
+            max: quantiles.max,
         }
     }
 }
@@ -56,29 +60,29 @@ impl From<covey_mesh_net::Quantiles> for Quantiles {
 /// Configuration, without secrets.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ConfigReport {
-    /// Whether the mesh is on.
+    /// Whether mesh networking is enabled.
     pub mesh: bool,
-    /// Name of the cluster.
+    /// The cluster name.
     pub cluster: String,
     /// UDP address that peers connect to.
     pub advertised: Option<String>,
     /// Routing policy.
     pub policy: String,
-    /// Models for which the mesh does not affect routing, with `off` or `shadow`.
+    /// The routing mode (`off` or `shadow`) of each model whose routing ignores the mesh.
     #[serde(default)]
     pub routing_mode: BTreeMap<String, String>,
-    /// Block size of text in bytes.
+    /// The block size for untokenized prompts, in bytes.
     pub block_bytes: u32,
-    /// Id of the hash key, 16 hex digits.
+    /// The hash key's ID, as 16 hex digits.
     pub key_id: String,
-    /// The setting `models`.
+    /// The value of the `models` setting.
     pub models: Vec<String>,
 }
 
 /// Response of `/mesh`.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct MeshReport {
-    /// Version of Covey.
+    /// The Covey version.
     pub version: String,
     /// Seconds since the process started.
     pub uptime_s: u64,
@@ -95,13 +99,13 @@ pub struct MeshReport {
     pub silent_ms: u64,
     /// Configuration.
     pub config: ConfigReport,
-    /// Versions and secrets of all gateways.
+    /// Every gateway's version and mesh secret fingerprints.
     #[serde(default)]
     pub rollout: Rollout,
     /// Pools, sorted by name.
     #[serde(default)]
     pub pools: Vec<PoolDetails>,
-    /// Workers, in the order of the configuration.
+    /// Workers, in configuration order.
     pub workers: Vec<WorkerDetails>,
     /// Routing decisions by outcome.
     pub outcomes: BTreeMap<String, u64>,
@@ -109,15 +113,15 @@ pub struct MeshReport {
     pub errors: BTreeMap<String, u64>,
     /// Requests in flight.
     pub in_flight: u64,
-    /// Requests sent to a second worker.
+    /// Retries on another worker.
     pub retries: u64,
     /// Clients that disconnected before the end of the response.
     pub client_aborts: u64,
     /// Placements sent to the mesh thread.
     pub placements: u64,
-    /// Local ops dropped because the queue of the mesh thread was full.
+    /// Local ops dropped because the mesh thread's queue was full.
     pub ops_dropped: u64,
-    /// Requests with reported cached tokens. The next three fields refer to them.
+    /// Requests whose worker reported a cached token count. The next three fields cover only these requests.
     pub measured_requests: u64,
     /// Prompt tokens.
     pub prompt_tokens: u64,
@@ -127,44 +131,48 @@ pub struct MeshReport {
     pub cached_tokens: u64,
     /// Microseconds for hashing, lookup and selection.
     pub lookup_us: Quantiles,
-    /// Milliseconds from the creation of an op on a peer to its application here.
+    /// The delay between a peer creating an op and this gateway applying it, in milliseconds.
     pub propagation_ms: Quantiles,
     /// Round-trip times of the mesh connections in microseconds.
     pub quic_rtt_us: Quantiles,
-    /// Restarts of the mesh thread and new replica IDs since the process started.
+    /// Mesh thread restarts and replica ID changes since the process started.
     pub restarts: u64,
-    /// Counters of the mesh by `kind` or `kind.reason`, without zeros.
+    /// Nonzero mesh event counts, keyed by `kind` or `kind.reason`.
     pub mesh_events: BTreeMap<String, u64>,
 }
 
 impl MeshReport {
-    /// Returns the current state.
-    pub(crate) fn of(gateway: &Gateway, status: &Status, history: &History) -> Self {
-        let (counters, link, net) = (
-            gateway.counters(),
-            gateway.router().link(),
-            gateway.mesh().metrics(),
-        );
+    /// Builds the report from live counters, the mesh thread's `status` and the latest snapshot.
+    pub(crate) fn collect(gateway: &Gateway, status: &Status, history: &History) -> Self {
+        let counters = gateway.counters();
+        let link = gateway.router().link();
+        let net = gateway.mesh().metrics();
         let readiness = gateway.readiness();
+
         Self {
             version: env!("CARGO_PKG_VERSION").to_owned(),
             uptime_s: gateway.lifecycle.uptime().as_secs(),
             ready: readiness == Readiness::Ready,
             ready_reason: readiness.reason(),
             status: status.clone(),
-            assessment: Assessment::of(history.latest().as_deref(), unix_ms()),
+            assessment: Assessment::from_snapshot(history.latest().as_deref(), unix_ms()),
             silent_ms: u64::try_from(gateway.mesh().silent_for().as_millis()).unwrap_or(u64::MAX),
             config: config(gateway),
-            rollout: Rollout::of(status, &gateway.mesh().view()),
+            rollout: Rollout::collect(status, &gateway.mesh().view()),
             pools: PoolDetails::of_all(gateway.router()),
             workers: WorkerDetails::of_all(gateway.router(), &history.overdue_workers()),
             outcomes: Outcome::VARIANTS
                 .iter()
-                .map(|o| (o.name().to_owned(), counters.decisions.get(o.name())))
+                .map(|outcome| {
+                    (
+                        outcome.name().to_owned(),
+                        counters.decisions.get(outcome.name()),
+                    )
+                })
                 .collect(),
             errors: Fault::VARIANTS
                 .iter()
-                .map(|f| (f.name().to_owned(), counters.errors.get(f.name())))
+                .map(|fault| (fault.name().to_owned(), counters.errors.get(fault.name())))
                 .collect(),
             in_flight: counters.in_flight(),
             retries: counters.retries.get(),
@@ -175,7 +183,7 @@ impl MeshReport {
             prompt_tokens: counters.prompt_tokens.get(),
             predicted_tokens: counters.predicted_tokens.get(),
             cached_tokens: counters.cached_tokens.get(),
-            lookup_us: Quantiles::of(&counters.lookup),
+            lookup_us: Quantiles::from_latency(&counters.lookup),
 
             propagation_ms: net.propagation_ms.into(),
             quic_rtt_us: net.quic_rtt_us.into(),
@@ -188,27 +196,25 @@ impl MeshReport {
     }
 }
 
+/// Returns the nonzero mesh event counts, keyed by `kind` or `kind.reason`.
 fn mesh_events(gateway: &Gateway) -> BTreeMap<String, u64> {
-    let counts = gateway
-        .router()
-        .mesh_events()
-        .counts
-        .into_iter()
-        .filter(|(_, _, count)| *count > 0);
+    let mut counts = BTreeMap::new();
+    for (kind, reason, count) in gateway.router().mesh_events().counts {
+        if count == 0 {
+            continue;
+        }
+
+        let name = if reason.is_empty() {
+            kind.to_owned()
+        } else {
+            format!("{kind}.{reason}")
+        };
+        counts.insert(name, count);
+    }
     counts
-        .map(|(what, why, count)| {
-            (
-                if why.is_empty() {
-                    what.to_owned()
-                } else {
-                    format!("{what}.{why}")
-                },
-                count,
-            )
-        })
-        .collect()
 }
 
+/// Summarizes the routing and mesh settings, leaving out secrets.
 fn config(gateway: &Gateway) -> ConfigReport {
     let config = gateway.router().config();
     ConfigReport {

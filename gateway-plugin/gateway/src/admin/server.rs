@@ -1,6 +1,7 @@
-//! Serves the admin port within limits, so that it cannot use up the files of the process.
+//! Accepts admin connections within a budget, so that they cannot exhaust the process's file descriptors.
 //!
-//! Each address has a share of the connections. So silent or greedy peers cannot lock probes and scrapes out.
+//! The budget is shared fairly between client IP addresses, so idle or greedy clients cannot lock out health checks and
+//! metrics scrapes.
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -19,9 +20,9 @@ use crate::http::budget::Budget;
 use crate::http::connections::Slot;
 use crate::http::listener::{accept, set_send_timeout};
 
-/// Time for the head of the next request, and for a peer that takes no data. It exceeds usual intervals of scrapes.
+/// How long a client may take to send its next request headers or to accept data. Longer than typical scrape intervals.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(90);
-/// Maximum size of the head of a request.
+/// The maximum size of the request line and headers.
 const HEAD_BYTES_MAX: usize = 64 << 10;
 
 /// Serves connections until `stopped` is true and their requests have ended.
@@ -31,36 +32,43 @@ pub(crate) async fn serve(
     router: Router,
     stopped: watch::Receiver<bool>,
 ) {
-    let serve = |stream, slot| connected(stream, slot, router.clone(), stopped.clone());
+    let serve = |stream, slot| serve_connection(stream, slot, router.clone(), stopped.clone());
     accept(listener, budget, stopped.clone(), serve).await;
 }
 
-async fn connected(
+/// Serves HTTP/1 on one connection until it closes. On shutdown, the current request is allowed to finish.
+///
+/// `slot` is the connection's entry in the budget.
+async fn serve_connection(
     stream: TcpStream,
     slot: Arc<Slot>,
     router: Router,
     mut stopped: watch::Receiver<bool>,
 ) {
     set_send_timeout(&stream, IDLE_TIMEOUT);
+
     let peer = stream
         .peer_addr()
         .map_or(0, |peer| xxh3_64(peer.ip().to_string().as_bytes()));
     let service = service_fn(move |request: axum::http::Request<hyper::body::Incoming>| {
+        // After a valid request, the connection counts toward its IP address's part of the budget.
         slot.protect(peer);
         router.clone().call(request)
     });
+
     let connection = http1::Builder::new()
         .timer(TokioTimer::new())
         .header_read_timeout(IDLE_TIMEOUT)
         .max_buf_size(HEAD_BYTES_MAX)
         .serve_connection(TokioIo::new(stream), service);
     let mut connection = pin!(connection);
+
     let stopped = async move { stopped.wait_for(|stopped| *stopped).await.is_ok() };
     tokio::select! {
         _ = connection.as_mut() => {}
         _ = stopped => {
             connection.as_mut().graceful_shutdown();
-            // An error concerns only this peer.
+            // A connection error affects only this client, so ignore it.
             let _ = connection.await;
         }
     }

@@ -1,12 +1,15 @@
-//! Records the snapshots of the dashboard: one each second, and one as soon as a check finds an important change. Also sends
-//! the results of routing to the other gateways, for their dashboards.
+//! The background task that records mesh snapshots for the dashboard, and shares this gateway's statistics with its
+//! peers.
+//!
+//! The task polls the mesh status on 250 ms ticks. It records a snapshot once per second, and sooner if a gateway's
+//! connectivity or sync state changes.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use covey::WorkerId;
 use covey::internal::supervise;
-use covey_mesh::input::Local;
+use covey_mesh::input::{Local, RoutingStats};
 use covey_mesh::status::{PeerStatus, Phase, Status};
 use covey_status::{
     LAST_SEEN_MS_MAX, ModelView, SnapshotBuilder, SnapshotInput, Source, Viewer, WorkerIndex,
@@ -15,110 +18,152 @@ use covey_status::{
 use tokio::task::{JoinError, spawn_blocking};
 use tokio::time::{Instant, sleep_until};
 
-use super::own_report::OwnReport;
+use super::local_report::LocalReporter;
 use crate::clock::unix_ms;
 use crate::dashboard::History;
 use crate::gateway::Gateway;
 
-/// Pause between two checks for changes.
-const CHECK_PAUSE: Duration = Duration::from_millis(250);
-/// Number of checks after which a snapshot is recorded even without a change.
-const CHECKS_PER_SNAPSHOT: u32 = 4;
-/// Number of cells in the tables of a snapshot up to which building it takes about as long as waking another thread.
+/// The shortest interval between two status polls.
+const TICK: Duration = Duration::from_millis(250);
+/// The number of ticks after which a snapshot is recorded even if nothing changed.
+const TICKS_PER_SNAPSHOT: u32 = 4;
+/// Snapshots with at most this many table cells are built inline, because waking another thread would take as long.
 const INLINE_CELLS_MAX: usize = 128;
+/// The mesh thread counts as stalled after this many milliseconds without a response.
+const STALLED_AFTER_MS: u64 = 1_000;
 
 /// Records snapshots until the task is aborted.
 pub(crate) async fn record(gateway: Arc<Gateway>, history: Arc<History>) {
     supervise("snapshots", || record_until_panic(&gateway, &history)).await;
 }
 
+/// Runs the polling loop. All loop state is local, so the supervisor can restart it cleanly after a panic.
 async fn record_until_panic(gateway: &Arc<Gateway>, history: &Arc<History>) {
     let mut builder = SnapshotBuilder::after(history.latest().map_or(0, |last| last.seq));
-    let mut report = OwnReport::default();
-    let (mut recorded, mut since) = (Vec::new(), CHECKS_PER_SNAPSHOT);
-    let (mut checked_at, mut pauses, mut sent) = (Instant::now(), 0, None);
+    let mut reporter = LocalReporter::default();
+    let mut publisher = StatsPublisher::default();
+    let mut recorded_state = None;
+    let mut ticks_since_snapshot = TICKS_PER_SNAPSHOT;
+    let mut ticks_to_wait = 0;
+    let mut poll_at = Instant::now();
+
     loop {
-        checked_at = (checked_at + CHECK_PAUSE * pauses).max(Instant::now());
-        sleep_until(checked_at).await;
+        poll_at = (poll_at + TICK * ticks_to_wait).max(Instant::now());
+        sleep_until(poll_at).await;
+        ticks_since_snapshot += ticks_to_wait;
+
         let status = gateway.status().await;
         let silent_ms = u64::try_from(gateway.mesh().silent_for().as_millis()).unwrap_or(u64::MAX);
-        let current = important_state(&status, silent_ms);
-        since += pauses;
-        // An open page shows each change at once.
-        let is_urgent = history.clients() > 0 || current != recorded;
-        pauses = if is_urgent {
+        let state = watched_state(&status, silent_ms);
+        let has_changed = recorded_state.as_ref() != Some(&state);
+
+        // Poll on every tick while a dashboard is open, so that it shows changes promptly.
+        ticks_to_wait = if history.clients() > 0 || has_changed {
             1
         } else {
-            pauses_until_change(&status)
+            ticks_until_change(&status)
         };
-        if since < CHECKS_PER_SNAPSHOT && current == recorded {
-            pauses = pauses.min(CHECKS_PER_SNAPSHOT - since);
+        if ticks_since_snapshot < TICKS_PER_SNAPSHOT && !has_changed {
+            ticks_to_wait = ticks_to_wait.min(TICKS_PER_SNAPSHOT - ticks_since_snapshot);
             continue;
         }
-        let stats = report.stats(gateway, &status);
-        // The node keeps the last report, but a new node has none.
-        let due = Some((status.replica_id.clone(), stats.clone()));
-        // If the queue is full, the numbers are not sent. The next ones include them.
-        if sent != due
-            && gateway
-                .mesh()
-                .submit(Local::RoutingStats(Box::new(stats.clone())))
-        {
-            sent = due;
-        }
-        (recorded, since) = (current, 0);
-        let overdue = report.problems.overdue_workers(gateway.router());
-        let (gateway, history) = (Arc::clone(gateway), Arc::clone(history));
-        let gateways = status.peers.len() + 1;
-        let workers = gateway
-            .router()
-            .config()
-            .workers
-            .len()
-            .max(status.workers as usize);
+        recorded_state = Some(state);
+        ticks_since_snapshot = 0;
+
+        let stats = reporter.stats(gateway, &status);
+        publisher.publish(gateway, &status.replica_id, &stats);
+
+        let overdue = reporter.problems.overdue_workers(gateway.router());
+        let is_small = table_cells(gateway, &status) <= INLINE_CELLS_MAX;
+        let gateway = Arc::clone(gateway);
+        let history = Arc::clone(history);
         let build = move || {
             let viewer = Viewer {
                 status: &status,
                 silent_ms,
                 stats: Some(&stats),
             };
-            record_one(&gateway, &history, &mut builder, viewer, overdue);
+            record_snapshot(&gateway, &history, &mut builder, viewer, overdue);
             builder
         };
-        if gateways * (gateways + workers) <= INLINE_CELLS_MAX {
+        if is_small {
             builder = build();
             continue;
         }
-        // In a large fleet, a snapshot takes milliseconds, for which requests must not wait.
+
+        // In a large fleet, building a snapshot takes milliseconds and must not block a request thread.
         builder = match spawn_blocking(build)
             .await
             .map_err(JoinError::try_into_panic)
         {
             Ok(builder) => builder,
             Err(Ok(panic)) => std::panic::resume_unwind(panic),
-            // The runtime shuts down.
+            // The runtime is shutting down.
             Err(Err(_)) => return,
         };
     }
 }
 
-/// Returns the number of pauses until a peer can count as silent or lagging, at most those between two snapshots. Each
-/// check wakes the mesh thread, so the earlier ones are skipped.
-fn pauses_until_change(status: &Status) -> u32 {
-    let left_ms = |peer: &PeerStatus| {
-        let lag_ms = peer.lag_ms.max(peer.their_lag_ms).unwrap_or(0);
-        let silence_left_ms =
-            LAST_SEEN_MS_MAX.checked_sub(peer.last_seen_ms.filter(|_| peer.linked)?)?;
-        Some(silence_left_ms.min(covey_status::LAG_MS_MAX.checked_sub(lag_ms)?))
-    };
-    let present = status.peers.iter().filter(|peer| !peer.left);
-    // A peer that has a problem can recover at any time.
-    let pauses =
-        present.map(|peer| left_ms(peer).unwrap_or(0) / CHECK_PAUSE.as_millis() as u64 + 1);
-    pauses.fold(CHECKS_PER_SNAPSHOT.into(), u64::min) as u32
+/// Submits this gateway's statistics to the mesh thread whenever they change.
+#[derive(Default)]
+struct StatsPublisher {
+    /// The last submitted statistics and their replica ID. A node with a new replica ID needs them again.
+    submitted: Option<(String, RoutingStats)>,
 }
 
-fn record_one(
+impl StatsPublisher {
+    fn publish(&mut self, gateway: &Gateway, replica_id: &str, stats: &RoutingStats) {
+        let current = Some((replica_id.to_owned(), stats.clone()));
+        if self.submitted == current {
+            return;
+        }
+
+        // If the mesh thread's queue is full, the next report will include these numbers.
+        if gateway
+            .mesh()
+            .submit(Local::RoutingStats(Box::new(stats.clone())))
+        {
+            self.submitted = current;
+        }
+    }
+}
+
+/// Estimates a snapshot's size: each gateway reports on every gateway and every worker.
+fn table_cells(gateway: &Gateway, status: &Status) -> usize {
+    let gateways = status.peers.len() + 1;
+    let configured_workers = gateway.router().config().workers.len();
+    let workers = configured_workers.max(status.workers as usize);
+    gateways * (gateways + workers)
+}
+
+/// Returns the number of ticks until a peer could become unreachable or start lagging, up to [`TICKS_PER_SNAPSHOT`].
+/// Every poll wakes the mesh thread, so earlier polls are skipped.
+fn ticks_until_change(status: &Status) -> u32 {
+    let mut ticks = u64::from(TICKS_PER_SNAPSHOT);
+    for peer in status.peers.iter().filter(|peer| !peer.left) {
+        // An unhealthy peer can recover at any time.
+        let remaining_ms = ms_until_unhealthy(peer).unwrap_or(0);
+        ticks = ticks.min(remaining_ms / TICK.as_millis() as u64 + 1);
+    }
+    ticks as u32
+}
+
+/// Returns how soon a peer could count as unreachable or lagging, or `None` if it already does.
+fn ms_until_unhealthy(peer: &PeerStatus) -> Option<u64> {
+    if !peer.linked {
+        return None;
+    }
+
+    let until_unreachable = LAST_SEEN_MS_MAX.checked_sub(peer.last_seen_ms?)?;
+    let lag_ms = peer.lag_ms.max(peer.their_lag_ms).unwrap_or(0);
+    let until_lagging = covey_status::LAG_MS_MAX.checked_sub(lag_ms)?;
+    Some(until_unreachable.min(until_lagging))
+}
+
+/// Builds a snapshot and adds it to `history`, along with a searchable index of all workers.
+///
+/// `viewer` describes this gateway, and `overdue` lists the workers that failed to start in time.
+fn record_snapshot(
     gateway: &Gateway,
     history: &History,
     builder: &mut SnapshotBuilder,
@@ -132,6 +177,7 @@ fn record_one(
         overdue,
         silent_ms: viewer.silent_ms,
     };
+
     let snapshot = builder.snapshot(SnapshotInput {
         t_ms: unix_ms(),
         source: source(gateway),
@@ -142,31 +188,53 @@ fn record_one(
         pools: &ModelView::of_all(gateway.router()),
         faults: Vec::new(),
     });
+
     workers.results = builder.worker_results();
     history.push(snapshot, Some(workers));
 }
 
-/// Returns the state that causes a snapshot immediately when it changes: for each gateway its replica ID, its phase,
-/// and whether it is connected, silent and equal.
-fn important_state(status: &Status, silent_ms: u64) -> Vec<(String, Option<Phase>, [bool; 4])> {
-    let mut state = vec![(
-        status.replica_id.clone(),
-        Some(status.phase),
-        [silent_ms > 1_000, status.repairing, false, false],
-    )];
-    state.extend(status.peers.iter().map(|peer| {
-        let reachable = peer.last_seen_ms.is_some_and(|ms| ms <= LAST_SEEN_MS_MAX);
-        // Ops of the last second are in flight. They must not cause a snapshot each.
-        let recent = |ms: Option<u64>| ms.is_some_and(|ms| ms < covey_status::LAG_MS_MAX);
-        let agrees =
-            peer.digest == status.digest || (recent(peer.lag_ms) && recent(peer.their_lag_ms));
-        (
-            peer.replica_id.clone(),
-            peer.phase,
-            [peer.linked, reachable, agrees, peer.left],
-        )
-    }));
-    state
+/// The part of the mesh status in which any change triggers an immediate snapshot.
+#[derive(Debug, PartialEq)]
+struct WatchedState {
+    replica_id: String,
+    phase: Phase,
+    is_stalled: bool,
+    is_repairing: bool,
+    peers: Vec<WatchedPeer>,
+}
+
+/// One peer's entry in [`WatchedState`].
+#[derive(Debug, PartialEq)]
+struct WatchedPeer {
+    replica_id: String,
+    phase: Option<Phase>,
+    is_connected: bool,
+    is_reachable: bool,
+    is_in_sync: bool,
+    has_left: bool,
+}
+
+/// Extracts the watched state. `silent_ms` is the time since the mesh thread last responded.
+fn watched_state(status: &Status, silent_ms: u64) -> WatchedState {
+    // Replica digests differ whenever updates are in flight, so a short lag still counts as in sync.
+    let is_short = |lag_ms: Option<u64>| lag_ms.is_some_and(|ms| ms < covey_status::LAG_MS_MAX);
+    let peers = status.peers.iter().map(|peer| WatchedPeer {
+        replica_id: peer.replica_id.clone(),
+        phase: peer.phase,
+        is_connected: peer.linked,
+        is_reachable: peer.last_seen_ms.is_some_and(|ms| ms <= LAST_SEEN_MS_MAX),
+        is_in_sync: peer.digest == status.digest
+            || (is_short(peer.lag_ms) && is_short(peer.their_lag_ms)),
+        has_left: peer.left,
+    });
+
+    WatchedState {
+        replica_id: status.replica_id.clone(),
+        phase: status.phase,
+        is_stalled: silent_ms > STALLED_AFTER_MS,
+        is_repairing: status.repairing,
+        peers: peers.collect(),
+    }
 }
 
 fn source(gateway: &Gateway) -> Source {
@@ -198,22 +266,19 @@ mod tests {
             peers: vec![peer],
             ..Status::default()
         };
-        let unchanged = important_state(&status(peer(100, "a", 0)), 0);
+        let unchanged = watched_state(&status(peer(100, "a", 0)), 0);
         assert_eq!(
-            important_state(&status(peer(300, "b", 20)), 0),
+            watched_state(&status(peer(300, "b", 20)), 0),
             unchanged,
             "an op in flight"
         );
         assert_ne!(
-            important_state(&status(peer(LAST_SEEN_MS_MAX + 1, "a", 0)), 0),
+            watched_state(&status(peer(LAST_SEEN_MS_MAX + 1, "a", 0)), 0),
             unchanged
         );
+        assert_ne!(watched_state(&status(peer(100, "b", 2_000)), 0), unchanged);
         assert_ne!(
-            important_state(&status(peer(100, "b", 2_000)), 0),
-            unchanged
-        );
-        assert_ne!(
-            important_state(&status(peer(100, "a", 0)), 2_000),
+            watched_state(&status(peer(100, "a", 0)), 2_000),
             unchanged,
             "the mesh thread is silent"
         );
@@ -228,12 +293,12 @@ mod tests {
                 lag_ms: Some(lag_ms),
                 ..PeerStatus::default()
             };
-            pauses_until_change(&Status {
+            ticks_until_change(&Status {
                 peers: vec![peer],
                 ..Status::default()
             })
         };
-        assert_eq!(pauses(true, 0, 0), CHECKS_PER_SNAPSHOT);
+        assert_eq!(pauses(true, 0, 0), TICKS_PER_SNAPSHOT);
         assert_eq!(pauses(true, LAST_SEEN_MS_MAX - 300, 0), 2);
         assert_eq!(pauses(true, 0, covey_status::LAG_MS_MAX - 100), 1);
         assert_eq!(pauses(true, LAST_SEEN_MS_MAX + 1, 0), 1);

@@ -1,6 +1,6 @@
-//! `/mesh/state` and `/mesh/state/stored`: the replica in pages.
+//! Paginated dumps of this gateway's replica of the cache index, at `/mesh/state` and `/mesh/state/stored`.
 //!
-//! Pages contain names and keyed hashes, never prompts.
+//! Pages contain only names and keyed hashes, never prompts.
 
 use std::sync::Arc;
 
@@ -14,14 +14,14 @@ use serde::Deserialize;
 
 use crate::gateway::Gateway;
 
-/// Query of `/mesh/state`: the last worker of the previous page.
+/// The pagination cursor for `/mesh/state`: the last worker on the previous page.
 #[derive(Debug, Deserialize)]
 pub(super) struct StateQuery {
     worker: Option<String>,
     rank: Option<u16>,
 }
 
-/// Query of `/mesh/state/stored`: a worker, and the last block of the previous page.
+/// The worker to list at `/mesh/state/stored`. `id` and `block` form the cursor: the last block on the previous page.
 #[derive(Debug, Deserialize)]
 pub(super) struct StoredQuery {
     worker: String,
@@ -30,20 +30,19 @@ pub(super) struct StoredQuery {
     block: Option<Hex64>,
 }
 
+/// Serves one page of workers. Responds with 400 if the cursor is invalid.
 pub(super) async fn serve_state(
     State(gateway): State<Arc<Gateway>>,
     Query(query): Query<StateQuery>,
 ) -> Response {
-    match query
-        .worker
-        .map(|name| worker(&name, query.rank))
-        .transpose()
-    {
+    let cursor = query.worker.map(|name| parse_worker_id(&name, query.rank));
+    match cursor.transpose() {
         Ok(after) => page(&gateway, MeshQuery::State { after }).await,
         Err(reason) => (StatusCode::BAD_REQUEST, reason).into_response(),
     }
 }
 
+/// Serves one page of a worker's stored blocks. Responds with 400 if the worker name or cursor is invalid.
 pub(super) async fn serve_stored(
     State(gateway): State<Arc<Gateway>>,
     Query(query): Query<StoredQuery>,
@@ -59,16 +58,18 @@ pub(super) async fn serve_stored(
                 .into_response();
         }
     };
-    match worker(&query.worker, query.rank) {
+
+    match parse_worker_id(&query.worker, query.rank) {
         Ok(worker) => page(&gateway, MeshQuery::Stored { worker, after }).await,
         Err(reason) => (StatusCode::BAD_REQUEST, reason).into_response(),
     }
 }
 
-fn worker(name: &str, rank: Option<u16>) -> Result<WorkerId, String> {
+fn parse_worker_id(name: &str, rank: Option<u16>) -> Result<WorkerId, String> {
     WorkerId::new(name, rank.unwrap_or(0)).map_err(|error| format!("worker: {error}\n"))
 }
 
+/// Fetches a page from the mesh thread, or responds with 503 if the thread cannot supply it.
 async fn page(gateway: &Gateway, query: MeshQuery) -> Response {
     match gateway.mesh().inspect(query).await {
         Ok(Page::State(page)) => Json(page).into_response(),

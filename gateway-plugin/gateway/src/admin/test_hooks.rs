@@ -1,6 +1,7 @@
-//! Faults of the mesh thread for tests with real processes, which show that requests are not affected (I11).
+//! Fault injection routes. End-to-end tests use them to verify that mesh thread failures never affect requests (I11).
 //!
-//! Only a debug build with the hidden flag `--test-hooks` has these routes. It requires an admin port on loopback.
+//! The routes exist only in debug builds started with the hidden `--test-hooks` flag, which requires a loopback admin
+//! port.
 
 use std::time::Duration;
 
@@ -12,11 +13,12 @@ use covey_mesh::node::Node;
 use covey_mesh_net::Mesh;
 use tracing::warn;
 
-/// Duration of a stall. The watchdog waits less, so the stalled thread still exists when its successor runs.
+/// Longer than the watchdog timeout, so that the stalled thread is still alive when its replacement starts.
 const STALL: Duration = Duration::from_secs(6);
 
 pub(super) fn router(mesh: Mesh) -> Router {
     warn!("--test-hooks: the admin port can break the mesh thread");
+
     let router = Router::new()
         .route(
             "/test/mesh/panic",
@@ -28,6 +30,7 @@ pub(super) fn router(mesh: Mesh) -> Router {
     router.with_state(mesh)
 }
 
+/// Returns a POST handler that runs `fault` on the mesh thread.
 fn inject(fault: fn(&mut Node)) -> MethodRouter<Mesh> {
     post(move |State(mesh): State<Mesh>| {
         std::future::ready(match mesh.run_on_thread(fault) {

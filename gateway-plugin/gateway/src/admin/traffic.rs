@@ -1,6 +1,7 @@
-//! `/trace` and `/trace/stop`: the requests of this gateway as a stream of JSON lines, for `covey trace`.
+//! The `/trace` and `/trace/stop` endpoints, which stream this gateway's requests to `covey trace` as JSON lines.
 //!
-//! Both are POST requests, so they need the admin token: the stream has the hashes of the mesh, whose key can be known.
+//! Both use POST so that they require the admin token. The stream contains prompt block hashes, which anyone who knows
+//! the mesh's hash key could test against guessed prompts.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -16,12 +17,14 @@ use futures_util::{StreamExt as _, stream};
 use crate::gateway::Gateway;
 use crate::traffic::recorders::{Message, RECORDERS_MAX};
 
-/// Streams the requests that arrive from now on. 503: there are too many recorders.
+/// Streams a recording ID, followed by the requests that arrive from now on. Responds with 503 if too many recordings
+/// are running.
 pub(super) async fn serve_start(State(gateway): State<Arc<Gateway>>) -> Response {
     let Some(recorder) = gateway.telemetry.recorders.start() else {
         let reason = format!("{RECORDERS_MAX} recordings are running already: stop one of them\n");
         return (StatusCode::SERVICE_UNAVAILABLE, reason).into_response();
     };
+
     let start = stream::iter([Message::Start(recorder.id)]);
     let rest = stream::unfold(recorder, |mut recorder| async move {
         Some((recorder.next().await?, recorder))
@@ -30,11 +33,12 @@ pub(super) async fn serve_start(State(gateway): State<Arc<Gateway>>) -> Response
         let line = serde_json::to_string(&message).expect("plain data serializes");
         Ok::<_, Infallible>(line + "\n")
     });
+
     let body = Body::from_stream(lines);
     ([(CONTENT_TYPE, "application/x-ndjson")], body).into_response()
 }
 
-/// Stops the recording with this number. Its stream ends after the requests in flight.
+/// Stops the recording with this ID. Its stream ends once the requests in flight have finished.
 pub(super) async fn serve_stop(State(gateway): State<Arc<Gateway>>, Json(id): Json<u64>) {
     gateway.telemetry.recorders.stop(id);
 }

@@ -1,6 +1,11 @@
-//! `/workers/…`: operators add, drain and remove a worker on all gateways.
+//! The `/workers/…` endpoints, which add, drain and remove workers across all gateways.
 //!
-//! Only bodies of the type JSON are accepted, so that a page of another site cannot send the request.
+//! Changes spread through the worker's *record*, its entry in the state that all gateways replicate. A worker gets a
+//! record when a gateway first reaches it. The mesh thread applies changes asynchronously, so handlers poll the local
+//! replica before confirming them. A worker's *coverage* is the set of prompt prefixes that it is believed to have
+//! cached.
+//!
+//! Request bodies must have a JSON content type, which a cross-site form cannot send.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -9,6 +14,7 @@ use axum::Json;
 use axum::extract::{Query, State};
 use axum::http::StatusCode;
 use covey::WorkerId;
+use covey_router::Router;
 use covey_router::fleet::{Drain, Worker};
 use serde::Deserialize;
 use tokio::task::spawn_blocking;
@@ -17,70 +23,72 @@ use tokio::time::sleep;
 use crate::config::{ClientProtocol, endpoint};
 use crate::gateway::Gateway;
 
-/// Time limit until a worker that has just been probed has a record.
-const RECORDED_MAX: Duration = Duration::from_millis(400);
-/// Time limit until a change is in the replica of this gateway.
-const APPLIED_MAX: Duration = Duration::from_secs(1);
-/// Time limit until it is saved. A save starts within a second, and commands wait for three.
-const SAVED_MAX: Duration = Duration::from_millis(1_500);
-const POLL: Duration = Duration::from_millis(10);
+/// How long to wait for a newly probed worker's record.
+const RECORD_TIMEOUT: Duration = Duration::from_millis(400);
+/// How long to wait for a change to reach the local replica.
+const APPLY_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long to wait for a change to reach the disk. A save starts within one second, and the CLI times out after three.
+const SAVE_TIMEOUT: Duration = Duration::from_millis(1_500);
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
-/// Part of the reply to a drain that has nothing to wait for.
+/// Marks a drain response for a worker that never started, which tells the CLI that there is nothing to wait for.
 pub(crate) const NEVER_UP: &str = "has never been up, and has no requests";
 
-/// Body of the requests.
+/// The parameters of every endpoint except `/workers/drain`.
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub(super) struct Body {
-    /// ID of a worker, or `[ID=]URL` of a new one.
+pub(super) struct WorkerParams {
+    /// A worker ID, or `[ID=]URL` when adding a worker.
     worker: String,
 }
 
-/// Body of a drain.
+/// The parameters of `/workers/drain`.
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub(super) struct DrainBody {
+pub(super) struct DrainParams {
     worker: String,
-    /// Time for which its conversations continue.
+    /// The grace period during which the worker keeps serving its existing conversations.
     #[serde(default)]
     grace_ms: u64,
 }
 
 type Reply = (StatusCode, String);
 
-/// Returns the workers with this ID. Without a rank, it stands for all ranks.
-fn find(gateway: &Gateway, text: &str) -> Vec<WorkerId> {
-    let mut ids: Vec<_> = gateway
-        .router()
+/// Returns the workers that match `name`, whether they are known locally or only from the mesh. A name without a
+/// data-parallel rank matches all ranks.
+fn find_workers(gateway: &Gateway, name: &str) -> Vec<WorkerId> {
+    let router = gateway.router();
+    let mut ids: Vec<_> = router
         .roster()
         .workers()
         .map(|worker| worker.id().clone())
         .collect();
-    let records = gateway
-        .router()
-        .link()
-        .records()
-        .into_iter()
-        .filter(|record| !record.incarnation.is_removed());
-    ids.extend(records.map(|record| record.worker));
-    ids.retain(|id| id.name() == text || id.to_string() == text);
+    for record in router.link().records() {
+        if !record.incarnation.is_removed() {
+            ids.push(record.worker);
+        }
+    }
+
+    ids.retain(|id| id.name() == name || id.to_string() == name);
     ids.sort_unstable();
     ids.dedup();
     ids
 }
 
-fn unknown(text: &str) -> Reply {
+fn unknown_worker(text: &str) -> Reply {
     (
         StatusCode::NOT_FOUND,
         format!("there is no worker {text:?}; `covey workers list` shows the IDs\n"),
     )
 }
 
-/// Returns the reply if one of the workers has no record, which contains its state.
-async fn unreached(gateway: &Gateway, ids: &[WorkerId]) -> Option<Reply> {
+/// Returns a 409 response if any of the workers has no record in which to store a change.
+async fn missing_record_error(gateway: &Gateway, ids: &[WorkerId]) -> Option<Reply> {
     let lacks_record = |id: &WorkerId| gateway.router().link().incarnation(id).counter == 0;
+
     // A gateway is ready after its first probes, but the mesh thread creates the records from them a moment later.
-    holds_within(RECORDED_MAX, || !ids.iter().any(lacks_record)).await;
+    wait_until(RECORD_TIMEOUT, || !ids.iter().any(lacks_record)).await;
+
     let id = ids.iter().find(|id| lacks_record(id))?;
     Some((
         StatusCode::CONFLICT,
@@ -88,141 +96,187 @@ async fn unreached(gateway: &Gateway, ids: &[WorkerId]) -> Option<Reply> {
     ))
 }
 
-fn busy() -> Reply {
+fn mesh_busy() -> Reply {
     (
         StatusCode::SERVICE_UNAVAILABLE,
-        "the mesh thread is busy: repeat the request\n".to_owned(),
+        "the mesh thread is busy: try again\n".to_owned(),
     )
 }
 
-/// Waits until a condition holds. Returns `false` if it does not within the time limit.
-async fn holds_within(limit: Duration, is_so: impl Fn() -> bool) -> bool {
+/// Polls until `condition` holds. Returns `false` on timeout.
+async fn wait_until(limit: Duration, condition: impl Fn() -> bool) -> bool {
     let start = Instant::now();
-    while !is_so() && start.elapsed() < limit {
-        sleep(POLL).await;
+    while !condition() && start.elapsed() < limit {
+        sleep(POLL_INTERVAL).await;
     }
-    is_so()
+    condition()
 }
 
-/// Starts, replaces or ends the drain of workers. Replies with `text` when it is in the replica of this gateway.
+/// Starts or replaces the workers' drain, or cancels it if `drain` is `None`. Once the local replica reflects the
+/// change, responds with the message from `on_success`.
 async fn set_drain(
     gateway: &Gateway,
     ids: &[WorkerId],
     drain: Option<Drain>,
-    text: impl Fn() -> String,
+    on_success: impl Fn() -> String,
 ) -> Reply {
-    if let Some(reply) = unreached(gateway, ids).await {
+    if let Some(reply) = missing_record_error(gateway, ids).await {
         return reply;
     }
-    let (link, saves) = (gateway.router().link(), gateway.mesh().saved_state().saves);
-    let is_so = |id: &WorkerId| link.drain(id) == drain;
-    let is_change = !ids.iter().all(is_so);
-    if !ids.iter().all(|id| is_so(id) || link.set_drain(id, drain))
-        || !holds_within(APPLIED_MAX, || ids.iter().all(is_so)).await
-    {
-        return busy();
+
+    let link = gateway.router().link();
+    let saves_before = gateway.mesh().saved_state().saves;
+    let is_applied = |id: &WorkerId| link.drain(id) == drain;
+    let is_change = !ids.iter().all(is_applied);
+
+    let is_submitted = ids
+        .iter()
+        .all(|id| is_applied(id) || link.set_drain(id, drain));
+    if !is_submitted || !wait_until(APPLY_TIMEOUT, || ids.iter().all(is_applied)).await {
+        return mesh_busy();
     }
-    let warning = unsaved(gateway, is_change.then_some(saves)).await;
+
+    let warning = wait_for_save(gateway, is_change.then_some(saves_before)).await;
     (
         StatusCode::OK,
-        format!("{}\n{}", text(), warning.unwrap_or_default()),
+        format!("{}\n{}", on_success(), warning.unwrap_or_default()),
     )
 }
 
-/// Returns a warning if the gateway has a `state_dir`, and has not saved a change. `saves` is the number of saves before
-/// the change; `None` if an earlier command has made it.
-async fn unsaved(gateway: &Gateway, saves: Option<u64>) -> Option<String> {
+/// Waits for a change to be saved to `state_dir`, if one is configured. Returns a warning if the save fails or times
+/// out.
+///
+/// `saves_before` is the save count before the change, or `None` if an earlier command already made the change.
+async fn wait_for_save(gateway: &Gateway, saves_before: Option<u64>) -> Option<String> {
     gateway.router().config().mesh.state.as_ref()?;
-    let state = || gateway.mesh().saved_state();
-    let has_ended = holds_within(SAVED_MAX, || Some(state().saves) > saves).await;
-    let slow = "the disk is slow, or another gateway has locked the directory";
-    let why = state()
-        .error
-        .clone()
-        .or((!has_ended).then(|| slow.to_owned()))?;
+
+    let mesh = gateway.mesh();
+    let is_saved = wait_until(SAVE_TIMEOUT, || {
+        saves_before.is_none_or(|before| mesh.saved_state().saves > before)
+    })
+    .await;
+
+    let saved = mesh.saved_state();
+    let reason = match saved.error.as_deref() {
+        Some(error) => error,
+        None if is_saved => return None,
+        None => "the disk is slow, or another gateway has locked the directory",
+    };
     Some(format!(
-        "warning: this is not saved in state_dir yet ({why}); it is lost if all gateways restart before a save\n"
+        "warning: this is not saved in state_dir yet ({reason}); it is lost if all gateways restart before a save\n"
     ))
 }
 
-/// 404: there is no such worker. 503: the mesh thread is busy, or the engine has just restarted.
+/// Drains a worker, so that it stops receiving requests after the grace period.
+///
+/// Responds with 404 for an unknown worker, and with 503 if the mesh thread is busy or the engine just restarted.
 pub(super) async fn serve_drain(
     State(gateway): State<Arc<Gateway>>,
-    Json(DrainBody { worker, grace_ms }): Json<DrainBody>,
+    Json(DrainParams { worker, grace_ms }): Json<DrainParams>,
 ) -> Reply {
-    let (router, ids) = (gateway.router(), find(&gateway, &worker));
+    let ids = find_workers(&gateway, &worker);
     if ids.is_empty() {
-        return unknown(&worker);
+        return unknown_worker(&worker);
     }
-    // Such a worker has no record that could contain the drain. Its start would end the drain anyway.
-    let was_never_up = |id: &WorkerId| {
-        let is_down = |it: Arc<Worker>| it.health().is_down() && !it.health().was_up();
-        router.link().incarnation(id).counter == 0 && router.worker(id).is_some_and(is_down)
-    };
-    if gateway.covey().has_joined() && ids.iter().all(was_never_up) {
+
+    // A worker that never started has no record to store the drain in. Starting would cancel the drain anyway.
+    let router = gateway.router();
+    if gateway.covey().has_joined() && ids.iter().all(|id| was_never_up(router, id)) {
         let warning = "warning: it is not drained, and gets requests when it starts";
         return (StatusCode::OK, format!("{worker} {NEVER_UP}\n{warning}\n"));
     }
+
     let grace = Duration::from_millis(grace_ms);
-    let text = || {
+    let drain = Drain::new(grace, router.clock());
+    set_drain(&gateway, &ids, Some(drain), || {
         tracing::info!(worker, ?grace, "an operator drained the worker");
-        let workers = ids.iter().filter_map(|id| router.worker(id));
-        let requests: u32 = workers.map(|it| router.link().in_flight(&it)).sum();
-        let effect = match grace_ms {
-            0 => "gets no new requests".to_owned(),
-            _ => format!(
-                "gets only its own conversations for {}, and then no requests",
-                humantime::format_duration(grace)
-            ),
-        };
-        format!("{worker} {effect}; {requests} are in flight")
-    };
-    set_drain(
-        &gateway,
-        &ids,
-        Some(Drain::new(grace, router.clock())),
-        text,
-    )
+        format!("{worker} {}", describe_drain(router, &ids, grace))
+    })
     .await
 }
 
-/// Returns the number of requests that a stop of a worker would interrupt: 0 if there is no such worker.
+/// Returns whether a worker is down and no gateway has ever reached it.
+fn was_never_up(router: &Router, id: &WorkerId) -> bool {
+    let has_record = router.link().incarnation(id).counter > 0;
+    !has_record
+        && router
+            .worker(id)
+            .is_some_and(|worker| worker.health().is_down() && !worker.health().was_up())
+}
+
+/// Describes a drain's effect and the remaining requests. The text follows the worker's name.
+fn describe_drain(router: &Router, ids: &[WorkerId], grace: Duration) -> String {
+    let requests: u32 = ids
+        .iter()
+        .filter_map(|id| router.worker(id))
+        .map(|worker| router.link().in_flight(&worker))
+        .sum();
+
+    let effect = if grace.is_zero() {
+        "gets no new requests".to_owned()
+    } else {
+        let grace = humantime::format_duration(grace);
+        format!("gets only its own conversations for {grace}, and then no requests")
+    };
+    format!("{effect}; {requests} are in flight")
+}
+
+/// Responds with the number of requests that stopping a worker would interrupt, or 0 for an unknown worker.
 pub(super) async fn serve_requests(
     State(gateway): State<Arc<Gateway>>,
-    Query(Body { worker }): Query<Body>,
+    Query(WorkerParams { worker }): Query<WorkerParams>,
 ) -> Result<Json<u32>, Reply> {
     if !gateway.covey().is_ready() {
         let text = "the gateway is starting, and does not know all requests yet\n";
         return Err((StatusCode::SERVICE_UNAVAILABLE, text.to_owned()));
     }
+
     let router = gateway.router();
-    let requests = |worker: Arc<Worker>| {
-        // Only the engine knows the requests of unreachable gateways.
-        let report = worker.last_report().filter(|_| !worker.health().is_down());
-        let reported = report.and_then(|it| it.requests).map_or(0, |it| it.all());
-        worker.want_report();
-        // The reports of a worker that is no longer listed are out of date.
-        let is_listed = router.roster().workers().any(|it| it.id() == worker.id());
-        router
-            .link()
-            .in_flight(&worker)
-            .max(if is_listed { reported } else { 0 })
-    };
-    let ids = find(&gateway, &worker);
-    Ok(Json(
-        (ids.iter().filter_map(|id| router.worker(id)).map(requests)).fold(0, u32::saturating_add),
-    ))
+    let requests = find_workers(&gateway, &worker)
+        .iter()
+        .filter_map(|id| router.worker(id))
+        .map(|worker| active_requests(router, &worker))
+        .fold(0, u32::saturating_add);
+    Ok(Json(requests))
 }
 
-/// 422: the address cannot be used. 503: the mesh thread is busy.
+/// Returns the larger of the mesh's and the engine's request count for a worker. Only the engine knows about
+/// requests from unreachable gateways.
+fn active_requests(router: &Router, worker: &Arc<Worker>) -> u32 {
+    let reported = worker
+        .last_report()
+        .and_then(|report| report.requests)
+        .map_or(0, |requests| requests.all());
+    let is_down = worker.health().is_down();
+
+    // Refresh the engine's count for the caller's next poll.
+    worker.want_report();
+
+    let is_listed = router
+        .roster()
+        .workers()
+        .any(|listed| listed.id() == worker.id());
+    let in_flight = router.link().in_flight(worker);
+    if is_down || !is_listed {
+        // The engine's last report is out of date.
+        return in_flight;
+    }
+    in_flight.max(reported)
+}
+
+/// Adds a worker, or cancels the drain of an existing one.
+///
+/// Responds with 422 if the address is unusable, and with 503 if the mesh thread is busy.
 pub(super) async fn serve_add(
     State(gateway): State<Arc<Gateway>>,
-    Json(Body { worker }): Json<Body>,
+    Json(WorkerParams { worker }): Json<WorkerParams>,
 ) -> Reply {
     let invalid = |error: String| (StatusCode::UNPROCESSABLE_ENTITY, format!("{error}\n"));
     let config = gateway.config();
     let parsed = config.workers.added(&worker);
-    let is_this = |known: &Arc<Worker>| {
+
+    // An existing worker matches either by name, or by both ID and URL.
+    let is_requested = |known: &Arc<Worker>| {
         let spec = parsed.as_ref().ok();
         known.id().name() == worker
             || spec.is_some_and(|spec| spec.id == *known.id() && spec.url == known.spec().url)
@@ -231,12 +285,13 @@ pub(super) async fn serve_add(
         .router()
         .roster()
         .workers()
-        .filter(|known| is_this(known))
+        .filter(|known| is_requested(known))
         .map(|known| known.id().clone())
         .collect();
     if !ids.is_empty() {
         return set_drain(&gateway, &ids, None, || format!("{worker} gets requests")).await;
     }
+
     let spec = match parsed {
         Ok(spec) => spec,
         Err(error) => return invalid(error.to_string()),
@@ -247,8 +302,9 @@ pub(super) async fn serve_add(
             spec.url
         ));
     }
+
     let covey = Arc::clone(gateway.covey());
-    // It can take seconds.
+    // Adding a worker can block for seconds.
     match spawn_blocking(move || covey.add_worker(spec)).await {
         Ok(Ok(())) => {
             tracing::info!(worker, "an operator added the worker");
@@ -260,37 +316,43 @@ pub(super) async fn serve_add(
             )
         }
         Ok(Err(error)) => invalid(error.to_string()),
-        Err(_) => busy(),
+        Err(_) => mesh_busy(),
     }
 }
 
-/// 404: there is no such worker. 409: this gateway has it in its configuration. 503: the mesh thread is busy.
+/// Removes a worker and its coverage from all gateways.
+///
+/// Responds with 404 for an unknown worker, 409 if it is configured or discovered here, and 503 if the mesh thread is
+/// busy.
 pub(super) async fn serve_remove(
     State(gateway): State<Arc<Gateway>>,
-    Json(Body { worker }): Json<Body>,
+    Json(WorkerParams { worker }): Json<WorkerParams>,
 ) -> Reply {
-    let ids = find(&gateway, &worker);
+    let ids = find_workers(&gateway, &worker);
     if ids.is_empty() {
-        return unknown(&worker);
+        return unknown_worker(&worker);
     }
-    if gateway
+
+    let is_configured = gateway
         .config()
         .covey
         .workers
         .iter()
-        .any(|listed| ids.contains(&listed.id))
-    {
+        .any(|listed| ids.contains(&listed.id));
+    if is_configured {
         let problem = "is in the configuration of this gateway, or was discovered: remove it there, or drain it";
         return (StatusCode::CONFLICT, format!("{worker} {problem}\n"));
     }
+
     let covey = Arc::clone(gateway.covey());
     let removed = ids.clone();
-    let is_sent = spawn_blocking(move || removed.iter().all(|id| covey.remove_worker(id))).await;
-    if !is_sent.unwrap_or(false)
-        || !holds_within(APPLIED_MAX, || find(&gateway, &worker).is_empty()).await
+    let submitted = spawn_blocking(move || removed.iter().all(|id| covey.remove_worker(id))).await;
+    if !submitted.unwrap_or(false)
+        || !wait_until(APPLY_TIMEOUT, || find_workers(&gateway, &worker).is_empty()).await
     {
-        return busy();
+        return mesh_busy();
     }
+
     tracing::info!(worker, "an operator removed the worker");
     (
         StatusCode::OK,
@@ -298,20 +360,23 @@ pub(super) async fn serve_remove(
     )
 }
 
-/// Removes the coverage of a worker on all gateways, for example after its cache was reset without a restart. If a
-/// gateway reads the worker's KV events, their coverage is restored from them. 404: there is no such worker. 503: the
-/// mesh thread is busy.
+/// Discards a worker's coverage on all gateways, for example after its cache was reset without a restart. Coverage that
+/// comes from KV events is restored from the event feed.
+///
+/// Responds with 404 for an unknown worker, and with 503 if the mesh thread is busy.
 pub(super) async fn serve_forget(
     State(gateway): State<Arc<Gateway>>,
-    Json(Body { worker }): Json<Body>,
+    Json(WorkerParams { worker }): Json<WorkerParams>,
 ) -> Reply {
-    let ids = find(&gateway, &worker);
+    let ids = find_workers(&gateway, &worker);
     if ids.is_empty() {
-        return unknown(&worker);
+        return unknown_worker(&worker);
     }
+
     if !ids.iter().all(|id| gateway.covey().forget_worker(id)) {
-        return busy();
+        return mesh_busy();
     }
+
     tracing::info!(worker, "an operator removed the coverage of the worker");
     (
         StatusCode::ACCEPTED,

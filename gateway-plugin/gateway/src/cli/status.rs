@@ -1,7 +1,8 @@
-//! `covey status`: the two verdicts, the incidents and the results of the mesh; then its gateways and workers.
+//! The `covey status` command. The admin port serves the same text at `/plain`.
 //!
-//! Each list has a bounded length, and starts with the unusual entries. The verdicts are determined in
-//! [`covey_status`].
+//! The output starts with two verdicts from [`covey_status`]: whether requests are being served, and whether the
+//! gateways' replicas of the cache index have converged. Incidents, request statistics, gateways and workers follow.
+//! Lists are truncated to fit on a screen, with unhealthy entries first.
 
 mod results_text;
 
@@ -18,13 +19,13 @@ use crate::admin::printable::{json_line, printable_report};
 use crate::admin::{Assessment, MeshReport, Rollout};
 use crate::cli::args::StatusArgs;
 
-/// Largest number of entries of a list.
+/// The maximum number of entries shown per list.
 const ROWS_MAX: usize = 10;
 
-/// Requests the status of a gateway. Returns whether the mesh is fine, and the text to print.
+/// Fetches a gateway's status. Returns whether the mesh is healthy, and the text to print.
 ///
 /// # Errors
-/// [`ToolError`] if the gateway does not reply.
+/// Returns [`ToolError`] if the gateway does not respond.
 pub async fn status(args: &StatusArgs) -> Result<(bool, String), ToolError> {
     let client = AdminClient::new(args.gateways.first(), args.timeout)?;
     let report: MeshReport = client.json("/mesh").await?;
@@ -36,73 +37,92 @@ pub async fn status(args: &StatusArgs) -> Result<(bool, String), ToolError> {
     Ok((report.assessment.is_fine(), text))
 }
 
+/// Formats a report as sections separated by blank lines. Sanitize the report with [`printable_report`] first.
 pub(crate) fn render(report: &MeshReport) -> String {
     let assessment = &report.assessment;
     let sections = [
         verdicts(report),
         incidents::text(&assessment.incidents, assessment.t_ms),
         results(assessment),
-        results_of(
+        results_table(
             "tenant",
-            assessment.tenants.iter().map(results_text::key_row),
+            assessment.tenants.iter().map(results_text::tenant_row),
         ),
-        results_of(
+        results_table(
             "worker",
             assessment
                 .worker_results
                 .iter()
-                .map(|(id, it)| results_text::row(id, it)),
+                .map(|(id, results)| results_text::row(id, results)),
         ),
         gateways(report),
         workers(report),
     ];
+
     let sections = sections.iter().map(|section| section.trim_end());
     let sections: Vec<&str> = sections.filter(|section| !section.is_empty()).collect();
     sections.join("\n\n") + "\n"
 }
 
+/// Formats the request and mesh verdicts, each with its reason and how long it has held.
 fn verdicts(report: &MeshReport) -> String {
-    let (mesh, serving) = (&report.assessment, &report.assessment.serving);
-    let row = |subject: &str, word: &str, why: &str, since_ms: u64| {
-        let why = match since_ms {
-            0 => why.to_owned(),
-            _ => format!(
-                "{why} ({word} for {})",
-                duration(mesh.t_ms.saturating_sub(since_ms))
-            ),
-        };
-        [subject.to_owned(), word.to_owned(), why]
-    };
-    let word = serving.word.name();
-    let mut rows = [
-        row("requests:", word, &serving.why, serving.since_ms),
-        row("mesh:", mesh.verdict.name(), &mesh.why, mesh.since_ms),
-    ];
+    let mesh = &report.assessment;
+    let serving = &mesh.serving;
+    let serving_verdict = serving.word.name();
+    let mesh_verdict = mesh.verdict.name();
+
+    let serving_reason =
+        serving.why.clone() + &held_for(serving_verdict, serving.since_ms, mesh.t_ms);
+    let mut mesh_reason = mesh.why.clone() + &held_for(mesh_verdict, mesh.since_ms, mesh.t_ms);
     if !report.config.mesh {
-        rows[1][2].push_str(" (mesh off)");
+        mesh_reason.push_str(" (mesh off)");
     }
-    let mut text = table(&rows);
-    // The verdict has hysteresis, and the table of the gateways has none.
-    if let Some(now) = difference(&report.status).filter(|_| mesh.verdict == Verdict::Converged) {
+    let mut text = table(&[
+        [
+            "requests:".to_owned(),
+            serving_verdict.to_owned(),
+            serving_reason,
+        ],
+        ["mesh:".to_owned(), mesh_verdict.to_owned(), mesh_reason],
+    ]);
+
+    // The verdict has hysteresis but the gateway table does not, so explain any apparent contradiction.
+    if mesh.verdict == Verdict::Converged
+        && let Some(problem) = difference(&report.status)
+    {
         let _ = writeln!(
             text,
-            "At this moment, {now}. The verdict changes if this lasts."
+            "At this moment, {problem}. The verdict changes if this lasts."
         );
     }
     text
 }
 
+/// Returns a suffix such as ` (converged for 60 s)`, or an empty string if `since_ms` is 0 (unknown).
+fn held_for(verdict: &str, since_ms: u64, now_ms: u64) -> String {
+    if since_ms == 0 {
+        return String::new();
+    }
+    format!(
+        " ({verdict} for {})",
+        duration(now_ms.saturating_sub(since_ms))
+    )
+}
+
+/// Formats the per-model statistics table, followed by its legend and notes on each model.
 fn results(assessment: &Assessment) -> String {
-    let (shown, hidden) = split(&assessment.models);
+    let (shown, hidden) = split_visible(&assessment.models);
     if shown.is_empty() {
         return String::new();
     }
+
     let mut rows = results_text::rows(&assessment.results, shown);
-    rows.insert(0, results_text::head("model").map(str::to_uppercase));
+    rows.insert(0, results_text::header("model").map(str::to_uppercase));
     let mut text = table(&rows);
     if !hidden.is_empty() {
         let _ = writeln!(text, "and {} more models; --json shows all", hidden.len());
     }
+
     let _ = writeln!(text, "{}", results_text::LEGEND);
     for note in shown.iter().flat_map(results_text::notes) {
         let _ = writeln!(text, "{note}");
@@ -110,44 +130,45 @@ fn results(assessment: &Assessment) -> String {
     text
 }
 
-/// Returns a table with the first results of keys or workers; nothing if there are none.
-fn results_of(subject: &str, rows: impl ExactSizeIterator<Item = [String; 7]>) -> String {
+/// Formats the first rows of tenant or worker statistics. Returns an empty string if there are none.
+fn results_table(subject: &str, rows: impl ExactSizeIterator<Item = [String; 7]>) -> String {
     let more = match rows.len() {
         0 => return String::new(),
         1..=ROWS_MAX => "",
         _ => "and more; see the dashboard",
     };
-    let head = results_text::head(subject).map(str::to_uppercase);
-    table(
-        &[head]
-            .into_iter()
-            .chain(rows.take(ROWS_MAX))
-            .collect::<Vec<_>>(),
-    ) + more
+
+    let mut lines = vec![results_text::header(subject).map(str::to_uppercase)];
+    lines.extend(rows.take(ROWS_MAX));
+    table(&lines) + more
 }
 
+/// Formats the gateway table, followed by the versions and secrets in use. This gateway comes first, then peers that
+/// are out of sync, and peers that have left come last.
 fn gateways(report: &MeshReport) -> String {
     let status = &report.status;
-    let own_state = match status.clock.as_str() {
+    let local_state = match status.clock.as_str() {
         "good" | "" => sync_state(status.phase).to_owned(),
         clock => format!("{}, clock {clock}", sync_state(status.phase)),
     };
-    let head = ["GATEWAY", "STATE", "REPLICA", "ROUND TRIP", "LAST REPLY"];
-    let own = [&status.name, &own_state, "this one", "-", "-"];
-    let mut rows = vec![head.map(str::to_owned), own.map(str::to_owned)];
-    let is_equal = |peer: &PeerStatus| replica(report, peer) == "equal";
+    let header = ["GATEWAY", "STATE", "REPLICA", "ROUND TRIP", "LAST REPLY"];
+    let local_row = [&status.name, &local_state, "this one", "-", "-"];
+    let mut rows = vec![header.map(str::to_owned), local_row.map(str::to_owned)];
+
+    let is_equal = |peer: &PeerStatus| compare_replica(report, peer) == "equal";
     let mut peers: Vec<&PeerStatus> = status.peers.iter().collect();
     peers.sort_by_key(|peer| (peer.left, is_equal(peer)));
-    let (shown, hidden) = split(&peers);
+    let (shown, hidden) = split_visible(&peers);
     rows.extend(shown.iter().map(|peer| {
         [
             peer.name.clone(),
             peer_state(report, peer).to_owned(),
-            replica(report, peer).to_owned(),
+            compare_replica(report, peer).to_owned(),
             or_dash(peer.rtt_us, |us| format!("{:.2} ms", us as f64 / 1e3)),
             or_dash(peer.last_seen_ms, |ms| duration(ms) + " ago"),
         ]
     }));
+
     let mut text = table(&rows);
     if !hidden.is_empty() {
         let equal = hidden.iter().filter(|peer| is_equal(peer)).count();
@@ -168,10 +189,14 @@ fn rollout(rollout: &Rollout) -> String {
     let mut text = String::new();
     for (subject, groups) in [("version", &rollout.versions), ("secret", &rollout.secrets)] {
         for (value, names) in groups.iter().take(ROWS_MAX) {
-            let value = match value.split_once(' ').filter(|_| subject == "secret") {
-                Some((presented, others)) => format!("{presented}, also accepted {others}"),
-                None => value.clone(),
+            let value = match value.split_once(' ') {
+                // During a rotation, a gateway presents the first secret and also accepts the others.
+                Some((presented, others)) if subject == "secret" => {
+                    format!("{presented}, also accepted {others}")
+                }
+                _ => value.clone(),
             };
+
             let names = match names.len() {
                 count @ 2.. if groups.len() == 1 => format!("all {count} gateways"),
                 _ => list(names),
@@ -182,38 +207,50 @@ fn rollout(rollout: &Rollout) -> String {
     text
 }
 
-/// Compares the replica of a peer with that of the gateway. It uses state groups, because digests differ while ops are
-/// in flight.
-fn replica(report: &MeshReport, peer: &PeerStatus) -> &'static str {
-    let group = |name: &str| report.assessment.groups.get(name);
-    let is_present = !peer.left && peer.is_reachable();
-    let (true, Some(own), Some(its)) = (is_present, group(&report.status.name), group(&peer.name))
+/// Describes a peer's replica relative to the reporting gateway's, or returns `-` if they cannot be compared.
+///
+/// Digests differ whenever updates are in flight, so this compares state groups, which disregard such updates.
+fn compare_replica(report: &MeshReport, peer: &PeerStatus) -> &'static str {
+    if peer.left || !peer.is_reachable() {
+        return "-";
+    }
+    let groups = &report.assessment.groups;
+    let Some((local_group, peer_group)) =
+        groups.get(&report.status.name).zip(groups.get(&peer.name))
     else {
         return "-";
     };
-    match (peer.their_lag_ops, peer.lag_ops) {
-        _ if own == its && peer.phase == Some(Phase::Clean) => "equal",
-        (Some(1..), _) => "behind",
-        (_, Some(1..)) => "ahead",
-        _ => "different",
+
+    if local_group == peer_group && peer.phase == Some(Phase::Clean) {
+        "equal"
+    } else if peer.their_lag_ops.is_some_and(|missing| missing > 0) {
+        "behind"
+    } else if peer.lag_ops.is_some_and(|missing| missing > 0) {
+        "ahead"
+    } else {
+        "different"
     }
 }
 
+/// Returns a peer's entry in the STATE column.
 fn peer_state(report: &MeshReport, peer: &PeerStatus) -> &'static str {
     match (peer.left, peer.is_reachable(), peer.phase) {
         (true, _, _) => "left",
         // A clean replica can still be missing ops, and "in sync" would contradict the next column.
-        (false, true, Some(Phase::Clean)) if replica(report, peer) == "behind" => "syncing",
+        (false, true, Some(Phase::Clean)) if compare_replica(report, peer) == "behind" => "syncing",
         (false, true, Some(phase)) => sync_state(phase),
         (false, false, _) if peer.last_seen_ms.is_some() => "unreachable",
         (false, _, _) => "connecting",
     }
 }
 
+/// Formats the worker table, followed by pools, routing modes and KV event feeds. Workers that are ineligible for
+/// requests come first.
 fn workers(report: &MeshReport) -> String {
     let mut workers = report.workers.clone();
     workers.sort_by_key(|worker| worker.view.ineligible.is_none());
-    let (shown, hidden) = split(&workers);
+    let (shown, hidden) = split_visible(&workers);
+
     let mut text = match shown {
         [] => String::new(),
         _ => worker_table(shown),
@@ -221,7 +258,7 @@ fn workers(report: &MeshReport) -> String {
     if !hidden.is_empty() {
         let eligible = hidden
             .iter()
-            .filter(|it| it.view.ineligible.is_none())
+            .filter(|worker| worker.view.ineligible.is_none())
             .count();
         let more = hidden.len();
         let _ = writeln!(
@@ -229,20 +266,22 @@ fn workers(report: &MeshReport) -> String {
             "and {more} more workers, {eligible} of them eligible; `covey workers list` shows all"
         );
     }
-    let (pools, hidden) = split(&report.pools);
+
+    let (pools, hidden) = split_visible(&report.pools);
     for pool in pools {
         let _ = writeln!(text, "{}", pool_line(pool));
     }
     if !hidden.is_empty() {
         let _ = writeln!(text, "and {} more pools; --json shows all", hidden.len());
     }
+
     for (model, routing_mode) in &report.config.routing_mode {
         let _ = writeln!(text, "routing mode of {model}: {routing_mode}");
     }
     text + &feeds(report.assessment.feeds).unwrap_or_default()
 }
 
-/// Returns the number of workers by the state of their feeds; `None` if no KV events are read.
+/// Summarizes the workers' KV event feeds by state. Returns `None` if no KV events are being received.
 fn feeds(counts: FeedCounts) -> Option<String> {
     let FeedCounts {
         exact,
@@ -251,26 +290,28 @@ fn feeds(counts: FeedCounts) -> Option<String> {
         stale,
         unread,
     } = counts;
+    if [exact, gap, bootstrapping, stale] == [0; 4] {
+        return None;
+    }
+
     let unread = match unread {
         0 => String::new(),
         _ => format!(", {unread} without events"),
     };
-    ([exact, gap, bootstrapping, stale] != [0; 4]).then(|| {
-        format!(
-            "feeds: {exact} exact, {gap} gap, {bootstrapping} bootstrapping, {stale} stale{unread}"
-        )
-    })
+    Some(format!(
+        "feeds: {exact} exact, {gap} gap, {bootstrapping} bootstrapping, {stale} stale{unread}"
+    ))
 }
 
-/// Returns the entries of a list that are shown, and the others.
-fn split<T>(list: &[T]) -> (&[T], &[T]) {
+/// Splits a list into the entries to show and the entries to omit.
+fn split_visible<T>(list: &[T]) -> (&[T], &[T]) {
     list.split_at(list.len().min(ROWS_MAX))
 }
 
 /// Returns the rows as lines with aligned columns.
 fn table<const N: usize>(rows: &[[String; N]]) -> String {
-    let width = |nth: usize| rows.iter().map(|row| row[nth].chars().count()).max();
-    let widths: [usize; N] = std::array::from_fn(|nth| width(nth).unwrap_or(0));
+    let width = |column: usize| rows.iter().map(|row| row[column].chars().count()).max();
+    let widths: [usize; N] = std::array::from_fn(|column| width(column).unwrap_or(0));
     let mut text = String::new();
     for row in rows {
         let cells = row.iter().zip(widths);

@@ -1,4 +1,4 @@
-//! The files of the dashboard. An optimized build contains them, and a debug build reads them once from the checkout.
+//! The dashboard's static files. Optimized builds embed them, and debug builds load them once from the source tree.
 
 use std::fs;
 use std::path::Path;
@@ -8,7 +8,7 @@ use axum::http::header::{ACCEPT_ENCODING, CACHE_CONTROL, CONTENT_ENCODING, CONTE
 use axum::http::{HeaderMap, HeaderValue, StatusCode};
 use axum::response::{IntoResponse, Response};
 
-/// Name and content of a file. `X.gz` is the compressed form of `X`.
+/// A file's name and content. `X.gz` is the precompressed version of `X`.
 type Asset = (&'static str, &'static [u8]);
 
 static EMBEDDED: &[Asset] = include!(concat!(env!("OUT_DIR"), "/dashboard_assets.rs"));
@@ -16,15 +16,16 @@ static ASSETS: LazyLock<Vec<Asset>> = LazyLock::new(|| {
     option_env!("BUILT_DASHBOARD_DIR").map_or_else(|| EMBEDDED.to_vec(), |dir| read(Path::new(dir)))
 });
 
-/// Returns the files of a built page; none if the directory is missing.
+/// Loads the built dashboard from `dir`, skipping anything unreadable. The data is leaked to match the lifetime of
+/// embedded files, which is harmless because this runs only once.
 fn read(dir: &Path) -> Vec<Asset> {
     let mut files: Vec<Asset> = Vec::new();
     for prefix in ["", "assets/"] {
-        for entry in fs::read_dir(dir.join(prefix))
-            .into_iter()
-            .flatten()
-            .flatten()
-        {
+        let Ok(entries) = fs::read_dir(dir.join(prefix)) else {
+            continue;
+        };
+
+        for entry in entries.flatten() {
             if let Ok(content) = fs::read(entry.path()) {
                 let name = format!("{prefix}{}", entry.file_name().display());
                 files.push((name.leak(), content.leak()));
@@ -34,7 +35,7 @@ fn read(dir: &Path) -> Vec<Asset> {
     files
 }
 
-/// Returns whether the files of the dashboard are available.
+/// Returns whether this binary can serve the dashboard.
 #[must_use]
 pub fn is_built() -> bool {
     find("index.html").is_some()
@@ -47,33 +48,42 @@ fn find(name: &str) -> Option<&'static [u8]> {
         .map(|(_, bytes)| *bytes)
 }
 
-/// Returns the file, compressed if the client accepts it. 404: there is no such file.
+/// Serves a file, gzip-compressed if the client accepts that. Responds with 404 if the file does not exist.
 pub(super) fn serve(name: &str, headers: &HeaderMap) -> Response {
-    let Some(whole) = find(name).filter(|_| !name.ends_with(".gz")) else {
-        return (StatusCode::NOT_FOUND, format!("no such file: {name}\n")).into_response();
+    let content = match find(name) {
+        Some(content) if !name.ends_with(".gz") => content,
+        _ => return (StatusCode::NOT_FOUND, format!("no such file: {name}\n")).into_response(),
     };
-    let accepts = headers
+
+    let wants_gzip = headers
         .get(ACCEPT_ENCODING)
         .and_then(|value| value.to_str().ok())
         .is_some_and(accepts_gzip);
-    let packed = find(&format!("{name}.gz")).filter(|_| accepts);
-    let mut response = packed.unwrap_or(whole).into_response();
+    let compressed = if wants_gzip {
+        find(&format!("{name}.gz"))
+    } else {
+        None
+    };
+
+    let mut response = compressed.unwrap_or(content).into_response();
     let headers = response.headers_mut();
-    headers.insert(CONTENT_TYPE, HeaderValue::from_static(kind(name)));
+    headers.insert(CONTENT_TYPE, HeaderValue::from_static(content_type(name)));
     headers.insert(VARY, HeaderValue::from_static("accept-encoding"));
-    if packed.is_some() {
+    if compressed.is_some() {
         headers.insert(CONTENT_ENCODING, HeaderValue::from_static("gzip"));
     }
-    // Names below `assets/` contain a hash of the content.
-    let cache = if name.starts_with("assets/") {
+
+    // File names under `assets/` include a content hash, so browsers can cache them indefinitely.
+    let cache_control = if name.starts_with("assets/") {
         "public, max-age=31536000, immutable"
     } else {
         "no-store"
     };
-    headers.insert(CACHE_CONTROL, HeaderValue::from_static(cache));
+    headers.insert(CACHE_CONTROL, HeaderValue::from_static(cache_control));
     response
 }
 
+/// Returns whether an `Accept-Encoding` header allows gzip.
 fn accepts_gzip(accepted: &str) -> bool {
     let refused = |coding: &str| coding.replace(' ', "").ends_with(";q=0");
     accepted
@@ -82,8 +92,8 @@ fn accepts_gzip(accepted: &str) -> bool {
         .any(|coding| coding.starts_with("gzip") && !refused(coding))
 }
 
-fn kind(name: &str) -> &'static str {
-    match name.rsplit_once('.').map_or("", |(_, end)| end) {
+fn content_type(name: &str) -> &'static str {
+    match name.rsplit_once('.').map_or("", |(_, extension)| extension) {
         "html" => "text/html; charset=utf-8",
         "js" => "text/javascript; charset=utf-8",
         "css" => "text/css; charset=utf-8",

@@ -1,7 +1,8 @@
-//! Stores the last snapshots of a source and sends them to readers. Each snapshot is converted to JSON at most once.
+//! Stores recent mesh snapshots and streams them to a bounded number of readers as server-sent events (SSE).
 //!
-//! The number of readers is bounded. [`covey_status::archive`] decides which snapshots stay stored. In an idle mesh
-//! without readers, most are skipped, because encoding and compressing them costs more than building them.
+//! Each snapshot is encoded as JSON at most once, and [`covey_status::archive`] decides how long it is retained.
+//! Encoding and compression cost more than building a snapshot, so most snapshots are not archived while the mesh is
+//! idle and nobody is watching.
 
 use std::mem::take;
 use std::sync::Arc;
@@ -17,13 +18,14 @@ use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::watch;
 use tokio::time::timeout;
 
-/// Largest number of concurrent readers. Others are refused.
+/// The maximum number of concurrent readers.
 pub const CLIENTS_MAX: usize = 64;
-/// Interval of comments on a stream without snapshots. They show that the connection works.
+/// How often an idle stream sends an SSE comment to show that the connection is alive.
 const KEEP_ALIVE: Duration = Duration::from_secs(15);
-/// Snapshot number that ends all streams.
+/// A sentinel sequence number that tells all streams to end.
 const CLOSED: u64 = u64::MAX;
-/// Number of idle snapshots that are skipped in a row. The archive takes more than 10 s for a step of the clock.
+/// The maximum number of consecutive idle snapshots to skip. The archive would mistake a gap of over 10 s for a clock
+/// jump.
 const SKIPPED_MAX: u64 = 8;
 
 #[derive(Debug, Default)]
@@ -32,14 +34,14 @@ struct Snapshots {
     latest: Option<Arc<MeshSnapshot>>,
     /// All workers at the time of `latest`; `None` for a recording.
     workers: Option<Arc<WorkerIndex>>,
-    /// Whether the archive lacks `latest`.
+    /// Whether `latest` has not been archived yet.
     is_pending: bool,
-    /// Number of snapshots between the archive and `latest`. They had no events.
+    /// The number of idle snapshots skipped between the archive's last entry and `latest`.
     skipped: u64,
 }
 
 impl Snapshots {
-    /// Returns the archive, after adding the last snapshot if it is missing.
+    /// Archives the latest snapshot if it is still pending, and returns the archive.
     fn complete_archive(&mut self) -> &Archive {
         if take(&mut self.is_pending)
             && let Some(latest) = &mut self.latest
@@ -56,10 +58,11 @@ impl Snapshots {
     }
 }
 
-/// The last snapshots of a source.
+/// The recent snapshots from a gateway or recording.
 #[derive(Debug)]
 pub struct History {
     snapshots: Mutex<Snapshots>,
+    /// Wakes readers with the latest sequence number, or with [`CLOSED`].
     newest: watch::Sender<u64>,
     clients: AtomicUsize,
 }
@@ -79,26 +82,29 @@ impl History {
         self.snapshots.lock()
     }
 
-    /// Adds a snapshot with the data about all its workers, and wakes the readers.
+    /// Adds a snapshot and wakes the readers. `workers` is the index for [`Self::search`].
     pub fn push(&self, mut snapshot: MeshSnapshot, workers: Option<WorkerIndex>) {
         let seq = snapshot.seq;
-        let is_stored =
+        let should_archive =
             !is_idle(&snapshot) || self.clients() > 0 || self.lock().skipped + 1 >= SKIPPED_MAX;
-        // This takes long in a large mesh, so readers must not wait for it.
-        let encoded = is_stored.then(|| Encoded::new(&mut snapshot));
+
+        // Encoding is slow in a large mesh, so do it outside the lock.
+        let encoded = should_archive.then(|| Encoded::new(&mut snapshot));
+
         let mut snapshots = self.lock();
         snapshots.latest = Some(Arc::new(snapshot));
         snapshots.skipped += u64::from(snapshots.is_pending);
-        snapshots.is_pending = !is_stored;
+        snapshots.is_pending = !should_archive;
         if let Some(encoded) = encoded {
             snapshots.store(encoded);
         }
         snapshots.workers = workers.map(Arc::new);
         drop(snapshots);
+
         self.newest.send_replace(seq);
     }
 
-    /// Returns the bytes of the stored snapshots, and the time that they cover.
+    /// Returns the archive's size in bytes and the time span that it covers.
     #[must_use]
     pub fn size(&self) -> (usize, Duration) {
         let archive = &self.lock().archive;
@@ -109,7 +115,8 @@ impl History {
     #[must_use]
     pub fn search(&self, text: &str, order: Option<WorkerOrder>) -> Option<FoundWorkers> {
         let snapshots = self.lock();
-        let (latest, workers) = (snapshots.latest.clone()?, snapshots.workers.clone()?);
+        let latest = snapshots.latest.clone()?;
+        let workers = snapshots.workers.clone()?;
         drop(snapshots);
         Some(workers.search(&latest.gateways, text, order))
     }
@@ -118,7 +125,7 @@ impl History {
     #[must_use]
     pub fn overdue_workers(&self) -> Vec<covey_crdt::id::WorkerId> {
         let workers = self.lock().workers.clone();
-        workers.map_or_else(Vec::new, |it| it.overdue.clone())
+        workers.map_or_else(Vec::new, |index| index.overdue.clone())
     }
 
     /// Returns the last snapshot.
@@ -145,51 +152,33 @@ impl History {
         self.lock().archive.after(seq).cloned()
     }
 
-    /// Returns a stream of server-sent events: the stored snapshots after `seq`, then new ones. Without `seq`, it
-    /// starts with the last snapshot. A slow reader misses snapshots. Returns `None` if there are too many readers.
+    /// Returns an SSE stream of the stored snapshots after sequence number `seq`, followed by new ones. Without `seq`,
+    /// the stream starts at the latest snapshot. A slow reader may miss snapshots.
+    ///
+    /// Returns `None` if there are too many readers.
     #[must_use]
     pub fn events(
         self: &Arc<Self>,
         seq: Option<u64>,
     ) -> Option<impl Stream<Item = Result<Bytes, std::convert::Infallible>> + Send + 'static> {
-        let client = Reader::admit(self)?;
-        let newest = self.newest.subscribe();
+        let mut reader = Reader::admit(self)?;
+
         let newest_seq = self
             .lock()
             .complete_archive()
             .last()
             .map_or(0, |snapshot| snapshot.seq);
-        // A larger number is from before a restart of the source. The reader does not have any of the present
-        // snapshots.
-        let last = seq.map_or(newest_seq.saturating_sub(1), |seq| {
-            if seq > newest_seq { 0 } else { seq }
-        });
-        Some(unfold(
-            (client, newest, last),
-            |(client, mut newest, last)| async move {
-                loop {
-                    let is_closed = *newest.borrow_and_update() == CLOSED;
-                    if let Some(snapshot) = client.0.after(last) {
-                        let head = format!("event: snapshot\nid: {}\ndata: ", snapshot.seq);
-                        let event = snapshot.json(&head, "\n\n");
-                        return Some((Ok(event), (client, newest, snapshot.seq)));
-                    }
-                    if is_closed {
-                        return None;
-                    }
-                    match timeout(KEEP_ALIVE, newest.changed()).await {
-                        Ok(Ok(())) => {}
-                        Ok(Err(_)) => return None,
-                        Err(_) => {
-                            return Some((
-                                Ok(Bytes::from_static(b": keep-alive\n\n")),
-                                (client, newest, last),
-                            ));
-                        }
-                    }
-                }
-            },
-        ))
+        reader.last_seq = match seq {
+            None => newest_seq.saturating_sub(1),
+            // The sequence number predates a server restart, so the reader needs every snapshot.
+            Some(seq) if seq > newest_seq => 0,
+            Some(seq) => seq,
+        };
+
+        Some(unfold(reader, |mut reader| async move {
+            let event = reader.next_event().await?;
+            Some((Ok(event), reader))
+        }))
     }
 
     /// Ends all streams.
@@ -213,24 +202,57 @@ fn is_idle(snapshot: &MeshSnapshot) -> bool {
         && snapshot.workers.iter().all(|row| row.view.requests == 0)
 }
 
-/// A reader. It is counted until its stream is dropped.
-struct Reader(Arc<History>);
+/// The state of one SSE stream. A reader counts toward [`CLIENTS_MAX`] until it is dropped.
+struct Reader {
+    history: Arc<History>,
+    newest: watch::Receiver<u64>,
+    /// The sequence number of the last snapshot that the client has.
+    last_seq: u64,
+}
 
 impl Reader {
+    /// Registers a reader, or returns `None` if the limit is reached.
     fn admit(history: &Arc<History>) -> Option<Self> {
-        let admitted =
-            history
-                .clients
-                .fetch_update(Ordering::Relaxed, Ordering::Relaxed, |clients| {
-                    (clients < CLIENTS_MAX).then_some(clients + 1)
-                });
-        admitted.ok().map(|_| Self(Arc::clone(history)))
+        history
+            .clients
+            .fetch_update(Ordering::Relaxed, Ordering::Relaxed, |clients| {
+                (clients < CLIENTS_MAX).then_some(clients + 1)
+            })
+            .ok()?;
+
+        Some(Self {
+            history: Arc::clone(history),
+            newest: history.newest.subscribe(),
+            last_seq: 0,
+        })
+    }
+
+    /// Waits for the next snapshot or keep-alive. Returns `None` once the history is closed and fully sent.
+    async fn next_event(&mut self) -> Option<Bytes> {
+        loop {
+            // Mark the notification as seen before reading the archive, so that a concurrent push is not missed.
+            let is_closed = *self.newest.borrow_and_update() == CLOSED;
+            if let Some(snapshot) = self.history.after(self.last_seq) {
+                self.last_seq = snapshot.seq;
+                let prefix = format!("event: snapshot\nid: {}\ndata: ", snapshot.seq);
+                return Some(snapshot.json(&prefix, "\n\n"));
+            }
+            if is_closed {
+                return None;
+            }
+
+            match timeout(KEEP_ALIVE, self.newest.changed()).await {
+                Ok(Ok(())) => {}
+                Ok(Err(_sender_dropped)) => return None,
+                Err(_elapsed) => return Some(Bytes::from_static(b": keep-alive\n\n")),
+            }
+        }
     }
 }
 
 impl Drop for Reader {
     fn drop(&mut self) {
-        self.0.clients.fetch_sub(1, Ordering::Relaxed);
+        self.history.clients.fetch_sub(1, Ordering::Relaxed);
     }
 }
 

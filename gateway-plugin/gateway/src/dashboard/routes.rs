@@ -1,4 +1,4 @@
-//! Routes of the dashboard.
+//! The dashboard's HTTP routes: its static files, a plain text fallback, and the JSON API that supplies mesh snapshots.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -23,11 +23,11 @@ use tokio::task::spawn_blocking;
 use super::assets;
 use super::history::{CLIENTS_MAX, History};
 
-/// The pages can only load files from this port.
+/// The content security policy, which restricts pages to resources from the same origin.
 const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self' data:; connect-src 'self'; \
                       base-uri 'none'; frame-ancestors 'none'; form-action 'none'";
 
-/// Longest text of a search for workers, in bytes. It is compared with each worker.
+/// The maximum length of a worker search, in bytes. The text is matched against every worker.
 const SEARCH_BYTES_MAX: usize = 1_024;
 
 /// Response of `/api/info`.
@@ -35,9 +35,9 @@ const SEARCH_BYTES_MAX: usize = 1_024;
 pub struct Info {
     /// `live` or `playback`.
     pub mode: String,
-    /// Source of the snapshots: the name of a gateway, a seed or a file.
+    /// Where the snapshots come from: a gateway name, a simulation seed or a file name.
     pub label: String,
-    /// Version of Covey.
+    /// The Covey version.
     pub package_version: String,
 }
 
@@ -45,7 +45,7 @@ pub struct Info {
 pub type Recording = Bytes;
 
 #[derive(Clone)]
-struct Served {
+struct DashboardState {
     info: Info,
     history: Arc<History>,
     recording: Option<Recording>,
@@ -77,8 +77,8 @@ pub fn router_with_plain_page(
         .route("/api/snapshots", get(api_snapshots))
         .route("/api/workers", get(api_workers))
         .route("/api/recording", get(api_recording))
-        .layer(axum::middleware::map_response(guard))
-        .with_state(Served {
+        .layer(axum::middleware::map_response(add_security_headers))
+        .with_state(DashboardState {
             info,
             history,
             recording,
@@ -86,7 +86,7 @@ pub fn router_with_plain_page(
         })
 }
 
-async fn guard(mut response: Response) -> Response {
+async fn add_security_headers(mut response: Response) -> Response {
     let headers = response.headers_mut();
     headers.insert(CONTENT_SECURITY_POLICY, HeaderValue::from_static(POLICY));
     headers.insert(X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
@@ -122,68 +122,77 @@ pub fn plain_page(status: &str) -> Response {
     ([(REFRESH, "2")], text).into_response()
 }
 
-async fn api_info(State(served): State<Served>) -> Response {
-    axum::Json(served.info).into_response()
+async fn api_info(State(state): State<DashboardState>) -> Response {
+    axum::Json(state.info).into_response()
 }
 
-async fn api_snapshot(State(served): State<Served>) -> Response {
-    match served.history.latest_json() {
+/// Serves the latest snapshot as JSON.
+async fn api_snapshot(State(state): State<DashboardState>) -> Response {
+    match state.history.latest_json() {
         Some(json) => ([(CONTENT_TYPE, "application/json")], json).into_response(),
         None => (
             StatusCode::SERVICE_UNAVAILABLE,
-            "there is no snapshot yet: repeat the request in a second\n",
+            "there is no snapshot yet: try again in a second\n",
         )
             .into_response(),
     }
 }
 
 #[derive(Deserialize)]
-struct After {
+struct SnapshotsQuery {
     after: Option<u64>,
 }
 
+/// Streams snapshots as server-sent events, resuming after the last one that the client received.
 async fn api_snapshots(
-    State(served): State<Served>,
-    Query(query): Query<After>,
+    State(state): State<DashboardState>,
+    Query(query): Query<SnapshotsQuery>,
     headers: HeaderMap,
 ) -> Response {
-    // After a reconnection, the browser sends the last id, which is more recent than the query.
-    let last = headers
+    // A reconnecting browser reuses the original URL, so its `Last-Event-ID` header takes precedence over the query.
+    let last_event_id = headers
         .get("last-event-id")
         .and_then(|id| id.to_str().ok()?.trim().parse().ok());
-    match served.history.events(last.or(query.after)) {
+
+    match state.history.events(last_event_id.or(query.after)) {
         Some(events) => (
             [(CONTENT_TYPE, "text/event-stream")],
             Body::from_stream(events),
         )
             .into_response(),
         None => {
-            let full = format!(
+            let message = format!(
                 "there are already {CLIENTS_MAX} readers: close some, or use /api/snapshot\n"
             );
-            (StatusCode::SERVICE_UNAVAILABLE, full).into_response()
+            (StatusCode::SERVICE_UNAVAILABLE, message).into_response()
         }
     }
 }
 
 #[derive(Deserialize)]
-struct Search {
+struct SearchQuery {
     #[serde(default)]
     search: String,
     sort: Option<WorkerOrder>,
 }
 
-async fn api_workers(State(served): State<Served>, Query(query): Query<Search>) -> Response {
+/// Searches all workers, including those that a snapshot omits. Responds with 503 if there is no live snapshot.
+async fn api_workers(
+    State(state): State<DashboardState>,
+    Query(query): Query<SearchQuery>,
+) -> Response {
     if query.search.len() > SEARCH_BYTES_MAX {
         return (StatusCode::URI_TOO_LONG, "the search text is too long\n").into_response();
     }
-    // A search reads the reports of all gateways about all workers, so only one runs at a time. The thread holds the
-    // lock, because it continues if the client disconnects.
-    let running = served.search.lock_owned().await;
+
+    // A search scans every gateway's report on every worker, so only one runs at a time. The blocking task owns the
+    // guard, because it keeps running if the client disconnects.
+    let search_guard = state.search.lock_owned().await;
     let search = move || {
-        let _running = running;
-        served.history.search(&query.search, query.sort)
+        let _search_guard = search_guard;
+        state.history.search(&query.search, query.sort)
     };
+
     match spawn_blocking(search).await {
         Ok(Some(found)) => axum::Json(found).into_response(),
         Ok(None) | Err(_) => (
@@ -194,14 +203,13 @@ async fn api_workers(State(served): State<Served>, Query(query): Query<Search>) 
     }
 }
 
-async fn api_recording(State(served): State<Served>) -> Response {
-    let lines = served.recording.map_or_else(
-        || {
-            Body::from_stream(stream::iter(
-                served.history.recording().map(Ok::<_, Infallible>),
-            ))
-        },
-        Body::from,
-    );
-    ([(CONTENT_TYPE, "application/x-ndjson")], lines).into_response()
+/// Serves the loaded recording, or else the stored history, as JSON lines.
+async fn api_recording(State(state): State<DashboardState>) -> Response {
+    let body = if let Some(recording) = state.recording {
+        Body::from(recording)
+    } else {
+        let lines = state.history.recording().map(Ok::<_, Infallible>);
+        Body::from_stream(stream::iter(lines))
+    };
+    ([(CONTENT_TYPE, "application/x-ndjson")], body).into_response()
 }

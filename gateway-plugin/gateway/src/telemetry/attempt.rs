@@ -1,4 +1,7 @@
-//! [`Attempt`]: a request at one worker. The record of the request and the log of decisions share it.
+//! Tracks one attempt to serve a request on one worker.
+//!
+//! A request has several attempts if it is retried or uses prefill/decode disaggregation. Each [`Attempt`] is shared
+//! between the request's record and the decision log.
 
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
@@ -11,28 +14,30 @@ use crate::clock::unix_ms;
 use crate::http::fault::Fault;
 use crate::http::request_id::RequestId;
 
-/// A decision and its result. It is written at the first token and at the end, so a stream takes no lock.
+/// A routing decision and its result. Only the first token and the end are recorded, so streaming takes no lock.
 #[derive(Debug)]
 pub(crate) struct Attempt {
     pub(super) request_id: RequestId,
-    pub(super) key: Option<Arc<str>>,
+    pub(super) tenant: Option<Arc<str>>,
     pub(super) decision: Arc<Decision>,
     pub(super) unix_ms: u64,
     pub(super) started: Instant,
     pub(crate) first_token: OnceLock<Instant>,
-    /// It stays empty for the prefill and encode workers of a picker, which does not see their responses.
+    /// Stays empty for prefill and encode workers in endpoint picker mode, where the gateway never sees their
+    /// responses.
     pub(crate) result: OnceLock<AttemptResult>,
 }
 
 impl Attempt {
+    /// Starts an attempt at the current time.
     pub(super) fn new(
         request_id: RequestId,
-        key: Option<Arc<str>>,
+        tenant: Option<Arc<str>>,
         decision: Arc<Decision>,
     ) -> Self {
         Self {
             request_id,
-            key,
+            tenant,
             decision,
             unix_ms: unix_ms(),
             started: Instant::now(),
@@ -41,13 +46,14 @@ impl Attempt {
         }
     }
 
-    /// Returns the time without any part of a response, including the wait in the gateway.
+    /// Returns how long the client waited for its first output, including queue time. Keeps growing until the first
+    /// token arrives or the attempt ends.
     pub(super) fn silence(&self) -> Duration {
         let until = self
             .first_token
             .get()
             .copied()
-            .or(self.result.get().map(|it| it.ended));
+            .or(self.result.get().map(|result| result.ended));
         self.decision.waited + (until.unwrap_or_else(Instant::now) - self.started)
     }
 
@@ -56,22 +62,22 @@ impl Attempt {
     }
 }
 
-/// The end of an attempt.
+/// What the gateway knows about a finished attempt.
 #[derive(Debug)]
 pub(crate) struct AttemptResult {
     pub(crate) ending: Ending,
     pub(crate) ended: Instant,
-    /// That of the worker, if it has responded.
+    /// The worker's HTTP status, if it responded.
     pub(crate) status: Option<u16>,
     pub(crate) last_token: Option<Instant>,
-    /// The worker's report, if it can be compared with the prediction.
+    /// The token usage that the worker reported, if it is comparable with the cache prediction.
     pub(crate) usage: Option<Usage>,
     pub(crate) tokens: Tokens,
     /// Whether the gateway could not read the response, for example because it is compressed.
     pub(crate) is_unread: bool,
 }
 
-/// End of a request at a worker.
+/// How an attempt ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Ending {
     /// The response is complete.
@@ -80,7 +86,7 @@ pub(crate) enum Ending {
     Aborted,
     /// The worker failed.
     Failed(Fault),
-    /// The worker rejected the request with its status.
+    /// The worker responded with an error status.
     Refused,
     /// The response is complete, but the gateway could not read a part of it.
     Unread,
@@ -110,23 +116,26 @@ impl Ending {
     }
 }
 
-/// The tokens of one request. Unknown numbers are `None`.
+/// A request's token counts. Unknown counts are `None`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Tokens {
     pub(crate) prompt: Option<u64>,
-    /// The part of the prompt that was cached. It is never an estimate.
+    /// Cached prompt tokens as reported by the worker, never estimated.
     pub(crate) cached: Option<u64>,
     pub(crate) output: Option<u64>,
-    /// Whether the worker has not reported all numbers, as in a stream without usage.
+    /// Whether any count is an estimate, for example because a stream did not include usage.
     pub(crate) is_estimated: bool,
 }
 
 impl Tokens {
-    /// Returns the tokens of the response that a lease has read.
+    /// Returns the token counts that the router's `lease` observed in the response. Missing counts are estimated only
+    /// if the worker generated output.
+    #[deprecated = "later:of->from_lease"]
     pub(crate) fn of(lease: &Lease) -> Self {
         let counts = lease.output().tokens();
         let reported_prompt = counts.reported_prompt(lease.request());
         let cached = lease.output().usage().and_then(|usage| usage.cached_tokens);
+
         if counts.output() == 0 {
             return Self {
                 prompt: reported_prompt,

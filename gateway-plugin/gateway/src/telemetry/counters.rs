@@ -1,7 +1,11 @@
-//! The metrics of requests: in total, by model and by API key.
+//! Request metrics: gateway totals, per model and per tenant.
 //!
-//! To add one, declare a field, and update it in [`Counters::count`]. Its doc comment becomes its description.
-//! Upholds I9: only names that workers or settings provide become labels, and their number is bounded.
+//! To add a metric, declare a field and update it in [`Counters::count`]. The field's doc comment becomes the help
+//! text. Label values come only from workers and the configuration, never from clients, which keeps memory bounded
+//! (I9).
+//!
+//! A request makes one *attempt* per worker. With prefill/decode disaggregation, only the decode attempt *generates*
+//! output.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -20,20 +24,20 @@ use super::metric_set::{CounterBy, Latency, metric_set};
 use super::summary::Summary;
 use crate::http::fault::Fault;
 
-/// Label of requests whose model does not exist or was not read.
+/// The `model` label for requests whose model does not exist or was never parsed.
 pub(super) const UNKNOWN: &str = "(unknown)";
-/// Label of the models beyond [`MODELS_MAX`].
+/// The `model` label shared by all models beyond [`MODELS_MAX`].
 const OTHER: &str = "(other)";
 const MODELS_MAX: usize = 1_024;
-/// Time after its last request for which a model that no longer exists keeps its series.
+/// How long a removed model keeps its series after its last request.
 const RETENTION: Duration = Duration::from_secs(3_600);
 
-/// Upper bounds of the time to first token, in seconds. A cold start takes minutes.
-const FIRST_TOKEN_BOUNDS: [f64; 16] = [
+/// Histogram buckets for time to first token (TTFT), in seconds. A cold start can take minutes.
+const TTFT_BOUNDS: [f64; 16] = [
     0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 0.75, 1.0, 2.5, 5.0, 10.0, 20.0, 60.0, 180.0, 600.0,
 ];
-/// Upper bounds of the time per output token, in seconds.
-const PER_TOKEN_BOUNDS: [f64; 13] = [
+/// Histogram buckets for time per output token (TPOT), in seconds.
+const TPOT_BOUNDS: [f64; 13] = [
     0.0025, 0.005, 0.01, 0.015, 0.02, 0.03, 0.05, 0.075, 0.1, 0.15, 0.25, 0.5, 1.0,
 ];
 const LOOKUP_BOUNDS: [f64; 12] = [
@@ -42,111 +46,111 @@ const LOOKUP_BOUNDS: [f64; 12] = [
 const TOKENIZE_BOUNDS: [f64; 10] = [
     50e-6, 100e-6, 250e-6, 500e-6, 0.001, 0.0025, 0.005, 0.01, 0.05, 0.25,
 ];
-const WAITED_BOUNDS: [f64; 12] = [
+const QUEUE_TIME_BOUNDS: [f64; 12] = [
     0.001, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 10.0, 60.0,
 ];
 
-const CLASSES: [&str; 5] = ["1xx", "2xx", "3xx", "4xx", "5xx"];
+const STATUS_CLASSES: [&str; 5] = ["1xx", "2xx", "3xx", "4xx", "5xx"];
 const SOURCES: [&str; 2] = ["reported", "estimated"];
-/// Workers can report any number, which must not make a sum wrap.
+/// Caps each reported token count, so that a faulty worker cannot overflow a counter.
 const TOKENS_MAX: u64 = 1 << 32;
 
 metric_set! {
-    /// The metrics of all requests.
+    /// Gateway-wide request metrics.
     pub struct Counters {
         /// Requests in flight
         #[name = "covey_gateway_requests_in_flight"]
         in_flight: Gauge,
         /// Routing decisions by outcome; a retried request has several
         #[name = "covey_gateway_decisions"]
-        decisions: CounterBy = CounterBy::new("outcome", Outcome::VARIANTS.iter().map(|it| it.name())),
+        decisions: CounterBy = CounterBy::new("outcome", Outcome::VARIANTS.iter().map(|outcome| outcome.name())),
         /// Failed requests and attempts, by reason
         #[name = "covey_gateway_errors"]
-        errors: CounterBy = CounterBy::new("reason", Fault::VARIANTS.iter().map(|it| it.name())),
-        /// Responses of workers by status class
+        errors: CounterBy = CounterBy::new("reason", Fault::VARIANTS.iter().map(|fault| fault.name())),
+        /// Worker responses by HTTP status class
         #[name = "covey_upstream_responses"]
-        responses: CounterBy = CounterBy::new("class", CLASSES),
-        /// Requests sent to a second worker
+        responses: CounterBy = CounterBy::new("class", STATUS_CLASSES),
+        /// Retries on another worker
         #[name = "covey_gateway_retries"]
         retries: Counter,
         /// Clients that disconnected before the end of the response
         #[name = "covey_gateway_client_aborts"]
         client_aborts: Counter,
-        /// Responses in a compression that the gateway cannot read
+        /// Responses with a content encoding that the gateway cannot decode
         #[name = "covey_gateway_unreadable_responses"]
         unread_responses: Counter,
-        /// Decisions in shadow mode: the mesh would select the same worker, or another one
+        /// Shadow mode decisions, by whether cache-aware routing would have selected the same worker
         #[name = "covey_gateway_shadow_requests"]
         shadow_requests: CounterBy = CounterBy::new("outcome", ["same", "other"]),
-        /// Predicted cached tokens in shadow mode: of the selected workers, and of those that the mesh would select
+        /// Predicted cached tokens in shadow mode, on the selected workers and on those the mesh would have selected
         #[name = "covey_gateway_shadow_tokens"]
         shadow_tokens: CounterBy = CounterBy::new("role", ["selected", "mesh"]),
-        /// Duration of a decision: hashing, lookup and selection
+        /// Routing decision latency, including hashing, index lookup and worker selection
         #[name = "covey_gateway_lookup_seconds"]
         lookup: Latency = Latency::new(LOOKUP_BOUNDS),
-        /// Time to convert a request to token ids
+        /// Time spent tokenizing a request
         #[name = "covey_gateway_tokenize_seconds"]
         tokenize: Histogram = Histogram::new(TOKENIZE_BOUNDS),
-        /// Waiting time of requests that had to wait in the gateway
+        /// Time spent in the gateway's queue, for requests that were queued
         #[name = "covey_gateway_queue_time_seconds"]
-        waited: Histogram = Histogram::new(WAITED_BOUNDS),
+        waited: Histogram = Histogram::new(QUEUE_TIME_BOUNDS),
         /// Requests whose worker reported cached tokens
         #[name = "covey_cache_measured_requests"]
         measured_requests: Counter,
-        /// Prompt tokens of the measured requests
+        /// Prompt tokens in measured requests
         #[name = "covey_cache_prompt_tokens"]
         prompt_tokens: Counter,
-        /// Tokens of the measured requests that were predicted to be cached
+        /// Predicted cached tokens in measured requests
         #[name = "covey_cache_predicted_tokens"]
         predicted_tokens: Counter,
-        /// Tokens of the measured requests that the worker reported as cached
+        /// Cached tokens that workers reported for measured requests
         #[name = "covey_cache_reported_tokens"]
         cached_tokens: Counter,
     }
 }
 
 metric_set! {
-    /// The metrics of one API key. Its limits update the first three.
+    /// One tenant's metrics. The rate limiter updates the request counts.
     pub(crate) struct KeyCounters {
-        /// Accepted requests by API key
+        /// Accepted requests by tenant
         #[name = "covey_gateway_tenant_requests"]
         requests: Counter,
-        /// Requests beyond the limits of their API key
+        /// Requests rejected by the tenant's rate limits or quotas
         #[name = "covey_gateway_tenant_rejected"]
         rejected: Counter,
-        /// Requests in flight by API key
+        /// Requests in flight by tenant
         #[name = "covey_gateway_tenant_requests_in_flight"]
         in_flight: Gauge,
-        /// Prompt tokens by API key: reported by workers, or estimated
+        /// Prompt tokens by tenant: reported by workers, or estimated
         #[name = "covey_gateway_tenant_prompt_tokens"]
         prompt_tokens: CounterBy = CounterBy::new("source", SOURCES),
-        /// Prompt tokens that workers reported as cached, by API key
+        /// Prompt tokens that workers reported as cached, by tenant
         #[name = "covey_gateway_tenant_cached_tokens"]
         cached_tokens: Counter,
-        /// Output tokens by API key: reported by workers, or estimated
+        /// Output tokens by tenant: reported by workers, or estimated
         #[name = "covey_gateway_tenant_output_tokens"]
         output_tokens: CounterBy = CounterBy::new("source", SOURCES),
     }
 }
 
 metric_set! {
-    /// The metrics of one model that also exist for [`UNKNOWN`].
+    /// Per-model request counts, which are also exported for [`UNKNOWN`].
     pub(super) struct ModelRequests {
-        /// Ended requests by model and status; 499: the client disconnected
+        /// Finished requests by model and HTTP status; 499 means that the client disconnected
         #[name = "covey_model_requests"]
         by_status: CounterBy<u16> = CounterBy::new("status", []),
     }
 }
 
 metric_set! {
-    /// The other metrics of one model.
+    /// Per-model latency and token metrics.
     pub(super) struct ModelResults {
-        /// Time from the arrival of a streaming request to its first generated token
+        /// Time to first token (TTFT) of streaming requests, including queue time
         #[name = "covey_model_ttft_seconds"]
-        first_token: Histogram = Histogram::new(FIRST_TOKEN_BOUNDS),
-        /// Mean time between the output tokens of a streaming request
+        ttft: Histogram = Histogram::new(TTFT_BOUNDS),
+        /// Mean time per output token (TPOT) of each streaming request
         #[name = "covey_model_tpot_seconds"]
-        per_output_token: Histogram = Histogram::new(PER_TOKEN_BOUNDS),
+        tpot: Histogram = Histogram::new(TPOT_BOUNDS),
         /// Prompt tokens by model: reported by workers, or estimated
         #[name = "covey_model_prompt_tokens"]
         prompt_tokens: CounterBy = CounterBy::new("source", SOURCES),
@@ -166,18 +170,19 @@ impl Counters {
         self.in_flight.get().unsigned_abs()
     }
 
-    /// Adds a request that has ended to all metrics.
+    /// Adds a finished request to the gateway, model and tenant metrics.
     pub(super) fn count(
         &self,
         summary: &Summary<'_>,
         models: &CountersByModel,
-        key: Option<&KeyCounters>,
+        tenant: Option<&KeyCounters>,
     ) {
         let facts = summary.facts;
         for attempt in &facts.attempts {
             self.count_decision(attempt);
             self.count_result(attempt, summary);
         }
+
         if let Some(fault) = facts.rejection {
             self.errors.inc(fault.name());
         } else if facts
@@ -190,23 +195,26 @@ impl Counters {
         if let Some(us) = facts.tokenize_us {
             self.tokenize.observe(us as f64 / 1e6);
         }
+
         let ModelCounters { requests, results } =
-            &*models.of(facts.model.as_deref().unwrap_or(UNKNOWN));
+            &*models.get_or_create(facts.model.as_deref().unwrap_or(UNKNOWN));
         requests.by_status.inc(summary.status);
         if let Some(time) = summary.first_token {
-            results.first_token.observe(time.as_secs_f64());
+            results.ttft.observe(time.as_secs_f64());
         }
-        if let Some(time) = summary.per_output_token {
-            results.per_output_token.observe(time.as_secs_f64());
+        if let Some(time) = summary.tpot {
+            results.tpot.observe(time.as_secs_f64());
         }
-        self.count_tokens(summary, results, key);
+        self.count_tokens(summary, results, tenant);
     }
 
+    /// Records one attempt's routing decision: its cache outcome, shadow mode comparison and latency.
     fn count_decision(&self, Attempt { decision, .. }: &Attempt) {
-        // Coverage does not affect the selection of a decode worker.
+        // Decode workers are selected without a cache lookup, so their outcome is meaningless.
         if decision.role != Role::Decode {
             self.decisions.inc(decision.outcome.name());
         }
+
         if let Some(shadow) = &decision.shadow {
             let is_same = shadow.worker == decision.chosen.worker;
             self.shadow_requests
@@ -215,6 +223,7 @@ impl Counters {
                 .inc_by("selected", shadow.selected_tokens);
             self.shadow_tokens.inc_by("mesh", shadow.predicted_tokens);
         }
+
         self.lookup.record_us(decision.lookup_us);
         if decision.role.generates() && decision.attempt > 1 {
             self.retries.inc();
@@ -223,16 +232,20 @@ impl Counters {
         }
     }
 
+    /// Records the worker's status class and any error, if the attempt has finished.
     fn count_result(&self, attempt: &Attempt, summary: &Summary<'_>) {
         let Some(result) = attempt.result.get() else {
             return;
         };
+
         let class = result
             .status
-            .and_then(|status| CLASSES.get(usize::from(status / 100).checked_sub(1)?));
+            .and_then(|status| STATUS_CLASSES.get(usize::from(status / 100).checked_sub(1)?));
         if let Some(class) = class {
             self.responses.inc(class);
         }
+
+        // A refusal that was retried on another worker counts as a `Busy` error.
         let is_retried = attempt.decision.role.generates()
             && summary
                 .generating
@@ -241,26 +254,39 @@ impl Counters {
         if let Some(fault) = result.ending.fault().or(busy) {
             self.errors.inc(fault.name());
         }
+
         if result.is_unread {
             self.unread_responses.inc();
         }
     }
 
-    fn count_tokens(&self, summary: &Summary<'_>, model: &ModelResults, key: Option<&KeyCounters>) {
+    /// Adds the request's token usage to its model and tenant, and tracks predicted against reported cache hits.
+    fn count_tokens(
+        &self,
+        summary: &Summary<'_>,
+        model: &ModelResults,
+        tenant: Option<&KeyCounters>,
+    ) {
         let tokens = summary.tokens;
-        let source = SOURCES[usize::from(tokens.is_estimated)];
+        let source = if tokens.is_estimated {
+            "estimated"
+        } else {
+            "reported"
+        };
         let [prompt, cached, output] = [tokens.prompt, tokens.cached, tokens.output]
             .map(|count| count.unwrap_or(0).min(TOKENS_MAX));
+
         model.prompt_tokens.inc_by(source, prompt);
         model.cached_tokens.inc_by(cached);
         model.output_tokens.inc_by(source, output);
 
-        if let Some(key) = key {
-            key.prompt_tokens.inc_by(source, prompt);
-            key.cached_tokens.inc_by(cached);
-            key.output_tokens.inc_by(source, output);
+        if let Some(tenant) = tenant {
+            tenant.prompt_tokens.inc_by(source, prompt);
+            tenant.cached_tokens.inc_by(cached);
+            tenant.output_tokens.inc_by(source, output);
         }
-        // Each report is compared with its own prediction, also if a later attempt has replaced it.
+
+        // Compare every attempt with its prediction, even if the request was retried afterwards.
         for attempt in &summary.facts.attempts {
             if let Some(usage) = attempt.result.get().and_then(|result| result.usage)
                 && let Some(cached) = usage.cached_tokens
@@ -283,32 +309,40 @@ pub(super) struct ModelCounters {
     pub(super) results: ModelResults,
 }
 
-/// The metrics of all models that had requests, each with the time of its last one.
+/// The metrics of every model that has received requests, with the time of its latest request.
 #[derive(Debug, Default)]
 pub(super) struct CountersByModel(Mutex<BTreeMap<String, (Arc<ModelCounters>, Instant)>>);
 
 impl CountersByModel {
-    fn of(&self, model: &str) -> Arc<ModelCounters> {
-        let (now, mut models) = (Instant::now(), self.0.lock());
-        let has_room = models.len() < MODELS_MAX || model == UNKNOWN;
-        let (counters, used) = match models.get_mut(model) {
+    /// Returns a model's metrics and marks them as used. Beyond [`MODELS_MAX`], new models share the [`OTHER`] entry.
+    fn get_or_create(&self, model: &str) -> Arc<ModelCounters> {
+        let now = Instant::now();
+        let mut models = self.0.lock();
+
+        let label = if models.len() < MODELS_MAX || model == UNKNOWN {
+            model
+        } else {
+            OTHER
+        };
+        let (counters, last_used) = match models.get_mut(model) {
             Some(known) => known,
             None => models
-                .entry(if has_room { model } else { OTHER }.to_owned())
+                .entry(label.to_owned())
                 .or_insert_with(|| (Arc::default(), now)),
         };
-        *used = now;
+
+        *last_used = now;
         Arc::clone(counters)
     }
 
-    /// Returns the metrics, and drops those of models that were removed long ago.
+    /// Returns every model's metrics, after evicting models that no longer exist and have been idle for [`RETENTION`].
     pub(super) fn all(
         &self,
         exists: impl Fn(&str) -> bool,
     ) -> BTreeMap<String, Arc<ModelCounters>> {
         let mut models = self.0.lock();
-        models.retain(|model, (_, used)| {
-            model == UNKNOWN || exists(model) || used.elapsed() < RETENTION
+        models.retain(|model, (_, last_used)| {
+            model == UNKNOWN || exists(model) || last_used.elapsed() < RETENTION
         });
         models
             .iter()
@@ -326,7 +360,7 @@ mod tests {
         let models = CountersByModel::default();
         for nth in 0..MODELS_MAX + 50 {
             models
-                .of(&format!("adapter-{nth}"))
+                .get_or_create(&format!("adapter-{nth}"))
                 .results
                 .cached_tokens
                 .inc();

@@ -1,8 +1,7 @@
-//! Ring buffer of the last routing decisions with the compared workers, the prediction and the result of the request.
+//! The decision log: a lock-free ring buffer of recent routing decisions, which backs `covey explain`.
 //!
-//! Storing a decision swaps one pointer, so requests never wait. Decisions contain names of workers and numbers of
-//! tokens, never text of prompts. Upholds I9: at most [`Decisions::capacity`] decisions are stored, and the oldest ones
-//! are replaced.
+//! Storing a decision swaps one pointer, so requests never block. Entries hold worker names and token counts, never
+//! prompt text. New entries overwrite the oldest, which keeps memory bounded (I9).
 
 pub(crate) mod text;
 mod view;
@@ -21,17 +20,17 @@ pub use self::view::{
 };
 use super::attempt::Attempt;
 
-/// Maximum number of decisions that are returned for one request ID. Clients can use an ID for many requests.
+/// The maximum number of decisions returned per request ID. Clients may reuse an ID for many requests.
 pub(crate) const PER_REQUEST_MAX: usize = 32;
 
-/// Age up to which a decision can be among the slow ones.
+/// How far back the list of slowest requests looks.
 const SLOW_AGE_MAX: Duration = Duration::from_secs(600);
 
-/// The last decisions.
+/// A ring buffer of the most recent routing decisions.
 #[derive(Debug)]
 pub struct Decisions {
     slots: Box<[ArcSwapOption<Attempt>]>,
-    /// Number of decisions since the start.
+    /// The total number of decisions ever stored, which determines the next slot to overwrite.
     count: AtomicU64,
 }
 
@@ -53,13 +52,14 @@ impl Decisions {
     /// Stores an attempt at its start, unless the capacity is 0.
     pub(super) fn store(&self, attempt: &Arc<Attempt>) {
         if !self.slots.is_empty() {
-            let nth = self.count.fetch_add(1, Ordering::Relaxed);
-            self.slots[(nth % self.slots.len() as u64) as usize].store(Some(Arc::clone(attempt)));
+            let index = self.count.fetch_add(1, Ordering::Relaxed);
+            self.slots[(index % self.slots.len() as u64) as usize].store(Some(Arc::clone(attempt)));
         }
     }
 
-    /// Returns the decisions about a request, oldest first. There is one for each worker that was tried.
+    /// Returns a request's decisions, oldest first. There is one per worker tried.
     #[must_use]
+    #[deprecated = "later:of_request->for_request"]
     pub fn of_request(&self, id: &str) -> Vec<DecisionView> {
         self.latest(PER_REQUEST_MAX, |attempt| attempt.request_id.as_str() == id)
     }
@@ -72,36 +72,40 @@ impl Decisions {
         })
     }
 
-    /// Returns the newest requests, or the slowest of the last ten minutes.
+    /// Returns up to `count` rows for the dashboard: the newest requests or, with `slowest`, the recent requests that
+    /// waited longest for their first output.
     pub(crate) fn rows(&self, gateway: &str, slowest: bool, count: usize) -> Vec<RequestRow> {
         let mut attempts: Vec<_> = self
             .newest_first()
             .take(if slowest { usize::MAX } else { count })
             .collect();
         if slowest {
-            attempts.retain(|it| it.started.elapsed() < SLOW_AGE_MAX);
-            attempts.sort_by_cached_key(|it| Reverse(it.silence()));
+            attempts.retain(|attempt| attempt.started.elapsed() < SLOW_AGE_MAX);
+            attempts.sort_by_cached_key(|attempt| Reverse(attempt.silence()));
         }
+
         attempts
             .iter()
             .take(count)
-            .map(|it| RequestRow::of(gateway, it))
+            .map(|attempt| RequestRow::from_attempt(gateway, attempt))
             .collect()
     }
 
     fn newest_first(&self) -> impl Iterator<Item = Arc<Attempt>> {
-        let (end, capacity) = (self.count.load(Ordering::Relaxed), self.slots.len() as u64);
+        let end = self.count.load(Ordering::Relaxed);
+        let capacity = self.slots.len() as u64;
         (end.saturating_sub(capacity)..end)
             .rev()
-            .filter_map(move |nth| self.slots[(nth % capacity) as usize].load_full())
+            .filter_map(move |index| self.slots[(index % capacity) as usize].load_full())
     }
 
+    /// Returns the `count` most recent matching decisions, oldest first.
     fn latest(&self, count: usize, is_included: impl Fn(&Attempt) -> bool) -> Vec<DecisionView> {
         let mut views: Vec<_> = self
             .newest_first()
             .filter(|attempt| is_included(attempt))
             .take(count)
-            .map(|attempt| view::of(&attempt))
+            .map(|attempt| view::decision_view(&attempt))
             .collect();
         views.reverse();
         views

@@ -1,7 +1,7 @@
-//! Structs of metrics, whose fields are declared, named and documented in one place.
+//! The `metric_set!` macro, which declares, names and documents a struct of metrics in one place, and its field types.
 //!
-//! A model or an API key has one such struct. With a `Family` for each metric instead, a request would hash its labels
-//! for each of them, and a removed model would have to be removed from each.
+//! Each model and tenant owns one such struct. A Prometheus `Family` per metric would instead hash the labels on every
+//! update, and removing a model would mean removing it from every family.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -15,8 +15,8 @@ use prometheus_client::metrics::histogram::Histogram;
 
 use super::page::Series;
 
-/// Defines a struct of metrics. The doc comment of a field is its description. A field without an initial
-/// value has its default.
+/// Defines a struct of metrics. Each field's doc comment becomes its help text. Fields without an initializer use
+/// `Default`.
 macro_rules! metric_set {
     (@initial) => { Default::default() };
     (@initial $initial:expr) => { $initial };
@@ -61,7 +61,7 @@ impl Series for Gauge {
     const TYPE: MetricType = MetricType::Gauge;
 
     fn write(&self, labels: &[(&str, &str)], encoder: &mut MetricEncoder<'_>) -> fmt::Result {
-        // All gauges of a page have the same notation.
+        // Encode as a float, for consistency with all other gauges.
         encoder
             .encode_family(&labels)?
             .encode_gauge(&(self.get() as f64))
@@ -84,7 +84,7 @@ pub struct CounterBy<V = &'static str> {
 }
 
 impl<V: Ord> CounterBy<V> {
-    /// The series of `values` exist from the start, so that a rate includes their first increase.
+    /// Creates the counters. The series for `values` start at 0, so that PromQL's `rate()` sees their first increment.
     pub(super) fn new(label: &'static str, values: impl IntoIterator<Item = V>) -> Self {
         let counts = Mutex::new(values.into_iter().map(|value| (value, 0)).collect());
         Self { label, counts }
@@ -100,7 +100,7 @@ impl<V: Ord> CounterBy<V> {
         *count = count.saturating_add(amount);
     }
 
-    /// Returns the count for a value of the label.
+    /// Returns the count for one label value.
     pub fn get(&self, value: V) -> u64 {
         self.counts.lock().get(&value).copied().unwrap_or_default()
     }
@@ -119,7 +119,7 @@ impl<V: Clone + ToString> Series for CounterBy<V> {
     }
 }
 
-/// A histogram of durations that also has exact quantiles, for `covey status`.
+/// A Prometheus latency histogram, paired with an HDR histogram that provides precise quantiles for `covey status`.
 #[derive(Debug)]
 pub struct Latency {
     seconds: Histogram,
@@ -141,12 +141,12 @@ impl Latency {
         let _ = self.microseconds.lock().record(us);
     }
 
-    /// Returns the count, and the microseconds at these quantiles.
+    /// Returns the sample count, and the latency in microseconds at each quantile.
     pub fn quantiles<const N: usize>(&self, quantiles: [f64; N]) -> (u64, [u64; N]) {
         let histogram = self.microseconds.lock();
         (
             histogram.len(),
-            quantiles.map(|at| histogram.value_at_quantile(at)),
+            quantiles.map(|quantile| histogram.value_at_quantile(quantile)),
         )
     }
 }

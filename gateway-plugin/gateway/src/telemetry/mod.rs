@@ -1,10 +1,10 @@
-//! Records of requests for operators.
+//! Observability: metrics, traces, the access log and the decision log.
 //!
-//! ```text
-//! front end ─▶ RequestRecord ── at its end ──▶ Summary ─▶ counters, results, span, access log, `covey trace`
-//!                 └─ Attempt ◀── log of decisions
-//! ```
-//! A new metric of requests is a field in `counters`. One that reads the state of another part is a call in `metrics`.
+//! The proxy and the endpoint picker describe each request in a `RequestRecord`, with one `Attempt` per worker tried.
+//! Attempts enter the decision log immediately. When the request ends, the record becomes a `Summary`, which feeds the
+//! metrics, dashboard statistics, trace span, access log and `covey trace`.
+//!
+//! Metrics that requests update are declared in `counters`. Metrics that are read at scrape time are in `metrics`.
 
 pub(crate) mod attempt;
 pub(crate) mod counters;
@@ -26,7 +26,7 @@ pub use decisions::{
 };
 pub use metric_set::{CounterBy, Latency};
 
-/// Target of the lines of the access log.
+/// The `tracing` target for access log lines.
 pub const ACCESS_TARGET: &str = "covey::access";
-/// Target of all spans of decisions.
+/// The `tracing` target for request and routing spans.
 pub(crate) const DECISION_TARGET: &str = "covey::decision";

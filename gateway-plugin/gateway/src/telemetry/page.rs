@@ -1,7 +1,7 @@
-//! [`Page`]: a collector that writes metrics from values that it reads at the time of a scrape.
+//! [`Page`], a thin wrapper around the Prometheus encoder for writing metrics whose values are read at scrape time.
 //!
-//! Names have the form `covey_<subsystem>_<noun>_<unit>`. The encoder adds `_total` to counters. Labels are closed
-//! enums, or names of peers, workers, keys and known models.
+//! Metric names have the form `covey_<subsystem>_<noun>_<unit>`, and the encoder appends `_total` to counters. To bound
+//! the cardinality, label values must be enum variants or the names of peers, workers, tenants and known models.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -17,10 +17,11 @@ use prometheus_client::registry::Registry;
 pub(super) trait Series {
     const TYPE: MetricType;
 
-    /// Writes its samples, with these labels before its own.
+    /// Writes the metric's samples. `labels` precede any labels that the metric adds itself.
     fn write(&self, labels: &[(&str, &str)], encoder: &mut MetricEncoder<'_>) -> fmt::Result;
 }
 
+/// Adapts a closure to the client library's [`Collector`] trait.
 struct FnCollector<F>(F);
 
 impl<F> fmt::Debug for FnCollector<F> {
@@ -38,8 +39,8 @@ impl<F: Fn(&mut Page<'_>) -> fmt::Result + Send + Sync + 'static> Collector for 
     }
 }
 
-/// Returns the text of the metrics that `write` writes.
-pub(super) fn written(
+/// Runs `write` on an empty page and returns the OpenMetrics text.
+pub(super) fn render(
     write: impl Fn(&mut Page<'_>) -> fmt::Result + Send + Sync + 'static,
 ) -> String {
     let mut registry = Registry::default();
@@ -52,10 +53,12 @@ pub(super) fn written(
 /// Encodes one metric at a time.
 pub(super) struct Page<'a> {
     encoder: DescriptorEncoder<'a>,
+    /// The names written so far, which debug builds use to detect duplicates.
     names: BTreeSet<String>,
 }
 
 impl Page<'_> {
+    /// Writes a metric's `HELP` and `TYPE` lines, and returns the encoder for its samples.
     fn describe<'s>(
         &'s mut self,
         name: &'s str,
@@ -63,13 +66,13 @@ impl Page<'_> {
         kind: MetricType,
     ) -> Result<MetricEncoder<'s>, fmt::Error> {
         debug_assert!(
-            self.names.insert(name.to_owned()) && follows_the_rule(name),
+            self.names.insert(name.to_owned()) && is_valid_name(name),
             "{name}"
         );
         self.encoder.encode_descriptor(name, help, None, kind)
     }
 
-    /// Writes one field of several sets of metrics.
+    /// Writes a metric family from stored metrics, such as one histogram per model.
     pub(super) fn family<'v, M: Series + 'v, const N: usize>(
         &mut self,
         name: &'static str,
@@ -80,6 +83,7 @@ impl Page<'_> {
         members.try_for_each(|(labels, member)| member.write(&labels, &mut metric))
     }
 
+    /// Writes a counter without labels.
     pub(super) fn counter(
         &mut self,
         name: &'static str,
@@ -90,6 +94,7 @@ impl Page<'_> {
         metric.encode_counter::<NoLabelSet, _, f64>(&value, None)
     }
 
+    /// Writes a counter with one label, from (label value, count) pairs.
     pub(super) fn counters<'v>(
         &mut self,
         name: &'static str,
@@ -98,7 +103,8 @@ impl Page<'_> {
         values: impl IntoIterator<Item = (&'v str, u64)>,
     ) -> fmt::Result {
         #[cfg(test)]
-        declare(name, &[label]);
+        record_labels(name, &[label]);
+
         let mut metric = self.describe(name, help, MetricType::Counter)?;
         for (value, count) in values {
             metric
@@ -108,6 +114,7 @@ impl Page<'_> {
         Ok(())
     }
 
+    /// Writes a counter with two labels. Each item holds both label values and the count.
     pub(super) fn counters_by_two<'v>(
         &mut self,
         name: &'static str,
@@ -116,7 +123,8 @@ impl Page<'_> {
         values: impl IntoIterator<Item = (&'v str, &'v str, u64)>,
     ) -> fmt::Result {
         #[cfg(test)]
-        declare(name, &labels);
+        record_labels(name, &labels);
+
         let mut metric = self.describe(name, help, MetricType::Counter)?;
         for (first, second, count) in values {
             let labels = [(labels[0], first), (labels[1], second)];
@@ -127,11 +135,13 @@ impl Page<'_> {
         Ok(())
     }
 
+    /// Writes a gauge without labels.
     pub(super) fn gauge(&mut self, name: &'static str, help: &str, value: f64) -> fmt::Result {
         self.describe(name, help, MetricType::Gauge)?
             .encode_gauge(&value)
     }
 
+    /// Writes a gauge with one label, from (label value, number) pairs.
     pub(super) fn gauges<'v>(
         &mut self,
         name: &'static str,
@@ -140,7 +150,8 @@ impl Page<'_> {
         values: impl IntoIterator<Item = (&'v str, f64)>,
     ) -> fmt::Result {
         #[cfg(test)]
-        declare(name, &[label]);
+        record_labels(name, &[label]);
+
         let mut metric = self.describe(name, help, MetricType::Gauge)?;
         for (value, number) in values {
             metric
@@ -150,6 +161,7 @@ impl Page<'_> {
         Ok(())
     }
 
+    /// Writes a gauge with two labels. Each item holds both label values and the number.
     pub(super) fn gauges_by_two<'v>(
         &mut self,
         name: &'static str,
@@ -166,7 +178,7 @@ impl Page<'_> {
         )
     }
 
-    /// Writes one gauge for each combination of values of the labels.
+    /// Writes a gauge with `N` labels. Each item holds the label values, in the order of `labels`, and the number.
     pub(super) fn gauges_by<'v, const N: usize>(
         &mut self,
         name: &'static str,
@@ -175,17 +187,18 @@ impl Page<'_> {
         values: impl IntoIterator<Item = ([&'v str; N], f64)>,
     ) -> fmt::Result {
         #[cfg(test)]
-        declare(name, &labels);
+        record_labels(name, &labels);
+
         let mut metric = self.describe(name, help, MetricType::Gauge)?;
         for (values, number) in values {
-            let pairs: [_; N] = std::array::from_fn(|at| (labels[at], values[at]));
+            let pairs: [_; N] = std::array::from_fn(|index| (labels[index], values[index]));
             metric.encode_family(&pairs)?.encode_gauge(&number)?;
         }
         Ok(())
     }
 
-    /// Writes gauges with any labels. Their values can come from peers.
-    pub(super) fn labelled<'v>(
+    /// Writes a gauge with arbitrary (name, value) labels. The values are escaped, so they may come from peers.
+    pub(super) fn escaped_gauges<'v>(
         &mut self,
         name: &str,
         help: &str,
@@ -193,7 +206,7 @@ impl Page<'_> {
     ) -> fmt::Result {
         let mut metric = self.describe(name, help, MetricType::Gauge)?;
         for (labels, number) in values {
-            // The encoder escapes nothing.
+            // The encoder does not escape backslashes or quotes itself.
             let escaped = labels
                 .into_iter()
                 .map(|(label, value)| (label, value.replace('\\', "\\\\").replace('"', "\\\"")));
@@ -204,8 +217,8 @@ impl Page<'_> {
         Ok(())
     }
 
-    /// Writes one gauge for each value of a label: 1 for the present value, 0 for the others.
-    pub(super) fn one_of(
+    /// Writes an enum as one series per state: 1 for the current state and 0 for the others.
+    pub(super) fn state_set(
         &mut self,
         name: &'static str,
         help: &str,
@@ -218,11 +231,11 @@ impl Page<'_> {
             label,
             values
                 .into_iter()
-                .map(|(value, is_present)| (value, flag(is_present))),
+                .map(|(value, is_current)| (value, flag(is_current))),
         )
     }
 
-    /// Writes a histogram. Buckets are pairs of an upper bound and a count that does not include smaller buckets.
+    /// Writes a histogram. Each bucket is an upper bound and a non-cumulative count.
     pub(super) fn histogram(
         &mut self,
         name: &'static str,
@@ -238,23 +251,24 @@ impl Page<'_> {
 
 #[cfg(test)]
 thread_local! {
-    /// Labels by metric, for the reference. A scrape does not show those of a metric without samples.
+    /// Each metric's label names, for the reference page. A scrape does not reveal them if the metric has no samples.
     pub(super) static LABELS: std::cell::RefCell<std::collections::BTreeMap<&'static str, Vec<String>>> = Default::default();
 }
 
 #[cfg(test)]
-fn declare(name: &'static str, labels: &[&str]) {
+fn record_labels(name: &'static str, labels: &[&str]) {
     let labels = labels.iter().map(ToString::to_string).collect();
     LABELS.with_borrow_mut(|all| all.insert(name, labels));
 }
 
-fn follows_the_rule(name: &str) -> bool {
-    let is_plain = name
+fn is_valid_name(name: &str) -> bool {
+    let is_snake_case = name
         .bytes()
         .all(|byte| byte.is_ascii_lowercase() || byte.is_ascii_digit() || byte == b'_');
-    is_plain && name.split('_').count() >= 3 && !name.ends_with("_total")
+    is_snake_case && name.split('_').count() >= 3 && !name.ends_with("_total")
 }
 
+/// Converts a Boolean to a gauge value of 0 or 1.
 pub(super) fn flag(set: bool) -> f64 {
     f64::from(u8::from(set))
 }

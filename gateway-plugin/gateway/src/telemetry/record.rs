@@ -1,14 +1,16 @@
-//! [`RequestRecord`]: the one record of a request.
+//! [`RequestRecord`] collects everything that the gateway reports about one request.
 //!
-//! Front ends write only to it. When it is dropped, its [`Summary`] goes to all receivers. So each request counts
-//! exactly once, however it ends. The record never contains a prompt or a response.
+//! The proxy and the endpoint picker write only to this record. Dropping it sends a [`Summary`] to the metrics,
+//! dashboard, traces and access log, so each request is counted exactly once, however it ends. The record never holds
+//! prompt or response text.
+//!
+//! A request makes one *attempt* per worker. A *pool* is the set of workers that serve one base model.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use axum::http::{HeaderMap, Response};
 use covey::{Api, Lease, Request, Work};
-use covey_prompt::Fingerprints;
 use covey_router::fleet::ModelCard;
 use covey_router::{Decision, Router};
 use covey_status::own::{Ended, Fate, OwnResults};
@@ -20,7 +22,7 @@ use super::ACCESS_TARGET;
 use super::attempt::Attempt;
 use super::counters::{Counters, CountersByModel};
 use super::decisions::Decisions;
-use super::repeats::Repeats;
+use super::repeats::RepeatDetector;
 use super::spans::Spans;
 use super::summary::{Facts, Summary, Target};
 use crate::clock::unix_ms;
@@ -31,16 +33,16 @@ use crate::http::request_id::{RequestId, RequestIds};
 use crate::traffic::recorders::Recorders;
 use crate::traffic::sample::Sample;
 
-/// The route of all paths that are no API for generation.
+/// The route label for every path that is not an inference API.
 const OTHER_ROUTE: &str = "other";
 
-/// The receivers of records.
+/// The gateway-wide destinations for request records.
 pub(crate) struct Telemetry {
     pub(crate) counters: Arc<Counters>,
     pub(super) models: CountersByModel,
-    /// For the dashboards of all gateways.
+    /// Request statistics that are shared with peers for their dashboards.
     pub(crate) results: Mutex<OwnResults>,
-    repeats: Repeats,
+    repeats: RepeatDetector,
     pub(crate) decisions: Decisions,
     pub(crate) recorders: Arc<Recorders>,
     has_access_log: bool,
@@ -48,18 +50,21 @@ pub(crate) struct Telemetry {
 }
 
 impl Telemetry {
+    /// Creates empty counters and logs.
     pub(crate) fn new(config: &Config) -> Self {
-        let (name, process) = (&config.covey.mesh.name, std::process::id());
-        let start = format!("{name} {process} {}", unix_ms());
+        // Seed the request IDs so that they differ between gateways and across restarts.
+        let name = &config.covey.mesh.name;
+        let seed = format!("{name} {} {}", std::process::id(), unix_ms());
+
         Self {
             counters: Arc::default(),
             models: CountersByModel::default(),
             results: Mutex::default(),
-            repeats: Repeats::default(),
+            repeats: RepeatDetector::default(),
             decisions: Decisions::new(config.decisions),
             recorders: Arc::default(),
             has_access_log: config.log.access,
-            request_ids: RequestIds::new(xxh3_64(start.as_bytes())),
+            request_ids: RequestIds::new(xxh3_64(seed.as_bytes())),
         }
     }
 }
@@ -73,12 +78,12 @@ pub(crate) struct RequestRecord {
     key: Option<Arc<KeyUsage>>,
     arrived: Instant,
     facts: Mutex<Facts>,
-    /// The blocks of the request, if `covey trace` records it.
+    /// The request's block hashes, while `covey trace` is recording.
     sample: Mutex<Option<Box<Sample>>>,
 }
 
 impl RequestRecord {
-    /// Starts the record of a request that arrives now.
+    /// Starts recording a request that just arrived. `key` is the tenant's API key, if authentication is enabled.
     pub(crate) fn start(
         telemetry: &Arc<Telemetry>,
         api: Option<Api>,
@@ -98,19 +103,23 @@ impl RequestRecord {
         })
     }
 
-    /// Hashes the text of some bodies, to find prompts that differ only at their start.
+    /// Fingerprints a sample of request bodies, to detect prompts with an unstable prefix.
     pub(crate) fn sample_body(&self, api: Api, body: &[u8], now_us: u64) {
         if let Some(sample) = self.telemetry.repeats.sample(api, body, now_us) {
             self.facts.lock().fingerprints = Some(sample);
         }
     }
 
-    /// Records that the request was read.
+    /// Records the parsed request: its model, its SLO and the pool whose statistics it counts toward.
+    #[deprecated = "later:requested->on_parsed"]
     pub(crate) fn requested(&self, router: &Router, request: &Request) {
         let roster = router.roster();
         let models = roster.models();
-        let card = (models.find(request.model.as_deref())).map(|model| model.card());
+        let card = models
+            .find(request.model.as_deref())
+            .map(|model| model.card());
         *self.sample.lock() = Sample::start(&self.telemetry.recorders, card, request);
+
         let mut facts = self.facts.lock();
         facts.model = card.map(ModelCard::id);
         facts.sequences = request.sequences.into();
@@ -123,18 +132,22 @@ impl RequestRecord {
             None if models.pools().next().is_none() => Target::NoPools,
             None => Target::UnknownModel,
         };
-        (facts.is_stream, facts.tokenize_us) = (request.is_stream, request.prompt.tokenize_us);
+        facts.is_stream = request.is_stream;
+        facts.tokenize_us = request.prompt.tokenize_us;
     }
 
-    /// Records that the request is sent to a worker. The caller adds the result to the attempt.
+    /// Records that the request is being sent to a worker. The caller stores the result in the returned attempt.
+    #[deprecated = "later:sent->start_attempt"]
     pub(crate) fn sent(&self, decision: &Arc<Decision>) -> Arc<Attempt> {
         let attempt = Arc::new(Attempt::new(
             self.id.clone(),
             self.key.as_ref().map(|key| Arc::clone(&key.name)),
             Arc::clone(decision),
         ));
-        // At once, so that `covey explain` also finds a request that hangs.
+
+        // Log the decision immediately, so that `covey explain` can also find a request that hangs.
         self.telemetry.decisions.store(&attempt);
+
         let mut facts = self.facts.lock();
         // The model may have appeared while the request waited for a cold start.
         facts
@@ -147,7 +160,7 @@ impl RequestRecord {
         attempt
     }
 
-    /// Records the blocks of the response that a lease has read.
+    /// Adds the response's block hashes to the `covey trace` sample, if there is one.
     pub(crate) fn add_output(&self, lease: &Lease) {
         if let Some(sample) = &mut *self.sample.lock()
             && lease.decision().role.generates()
@@ -161,46 +174,48 @@ impl RequestRecord {
         self.facts.lock().responded = Some((status, Instant::now()));
     }
 
-    /// Records that the gateway ends the request.
+    /// Records that the gateway itself rejected or ended the request.
     pub(crate) fn rejected(&self, fault: Fault) {
         self.facts.lock().rejection = Some(fault);
     }
 
-    /// Records the same, and returns the response for the client.
+    /// Records a rejection and returns the error response for the client.
     pub(crate) fn refuse<B: From<String>>(&self, fault: Fault) -> Response<B> {
         self.rejected(fault);
         fault.response()
     }
 
+    /// Adds the finished request to the dashboard statistics for its pool, tenant and workers.
     fn count_results(&self, summary: &Summary<'_>) {
         let mut ended = Ended {
             key: self.key.as_ref().map(|key| &*key.name),
             ..summary.for_client()
         };
-        // The retry of a failed request repeats it, too.
-        let sample = summary
-            .facts
-            .fingerprints
-            .as_ref()
-            .filter(|_| ended.fate == Fate::Completed);
-        let compare = |it: &Fingerprints| {
-            self.telemetry.repeats.compare(
-                xxh3_64(ended.key.unwrap_or_default().as_bytes()),
-                it,
-                ended.decision?,
-            )
-        };
-        ended.repeated_share = sample.and_then(compare);
+
+        // Only completed requests are checked for repeated text, because a client's retry would look like a repeat.
+        if ended.fate == Fate::Completed
+            && let Some(fingerprints) = &summary.facts.fingerprints
+            && let Some(decision) = ended.decision
+        {
+            let tenant_hash = xxh3_64(ended.key.unwrap_or_default().as_bytes());
+            ended.repeated_share =
+                self.telemetry
+                    .repeats
+                    .compare(tenant_hash, fingerprints, decision);
+        }
+
         let is_rejected = matches!(ended.fate, Fate::Broken(_) | Fate::Shed(_) | Fate::Limited);
         let mut results = self.telemetry.results.lock();
         match &summary.facts.target {
             Target::Pool(model) => results.count(Some(model), &ended),
             Target::NoPools => results.count(None, &ended),
+            // An inference request that was rejected before parsing still counts, although its model is unknown.
             Target::Unread if is_rejected && self.route != OTHER_ROUTE => {
                 results.count_unread(&ended)
             }
             Target::Unread | Target::UnknownModel | Target::NoWork => return,
         }
+
         for attempt in &summary.facts.attempts {
             if let Some(ended) = summary.for_worker(attempt) {
                 results.count_attempt(&attempt.decision.chosen.worker, &ended);
@@ -208,9 +223,11 @@ impl RequestRecord {
         }
     }
 
+    /// Writes the request's access log line. Unknown fields are omitted.
     fn log(&self, summary: &Summary<'_>) {
         let milliseconds = |duration: Duration| duration.as_micros() as f64 / 1e3;
         let decision = summary.generating.map(|attempt| &attempt.decision);
+
         info!(
             target: ACCESS_TARGET,
             parent: None,
@@ -236,15 +253,18 @@ impl RequestRecord {
 }
 
 impl Drop for RequestRecord {
+    /// Reports the finished request to every destination.
     fn drop(&mut self) {
         let facts = std::mem::take(self.facts.get_mut());
-        let summary = Summary::of(&facts, self.arrived);
+        let summary = Summary::new(&facts, self.arrived);
+
         let Telemetry {
             counters, models, ..
         } = &*self.telemetry;
         counters.count(&summary, models, self.key.as_ref().map(|key| &key.counters));
         self.count_results(&summary);
         self.spans.end(&summary);
+
         if let Some(sample) = self.sample.get_mut().take() {
             sample.send(&summary);
         }

@@ -1,6 +1,8 @@
-//! [`Repeats`]: finds prompts that repeat earlier ones after a difference, such as a timestamp. No cache can hit there.
+//! Detects unstable prefixes: prompts that repeat earlier text after a difference near the start, such as a timestamp.
+//! A prefix cache cannot reuse anything after that difference.
 //!
-//! It reads a sample of the prompts, and stores only hashes. Its time and memory do not depend on the traffic (I9).
+//! The detector samples prompts, fingerprints each 64-byte window, and remembers the fingerprints in a fixed-size
+//! table. It stores no text, and its CPU and memory use are bounded regardless of traffic (I9).
 
 use std::panic::catch_unwind;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -10,72 +12,88 @@ use covey_prompt::Fingerprints;
 use covey_router::{Decision, mix};
 use parking_lot::Mutex;
 
-/// Stored hashes: those of 8 MB of text that was not cached.
-const ENTRIES: usize = 1 << 17;
-/// Pause after a sample: the shortest one, and that for each hash. So at most 0.5 MB of text are hashed per second.
+/// The table size, which is enough for 8 MB of uncached text.
+const TABLE_ENTRIES: usize = 1 << 17;
+/// The minimum interval between samples.
 const PAUSE_US_MIN: u64 = 50_000;
+/// Lengthens the interval after a large sample, which limits hashing to 0.5 MB of text per second.
 const PAUSE_US_PER_HASH: u64 = 128;
-/// Windows of which the lowest hash is looked up. In a shifted text, it is nearly always the lowest of a window, too.
-const GROUP: usize = 4;
+/// Only the lowest fingerprint in each group of windows is looked up, as in winnowing. If the text has shifted, that
+/// minimum is almost always still the fingerprint of some window.
+const WINDOWS_PER_GROUP: usize = 4;
 
-/// The sampler of a gateway.
+/// Samples prompts and measures how much of their uncached text was seen before.
 #[derive(Debug, Default)]
-pub(crate) struct Repeats {
-    next_us: AtomicU64,
-    /// Empty until the first sample. New entries replace old ones.
+pub(crate) struct RepeatDetector {
+    next_sample_us: AtomicU64,
+    /// A direct-mapped table of fingerprint tags, allocated on first use. Collisions overwrite older entries.
     seen: Mutex<Vec<u32>>,
 }
 
-impl Repeats {
+impl RepeatDetector {
     /// Returns the fingerprints of a body if a sample is due.
     pub(crate) fn sample(&self, api: Api, body: &[u8], now_us: u64) -> Option<Fingerprints> {
-        let claim = |next_us| (now_us >= next_us).then_some(now_us + PAUSE_US_MIN);
-        self.next_us
+        // Advance the deadline atomically, so that only one concurrent request takes the sample.
+        let claim = |next_sample_us| (now_us >= next_sample_us).then_some(now_us + PAUSE_US_MIN);
+        self.next_sample_us
             .fetch_update(Ordering::Relaxed, Ordering::Relaxed, claim)
             .ok()?;
-        // A fault in reading a prompt must not fail its request (I11).
+
+        // A panic while parsing the prompt must not fail the request (I11).
         let sample = catch_unwind(|| Fingerprints::of(api, body)).ok()?;
-        self.next_us.fetch_max(
+        self.next_sample_us.fetch_max(
             now_us + PAUSE_US_PER_HASH * sample.hashes.len() as u64,
             Ordering::Relaxed,
         );
         Some(sample)
     }
 
-    /// Returns the share of a prompt that follows its known prefix, and that earlier prompts of the key had.
+    /// Returns the fraction of a prompt that the tenant sent before, but that lies beyond the prefix any worker has
+    /// cached. Returns `None` if the decision has no information about that prefix.
     pub(super) fn compare(
         &self,
-        key: u64,
+        tenant_hash: u64,
         sample: &Fingerprints,
         decision: &Decision,
     ) -> Option<f64> {
-        let known = decision.origin?.known_tokens as f64 / decision.prompt_tokens.max(1) as f64;
-        Some(self.repeated_share(key, sample, known))
+        let known_fraction =
+            decision.origin?.known_tokens as f64 / decision.prompt_tokens.max(1) as f64;
+        Some(self.repeated_fraction(tenant_hash, sample, known_fraction))
     }
 
-    fn repeated_share(&self, key: u64, sample: &Fingerprints, known_share: f64) -> f64 {
-        let rest = sample
-            .hashes
-            .get((known_share * sample.windows as f64).ceil() as usize..)
-            .unwrap_or_default();
-        let entry = |hash: &u64| {
-            let hash = mix(hash ^ key);
-            (hash as usize % ENTRIES, (hash >> 32) as u32)
-        };
+    /// Skips the first `known_fraction` of the prompt, looks up the remaining fingerprints, and then remembers them.
+    /// Returns the estimated fraction of all sampled windows that were repeats.
+    fn repeated_fraction(
+        &self,
+        tenant_hash: u64,
+        sample: &Fingerprints,
+        known_fraction: f64,
+    ) -> f64 {
+        let known_windows = (known_fraction * sample.windows as f64).ceil() as usize;
+        let uncached = sample.hashes.get(known_windows..).unwrap_or_default();
+
         let mut seen = self.seen.lock();
-        seen.resize(ENTRIES, 0);
-        let lowest = rest
-            .chunks_exact(GROUP)
-            .filter_map(|group| group.iter().flatten().min());
-        let repeated = lowest
-            .map(entry)
-            .filter(|(at, tag)| seen[*at] == *tag)
+        seen.resize(TABLE_ENTRIES, 0);
+
+        let repeated_groups = uncached
+            .chunks_exact(WINDOWS_PER_GROUP)
+            .filter_map(|group| group.iter().flatten().min())
+            .map(|fingerprint| Self::table_entry(tenant_hash, *fingerprint))
+            .filter(|(index, tag)| seen[*index] == *tag)
             .count();
-        rest.iter()
-            .flatten()
-            .map(entry)
-            .for_each(|(at, tag)| seen[at] = tag);
-        (GROUP * repeated) as f64 / sample.hashes.len().max(1) as f64
+
+        for fingerprint in uncached.iter().flatten() {
+            let (index, tag) = Self::table_entry(tenant_hash, *fingerprint);
+            seen[index] = tag;
+        }
+
+        (WINDOWS_PER_GROUP * repeated_groups) as f64 / sample.hashes.len().max(1) as f64
+    }
+
+    /// Returns a fingerprint's table index and tag. Mixing in the tenant keeps different tenants' text from matching.
+    fn table_entry(tenant_hash: u64, fingerprint: u64) -> (usize, u32) {
+        let hash = mix(fingerprint ^ tenant_hash);
+        (hash as usize % TABLE_ENTRIES, (hash >> 32) as u32)
     }
 }
 
@@ -89,20 +107,20 @@ mod tests {
             .collect()
     }
 
-    fn share(repeats: &Repeats, key: u64, text: &str, known_share: f64) -> f64 {
+    fn share(repeats: &RepeatDetector, tenant_hash: u64, text: &str, known_fraction: f64) -> f64 {
         let body =
             serde_json::json!({"messages": [{"role": "system", "content": text}]}).to_string();
-        repeats.repeated_share(
-            key,
+        repeats.repeated_fraction(
+            tenant_hash,
             &Fingerprints::of(Api::Chat, body.as_bytes()),
-            known_share,
+            known_fraction,
         )
     }
 
     #[test]
     fn the_same_text_is_found_after_a_difference_of_any_length() {
         for shift in 0..70 {
-            let repeats = Repeats::default();
+            let repeats = RepeatDetector::default();
             assert_eq!(share(&repeats, 1, &words(1), 0.0), 0.0);
             let found = share(&repeats, 1, &("7".repeat(shift) + &words(1)), 0.0);
             assert!(found > 0.75, "{shift}: {found}");
@@ -111,7 +129,7 @@ mod tests {
 
     #[test]
     fn other_texts_other_keys_and_cached_prefixes_are_no_repeats() {
-        let repeats = Repeats::default();
+        let repeats = RepeatDetector::default();
         share(&repeats, 1, &words(1), 0.0);
         assert_eq!(share(&repeats, 1, &words(2), 0.0), 0.0);
         assert_eq!(share(&repeats, 2, &words(1), 0.0), 0.0);
@@ -120,7 +138,7 @@ mod tests {
 
     #[test]
     fn samples_do_not_grow_with_the_traffic() {
-        let repeats = Repeats::default();
+        let repeats = RepeatDetector::default();
         assert_eq!(
             (0..10_000)
                 .filter_map(|nth| repeats.sample(Api::Chat, b"{}", nth * 100))

@@ -1,9 +1,10 @@
-//! Spans of a request: `request` with the children `receive`, `render`, and for each tried worker `route` (with
-//! `lookup` and `policy`), `first_byte` and `answer`. Their target is `covey::decision`, their level is debug. With the
-//! setting `log.filter = "info,covey::decision=debug"`, each span is a log line. With the feature `otel`, they are sent
-//! as traces.
+//! The tracing spans for a request.
 //!
-//! A span without a subscriber costs one atomic load.
+//! The root span, `request`, has the children `receive` and `render`. Each worker tried adds `route` (containing
+//! `lookup` and `policy`), `first_byte` and `response`.
+//!
+//! All spans use the target `covey::decision` at debug level. Setting `log.filter = "info,covey::decision=debug"` logs
+//! them, and the `otel` feature exports them as traces. A disabled span costs one atomic load.
 
 use axum::http::HeaderMap;
 use covey_crdt::id::WorkerId;
@@ -12,18 +13,18 @@ use tracing::field::{Empty, display};
 use tracing::{Span, debug_span};
 
 use super::DECISION_TARGET;
-use super::attempt::{Attempt, Ending};
+use super::attempt::Ending;
 use super::summary::Summary;
 use crate::http::fault::Fault;
 
-/// The span of one request, from which those of its stages start.
+/// A request's root span, and the factory for its child spans.
 #[derive(Debug)]
 pub(crate) struct Spans {
     request: Span,
 }
 
 impl Spans {
-    /// Starts the span of a request. If the client sent a `traceparent`, the span belongs to its trace.
+    /// Starts the root span. If the client sent a `traceparent` header, the span joins that trace.
     pub(crate) fn new(route: &'static str, headers: &HeaderMap) -> Self {
         let request = debug_span!(
             target: DECISION_TARGET, parent: None, "request", otel.kind = "server", otel.status_code = Empty,
@@ -48,8 +49,8 @@ impl Spans {
         debug_span!(target: DECISION_TARGET, parent: &self.request, "render")
     }
 
-    /// Starts the span for selecting a worker. Spans inside the decision become its children if it is entered. The span
-    /// of the request must not be entered: for OpenTelemetry, a span ends when it is exited.
+    /// Starts the span for worker selection. Enter it to make the router's spans its children. Never enter the root
+    /// span, because OpenTelemetry treats exiting a span as its end.
     pub(crate) fn route(&self) -> Span {
         debug_span!(
             target: DECISION_TARGET, parent: &self.request, "route", covey.worker = Empty, covey.outcome = Empty,
@@ -68,44 +69,43 @@ impl Spans {
     }
 
     /// Starts the span for the rest of the response.
+    #[deprecated = "later:answer->response"]
     pub(crate) fn answer(&self) -> Span {
         debug_span!(target: DECISION_TARGET, parent: &self.request, "response", otel.status_code = Empty, covey.fault = Empty)
     }
 
-    /// Adds the result to the span of the request.
+    /// Records the request's final routing decision, status and cache usage on the root span.
     pub(super) fn end(&self, summary: &Summary<'_>) {
         let span = &self.request;
         if span.is_disabled() {
             return;
         }
+
         if let Some(attempt) = summary.generating {
             let mut decision = Decision::clone(&attempt.decision);
-            // The cache of the prefill worker is the one that counts.
-            let computing = &summary.prefill.unwrap_or(attempt).decision;
-            (decision.outcome, decision.chosen.predicted_tokens) =
-                (computing.outcome, computing.chosen.predicted_tokens);
+            // With prefill/decode disaggregation, the cache hit happens on the prefill worker.
+            let prefill = &summary.prefill.unwrap_or(attempt).decision;
+            decision.outcome = prefill.outcome;
+            decision.chosen.predicted_tokens = prefill.chosen.predicted_tokens;
             record_decision(span, &decision);
         }
-        let started = summary
-            .generating
-            .filter(|attempt| attempt.first_token.get().is_some());
-        let end = started.and_then(Attempt::ending).map(|ending| {
+
+        if let Some(attempt) = summary.generating
+            && attempt.first_token.get().is_some()
+            && let Some(mut ending) = attempt.ending()
+        {
+            // The client received a complete response, even if the gateway could not decode it.
             if ending == Ending::Unread {
-                Ending::Completed
-            } else {
-                ending
+                ending = Ending::Completed;
             }
-        });
-        let texts = [
-            ("covey.end", end.map(Ending::name)),
-            ("covey.fault", summary.fault.map(Fault::name)),
-            (
-                "otel.status_code",
-                (summary.status >= 500).then_some("ERROR"),
-            ),
-        ];
-        for (field, text) in texts.into_iter().filter(|(_, text)| text.is_some()) {
-            span.record(field, text);
+            span.record("covey.end", ending.name());
+        }
+
+        if let Some(fault) = summary.fault {
+            span.record("covey.fault", fault.name());
+        }
+        if summary.status >= 500 {
+            span.record("otel.status_code", "ERROR");
         }
         if let Some(tokens) = summary.tokens.cached {
             span.record("covey.reported_tokens", signed(tokens));
@@ -116,24 +116,27 @@ impl Spans {
     }
 }
 
-/// Records the selected worker in a span.
+/// Records the selected worker, its cache prediction and its score terms on a span.
 pub(crate) fn record_decision(span: &Span, decision: &Decision) {
-    if !span.is_disabled() {
-        span.record("covey.worker", display(&decision.chosen.worker));
-        span.record("covey.outcome", decision.outcome.name());
-        span.record("covey.reason", decision.reason.name());
-        span.record("covey.prompt_tokens", signed(decision.prompt_tokens));
-        span.record(
-            "covey.predicted_tokens",
-            signed(decision.chosen.predicted_tokens),
-        );
-        let terms = &decision.chosen.terms;
-        span.record("covey.score.queued", signed(terms.queued));
-        span.record("covey.score.uncached", signed(terms.uncached));
-        span.record("covey.score.evicted", signed(terms.evicted));
-        span.record("covey.score.delay", signed(terms.delay));
-        span.record("covey.score.busy", signed(terms.busy));
+    if span.is_disabled() {
+        return;
     }
+
+    span.record("covey.worker", display(&decision.chosen.worker));
+    span.record("covey.outcome", decision.outcome.name());
+    span.record("covey.reason", decision.reason.name());
+    span.record("covey.prompt_tokens", signed(decision.prompt_tokens));
+    span.record(
+        "covey.predicted_tokens",
+        signed(decision.chosen.predicted_tokens),
+    );
+
+    let terms = &decision.chosen.terms;
+    span.record("covey.score.queued", signed(terms.queued));
+    span.record("covey.score.uncached", signed(terms.uncached));
+    span.record("covey.score.evicted", signed(terms.evicted));
+    span.record("covey.score.delay", signed(terms.delay));
+    span.record("covey.score.busy", signed(terms.busy));
 }
 
 /// Records the size of the request body, and ends the span for receiving it.
@@ -147,7 +150,7 @@ pub(crate) fn record_failure(span: &Span, fault: Fault) {
     span.record("otel.status_code", "ERROR");
 }
 
-/// Converts a number for OpenTelemetry, which has only signed ones and would convert others to text.
+/// Converts a count to `i64`. OpenTelemetry has no unsigned integers and would export a `u64` as a string.
 fn signed(number: u64) -> i64 {
     i64::try_from(number).unwrap_or(i64::MAX)
 }
@@ -157,7 +160,7 @@ fn set_parent(request: &Span, headers: &HeaderMap) {
     crate::telemetry::otel::set_parent(request, headers);
 }
 
-/// Records the client's trace as a field, because there is no exporter that could connect the traces.
+/// Records the client's `traceparent` as a plain field, because this build has no exporter to link the traces.
 #[cfg(not(feature = "otel"))]
 fn set_parent(request: &Span, headers: &HeaderMap) {
     if let Some(text) = headers

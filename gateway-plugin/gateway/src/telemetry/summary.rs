@@ -1,4 +1,7 @@
-//! [`Summary`]: the result of a request over all its attempts. All reports about the request are derived from it.
+//! [`Summary`] combines a finished request's attempts into one result, from which all metrics and logs are derived.
+//!
+//! A request makes one *attempt* per worker. With prefill/decode disaggregation, one attempt prefills the prompt and
+//! another *generates* the output. Otherwise, the generating attempt does both.
 
 use std::borrow::Cow;
 use std::sync::Arc;
@@ -13,38 +16,61 @@ use covey_status::trace::CLIENT_CLOSED;
 use super::attempt::{Attempt, Ending, Tokens};
 use crate::http::fault::Fault;
 
-/// The events of a request so far.
+/// What is known about a request so far.
 #[derive(Default)]
 pub(super) struct Facts {
-    /// Never a name that only the client has used.
+    /// The model's ID, if it is a known model. Arbitrary names from clients must not become metric labels.
     pub(super) model: Option<String>,
     pub(super) target: Target,
     pub(super) slo: Slo,
     pub(super) fingerprints: Option<Fingerprints>,
-    /// They are generated at the same time, so the speed is that of one.
+    /// The number of output sequences. They are generated in parallel, so decode speed is measured per sequence.
     pub(super) sequences: u64,
     pub(super) is_stream: bool,
     pub(super) tokenize_us: Option<u64>,
     pub(super) attempts: Vec<Arc<Attempt>>,
-    /// The reason for which the gateway itself has ended the request.
+    /// Why the gateway itself ended the request, if it did.
     pub(super) rejection: Option<Fault>,
     /// The status that the client was sent, and when.
     pub(super) responded: Option<(u16, Instant)>,
 }
 
-/// The results for which a request counts.
+impl Facts {
+    /// Returns the last attempt whose worker role satisfies `has_role`.
+    fn last_attempt(&self, has_role: fn(Role) -> bool) -> Option<&Attempt> {
+        self.attempts
+            .iter()
+            .map(Arc::as_ref)
+            .rfind(|attempt| has_role(attempt.decision.role))
+    }
+
+    /// Returns when an attempt produced its first token. Only streaming responses reveal this.
+    fn first_token_at(&self, attempt: &Attempt) -> Option<Instant> {
+        if !self.is_stream {
+            return None;
+        }
+        attempt.first_token.get().copied()
+    }
+
+    /// Returns the mean number of output tokens per sequence.
+    fn output_per_sequence(&self, tokens: Tokens) -> Option<u64> {
+        Some(tokens.output? / self.sequences.max(1))
+    }
+}
+
+/// Which dashboard statistics a request counts toward.
 #[derive(Default)]
 pub(super) enum Target {
-    /// The request has not been read.
+    /// The request has not been parsed, so its model is unknown.
     #[default]
     Unread,
     /// The pool of this base model.
     Pool(ModelName),
-    /// The gateway has no pool, so the name of the model is not the cause of a failure.
+    /// The gateway has no worker pools at all, so a failure cannot be blamed on the model name.
     NoPools,
-    /// None, because clients must not be able to cause an incident.
+    /// Not counted, because a client must not be able to trigger an incident by requesting a nonexistent model.
     UnknownModel,
-    /// None, because the request makes no engine compute.
+    /// Not counted, because the request runs no inference.
     NoWork,
 }
 
@@ -52,47 +78,50 @@ pub(super) enum Target {
 pub(crate) struct Summary<'a> {
     pub(super) facts: &'a Facts,
     pub(crate) arrived: Instant,
-    /// The last attempt at a worker that generates responses.
+    /// The last attempt on a worker that generates output.
     pub(super) generating: Option<&'a Attempt>,
+    /// The last attempt on a dedicated prefill worker.
     pub(super) prefill: Option<&'a Attempt>,
-    /// It differs from the status that was sent if a stream ends early.
+    /// The HTTP status to report. Differs from the status sent to the client if a stream ended early.
     pub(crate) status: u16,
     pub(super) fault: Option<Fault>,
+    /// The failure cause, unless the request succeeded or the client was at fault.
     error: Option<Cow<'static, str>>,
     pub(crate) tokens: Tokens,
+    /// The time to first token (TTFT) since arrival, for streaming requests only.
     pub(crate) first_token: Option<Duration>,
-    pub(super) per_output_token: Option<Duration>,
+    /// The mean time per output token (TPOT), for streaming requests only.
+    pub(super) tpot: Option<Duration>,
 }
 
 impl<'a> Summary<'a> {
-    pub(super) fn of(facts: &'a Facts, arrived: Instant) -> Self {
-        let last = |has_role: fn(Role) -> bool| {
-            facts
-                .attempts
-                .iter()
-                .map(Arc::as_ref)
-                .rfind(|attempt| has_role(attempt.decision.role))
-        };
-        let (generating, prefill) = (last(Role::generates), last(|role| role == Role::Prefill));
+    /// Derives the request's final status, token counts and latencies from its attempts.
+    pub(super) fn new(facts: &'a Facts, arrived: Instant) -> Self {
+        let generating = facts.last_attempt(Role::generates);
+        let prefill = facts.last_attempt(|role| role == Role::Prefill);
         let result = generating.and_then(|attempt| attempt.result.get());
         let ending = result.map(|result| result.ending);
         let fault = facts.rejection.or(ending.and_then(Ending::fault));
+
+        // A stream can be aborted or fail after its 2xx status was sent. Report how it actually ended.
         let status = match (facts.responded, ending) {
             (None, _) | (Some((200..300, _)), Some(Ending::Aborted)) => CLIENT_CLOSED,
             (Some((200..300, _)), Some(Ending::Failed(fault))) => fault.status().as_u16(),
             (Some((status, _)), _) => status,
         };
+
         let mut tokens = result.map(|result| result.tokens).unwrap_or_default();
         if let Some(prefill) = prefill {
-            // A decode worker counts the blocks that it received as cached.
+            // A decode worker reports transferred blocks as cached, so use the prefill worker's count instead.
             tokens.cached = tokens
                 .prompt
                 .and_then(|_| prefill.result.get()?.tokens.cached);
         }
-        // A non-streaming response does not show when its tokens were generated.
-        let first = generating
-            .and_then(|attempt| attempt.first_token.get())
-            .filter(|_| facts.is_stream);
+
+        let first_token_at = generating.and_then(|attempt| facts.first_token_at(attempt));
+        let tpot = first_token_at
+            .and_then(|first| time_per_output_token(result?.last_token? - first, tokens.output?));
+
         Self {
             facts,
             arrived,
@@ -102,13 +131,12 @@ impl<'a> Summary<'a> {
             fault,
             error: gateway_error(status, fault),
             tokens,
-            first_token: first.map(|first| *first - arrived),
-            per_output_token: first
-                .and_then(|first| per_output_token(result?.last_token? - *first, tokens.output?)),
+            first_token: first_token_at.map(|first| first - arrived),
+            tpot,
         }
     }
 
-    /// Returns the time until the end of the response. A prefill worker can keep the request for longer.
+    /// Returns the time from arrival to the end of the response, ignoring any prefill attempt that outlives it.
     pub(super) fn duration(&self) -> Duration {
         let Some((_, responded)) = self.facts.responded else {
             return self.arrived.elapsed();
@@ -117,17 +145,20 @@ impl<'a> Summary<'a> {
         result.map_or(responded, |result| result.ended.max(responded)) - self.arrived
     }
 
-    /// Returns the part that counts for the results of the pool and the key.
+    /// Returns the result as the client experienced it, for the model and tenant statistics.
     pub(super) fn for_client(&self) -> Ended<'_> {
         let fate = match (self.error.as_deref(), self.status) {
+            // The gateway shed the request under overload.
             (Some(error), 429) => Fate::Shed(error),
             (Some(error), _) => Fate::Broken(error),
             (None, CLIENT_CLOSED) => Fate::Left,
             (None, ..400) => Fate::Completed,
+            // The tenant exceeded a rate limit or quota.
             (None, _) if self.fault == Some(Fault::KeyLimit) => Fate::Limited,
             (None, 429) => Fate::Shed("status 429"),
             (None, _) => Fate::Invalid,
         };
+
         let duration = self.duration();
         Ended {
             decision: self
@@ -136,53 +167,50 @@ impl<'a> Summary<'a> {
                 .map(|attempt| &*attempt.decision),
             slo: self.facts.slo,
             fate,
-            waited: self.generating.map_or(duration, |it| it.decision.waited),
+            waited: self
+                .generating
+                .map_or(duration, |attempt| attempt.decision.waited),
             first_token: self.first_token,
             duration,
             prompt_tokens: self.tokens.prompt,
             cached_tokens: self.tokens.cached,
-            output_tokens: self
-                .tokens
-                .output
-                .map(|it| it / self.facts.sequences.max(1)),
+            output_tokens: self.facts.output_per_sequence(self.tokens),
             ..Ended::default()
         }
     }
 
-    /// Returns what one attempt adds to the results of its worker; `None` if the gateway has not seen its end.
+    /// Returns one attempt's result for its worker's statistics, or `None` if the gateway did not see it finish.
     pub(super) fn for_worker(&self, attempt: &'a Attempt) -> Option<Ended<'a>> {
         let result = attempt.result.get()?;
         let fate = match result.ending {
             Ending::Completed | Ending::Unread => Fate::Completed,
             Ending::Aborted => Fate::Left,
+            // A status below 500 blames the request, not the worker.
             Ending::Refused if result.status < Some(500) => Fate::Invalid,
             Ending::Refused | Ending::Failed(_) => Fate::Broken(""),
         };
+
         Some(Ended {
             decision: Some(&attempt.decision),
             slo: self.facts.slo,
             fate,
-            first_token: attempt
-                .first_token
-                .get()
-                .filter(|_| self.facts.is_stream)
-                .map(|at| *at - attempt.started),
+            first_token: self
+                .facts
+                .first_token_at(attempt)
+                .map(|first| first - attempt.started),
             duration: result.ended - attempt.started,
             prompt_tokens: result.tokens.prompt,
             cached_tokens: result.tokens.cached,
-            output_tokens: result
-                .tokens
-                .output
-                .map(|it| it / self.facts.sequences.max(1)),
+            output_tokens: self.facts.output_per_sequence(result.tokens),
             ..Ended::default()
         })
     }
 }
 
-/// Returns the cause if a request has failed without a fault of its client.
+/// Returns the failure cause if the gateway or a worker was at fault, rather than the client.
 fn gateway_error(status: u16, fault: Option<Fault>) -> Option<Cow<'static, str>> {
     match (status, fault) {
-        // The other responses with 429 are about the quota of a key.
+        // A 429 counts only if it was caused by overload, not by a tenant's rate limit.
         (429, Some(fault @ (Fault::Overloaded | Fault::QueueTimeout))) | (500.., Some(fault)) => {
             Some(fault.name().into())
         }
@@ -192,6 +220,7 @@ fn gateway_error(status: u16, fault: Option<Fault>) -> Option<Cow<'static, str>>
 }
 
 /// Returns the mean time between tokens, if there are at least two.
-fn per_output_token(generating: Duration, output_tokens: u64) -> Option<Duration> {
-    generating.checked_div(u32::try_from(output_tokens.checked_sub(1)?).ok()?)
+fn time_per_output_token(decode_time: Duration, output_tokens: u64) -> Option<Duration> {
+    let intervals = u32::try_from(output_tokens.checked_sub(1)?).ok()?;
+    decode_time.checked_div(intervals)
 }

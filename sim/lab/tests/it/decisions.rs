@@ -274,7 +274,7 @@ async fn explain_queries_all_gateways_and_exits_with_3_if_none_has_the_request()
     for line in [
         "request    r/1, decided by ",
         "worker     w0, selected by policy cache-aware\n",
-        "response   completed, first part ",
+        "response   completed, first output ",
         "compared   ",
     ] {
         assert!(text.contains(line), "no {line:?} in\n{text}");

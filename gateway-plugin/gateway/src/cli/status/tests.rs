@@ -96,7 +96,7 @@ fn the_verdicts_come_first_and_then_incidents_results_gateways_and_workers() {
         "critical: No worker is left\nwhere: w0\nsince: 42 s ago\n",
         "effect: Every request fails.\nto do: Start the engines.\n",
         "\nm 4.0 100.0 % 60.0 % - - 80.0 %\n",
-        "cached share of m with one pooled cache of this size (last 20 min): 0.5x: 70.0 %, 1x: 90.0 %\n",
+        "cache hit rate for m by pooled cache size (last 20 min): 0.5x: 70.0 %, 1x: 90.0 %\n",
         "\ngw-1 in sync equal 0.42 ms 90 ms ago\n",
         "\nw0 up ",
         "\nfeeds: 3 exact, 0 gap, 0 bootstrapping, 0 stale\n",

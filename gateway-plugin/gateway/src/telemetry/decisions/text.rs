@@ -1,4 +1,9 @@
-//! Text of a decision: the worker, the reason, the workers that were compared, the prediction and the result.
+//! Formats routing decisions for `covey explain`: the selected worker and why, the cache prediction, and the actual
+//! result.
+//!
+//! *Coverage* is what the gateway believes each worker has cached. It comes from *placements* (prompts that a worker
+//! accepted earlier), *pending prompts* (requests in flight) and the engine's *KV events*. Events take precedence once
+//! a *self-check* confirms that they match the gateway's tokenization.
 
 use std::fmt::Write as _;
 
@@ -6,89 +11,97 @@ use covey_router::index::with_commas as number;
 
 use super::view::{CandidateView, DecisionView, DecisionsReport, ResponseView, SourcesView};
 
+/// Formats all decisions in a report, separated by blank lines.
 pub(crate) fn text(report: &DecisionsReport) -> String {
     let decisions: Vec<String> = report
         .decisions
         .iter()
-        .map(|of| decision(of.gateway.as_ref().unwrap_or(&report.gateway), of))
+        .map(|decision| {
+            decision_text(
+                decision.gateway.as_ref().unwrap_or(&report.gateway),
+                decision,
+            )
+        })
         .collect();
     decisions.join("\n")
 }
 
-fn decision(gateway: &str, decision: &DecisionView) -> String {
+/// Formats one decision as labeled rows, followed by the candidate table.
+fn decision_text(gateway: &str, decision: &DecisionView) -> String {
+    let rows = [
+        selection_rows(gateway, decision),
+        optional_rows(decision),
+        prediction_rows(decision),
+    ];
+
+    let mut out = String::new();
+    for (label, text) in rows.into_iter().flatten() {
+        let _ = writeln!(out, "{label:<10} {text}");
+    }
+    out + &candidates(decision)
+}
+
+/// Returns the rows that identify the request and explain why its worker was selected.
+fn selection_rows(gateway: &str, decision: &DecisionView) -> Vec<(&'static str, String)> {
     let DecisionView {
-        chosen,
-        view,
+        request_id,
         policy,
         reason,
         outcome,
-        looked_up_by,
-        lookup_us,
         ..
     } = decision;
-    let (worker, age) = (&chosen.worker, age(decision.age_ms));
-    let attempt = if decision.attempt > 1 {
-        format!(", attempt {}", decision.attempt)
-    } else {
-        String::new()
-    };
-    let mut rows = vec![
-        (
-            "request",
-            format!(
-                "{}, decided by {gateway} {age} ago{attempt}",
-                decision.request_id
-            ),
-        ),
+
+    let age = age(decision.age_ms);
+    let mut request = format!("{request_id}, decided by {gateway} {age} ago");
+    if decision.attempt > 1 {
+        let _ = write!(request, ", attempt {}", decision.attempt);
+    }
+
+    let worker = &decision.chosen.worker;
+    let role = role_text(&decision.role);
+    vec![
+        ("request", request),
         (
             "worker",
-            format!(
-                "{worker}, selected by policy {policy}{}",
-                role_text(&decision.role)
-            ),
+            format!("{worker}, selected by policy {policy}{role}"),
         ),
         ("reason", format!("{} ({reason})", reason_text(decision))),
         (
             "coverage",
             format!("{} ({outcome})", coverage_text(outcome)),
         ),
-    ];
-    rows.extend(unusual_rows(decision));
-    let (predicted, prompt) = (
-        number(chosen.predicted_tokens),
-        number(decision.prompt_tokens),
-    );
-    rows.extend([
-        (
-            "predicted",
-            format!("{predicted} of {prompt} prompt tokens cached on {worker}"),
-        ),
-        ("sources", sources_text(&decision.sources)),
-    ]);
-    if !decision.sources.limits.is_empty() {
-        rows.push(("limited by", decision.sources.limits.join("; ")));
-    }
-    rows.extend([
-        ("KV events", events_text(&decision.sources)),
-        ("response", response_text(&decision.response)),
-        ("reported", reported_text(decision)),
-        (
-            "index",
-            format!(
-                "{} ms old; lookup by {looked_up_by} in {lookup_us} µs",
-                view.age_ms
-            ),
-        ),
-    ]);
-    let rows: String = rows
-        .into_iter()
-        .map(|(name, text)| format!("{name:<10} {text}\n"))
-        .collect();
-    rows + &candidates(decision)
+    ]
 }
 
-/// Returns the rows that most decisions do not have.
-fn unusual_rows(decision: &DecisionView) -> Vec<(&'static str, String)> {
+/// Returns the rows that show the cache prediction, its sources, and what the worker actually reported.
+fn prediction_rows(decision: &DecisionView) -> Vec<(&'static str, String)> {
+    let sources = &decision.sources;
+    let predicted = format!(
+        "{} of {} prompt tokens cached on {}",
+        number(decision.chosen.predicted_tokens),
+        number(decision.prompt_tokens),
+        decision.chosen.worker
+    );
+    let index = format!(
+        "{} ms old; lookup by {} in {} µs",
+        decision.view.age_ms, decision.looked_up_by, decision.lookup_us
+    );
+
+    let mut rows = vec![("predicted", predicted), ("sources", sources_text(sources))];
+    if !sources.limits.is_empty() {
+        rows.push(("limited by", sources.limits.join("; ")));
+    }
+    rows.extend([
+        ("KV events", events_text(sources)),
+        ("response", response_text(&decision.response)),
+        ("reported", reported_text(decision)),
+        ("index", index),
+    ]);
+    rows
+}
+
+/// Returns the rows for queue time and shadow mode, where they apply.
+fn optional_rows(decision: &DecisionView) -> Vec<(&'static str, String)> {
     let mut rows = Vec::new();
     if decision.queue_ms > 0 {
         let ms = number(decision.queue_ms);
@@ -99,33 +112,38 @@ fn unusual_rows(decision: &DecisionView) -> Vec<(&'static str, String)> {
         };
         rows.push(("waited", format!("{ms} ms, because {cause}")));
     }
+
     if let Some(shadow) = &decision.shadow {
-        let [other, own] = [shadow.predicted_tokens, shadow.selected_tokens].map(number);
-        let (instead, worker) = (&shadow.worker, &decision.chosen.worker);
         let text = format!(
-            "the mesh would select {instead} with {other} cached tokens; {worker} has {own}"
+            "the mesh would select {} with {} cached tokens; {} has {}",
+            shadow.worker,
+            number(shadow.predicted_tokens),
+            decision.chosen.worker,
+            number(shadow.selected_tokens)
         );
         rows.push(("shadow", text));
     }
     rows
 }
 
-/// Returns a table of the compared workers, the best first.
+/// Formats the candidate workers and their score terms as a table, best first. The selected worker wins ties.
 fn candidates(decision: &DecisionView) -> String {
     let mut rows: Vec<(&CandidateView, &str)> = vec![(&decision.chosen, "selected")];
     rows.extend(decision.runners_up.iter().map(|other| (other, "")));
     rows.sort_by_key(|(candidate, mark)| (candidate.score, mark.is_empty()));
+
     let width = rows
         .iter()
         .map(|(candidate, _)| candidate.worker.chars().count())
         .max()
         .unwrap_or(0)
-        .max(6);
+        .max("WORKER".len());
     let row = |label: &str, worker: &str, cells: [String; 7], mark: &str| {
         let cells = cells.map(|cell| format!("{cell:>9}")).join(" ");
         let row = format!("{label:<10} {worker:<width$} {cells}  {mark}");
         format!("{}\n", row.trim_end())
     };
+
     let titles = [
         "CACHED", "QUEUED", "UNCACHED", "EVICTED", "DELAY", "BUSY", "SCORE",
     ];
@@ -142,6 +160,7 @@ fn candidates(decision: &DecisionView) -> String {
         ];
         out += &row("", &candidate.worker, values.map(number), mark);
     }
+
     for line in [
         "all values in tokens. The lowest score wins. It is the sum of five weighted terms: the queue,",
         "the uncached prompt (by default twice), evicted blocks, the delay of running requests, and the wait for a slot (busy)",
@@ -151,16 +170,15 @@ fn candidates(decision: &DecisionView) -> String {
     out
 }
 
+/// Lists the cached tokens according to each source, and any correction based on the worker's earlier reports.
 fn sources_text(sources: &SourcesView) -> String {
-    let [placed, pending, events] = [
-        sources.placed_tokens,
-        sources.pending_tokens,
-        sources.event_tokens,
-    ]
-    .map(number);
+    let placed = number(sources.placed_tokens);
+    let pending = number(sources.pending_tokens);
+    let events = number(sources.event_tokens);
     let text = format!(
-        "{placed} tokens by placements, {pending} by pending prompts, {events} by KV events"
+        "{placed} tokens from placements, {pending} from pending prompts, {events} from KV events"
     );
+
     match sources.lowered_tokens {
         0 => text,
         tokens => format!(
@@ -170,11 +188,14 @@ fn sources_text(sources: &SourcesView) -> String {
     }
 }
 
+/// Explains whether KV events overrode placements, supplemented them or were unused, and why.
 fn events_text(sources: &SourcesView) -> String {
     if let Some(advice) = &sources.unknown_rule {
         return format!("not used: {advice}");
     }
-    let (kind, cause) = (&sources.kind, sources.cause.as_deref().unwrap_or("unknown"));
+
+    let kind = &sources.kind;
+    let cause = sources.cause.as_deref().unwrap_or("unknown");
     match sources.self_check.as_deref() {
         None => "not used: the engine's tokens are unknown (no tokenizer, or media)".to_owned(),
         _ if sources.events_overrule => {
@@ -199,6 +220,7 @@ fn role_text(role: &str) -> &'static str {
     }
 }
 
+/// Explains the decision's reason code. In these messages, "it" is the selected worker.
 fn reason_text(decision: &DecisionView) -> &'static str {
     match decision.reason.as_str() {
         "cache_hit" => "it has a useful part of the prompt cached, and the lowest score",
@@ -208,13 +230,13 @@ fn reason_text(decision: &DecisionView) -> &'static str {
         "load" => {
             "no compared worker has a useful part of the prompt cached; it has the lowest score"
         }
-        "turn" => "it was next in turn",
+        "turn" => "it was next in round-robin order",
         "chance" => "random selection",
-        "session" if decision.policy == "sticky" => "the session key selects it",
-        "session" => "it is the worker of the session, and no other one was better",
-        "prefix" => "the first blocks of the prompt select it",
-        "room" => "the workers with better scores had no room in their caches",
-        "reserve" => "one key floods the pool, so some workers are reserved for the other keys",
+        "session" if decision.policy == "sticky" => "the session ID maps to it",
+        "session" => "the session has affinity to it, and no other worker was better",
+        "prefix" => "the prompt's prefix hashes to it",
+        "room" => "the workers with better scores had no KV cache headroom",
+        "reserve" => "one tenant is flooding the pool, so some workers are reserved for the others",
         "fallback" => {
             "the mesh is partitioned or not used, and without coverage all gateways send this prompt there"
         }
@@ -222,6 +244,7 @@ fn reason_text(decision: &DecisionView) -> &'static str {
     }
 }
 
+/// Explains the cache lookup's outcome code. In these messages, "it" is the selected worker.
 fn coverage_text(outcome: &str) -> &'static str {
     match outcome {
         "hit" => "it has a prefix of the prompt cached",
@@ -234,13 +257,14 @@ fn coverage_text(outcome: &str) -> &'static str {
         "stale" => {
             "not used: the mesh thread did not respond, or the replica was incomplete (see covey status)"
         }
-        "clock" => "outdated: the clock of the gateway is wrong (see covey status)",
+        "clock" => "outdated: the gateway's clock is wrong (see covey status)",
         "sticky" => "not used by this policy",
-        "off" => "not used because of the setting policy or routing_mode",
+        "off" => "not used because of the policy or routing_mode setting",
         _ => "unknown to this version of the command",
     }
 }
 
+/// Describes the response's state and, if known, when its first output arrived.
 fn response_text(response: &ResponseView) -> String {
     let state = match response.state.as_str() {
         "waiting" => "not started".to_owned(),
@@ -257,18 +281,21 @@ fn response_text(response: &ResponseView) -> String {
         ),
         other => other.to_owned(),
     };
-    let first = response
+
+    let ttft = response
         .ttft_ms
-        .map(|ms| format!(", first part {} ms after the decision", number(ms)));
-    state + &first.unwrap_or_default()
+        .map(|ms| format!(", first output {} ms after the decision", number(ms)));
+    state + &ttft.unwrap_or_default()
 }
 
+/// Compares the cached tokens that the worker reported with the prediction.
 fn reported_text(decision: &DecisionView) -> String {
     let response = &decision.response;
     let Some(cached) = response.reported_cached_tokens else {
         return "no cached tokens reported (vLLM reports them with --enable-prompt-tokens-details)"
             .to_owned();
     };
+
     let predicted = decision.chosen.predicted_tokens;
     let result = if decision.looked_up_by != "tokens" {
         "the prediction is an estimate, because the prompt was looked up by its text".to_owned()
@@ -282,11 +309,12 @@ fn reported_text(decision: &DecisionView) -> String {
             number(predicted - cached)
         )
     };
-    let of = response
+
+    let out_of = response
         .reported_prompt_tokens
         .map(|prompt| format!(" of {}", number(prompt)))
         .unwrap_or_default();
-    format!("{}{of} prompt tokens cached: {result}", number(cached))
+    format!("{}{out_of} prompt tokens cached: {result}", number(cached))
 }
 
 fn age(ms: u64) -> String {

@@ -1,5 +1,9 @@
-//! JSON form of a decision. The admin port returns it, and `covey explain` reads it. Unknown fields are ignored, so
-//! that both can have different versions.
+//! The JSON representation of routing decisions, which the admin port serves and `covey explain` reads. Unknown fields
+//! are ignored, so the two can run different versions.
+//!
+//! Cache predictions have three sources: *placements* (prompts that a worker accepted earlier), *pending prompts*
+//! (requests still in flight) and the engine's *KV events*. Events take precedence once a *self-check* confirms that
+//! they match the gateway's tokenization.
 
 use std::time::Duration;
 
@@ -10,14 +14,14 @@ use serde::{Deserialize, Serialize};
 
 use crate::telemetry::attempt::{Attempt, Ending};
 
-/// A worker that was compared.
+/// A worker that the router considered, with its score breakdown.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CandidateView {
-    /// ID of the worker.
+    /// The worker's ID.
     pub worker: String,
     /// Prompt tokens that the worker was predicted to have cached.
     pub predicted_tokens: u64,
-    /// Tokens that the worker has to compute before those of the prompt.
+    /// Tokens that the worker must prefill before it can start on this prompt.
     pub queued_tokens: u64,
     /// Prompt tokens that the worker has to compute.
     #[serde(default)]
@@ -25,49 +29,48 @@ pub struct CandidateView {
     /// Cached tokens that the request evicts, each weighted by how recently it was used.
     #[serde(default)]
     pub evicted_tokens: u64,
-    /// Delay that the prefill causes for the running requests of the worker.
+    /// The delay that this prefill would impose on the worker's running requests, in tokens.
     #[serde(default)]
     pub delay_tokens: u64,
     /// Tokens that an average worker could compute while the request waits for a slot.
     #[serde(default)]
     pub busy_tokens: u64,
-    /// Cost of the request at this worker; the lowest wins. It is the sum of the five terms before it, which include
-    /// their weights.
+    /// The request's cost on this worker: the sum of the five weighted terms above. The lowest score wins.
     pub score: u64,
 }
 
-/// The cached tokens of the prompt at the selected worker, by each source of coverage.
+/// How much of the prompt the selected worker has cached, according to each source.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SourcesView {
-    /// By placements.
+    /// Cached tokens according to placements.
     pub placed_tokens: u64,
-    /// By pending prompts.
+    /// Cached tokens according to pending prompts.
     pub pending_tokens: u64,
-    /// By KV events.
+    /// Cached tokens according to KV events.
     pub event_tokens: u64,
-    /// The lanes and tiers that have less of the prompt than the worker as a whole, such as
-    /// `sliding window: 1,024 of 8,192 tokens`.
+    /// Attention groups and memory tiers that hold less of the prompt than the worker as a whole, such as `sliding
+    /// window: 1,024 of 8,192 tokens`.
     #[serde(default)]
     pub limits: Vec<String>,
-    /// Why the events of the worker cannot be used, and what to do.
+    /// Why the worker's KV events are unusable, and how to fix that.
     #[serde(default)]
     pub unknown_rule: Option<String>,
-    /// Whether placements were ignored, because the events are proven.
+    /// Whether placements were ignored in favor of verified KV events.
     pub events_overrule: bool,
-    /// Tokens by which the prediction was lowered, because the worker has reported fewer.
+    /// Tokens subtracted from the prediction because the worker has been reporting fewer cache hits than predicted.
     pub lowered_tokens: u64,
-    /// Class of the request, for the self-check of KV events.
+    /// The request kind, such as `chat`. Each kind has a separate self-check.
     pub kind: String,
-    /// `passed`, `failed` or `unchecked`; `None` if the engine's tokens of this request are unknown.
+    /// `passed`, `failed` or `unchecked`, or `None` if the request could not be tokenized.
     pub self_check: Option<String>,
     /// Likely cause of a failed self-check.
     pub cause: Option<String>,
 }
 
-/// The choice that the mesh would have made.
+/// The worker that cache-aware routing would have selected in shadow mode.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ShadowView {
-    /// ID of the worker.
+    /// The worker's ID.
     pub worker: String,
     /// Prompt tokens that this worker was predicted to have cached.
     pub predicted_tokens: u64,
@@ -78,26 +81,25 @@ pub struct ShadowView {
 /// Version of the index that was used for the decision.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct IndexVersion {
-    /// Number of the replica ID of the gateway's mesh member, from 1.
+    /// Counts the replica IDs that this gateway has used, starting at 1.
     pub replica_id: u64,
     /// Number of changes applied under this replica ID.
     pub changes: u64,
-    /// Time since the last turn of the mesh thread, in milliseconds.
+    /// Milliseconds since the mesh thread last ran.
     pub age_ms: u64,
 }
 
-/// Result of the request.
+/// The progress or result of the worker's response.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ResponseView {
     /// `waiting`, `responding`, `completed`, `aborted` (by the client), `failed`, `refused`, or `unread` (complete, but
     /// the gateway could not read all of it).
     pub state: String,
-    /// Kind of failure in state `failed`.
+    /// The failure reason, if the state is `failed`.
     pub fault: Option<String>,
-    /// Status code of the worker in state `refused`.
+    /// The worker's HTTP status, if the state is `refused`.
     pub status: Option<u16>,
-    /// Time from the decision to the first part of the response, in milliseconds. A response that is not streamed has
-    /// one part.
+    /// Milliseconds from the decision to the first token, or to the whole response if it is not streamed.
     pub ttft_ms: Option<u64>,
     /// Prompt tokens that the worker reported.
     pub reported_prompt_tokens: Option<u64>,
@@ -108,20 +110,20 @@ pub struct ResponseView {
 /// A routing decision.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DecisionView {
-    /// ID of the request.
+    /// The request's `x-request-id`.
     pub request_id: String,
-    /// Name of the gateway that has decided. Only reports of several gateways have it.
+    /// The gateway that made the decision. Set only in reports that span several gateways.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub gateway: Option<String>,
-    /// Number of the attempt, from 1. Each attempt uses another worker.
+    /// The attempt number, starting at 1. Each attempt uses a different worker.
     pub attempt: usize,
-    /// Time of the decision in milliseconds since 1970, by the gateway's clock.
+    /// When the decision was made, as Unix time in milliseconds on the gateway's clock.
     pub unix_ms: u64,
     /// Time since the decision, in milliseconds.
     pub age_ms: u64,
-    /// Name of the policy.
+    /// The routing policy.
     pub policy: String,
-    /// Reason for the selection of the worker.
+    /// Why the worker was selected.
     pub reason: String,
     /// Result of the lookup, as in `x-covey-outcome`.
     pub outcome: String,
@@ -135,7 +137,7 @@ pub struct DecisionView {
     /// Time in the gateway's queue, in milliseconds.
     #[serde(default)]
     pub queue_ms: u64,
-    /// What it has waited for: `slot`, `room` or `worker`.
+    /// What the request was queued for: an engine `slot`, KV cache headroom (`room`) or a healthy `worker`.
     #[serde(default)]
     pub waited_for: Option<String>,
     /// The selected worker.
@@ -145,10 +147,10 @@ pub struct DecisionView {
     pub role: String,
     /// The other workers that were compared.
     pub runners_up: Vec<CandidateView>,
-    /// The choice of the mesh, if it is only reported.
+    /// The cache-aware choice, in shadow mode only.
     #[serde(default)]
     pub shadow: Option<ShadowView>,
-    /// Version of the index.
+    /// The index version that the lookup used.
     pub view: IndexVersion,
     /// Time for hashing, lookup and selection, in microseconds.
     pub lookup_us: u64,
@@ -165,7 +167,7 @@ pub struct DecisionsReport {
     pub decisions: Vec<DecisionView>,
 }
 
-/// A line in the list of requests.
+/// A row in the dashboard's request list.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct RequestRow {
     pub(crate) gateway: String,
@@ -174,29 +176,32 @@ pub(crate) struct RequestRow {
     model: String,
     tenant: Option<String>,
     worker: String,
-    /// `None` while it is in flight.
+    /// How the attempt ended, or `None` while it is in flight.
     ending: Option<String>,
     prompt_tokens: u64,
     cached_tokens: Option<u64>,
     queue_ms: u64,
-    /// From the end of that wait.
+    /// The time to first token, excluding `queue_ms`.
     ttft_ms: Option<u64>,
-    /// Time for which its client has seen nothing.
+    /// How long the client waited for its first output, including `queue_ms`.
     pub(crate) silence_ms: u64,
     reason: String,
 }
 
 impl RequestRow {
-    pub(super) fn of(gateway: &str, attempt: &Attempt) -> Self {
-        let (decision, response) = (&attempt.decision, response(attempt));
+    /// Summarizes an attempt. The worker's prompt token count is preferred over the gateway's estimate.
+    pub(super) fn from_attempt(gateway: &str, attempt: &Attempt) -> Self {
+        let decision = &attempt.decision;
+        let response = response(attempt);
+
         Self {
             gateway: gateway.to_owned(),
             id: attempt.request_id.to_string(),
             unix_ms: attempt.unix_ms,
             model: ModelCard::base(&decision.model).id(),
-            tenant: attempt.key.as_deref().map(str::to_owned),
+            tenant: attempt.tenant.as_deref().map(str::to_owned),
             worker: decision.chosen.worker.to_string(),
-            ending: attempt.ending().map(|it| it.name().to_owned()),
+            ending: attempt.ending().map(|ending| ending.name().to_owned()),
             prompt_tokens: response
                 .reported_prompt_tokens
                 .unwrap_or(decision.prompt_tokens),
@@ -209,10 +214,8 @@ impl RequestRow {
     }
 }
 
-/// Returns the present state of an attempt.
-pub(super) fn of(attempt: &Attempt) -> DecisionView {
-    let decided = &attempt.decision;
-    let view = |candidate: &Candidate| CandidateView {
+fn candidate_view(candidate: &Candidate) -> CandidateView {
+    CandidateView {
         worker: candidate.worker.to_string(),
         predicted_tokens: candidate.predicted_tokens,
         queued_tokens: candidate.terms.queued,
@@ -221,34 +224,42 @@ pub(super) fn of(attempt: &Attempt) -> DecisionView {
         delay_tokens: candidate.terms.delay,
         busy_tokens: candidate.terms.busy,
         score: candidate.score,
-    };
+    }
+}
+
+/// Describes an attempt's routing decision and the current state of its response.
+pub(super) fn decision_view(attempt: &Attempt) -> DecisionView {
+    let decision = &attempt.decision;
     let Version {
         replica_id,
         changes,
-    } = decided.version;
+    } = decision.version;
+    let looked_up_by = if decision.prediction.is_estimate {
+        "bytes"
+    } else {
+        "tokens"
+    };
+
     DecisionView {
         request_id: attempt.request_id.to_string(),
         gateway: None,
-        attempt: decided.attempt as usize,
+        attempt: decision.attempt as usize,
         unix_ms: attempt.unix_ms,
         age_ms: millis(attempt.started.elapsed()),
-        policy: decided.policy.name().to_owned(),
-        reason: decided.reason.name().to_owned(),
-        outcome: decided.outcome.name().to_owned(),
-        looked_up_by: if decided.prediction.is_estimate {
-            "bytes"
-        } else {
-            "tokens"
-        }
-        .to_owned(),
+        policy: decision.policy.name().to_owned(),
+        reason: decision.reason.name().to_owned(),
+        outcome: decision.outcome.name().to_owned(),
+        looked_up_by: looked_up_by.to_owned(),
         sources: sources(attempt),
-        prompt_tokens: decided.prompt_tokens,
-        queue_ms: millis(decided.waited),
-        waited_for: decided.waited_for.map(|wait| <&str>::from(wait).to_owned()),
-        chosen: view(&decided.chosen),
-        role: decided.role.name().to_owned(),
-        runners_up: decided.runners_up.iter().map(view).collect(),
-        shadow: decided.shadow.as_ref().map(|shadow| ShadowView {
+        prompt_tokens: decision.prompt_tokens,
+        queue_ms: millis(decision.waited),
+        waited_for: decision
+            .waited_for
+            .map(|wait| <&str>::from(wait).to_owned()),
+        chosen: candidate_view(&decision.chosen),
+        role: decision.role.name().to_owned(),
+        runners_up: decision.runners_up.iter().map(candidate_view).collect(),
+        shadow: decision.shadow.as_ref().map(|shadow| ShadowView {
             worker: shadow.worker.to_string(),
             predicted_tokens: shadow.predicted_tokens,
             selected_tokens: shadow.selected_tokens,
@@ -256,15 +267,18 @@ pub(super) fn of(attempt: &Attempt) -> DecisionView {
         view: IndexVersion {
             replica_id,
             changes,
-            age_ms: millis(decided.view_age),
+            age_ms: millis(decision.view_age),
         },
-        lookup_us: decided.lookup_us,
+        lookup_us: decision.lookup_us,
         response: response(attempt),
     }
 }
 
+/// Breaks down the selected worker's cache prediction by source.
 fn sources(attempt: &Attempt) -> SourcesView {
-    let (prediction, check) = (&attempt.decision.prediction, attempt.decision.check);
+    let prediction = &attempt.decision.prediction;
+    let check = attempt.decision.check;
+
     SourcesView {
         placed_tokens: prediction.placed_tokens,
         pending_tokens: prediction.pending_tokens,
@@ -288,16 +302,26 @@ fn sources(attempt: &Attempt) -> SourcesView {
     }
 }
 
+/// Describes the worker's response so far.
 fn response(attempt: &Attempt) -> ResponseView {
-    let (first_token, result) = (attempt.first_token.get(), attempt.result.get());
-    let (ending, usage) = (attempt.ending(), result.and_then(|result| result.usage));
-    let pending = first_token.map_or("waiting", |_| "responding");
+    let first_token = attempt.first_token.get();
+    let result = attempt.result.get();
+    let ending = attempt.ending();
+    let usage = result.and_then(|result| result.usage);
+
+    let state = match ending {
+        Some(ending) => ending.name(),
+        None if first_token.is_some() => "responding",
+        None => "waiting",
+    };
+    let refusal = result.filter(|result| result.ending.is_refusal());
+
     ResponseView {
-        state: ending.map_or(pending, Ending::name).to_owned(),
+        state: state.to_owned(),
         fault: ending
             .and_then(Ending::fault)
             .map(|fault| fault.name().to_owned()),
-        status: result.and_then(|result| result.status.filter(|_| result.ending.is_refusal())),
+        status: refusal.and_then(|result| result.status),
         ttft_ms: first_token.map(|at| millis(*at - attempt.started)),
         reported_prompt_tokens: usage.map(|usage| usage.prompt_tokens),
         reported_cached_tokens: usage.and_then(|usage| usage.cached_tokens),

@@ -1,4 +1,7 @@
-//! Metrics of the network driver: frames, connection attempts, queues, membership, new replica IDs.
+//! Metrics from the mesh's QUIC driver: latency, restarts, traffic, connections, membership and saved state.
+//!
+//! Gateways exchange *frames*, which are counted by traffic class, such as push or repair. An *op* is one update to the
+//! replicated cache index.
 
 use std::fmt::Error;
 
@@ -7,21 +10,23 @@ use covey_mesh_net::{ByClass, NetSnapshot, Quantiles, SavedState};
 
 use crate::telemetry::page::{Page, seconds};
 
+/// Writes mesh latency, restarts and queue drops, followed by the traffic and membership metrics.
 pub(super) fn write(page: &mut Page<'_>, net: &NetSnapshot) -> Result<(), Error> {
     quantiles(
         page,
         "covey_mesh_propagation_quantile_seconds",
-        "Quantiles of the propagation time of ops since the process started",
+        "Op propagation delay quantiles since the process started",
         &net.propagation_ms,
         |ms| ms as f64 / 1e3,
     )?;
     quantiles(
         page,
         "covey_mesh_quic_rtt_seconds",
-        "Quantiles of the round-trip times of all connections",
+        "Round-trip time quantiles across all peer connections",
         &net.quic_rtt_us,
         seconds,
     )?;
+
     let restarts = [
         ("panicked", net.restarts_panicked),
         ("stalled", net.restarts_stalled),
@@ -30,10 +35,11 @@ pub(super) fn write(page: &mut Page<'_>, net: &NetSnapshot) -> Result<(), Error>
     ];
     page.counters(
         "covey_mesh_restarts",
-        "New replica IDs; the reasons panicked and stalled are faults of the mesh thread",
+        "Replica ID changes by reason; panicked and stalled indicate mesh thread failures",
         "reason",
         restarts,
     )?;
+
     let dropped = Class::ALL.map(|class| (class.name(), net.frames_dropped.get(class)));
     page.counters(
         "covey_mesh_queue_dropped",
@@ -43,9 +49,12 @@ pub(super) fn write(page: &mut Page<'_>, net: &NetSnapshot) -> Result<(), Error>
             .into_iter()
             .chain([("commands", net.commands_dropped)]),
     )?;
-    traffic(page, net)
+
+    traffic(page, net)?;
+    membership(page, net)
 }
 
+/// Writes frame and byte counts, and the results of connection attempts.
 fn traffic(page: &mut Page<'_>, net: &NetSnapshot) -> Result<(), Error> {
     by_class(
         page,
@@ -76,6 +85,7 @@ fn traffic(page: &mut Page<'_>, net: &NetSnapshot) -> Result<(), Error> {
         "Connections closed because of a malformed frame",
         net.frames_malformed,
     )?;
+
     page.counter("covey_mesh_dials", "Connection attempts", net.dials)?;
     page.counters(
         "covey_mesh_dials_failed",
@@ -83,12 +93,13 @@ fn traffic(page: &mut Page<'_>, net: &NetSnapshot) -> Result<(), Error> {
         "reason",
         net.dials_failed
             .iter()
-            .map(|(reason, n)| (reason.name(), *n)),
+            .map(|(reason, count)| (reason.name(), *count)),
     )?;
+
     let refused = net
         .handshakes_refused
         .iter()
-        .map(|(reason, n)| (reason.name(), *n));
+        .map(|(reason, count)| (reason.name(), *count));
     page.counters(
         "covey_mesh_handshakes_refused",
         "Failed incoming handshakes, by reason",
@@ -99,36 +110,38 @@ fn traffic(page: &mut Page<'_>, net: &NetSnapshot) -> Result<(), Error> {
         "covey_mesh_handshakes_ignored",
         "Incoming handshakes ignored because too many were in progress",
         net.handshakes_ignored,
-    )?;
-    membership(page, net)
+    )
 }
 
+/// Writes metrics about saving the replica to disk.
 pub(super) fn saved_state(page: &mut Page<'_>, saved: &SavedState) -> Result<(), Error> {
     let saves = [("ok", saved.saves), ("failed", saved.failures)];
     page.counters(
         "covey_state_saves",
-        "Saves of the replica in state_dir",
+        "Attempts to save the replica to state_dir, by result",
         "result",
         saves,
     )?;
     page.gauge(
         "covey_state_file_bytes",
-        "Size of the saved replica that was last read or written",
+        "Size of the state file when it was last read or written",
         saved.bytes as f64,
     )
 }
 
+/// Writes metrics about the membership protocol, which tracks the gateways that are alive.
 fn membership(page: &mut Page<'_>, net: &NetSnapshot) -> Result<(), Error> {
     page.gauge(
         "covey_mesh_members_live",
-        "Other gateways that are linked and not suspected",
+        "Peers that are connected and not suspected of having failed",
         net.members_live as f64,
     )?;
     page.counter(
         "covey_mesh_membership_restarts",
-        "Restarts of the membership protocol",
+        "Membership protocol restarts",
         net.membership_restarts,
     )?;
+
     let messages = [
         ("sent", net.membership_messages_out),
         ("received", net.membership_messages_in),
@@ -151,6 +164,7 @@ fn membership(page: &mut Page<'_>, net: &NetSnapshot) -> Result<(), Error> {
     )
 }
 
+/// Writes a counter with one series per traffic class.
 fn by_class(
     page: &mut Page<'_>,
     name: &'static str,
@@ -165,22 +179,20 @@ fn by_class(
     )
 }
 
-/// Writes quantiles if there are values.
+/// Writes the median, 99th percentile and maximum as gauges. An empty histogram produces no series.
 fn quantiles(
     page: &mut Page<'_>,
     name: &'static str,
     help: &str,
     quantiles: &Quantiles,
-    unit: fn(u64) -> f64,
+    to_seconds: fn(u64) -> f64,
 ) -> Result<(), Error> {
-    let values = [
-        ("p50", quantiles.p50),
-        ("p99", quantiles.p99),
-        ("max", quantiles.max),
-    ];
-    let values = values
-        .into_iter()
-        .filter(|_| quantiles.count > 0)
-        .map(|(at, value)| (at, unit(value)));
+    let mut values = Vec::new();
+    if quantiles.count > 0 {
+        values.push(("p50", to_seconds(quantiles.p50)));
+        values.push(("p99", to_seconds(quantiles.p99)));
+        values.push(("max", to_seconds(quantiles.max)));
+    }
+
     page.gauges(name, help, "at", values)
 }

@@ -1,6 +1,7 @@
-//! Metrics of the feeds that this gateway reads, summed by role and state.
+//! Metrics for the KV event streams (*feeds*) that this gateway subscribes to.
 //!
-//! The number of series does not depend on the number of workers. Upholds I12: an unknown delay is absent.
+//! For each worker's feed, one gateway publishes the events to the mesh, and a standby is ready to take over. Feeds are
+//! aggregated by role and state, so cardinality does not grow with the fleet. An unknown lag is omitted, not 0 (I12).
 
 use std::fmt::Error;
 
@@ -16,35 +17,36 @@ const STATES: [FeedHealth; 4] = [
     FeedHealth::Stale,
 ];
 
+/// Writes the number of feeds in each state and the maximum lag, for each role.
 pub(super) fn write(page: &mut Page<'_>, feeds: &[(Role, FeedReport)]) -> Result<(), Error> {
-    let count = |role: Role, state: FeedHealth| {
-        feeds
+    let mut counts = Vec::new();
+    let mut lags = Vec::new();
+    for role in ROLES {
+        let reports = feeds
             .iter()
-            .filter(|(of, report)| (*of, report.health) == (role, state))
-            .count() as f64
-    };
-    let states = ROLES
-        .iter()
-        .flat_map(|role| STATES.iter().map(|state| (*role, *state)));
-    let states = states.map(|(role, state)| (role.name(), state.name(), count(role, state)));
+            .filter(|(feed_role, _)| *feed_role == role)
+            .map(|(_, report)| report);
+
+        for state in STATES {
+            let in_state = reports.clone().filter(|report| report.health == state);
+            counts.push((role.name(), state.name(), in_state.count() as f64));
+        }
+
+        let live = reports.filter(|report| report.health != FeedHealth::Stale);
+        if let Some(lag_ms) = live.filter_map(|report| report.lag_ms).max() {
+            lags.push((role.name(), lag_ms as f64 / 1e3));
+        }
+    }
+
     page.gauges_by_two(
         "covey_feed_state",
-        "Feeds that this gateway reads, by role and state",
+        "KV event feeds that this gateway subscribes to, by role and state",
         ["role", "state"],
-        states,
+        counts,
     )?;
-    let lags = ROLES.iter().filter_map(|role| {
-        let current = feeds
-            .iter()
-            .filter(|(of, report)| of == role && report.health != FeedHealth::Stale);
-        Some((
-            role.name(),
-            current.filter_map(|(_, report)| report.lag_ms).max()? as f64 / 1e3,
-        ))
-    });
     page.gauges(
         "covey_feed_lag_seconds",
-        "Longest delay between the creation of an event and its reading",
+        "Maximum delay between an engine emitting a KV event and this gateway reading it",
         "role",
         lags,
     )
@@ -69,7 +71,7 @@ mod tests {
             (Role::Standby, of(FeedHealth::Gap, None)),
             (Role::Leaving, of(FeedHealth::Exact, Some(70_000))),
         ];
-        let text = page::written(move |page| write(page, &feeds));
+        let text = page::render(move |page| write(page, &feeds));
         for sample in [
             "covey_feed_state{role=\"publisher\",state=\"exact\"} 2",
             "covey_feed_state{role=\"publisher\",state=\"stale\"} 1",

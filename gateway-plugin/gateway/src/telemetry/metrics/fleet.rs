@@ -1,6 +1,7 @@
-//! The results of the whole mesh, copied from the snapshot, so that Grafana shows the numbers of the dashboard.
+//! Mesh-wide request statistics, copied from the dashboard snapshot so that Grafana shows the same numbers.
 //!
-//! Every gateway has all of them: aggregate with `max`. The snapshot bounds the number of series.
+//! Every gateway exports values for the whole mesh, so aggregate them with `max`, not `sum`. The snapshot's row limits
+//! bound the cardinality.
 
 use std::fmt::Error;
 
@@ -8,77 +9,90 @@ use covey_status::{MeshSnapshot, ModelView, ResultsView};
 
 use crate::telemetry::page::Page;
 
+/// The labels and statistics of one model, tenant or worker.
 type Row<'a> = (Vec<(&'a str, &'a str)>, &'a ResultsView);
+/// Extracts a gauge's value, if it is known.
 type Value = fn(&ResultsView) -> Option<f64>;
 
-/// The ends of the names, the descriptions and the values of the gauges of models, keys and workers.
+/// The gauges exported for every model, tenant and worker, as (name suffix, help text, value).
 const RESULTS: [(&str, &str, Value); 8] = [
     (
         "requests_per_second",
-        "Requests that have ended (models: in the last 10 s)",
-        |it| Some(it.requests_per_s),
+        "Finished requests per second (last 10 s for models)",
+        |results| Some(results.requests_per_s),
     ),
     (
         "failed_ratio",
-        "Requests that have failed or were abandoned (models: in the last 10 s)",
-        |it| it.failed_ratio,
+        "Fraction of requests that failed or were abandoned (last 10 s for models)",
+        |results| results.failed_ratio,
     ),
-    ("goodput_ratio", "Requests within the SLO", |it| {
-        it.goodput_ratio
-    }),
-    ("cache_hit_ratio", "Prompt tokens that were cached", |it| {
-        it.cache_hit_ratio
-    }),
+    (
+        "goodput_ratio",
+        "Fraction of requests that met the SLO",
+        |results| results.goodput_ratio,
+    ),
+    (
+        "cache_hit_ratio",
+        "Cache hit rate, as a fraction of prompt tokens",
+        |results| results.cache_hit_ratio,
+    ),
     (
         "concurrent_requests",
-        "Mean number of requests that wait or run",
-        |it| Some(it.concurrency),
+        "Mean number of queued or running requests",
+        |results| Some(results.concurrency),
     ),
-    ("ttft_p50_seconds", "Median time to first token", |it| {
-        Some(it.ttft_p50_ms? / 1e3)
-    }),
+    (
+        "ttft_p50_seconds",
+        "Median time to first token (TTFT)",
+        |results| Some(results.ttft_p50_ms? / 1e3),
+    ),
     (
         "ttft_p99_seconds",
-        "99th percentile of the time to first token",
-        |it| Some(it.ttft_p99_ms? / 1e3),
+        "99th percentile time to first token (TTFT)",
+        |results| Some(results.ttft_p99_ms? / 1e3),
     ),
-    ("tpot_seconds", "Mean time per output token", |it| {
-        Some(it.tpot_ms? / 1e3)
-    }),
+    (
+        "tpot_seconds",
+        "Mean time per output token (TPOT)",
+        |results| Some(results.tpot_ms? / 1e3),
+    ),
 ];
 
+/// Writes the statistics for all models, tenants and workers in the snapshot.
 pub(super) fn write(page: &mut Page<'_>, snapshot: &MeshSnapshot) -> Result<(), Error> {
-    let models = snapshot
-        .models
-        .iter()
-        .map(|it| (vec![("model", &*it.name)], &it.results));
-    let keys = snapshot.tenants.iter().map(|it| {
-        (
-            vec![("tenant", &*it.name), ("model", &*it.model)],
-            &it.results,
-        )
-    });
-    let workers = snapshot
-        .workers
-        .iter()
-        .filter_map(|it| Some((vec![("worker", &*it.view.id)], it.results.as_ref()?)));
-    for (subject, rows) in [
-        ("model", models.collect::<Vec<_>>()),
-        ("tenant", keys.collect()),
-    ] {
-        results(page, subject, &rows)?;
-        parts(page, subject, &rows)?;
+    let mut models = Vec::new();
+    for model in &snapshot.models {
+        models.push((vec![("model", &*model.name)], &model.results));
     }
-    results(page, "worker", &workers.collect::<Vec<_>>())?;
-    pools(page, &snapshot.models)
+    write_results(page, "model", &models)?;
+    write_breakdowns(page, "model", &models)?;
+
+    let mut tenants = Vec::new();
+    for tenant in &snapshot.tenants {
+        let labels = vec![("tenant", &*tenant.name), ("model", &*tenant.model)];
+        tenants.push((labels, &tenant.results));
+    }
+    write_results(page, "tenant", &tenants)?;
+    write_breakdowns(page, "tenant", &tenants)?;
+
+    let mut workers = Vec::new();
+    for worker in &snapshot.workers {
+        if let Some(results) = &worker.results {
+            workers.push((vec![("worker", &*worker.view.id)], results));
+        }
+    }
+    write_results(page, "worker", &workers)?;
+
+    write_capacity(page, &snapshot.models)
 }
 
-fn results(page: &mut Page<'_>, subject: &str, rows: &[Row<'_>]) -> Result<(), Error> {
+/// Writes every gauge in [`RESULTS`]. `subject` is `model`, `tenant` or `worker`.
+fn write_results(page: &mut Page<'_>, subject: &str, rows: &[Row<'_>]) -> Result<(), Error> {
     RESULTS.iter().try_for_each(|(name, help, value)| {
         let values = rows
             .iter()
-            .filter_map(|(labels, it)| Some((labels.clone(), value(it)?)));
-        page.labelled(
+            .filter_map(|(labels, results)| Some((labels.clone(), value(results)?)));
+        page.escaped_gauges(
             &format!("covey_fleet_{subject}_{name}"),
             &format!("{help}; whole mesh, last minute"),
             values,
@@ -86,80 +100,93 @@ fn results(page: &mut Page<'_>, subject: &str, rows: &[Row<'_>]) -> Result<(), E
     })
 }
 
-fn parts(page: &mut Page<'_>, subject: &str, rows: &[Row<'_>]) -> Result<(), Error> {
-    let (mut causes, mut phases) = (Vec::new(), Vec::new());
+/// Writes cache misses by cause and request latency by phase. `subject` is `model` or `tenant`.
+fn write_breakdowns(page: &mut Page<'_>, subject: &str, rows: &[Row<'_>]) -> Result<(), Error> {
+    let mut causes = Vec::new();
+    let mut phases = Vec::new();
     for (labels, results) in rows {
-        let with = |label| [&labels[..], &[label]].concat();
-        if let Some(it) = results.miss_causes {
-            let all = [
-                ("new", it.new),
-                ("evicted", it.evicted),
-                ("elsewhere", it.elsewhere),
-                ("lost", it.lost),
-            ];
-            causes.extend(all.map(|(cause, share)| (with(("cause", cause)), share)));
+        let with_label = |label| [&labels[..], &[label]].concat();
+
+        if let Some(misses) = results.miss_causes {
+            for (cause, ratio) in [
+                ("new", misses.new),
+                ("evicted", misses.evicted),
+                ("elsewhere", misses.elsewhere),
+                ("lost", misses.lost),
+            ] {
+                causes.push((with_label(("cause", cause)), ratio));
+            }
         }
-        if let Some(it) = results.time_ms {
-            let all = [
-                ("queue", it.queue),
-                ("first_token", it.first_token),
-                ("decoding", it.decoding),
-            ];
-            phases.extend(all.map(|(phase, ms)| (with(("phase", phase)), ms / 1e3)));
+        if let Some(times) = results.time_ms {
+            for (phase, ms) in [
+                ("queue", times.queue),
+                ("first_token", times.first_token),
+                ("decoding", times.decoding),
+            ] {
+                phases.push((with_label(("phase", phase)), ms / 1e3));
+            }
         }
     }
-    page.labelled(
+
+    page.escaped_gauges(
         &format!("covey_fleet_{subject}_cache_miss_cause_ratio"),
-        "Computed prompt tokens by cause; whole mesh, last minute",
+        "Cache misses by cause, as a fraction of uncached prompt tokens; whole mesh, last minute",
         causes,
     )?;
-    page.labelled(
+    page.escaped_gauges(
         &format!("covey_fleet_{subject}_phase_seconds"),
-        "Mean time of a request by phase; whole mesh, last minute",
+        "Mean request latency by phase; whole mesh, last minute",
         phases,
     )
 }
 
-fn pools(page: &mut Page<'_>, pools: &[ModelView]) -> Result<(), Error> {
-    let [mut waiting, mut used, mut needed, mut cheapest] = [const { Vec::new() }; 4];
+/// Writes the autoscaling signals for each model's worker pool: queue depth, utilization and required size.
+fn write_capacity(page: &mut Page<'_>, pools: &[ModelView]) -> Result<(), Error> {
+    let mut waiting = Vec::new();
+    let mut utilization = Vec::new();
+    let mut needed = Vec::new();
+    let mut cheapest = Vec::new();
+
     for pool in pools {
         let model = ("model", pool.name.as_str());
-        waiting.push((
-            vec![model, ("place", "gateways")],
-            pool.queue.gateways.into(),
+        let queue = pool.queue;
+        waiting.push((vec![model, ("place", "gateways")], queue.gateways.into()));
+        waiting.push((vec![model, ("place", "engines")], queue.engines.into()));
+
+        let Some(headroom) = &pool.headroom else {
+            continue;
+        };
+        utilization.push((
+            vec![model, ("resource", "compute")],
+            headroom.compute_utilization,
         ));
-        waiting.push((vec![model, ("place", "engines")], pool.queue.engines.into()));
-        let Some(it) = &pool.headroom else { continue };
-        used.push((vec![model, ("resource", "compute")], it.compute_utilization));
-        used.extend(
-            it.cache_utilization
-                .map(|share| (vec![model, ("resource", "cache")], share)),
-        );
-        needed.push((vec![model], it.needed_workers));
-        cheapest.extend(
-            it.cheapest_worker
-                .as_deref()
-                .map(|id| (vec![model, ("worker", id)], 1.0)),
-        );
+        if let Some(ratio) = headroom.cache_utilization {
+            utilization.push((vec![model, ("resource", "cache")], ratio));
+        }
+        needed.push((vec![model], headroom.needed_workers));
+        if let Some(id) = headroom.cheapest_worker.as_deref() {
+            cheapest.push((vec![model, ("worker", id)], 1.0));
+        }
     }
-    page.labelled(
+
+    page.escaped_gauges(
         "covey_fleet_model_waiting_requests",
-        "Requests that wait now; whole mesh",
+        "Currently queued requests; whole mesh",
         waiting,
     )?;
-    page.labelled(
+    page.escaped_gauges(
         "covey_fleet_model_utilization_ratio",
-        "Used share of the pool's compute and caches; last minute",
-        used,
+        "The pool's compute and KV cache utilization; last minute",
+        utilization,
     )?;
-    page.labelled(
+    page.escaped_gauges(
         "covey_fleet_model_needed_workers",
-        "Workers with which the traffic of the last minute would just meet the SLO",
+        "Minimum number of workers needed to serve the last minute's traffic within the SLO",
         needed,
     )?;
-    page.labelled(
+    page.escaped_gauges(
         "covey_fleet_model_cheapest_worker",
-        "1 for the worker whose cache has saved the fewest tokens in the last minute",
+        "1 for the worker whose cache saved the fewest tokens in the last minute",
         cheapest,
     )
 }

@@ -1,12 +1,13 @@
-//! Metrics of the gateway: its state, workers, the process.
+//! Metrics about the gateway process and its workers.
 //!
-//! Only configured workers have series, so that peers cannot create series.
+//! Only workers in this gateway's fleet have series, so peers cannot inflate the cardinality. The gateway's *replica*
+//! is its copy of the shared cache index. An *op* updates that index, and a *placement* is the op that records which
+//! worker accepted a prompt.
 
 use std::fmt::Error;
 use std::sync::Arc;
 
 use covey::Covey;
-use covey_mesh::summary::WorkerSeen;
 use covey_router::Router;
 use covey_router::fleet::Worker;
 
@@ -15,6 +16,7 @@ use crate::http::budgets::Budgets;
 use crate::lifecycle::{Lifecycle, Readiness};
 use crate::telemetry::page::{Page, flag};
 
+/// Writes the gateway's version, readiness and resource usage, and its traffic to the mesh thread.
 pub(super) fn write(
     page: &mut Page<'_>,
     lifecycle: &Lifecycle,
@@ -23,7 +25,7 @@ pub(super) fn write(
 ) -> Result<(), Error> {
     page.gauges(
         "covey_gateway_build_info",
-        "Always 1; the label is the version of Covey",
+        "Always 1; the label holds the Covey version",
         "version",
         [(env!("CARGO_PKG_VERSION"), 1.0)],
     )?;
@@ -34,14 +36,15 @@ pub(super) fn write(
     )?;
     page.gauge(
         "covey_gateway_ready",
-        "1 if the gateway accepts clients",
+        "1 if the gateway is ready to accept requests",
         flag(lifecycle.readiness() == Readiness::Ready),
     )?;
     page.gauge(
         "covey_gateway_body_memory_bytes",
-        "Memory for request bodies and unread responses, at most limits.body_memory",
+        "Memory used to buffer requests and responses, up to limits.body_memory",
         budgets.memory.used() as f64,
     )?;
+
     page.counter(
         "covey_router_placements",
         "Placements sent to the mesh thread",
@@ -52,35 +55,32 @@ pub(super) fn write(
         "Local ops dropped because the queue to the mesh thread was full",
         router.link().dropped(),
     )?;
+
     process(page)
 }
 
+/// Writes each worker's health, cache capacity and load.
 pub(super) fn workers(page: &mut Page<'_>, covey: &Covey) -> Result<(), Error> {
-    let (router, roster) = (covey.router(), covey.router().roster());
+    let router = covey.router();
+    let roster = router.roster();
     let ids: Vec<String> = roster
         .workers()
         .map(|worker| worker.id().to_string())
         .collect();
-    let named: Vec<_> = ids
+    let workers: Vec<_> = ids
         .iter()
         .map(String::as_str)
         .zip(roster.workers())
         .collect();
+
     let mut gauges = |name, help, value: &dyn Fn(&Worker) -> Option<f64>| {
-        page.gauges(
-            name,
-            help,
-            "worker",
-            named
-                .iter()
-                .filter_map(|(id, worker)| Some((*id, value(worker)?))),
-        )
+        worker_gauge(page, &workers, name, help, value)
     };
     gauges(
         "covey_worker_up",
         "1 if the worker can be reached and is neither asleep nor stalled",
         &|worker| {
-            // Not its eligibility: a drained worker is up.
+            // Health differs from eligibility: a drained worker receives no requests, but is still up.
             let health = worker.health();
             Some(flag(
                 health.is_up()? && !health.is_asleep() && !health.is_stalled(),
@@ -89,113 +89,136 @@ pub(super) fn workers(page: &mut Page<'_>, covey: &Covey) -> Result<(), Error> {
     )?;
     gauges(
         "covey_worker_owned",
-        "1 if this gateway probes the worker for all gateways",
+        "1 if this gateway probes the worker on behalf of all gateways",
         &|worker| Some(flag(worker.is_owned())),
     )?;
-    let configured = router.config().worker_capacity_tokens;
+
+    let configured_capacity = router.config().worker_capacity_tokens;
     gauges(
         "covey_worker_capacity_tokens",
-        "Capacity of the cache of the worker",
-        &|worker| Some(configured.or_else(|| worker.last_report()?.capacity_tokens)? as f64),
+        "The worker's KV cache capacity",
+        &|worker| {
+            Some(configured_capacity.or_else(|| worker.last_report()?.capacity_tokens)? as f64)
+        },
     )?;
     gauges(
         "covey_worker_incarnation",
-        "Counter of the incarnation; it grows when the cache was lost",
+        "The worker's incarnation number, which increases whenever its cache is lost",
         &|worker| {
-            // A worker without a record has no incarnation.
+            // The counter is 0 until some gateway has reached the worker.
             let counter = router.link().incarnation(worker.id()).counter;
             (counter > 0).then_some(counter as f64)
         },
     )?;
+
     gauges(
         "covey_worker_requests_in_flight",
-        "Requests of this gateway in flight on the worker",
+        "Requests in flight from this gateway to the worker",
         &|worker| Some(worker.own_load().requests.into()),
     )?;
     gauges(
         "covey_worker_external_requests",
-        "Requests on the worker that no connected gateway has sent",
+        "Requests on the worker that did not come from a connected gateway",
         &|worker| Some(router.external_load(worker).requests.into()),
     )?;
     gauges(
         "covey_worker_queued_tokens",
-        "Prompt tokens of this gateway that the worker has not computed yet",
+        "Prompt tokens from this gateway that are waiting for prefill on the worker",
         &|worker| Some(worker.own_load().queued_tokens as f64),
     )?;
-    problems(page, router, &named)?;
-    coverage(page, covey, &named)
+
+    problems(page, router, &workers)?;
+    coverage(page, covey, &workers)
 }
 
+/// Writes a gauge with one series per worker, skipping workers whose value is unknown.
+fn worker_gauge(
+    page: &mut Page<'_>,
+    workers: &[(&str, &Arc<Worker>)],
+    name: &'static str,
+    help: &str,
+    value: &dyn Fn(&Worker) -> Option<f64>,
+) -> Result<(), Error> {
+    let values = workers
+        .iter()
+        .filter_map(|(id, worker)| Some((*id, value(worker)?)));
+    page.gauges(name, help, "worker", values)
+}
+
+/// Writes why workers are excluded from routing, and how often their probes failed.
 fn problems(
     page: &mut Page<'_>,
     router: &Router,
-    named: &[(&str, &Arc<Worker>)],
+    workers: &[(&str, &Arc<Worker>)],
 ) -> Result<(), Error> {
-    let reasons = named.iter().filter_map(|(id, worker)| {
+    let reasons = workers.iter().filter_map(|(id, worker)| {
         Some((*id, <&str>::from(router.eligibility(worker).err()?), 1.0))
     });
     page.gauges_by_two(
         "covey_worker_ineligible",
-        "1 for the reason why the worker gets no requests",
+        "1 if the worker is excluded from routing, labeled with the reason",
         ["worker", "reason"],
         reasons,
     )?;
-    let failures = named.iter().flat_map(|(id, worker)| {
+
+    let failures = workers.iter().flat_map(|(id, worker)| {
         let failed = worker
             .probe_failures()
             .into_iter()
-            .filter(|(_, it)| it.count > 0);
-        failed.map(|(probe, it)| (*id, <&str>::from(probe), it.count))
+            .filter(|(_, failure)| failure.count > 0);
+        failed.map(|(probe, failure)| (*id, <&str>::from(probe), failure.count))
     });
     page.counters_by_two(
         "covey_worker_probe_failures",
-        "Failed reads of the models, metrics or server info of a healthy worker",
+        "Failed attempts to fetch a healthy worker's model list, metrics or server info",
         ["worker", "probe"],
         failures,
     )
 }
 
-/// Writes the coverage of each worker in this replica. It is up to one second old.
+/// Writes how many blocks the local replica holds for each worker, and how old they are. The values may be up to one
+/// second out of date.
 fn coverage(
     page: &mut Page<'_>,
     covey: &Covey,
-    named: &[(&str, &Arc<Worker>)],
+    workers: &[(&str, &Arc<Worker>)],
 ) -> Result<(), Error> {
     let view = covey.mesh().view();
-    let mine = view.gateways.first().map(|own| &own.workers);
-    let summary = |worker: &Worker| Some(mine?.get(worker.id())?.value);
-    let each = |value: fn(&WorkerSeen) -> Option<u64>| {
-        named
-            .iter()
-            .filter_map(move |(id, worker)| Some((*id, value(summary(worker)?)? as f64)))
-    };
-    page.gauges(
+    // The first gateway in the view is this one.
+    let summaries = view.gateways.first().map(|local| &local.workers);
+    let summary = |worker: &Worker| Some(summaries?.get(worker.id())?.value);
+
+    worker_gauge(
+        page,
+        workers,
         "covey_worker_blocks",
-        "Blocks of the worker in this replica",
-        "worker",
-        each(|summary| Some(summary.blocks)),
+        "Blocks that this gateway's index holds for the worker",
+        &|worker| Some(summary(worker)?.blocks as f64),
     )?;
-    let seconds = |(id, ms)| (id, ms / 1e3);
-    page.gauges(
+    worker_gauge(
+        page,
+        workers,
         "covey_worker_watermark_timestamp_seconds",
-        "Blocks last used before this time were cut",
-        "worker",
-        each(|summary| summary.watermark_ms).map(seconds),
+        "Blocks last used before this time are considered evicted",
+        &|worker| Some(summary(worker)?.watermark_ms? as f64 / 1e3),
     )?;
-    page.gauges(
+    worker_gauge(
+        page,
+        workers,
         "covey_worker_newest_timestamp_seconds",
-        "Time of the last placement on the worker",
-        "worker",
-        each(|summary| summary.newest_ms).map(seconds),
+        "Time of the latest placement on the worker",
+        &|worker| Some(summary(worker)?.newest_ms? as f64 / 1e3),
     )
 }
 
+/// Writes the standard Prometheus process metrics that are available on this platform.
 fn process(page: &mut Page<'_>) -> Result<(), Error> {
     page.counter(
         "process_cpu_seconds",
-        "CPU time of the process",
+        "Total user and system CPU time",
         process::cpu_seconds(),
     )?;
+
     for (name, help, value) in [
         (
             "process_resident_memory_bytes",
@@ -209,7 +232,7 @@ fn process(page: &mut Page<'_>) -> Result<(), Error> {
         ),
         (
             "process_start_time_seconds",
-            "Start time of the process",
+            "Process start time since the Unix epoch",
             process::start_unix_seconds(),
         ),
     ] {

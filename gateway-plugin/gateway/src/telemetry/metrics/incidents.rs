@@ -1,6 +1,8 @@
-//! Metrics of the incidents, and of the verdict about requests. The alert rules in `ops/` are built on them.
+//! Metrics for active incidents and the serving verdict, which says whether requests are succeeding. The alert rules in
+//! `ops/` build on them.
 //!
-//! Upholds I12: without a recent snapshot, the verdict is unknown and the incidents are absent, not 0.
+//! Without a recent snapshot, the verdict is `unknown` and incident counts are omitted, because missing data must never
+//! look healthy (I12).
 
 use std::fmt::Error;
 
@@ -9,57 +11,65 @@ use strum::VariantArray as _;
 
 use crate::telemetry::page::Page;
 
-/// Largest number of characters in the label `where`.
+/// The maximum length of the `where` label, in characters.
 const WHERE_CHARS_MAX: usize = 200;
 
 /// Writes the verdict and the incidents of a recent snapshot.
 pub(super) fn write(page: &mut Page<'_>, recent: Option<&MeshSnapshot>) -> Result<(), Error> {
     let serving = recent.map_or(Serving::Unknown, |snapshot| snapshot.serving.word);
-    let words = Serving::VARIANTS.iter();
-    page.one_of(
+    let verdicts = Serving::VARIANTS.iter();
+    page.state_set(
         "covey_serving_verdict",
-        "1 for the verdict about the requests of the whole mesh",
+        "1 for the current verdict on whether the mesh is serving requests",
         "verdict",
-        words.map(|each| (each.name(), *each == serving)),
+        verdicts.map(|verdict| (verdict.name(), *verdict == serving)),
     )?;
+
     let Some(snapshot) = recent else {
         return Ok(());
     };
-    let (mut counts, mut oldest) = (Vec::new(), Vec::new());
+    let mut counts = Vec::new();
+    let mut oldest = Vec::new();
     for kind in IncidentKind::VARIANTS {
-        let of_kind = (snapshot.incidents.iter()).filter(|incident| incident.kind == kind.name());
-        let count = of_kind.clone().count();
+        let incidents = snapshot
+            .incidents
+            .iter()
+            .filter(|incident| incident.kind == kind.name());
+        let count = incidents.clone().count();
         counts.push((kind.name(), kind.severity().name(), count as f64));
-        // One series for each kind bounds the number of series that have a text as label.
-        if let Some(incident) = of_kind.min_by_key(|incident| incident.since_ms) {
+
+        // The location is free text, so export only the oldest one per kind to bound the cardinality.
+        if let Some(incident) = incidents.min_by_key(|incident| incident.since_ms) {
             oldest.push((kind.name(), location(*kind, incident), incident.since_ms));
         }
     }
+
     page.gauges_by_two(
         "covey_incident_active",
-        "Current incidents of the whole mesh, as this gateway sees them; absent \
-         if they are unknown",
+        "Active incidents across the mesh as seen by this gateway; absent if unknown",
         ["kind", "severity"],
         counts,
     )?;
+
     let starts = oldest
         .iter()
         .map(|(kind, location, ms)| (*kind, location.as_str(), *ms as f64 / 1e3));
     page.gauges_by_two(
         "covey_incident_start_timestamp_seconds",
-        "Start and location of the oldest current incident of a kind",
+        "Start time and location of the oldest active incident of each kind",
         ["kind", "where"],
         starts,
     )
 }
 
-/// Returns the location as the value of a label.
+/// Converts an incident's location into a safe and stable label value.
 fn location(kind: IncidentKind, incident: &Incident) -> String {
     let text = match incident.location.split_once(' ') {
-        // The name of the gateway is followed by a number of ops, which would create a series with each scrape.
+        // Keep only the gateway name. The update count that follows would create a new series on every scrape.
         Some((gateway, _)) if kind == IncidentKind::Lagging => gateway,
         _ => incident.location.as_str(),
     };
+
     // Peers supply parts of the text, and these characters would end the label or the line.
     text.chars()
         .filter(|c| !c.is_control() && !matches!(c, '"' | '\\'))
@@ -73,7 +83,7 @@ mod tests {
     use crate::telemetry::page;
 
     fn samples(snapshot: Option<MeshSnapshot>) -> Vec<String> {
-        let text = page::written(move |page| write(page, snapshot.as_ref()));
+        let text = page::render(move |page| write(page, snapshot.as_ref()));
         let samples = text.lines().filter(|line| !line.starts_with('#'));
         samples
             .map(|line| line.trim_end_matches(".0").to_owned())

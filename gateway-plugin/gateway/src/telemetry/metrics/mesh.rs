@@ -1,6 +1,7 @@
-//! Metrics of the mesh: the verdict, the replica, the clock, and counters of events.
+//! Metrics about mesh convergence, the local replica, the clock and protocol events. Unknown values are omitted (I12).
 //!
-//! Upholds I12: unknown values are absent.
+//! Each gateway holds a *replica* of the shared cache index, and an *op* is one update to it. A *feed* carries one
+//! worker's KV events. *Repair* (anti-entropy) fetches missing state from a peer in *segments*.
 
 use std::fmt::Error;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
@@ -13,16 +14,16 @@ use strum::VariantArray as _;
 use super::incidents;
 use crate::telemetry::page::{Page, flag};
 
-/// Counters without labels: name, description, and the kind of mesh event.
-const COUNTED: [(&str, &str, &str); 12] = [
+/// Mesh events that have a dedicated counter without labels, as (metric name, help text, event kind).
+const PLAIN_COUNTERS: [(&str, &str, &str); 12] = [
     (
         "covey_mesh_peers_refused",
-        "Peers of another cluster that were refused",
+        "Peers refused because they belong to another cluster",
         "other_cluster",
     ),
     (
         "covey_mesh_digest_mismatches",
-        "Clean peers with the same ops and another digest; must be 0",
+        "Times an in-sync peer had the same ops but a different digest; must be 0",
         "digest_mismatch",
     ),
     (
@@ -32,7 +33,7 @@ const COUNTED: [(&str, &str, &str); 12] = [
     ),
     (
         "covey_mesh_repairs_deferred",
-        "Repair requests that a busy donor deferred",
+        "Repair requests deferred by a busy peer",
         "repair_deferred",
     ),
     (
@@ -42,32 +43,32 @@ const COUNTED: [(&str, &str, &str); 12] = [
     ),
     (
         "covey_feed_ops_applied",
-        "Ops of feeds applied from other gateways",
+        "KV event ops received from other gateways and applied",
         "feed_ops",
     ),
     (
         "covey_feed_hashes_applied",
-        "Block hashes that these ops added or removed",
+        "Block hashes added or removed by KV event ops from other gateways",
         "feed_hashes",
     ),
     (
         "covey_feed_generations",
-        "New generations of feeds, after lost events or a conflict",
+        "Feed generations started after lost events or a conflict",
         "generations",
     ),
     (
         "covey_feed_conflicts",
-        "Peers with another state at the same position of a feed; must be 0",
+        "Times a peer had different state at the same feed position; must be 0",
         "feed_conflicts",
     ),
     (
         "covey_feed_taken_over",
-        "Ops published by this gateway as standby",
+        "KV event ops that this gateway published while on standby",
         "taken_over",
     ),
     (
         "covey_feed_ops_dropped",
-        "Ops of feeds dropped: the feed moved to another gateway, or a queue was full",
+        "KV event ops dropped because the feed moved to another gateway or a queue was full",
         "feed_ops_dropped",
     ),
     (
@@ -77,9 +78,9 @@ const COUNTED: [(&str, &str, &str); 12] = [
     ),
 ];
 
-/// Kinds of mesh events that are values of labels below, or that the driver counts. All other kinds are values of one
-/// counter.
-const LABELLED: [&str; 13] = [
+/// Event kinds that [`events`] exports with labels, or that the network driver counts. Kinds in neither list go into
+/// the catch-all counter in [`other_events`].
+const EXPORTED_ELSEWHERE: [&str; 13] = [
     "applied",
     "duplicate_ops",
     "dropped",
@@ -95,29 +96,36 @@ const LABELLED: [&str; 13] = [
     "sent_bytes",
 ];
 
-/// Writes verdicts, incidents and replica. `silent` is the age of the status. The verdict is that of the dashboard,
-/// which includes reports of other gateways. Before the first snapshot, it is unknown.
+/// Writes the fleet statistics, incidents, convergence verdict and local node state.
+///
+/// The verdict comes from the dashboard snapshot, which includes the peers' reports. It is `unknown` unless both the
+/// snapshot and the mesh thread's `status` are recent.
 pub(super) fn write(
     page: &mut Page<'_>,
     status: &Status,
-    silent: Duration,
+    status_age: Duration,
     snapshot: Option<&MeshSnapshot>,
 ) -> Result<(), Error> {
-    let silent_ms = u64::try_from(silent.as_millis()).unwrap_or(u64::MAX);
+    let status_age_ms = u64::try_from(status_age.as_millis()).unwrap_or(u64::MAX);
     let recent = snapshot.filter(|snapshot| is_recent(snapshot));
-    // The incidents do not need the mesh thread: its silence is one of them.
-    recent.map_or(Ok(()), |it| super::fleet::write(page, it))?;
+
+    // Incidents are exported even if the mesh thread is stalled, because the stall is itself an incident.
+    if let Some(snapshot) = recent {
+        super::fleet::write(page, snapshot)?;
+    }
     incidents::write(page, recent)?;
-    let verdict = recent
-        .filter(|_| silent_ms <= SILENT_MS_MAX)
-        .map_or(Verdict::Unknown, |snapshot| snapshot.verdict.word);
-    page.one_of(
+
+    let verdict = match recent {
+        Some(snapshot) if status_age_ms <= SILENT_MS_MAX => snapshot.verdict.word,
+        _ => Verdict::Unknown,
+    };
+    page.state_set(
         "covey_mesh_verdict",
-        "1 for the verdict about the mesh",
+        "1 for the current verdict on mesh convergence",
         "verdict",
         Verdict::VARIANTS
             .iter()
-            .map(|each| (each.name(), *each == verdict)),
+            .map(|candidate| (candidate.name(), *candidate == verdict)),
     )?;
     if verdict != Verdict::Unknown {
         page.gauge(
@@ -129,55 +137,64 @@ pub(super) fn write(
     if let Some(ms) = snapshot.and_then(|snapshot| snapshot.verdict.converged_ms) {
         page.gauge(
             "covey_mesh_last_converged_timestamp_seconds",
-            "Time of the last verdict converged",
+            "When the mesh was last seen converged",
             ms as f64 / 1e3,
         )?;
     }
-    let groups = snapshot.and_then(|snapshot| {
+
+    // Gateways with equal replicas share a group. Groups are numbered from 0.
+    let highest_group = snapshot.and_then(|snapshot| {
         snapshot
             .gateways
             .iter()
             .filter_map(|gateway| gateway.group)
             .max()
     });
-    if let Some(last) = groups.filter(|_| verdict != Verdict::Unknown) {
+    if verdict != Verdict::Unknown
+        && let Some(highest) = highest_group
+    {
         page.gauge(
             "covey_mesh_state_groups",
-            "Number of different states among the gateways; normally 1",
-            f64::from(last) + 1.0,
+            "Number of distinct replica states among the gateways; normally 1",
+            f64::from(highest) + 1.0,
         )?;
     }
-    node(page, status, silent)
+
+    node(page, status, status_age)
 }
 
-fn node(page: &mut Page<'_>, status: &Status, silent: Duration) -> Result<(), Error> {
+/// Writes the local mesh node's responsiveness, sync phase, clock state and replica size.
+fn node(page: &mut Page<'_>, status: &Status, status_age: Duration) -> Result<(), Error> {
     page.gauge(
         "covey_mesh_silent_seconds",
         "Seconds since the mesh thread responded; above 1, routing uses load alone",
-        silent.as_secs_f64(),
+        status_age.as_secs_f64(),
     )?;
+
     let phases = [Phase::Joining, Phase::Clean, Phase::Dirty];
-    page.one_of(
+    page.state_set(
         "covey_mesh_phase",
-        "1 for the phase of the replica",
+        "1 for the replica's current sync phase",
         "phase",
         phases.map(|phase| (phase_name(phase), status.phase == phase)),
     )?;
+
     if !status.clock.is_empty() {
-        page.one_of(
+        page.state_set(
             "covey_mesh_clock_state",
-            "1 for the state of this clock; a gateway that is ahead publishes nothing",
+            "1 for the local clock's state; a gateway whose clock is ahead stops publishing",
             "state",
-            ["good", "ahead", "behind"].map(|word| (word, status.clock == word)),
+            ["good", "ahead", "behind"].map(|state| (state, status.clock == state)),
         )?;
     }
     if let Some(ms) = status.clock_ahead_ms {
         page.gauge(
             "covey_mesh_clock_ahead_seconds",
-            "Offset of this clock from the median of all gateways",
+            "Local clock offset from the median of all gateways",
             ms as f64 / 1e3,
         )?;
     }
+
     replica(page, status)
 }
 
@@ -187,6 +204,7 @@ fn is_recent(snapshot: &MeshSnapshot) -> bool {
     now_ms.saturating_sub(u128::from(snapshot.t_ms)) <= u128::from(SILENT_MS_MAX)
 }
 
+/// Writes the local replica's size and activity.
 fn replica(page: &mut Page<'_>, status: &Status) -> Result<(), Error> {
     for (name, help, value) in [
         (
@@ -196,27 +214,27 @@ fn replica(page: &mut Page<'_>, status: &Status) -> Result<(), Error> {
         ),
         (
             "covey_mesh_holders",
-            "Holders with coverage",
+            "Worker caches (holders) that have indexed blocks",
             status.holders,
         ),
         (
             "covey_mesh_blocks",
-            "Covered blocks, over all holders",
+            "Indexed blocks across all worker caches",
             status.blocks,
         ),
         (
             "covey_mesh_ops_held",
-            "Ops that wait for earlier ops, chain content or the clock",
+            "Ops buffered until earlier ops or block hashes arrive, or the clock catches up",
             status.ops_held,
         ),
         (
             "covey_mesh_log_bytes",
-            "Size of the retained logs",
+            "Size of the retained op logs",
             status.log_bytes,
         ),
         (
             "covey_mesh_replica_ids",
-            "Replica IDs in the vector",
+            "Replica IDs in the version vector",
             status.replica_ids,
         ),
         (
@@ -226,12 +244,13 @@ fn replica(page: &mut Page<'_>, status: &Status) -> Result<(), Error> {
         ),
         (
             "covey_mesh_repairing",
-            "1 during a repair session of this gateway",
+            "1 while this gateway is repairing its replica",
             u64::from(status.repairing),
         ),
     ] {
         page.gauge(name, help, value as f64)?;
     }
+
     page.counter(
         "covey_mesh_ops_applied",
         "Ops applied under this replica ID",
@@ -239,54 +258,53 @@ fn replica(page: &mut Page<'_>, status: &Status) -> Result<(), Error> {
     )
 }
 
-/// Writes the counters of events since the process started.
+/// Writes the mesh event counters, which accumulate over the process's lifetime.
 pub(super) fn events(page: &mut Page<'_>, mesh_events: &MeshEventCounts) -> Result<(), Error> {
-    let of = |kind: &str| mesh_events.of(kind, "");
-    let by_reason = |of: &'static str| {
-        mesh_events
-            .counts
-            .iter()
-            .filter(move |(kind, ..)| *kind == of)
-            .map(|(_, reason, count)| (*reason, *count))
-    };
-    for (name, help, kind) in COUNTED {
-        page.counter(name, help, of(kind))?;
+    let count = |kind: &str| mesh_events.of(kind, "");
+    for (name, help, kind) in PLAIN_COUNTERS {
+        page.counter(name, help, count(kind))?;
     }
+
     page.counters(
         "covey_mesh_ops_received",
         "Ops received from peers: applied, or already known (duplicate)",
         "use",
         [
-            ("applied", of("applied")),
-            ("duplicate", of("duplicate_ops")),
+            ("applied", count("applied")),
+            ("duplicate", count("duplicate_ops")),
         ],
     )?;
     page.counters(
         "covey_mesh_ops_unpublished",
         "Local ops that were not published, by reason",
         "reason",
-        by_reason("dropped"),
+        by_reason(mesh_events, "dropped"),
     )?;
+
     page.counters(
         "covey_mesh_repairs_started",
         "Repair sessions started by this gateway, by reason",
         "reason",
-        by_reason("repair_started"),
+        by_reason(mesh_events, "repair_started"),
     )?;
-    let done = [("done", of("repair_done"))];
+    let done = [("done", count("repair_done"))];
     page.counters(
         "covey_mesh_repairs_ended",
-        "Results of repair sessions: done, or the reason for the abort",
+        "Finished repair sessions, by outcome: done, or the abort reason",
         "outcome",
-        done.into_iter().chain(by_reason("repair_aborted")),
+        done.into_iter()
+            .chain(by_reason(mesh_events, "repair_aborted")),
     )?;
-    let (all, new) = (of("repair_segments"), of("repair_segments_new"));
+
+    let all = count("repair_segments");
+    let new = count("repair_segments_new");
     page.counters(
         "covey_mesh_repair_segments",
         "Segments received in completed repair sessions: new, or already known",
         "use",
         [("new", new), ("known", all.saturating_sub(new))],
     )?;
+
     let parts = [
         ("request", "repair_request_bytes"),
         ("reply", "repair_reply_bytes"),
@@ -294,27 +312,45 @@ pub(super) fn events(page: &mut Page<'_>, mesh_events: &MeshEventCounts) -> Resu
     ];
     page.counters(
         "covey_mesh_repair_bytes",
-        "Bytes of completed repair sessions: requests, replies, chain content",
+        "Bytes transferred in completed repair sessions, by message part",
         "part",
-        parts.map(|(part, kind)| (part, of(kind))),
+        parts.map(|(part, kind)| (part, count(kind))),
     )?;
+
     other_events(page, mesh_events)
 }
 
+/// Returns the counts for one event kind, by reason.
+fn by_reason<'a>(
+    mesh_events: &'a MeshEventCounts,
+    wanted: &'a str,
+) -> impl Iterator<Item = (&'a str, u64)> {
+    mesh_events
+        .counts
+        .iter()
+        .filter(move |(kind, ..)| *kind == wanted)
+        .map(|(_, reason, count)| (*reason, *count))
+}
+
+fn has_dedicated_metric(kind: &str) -> bool {
+    EXPORTED_ELSEWHERE.contains(&kind)
+        || PLAIN_COUNTERS.iter().any(|(.., counted)| *counted == kind)
+}
+
+/// Writes the catch-all counter for the remaining event kinds, and the propagation delay histogram.
 fn other_events(page: &mut Page<'_>, mesh_events: &MeshEventCounts) -> Result<(), Error> {
-    let is_other =
-        |of: &str| !LABELLED.contains(&of) && !COUNTED.iter().any(|(.., kind)| *kind == of);
     let others = mesh_events
         .counts
         .iter()
-        .filter(|(kind, ..)| is_other(kind))
+        .filter(|(kind, ..)| !has_dedicated_metric(kind))
         .copied();
     page.counters_by_two(
         "covey_mesh_events",
-        "Events of the mesh without a separate counter, by kind and reason",
+        "Mesh events that have no dedicated counter, by kind and reason",
         ["kind", "reason"],
         others,
     )?;
+
     let bounds = DELAY_BOUNDS_MS
         .iter()
         .map(|ms| *ms as f64 / 1e3)
@@ -322,7 +358,7 @@ fn other_events(page: &mut Page<'_>, mesh_events: &MeshEventCounts) -> Result<()
     let buckets: Vec<(f64, u64)> = bounds.zip(mesh_events.delays).collect();
     page.histogram(
         "covey_mesh_propagation_seconds",
-        "Time from the creation of an op on a peer to its application here",
+        "Delay between a peer creating an op and this gateway applying it",
         mesh_events.delay_ms_sum as f64 / 1e3,
         mesh_events.delays.iter().sum(),
         &buckets,
@@ -338,7 +374,11 @@ mod tests {
     #[test]
     fn all_listed_kinds_of_events_exist() {
         let mesh_events = MeshEventCounters::default().snapshot();
-        for kind in COUNTED.iter().map(|(.., kind)| kind).chain(&LABELLED) {
+        for kind in PLAIN_COUNTERS
+            .iter()
+            .map(|(.., kind)| kind)
+            .chain(&EXPORTED_ELSEWHERE)
+        {
             assert!(
                 mesh_events.counts.iter().any(|(known, ..)| known == kind),
                 "there are no mesh events of the kind {kind}"

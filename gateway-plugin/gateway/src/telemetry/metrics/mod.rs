@@ -1,7 +1,7 @@
-//! All metrics of a gateway as text. Unknown values are absent, not 0 (I12).
+//! Renders the `/metrics` page. Unknown values are omitted rather than reported as 0 (I12).
 //!
-//! To add a metric of some state, write it with its name and description in the file of its subject. Metrics that
-//! requests update are declared in [`super::counters`]. Then run `make reference`.
+//! To add a metric that is read at scrape time, write it in the submodule for its subject. Metrics that requests update
+//! are declared in [`super::counters`]. In both cases, run `make reference` to update the documentation.
 
 mod driver;
 mod feeds;
@@ -18,6 +18,7 @@ mod process;
 mod reference;
 
 use std::collections::BTreeSet;
+use std::fmt;
 use std::sync::Arc;
 
 use covey::Covey;
@@ -25,7 +26,7 @@ use covey_mesh::status::Status;
 use covey_status::MeshSnapshot;
 
 use super::counters::{Counters, KeyCounters};
-use super::page;
+use super::page::{self, Page};
 use super::record::Telemetry;
 use crate::http::budgets::Budgets;
 use crate::http::keys::KeyUsage;
@@ -44,75 +45,83 @@ pub(crate) struct Scrape {
 
 /// Returns all metrics as OpenMetrics text.
 pub(crate) fn text(scrape: Scrape) -> String {
-    page::written(move |page| {
-        let Scrape {
-            covey,
-            telemetry,
-            status,
-            snapshot,
-            ..
-        } = &scrape;
-        let (router, silent, net) = (
-            covey.router(),
-            covey.mesh().silent_for(),
-            covey.mesh().metrics(),
-        );
-        gateway::write(page, &scrape.lifecycle, &scrape.budgets, router)?;
-        gateway::workers(page, covey)?;
-
-        Counters::write(page, [([], &*telemetry.counters)].into_iter())?;
-        let keys = scrape.keys.iter();
-        KeyCounters::write(
-            page,
-            keys.map(|key| ([("tenant", &*key.name)], &key.counters)),
-        )?;
-        models::requests(page, router, &telemetry.models)?;
-        models::demand(page, router)?;
-        predictions::write(page, router)?;
-        page.gauge(
-            "covey_mesh_enabled",
-            "1 if the mesh is on, 0 if the gateway is alone",
-            page::flag(router.config().mesh.net.is_some()),
-        )?;
-        mesh::write(page, status, silent, snapshot.as_deref())?;
-        peers::write(page, status, &net.links, silent)?;
-        let view = covey.mesh().view();
-        let feeds = view
-            .gateways
-            .first()
-            .into_iter()
-            .flat_map(|own| own.feeds.values());
-        feeds::write(
-            page,
-            &feeds
-                .map(|feed| (feed.value.role, feed.value.report))
-                .collect::<Vec<_>>(),
-        )?;
-        mesh::events(page, &router.mesh_events())?;
-        if router.config().mesh.state.is_some() {
-            driver::saved_state(page, &covey.mesh().saved_state())?;
-        }
-        driver::write(page, &net)
+    page::render(move |page| {
+        write_serving(page, &scrape)?;
+        write_mesh(page, &scrape)
     })
 }
 
-/// Converts OpenMetrics text to the older text format of Prometheus, in which the comments of a counter have its full
-/// name. The library's encoder for that format spells the label `le` differently, so the series would depend on the
-/// format.
-pub(crate) fn classic(open: &str) -> String {
-    let types = open
+/// Writes the metrics about this gateway, its workers and its requests.
+fn write_serving(page: &mut Page<'_>, scrape: &Scrape) -> fmt::Result {
+    let router = scrape.covey.router();
+    gateway::write(page, &scrape.lifecycle, &scrape.budgets, router)?;
+    gateway::workers(page, &scrape.covey)?;
+
+    Counters::write(page, [([], &*scrape.telemetry.counters)].into_iter())?;
+    let tenants = scrape
+        .keys
+        .iter()
+        .map(|key| ([("tenant", &*key.name)], &key.counters));
+    KeyCounters::write(page, tenants)?;
+
+    models::requests(page, router, &scrape.telemetry.models)?;
+    models::demand(page, router)?;
+    predictions::write(page, router)
+}
+
+/// Writes the metrics about the mesh: its health, peers, KV event feeds and network traffic.
+fn write_mesh(page: &mut Page<'_>, scrape: &Scrape) -> fmt::Result {
+    let covey = &scrape.covey;
+    let router = covey.router();
+    let status_age = covey.mesh().silent_for();
+    let net = covey.mesh().metrics();
+
+    page.gauge(
+        "covey_mesh_enabled",
+        "1 if the mesh is enabled, 0 for a standalone gateway",
+        page::flag(router.config().mesh.net.is_some()),
+    )?;
+    mesh::write(page, &scrape.status, status_age, scrape.snapshot.as_deref())?;
+    peers::write(page, &scrape.status, &net.links, status_age)?;
+
+    // The first gateway in the view is this one.
+    let view = covey.mesh().view();
+    let local_feeds: Vec<_> = view
+        .gateways
+        .first()
+        .into_iter()
+        .flat_map(|local| local.feeds.values())
+        .map(|feed| (feed.value.role, feed.value.report))
+        .collect();
+    feeds::write(page, &local_feeds)?;
+
+    mesh::events(page, &router.mesh_events())?;
+    if router.config().mesh.state.is_some() {
+        driver::saved_state(page, &covey.mesh().saved_state())?;
+    }
+    driver::write(page, &net)
+}
+
+/// Converts OpenMetrics text to the classic Prometheus format, in which a counter's `HELP` and `TYPE` lines include the
+/// `_total` suffix.
+///
+/// The client library's classic encoder formats `le` labels differently, which would make series depend on the format.
+pub(crate) fn to_prometheus_text(open_metrics: &str) -> String {
+    let counters: BTreeSet<&str> = open_metrics
         .lines()
-        .filter_map(|line| line.strip_prefix("# TYPE ")?.strip_suffix(" counter"));
-    let counters: BTreeSet<&str> = types.collect();
-    let mut out = String::with_capacity(open.len() + 1_024);
-    for line in open.lines().filter(|line| *line != "# EOF") {
-        let name = line
-            .starts_with("# ")
-            .then(|| line.split(' ').nth(2))
-            .flatten();
-        match name.filter(|name| counters.contains(name)) {
-            Some(name) => out.push_str(&line.replacen(name, &format!("{name}_total"), 1)),
-            None => out.push_str(line),
+        .filter_map(|line| line.strip_prefix("# TYPE ")?.strip_suffix(" counter"))
+        .collect();
+
+    let mut out = String::with_capacity(open_metrics.len() + 1_024);
+    for line in open_metrics.lines().filter(|line| *line != "# EOF") {
+        // Metadata lines have the form `# KEYWORD name ...`.
+        if line.starts_with("# ")
+            && let Some(name) = line.split(' ').nth(2)
+            && counters.contains(name)
+        {
+            out.push_str(&line.replacen(name, &format!("{name}_total"), 1));
+        } else {
+            out.push_str(line);
         }
         out.push('\n');
     }
@@ -130,7 +139,7 @@ mod tests {
 
     fn text(status: &Status, age: Duration, snapshot: Option<MeshSnapshot>) -> String {
         let status = status.clone();
-        page::written(move |page| {
+        page::render(move |page| {
             mesh::write(page, &status, age, snapshot.as_ref())?;
             peers::write(page, &status, &[], age)
         })
@@ -277,7 +286,7 @@ mod tests {
     #[test]
     fn the_older_format_has_full_names_of_counters_and_equal_samples() {
         let open = "# HELP a_b What.\n# TYPE a_b counter\na_b_total{c=\"a_b\"} 1\n# HELP a Other.\n# TYPE a gauge\na 2\n# EOF\n";
-        let classic = classic(open);
+        let classic = to_prometheus_text(open);
         let expected = "# HELP a_b_total What.\n# TYPE a_b_total counter\na_b_total{c=\"a_b\"} 1\n# HELP a Other.\n# TYPE a gauge\na 2\n";
         assert_eq!(classic, expected);
     }

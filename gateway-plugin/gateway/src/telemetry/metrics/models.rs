@@ -1,17 +1,16 @@
-//! Metrics by model.
+//! Per-model metrics: requests, available workers and queues. A *pool* is the set of workers that serve one base model.
 
 use std::collections::BTreeMap;
 use std::fmt::Error;
-use std::sync::Arc;
 
 use covey::ANY_MODEL;
 use covey_router::Router;
-use covey_router::fleet::{ModelCard, Pool};
+use covey_router::fleet::ModelCard;
 
 use crate::telemetry::counters::{CountersByModel, ModelRequests, ModelResults, UNKNOWN};
 use crate::telemetry::page::Page;
 
-/// Writes the counters and histograms of the requests.
+/// Writes each model's request counters and latency histograms.
 pub(super) fn requests(
     page: &mut Page<'_>,
     router: &Router,
@@ -25,7 +24,8 @@ pub(super) fn requests(
             .is_some_and(|model| model.card().id() == id)
     };
     let mut models = counters.all(exists);
-    // A rate includes the first requests only if the series existed before them.
+
+    // Export zeros for models without traffic, so that PromQL's `rate()` sees their first requests.
     for model in roster.models().iter() {
         models
             .entry(model.card().id())
@@ -34,23 +34,32 @@ pub(super) fn requests(
             .by_status
             .inc_by(200, 0);
     }
-    let each = models
+
+    let labeled = models
         .iter()
         .map(|(model, counters)| ([("model", model.as_str())], counters));
     ModelRequests::write(
         page,
-        each.clone().map(|(labels, it)| (labels, &it.requests)),
+        labeled
+            .clone()
+            .map(|(labels, counters)| (labels, &counters.requests)),
     )?;
-    let known = each.filter(|([(_, model)], _)| *model != UNKNOWN);
-    ModelResults::write(page, known.map(|(labels, it)| (labels, &it.results)))
+
+    let known = labeled.filter(|([(_, model)], _)| *model != UNKNOWN);
+    ModelResults::write(
+        page,
+        known.map(|(labels, counters)| (labels, &counters.results)),
+    )
 }
 
-/// Writes the workers of each model, and the requests that wait for them.
+/// Writes each model's worker count and the requests that are waiting for those workers.
 pub(super) fn demand(page: &mut Page<'_>, router: &Router) -> Result<(), Error> {
     let roster = router.roster();
-    let unnamed = roster.models().find(Some(ANY_MODEL));
-    let (mut cold, mut workers) = (BTreeMap::new(), Vec::new());
-    for model in roster.models().iter().chain(unnamed) {
+    let wildcard = roster.models().find(Some(ANY_MODEL));
+
+    let mut cold_starts = BTreeMap::new();
+    let mut workers = Vec::new();
+    for model in roster.models().iter().chain(wildcard) {
         let eligible = roster
             .of(model.workers())
             .filter(|worker| router.eligibility(worker).is_ok())
@@ -61,62 +70,82 @@ pub(super) fn demand(page: &mut Page<'_>, router: &Router) -> Result<(), Error> 
             "ineligible",
             model.workers().len() - eligible,
         ));
-        cold.insert(model.card().id(), 0);
+        cold_starts.insert(model.card().id(), 0);
     }
+
     for (name, requests) in router.cold_start_demand() {
-        // A request can wait for a name that no worker has reported. Clients choose such names.
+        // Clients can request arbitrary model names, so unknown names share one label to bound the cardinality.
         let id = ModelCard::base(&name).id();
-        let label = if cold.contains_key(&id) {
+        let label = if cold_starts.contains_key(&id) {
             id
         } else {
             UNKNOWN.to_owned()
         };
-        *cold.entry(label).or_default() += requests;
+        *cold_starts.entry(label).or_default() += requests;
     }
+
     page.gauges(
         "covey_model_cold_start_requests",
-        "Requests that wait because their model has no healthy worker",
+        "Requests queued because their model has no healthy worker",
         "model",
-        cold.iter().map(|(model, n)| (model.as_str(), *n as f64)),
+        cold_starts
+            .iter()
+            .map(|(model, count)| (model.as_str(), *count as f64)),
     )?;
     let workers = workers
         .iter()
-        .map(|(model, state, n)| (model.as_str(), *state, *n as f64));
+        .map(|(model, state, count)| (model.as_str(), *state, *count as f64));
     page.gauges_by_two(
         "covey_model_workers",
-        "Workers of the model that are eligible, and that are not",
+        "The model's workers, by whether they are eligible for requests",
         ["model", "state"],
         workers,
     )?;
+
     queues(page, router)
 }
 
+/// Writes the queue depths, and the working set size on which admission control is based.
 fn queues(page: &mut Page<'_>, router: &Router) -> Result<(), Error> {
     let roster = router.roster();
-    let of = |pool: &Arc<Pool>| (ModelCard::base(pool.name()).id(), pool.waiting() as f64);
-    let waiting: Vec<_> = roster.models().pools().map(of).collect();
+    let waiting: Vec<_> = roster
+        .models()
+        .pools()
+        .map(|pool| (ModelCard::base(pool.name()).id(), pool.waiting() as f64))
+        .collect();
     page.gauge(
         "covey_gateway_waiting_requests",
-        "Requests that wait in the gateway for a slot, for room in a cache, or for the cold start of a pool",
-        waiting.iter().fold(0.0, |sum, (_, n)| sum + n),
+        "Requests queued in this gateway for an engine slot, KV cache headroom or a cold start",
+        waiting.iter().fold(0.0, |sum, (_, count)| sum + count),
     )?;
     page.gauges(
         "covey_model_waiting_requests",
-        "Requests that wait for a slot of the pool, for room in its caches, or for its cold start",
+        "Requests queued for an engine slot, KV cache headroom or a cold start, by model",
         "model",
-        waiting.iter().map(|(model, n)| (model.as_str(), *n)),
-    )?;
-    let pools = || {
         waiting
             .iter()
-            .map(|(model, _)| model.as_str())
-            .zip(roster.models().pools())
-    };
+            .map(|(model, count)| (model.as_str(), *count)),
+    )?;
+
+    let pools = waiting
+        .iter()
+        .map(|(model, _)| model.as_str())
+        .zip(roster.models().pools());
+    let pools: Vec<_> = pools.collect();
     page.gauges(
         "covey_model_waiting_for_headroom_requests",
-        "Requests that wait because they would evict live conversations",
+        "Requests queued by admission control because they would evict live conversations",
         "model",
-        pools().map(|(model, pool)| (model, pool.waiting_for_room() as f64)),
+        pools
+            .iter()
+            .map(|&(model, pool)| (model, pool.waiting_for_room() as f64)),
     )?;
-    page.gauges("covey_model_working_set_ratio", "Tokens of live conversations as a share of the pool's caches; absent if too few return soon", "model", pools().filter_map(|(model, pool)| Some((model, router.working_set_share(pool)?))))
+    page.gauges(
+        "covey_model_working_set_ratio",
+        "Live conversation tokens divided by cache capacity; absent if few conversations resume",
+        "model",
+        pools
+            .iter()
+            .filter_map(|&(model, pool)| Some((model, router.working_set_share(pool)?))),
+    )
 }

@@ -1,7 +1,9 @@
-//! Metrics of each peer by its name: lag, last exchange, clock, connection.
+//! Per-peer metrics: replication lag, last contact, clock offset and connection statistics. Peers that left have no
+//! series.
 //!
-//! Gateways that have left have no series. The lag has two metrics: the duration, and the time up to which all ops are
-//! applied. If the mesh thread stalls, the duration is absent (I12), and the age of the time grows.
+//! An *op* is one update to the replicated cache index. Lag is exported both as a duration and as the timestamp up to
+//! which all ops were applied. If the mesh thread stalls, the duration is unknown and omitted (I12), while the
+//! timestamp stops advancing and can still trigger alerts.
 
 use std::fmt::Error;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
@@ -12,25 +14,26 @@ use covey_status::SILENT_MS_MAX;
 
 use crate::telemetry::page::{Page, flag, seconds};
 
+/// The peer data for one scrape.
 struct Peers<'a> {
     /// Peers that have not left.
     present: Vec<&'a PeerStatus>,
     links: &'a [LinkSnapshot],
     /// Whether the status is recent.
     is_recent: bool,
-    /// Unix time of the status in seconds.
-    at: f64,
+    /// When the mesh thread produced the status, as Unix time in seconds.
+    status_time: f64,
 }
 
-/// Writes the peers of a status with the age `silent`.
+/// Writes all peer metrics. If `status` is stale, only the peer counts and timestamps are written.
 pub(super) fn write(
     page: &mut Page<'_>,
     status: &Status,
     links: &[LinkSnapshot],
-    silent: Duration,
+    status_age: Duration,
 ) -> Result<(), Error> {
-    let count = |keep: fn(&PeerStatus) -> bool| {
-        status.peers.iter().filter(|peer| keep(peer)).count() as f64
+    let count = |predicate: fn(&PeerStatus) -> bool| {
+        status.peers.iter().filter(|peer| predicate(peer)).count() as f64
     };
     let states = [
         ("linked", count(|peer| peer.linked)),
@@ -43,29 +46,32 @@ pub(super) fn write(
         "state",
         states,
     )?;
+
     let now = SystemTime::now()
         .duration_since(UNIX_EPOCH)
         .unwrap_or_default();
     let peers = Peers {
         present: status.peers.iter().filter(|peer| !peer.left).collect(),
         links,
-        is_recent: silent.as_millis() <= u128::from(SILENT_MS_MAX),
-        at: now.saturating_sub(silent).as_secs_f64(),
+        is_recent: status_age.as_millis() <= u128::from(SILENT_MS_MAX),
+        status_time: now.saturating_sub(status_age).as_secs_f64(),
     };
-    peers.times(page)?;
+
+    peers.write_timestamps(page)?;
     if peers.is_recent {
-        peers.gauges(page)?;
-        peers.connections(page)?;
+        peers.write_replication(page)?;
+        peers.write_connections(page)?;
     }
     Ok(())
 }
 
-fn ms(ms: u64) -> f64 {
+fn ms_to_seconds(ms: u64) -> f64 {
     ms as f64 / 1e3
 }
 
 impl Peers<'_> {
-    fn each(
+    /// Writes a gauge with one series per peer, skipping peers whose value is unknown.
+    fn gauge(
         &self,
         page: &mut Page<'_>,
         name: &'static str,
@@ -79,111 +85,117 @@ impl Peers<'_> {
         page.gauges(name, help, "peer", values)
     }
 
-    fn times(&self, page: &mut Page<'_>) -> Result<(), Error> {
-        self.each(
+    /// Writes absolute timestamps, which remain correct even if the status is stale.
+    fn write_timestamps(&self, page: &mut Page<'_>) -> Result<(), Error> {
+        self.gauge(
             page,
             "covey_mesh_last_seen_timestamp_seconds",
             "Time of the last exchange with a peer",
-            |peer| Some(self.at - ms(peer.last_seen_ms?)),
+            |peer| Some(self.status_time - ms_to_seconds(peer.last_seen_ms?)),
         )?;
-        self.each(
+        self.gauge(
             page,
             "covey_mesh_replicated_timestamp_seconds",
-            "Time up to which all ops of the peer are applied here",
-            |peer| Some(self.at - ms(peer.lag_ms?)),
+            "Time up to which this gateway has applied all of the peer's ops",
+            |peer| Some(self.status_time - ms_to_seconds(peer.lag_ms?)),
         )
     }
 
-    fn gauges(&self, page: &mut Page<'_>) -> Result<(), Error> {
-        self.each(
+    /// Writes each peer's connectivity, replication lag in both directions, and clock offset.
+    fn write_replication(&self, page: &mut Page<'_>) -> Result<(), Error> {
+        self.gauge(
             page,
             "covey_mesh_peer_linked",
             "1 if the peer is connected",
             |peer| Some(flag(peer.linked)),
         )?;
-        self.each(
+        self.gauge(
             page,
             "covey_mesh_last_seen_seconds",
             "Seconds since the last exchange with a peer",
-            |peer| peer.last_seen_ms.map(ms),
+            |peer| peer.last_seen_ms.map(ms_to_seconds),
         )?;
-        self.each(
+
+        self.gauge(
             page,
             "covey_mesh_lag_ops",
             "Ops that the peer has and this gateway is missing",
             |peer| peer.lag_ops.map(|ops| ops as f64),
         )?;
-        self.each(
+        self.gauge(
             page,
             "covey_mesh_lag_seconds",
-            "Time for which this gateway has been missing ops of the peer",
-            |peer| peer.lag_ms.map(ms),
+            "How long this gateway has been missing ops that the peer has",
+            |peer| peer.lag_ms.map(ms_to_seconds),
         )?;
-        self.each(
+        self.gauge(
             page,
             "covey_mesh_peer_lag_ops",
             "Ops that this gateway has and the peer is missing",
             |peer| peer.their_lag_ops.map(|ops| ops as f64),
         )?;
-        self.each(
+        self.gauge(
             page,
             "covey_mesh_peer_lag_seconds",
-            "Time for which the peer has been missing ops of this gateway",
-            |peer| peer.their_lag_ms.map(ms),
+            "How long the peer has been missing ops that this gateway has",
+            |peer| peer.their_lag_ms.map(ms_to_seconds),
         )?;
-        self.each(
+
+        self.gauge(
             page,
             "covey_mesh_exchange_rtt_seconds",
             "Round-trip time of the last exchange with a peer",
             |peer| peer.rtt_us.map(seconds),
         )?;
-        self.each(
+        self.gauge(
             page,
             "covey_mesh_peer_clock_offset_seconds",
-            "Offset of the clock of a peer from this one",
+            "The peer's clock offset from the local clock",
             |peer| peer.offset_ms.map(|ms| ms as f64 / 1e3),
         )
     }
 
-    fn connections(&self, page: &mut Page<'_>) -> Result<(), Error> {
-        self.each(
+    /// Writes the QUIC statistics for each connected peer.
+    fn write_connections(&self, page: &mut Page<'_>) -> Result<(), Error> {
+        self.gauge(
             page,
             "covey_mesh_peer_quic_rtt_seconds",
-            "Smoothed round-trip time of the connection with a peer",
+            "Smoothed QUIC round-trip time to the peer",
             |peer| Some(seconds(self.link(peer)?.rtt_us)),
         )?;
-        self.each(
+        self.gauge(
             page,
             "covey_mesh_peer_congestion_window_bytes",
-            "Congestion window of the connection with a peer",
+            "QUIC congestion window for the peer",
             |peer| Some(self.link(peer)?.congestion_window_bytes as f64),
         )?;
-        self.each(
+        self.gauge(
             page,
             "covey_mesh_peer_queued_bytes",
             "Bytes in the send queues to a peer",
             |peer| Some(self.link(peer)?.queued_bytes as f64),
         )?;
-        self.each(
+        self.gauge(
             page,
             "covey_mesh_peer_connection_age_seconds",
-            "Age of the present connection with a peer",
-            |peer| Some(ms(self.link(peer)?.up_ms)),
+            "Age of the current connection to the peer",
+            |peer| Some(ms_to_seconds(self.link(peer)?.up_ms)),
         )?;
+
         let lost = self
             .present
             .iter()
             .filter_map(|peer| Some((peer.name.as_str(), self.link(peer)?.packets_lost)));
         page.counters(
             "covey_mesh_peer_packets_lost",
-            "Packets lost on the present connection with a peer",
+            "Packets lost on the current connection to the peer",
             "peer",
             lost,
         )
     }
 
-    /// Returns the connection of the present replica ID. An older replica ID with the same name can be connected for a
-    /// moment.
+    /// Finds a peer's connection by replica ID. Names are ambiguous, because a restarted peer's old connection may
+    /// linger.
     fn link(&self, peer: &PeerStatus) -> Option<&LinkSnapshot> {
         self.links
             .iter()

@@ -1,4 +1,8 @@
-//! Metrics of token ids: the cost of tokenization, and the accuracy of predictions.
+//! Metrics about tokenization and the accuracy of cache hit predictions.
+//!
+//! Predictions come from *placements* (prompts that a worker accepted earlier), *pending prompts* (requests in flight)
+//! and the engine's *KV events*. Events take precedence once a *self-check* confirms that they match the gateway's
+//! tokenization. A *pool* is the set of workers that serve one base model.
 
 use std::fmt::Error;
 use std::sync::Arc;
@@ -12,56 +16,61 @@ use crate::telemetry::page::{Page, flag};
 
 const OUTCOMES: [&str; 3] = ["exact", "over", "under"];
 
+/// Writes all tokenization and prediction metrics.
 pub(super) fn write(page: &mut Page<'_>, router: &Router) -> Result<(), Error> {
     page.gauge(
         "covey_gateway_tokenizer_cache_bytes",
-        "Size of the cache of token ids",
+        "Tokenizer cache size",
         router.config().tokens.cached_bytes() as f64,
     )?;
     page.counters(
         "covey_gateway_untokenized_requests",
-        "Requests looked up by text for lack of token ids, by reason",
+        "Requests looked up by text because they could not be tokenized, by reason",
         "reason",
         router.untokenized(),
     )?;
+
     let pending = router.pending_prompts();
     page.gauge(
         "covey_gateway_pending_prompts",
-        "Prompts that this gateway announces until their placements arrive",
+        "In-flight prompts that this gateway announces until their placements arrive",
         pending.current as f64,
     )?;
     page.counter(
         "covey_gateway_dropped_pending_prompts",
-        "Pending prompts that were dropped at the bound of a key or worker",
+        "Pending prompts dropped at the per-tenant or per-worker limit",
         pending.dropped,
     )?;
+
     write_curves(page, router)?;
     write_pools(page, &router.roster())?;
-    write_accuracy(page, router)
+    write_accuracy(page, router)?;
+    write_mismatches(page, router)
 }
 
+/// Writes how the predicted cached tokens compare with those that workers reported.
 fn write_accuracy(page: &mut Page<'_>, router: &Router) -> Result<(), Error> {
     let outcomes = router.predictions();
     let missing = UnknownRule::VARIANTS.iter().map(|unknown| unknown.name());
     page.counters(
         "covey_gateway_unknown_lanes_requests",
-        "Requests routed without KV events because the lanes of their worker \
-         are not fully known, by what is missing",
+        "Requests routed without KV events because the worker's cache layout is not fully known",
         "reason",
         missing.zip(outcomes.unknown_rules),
     )?;
     page.counters(
         "covey_gateway_prediction_requests",
-        "Predictions by token ids: exact, too high (over), too low (under)",
+        "Cache predictions for tokenized requests: exact, too high (over) or too low (under)",
         "outcome",
         OUTCOMES.into_iter().zip(outcomes.requests),
     )?;
     page.counters(
         "covey_gateway_prediction_tokens",
-        "Tokens predicted and reported, only predicted, only reported",
+        "Cached tokens predicted correctly (exact), only predicted (over) or only reported (under)",
         "outcome",
         OUTCOMES.into_iter().zip(outcomes.tokens),
     )?;
+
     let bounds = ERROR_BUCKETS_TOKENS
         .map(|bound| bound as f64)
         .into_iter()
@@ -71,47 +80,55 @@ fn write_accuracy(page: &mut Page<'_>, router: &Router) -> Result<(), Error> {
     let count = outcomes.errors.iter().sum();
     page.histogram(
         "covey_gateway_prediction_error_tokens",
-        "Tokens between prediction and report",
+        "Absolute difference between predicted and reported cached tokens",
         (over + under) as f64,
         count,
         &buckets,
-    )?;
-    let of = |worker: &Arc<covey_router::fleet::Worker>| {
+    )
+}
+
+/// Writes the diagnosed cause of mispredictions for each worker that has measured requests.
+fn write_mismatches(page: &mut Page<'_>, router: &Router) -> Result<(), Error> {
+    let mut diagnoses = Vec::new();
+    for worker in router.roster().workers() {
         let diagnosis = worker.detector().diagnose();
-        (diagnosis.requests > 0).then(|| (worker.id().to_string(), diagnosis.mismatch))
-    };
-    let judged: Vec<(String, Option<Mismatch>)> =
-        router.roster().workers().filter_map(of).collect();
-    let gauges = judged.iter().flat_map(|(worker, found)| {
+        if diagnosis.requests > 0 {
+            diagnoses.push((worker.id().to_string(), diagnosis.mismatch));
+        }
+    }
+
+    let gauges = diagnoses.iter().flat_map(|(worker, diagnosed)| {
         Mismatch::ALL.map(|mismatch| {
             (
                 worker.as_str(),
                 mismatch.name(),
-                flag(*found == Some(mismatch)),
+                flag(*diagnosed == Some(mismatch)),
             )
         })
     });
     page.gauges_by_two(
         "covey_worker_prediction_mismatch",
-        "1 for the probable cause of wrong predictions",
+        "1 for the likely cause of the worker's mispredictions",
         ["worker", "reason"],
         gauges,
     )
 }
 
-/// Writes what the gateway has learned about each pool.
+/// Writes each pool's learned token size and self-check results.
 fn write_pools(page: &mut Page<'_>, roster: &Roster) -> Result<(), Error> {
-    let named = |pool: &Arc<Pool>| (ModelCard::base(pool.name()).id(), Arc::clone(pool));
-    let pools: Vec<_> = roster.models().pools().map(named).collect();
+    let with_model_id = |pool: &Arc<Pool>| (ModelCard::base(pool.name()).id(), Arc::clone(pool));
+    let pools: Vec<_> = roster.models().pools().map(with_model_id).collect();
+
     let sizes = pools
         .iter()
         .map(|(model, pool)| (model.as_str(), pool.bytes_per_token()));
     page.gauges(
         "covey_model_token_size_bytes",
-        "Mean size of a token in the texts of the pool, learned from reports",
+        "Mean bytes per prompt token, learned from the usage that workers report",
         "model",
         sizes,
     )?;
+
     let checks = pools.iter().flat_map(|(model, pool)| {
         pool.checks().map(|(kind, result)| {
             let cause = result.state.cause();
@@ -125,18 +142,20 @@ fn write_pools(page: &mut Page<'_>, roster: &Roster) -> Result<(), Error> {
     });
     page.gauges_by(
         "covey_model_self_check_passed",
-        "1 if KV events overrule placements for this kind of request; else 0, \
-         with the likely cause",
+        "1 if KV events passed the self-check for this request kind, or 0 with the likely cause",
         ["model", "kind", "reason"],
         checks,
     )
 }
 
-/// Writes the cache curves that are known.
+/// Writes each pool's hit rate curve, which estimates the cache hit rate at other cache sizes.
 fn write_curves(page: &mut Page<'_>, router: &Router) -> Result<(), Error> {
-    let (roster, now_us) = (router.roster(), router.clock().now_us());
-    let named = |pool: &Arc<Pool>| Some((ModelCard::base(pool.name()).id(), pool.curve(now_us)?));
-    let curves: Vec<_> = roster.models().pools().filter_map(named).collect();
+    let roster = router.roster();
+    let now_us = router.clock().now_us();
+    let with_model_id =
+        |pool: &Arc<Pool>| Some((ModelCard::base(pool.name()).id(), pool.curve(now_us)?));
+    let curves: Vec<_> = roster.models().pools().filter_map(with_model_id).collect();
+
     let sizes = CURVE_SIZES.map(|size| size.to_string());
     let points = curves.iter().flat_map(|(model, curve)| {
         let points = sizes.iter().zip(curve.hit_ratios);
@@ -144,8 +163,7 @@ fn write_curves(page: &mut Page<'_>, router: &Router) -> Result<(), Error> {
     });
     page.gauges_by_two(
         "covey_pool_cache_curve_hit_ratio",
-        "Hit ratio of the recent prompts with one pooled LRU cache; the size is a \
-         multiple of the pool's capacity",
+        "Estimated hit rate with one pooled LRU cache, sized as a multiple of the pool's capacity",
         ["model", "size"],
         points,
     )

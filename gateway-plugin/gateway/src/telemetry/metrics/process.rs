@@ -1,4 +1,4 @@
-//! CPU time, memory, files and start time of this process. Without `/proc`, only the CPU time is available.
+//! Reads this process's CPU time, memory, open files and start time. Everything except CPU time requires `/proc`.
 
 use std::fs::{read_dir, read_to_string};
 
@@ -28,6 +28,7 @@ pub(super) fn start_unix_seconds() -> Option<f64> {
     Some(boot + ticks / clock_ticks_per_second() as f64)
 }
 
+/// Parses the resident set size from `/proc/self/status`, in bytes.
 fn resident(status: &str) -> Option<f64> {
     let kib = status
         .lines()
@@ -37,7 +38,8 @@ fn resident(status: &str) -> Option<f64> {
     Some(kib.trim().parse::<f64>().ok()? * 1024.0)
 }
 
-/// Returns field 22. The name of the program before it can contain spaces and parentheses.
+/// Parses `starttime` (field 22) from `/proc/self/stat`, in clock ticks since boot. The program name in field 2 may
+/// contain spaces and parentheses, so counting starts after its closing parenthesis.
 fn start_ticks(stat: &str) -> Option<f64> {
     stat.rsplit_once(')')?
         .1
@@ -47,6 +49,7 @@ fn start_ticks(stat: &str) -> Option<f64> {
         .ok()
 }
 
+/// Parses the boot time from `/proc/stat`.
 fn boot_unix_seconds(stat: &str) -> Option<f64> {
     stat.lines()
         .find_map(|line| line.strip_prefix("btime "))?

@@ -1,4 +1,4 @@
-//! Generates `docs/metrics.md` from a scrape in which all conditions hold. `make reference` writes the page.
+//! Generates `docs/metrics.md` from a scrape that includes every optional metric. `make reference` writes the page.
 
 #[path = "../../../../../sim/lab/tests/it/reference/page.rs"]
 mod markdown;
@@ -13,6 +13,7 @@ use covey_status::{
 use super::*;
 use crate::config::{Config, Settings};
 
+/// Returns a snapshot in which every optional value is present.
 fn snapshot() -> MeshSnapshot {
     let known = Some(1.0);
     let results = ResultsView {
@@ -30,8 +31,9 @@ fn snapshot() -> MeshSnapshot {
         cheapest_worker: Some("w".to_owned()),
         ..Default::default()
     });
+
     let mut snapshot = MeshSnapshot {
-        // It never becomes old.
+        // A timestamp in the future keeps the snapshot from going stale.
         t_ms: u64::MAX,
         gateways: vec![GatewayView {
             group: Some(0),
@@ -56,15 +58,17 @@ fn snapshot() -> MeshSnapshot {
     snapshot
 }
 
+/// Starts a minimal gateway and returns its metrics in the Prometheus text format.
 async fn scrape(state_dir: &Path) -> String {
     let file = format!(
         "state_dir = {state_dir:?}\nworkers = [{{ url = 'http://127.0.0.1:1', models = ['m'] }}]"
     );
     let config = Config::new(&Settings::parse(&file).expect("TOML")).expect("valid");
     let covey = Arc::new(Covey::start(config.covey.clone()).expect("it starts"));
+
     let mut status = Status::clone(&*covey.mesh().fresh_status().await);
     (status.clock, status.clock_ahead_ms) = ("good".to_owned(), Some(0));
-    classic(&text(Scrape {
+    to_prometheus_text(&text(Scrape {
         telemetry: Arc::new(Telemetry::new(&config)),
         lifecycle: Arc::new(Lifecycle::new(Arc::clone(&covey))),
         budgets: Arc::new(Budgets::new(&config)),
@@ -78,6 +82,7 @@ async fn scrape(state_dir: &Path) -> String {
     }))
 }
 
+/// Returns a metric's label names, as recorded by the encoder or else parsed from its first sample.
 fn labels(scrape: &str, name: &str) -> Vec<String> {
     let declared =
         page::LABELS.with_borrow(|all| all.get(name.trim_end_matches("_total")).cloned());
@@ -95,7 +100,8 @@ fn labels(scrape: &str, name: &str) -> Vec<String> {
     })
 }
 
-/// Checks that the scrape has each name that the code in a directory contains, so that no condition hides one.
+/// Asserts that the scrape includes every metric name in the source files under `dir`, so that conditional metrics
+/// cannot go undocumented.
 fn assert_complete(scrape: &str, dir: &Path) {
     for entry in dir.read_dir().expect("a directory") {
         let path = entry.expect("an entry").path();
@@ -103,11 +109,12 @@ fn assert_complete(scrape: &str, dir: &Path) {
             assert_complete(scrape, &path);
             continue;
         }
+
         let source = std::fs::read_to_string(&path).expect("text");
         let code = source.split("mod tests {").next().unwrap_or_default();
         for name in code
             .split('"')
-            .filter(|it| matches!(it.split_once('_'), Some(("covey" | "process", _))))
+            .filter(|literal| matches!(literal.split_once('_'), Some(("covey" | "process", _))))
         {
             let name = name
                 .replace("{subject}", "model")
@@ -129,6 +136,7 @@ async fn metrics() {
         &scrape,
         &Path::new(env!("CARGO_MANIFEST_DIR")).join("src/telemetry"),
     );
+
     let comments = |start| {
         scrape
             .lines()
@@ -136,11 +144,12 @@ async fn metrics() {
     };
     let mut helps: BTreeMap<_, _> = comments("# HELP ").collect();
     let types: BTreeMap<_, _> = comments("# TYPE ").collect();
+
     markdown::check("metrics.md", |prefixes| {
-        let own = helps.extract_if(.., |name, _| {
-            prefixes.split(' ').any(|it| name.starts_with(it))
+        let section = helps.extract_if(.., |name, _| {
+            prefixes.split(' ').any(|prefix| name.starts_with(prefix))
         });
-        let rows = own.map(|(name, help)| {
+        let rows = section.map(|(name, help)| {
             [
                 format!("`{name}`"),
                 types[name].to_owned(),

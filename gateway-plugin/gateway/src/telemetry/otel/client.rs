@@ -1,6 +1,4 @@
-//! HTTP client of the exporter. It uses the gateway's HTTP and TLS libraries, so that no others are linked.
-//!
-//! Time and response size are bounded.
+//! The OTLP exporter's HTTP client. It reuses the gateway's HTTP and TLS libraries to avoid linking a second stack.
 
 use std::time::Duration;
 
@@ -9,9 +7,9 @@ use axum::http::{Request, Response};
 use bytes::{Bytes, BytesMut};
 use opentelemetry_http::{HttpClient, HttpError};
 
-/// Time limit for a batch, including retries.
+/// The timeout for exporting one batch, including retries.
 pub(super) const TIMEOUT: Duration = Duration::from_secs(5);
-/// Largest response of a collector in bytes. Normally it has a few.
+/// The size limit for a collector's response, which is normally just a few bytes.
 const RESPONSE_BYTES_MAX: usize = 64 << 10;
 
 #[derive(Debug)]
@@ -29,15 +27,18 @@ impl Client {
 
 #[async_trait]
 impl HttpClient for Client {
+    /// Sends a request and buffers the response, up to [`RESPONSE_BYTES_MAX`].
     async fn send_bytes(&self, request: Request<Bytes>) -> Result<Response<Bytes>, HttpError> {
         let mut reply = self.0.execute(request.try_into()?).await?;
+
         let mut body = BytesMut::new();
-        while let Some(piece) = reply.chunk().await? {
-            if body.len() + piece.len() > RESPONSE_BYTES_MAX {
-                return Err(format!("a response of more than {RESPONSE_BYTES_MAX} bytes").into());
+        while let Some(chunk) = reply.chunk().await? {
+            if body.len() + chunk.len() > RESPONSE_BYTES_MAX {
+                return Err(format!("the response exceeds {RESPONSE_BYTES_MAX} bytes").into());
             }
-            body.extend_from_slice(&piece);
+            body.extend_from_slice(&chunk);
         }
+
         let mut response = Response::new(body.freeze());
         *response.status_mut() = reply.status();
         *response.headers_mut() = reply.headers().clone();

@@ -21,8 +21,6 @@ async fn post(process: &Process, prompt: &str, stream: bool, traceparent: Option
     status_of(request).await
 }
 
-
-
 fn named<'s>(spans: &'s [Seen], name: &str) -> &'s Seen {
     spans
         .iter()
@@ -110,7 +108,6 @@ async fn a_request_is_a_child_of_the_clients_trace_with_the_decision() {
     assert!(root.span.start_time_unix_nano <= order[0].start_time_unix_nano);
     assert!(order[5].end_time_unix_nano <= root.span.end_time_unix_nano);
     assert_eq!(named(&spans, "first_byte").text("covey.worker"), "w0");
-    
 }
 
 fn hex(bytes: &[u8]) -> String {
@@ -255,6 +252,10 @@ async fn a_missing_collector_delays_no_request_and_is_logged_once() {
     )
     .await;
     assert_eq!(counted(&process, "exported").await, 0);
+    until("the failure is logged", || {
+        process.child.log().contains("cannot export traces")
+    })
+    .await;
     let log = process.stop().await;
     assert_eq!(
         log.matches("cannot export traces").count(),
@@ -272,7 +273,7 @@ async fn a_silent_collector_delays_neither_requests_nor_shutdown() {
     // These are more spans than fit into the queue and a batch. A short prompt has seven.
     let longest = longest(&process, 900).await;
     assert_within(longest, 2);
-    
+
     let start = Instant::now();
     process.stop().await;
     assert_within(start.elapsed(), 6);

@@ -78,9 +78,9 @@ worker     w1, selected by policy cache-aware
 reason     it has a useful part of the prompt cached, and the lowest score (cache_hit)
 coverage   it has a prefix of the prompt cached (hit)
 predicted  11,264 of 12,040 prompt tokens cached on w1
-sources    11,900 tokens by placements, 0 by pending prompts, 11,264 by KV events
+sources    11,900 tokens from placements, 0 from pending prompts, 11,264 from KV events
 KV events  overrule placements: the self-check has passed for chat requests
-response   completed, first part 412 ms after the decision
+response   completed, first output 412 ms after the decision
 reported   11,264 of 12,040 prompt tokens cached: as predicted
 index      2 ms old; lookup by tokens in 31 µs
 compared   WORKER    CACHED    QUEUED  UNCACHED   EVICTED     DELAY      BUSY     SCORE
@@ -123,7 +123,7 @@ fn other_results_are_described() {
         ),
         (
             |d| d.reason = "session".into(),
-            "it is the worker of the session, and no other one was better (session)",
+            "the session has affinity to it, and no other worker was better (session)",
         ),
         (
             |d| (d.attempt, d.age_ms) = (2, 7_400_000),

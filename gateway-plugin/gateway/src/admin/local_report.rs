@@ -1,7 +1,9 @@
-//! [`OwnReport`]: builds the [`RoutingStats`] that this gateway sends to the others.
+//! Builds the [`RoutingStats`] that this gateway shares with its peers, so that every dashboard can show the whole
+//! mesh.
 //!
-//! It adds the settings and problems of the process to those of its router ([`covey_status::own`]): discovery, refusals
-//! and the mesh thread.
+//! The report contains request statistics, the settings that should match across gateways, and local problems, which
+//! become incidents. [`covey_status::own`] detects the router's problems. This file adds process-level ones, such as
+//! failed service discovery, refused peer connections and mesh thread restarts.
 
 use std::collections::BTreeMap;
 
@@ -18,67 +20,87 @@ use strum::VariantArray as _;
 use crate::config::{ClientProtocol, Service};
 use crate::gateway::Gateway;
 
-/// The state between two reports.
+/// Builds successive reports, and tracks which failure counters increased recently.
 #[derive(Debug, Default)]
-pub(super) struct OwnReport {
+pub(super) struct LocalReporter {
     pub(super) problems: OwnProblems,
     stalls: RecentIncrease,
     panics: RecentIncrease,
 }
 
-impl OwnReport {
-    /// Returns the present results, settings and problems.
+impl LocalReporter {
+    /// Returns the gateway's current statistics, settings and problems.
     pub(super) fn stats(&mut self, gateway: &Gateway, status: &Status) -> RoutingStats {
         let counters = gateway.counters();
         let net = gateway.mesh().metrics();
-        let mut others = links(gateway, status, &net);
-        others.extend(self.restart(&net, gateway.router().clock().now_us()));
-        others.extend(gateway.reloader.rotation.lock().problem());
-        others.extend(state(&gateway.mesh().saved_state()));
+
+        let mut problems_found = connectivity_problems(gateway, status, &net);
+        problems_found.extend(self.restart_problem(&net, gateway.router().clock().now_us()));
+        problems_found.extend(gateway.reloader.rotation.lock().problem());
+        problems_found.extend(saved_state_problem(&gateway.mesh().saved_state()));
+
         let failed = gateway.services.failed_lookups.current();
         for (service, error) in &failed {
             let kind = IncidentKind::DiscoveryFailed;
-            others.push(problem(kind, &service.name, &[], error));
+            problems_found.push(problem(kind, &service.name, &[], error));
         }
         let expects_workers = expects_workers(gateway, &failed);
+
         let setting = |(name, value): (&str, String)| (name.into(), short_text(&value));
         let batches = gateway.telemetry.results.lock().batches(gateway.router());
         RoutingStats {
             measured: counters.measured_requests.get(),
-            // Workers can report any number.
+            // Workers can report arbitrary token counts, so clamp the sums to the protocol's limit.
             prompt_tokens: counters.prompt_tokens.get().min(SEQ_MAX),
             predicted_tokens: counters.predicted_tokens.get().min(SEQ_MAX),
             cached_tokens: counters.cached_tokens.get().min(SEQ_MAX),
             in_flight: counters.in_flight(),
             outcomes: Outcome::VARIANTS
                 .iter()
-                .map(|of| (of.name().to_owned(), counters.decisions.get(of.name())))
+                .map(|outcome| {
+                    (
+                        outcome.name().to_owned(),
+                        counters.decisions.get(outcome.name()),
+                    )
+                })
                 .collect(),
             batches,
             settings: settings(gateway).into_iter().map(setting).collect(),
-            problems: (self.problems).report(gateway.router(), expects_workers, others),
+            problems: self
+                .problems
+                .report(gateway.router(), expects_workers, problems_found),
         }
     }
 
-    fn restart(&mut self, net: &NetSnapshot, now_us: u64) -> Option<Problem> {
+    /// Returns a problem if the mesh thread was recently restarted after a stall or panic.
+    fn restart_problem(&mut self, net: &NetSnapshot, now_us: u64) -> Option<Problem> {
         let has_stalled = self.stalls.update(net.restarts_stalled, now_us);
         let has_panicked = self.panics.update(net.restarts_panicked, now_us);
-        let how = if has_panicked { "panicked" } else { "stalled" };
+
+        let cause = if has_panicked { "panicked" } else { "stalled" };
         (has_stalled || has_panicked)
-            .then(|| problem(IncidentKind::MeshThreadStalled, "", &[], how))
+            .then(|| problem(IncidentKind::MeshThreadStalled, "", &[], cause))
     }
 }
 
-/// Returns the problem of the saved replica. That of an ignored file ends when a save has replaced it.
-fn state(saved: &SavedState) -> Option<Problem> {
-    let ignored = saved.ignored.as_ref().filter(|_| saved.saves == 0);
-    let failed = saved.error.as_ref().map(|error| ("save", error));
-    let (subject, detail) = failed.or(ignored.map(|why| ("restore", why)))?;
-    Some(problem(IncidentKind::StateUnusable, subject, &[], detail))
+/// Returns a problem if the replica could not be saved to disk or restored from it.
+fn saved_state_problem(saved: &SavedState) -> Option<Problem> {
+    if let Some(error) = &saved.error {
+        return Some(problem(IncidentKind::StateUnusable, "save", &[], error));
+    }
+
+    // An unusable state file stops being a problem once a save overwrites it.
+    if saved.saves > 0 {
+        return None;
+    }
+    let reason = saved.ignored.as_ref()?;
+    Some(problem(IncidentKind::StateUnusable, "restore", &[], reason))
 }
 
+/// Returns the settings that gateways compare to detect configuration drift, as names and short values.
 fn settings(gateway: &Gateway) -> Vec<(&'static str, String)> {
     let mut settings = shared_settings(&gateway.router().config());
+
     // Discovered addresses are left out, because gateways learn of them at different times.
     let config = gateway.config();
     let names = config.workers.names();
@@ -93,10 +115,12 @@ fn settings(gateway: &Gateway) -> Vec<(&'static str, String)> {
         .collect();
     let hash = short_hash(&names.join("\n"));
     settings.push(("workers", format!("{} ({hash})", counts.join(" and "))));
-    // A picker has no keys: Envoy checks them.
+
+    // An endpoint picker has no API keys, because Envoy handles authentication.
     if config.protocol == ClientProtocol::Gateway {
         settings.push(("keys", gateway.frontend.keys.summary()));
     }
+
     let version = format!("{} ({})", env!("CARGO_PKG_VERSION"), WireVersions::local());
     settings.push((VERSION_SETTING, version));
     let secrets = gateway.reloader.rotation.lock().fingerprints();
@@ -104,34 +128,40 @@ fn settings(gateway: &Gateway) -> Vec<(&'static str, String)> {
     settings
 }
 
-/// Returns whether a lack of workers is a problem. It is not while the first lookups are still running.
+/// Returns whether having no workers would be a problem, which is the case once discovery has failed or come back empty
+/// for every service.
 fn expects_workers(gateway: &Gateway, failed: &BTreeMap<Service, String>) -> bool {
-    let (config, found) = (gateway.config(), gateway.services.found.lock());
-    let has_none = |service: &Service| {
+    let config = gateway.config();
+    let found = gateway.services.found.lock();
+    let found_no_workers = |service: &Service| {
         failed.contains_key(service) || found.get(service).is_some_and(BTreeMap::is_empty)
     };
-    config.workers.services().all(has_none)
+    config.workers.services().all(found_no_workers)
 }
 
-/// Returns the problems between this gateway and the others.
-fn links(gateway: &Gateway, status: &Status, net: &NetSnapshot) -> Vec<Problem> {
+/// Returns the problems that this gateway has in joining the mesh or connecting to peers.
+fn connectivity_problems(gateway: &Gateway, status: &Status, net: &NetSnapshot) -> Vec<Problem> {
     let mut problems = refusals(gateway);
     if status.is_mesh_full {
         problems.push(problem(IncidentKind::MeshFull, "", &[], ""));
     }
-    // The seeds of a deployment with one replica name only that replica.
-    let has_only_itself =
-        net.dials > 0 && (net.dials_failed).contains(&(LinkFailure::OwnAddress, net.dials));
+
+    // In a single-gateway deployment, the seeds resolve only to this gateway, so finding no peer is expected.
+    let has_only_itself = net.dials > 0
+        && net
+            .dials_failed
+            .contains(&(LinkFailure::OwnAddress, net.dials));
     if status.has_met_no_peer && problems.is_empty() && !has_only_itself {
         problems.push(problem(IncidentKind::NoSeed, "", &[], ""));
     }
+
     if status.shares_name {
         problems.push(problem(IncidentKind::NameShared, &status.name, &[], ""));
     }
     problems
 }
 
-/// Returns one problem for each cause of refusals.
+/// Groups refused peer connections by cause, and returns one problem per cause with the affected addresses.
 fn refusals(gateway: &Gateway) -> Vec<Problem> {
     let mut by_cause: BTreeMap<&str, (Vec<String>, String)> = BTreeMap::new();
     for (address, cause) in gateway.mesh().refusals() {
@@ -151,11 +181,15 @@ fn refusals(gateway: &Gateway) -> Vec<Problem> {
                 ("cluster", format!("{} and {theirs}", config.mesh.cluster))
             }
         };
+
         let (addresses, _) = by_cause.entry(subject).or_insert((Vec::new(), detail));
         addresses.push(address.to_string());
     }
-    let of = |(subject, (addresses, detail)): (&str, (Vec<String>, String))| {
-        problem(IncidentKind::Refused, subject, &addresses, &detail)
-    };
-    by_cause.into_iter().map(of).collect()
+
+    by_cause
+        .into_iter()
+        .map(|(subject, (addresses, detail))| {
+            problem(IncidentKind::Refused, subject, &addresses, &detail)
+        })
+        .collect()
 }
