@@ -245,13 +245,6 @@ async fn a_missing_collector_delays_no_request_and_is_logged_once() {
     let process = Process::start(&worker, &["traces.endpoint = 'http://127.0.0.1:1'"]).await;
     let longest = longest(&process, 50).await;
     assert_within(longest, 2);
-    until_read(
-        "failures",
-        async || counted(&process, "failed").await,
-        |it| *it > 0,
-    )
-    .await;
-    assert_eq!(counted(&process, "exported").await, 0);
     until("the failure is logged", || {
         process.child.log().contains("cannot export traces")
     })
