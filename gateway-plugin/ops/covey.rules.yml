@@ -6,18 +6,18 @@
 #       static_configs: [{targets: ["gw-a:9080", "gw-b:9080"]}]   # --admin-listen of each gateway; names must be in admin.hosts
 #   rule_files: [covey.rules.yml]
 #
-# One cause gives one alert for the whole job: no alert has the label `instance`. Gateways can see one cause as different kinds of
-# incidents, so each alert lists after `unless` the kinds that explain it. `critical` alerts require immediate action, `warning`
+# Each root cause fires one alert per job, so no alert has an `instance` label. One cause can show up as several kinds of
+# incidents, so each alert's `unless` clause lists the kinds that suppress it. `critical` alerts require immediate action, `warning`
 # alerts can wait for the next morning. `make check` checks this file with promtool and runs covey.rules.test.yml.
 groups:
   - name: covey-recording
     rules:
-      # Lag between gateways: the largest value of each gateway, and the 99th percentile of all pairs.
+      # Replication lag: the maximum per gateway, and the 99th percentile over all gateway pairs.
       - record: covey:lag_seconds:max
         expr: max by (job, instance) (covey_mesh_lag_seconds)
       - record: covey:lag_seconds:p99
         expr: quantile by (job) (0.99, covey_mesh_lag_seconds)
-      # The same from absolute times. It also grows if the mesh thread of the gateway stalls.
+      # Replication lag computed from timestamps, which keeps growing even if a gateway's mesh thread stalls.
       - record: covey:replication_age_seconds:max
         expr: max by (job, instance) (time() - covey_mesh_replicated_timestamp_seconds)
       - record: covey:propagation_seconds:p50
@@ -28,7 +28,7 @@ groups:
         expr: histogram_quantile(0.99, sum by (job, le) (rate(covey_gateway_lookup_seconds_bucket[5m])))
       - record: covey:ttft_seconds:p99
         expr: histogram_quantile(0.99, sum by (job, model, le) (rate(covey_model_ttft_seconds_bucket[5m])))
-      # Shares of prompt tokens that were predicted and reported as cached.
+      # The cache hit rate, as predicted by the gateways and as reported by the workers.
       - record: covey:predicted_cache_hit:ratio5m
         expr: >-
           sum by (job) (rate(covey_cache_predicted_tokens_total[5m]))
@@ -37,7 +37,7 @@ groups:
         expr: >-
           sum by (job) (rate(covey_cache_reported_tokens_total[5m]))
           / sum by (job) (rate(covey_cache_prompt_tokens_total[5m]))
-      # Share of received ops that were not known before.
+      # The fraction of received ops that were not duplicates.
       - record: covey:useful_ops:ratio5m
         expr: >-
           sum by (job) (rate(covey_mesh_ops_received_total{use="applied"}[5m]))
@@ -45,17 +45,17 @@ groups:
       - record: covey:sent_bytes:rate5m
         expr: sum by (job, class) (rate(covey_mesh_sent_bytes_total[5m]))
 
-  # The input of an autoscaler for the workers: gateway-plugin/docs/kubernetes.md#scale-the-workers.
+  # Signals for autoscaling the workers: gateway-plugin/docs/kubernetes.md#scale-the-workers.
   - name: covey-scaling
     interval: 5s
     rules:
-      # Each gateway reports the whole mesh. A new one has not seen a whole minute of traffic yet.
+      # Each gateway reports the whole mesh. Skip new gateways, which have not seen a full minute of traffic.
       - record: covey:needed_workers:max
         expr: max by (job, model) (covey_fleet_model_needed_workers and on (job, instance) covey_gateway_uptime_seconds > 60)
-      # The terms, of which the first with a value applies:
-      # 1. The estimate with a margin of 20 %. The last one stays for an hour, so that an outage does not shrink the pool.
-      # 2. One worker for any request. A pool without workers has no estimate, and that of light traffic can be 0.
-      # 3. No worker for an idle pool, and for one that is already empty. In all other cases, the number is unknown.
+      # The first term that has a value wins:
+      # 1. The estimate plus a 20 % margin. The last estimate is kept for an hour, so that an outage does not shrink the pool.
+      # 2. One worker if there is any traffic. An empty pool has no estimate, and the estimate for light traffic can be 0.
+      # 3. Zero workers if the pool is idle or already empty. In all other cases, the number is unknown.
       - record: covey:desired_workers:max
         expr: >-
           ceil(1.2 * last_over_time(covey:needed_workers:max[1h])) > 0
@@ -65,16 +65,16 @@ groups:
 
   # One alert for each kind of incident. The dashboard and `covey status` show the same incidents with their details.
   - name: covey-incidents
-    # An outage is reported after at most one scrape interval, this interval, and the `for` of its alert.
+    # An outage fires within one scrape interval plus this interval plus the alert's `for` duration.
     interval: 5s
     rules:
-      # The incidents that any gateway reports. It is in this group, so that the alerts see the value of the same evaluation.
+      # The incidents that any gateway reports. Recording them in this group gives the alerts the current evaluation's value.
       - record: covey:incidents:max
         expr: max by (job, kind) (covey_incident_active) > 0
       # Incidents that separate replicas. They explain lag, repair traffic and wrong predictions.
       - record: covey:mesh_incidents:max
         expr: max by (job) (covey:incidents:max{kind=~"partition|refused|mesh_thread_stalled|gateway_silent|pair_cut|mesh_full|no_seed|wrong_clock|settings_differ"})
-      # A gateway omits the failed workers of a model that has none left. So those that it still reports serve another model.
+      # When a model loses all its workers, gateways stop listing them individually. Any workers still listed serve another model.
       - record: covey:incidents_beside_outage:max
         expr: max by (job, kind) (covey_incident_active > 0 and on (job, instance) covey_incident_active{kind="no_worker"} > 0)
       - alert: CoveyNoWorker
@@ -86,7 +86,7 @@ groups:
           description: "Every request for this model fails."
           action: "Start the engines again. If they run, check the network and the discovery of workers. `covey status` names the cause."
           runbook: "gateway-plugin/docs/runbook.md#no_worker"
-          # An annotation, because a label would create another alert for each view. It is the view of most gateways.
+          # The location that most gateways report. As a label, it would create a separate alert for each differing report.
           where: &where >-
             {{ with printf "topk(1, count by (where) (covey_incident_start_timestamp_seconds{job=%q, kind=%q}))" $labels.job $labels.kind | query -}}
             {{ . | first | label "where" }}{{ end }}
@@ -94,8 +94,8 @@ groups:
             {{ with printf "min(covey_incident_start_timestamp_seconds{job=%q, kind=%q})" $labels.job $labels.kind | query -}}
             {{ . | first | value | humanizeTimestamp }}{{ end }}
       - alert: CoveyRequestsFailing
-        # The incident counts abandoned requests, but not the aborts and limits of a single key. Statuses cannot distinguish these.
-        # Unless all requests fail, it waits for another minute.
+        # The incident counts abandoned requests, but not one tenant's aborts or rate limits. Status codes cannot tell these apart.
+        # Unless all requests fail, the alert waits an extra minute.
         expr: >-
           covey:incidents:max{kind="requests_failing"}
           and on (job) (covey_serving_verdict{verdict="outage"} == 1 or covey:incidents:max{kind="requests_failing"} offset 1m)
@@ -103,9 +103,9 @@ groups:
         for: 15s
         labels: {severity: critical}
         annotations:
-          summary: "{{ $labels.job }}: requests fail"
+          summary: "{{ $labels.job }}: requests are failing"
           description: "At least 5 % of the requests for a model end with an error that their clients did not cause, or their clients time out before the first token."
-          action: "`covey status` shows the cause. If it reports an overload, add workers. Otherwise, read the logs of the gateways and of the workers."
+          action: "`covey status` shows the cause. If it reports an overload, add workers. Otherwise, read the gateway and worker logs."
           runbook: "gateway-plugin/docs/runbook.md#requests_failing"
           where: *where
           since: *since
@@ -127,9 +127,9 @@ groups:
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.job }}: workers are several times slower than the others of their pool"
+          summary: "{{ $labels.job }}: workers are several times slower than the rest of their pool"
           description: "Requests there take longer, although these workers have no more work than the others."
-          action: "Check the GPU for throttling and other processes, and the settings of the engine. `covey workers drain` takes a worker out."
+          action: "Check the GPU for throttling and other processes, and the engine's settings. `covey workers drain` takes a worker out."
           runbook: "gateway-plugin/docs/runbook.md#worker_slow"
           where: *where
           since: *since
@@ -322,7 +322,7 @@ groups:
         for: 2m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.job }}: workers have requests and compute nothing"
+          summary: "{{ $labels.job }}: workers have requests but are making no progress"
           description: "Requests that are there hang. New ones go to the other workers."
           action: "Check the log of the engine and its GPU, and restart it."
           runbook: "gateway-plugin/docs/runbook.md#worker_stalled"
@@ -333,9 +333,9 @@ groups:
         for: 2m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.job }}: workers reject the API key of the gateways"
+          summary: "{{ $labels.job }}: workers are rejecting the gateways' API key"
           description: "Requests go to the other workers. They fail only if none accepts the key."
-          action: "Put the key of the engines into the file `engines.api_key_file`."
+          action: "Put the engines' API key in `engines.api_key_file`."
           runbook: "gateway-plugin/docs/runbook.md#worker_unauthorized"
           where: *where
           since: *since
@@ -475,7 +475,7 @@ groups:
           action: "Start the gateways again. If they run, check the network between Prometheus and their admin ports."
           runbook: "gateway-plugin/docs/runbook.md#coveyallgatewaysdown"
 
-  # Problems that only show over minutes, or in a comparison of all targets. Their conditions hold for single gateways before they
+  # Problems that only appear over several minutes, or when comparing targets. Conditions are evaluated per gateway before they
   # are aggregated, so that the restarts of successive gateways do not add up.
   - name: covey-trends
     rules:
@@ -489,7 +489,7 @@ groups:
         for: 2m
         labels: {severity: critical}
         annotations:
-          summary: "{{ $labels.job }}: {{ $value }} gateways run, but they form separate meshes"
+          summary: "{{ $labels.job }}: {{ $value }} gateways are running, but they form separate meshes"
           description: "The groups have never met, so each reports that it has converged."
           action: "Find the gateways with a low covey_mesh_peers{state=\"linked\"}, and give them the same `--mesh-seeds` as the others."
           runbook: "gateway-plugin/docs/runbook.md#coveymeshsplit"
@@ -540,8 +540,8 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.job }}: repair sends {{ $value | humanize }}B per second, more than a tenth of normal traffic"
-          description: "Repair is for new gateways and for lost connections. Permanent repair means that ops are lost again and again."
-          action: "covey_mesh_repairs_started_total shows the reason: trimmed means that ops were needed that logs do not contain any more."
+          description: "Repair is for new gateways and for lost connections. Continuous repair means that ops are repeatedly being lost."
+          action: "covey_mesh_repairs_started_total shows the reason: trimmed means that the required ops were no longer in the logs."
           runbook: "gateway-plugin/docs/runbook.md#coveyrepairheavy"
       - alert: CoveyLinksFlapping
         expr: >-
