@@ -1,4 +1,4 @@
-//! A node without peers and everything that its host received, for the tests of the checks.
+//! A test fixture for the checkers: a single mesh node whose ops and state changes are recorded.
 
 use std::sync::Arc;
 
@@ -14,10 +14,10 @@ use covey_mesh::output::Output;
 use super::{NodeState, ReadIndex};
 use crate::check::oracle::Oracle;
 
-/// Start time of the node, milliseconds since 1970.
+/// The node's start time, in milliseconds since the Unix epoch.
 const START_MS: u64 = 1_764_000_000_000;
 
-/// A node without peers.
+/// A node without peers, with an oracle and a read index that follow it.
 pub(crate) struct Fixture {
     pub(crate) node: Node,
     pub(crate) oracle: Oracle,
@@ -35,14 +35,14 @@ pub(crate) fn keyspace() -> Arc<Keyspace> {
     Arc::new(Keyspace::new(model, Unit::Bytes, 256, HashKeyId(0)).expect("a valid block size"))
 }
 
-/// Returns a chain that shares no block with the others.
+/// Returns `blocks` block hashes. Chains with different numbers have no block in common.
 pub(crate) fn chain(nth: u64, blocks: u64) -> Vec<BlockHash> {
     (0..blocks)
         .map(|block| BlockHash(1_000 * (nth + 1) + block))
         .collect()
 }
 
-/// Creates a node that has joined.
+/// Creates a node that has finished joining and knows no workers.
 pub(crate) fn empty() -> Fixture {
     let config = NodeConfig {
         cluster: "sim".to_owned(),
@@ -56,6 +56,7 @@ pub(crate) fn empty() -> Fixture {
         WallMs(START_MS),
     );
     let index = ReadIndex::new(node.replica_id());
+
     let mut fixture = Fixture {
         node,
         oracle: Oracle::default(),
@@ -67,7 +68,7 @@ pub(crate) fn empty() -> Fixture {
     fixture
 }
 
-/// As [`empty`], with two workers. The first has the chains [`chain`]`(0, 6)` and [`chain`]`(1, 3)`.
+/// Creates a node with two workers. Worker 0 caches `chain(0, 6)` and `chain(1, 3)`.
 pub(crate) fn with_coverage() -> Fixture {
     let mut fixture = empty();
     for nth in 0..2 {
@@ -79,6 +80,7 @@ pub(crate) fn with_coverage() -> Fixture {
 }
 
 impl Fixture {
+    /// Advances the clock by 10 ms, passes `input` to the node, and records the resulting ops and changes.
     pub(crate) fn input(&mut self, input: Input) {
         self.now_ms += 10;
         self.node.handle(
@@ -86,6 +88,7 @@ impl Fixture {
             WallMs(START_MS + self.now_ms),
             input,
         );
+
         self.oracle.record(&self.node);
         while let Some(output) = self.node.poll_output() {
             if let Output::Changed(change) = output {
@@ -102,8 +105,10 @@ impl Fixture {
             .map_or_else(Incarnation::unknown, |record| record.incarnation.clone())
     }
 
+    /// Reports a probe result for worker `nth`: its boot ID and its cache capacity in tokens.
     pub(crate) fn probe(&mut self, nth: usize, boot_id: &str, tokens: u64) {
-        let (worker, boot_id) = (worker(nth), BootId::new(boot_id).expect("a valid boot ID"));
+        let worker = worker(nth);
+        let boot_id = BootId::new(boot_id).expect("a valid boot ID");
         let started_at = self.incarnation(&worker);
         self.input(Input::Local(Local::Probed {
             worker,
@@ -113,10 +118,13 @@ impl Fixture {
         }));
     }
 
-    pub(crate) fn place(&mut self, nth: usize, which: u64, blocks: u64) {
-        let (worker, chain) = (worker(nth), chain(which, blocks));
+    /// Tells the oracle and the node that worker `nth` accepted `chain(chain_number, blocks)`.
+    pub(crate) fn place(&mut self, nth: usize, chain_number: u64, blocks: u64) {
+        let worker = worker(nth);
+        let chain = chain(chain_number, blocks);
         let incarnation = self.incarnation(&worker);
         self.oracle.accept(&worker, &incarnation, &chain);
+
         let place = Local::Place {
             worker,
             keyspace: keyspace(),

@@ -1,31 +1,36 @@
-//! I11: the mesh never fails or delays a request. If a gateway lists a worker that no operator has withdrawn, a new
-//! request gets a worker at once, unless it waits in the queue. This holds in every state of the replica, the links
-//! and the clocks.
+//! I11: the mesh never fails or delays a request.
+//!
+//! As long as a gateway knows a worker that no operator has withdrawn, a new request is either routed immediately or
+//! queued because of overload. This holds regardless of the state of the replica, the links and the clocks.
 
 use covey_router::Rejection;
 
 use super::Violation;
 
-/// The router's answer to a request that no worker has received yet.
+/// What the router did with a new request instead of routing or queueing it.
 #[derive(Clone, Copy, Debug)]
 pub enum Unrouted<'a> {
-    /// It waits outside the queue for full engines.
+    /// The request is waiting somewhere other than in the queue for busy workers.
     Delayed,
-    /// It gets no worker.
+    /// The request was rejected.
     Rejected(&'a Rejection),
 }
 
-/// Checks the answer of a gateway that lists `usable_workers`. Their health does not matter: a router that finds no
-/// healthy worker tries the others.
+/// Checks that gateway `name` had a valid reason not to route a request: overload, or no usable worker.
+///
+/// `usable_workers` includes unhealthy workers, because the router falls back to them if none is healthy.
 #[must_use]
-pub fn check(name: &str, answer: Unrouted<'_>, usable_workers: usize) -> Option<Violation> {
+pub fn check(name: &str, outcome: Unrouted<'_>, usable_workers: usize) -> Option<Violation> {
     let is_overload = matches!(
-        answer,
+        outcome,
         Unrouted::Rejected(Rejection::QueueFull | Rejection::QueueTimeout)
     );
-    let what =
-        || format!("{name} has {usable_workers} usable workers, but a request is {answer:?}");
-    (usable_workers > 0 && !is_overload).then(|| Violation::new("I11", what()))
+    if usable_workers == 0 || is_overload {
+        return None;
+    }
+
+    let what = format!("{name} has {usable_workers} usable workers, but a request is {outcome:?}");
+    Some(Violation::new("I11", what))
 }
 
 #[cfg(test)]

@@ -1,6 +1,8 @@
-//! I12: the status of a node agrees with the simulator within one exchange interval, and unknown values are `None`.
-//! Values about the node itself must be true now. Values about a peer must have been true when the peer sent its last
-//! exchange.
+//! I12: a node's status matches the simulator's ground truth, and unknown values are `None`.
+//!
+//! What a node reports about itself must be true now. It learns about its peers from *exchanges*, periodic messages
+//! with the sender's phase, digest (state hash) and version vector. What it reports about a peer must therefore have
+//! been true when that peer sent its last exchange.
 
 use std::collections::BTreeMap;
 
@@ -10,20 +12,21 @@ use covey_mesh::status::{PeerStatus, Phase, Status};
 
 use super::Violation;
 
-/// Phase, digest and vector of a replica at one moment.
+/// A replica's phase, digest and version vector at one point in time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ReplicaMoment {
-    /// Its phase.
+    /// Whether the replica is joining, clean (its version vector describes its state exactly) or dirty.
     pub phase: Phase,
-    /// Its digest.
+    /// The state hash.
     pub digest: Digest,
-    /// The hash of its vector.
+    /// The version vector's hash.
     pub vector: u64,
 }
 
 impl ReplicaMoment {
-    /// Returns the present values of a node.
+    /// Captures the current values of `node`.
     #[must_use]
+    #[deprecated = "later:of->from_node"]
     pub fn of(node: &Node) -> Self {
         Self {
             phase: node.phase(),
@@ -32,85 +35,94 @@ impl ReplicaMoment {
         }
     }
 
-    /// Returns the digest that the node may report.
+    /// Returns the digest as it should appear in a status. Only clean replicas report one.
     #[must_use]
     pub fn reported_digest(&self) -> Option<String> {
         (self.phase == Phase::Clean).then(|| self.digest.to_string())
     }
 }
 
-/// True values about a peer.
+/// The ground truth about one of a node's peers.
 #[derive(Clone, Debug, Default)]
 pub struct PeerTruth {
-    /// Its values when it sent the last exchange that the node received; empty if unknown.
+    /// The states that the peer may have been in when it sent the last exchange that the node received. Empty if
+    /// unknown.
     pub moments: Vec<ReplicaMoment>,
-    /// Whether there is a connection, or the node cannot have noticed its end yet.
+    /// Whether the two are connected, or were disconnected too recently for the node to notice.
     pub may_be_linked: bool,
-    /// Ops that the peer has applied and the node has not; `None` if their vectors were cut.
+    /// The number of ops that the peer has applied and the node has not. `None` if old entries were dropped from their
+    /// version vectors.
     pub lag_ops: Option<u64>,
-    /// The hash of its present vector.
+    /// The hash of the peer's current version vector.
     pub vector: Option<u64>,
 }
 
-/// True values about a node and its peers.
+/// The ground truth about a node and its peers.
 #[derive(Clone, Debug)]
 pub struct StatusTruth {
-    /// The node.
+    /// The node's current state.
     pub own: ReplicaMoment,
-    /// Ops that were written and that the node has not applied.
+    /// The number of ops written anywhere in the mesh that the node has not applied.
     pub unapplied: u64,
-    /// Peers by replica ID, 32 hex digits.
+    /// The peers, keyed by replica ID as 32 hex digits.
     pub peers: BTreeMap<String, PeerTruth>,
 }
 
-/// Compares a status with the true values.
+/// Compares a node's status with the ground truth.
 #[must_use]
 pub fn check(status: &Status, truth: &StatusTruth) -> Vec<Violation> {
-    let mut found = Vec::new();
-    let mut wrong = |what: String| {
-        found.push(Violation::new(
-            "I12",
-            format!("status of {}: {what}", status.name),
-        ))
-    };
-    if status.phase != truth.own.phase {
-        wrong(format!(
-            "the phase is {:?}, not {:?}",
-            truth.own.phase, status.phase
-        ));
+    let mut mismatches = local_mismatches(status, truth);
+
+    let unknown_peer = PeerTruth::default();
+    for peer in &status.peers {
+        let peer_truth = truth.peers.get(&peer.replica_id).unwrap_or(&unknown_peer);
+        if let Some(what) = peer_mismatch(peer, peer_truth) {
+            mismatches.push(format!("peer {}: {what}", peer.name));
+        }
     }
+
+    mismatches
+        .into_iter()
+        .map(|what| Violation::new("I12", format!("status of {}: {what}", status.name)))
+        .collect()
+}
+
+/// Describes each wrong value that the node reports about itself.
+fn local_mismatches(status: &Status, truth: &StatusTruth) -> Vec<String> {
+    let mut mismatches = Vec::new();
+
+    let phase = truth.own.phase;
+    if status.phase != phase {
+        mismatches.push(format!("the phase is {phase:?}, not {:?}", status.phase));
+    }
+
     let digest = truth.own.reported_digest();
     if status.digest != digest {
-        wrong(format!("the digest is {digest:?}, not {:?}", status.digest));
+        mismatches.push(format!("the digest is {digest:?}, not {:?}", status.digest));
     }
-    if status.vector != hash(truth.own.vector) {
-        wrong(format!(
-            "the vector is {}, not {}",
-            hash(truth.own.vector),
-            status.vector
-        ));
+
+    let vector = format_hash(truth.own.vector);
+    if status.vector != vector {
+        mismatches.push(format!("the vector is {vector}, not {}", status.vector));
     }
+
+    // Held ops were received but cannot be applied yet, so they are a subset of the unapplied ops.
     if status.ops_held > truth.unapplied {
-        wrong(format!(
+        mismatches.push(format!(
             "{} ops are held, but only {} are not applied",
             status.ops_held, truth.unapplied
         ));
     }
-    for peer in &status.peers {
-        let unknown = PeerTruth::default();
-        let truth = truth.peers.get(&peer.replica_id).unwrap_or(&unknown);
-        if let Some(what) = wrong_peer(peer, truth) {
-            wrong(format!("peer {}: {what}", peer.name));
-        }
-    }
-    found
+    mismatches
 }
 
-fn hash(vector: u64) -> String {
+/// Formats a version vector's hash as it appears in a status.
+fn format_hash(vector: u64) -> String {
     format!("{vector:016x}")
 }
 
-fn wrong_peer(peer: &PeerStatus, truth: &PeerTruth) -> Option<String> {
+/// Describes the first wrong value that the node reports about `peer`, if any.
+fn peer_mismatch(peer: &PeerStatus, truth: &PeerTruth) -> Option<String> {
     if peer.last_seen_ms.is_none() {
         let has_values = peer.phase.is_some()
             || peer.digest.is_some()
@@ -118,38 +130,43 @@ fn wrong_peer(peer: &PeerStatus, truth: &PeerTruth) -> Option<String> {
             || peer.lag_ops.is_some();
         return has_values.then(|| "values are known before the first exchange".to_owned());
     }
-    if peer.linked && !truth.may_be_linked {
+
+    // Without a link, the node may learn from other gateways when the peer was last seen, but not the peer's state.
+    if !peer.linked {
+        let has_values = peer.phase.is_some();
+        return has_values.then(|| "values are known without a link".to_owned());
+    }
+    if !truth.may_be_linked {
         return Some("it is reported as linked, but there is no connection".to_owned());
     }
-    let matches = |moment: &ReplicaMoment| {
+
+    let was_true = truth.moments.iter().any(|moment| {
         peer.phase == Some(moment.phase)
             && peer.digest == moment.reported_digest()
-            && peer.vector == Some(hash(moment.vector))
-    };
-    // The values of a peer without a link are unknown, and other gateways may report when they received its last
-    // exchange.
-    if !peer.linked {
-        return peer
-            .phase
-            .is_some()
-            .then(|| "values are known without a link".to_owned());
-    }
-    if !truth.moments.is_empty() && !truth.moments.iter().any(matches) {
+            && peer.vector == Some(format_hash(moment.vector))
+    });
+    if !truth.moments.is_empty() && !was_true {
         return Some(format!(
             "phase {:?}, digest {:?} and vector {:?} are reported; when it sent them, it had {:?}",
             peer.phase, peer.digest, peer.vector, truth.moments
         ));
     }
-    wrong_lag(peer, truth)
+
+    lag_mismatch(peer, truth)
 }
 
-/// Vectors only grow, so the reported lag can be too small but not too large. It is exact if the peer's vector has not
-/// changed since its last exchange.
-fn wrong_lag(peer: &PeerStatus, truth: &PeerTruth) -> Option<String> {
-    let (now, actual, lag) = (truth.vector?, truth.lag_ops?, peer.lag_ops?);
-    let is_current = peer.vector == Some(hash(now));
-    let is_wrong = lag > actual || (is_current && lag != actual);
-    is_wrong.then(|| format!("{lag} of its ops are reported as missing, {actual} are missing"))
+/// Checks how many ops the node claims to be behind `peer`.
+///
+/// Version vectors only grow, so the reported lag may be too small but never too large. The lag must be exact if the
+/// peer's vector has not changed since its last exchange.
+fn lag_mismatch(peer: &PeerStatus, truth: &PeerTruth) -> Option<String> {
+    let current_vector = truth.vector?;
+    let actual = truth.lag_ops?;
+    let reported = peer.lag_ops?;
+
+    let is_current = peer.vector == Some(format_hash(current_vector));
+    let is_wrong = reported > actual || (is_current && reported != actual);
+    is_wrong.then(|| format!("{reported} of its ops are reported as missing, {actual} are missing"))
 }
 
 #[cfg(test)]
@@ -171,7 +188,7 @@ mod tests {
             last_seen_ms: Some(90),
             phase: Some(Phase::Clean),
             digest: Some(Digest(8).to_string()),
-            vector: Some(hash(80)),
+            vector: Some(format_hash(80)),
             lag_ops: Some(3),
             ..PeerStatus::default()
         };
@@ -184,7 +201,7 @@ mod tests {
             name: "gw-0".to_owned(),
             phase: Phase::Clean,
             digest: Some(Digest(7).to_string()),
-            vector: hash(70),
+            vector: format_hash(70),
             ops_held: 2,
             peers: vec![reachable, unreachable],
             ..Status::default()
@@ -229,7 +246,7 @@ mod tests {
             is_found(|_, truth| truth.own.phase = Phase::Dirty),
             "a dirty replica has none"
         );
-        assert!(is_found(|status, _| status.vector = hash(71)));
+        assert!(is_found(|status, _| status.vector = format_hash(71)));
         assert!(is_found(|status, _| status.ops_held = 3));
     }
 
@@ -242,7 +259,9 @@ mod tests {
             |status, _| status.peers[0].digest = Some(Digest(9).to_string())
         ));
         assert!(is_found(|status, _| status.peers[0].digest = None));
-        assert!(is_found(|status, _| status.peers[0].vector = Some(hash(99))));
+        assert!(is_found(
+            |status, _| status.peers[0].vector = Some(format_hash(99))
+        ));
         assert!(is_found(|_, truth| truth
             .peers
             .get_mut("1")

@@ -1,6 +1,8 @@
-//! I12 for the data that the dashboard shows: numbers agree with the simulator, and the verdict does not claim more
-//! than the node can determine. A summary must have been true when it was sent. The verdict `converged` requires recent
-//! exchanges from all peers.
+//! I12 for the dashboard: a node's view of the mesh matches the simulator's ground truth.
+//!
+//! The view holds a *summary* of each gateway, which must have been true when that gateway sent it. The view must also
+//! not claim more than the node can know: the verdict `converged` requires a recent *exchange* (a periodic anti-entropy
+//! message) from every peer.
 
 use std::collections::BTreeMap;
 
@@ -14,64 +16,65 @@ use covey_status::LAST_SEEN_MS_MAX;
 
 use super::{ReplicaMoment, Violation};
 
-/// The simulator remembers exchanges for this time in milliseconds, minus a margin.
+/// How long the simulator remembers an exchange, minus a safety margin. Older exchanges cannot be verified.
 const REMEMBERED_MS: u64 = 9_000;
 
-/// True values about a worker in one replica, counted block by block.
+/// The tolerance for comparing times, because the node and the simulator both round to milliseconds.
+const ROUNDING_MS: u64 = 2;
+
+/// The ground truth about what one replica records for a worker.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct WorkerTruth {
-    /// Number of covered blocks.
+    /// The number of blocks recorded as cached.
     pub blocks: u64,
-    /// Highest watermark, milliseconds since 1970.
+    /// The highest watermark (eviction cutoff), in milliseconds since the Unix epoch.
     pub watermark_ms: Option<u64>,
-    /// Latest touch, milliseconds since 1970.
+    /// The most recent use of any block, in milliseconds since the Unix epoch.
     pub newest_ms: Option<u64>,
 }
 
-/// True values about the data of a node for the dashboard.
+/// The ground truth for one node's view of the mesh.
 #[derive(Clone, Debug, Default)]
 pub struct MeshTruth {
-    /// Workers of the node's replica.
+    /// The workers in the node's replica.
     pub workers: BTreeMap<WorkerId, WorkerTruth>,
-    /// Frames and bytes that the present replica ID sent, by class.
+    /// The `(frames, bytes)` that the node sent under its current replica ID, for each traffic class.
     pub sent: [(u64, u64); 3],
-    /// Load per worker that the host received, summed over live gateways.
+    /// The load on each worker as reported to this gateway, summed over the live gateways.
     pub loads: BTreeMap<WorkerId, Load>,
-    /// Values of each gateway when it sent the summary that the node received last, if there is one.
+    /// The states that each gateway may have been in when it sent the last summary that the node received.
     pub summaries: BTreeMap<ReplicaId, Vec<ReplicaMoment>>,
-    /// Milliseconds since the last exchange of each running gateway arrived; `None` if none arrived recently.
+    /// Milliseconds since each running gateway's last exchange arrived, or `None` if none arrived recently.
     pub arrived_ms: BTreeMap<String, Option<u64>>,
 }
 
 impl MeshTruth {
-    /// Counts the workers of a replica block by block.
+    /// Computes each worker's statistics by visiting every block, independently of the replica's counters.
     #[must_use]
     pub fn workers(state: &Expanded) -> BTreeMap<WorkerId, WorkerTruth> {
-        let present = state
-            .records
-            .iter()
-            .filter(|(_, record)| !record.incarnation.is_removed());
-        let mut workers: BTreeMap<WorkerId, WorkerTruth> = present
-            .map(|(worker, _)| (worker.clone(), WorkerTruth::default()))
-            .collect();
+        let mut workers = BTreeMap::new();
+        for (worker, record) in &state.records {
+            if !record.incarnation.is_removed() {
+                workers.insert(worker.clone(), WorkerTruth::default());
+            }
+        }
+
+        // A holder is one of a worker's caches, so a worker can occur several times.
         for (holder, (watermark, blocks)) in &state.coverage {
             let truth = workers.entry(holder.worker.clone()).or_default();
             truth.blocks += blocks.len() as u64;
-            truth.watermark_ms = truth
-                .watermark_ms
-                .max((*watermark > Watermark::LOWEST).then(|| watermark.timestamp.hlc.ms()));
-            truth.newest_ms = truth.newest_ms.max(
-                blocks
-                    .values()
-                    .map(|(timestamp, _)| timestamp.hlc.ms())
-                    .max(),
-            );
+            if *watermark > Watermark::LOWEST {
+                truth.watermark_ms = truth.watermark_ms.max(Some(watermark.timestamp.hlc.ms()));
+            }
+
+            let times_ms = blocks.values().map(|(timestamp, _)| timestamp.hlc.ms());
+            truth.newest_ms = truth.newest_ms.max(times_ms.max());
         }
         workers
     }
 }
 
-/// Compares the data for the dashboard with the true values.
+/// Compares a node's view of the mesh with the ground truth. `is_converged` is the verdict shown to users.
 #[must_use]
 pub fn check(
     status: &Status,
@@ -79,100 +82,111 @@ pub fn check(
     is_converged: bool,
     truth: &MeshTruth,
 ) -> Vec<Violation> {
-    let mut found = Vec::new();
-    let mut wrong = |what: String| {
-        found.push(Violation::new(
-            "I12",
-            format!("view of {}: {what}", status.name),
-        ))
+    let violation = |what| Violation::new("I12", format!("view of {}: {what}", status.name));
+
+    // A view lists the node itself first.
+    let Some((local, peers)) = view.gateways.split_first() else {
+        return vec![violation("it contains no gateway".to_owned())];
     };
-    let Some((own, others)) = view.gateways.split_first() else {
-        wrong("it contains no gateway".to_owned());
-        return found;
-    };
-    wrong_own_numbers(own, truth)
-        .into_iter()
-        .for_each(&mut wrong);
+
+    let mut mismatches = local_mismatches(local, truth);
     if view.loads != truth.loads {
-        wrong(format!(
+        mismatches.push(format!(
             "the loads are {:?}, not {:?}",
             truth.loads, view.loads
         ));
     }
-    for report in others {
-        if let Some(moments) = truth.summaries.get(&report.replica_id)
-            && !moments.iter().any(|moment| is_of(&report.summary, moment))
-        {
-            let shown = (
-                report.summary.phase,
-                &report.summary.digest,
-                report.summary.vector,
-            );
-            wrong(format!(
-                "{} is shown as {shown:?}; when it sent this, it had {moments:?}",
-                report.name
-            ));
-        }
+    for peer in peers {
+        mismatches.extend(summary_mismatch(peer, truth));
     }
+    mismatches.extend(last_seen_mismatches(status, is_converged, truth));
+
+    mismatches.into_iter().map(violation).collect()
+}
+
+/// Describes a peer's summary if it was not true when the peer sent it.
+fn summary_mismatch(peer: &GatewayReport, truth: &MeshTruth) -> Option<String> {
+    let summary = &peer.summary;
+    let moments = truth.summaries.get(&peer.replica_id)?;
+    if moments.iter().any(|moment| describes(summary, moment)) {
+        return None;
+    }
+
+    let shown = (summary.phase, &summary.digest, summary.vector);
+    Some(format!(
+        "{} is shown as {shown:?}; when it sent this, it had {moments:?}",
+        peer.name
+    ))
+}
+
+/// Describes each peer whose "last seen" time is too recent, or whose silence contradicts the verdict `converged`.
+fn last_seen_mismatches(status: &Status, is_converged: bool, truth: &MeshTruth) -> Vec<String> {
+    let mut mismatches = Vec::new();
     for peer in status.peers.iter().filter(|peer| !peer.left) {
         let Some(arrived_ms) = truth.arrived_ms.get(&peer.replica_id) else {
             continue;
         };
-        // Both clocks round to milliseconds.
-        let is_early =
-            |last_seen: u64| peer.linked && arrived_ms.is_none_or(|ms| last_seen + 2 < ms);
-        if let Some(last_seen) = peer
-            .last_seen_ms
-            .filter(|last_seen| *last_seen < REMEMBERED_MS && is_early(*last_seen))
+
+        if let Some(last_seen_ms) = peer.last_seen_ms
+            && last_seen_ms < REMEMBERED_MS
+            && peer.linked
+            && arrived_ms.is_none_or(|actual_ms| last_seen_ms + ROUNDING_MS < actual_ms)
         {
-            wrong(format!(
-                "the last exchange of {} arrived {arrived_ms:?} ms ago, not {last_seen}",
+            mismatches.push(format!(
+                "the last exchange of {} arrived {arrived_ms:?} ms ago, not {last_seen_ms}",
                 peer.name
             ));
         }
-        let is_silent = arrived_ms.is_none_or(|ms| ms > LAST_SEEN_MS_MAX + 2);
+
+        let is_silent = arrived_ms.is_none_or(|ms| ms > LAST_SEEN_MS_MAX + ROUNDING_MS);
         if is_converged && is_silent {
-            wrong(format!(
+            mismatches.push(format!(
                 "the verdict is converged, but {} has been silent for {arrived_ms:?} ms",
                 peer.name
             ));
         }
     }
-    found
+    mismatches
 }
 
-fn wrong_own_numbers(own: &GatewayReport, truth: &MeshTruth) -> Vec<String> {
-    let mut found = Vec::new();
-    let (counts, counters) = (&own.summary.replica, &own.summary.counters);
+/// Describes each wrong number in the node's report about itself: replica size, traffic and per-worker statistics.
+fn local_mismatches(local: &GatewayReport, truth: &MeshTruth) -> Vec<String> {
+    let mut mismatches = Vec::new();
+
+    let replica = &local.summary.replica;
     let blocks: u64 = truth.workers.values().map(|worker| worker.blocks).sum();
     let workers = truth.workers.len() as u64;
-    if (counts.blocks, counts.workers) != (blocks, workers) {
-        let (shown, of) = (counts.blocks, counts.workers);
-        found.push(format!(
-            "it has {blocks} blocks on {workers} workers, not {shown} on {of}"
+    if replica.blocks != blocks || replica.workers != workers {
+        mismatches.push(format!(
+            "it has {blocks} blocks on {workers} workers, not {} on {}",
+            replica.blocks, replica.workers
         ));
     }
+
+    let counters = &local.summary.counters;
     let sent = [0, 1, 2].map(|class| (counters.frames[class], counters.bytes[class]));
     if sent != truth.sent {
-        found.push(format!(
+        mismatches.push(format!(
             "it sent {:?} frames and bytes by class, not {sent:?}",
             truth.sent
         ));
     }
+
     for (worker, actual) in &truth.workers {
-        let shown = own.workers.get(worker).map(|seen| WorkerTruth {
-            blocks: seen.value.blocks,
-            watermark_ms: seen.value.watermark_ms,
-            newest_ms: seen.value.newest_ms,
+        let shown = local.workers.get(worker).map(|row| WorkerTruth {
+            blocks: row.value.blocks,
+            watermark_ms: row.value.watermark_ms,
+            newest_ms: row.value.newest_ms,
         });
         if shown != Some(*actual) {
-            found.push(format!("worker {worker} has {actual:?}, not {shown:?}"));
+            mismatches.push(format!("worker {worker} has {actual:?}, not {shown:?}"));
         }
     }
-    found
+    mismatches
 }
 
-fn is_of(summary: &Summary, moment: &ReplicaMoment) -> bool {
+/// Returns whether `summary` is correct for a replica in the state `moment`.
+fn describes(summary: &Summary, moment: &ReplicaMoment) -> bool {
     summary.phase == moment.phase
         && summary.vector == moment.vector
         && summary.digest == moment.reported_digest()

@@ -1,63 +1,83 @@
-//! I14: an API key takes at most its share of a gateway's waiting places and always gets this share. A request that a
-//! worker rejects changes no coverage and leaves no pending prompt.
+//! I14: a tenant can always use its fair share of a gateway's queue, and never more. Also, a request that a worker
+//! rejects leaves no trace in the mesh.
 //!
-//! The places are counted from the requests that the simulated clients see waiting, not from the router's own table.
+//! Queue occupancy is counted from the requests that the simulated clients see waiting, so the check does not depend on
+//! the router's bookkeeping.
 
 use super::Violation;
 
-/// The waiting places of one kind at a gateway, when a request asks for one.
+/// The occupancy of one of a gateway's queues, just before a request tries to enter it.
 #[derive(Clone, Copy, Debug)]
+#[deprecated = "later:Places->QueueOccupancy"]
 pub struct Places {
-    /// Number of places.
+    /// The maximum number of waiting requests.
     pub limit: usize,
-    /// Whether the gateway has several keys.
+    /// Whether the gateway serves several tenants.
+    #[deprecated = "later:is_shared->is_multi_tenant"]
     pub is_shared: bool,
-    /// Places that all keys hold.
+    /// The number of waiting requests from all tenants.
     pub taken: usize,
-    /// Places that the key of the request holds.
+    /// The number of waiting requests from the new request's tenant.
+    #[deprecated = "later:own->taken_by_tenant"]
     pub own: usize,
 }
 
 impl Places {
-    /// Returns whether the key leaves as many places free as it held before, if it takes one.
-    const fn has_share(self) -> bool {
+    /// Returns whether the tenant may queue another request. On a multi-tenant gateway, it must leave at least as many
+    /// entries free as it already holds.
+    const fn is_within_fair_share(self) -> bool {
         let reserved = if self.is_shared { self.own } else { 0 };
         self.taken + reserved < self.limit
     }
 
-    /// Checks a request that has got one of these places.
+    /// Checks that gateway `name` was right to queue the request.
     #[must_use]
     pub fn check_granted(self, name: &str) -> Option<Violation> {
-        let what = || format!("{name} gave a key more than its share: {self:?}");
-        (!self.has_share()).then(|| Violation::new("I14", what()))
+        if self.is_within_fair_share() {
+            return None;
+        }
+
+        let what = format!("{name} gave a tenant more than its fair share: {self:?}");
+        Some(Violation::new("I14", what))
     }
 
-    /// Checks a request that has got no place. The gateway does not tell which kind it needed.
+    /// Checks that gateway `name` was right not to queue the request.
+    ///
+    /// A rejection does not say which queue was full, so it is valid if the tenant has used up its share of any of
+    /// them.
     #[must_use]
-    pub fn check_refused(kinds: &[Self], name: &str) -> Option<Violation> {
-        let what = || format!("{name} refused a key that has not used its share: {kinds:?}");
-        let has_share = kinds.iter().all(|places| places.has_share());
-        has_share.then(|| Violation::new("I14", what()))
+    pub fn check_refused(queues: &[Self], name: &str) -> Option<Violation> {
+        if queues.iter().any(|queue| !queue.is_within_fair_share()) {
+            return None;
+        }
+
+        let what = format!("{name} rejected a tenant that is below its fair share: {queues:?}");
+        Some(Violation::new("I14", what))
     }
 }
 
 /// What a router has told the mesh about prompts.
 #[derive(Clone, Copy, Debug)]
 pub struct Published {
-    /// Number of placements since its start.
+    /// The number of placements ("this worker accepted this prompt") since the router started.
     pub placements: u64,
-    /// Number of its pending prompts.
+    /// The number of in-flight prompts that the router currently announces.
     pub pending: usize,
 }
 
 impl Published {
-    /// Compares the state before the selection of a worker with that after the worker has not taken the request. Other
-    /// pending prompts can have ended.
+    /// Checks that a request that its worker rejected left nothing published.
+    ///
+    /// `self` was captured before the worker was selected, and `after` once it rejected the request. The pending count
+    /// may drop in between, because other requests can end.
     #[must_use]
     pub fn check_rejected(self, after: Self, name: &str) -> Option<Violation> {
-        let what = || format!("{name}: a rejected request changed {self:?} to {after:?}");
-        let is_changed = after.placements != self.placements || after.pending > self.pending;
-        is_changed.then(|| Violation::new("I14", what()))
+        if after.placements == self.placements && after.pending <= self.pending {
+            return None;
+        }
+
+        let what = format!("{name}: a rejected request changed {self:?} to {after:?}");
+        Some(Violation::new("I14", what))
     }
 }
 

@@ -1,24 +1,30 @@
-//! I16 for shared probes: each gateway notices that a worker has died, returned or restarted, whatever happens to its
-//! owners. No gateway gives up a worker that it can reach.
+//! I16 for shared health checks: every gateway notices in time that a worker has died, recovered or restarted, and no
+//! gateway marks a reachable worker as down.
+//!
+//! Two gateways, the worker's *owners*, probe it on behalf of the others. The invariant must hold even if both fail. A
+//! restart is visible as a new *boot ID*, the value that identifies the engine process.
 
 use covey_crdt::id::BootId;
 use covey_router::fleet::Worker;
 
 use super::Violation;
 
-/// A gateway that probes alone needs up to 2.2 s for the health and 3.3 s for the boot ID. The loss of both owners may add 5 s.
+/// The deadline for noticing a health change: 2.2 s for a gateway that probes by itself, plus 5 s if both owners fail.
 const HEALTH_US_MAX: u64 = 7_200_000;
+/// The deadline for noticing a restart: 3.3 s for a gateway that probes by itself, plus 5 s if both owners fail.
 const BOOT_ID_US_MAX: u64 = 8_300_000;
-/// Time between two checks, in which a connection can have failed.
-const CHECK_US: u64 = 100_000;
+/// The time between checks. A worker that became reachable more recently may have failed a connection since the last
+/// one.
+const CHECK_INTERVAL_US: u64 = 100_000;
 
-/// The real state of a worker for one gateway.
+/// The ground truth about a worker and its reachability from one gateway.
 pub(crate) struct Truth {
-    /// Whether no process of its engine runs.
+    /// Whether the engine process is stopped.
     pub(crate) is_down: bool,
-    /// That of its last process.
+    /// The boot ID of the most recent engine process.
     pub(crate) boot_id: BootId,
-    /// The last start or end of a process, or the end of a fault of this gateway's connections. It can be in the future.
+    /// When the engine last started or stopped, or when a fault in this gateway's connections ends. Deadlines never
+    /// start before this time, which may be in the future.
     pub(crate) reachable_since_us: u64,
 }
 
@@ -26,34 +32,48 @@ pub(crate) struct Truth {
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct View {
     is_down: bool,
+    /// Whether the gateway has marked the worker as down since the previous check.
     has_gone_down: bool,
-    /// The last times at which its health and its boot ID were right, or not checked.
-    health_us: u64,
-    boot_id_us: u64,
+    /// When the gateway was last right about the worker's health, or when checking began.
+    health_correct_at_us: u64,
+    /// When the gateway was last right about the worker's boot ID, or when checking began.
+    boot_id_correct_at_us: u64,
 }
 
 impl View {
-    /// Continues the view of the previous check.
+    /// Captures what the gateway believes about `worker` now. `previous` is the view from the previous check.
     #[must_use]
-    pub(crate) fn of(worker: &Worker, truth: &Truth, before: Option<Self>, now_us: u64) -> Self {
+    #[deprecated = "later:of->observe"]
+    pub(crate) fn of(worker: &Worker, truth: &Truth, previous: Option<Self>, now_us: u64) -> Self {
         let is_down = worker.health().is_down();
-        let has_boot_id = truth.is_down
+        let is_boot_id_correct = truth.is_down
             || worker
                 .last_report()
-                .is_some_and(|it| it.boot_id == truth.boot_id.as_str());
-        Self {
+                .is_some_and(|report| report.boot_id == truth.boot_id.as_str());
+
+        let mut view = Self {
             is_down,
-            has_gone_down: is_down && before.is_some_and(|it| !it.is_down),
-            health_us: before
-                .filter(|_| is_down != truth.is_down)
-                .map_or(now_us, |it| it.health_us),
-            boot_id_us: before
-                .filter(|_| !has_boot_id)
-                .map_or(now_us, |it| it.boot_id_us),
+            has_gone_down: false,
+            health_correct_at_us: now_us,
+            boot_id_correct_at_us: now_us,
+        };
+        let Some(previous) = previous else {
+            return view;
+        };
+        view.has_gone_down = is_down && !previous.is_down;
+
+        // A wrong belief keeps its old timestamp, which tells `check` how long the gateway has been wrong.
+        if is_down != truth.is_down {
+            view.health_correct_at_us = previous.health_correct_at_us;
         }
+        if !is_boot_id_correct {
+            view.boot_id_correct_at_us = previous.boot_id_correct_at_us;
+        }
+        view
     }
 
-    /// Checks the view of the gateway `name`.
+    /// Reports a violation if gateway `name` just marked a reachable worker as down, or has been wrong about the worker
+    /// for longer than the deadline.
     #[must_use]
     pub(crate) fn check(
         self,
@@ -62,16 +82,19 @@ impl View {
         truth: &Truth,
         now_us: u64,
     ) -> Option<Violation> {
-        let since = |us: u64| now_us.saturating_sub(us.max(truth.reachable_since_us));
-        let what = if self.has_gone_down && !truth.is_down && since(0) > CHECK_US {
-            "is down for it, although it can be reached"
-        } else if since(self.health_us) > HEALTH_US_MAX {
+        let reachable_for_us = now_us.saturating_sub(truth.reachable_since_us);
+        let wrong_for_us =
+            |correct_at_us| now_us.saturating_sub(correct_at_us).min(reachable_for_us);
+
+        let what = if self.has_gone_down && !truth.is_down && reachable_for_us > CHECK_INTERVAL_US {
+            "was marked as down although it is reachable"
+        } else if wrong_for_us(self.health_correct_at_us) > HEALTH_US_MAX {
             if truth.is_down {
                 "has died unnoticed"
             } else {
                 "has returned unnoticed"
             }
-        } else if since(self.boot_id_us) > BOOT_ID_US_MAX {
+        } else if wrong_for_us(self.boot_id_correct_at_us) > BOOT_ID_US_MAX {
             "has restarted unnoticed"
         } else {
             return None;

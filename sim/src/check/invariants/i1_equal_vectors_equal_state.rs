@@ -1,71 +1,83 @@
-//! I1: equal clean vectors imply equal states and digests.
-
-use std::collections::BTreeMap;
+//! I1: clean replicas with equal version vectors have equal states and equal digests (state hashes).
+//!
+//! A replica is *clean* if its version vector describes its state exactly. The state consists of worker records,
+//! *coverage* (cached blocks inferred from routed requests) and *feeds* (cached blocks reported by KV events). The
+//! version vector does not count feed ops, so feed positions are compared separately.
 
 use covey_crdt::id::WorkerId;
 use covey_crdt::replica::Expanded;
+use covey_crdt::stored::StoredKey;
 use covey_crdt::worker::WorkerRecord;
 
 use super::{NodeState, Violation};
 use crate::check::oracle::Oracle;
 
+/// Compares every pair of clean nodes.
 pub(super) fn check(nodes: &[NodeState], oracle: &Oracle) -> Vec<Violation> {
-    let mut found = Vec::new();
     let clean: Vec<&NodeState> = nodes.iter().filter(|node| node.is_clean).collect();
-    for (nth, one) in clean.iter().enumerate() {
-        for other in &clean[nth + 1..] {
+
+    let mut violations = Vec::new();
+    for (index, one) in clean.iter().enumerate() {
+        for other in &clean[index + 1..] {
             if one.digest == other.digest && one.state != other.state {
                 let what = format!(
                     "{} and {} have equal digests and different states",
                     one.name, other.name
                 );
-                found.push(Violation::new("I1", what));
+                violations.push(Violation::new("I1", what));
             }
-            let is_comparable =
-                oracle.is_exact() && one.vector == other.vector && same_feeds(one, other);
-            let has_other_digest = one.digest != other.digest && one.state == other.state;
-            if is_comparable && (has_other_digest || !are_equal(&one.state, &other.state)) {
+
+            // After some faults, such as ops lost with their writer, vectors no longer determine states. The oracle
+            // then stops being exact.
+            let must_match = oracle.is_exact()
+                && one.vector == other.vector
+                && have_same_feed_positions(one, other);
+            let only_digests_differ = one.digest != other.digest && one.state == other.state;
+            if must_match && (only_digests_differ || !are_equal(&one.state, &other.state)) {
                 let what = format!(
                     "{} and {} have equal clean vectors and different states",
                     one.name, other.name
                 );
-                found.push(Violation::new("I1", what));
+                violations.push(Violation::new("I1", what));
             }
         }
     }
-    found
+    violations
 }
 
-/// Returns whether two states are equal except for records without content and coverage. A repair session transfers the
-/// record of a worker before its feed, and the feed can be the only origin of the record.
+/// Returns whether two states are equal, ignoring unused worker records.
+///
+/// A worker's record may exist only because of its feed. Repair transfers the record first, so a replica can have such
+/// a record without the feed.
 #[must_use]
 pub fn are_equal(one: &Expanded, other: &Expanded) -> bool {
-    let records = |state: &Expanded| {
-        let is_used = |(worker, record): &(&WorkerId, &WorkerRecord)| {
-            **record != WorkerRecord::new(record.incarnation.clone())
-                || state.feeds.contains_key(*worker)
-                || state.coverage.keys().any(|key| key.worker == **worker)
-        };
-        let used = state.records.iter().filter(is_used);
-        used.map(|(worker, record)| (worker.clone(), record.clone()))
-            .collect::<Vec<_>>()
-    };
-    one == other
-        || (records(one) == records(other)
-            && (&one.coverage, &one.feeds, one.tombstone_watermark)
-                == (&other.coverage, &other.feeds, other.tombstone_watermark))
+    if one == other {
+        return true;
+    }
+
+    used_records(one).eq(used_records(other))
+        && one.coverage == other.coverage
+        && one.feeds == other.feeds
+        && one.tombstone_watermark == other.tombstone_watermark
 }
 
-/// Returns whether both nodes have the same position in every feed.
-fn same_feeds(one: &NodeState, other: &NodeState) -> bool {
-    let keys = |node: &NodeState| -> BTreeMap<_, _> {
-        node.state
-            .feeds
-            .iter()
-            .map(|(worker, feed)| (worker.clone(), feed.key.clone()))
-            .collect()
-    };
-    keys(one) == keys(other)
+/// Returns the records that hold more than an incarnation, or whose worker has a feed or coverage.
+fn used_records(state: &Expanded) -> impl Iterator<Item = (&WorkerId, &WorkerRecord)> {
+    state.records.iter().filter(|&(worker, record)| {
+        *record != WorkerRecord::new(record.incarnation.clone())
+            || state.feeds.contains_key(worker)
+            || state.coverage.keys().any(|key| key.worker == *worker)
+    })
+}
+
+/// Returns whether both nodes have the same feeds, each at the same position.
+fn have_same_feed_positions(one: &NodeState, other: &NodeState) -> bool {
+    feed_positions(one).eq(feed_positions(other))
+}
+
+fn feed_positions(node: &NodeState) -> impl Iterator<Item = (&WorkerId, &StoredKey)> {
+    let feeds = &node.state.feeds;
+    feeds.iter().map(|(worker, feed)| (worker, &feed.key))
 }
 
 #[cfg(test)]

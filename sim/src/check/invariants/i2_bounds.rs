@@ -1,15 +1,19 @@
-//! I2 for workers with a state that the vector does not determine: the state contains at least the ops that the vector
-//! counts, and nothing that was never written.
+//! I2 (a replica's state follows from its version vector), relaxed for workers whose exact state is unpredictable.
+//!
+//! After faults such as ops lost with their writer, the oracle can only give bounds: the state must reflect every op
+//! that the version vector counts, and contain nothing that was never written.
 
 use super::{NodeState, Violation};
 use crate::check::oracle::Oracle;
 
+/// Checks a node against the oracle's bounds, provided that it is clean (its version vector describes its state).
 pub(super) fn check(node: &NodeState, oracle: &Oracle) -> Vec<Violation> {
     if !node.is_clean {
         return Vec::new();
     }
-    let wrong = oracle.out_of_bounds(&node.vector, &node.state);
-    wrong
+
+    let mismatches = oracle.out_of_bounds(&node.vector, &node.state);
+    mismatches
         .into_iter()
         .map(|what| Violation::new("I2", format!("{}: {what}", node.name)))
         .collect()

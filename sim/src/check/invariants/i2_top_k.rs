@@ -1,72 +1,85 @@
-//! I2: the placed coverage of a clean replica consists of the most recent blocks of all touches that its vector counts,
-//! up to the capacity and above the watermark. The expected state is computed from the list of all ops.
+//! I2: a clean replica records exactly the most recently used blocks that fit into each worker's cache.
+//!
+//! A replica is *clean* if its version vector describes its state exactly. The oracle replays the ops that the vector
+//! counts to get each worker's *incarnation* (the current lifetime of its cache) and *coverage* (its cached blocks, up
+//! to the capacity and above the eviction watermark). Workers that the oracle cannot predict are left to `i2_bounds`.
 
-use covey_crdt::id::WorkerId;
+use std::collections::BTreeMap;
+
+use covey_crdt::change::HolderKey;
+use covey_crdt::id::{Incarnation, WorkerId};
 
 use super::{NodeState, Violation};
-use crate::check::oracle::Oracle;
+use crate::check::oracle::{Coverage, Oracle};
 
+/// Compares a clean node's incarnations and coverage with the oracle's prediction.
 pub(super) fn check(node: &NodeState, oracle: &Oracle) -> Vec<Violation> {
     if !node.is_clean {
         return Vec::new();
     }
-    // A repair session can transfer the incarnation of a feed before the feed.
-    let records = node
-        .state
-        .records
-        .iter()
-        .map(|(worker, record)| (worker.clone(), record.incarnation.clone()));
-    let feeds = records
-        .filter(|(worker, incarnation)| oracle.has_feed(worker, incarnation))
-        .collect();
-    let (incarnations, coverage) = oracle.expect(&node.vector, &feeds);
-    let mut found = Vec::new();
-    for (worker, incarnation) in &incarnations {
-        let held = node
-            .state
-            .records
-            .get(worker)
-            .map(|record| &record.incarnation);
-        if held != Some(incarnation) {
-            let what = format!(
-                "{}: {worker} has incarnation {held:?}, expected {incarnation:?}",
-                node.name
-            );
-            found.push(Violation::new("I2", what));
-        }
-    }
-    let is_certain = |worker: &WorkerId| oracle.is_certain(worker);
-    let held = node
-        .state
-        .coverage
-        .iter()
-        .filter(|(key, (_, blocks))| !blocks.is_empty() && is_certain(&key.worker));
-    for (key, (_, blocks)) in held {
-        if coverage.get(key) != Some(blocks) {
-            let expected = coverage.get(key).map_or(0, std::collections::BTreeMap::len);
-            let what = format!(
-                "{}: {} covers {} blocks, expected {expected}",
-                node.name,
-                key.worker,
-                blocks.len()
-            );
-            found.push(Violation::new("I2", what));
-        }
-    }
-    for key in coverage.keys() {
-        if node
-            .state
-            .coverage
-            .get(key)
-            .is_none_or(|(_, blocks)| blocks.is_empty())
-        {
-            found.push(Violation::new(
-                "I2",
-                format!("{}: {} lost all its coverage", node.name, key.worker),
+
+    let (incarnations, coverage) = oracle.expect(&node.vector, &feed_incarnations(node, oracle));
+
+    let mut mismatches = Vec::new();
+    for (worker, expected) in &incarnations {
+        let record = node.state.records.get(worker);
+        let actual = record.map(|record| &record.incarnation);
+        if actual != Some(expected) {
+            mismatches.push(format!(
+                "{worker} has incarnation {actual:?}, expected {expected:?}"
             ));
         }
     }
-    found
+    mismatches.extend(coverage_mismatches(node, oracle, &coverage));
+
+    mismatches
+        .into_iter()
+        .map(|what| Violation::new("I2", format!("{}: {what}", node.name)))
+        .collect()
+}
+
+/// Returns the incarnations that the node may have learned from KV event feeds, which its version vector does not
+/// count.
+///
+/// The node need not have the feed yet, because repair can transfer an incarnation before its feed.
+fn feed_incarnations(node: &NodeState, oracle: &Oracle) -> BTreeMap<WorkerId, Incarnation> {
+    node.state
+        .records
+        .iter()
+        .filter(|(worker, record)| oracle.has_feed(worker, &record.incarnation))
+        .map(|(worker, record)| (worker.clone(), record.incarnation.clone()))
+        .collect()
+}
+
+/// Describes each cache for which the node records the wrong blocks, and then each one that it lacks entirely.
+fn coverage_mismatches(
+    node: &NodeState,
+    oracle: &Oracle,
+    expected: &BTreeMap<HolderKey, Coverage>,
+) -> Vec<String> {
+    let actual = &node.state.coverage;
+    let mut mismatches = Vec::new();
+
+    for (key, (_, blocks)) in actual {
+        if blocks.is_empty() || !oracle.is_certain(&key.worker) {
+            continue;
+        }
+        if expected.get(key) != Some(blocks) {
+            let expected_count = expected.get(key).map_or(0, BTreeMap::len);
+            mismatches.push(format!(
+                "{} covers {} blocks, expected {expected_count}",
+                key.worker,
+                blocks.len()
+            ));
+        }
+    }
+
+    for key in expected.keys() {
+        if actual.get(key).is_none_or(|(_, blocks)| blocks.is_empty()) {
+            mismatches.push(format!("{} lost all its coverage", key.worker));
+        }
+    }
+    mismatches
 }
 
 #[cfg(test)]

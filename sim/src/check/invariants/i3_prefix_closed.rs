@@ -1,24 +1,31 @@
-//! I3: placed coverage is prefix-closed at every step, and timestamps never increase with depth.
+//! I3: coverage (the blocks that a replica records as cached) is always prefix-closed.
+//!
+//! Using a block also uses the whole prefix before it. Every block except the first of a prompt, which has depth 1,
+//! must therefore have its parent in the coverage, with a timestamp that is at least as recent.
 
 use super::{NodeState, Violation};
 use crate::check::oracle::Oracle;
 
+/// Reports every block whose parent is missing or older than the block itself.
 pub(super) fn check(node: &NodeState, oracle: &Oracle) -> Vec<Violation> {
-    let mut found = Vec::new();
+    let mut violations = Vec::new();
     for (key, (_, blocks)) in &node.state.coverage {
         for (path, (timestamp, depth)) in blocks {
-            let above = oracle.parent(*path).and_then(|parent| blocks.get(&parent));
-            let is_closed = *depth == 1 || above.is_some_and(|(parent, _)| parent >= timestamp);
-            if !is_closed {
-                let what = format!(
-                    "{}: {} covers {path:?} at depth {depth} but not above it",
-                    node.name, key.worker
-                );
-                found.push(Violation::new("I3", what));
+            let parent = oracle.parent(*path).and_then(|parent| blocks.get(&parent));
+            let has_valid_parent =
+                parent.is_some_and(|(parent_timestamp, _)| parent_timestamp >= timestamp);
+            if *depth == 1 || has_valid_parent {
+                continue;
             }
+
+            let what = format!(
+                "{}: {} covers {path:?} at depth {depth}, but its parent is missing or older",
+                node.name, key.worker
+            );
+            violations.push(Violation::new("I3", what));
         }
     }
-    found
+    violations
 }
 
 #[cfg(test)]

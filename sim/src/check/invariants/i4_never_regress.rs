@@ -1,6 +1,13 @@
-//! I4: watermark and capacity within an incarnation, the incarnation, and the applied vector never decrease.
+//! I4: a replica never regresses.
+//!
+//! Version vector entries and worker *incarnations* (lifetimes of a worker's cache) only increase. Within an
+//! incarnation, the *watermark* (the cutoff at or below which blocks are evicted) only rises, and the cache capacity
+//! only shrinks.
+//!
+//! A removed worker is exempt if its tombstone may have been dropped, because it can then return with older state.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use covey_crdt::change::HolderKey;
 use covey_crdt::id::{Incarnation, ReplicaId, WorkerId};
@@ -11,86 +18,138 @@ use covey_mesh::node::Node;
 use super::Violation;
 use crate::check::oracle::Oracle;
 
-/// The values of a replica at the last check.
+/// A replica's monotonic values as of the previous check.
 #[derive(Clone, Debug, Default)]
 pub struct HighWater {
     vector: BTreeMap<ReplicaId, u64>,
-    records: BTreeMap<WorkerId, (Incarnation, Option<u64>)>,
+    records: BTreeMap<WorkerId, RecordValues>,
     watermarks: BTreeMap<HolderKey, Watermark>,
 }
 
 impl HighWater {
-    /// Compares a node with the last check, and stores its present values.
+    /// Reports every value of `node` that has regressed since the previous call, and remembers the current values.
     pub fn advance(&mut self, name: &str, node: &Node, oracle: &Oracle) -> Vec<Violation> {
-        let mut found = Vec::new();
-        let mut wrong = |what: String| found.push(Violation::new("I4", format!("{name}: {what}")));
+        let current = Self::from_node(node);
+
+        let mut regressions = self.vector_regressions(node);
+        regressions.extend(self.record_regressions(&current, oracle));
+        regressions.extend(self.watermark_regressions(&current, oracle));
+        *self = current;
+
+        regressions
+            .into_iter()
+            .map(|what| Violation::new("I4", format!("{name}: {what}")))
+            .collect()
+    }
+
+    /// Captures the node's current version vector, worker records and watermarks.
+    fn from_node(node: &Node) -> Self {
+        let mut records = BTreeMap::new();
+        for (worker, record) in node.replica().records() {
+            let values = RecordValues {
+                incarnation: record.incarnation.clone(),
+                capacity_tokens: record.capacity_tokens,
+            };
+            records.insert(worker.clone(), values);
+        }
+
+        // A holder is one of a worker's caches. Each has its own watermark.
+        let mut watermarks = BTreeMap::new();
+        for (worker, keyspace, placed) in node.replica().holders() {
+            let key = HolderKey {
+                worker: worker.clone(),
+                keyspace: Arc::clone(keyspace),
+                lane: LaneId::PLAIN,
+            };
+            watermarks.insert(key, placed.watermark());
+        }
+
+        Self {
+            vector: node.vector().replica_ids().collect(),
+            records,
+            watermarks,
+        }
+    }
+
+    /// Describes each version vector entry that decreased.
+    fn vector_regressions(&self, node: &Node) -> Vec<String> {
         let vector = node.vector();
-        for (replica_id, seq) in &self.vector {
-            let is_cut = *replica_id <= vector.watermark();
-            if vector.seq(*replica_id) < *seq && !is_cut {
-                wrong(format!(
-                    "the vector entry of {replica_id:?} decreased from {seq} to {}",
-                    vector.seq(*replica_id)
+
+        let mut regressions = Vec::new();
+        for (&replica_id, &before) in &self.vector {
+            // The vector bounds its size by deliberately dropping the lowest replica IDs.
+            let was_dropped = replica_id <= vector.watermark();
+            let after = vector.seq(replica_id);
+            if after < before && !was_dropped {
+                regressions.push(format!(
+                    "the vector entry of {replica_id:?} decreased from {before} to {after}"
                 ));
             }
         }
-        self.vector = vector.replica_ids().collect();
-        let mut records = BTreeMap::new();
-        for (worker, (incarnation, capacity)) in &self.records {
-            match node.replica().record(worker) {
-                _ if oracle.may_be_forgotten(worker) => {}
-                Some(now) if now.incarnation < *incarnation => {
-                    wrong(format!("the incarnation of {worker} decreased"))
-                }
-                Some(now)
-                    if now.incarnation == *incarnation && grows(*capacity, now.capacity_tokens) =>
-                {
-                    wrong(format!(
-                        "the capacity of {worker} grew within an incarnation"
-                    ));
-                }
-                Some(_) => {}
-                None => wrong(format!("the record of {worker} is missing")),
+        regressions
+    }
+
+    /// Describes each worker that disappeared, returned to an older incarnation, or gained capacity within one.
+    fn record_regressions(&self, current: &Self, oracle: &Oracle) -> Vec<String> {
+        let mut regressions = Vec::new();
+        for (worker, before) in &self.records {
+            if oracle.may_be_forgotten(worker) {
+                continue;
             }
-        }
-        for (worker, record) in node.replica().records() {
-            records.insert(
-                worker.clone(),
-                (record.incarnation.clone(), record.capacity_tokens),
-            );
-        }
-        let mut watermarks = BTreeMap::new();
-        for (worker, keyspace, placed) in node.replica().holders() {
-            let keyspace = std::sync::Arc::clone(keyspace);
-            let key = HolderKey {
-                worker: worker.clone(),
-                keyspace,
-                lane: LaneId::PLAIN,
+            let Some(after) = current.records.get(worker) else {
+                regressions.push(format!("the record of {worker} is missing"));
+                continue;
             };
-            let incarnation = |records: &BTreeMap<WorkerId, (Incarnation, Option<u64>)>| {
-                records
-                    .get(worker)
-                    .map(|(incarnation, _)| incarnation.clone())
-            };
-            let same = incarnation(&self.records) == incarnation(&records)
-                && !oracle.may_be_forgotten(worker);
-            if same
-                && self
-                    .watermarks
-                    .get(&key)
-                    .is_some_and(|watermark| *watermark > placed.watermark())
+
+            if after.incarnation < before.incarnation {
+                regressions.push(format!("the incarnation of {worker} decreased"));
+            } else if after.incarnation == before.incarnation
+                && capacity_grew(before.capacity_tokens, after.capacity_tokens)
             {
-                wrong(format!("the watermark of {worker} decreased"));
+                regressions.push(format!(
+                    "the capacity of {worker} grew within an incarnation"
+                ));
             }
-            watermarks.insert(key, placed.watermark());
         }
-        self.watermarks = watermarks;
-        self.records = records;
-        found
+        regressions
+    }
+
+    /// Describes each watermark that decreased within an incarnation.
+    fn watermark_regressions(&self, current: &Self, oracle: &Oracle) -> Vec<String> {
+        let mut regressions = Vec::new();
+        for (key, after) in &current.watermarks {
+            let worker = &key.worker;
+            if self.incarnation(worker) != current.incarnation(worker)
+                || oracle.may_be_forgotten(worker)
+            {
+                continue;
+            }
+
+            if self
+                .watermarks
+                .get(key)
+                .is_some_and(|before| before > after)
+            {
+                regressions.push(format!("the watermark of {worker} decreased"));
+            }
+        }
+        regressions
+    }
+
+    fn incarnation(&self, worker: &WorkerId) -> Option<&Incarnation> {
+        self.records.get(worker).map(|record| &record.incarnation)
     }
 }
 
-const fn grows(before: Option<u64>, after: Option<u64>) -> bool {
+/// The monotonic parts of a worker record.
+#[derive(Clone, Debug)]
+struct RecordValues {
+    incarnation: Incarnation,
+    capacity_tokens: Option<u64>,
+}
+
+/// Returns whether a capacity increased. An unknown capacity counts as larger than any known one.
+const fn capacity_grew(before: Option<u64>, after: Option<u64>) -> bool {
     match (before, after) {
         (Some(before), Some(after)) => after > before,
         (Some(_), None) => true,

@@ -1,41 +1,38 @@
-//! I5: coverage that a watermark or the removal of a worker retired does not return.
+//! I5: evicted blocks, and the blocks of removed workers, never reappear in a replica.
+//!
+//! A block's *rank* is its position in the eviction order, given by its timestamp and its depth in the prompt. Each
+//! cache has a *watermark*: all blocks ranked at or below it are evicted.
 
 use covey_crdt::timestamp::Rank;
 
 use super::{NodeState, Violation};
 
+/// Reports each cache that has blocks at or below its watermark, or has blocks although its worker is gone.
 pub(super) fn check(node: &NodeState) -> Vec<Violation> {
-    let mut found = Vec::new();
+    let name = &node.name;
+    let mut violations = Vec::new();
+
     for (key, (watermark, blocks)) in &node.state.coverage {
-        let below = blocks
+        let worker = &key.worker;
+        let evicted = blocks
             .values()
-            .filter(|(timestamp, depth)| {
-                Rank {
-                    timestamp: *timestamp,
-                    depth: *depth,
-                } <= *watermark
-            })
+            .map(|&(timestamp, depth)| Rank { timestamp, depth })
+            .filter(|rank| rank <= watermark)
             .count();
-        if below > 0 {
-            let what = format!(
-                "{}: {below} blocks of {} are at or below its watermark",
-                node.name, key.worker
-            );
-            found.push(Violation::new("I5", what));
+        if evicted > 0 {
+            let what =
+                format!("{name}: {evicted} blocks of {worker} are at or below its watermark");
+            violations.push(Violation::new("I5", what));
         }
-        let is_removed = node
-            .state
-            .records
-            .get(&key.worker)
-            .is_none_or(|record| record.incarnation.is_removed());
+
+        let record = node.state.records.get(worker);
+        let is_removed = record.is_none_or(|record| record.incarnation.is_removed());
         if is_removed && !blocks.is_empty() {
-            found.push(Violation::new(
-                "I5",
-                format!("{}: removed {} covers blocks", node.name, key.worker),
-            ));
+            let what = format!("{name}: removed {worker} covers blocks");
+            violations.push(Violation::new("I5", what));
         }
     }
-    found
+    violations
 }
 
 #[cfg(test)]

@@ -1,18 +1,24 @@
-//! I6: every placed block comes from a request that the worker accepted in its present incarnation.
+//! I6: a replica contains no phantom blocks.
+//!
+//! Every block in a worker's *coverage* (the cached blocks inferred from routed requests) must come from a request that
+//! the worker accepted in its current *incarnation* (the current lifetime of its cache). The oracle records all
+//! accepted requests.
 
 use super::{NodeState, Violation};
 use crate::check::oracle::Oracle;
 
+/// Reports the first phantom block in each cache, and any coverage that belongs to an unknown worker.
 pub(super) fn check(node: &NodeState, oracle: &Oracle) -> Vec<Violation> {
-    let mut found = Vec::new();
+    let mut violations = Vec::new();
     for (key, (_, blocks)) in &node.state.coverage {
         let Some(record) = node.state.records.get(&key.worker) else {
-            found.push(Violation::new(
+            violations.push(Violation::new(
                 "I6",
                 format!("{}: coverage of unknown {}", node.name, key.worker),
             ));
             continue;
         };
+
         let phantom = blocks
             .keys()
             .find(|path| !oracle.was_accepted(&key.worker, &record.incarnation, **path));
@@ -21,10 +27,10 @@ pub(super) fn check(node: &NodeState, oracle: &Oracle) -> Vec<Violation> {
                 "{}: {} never accepted {path:?} in {:?}",
                 node.name, key.worker, record.incarnation
             );
-            found.push(Violation::new("I6", what));
+            violations.push(Violation::new("I6", what));
         }
     }
-    found
+    violations
 }
 
 #[cfg(test)]

@@ -1,7 +1,11 @@
-//! I7: an event-fed holder equals its lane of the worker's cache at the position of the holder. The check covers the
-//! feeds in every replica and every subscriber that reports an exact state.
+//! I7: the blocks that a gateway derives from KV events match the engine's actual cache.
 //!
-//! Feeds without the complete cache can miss blocks but must not contain others.
+//! A *feed* is the replicated sequence of a worker's KV events, and its *position* says how far it has been applied. A
+//! complete feed must equal the engine's cache at that position in every *lane* (attention group and memory tier). An
+//! incomplete feed may lack blocks, but must not have extra ones.
+//!
+//! The check covers the feeds in every replica, and every *subscriber* (the receiver of a worker's events) that claims
+//! to know the exact state.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -12,20 +16,20 @@ use covey_crdt::stored::{Generation, StoredKey};
 use super::{NodeState, Violation};
 use crate::world::caches::{Cache, LaneBlock};
 
-/// State of a subscriber that reports it as exact.
+/// A subscriber's claim to know exactly what a worker caches.
 #[derive(Clone, Debug)]
 pub struct ExactClaim {
-    /// Name of the gateway.
+    /// The name of the subscriber's gateway.
     pub name: String,
-    /// The worker.
+    /// The worker that the claim is about.
     pub worker: WorkerId,
-    /// Position of the state.
+    /// The feed position that the claim applies to.
     pub key: StoredKey,
     /// The blocks of all lanes.
     pub blocks: BTreeSet<LaneBlock>,
 }
 
-/// The caches of all engine processes, by worker.
+/// The cache history of every engine process that each worker has run.
 #[derive(Clone, Debug, Default)]
 pub struct EngineStates<'a>(BTreeMap<WorkerId, &'a [Cache]>);
 
@@ -39,9 +43,11 @@ impl<'a> EngineStates<'a> {
         self.0.get(worker).copied().unwrap_or_default()
     }
 
-    /// Returns the processes that had these blocks at a position, or at least these blocks if they are not complete.
-    /// Two processes can have the same boot ID, and after a restart the incarnation can still have the boot ID of the
-    /// previous process.
+    /// Returns the worker's processes whose cache held `blocks` at the position in `key`. Unless `is_complete`, the
+    /// cache may have held other blocks too.
+    ///
+    /// All processes are candidates because the boot ID in `key` is ambiguous: two processes can have the same ID, and
+    /// after a restart the feed can still carry the previous one.
     pub(super) fn matching<'b>(
         &self,
         worker: &WorkerId,
@@ -49,64 +55,83 @@ impl<'a> EngineStates<'a> {
         blocks: &'b BTreeSet<LaneBlock>,
         is_complete: bool,
     ) -> impl Iterator<Item = &'a Cache> + use<'a, 'b> {
-        let (position, has_gap) = (key.position, key.generation != Generation::default());
+        let position = key.position;
+        // A feed starts a new generation when it has missed events.
+        let has_gap = key.generation != Generation::default();
+
         self.processes(worker).iter().filter(move |cache| {
-            // A reset completes a feed after a gap. But vLLM keeps its host memory, and no event repeats these blocks.
-            let is_lost = |block: &LaneBlock| has_gap && cache.has_outlived_reset(block, position);
-            cache.at(position).is_some_and(|held| {
-                blocks.is_subset(&held) && (!is_complete || held.difference(blocks).all(is_lost))
-            })
+            let Some(cached) = cache.at(position) else {
+                return false;
+            };
+            if !blocks.is_subset(&cached) {
+                return false;
+            }
+            if !is_complete {
+                return true;
+            }
+
+            // After a gap, a cache reset makes the feed complete again. However, vLLM keeps its host memory across a
+            // reset and never announces those blocks again, so the feed is allowed to lack them.
+            cached
+                .difference(blocks)
+                .all(|block| has_gap && cache.has_outlived_reset(block, position))
         })
     }
 
-    /// Describes the difference between blocks and the caches of all processes.
+    /// Describes how `blocks` differs from what each of the worker's processes cached at `position`.
     fn differences(
         &self,
         worker: &WorkerId,
         position: u64,
         blocks: &BTreeSet<LaneBlock>,
     ) -> String {
-        let each = self.processes(worker).iter().enumerate().map(|(nth, cache)| match cache.at(position) {
-            None => format!("process {nth} is at {}", cache.position()),
-            Some(held) => {
-                let (missing, extra) = (held.difference(blocks).count(), blocks.difference(&held).count());
-                let lanes: BTreeSet<_> = blocks.difference(&held).map(|(lane, _)| lane).collect();
-                format!("compared with process {nth}, {missing} blocks are missing and {extra} are additional, in the lanes {lanes:?}")
-            }
-        });
-        each.collect::<Vec<_>>().join(", ")
+        let mut descriptions = Vec::new();
+        for (process, cache) in self.processes(worker).iter().enumerate() {
+            let Some(cached) = cache.at(position) else {
+                descriptions.push(format!("process {process} is at {}", cache.position()));
+                continue;
+            };
+
+            let missing = cached.difference(blocks).count();
+            let extra = blocks.difference(&cached).count();
+            let lanes: BTreeSet<_> = blocks.difference(&cached).map(|(lane, _)| lane).collect();
+            descriptions.push(format!(
+                "compared with process {process}, {missing} blocks are missing and {extra} are extra (lanes {lanes:?})"
+            ));
+        }
+        descriptions.join(", ")
     }
 }
 
-/// Checks the feeds of a replica.
+/// Checks a replica's feeds. A feed is skipped while it has applied only part of an event batch.
 pub(super) fn check(node: &NodeState, engines: &EngineStates<'_>) -> Vec<Violation> {
-    let is_wrong = |(worker, feed): &(&WorkerId, &ExpandedFeed)| {
-        feed.is_last && !is_true(worker, feed, engines)
-    };
-    node.state
-        .feeds
-        .iter()
-        .filter(is_wrong)
-        .map(|(worker, feed)| violation(&node.name, worker, feed, engines))
-        .collect()
+    let mut violations = Vec::new();
+    for (worker, feed) in &node.state.feeds {
+        if feed.is_last && !matches_engine(worker, feed, engines) {
+            violations.push(violation(&node.name, worker, feed, engines));
+        }
+    }
+    violations
 }
 
-/// Describes a wrong feed at the gateway `name`.
+/// Builds the violation for a feed at gateway `name` that does not match the engine's cache.
 pub(super) fn violation(
     name: &str,
     worker: &WorkerId,
     feed: &ExpandedFeed,
     engines: &EngineStates<'_>,
 ) -> Violation {
-    let differs = engines.differences(worker, feed.key.position, &blocks(feed));
-    let (key, is_complete) = (&feed.key, feed.is_complete);
+    let differences = engines.differences(worker, feed.key.position, &blocks(feed));
+    let ExpandedFeed {
+        key, is_complete, ..
+    } = feed;
     let what = format!(
-        "{name}: the feed of {worker} at {key:?} (complete: {is_complete}) is wrong: {differs}"
+        "{name}: the feed of {worker} at {key:?} (complete: {is_complete}) is wrong: {differences}"
     );
     Violation::new("I7", what)
 }
 
-/// Returns the blocks of all lanes of a feed.
+/// Collects a feed's blocks from all lanes.
 pub(super) fn blocks(feed: &ExpandedFeed) -> BTreeSet<LaneBlock> {
     let lanes = feed.lanes.iter();
     lanes
@@ -114,33 +139,34 @@ pub(super) fn blocks(feed: &ExpandedFeed) -> BTreeSet<LaneBlock> {
         .collect()
 }
 
-fn is_true(worker: &WorkerId, feed: &ExpandedFeed, engines: &EngineStates<'_>) -> bool {
+/// Returns whether the feed matches the cache of any of the worker's processes.
+fn matches_engine(worker: &WorkerId, feed: &ExpandedFeed, engines: &EngineStates<'_>) -> bool {
     engines
         .matching(worker, &feed.key, &blocks(feed), feed.is_complete)
         .next()
         .is_some()
 }
 
-/// Checks the subscribers that report an exact state.
+/// Reports each claim that matches none of its worker's engine processes.
 #[must_use]
 pub fn check_claims(claims: &[ExactClaim], engines: &EngineStates<'_>) -> Vec<Violation> {
-    let is_true = |claim: &ExactClaim| {
-        engines
-            .matching(&claim.worker, &claim.key, &claim.blocks, true)
-            .next()
-            .is_some()
-    };
-    let wrong = claims.iter().filter(|claim| !is_true(claim));
-    wrong
-        .map(|claim| {
-            let (name, worker, key) = (&claim.name, &claim.worker, &claim.key);
-            let differs = engines.differences(worker, key.position, &claim.blocks);
-            Violation::new(
-                "I7",
-                format!("{name} reports {worker} as exact at {key:?}: {differs}"),
-            )
-        })
-        .collect()
+    let mut violations = Vec::new();
+    for claim in claims {
+        let ExactClaim {
+            name,
+            worker,
+            key,
+            blocks,
+        } = claim;
+        if engines.matching(worker, key, blocks, true).next().is_some() {
+            continue;
+        }
+
+        let differences = engines.differences(worker, key.position, blocks);
+        let what = format!("{name} reports {worker} as exact at {key:?}: {differences}");
+        violations.push(Violation::new("I7", what));
+    }
+    violations
 }
 
 #[cfg(test)]

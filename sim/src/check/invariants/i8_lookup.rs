@@ -1,5 +1,8 @@
-//! I8: a lookup in the read index equals a brute-force result for the same state. Every simulated node feeds the
-//! gateway's own read index. The check looks up random chains in it and in the expanded replica.
+//! I8: a lookup in the read index gives the same result as a brute-force search of the replica.
+//!
+//! The *read index* is the structure that the router queries for cached prefixes. Every simulated node applies its
+//! changes to the production implementation, where they become visible once they are *published*. The checker looks up
+//! random *chains* (a prompt's block hashes) in both the index and the replica.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -18,25 +21,25 @@ use covey_router::index::{Index, IndexWriter, Reading};
 use super::{EngineStates, IndexedFeed, PeerPending, Violation, i8_reuse};
 use crate::world::caches::Prompt;
 
-/// A chain to look up.
+/// A chain to look up, with the keyspace (model, block size and hash scheme) that it belongs to.
 pub type Query = (Arc<Keyspace>, Vec<BlockHash>);
 
-/// Loads by gateway replica ID and worker.
+/// The load that each gateway, identified by its replica ID, puts on each worker.
 pub type Loads = BTreeMap<(ReplicaId, WorkerId), Load>;
 
-/// The read index of a gateway.
+/// A gateway's read index, with the methods that check it.
 #[derive(Debug)]
 pub struct ReadIndex {
     replica_id: ReplicaId,
     workers: Arc<Fleet>,
     index: Arc<Index>,
     writer: IndexWriter,
-    /// Number of changes since the last publication.
+    /// The number of changes since the last full batch was published.
     unpublished: usize,
 }
 
 /// Changes are published in batches of this size, as in a gateway under load.
-const BATCH: usize = 256;
+const PUBLISH_BATCH_SIZE: usize = 256;
 
 impl ReadIndex {
     /// Creates an empty index.
@@ -54,34 +57,34 @@ impl ReadIndex {
         }
     }
 
-    /// Applies a change of the replica.
+    /// Applies a replica change to the index.
     pub fn changed(&mut self, change: Change) {
         self.writer.changed(change);
         self.count_change();
     }
 
-    /// Sets the load of a gateway on a worker.
+    /// Sets the load that a gateway puts on a worker.
     pub fn load(&mut self, replica_id: ReplicaId, worker: &WorkerId, load: Load) {
         self.writer.load(replica_id, worker, load);
         self.count_change();
     }
 
-    /// Sets the pending prompts of a gateway at a worker.
+    /// Sets the prompts that a gateway has in flight at a worker.
     pub fn pending(&mut self, replica_id: ReplicaId, worker: &WorkerId, hashes: PendingHashes) {
         self.writer.pending(replica_id, worker, hashes);
         self.count_change();
     }
 
-    /// Publishes the index and compares its pending prompts with those of the host.
+    /// Publishes the index and compares its pending prompts with those that the gateway received from its peers.
     pub fn check_pending(&mut self, name: &str, pending: &PeerPending) -> Option<Violation> {
         let _retry = self.writer.publish();
         pending.check_index(name, &self.index.load(), &self.workers)
     }
 
-    /// Publishes the index and compares its predictions for a worker with the hits of its engine. Returns these hits.
+    /// Publishes the index and checks its cache hit predictions for one worker. Returns the engine's actual hits.
     ///
     /// # Errors
-    /// If the feed or a prediction is wrong.
+    /// Returns the violation if the worker's KV event feed or a prediction is wrong.
     pub fn check_reuse(
         &mut self,
         indexed: IndexedFeed<'_>,
@@ -93,15 +96,16 @@ impl ReadIndex {
         i8_reuse::check(&self.index.load(), number, indexed, engines, prompts)
     }
 
+    /// Counts a change, and publishes the index if that completes a batch.
     fn count_change(&mut self) {
         self.unpublished += 1;
-        if self.unpublished >= BATCH {
+        if self.unpublished >= PUBLISH_BATCH_SIZE {
             self.unpublished = 0;
             let _retry = self.writer.publish();
         }
     }
 
-    /// Publishes the index and compares its results with the state of the replica and the load registers.
+    /// Publishes the index, then compares its lookups with the replica's `state` and its load totals with `loads`.
     pub fn check(
         &mut self,
         name: &str,
@@ -109,117 +113,155 @@ impl ReadIndex {
         loads: &Loads,
         queries: &[Query],
     ) -> Vec<Violation> {
-        let mut found = Vec::new();
-        if self.writer.publish().is_some() {
-            found.push(Violation::new(
-                "I8",
-                format!("{name}: the index cannot be published although it has no reader"),
-            ));
+        let mut violations = Vec::new();
+
+        // Only a reader that still holds an old snapshot can postpone publication, and there is none here.
+        let retry = self.writer.publish();
+        if retry.is_some() {
+            let what = format!("{name}: the index cannot be published although it has no reader");
+            violations.push(Violation::new("I8", what));
         }
-        let reading = self.index.load();
-        found.extend(
-            queries
-                .iter()
-                .filter_map(|query| wrong_lookup(name, &reading, state, query)),
-        );
-        found.extend(self.wrong_loads(name, &reading, loads));
-        found
+
+        let snapshot = self.index.load();
+        for query in queries {
+            violations.extend(check_lookup(name, &snapshot, state, query));
+        }
+        violations.extend(self.check_loads(name, &snapshot, loads));
+        violations
     }
 
-    fn wrong_loads(&self, name: &str, reading: &Reading, loads: &Loads) -> Vec<Violation> {
-        let mut sums: BTreeMap<&WorkerId, Load> = BTreeMap::new();
+    /// Checks that the index has the total load that all other gateways put on each worker.
+    fn check_loads(&self, name: &str, snapshot: &Reading, loads: &Loads) -> Vec<Violation> {
+        let mut totals: BTreeMap<&WorkerId, Load> = BTreeMap::new();
         for ((replica_id, worker), load) in loads {
-            let sum = sums.entry(worker).or_default();
+            let total = totals.entry(worker).or_default();
             if *replica_id != self.replica_id {
-                *sum = sum.plus(*load);
+                *total = total.plus(*load);
             }
         }
-        let wrong = sums.into_iter().filter_map(|(worker, sum)| {
-            let seen = self
+
+        let mut violations = Vec::new();
+        for (worker, expected) in totals {
+            let actual = self
                 .workers
                 .find(worker)
-                .map_or_else(Load::default, |worker| reading.others(worker.no()));
-            (seen != sum).then(|| {
-                format!("{name}: the index has {seen:?} on {worker}, the registers have {sum:?}")
-            })
-        });
-        wrong.map(|what| Violation::new("I8", what)).collect()
+                .map_or_else(Load::default, |worker| snapshot.others(worker.no()));
+            if actual != expected {
+                let what = format!(
+                    "{name}: the index has {actual:?} on {worker}, the registers have {expected:?}"
+                );
+                violations.push(Violation::new("I8", what));
+            }
+        }
+        violations
     }
 }
 
-fn wrong_lookup(
+/// Checks that a lookup lists each matching worker exactly once, with the same prefix length as a brute-force search.
+fn check_lookup(
     name: &str,
-    reading: &Reading,
+    snapshot: &Reading,
     state: &Expanded,
     (keyspace, chain): &Query,
 ) -> Option<Violation> {
-    let overlap = reading.lookup(keyspace, chain);
-    let mut found = BTreeMap::new();
+    let overlap = snapshot.lookup(keyspace, chain);
+
+    // Each step of the result lists the workers that cache the same number of leading blocks.
+    let mut actual = BTreeMap::new();
     for step in overlap.steps() {
         for number in step.iter() {
-            let worker = reading.id(number).cloned();
-            let is_duplicate = found.insert(worker.clone(), step.depth).is_some();
-            if worker.is_none() || is_duplicate {
-                let what = format!(
-                    "{name}: a lookup contains {worker:?}, which is unknown or a duplicate"
-                );
-                return Some(Violation::new("I8", what));
+            match snapshot.id(number) {
+                Some(worker) if !actual.contains_key(worker) => {
+                    actual.insert(worker.clone(), step.depth);
+                }
+                worker => {
+                    let what = format!(
+                        "{name}: a lookup contains {worker:?}, which is unknown or a duplicate"
+                    );
+                    return Some(Violation::new("I8", what));
+                }
             }
         }
     }
+
     let expected = brute_force(state, keyspace, chain);
-    let found: BTreeMap<WorkerId, u32> = found
-        .into_iter()
-        .filter_map(|(worker, depth)| Some((worker?, depth)))
-        .collect();
-    (found != expected).then(|| {
-        let (model, blocks) = (keyspace.model.as_str(), chain.len());
-        let what = format!(
-            "{name}: for {blocks} blocks in {model} the index has {found:?}, the state {expected:?}"
-        );
-        Violation::new("I8", what)
-    })
+    if actual == expected {
+        return None;
+    }
+
+    let what = format!(
+        "{name}: for {} blocks in {} the index has {actual:?}, the state {expected:?}",
+        chain.len(),
+        keyspace.model.as_str()
+    );
+    Some(Violation::new("I8", what))
 }
 
-/// Returns the number of blocks that each worker covers, by checking every prefix.
+/// Returns how many leading blocks of `chain` each worker caches. Workers without a match are omitted.
 fn brute_force(
     state: &Expanded,
     keyspace: &Arc<Keyspace>,
     chain: &[BlockHash],
 ) -> BTreeMap<WorkerId, u32> {
-    let mut found = BTreeMap::new();
+    let mut depths = BTreeMap::new();
     for (worker, record) in &state.records {
+        if record.incarnation.is_removed() {
+            continue;
+        }
+
         let key = HolderKey {
             worker: worker.clone(),
             keyspace: Arc::clone(keyspace),
             lane: LaneId::PLAIN,
         };
-        if record.incarnation.is_removed() {
-            continue;
-        }
-        let placed = state.coverage.get(&key).map(|(_, blocks)| blocks);
-        let mut path = PathId::ROOT;
-        let covered = chain.iter().take_while(|block| {
-            path = path.child(**block);
-            placed.is_some_and(|blocks| blocks.contains_key(&path))
-        });
-        let set = state
-            .feeds
-            .get(worker)
-            // One lane says nothing about a worker that has several.
-            .filter(|feed| feed.layout.is_none())
-            // The only group that events have named need not be the first one.
-            .and_then(|feed| feed.lanes.iter().find(|((of, _), _)| of == keyspace))
-            .map(|(_, blocks)| blocks);
-        let stored = chain
-            .iter()
-            .take_while(|block| set.is_some_and(|set| set.contains(block)));
-        let depth = covered.count().max(stored.count()) as u32;
+        let depth = placed_depth(state, &key, chain).max(feed_depth(state, &key, chain));
         if depth > 0 {
-            found.insert(worker.clone(), depth);
+            depths.insert(key.worker, depth as u32);
         }
     }
-    found
+    depths
+}
+
+/// Returns how many leading blocks of `chain` a worker caches according to the requests routed to it.
+fn placed_depth(state: &Expanded, key: &HolderKey, chain: &[BlockHash]) -> usize {
+    let Some((_, blocks)) = state.coverage.get(key) else {
+        return 0;
+    };
+
+    let mut path = PathId::ROOT;
+    for (depth, block) in chain.iter().enumerate() {
+        path = path.child(*block);
+        if !blocks.contains_key(&path) {
+            return depth;
+        }
+    }
+    chain.len()
+}
+
+/// Returns how many leading blocks of `chain` a worker caches according to its KV event feed.
+fn feed_depth(state: &Expanded, key: &HolderKey, chain: &[BlockHash]) -> usize {
+    let Some(feed) = state.feeds.get(&key.worker) else {
+        return 0;
+    };
+
+    // A feed with a layout has several lanes (independently evicted caches), and no single lane determines a cache hit.
+    // `i8_reuse` checks such workers.
+    if feed.layout.is_some() {
+        return 0;
+    }
+
+    // Ignore the lane ID, because the only attention group that has appeared in events need not be the first.
+    let lane = feed
+        .lanes
+        .iter()
+        .find(|((keyspace, _), _)| *keyspace == key.keyspace);
+    let Some((_, blocks)) = lane else {
+        return 0;
+    };
+    chain
+        .iter()
+        .take_while(|block| blocks.contains(block))
+        .count()
 }
 
 #[cfg(test)]

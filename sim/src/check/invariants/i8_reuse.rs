@@ -1,8 +1,10 @@
-//! I8 for engines with events: the index predicts the tokens that the engine would reuse, in each tier, at the position
-//! of its feed.
+//! I8 for engines with KV events: the index predicts exactly how many tokens the engine would reuse from each memory
+//! tier (device or host).
 //!
-//! The reference is the engine model's own lookup with the engine's real groups. It runs on the blocks of the feed,
-//! which I7 compares with the cache. So the check also covers the layout, and feeds that lack some blocks.
+//! The reference is the engine model's cache lookup with the engine's actual attention groups. It runs on the blocks in
+//! the worker's *feed* (the replicated state of its KV events), which I7 compares with the real cache. The check
+//! therefore also works for incomplete feeds, and verifies the feed's *layout*: its list of *lanes*, one for each
+//! attention group and tier.
 
 use std::collections::BTreeSet;
 
@@ -18,95 +20,152 @@ use super::Violation;
 use super::i7_stored::{self, EngineStates};
 use crate::world::caches::{BLOCK_TOKENS, Cache, LaneBlock, Prompt, keyspace};
 
-/// A worker in the index of a gateway, and its feed in the replica of this gateway.
+/// A worker in a gateway's index, together with the worker's feed in that gateway's replica.
 #[derive(Clone, Copy, Debug)]
 pub struct IndexedFeed<'a> {
-    /// Name of the gateway.
+    /// The gateway's name.
     pub name: &'a str,
-    /// The worker.
+    /// The worker whose predictions are checked.
     pub worker: &'a WorkerId,
-    /// The feed.
+    /// The worker's feed.
     pub feed: &'a ExpandedFeed,
 }
 
-/// Compares the predictions for a worker with the hits of its engine. Returns the hits; none if the state cannot be
-/// compared.
+/// Compares the index's prediction for each prompt with the engine's cache hit. `number` identifies the worker in the
+/// index, if the index knows it.
+///
+/// Returns the hits, or an empty list if the gateway cannot be expected to predict them yet.
 ///
 /// # Errors
-/// If the feed was never the cache of the engine (I7), or a prediction differs.
+/// Returns an I7 violation if the feed matches no engine process, and an I8 violation if a prediction is wrong.
 pub(super) fn check(
-    reading: &Reading,
+    snapshot: &Reading,
     number: Option<WorkerNo>,
-    IndexedFeed { name, worker, feed }: IndexedFeed<'_>,
+    indexed: IndexedFeed<'_>,
     engines: &EngineStates<'_>,
     prompts: &[Prompt],
 ) -> Result<Vec<Hit>, Violation> {
+    let IndexedFeed { name, worker, feed } = indexed;
     let blocks = i7_stored::blocks(feed);
-    // Only a store on the device lists all groups. A subscriber that has started late may not have seen one.
+
+    // Only events that store blocks on the device list all groups, and a late subscriber may not have seen one.
     let knows_groups =
         feed.is_complete || blocks.iter().any(|(lane, _)| lane.tier() == Tier::Device);
-    if !feed.is_last || !knows_groups {
+    let is_mid_batch = !feed.is_last;
+    if is_mid_batch || !knows_groups {
         return Ok(Vec::new());
     }
-    let keyspace = keyspace();
-    let predict = |prompt: &Prompt| {
-        let lookup = reading.reuse(
-            &keyspace,
-            &prompt.chain,
-            prompt.tokens.into(),
-            &ReuseSettings::default(),
-        );
-        let reuse = number.map(|number| lookup.at(number)).unwrap_or_default();
-        (reuse.tokens, reuse.host_tokens)
-    };
-    let predicted: Vec<_> = prompts.iter().map(predict).collect();
-    let known_groups = feed.layout.as_ref().map_or(1, |layout| {
-        let lanes = layout.lanes().iter();
-        lanes.filter(|it| it.lane.tier() == Tier::Device).count()
-    });
-    let has_all_batches = feed.is_complete && feed.key.generation == Generation::default();
-    let mut wrong = None;
+
+    // The feed can match several of the worker's past processes. The predictions must be right for one of them.
+    let predictions = predict(snapshot, number, prompts);
+    let mut mismatch = None;
     for cache in engines.matching(worker, &feed.key, &blocks, feed.is_complete) {
-        // No gateway can know a group that no event has named.
-        if known_groups < cache.groups().len()
-            && cache.can_hide_groups(feed.key.position, has_all_batches)
-        {
+        if may_have_unseen_groups(feed, cache) {
             return Ok(Vec::new());
         }
+
         let hits: Vec<_> = prompts
             .iter()
-            .map(|prompt| hit(cache, &blocks, prompt))
+            .map(|prompt| engine_hit(cache, &blocks, prompt))
             .collect();
-        let differs = |nth: &usize| {
-            let hit = hits[*nth];
-            predicted[*nth] != (hit.tokens().into(), hit.host_tokens.into())
-        };
-        let Some(nth) = (0..prompts.len()).find(differs) else {
+        let first_wrong = predictions
+            .iter()
+            .zip(&hits)
+            .position(|(prediction, hit)| !prediction.matches(*hit));
+        let Some(index) = first_wrong else {
             return Ok(hits);
         };
-        wrong = Some((nth, hits[nth], cache));
+        mismatch = Some((index, hits[index], cache));
     }
-    let Some((nth, hit, cache)) = wrong else {
-        return Err(i7_stored::violation(name, worker, feed, engines));
-    };
-    let ((tokens, host_tokens), key) = (predicted[nth], &feed.key);
+
+    Err(match mismatch {
+        Some((index, hit, cache)) => {
+            misprediction(indexed, &prompts[index], predictions[index], hit, cache)
+        }
+        None => i7_stored::violation(name, worker, feed, engines),
+    })
+}
+
+/// The cache hit that the index predicts for a prompt.
+#[derive(Clone, Copy)]
+struct Prediction {
+    /// Tokens reused from any tier.
+    tokens: u64,
+    /// Tokens reused from host memory.
+    host_tokens: u64,
+}
+
+impl Prediction {
+    fn matches(self, hit: Hit) -> bool {
+        self.tokens == u64::from(hit.tokens()) && self.host_tokens == u64::from(hit.host_tokens)
+    }
+}
+
+/// Looks up each prompt in the index. A worker that the index does not know is predicted to reuse nothing.
+fn predict(snapshot: &Reading, number: Option<WorkerNo>, prompts: &[Prompt]) -> Vec<Prediction> {
+    let keyspace = keyspace();
+    let settings = ReuseSettings::default();
+
+    prompts
+        .iter()
+        .map(|prompt| {
+            let lookup = snapshot.reuse(&keyspace, &prompt.chain, prompt.tokens.into(), &settings);
+            let reuse = number.map(|number| lookup.at(number)).unwrap_or_default();
+            Prediction {
+                tokens: reuse.tokens,
+                host_tokens: reuse.host_tokens,
+            }
+        })
+        .collect()
+}
+
+/// Returns whether the feed lacks an attention group that may not have appeared in any event. No gateway could know
+/// about such a group.
+fn may_have_unseen_groups(feed: &ExpandedFeed, cache: &Cache) -> bool {
+    let known_groups = feed.layout.as_ref().map_or(1, |layout| {
+        layout
+            .lanes()
+            .iter()
+            .filter(|entry| entry.lane.tier() == Tier::Device)
+            .count()
+    });
+    let has_all_batches = feed.is_complete && feed.key.generation == Generation::default();
+
+    known_groups < cache.groups().len() && cache.can_hide_groups(feed.key.position, has_all_batches)
+}
+
+/// Builds the violation for a `prediction` that differs from the engine's `hit`.
+fn misprediction(
+    IndexedFeed { name, worker, feed }: IndexedFeed<'_>,
+    prompt: &Prompt,
+    prediction: Prediction,
+    hit: Hit,
+    cache: &Cache,
+) -> Violation {
+    let Prediction {
+        tokens,
+        host_tokens,
+    } = prediction;
     let layout = feed
         .layout
         .as_ref()
         .map_or_else(|| "none".to_owned(), ToString::to_string);
+
     let what = format!(
-        "{name}: for {} tokens at {worker}, the index predicts {tokens} ({host_tokens} from the host), but the engine with {:?} has {hit:?}; \
-         the feed is at {key:?} (complete: {}, layout: {layout})",
-        prompts[nth].tokens,
+        "{name}: for {} tokens at {worker}, the index predicts {tokens} ({host_tokens} from the host), \
+         but the engine with {:?} has {hit:?}; the feed is at {:?} (complete: {}, layout: {layout})",
+        prompt.tokens,
         cache.groups(),
+        feed.key,
         feed.is_complete,
     );
-    Err(Violation::new("I8", what))
+    Violation::new("I8", what)
 }
 
-fn hit(cache: &Cache, blocks: &BTreeSet<LaneBlock>, prompt: &Prompt) -> Hit {
-    // A gateway never predicts the block of the last token. vLLM can load it from host memory if the prompt ends with
-    // this block. Without its last token, such a prompt has the same other blocks.
+/// Returns the engine's cache hit for `prompt` if its cache held exactly `blocks`.
+fn engine_hit(cache: &Cache, blocks: &BTreeSet<LaneBlock>, prompt: &Prompt) -> Hit {
+    // A gateway never predicts a hit for the block with the last token, but vLLM can load that block from host memory
+    // if the prompt ends on a block boundary. Dropping one token excludes that block and no other.
     let tokens = prompt.tokens - u32::from(prompt.tokens.is_multiple_of(BLOCK_TOKENS));
     cache.hit(blocks, &prompt.chain, tokens)
 }

@@ -1,20 +1,23 @@
-//! I9: logs, vectors, tombstones, held ops and the output of one turn are bounded.
+//! I9: a node's memory use and output are bounded.
+//!
+//! The bounds cover the op logs, the version vector, the tombstones of removed workers, *held* ops (received but not
+//! yet applicable), and the frames sent in one *turn* (the handling of a single input).
 
 use covey_mesh::limits::{FEED_LOG_BYTES_MAX, FRAME_BYTES_MAX, PULL_BYTES_MAX, Sizes};
 use covey_mesh::node::Node;
 
 use super::Violation;
 
-/// Most frames of one turn of a node.
+/// The maximum number of frames that a node may send in one turn.
 const TURN_FRAMES_MAX: usize = 2 * PULL_BYTES_MAX / OP_BYTES_MIN;
 
-/// Size of the smallest frequent op.
+/// The size of the smallest common op.
 const OP_BYTES_MIN: usize = 24;
 
-/// Size of the ops of one turn, which are retained at least until the next one.
+/// The allowance for one turn's ops, which stay in the log at least until the next turn.
 const TURN_BYTES_MAX: usize = 128 << 10;
 
-/// Upper bounds of a node.
+/// Upper bounds on the size of a node's data structures.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Bounds {
     log_bytes: usize,
@@ -24,13 +27,13 @@ pub struct Bounds {
 }
 
 impl Bounds {
-    /// Returns the bounds for the sizes of a node.
+    /// Derives the bounds from a node's configured sizes, allowing for temporary overshoot.
     #[must_use]
     pub fn new(sizes: &Sizes) -> Self {
         let sizes = sizes.bounded();
         Self {
             log_bytes: sizes.log_bytes + FEED_LOG_BYTES_MAX.min(sizes.log_bytes) + TURN_BYTES_MAX,
-            // Gateway logs and feeds have a limit each, and a frame is processed as a whole.
+            // Gateway logs and KV event feeds have separate limits, and each can overshoot by one frame.
             held_bytes: 2 * (sizes.held_bytes + FRAME_BYTES_MAX),
             replica_ids: sizes.replica_ids,
             tombstones: sizes.tombstones as u64,
@@ -38,48 +41,60 @@ impl Bounds {
     }
 }
 
-/// Checks the number of frames of one turn.
+/// Checks the number of frames that gateway `name` sent in one turn.
 #[must_use]
 pub fn check_turn(name: &str, frames: usize) -> Option<Violation> {
+    if frames <= TURN_FRAMES_MAX {
+        return None;
+    }
+
     let what =
-        || format!("{name}: one turn sent {frames} frames, at most {TURN_FRAMES_MAX} are allowed");
-    (frames > TURN_FRAMES_MAX).then(|| Violation::new("I9", what()))
+        format!("{name}: one turn sent {frames} frames, at most {TURN_FRAMES_MAX} are allowed");
+    Some(Violation::new("I9", what))
 }
 
-/// Checks the sizes of a node. `written` is the size of the ops since the last maintenance,
-/// which trims the logs.
+/// Reports each of the node's data structures that exceeds its bound.
+///
+/// Logs are only trimmed periodically, so they may exceed their bound by `untrimmed_bytes`, the size of the ops written
+/// since the last trim.
 #[must_use]
-pub fn check_node(name: &str, node: &Node, bounds: &Bounds, written: usize) -> Vec<Violation> {
-    let mut found = Vec::new();
-    let mut check = |what: &str, value: u64, most: u64| {
-        if value > most {
-            found.push(Violation::new(
-                "I9",
-                format!("{name}: {what}: {value}, at most {most} are allowed"),
-            ));
+pub fn check_node(
+    name: &str,
+    node: &Node,
+    bounds: &Bounds,
+    untrimmed_bytes: usize,
+) -> Vec<Violation> {
+    let measurements = [
+        (
+            "bytes of retained ops",
+            node.retained_bytes() as u64,
+            (bounds.log_bytes + untrimmed_bytes) as u64,
+        ),
+        (
+            "bytes of held ops",
+            node.held_bytes() as u64,
+            bounds.held_bytes as u64,
+        ),
+        (
+            "replica IDs in the vector",
+            node.vector().replica_ids().count() as u64,
+            bounds.replica_ids as u64,
+        ),
+        (
+            "tombstones",
+            node.replica().counts().removed,
+            bounds.tombstones,
+        ),
+    ];
+
+    let mut violations = Vec::new();
+    for (label, size, bound) in measurements {
+        if size > bound {
+            let what = format!("{name}: {label}: {size}, at most {bound} are allowed");
+            violations.push(Violation::new("I9", what));
         }
-    };
-    check(
-        "bytes of retained ops",
-        node.retained_bytes() as u64,
-        (bounds.log_bytes + written) as u64,
-    );
-    check(
-        "bytes of held ops",
-        node.held_bytes() as u64,
-        bounds.held_bytes as u64,
-    );
-    check(
-        "replica IDs in the vector",
-        node.vector().replica_ids().count() as u64,
-        bounds.replica_ids as u64,
-    );
-    check(
-        "tombstones",
-        node.replica().counts().removed,
-        bounds.tombstones,
-    );
-    found
+    }
+    violations
 }
 
 #[cfg(test)]

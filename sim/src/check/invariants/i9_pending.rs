@@ -1,6 +1,10 @@
-//! Pending prompts. A host has only hashes that their writer announced (I6), within the bounds (I9), and none of a peer
-//! that it has lost. Its read index returns exactly these (I8). After the faults, it has the present sets of all live
-//! peers (I10).
+//! I9 and related invariants for *pending prompts*: the prompts of in-flight requests, which each gateway announces to
+//! its peers as one set of block hashes per worker.
+//!
+//! - I6 (no phantoms): a gateway only has hashes that a peer announced, and none from a peer that it has lost.
+//! - I8 (correct lookups): the gateway's read index returns exactly these hashes.
+//! - I9 (bounded state): the sets stay within their size limits.
+//! - I10 (convergence): once the faults end, the gateway has the current sets of all live peers.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -14,18 +18,18 @@ use covey_router::index::Reading;
 
 use super::Violation;
 
-/// Number of different generated hashes. They are few, so gateways and workers share them, and a check can look up all.
+/// The number of distinct synthetic hashes. It is small, so that sets overlap and a check can look up every hash.
 pub const PENDING_NUMBERS: u64 = 512;
 
 /// The sets that a gateway announces.
 pub type OwnPending = BTreeMap<WorkerId, PendingSet>;
 
-/// The pending prompts of a gateway at a worker.
+/// The prompts that one gateway has in flight at one worker.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum PendingSet {
-    /// The hashes of a range of numbers below [`PENDING_NUMBERS`].
+    /// Synthetic hashes, one for each number in a range below [`PENDING_NUMBERS`].
     Generated(Range<u64>),
-    /// The hashes of a router.
+    /// The hashes of requests that a router actually sent.
     Routed(BTreeSet<BlockHash>),
 }
 
@@ -46,6 +50,7 @@ impl PendingSet {
         }
     }
 
+    /// Returns whether the set contains all of `hashes`.
     fn includes(&self, hashes: &[BlockHash]) -> bool {
         hashes.iter().all(|hash| match self {
             Self::Generated(numbers) => numbers.contains(&hash.0.reverse_bits()),
@@ -54,17 +59,19 @@ impl PendingSet {
     }
 }
 
-/// Returns the hash with a number. The hashes of consecutive numbers are not sorted.
+/// Maps a number to a synthetic hash. Reversing the bits is invertible and leaves consecutive numbers unsorted.
 const fn pending_hash(number: u64) -> BlockHash {
     BlockHash(number.reverse_bits())
 }
 
-/// The sets of peers as a host received them. Empty sets are left out.
+/// The sets that a gateway has received, by peer and worker. Empty sets are omitted.
 #[derive(Clone, Debug, Default)]
 pub struct PeerPending(BTreeMap<ReplicaId, BTreeMap<WorkerId, PendingHashes>>);
 
 impl PeerPending {
-    /// Stores a set and checks it. `announced` are all sets that the peer has had for this worker.
+    /// Stores a set that gateway `name` received from `peer`, and checks its size and origin.
+    ///
+    /// `announced` lists every set that the peer has ever had for `worker`.
     pub fn set(
         &mut self,
         name: &str,
@@ -79,43 +86,55 @@ impl PeerPending {
             self.0.retain(|_, sets| !sets.is_empty());
             return None;
         }
-        // A mixture of two sets shows that a difference was applied to the wrong one.
-        let is_announced = announced.iter().rev().any(|it| it.includes(&hashes));
+
+        // All hashes must come from a single set. A mix of two means that a delta was applied to the wrong base.
+        let is_announced = announced.iter().rev().any(|set| set.includes(&hashes));
         let count = hashes.len();
         sets.insert(worker.clone(), hashes);
+
         let total: usize = sets.values().map(|hashes| hashes.len()).sum();
         if count > PENDING_HASHES_PER_WORKER_MAX || total > PENDING_HASHES_MAX {
             let what = format!("{name} has {total} pending hashes of a peer, {count} on {worker}");
             return Some(Violation::new("I9", what));
         }
-        let what = || format!("{name} has a pending set on {worker} that was never announced");
-        (!is_announced).then(|| Violation::new("I6", what()))
+        if !is_announced {
+            let what = format!("{name} has a pending set on {worker} that was never announced");
+            return Some(Violation::new("I6", what));
+        }
+        None
     }
 
-    /// Returns the peers with any set.
+    /// Returns the peers that have at least one pending prompt.
     pub fn peers(&self) -> impl Iterator<Item = ReplicaId> {
         self.0.keys().copied()
     }
 
-    /// Returns whether the host has as much of a peer's present sets as the bounds allow, and nothing else.
+    /// Returns whether the gateway has as much of the peer's `current` sets as the size limits allow, and nothing else.
     #[must_use]
-    pub fn is_current(&self, peer: ReplicaId, written: &OwnPending) -> bool {
-        let sets = || self.0.get(&peer).into_iter().flatten();
-        let fitting = written
+    pub fn is_current(&self, peer: ReplicaId, current: &OwnPending) -> bool {
+        let mut received = 0;
+        for (worker, hashes) in self.0.get(&peer).into_iter().flatten() {
+            if !current.get(worker).is_some_and(|set| set.includes(hashes)) {
+                return false;
+            }
+            received += hashes.len();
+        }
+
+        let expected: usize = current
             .values()
-            .map(|set| set.len().min(PENDING_HASHES_PER_WORKER_MAX));
-        let total: usize = sets().map(|(_, hashes)| hashes.len()).sum();
-        total == fitting.sum::<usize>().min(PENDING_HASHES_MAX)
-            && sets().all(|(at, hashes)| written.get(at).is_some_and(|it| it.includes(hashes)))
+            .map(|set| set.len().min(PENDING_HASHES_PER_WORKER_MAX))
+            .sum();
+        received == expected.min(PENDING_HASHES_MAX)
     }
 
-    /// Compares the workers of every hash with those in a read index.
+    /// Checks that the read index lists exactly the workers at which each hash is pending.
     pub(super) fn check_index(
         &self,
         name: &str,
-        reading: &Reading,
+        snapshot: &Reading,
         workers: &Fleet,
     ) -> Option<Violation> {
+        // A worker that the index does not know becomes `None`, which matches no lookup result.
         let mut expected: BTreeMap<BlockHash, BTreeSet<_>> = BTreeMap::new();
         for (worker, hashes) in self.0.values().flatten() {
             let number = workers.find(worker).map(|worker| worker.no());
@@ -123,18 +142,23 @@ impl PeerPending {
                 expected.entry(*hash).or_default().insert(number);
             }
         }
-        let is_right = |hash: BlockHash| {
-            let mut found: Vec<_> = reading.pending_at(hash).map(Some).collect();
-            found.sort_unstable();
-            found.iter().eq(expected.get(&hash).into_iter().flatten())
-        };
-        let is_right = reading.has_pending() != expected.is_empty()
-            && (0..PENDING_NUMBERS)
-                .map(pending_hash)
-                .chain(expected.keys().copied())
-                .all(is_right);
-        let what = || format!("{name}: the index has other pending prompts than the host");
-        (!is_right).then(|| Violation::new("I8", what()))
+
+        // Look up all synthetic hashes too, to detect entries that the index should have removed.
+        let mut hashes = (0..PENDING_NUMBERS)
+            .map(pending_hash)
+            .chain(expected.keys().copied());
+        let lookups_match = hashes.all(|hash| {
+            let mut actual: Vec<_> = snapshot.pending_at(hash).map(Some).collect();
+            actual.sort_unstable();
+            actual.iter().eq(expected.get(&hash).into_iter().flatten())
+        });
+        let expects_pending = !expected.is_empty();
+        if lookups_match && snapshot.has_pending() == expects_pending {
+            return None;
+        }
+
+        let what = format!("{name}: the pending prompts in the index differ from those received");
+        Some(Violation::new("I8", what))
     }
 }
 

@@ -1,6 +1,7 @@
-//! The invariants, one file each. Each check is a function of a snapshot and returns the violations.
+//! The invariant checkers. Each file is named after the number of the invariant that it checks.
 //!
-//! The tests of each file show that the check finds a violation.
+//! A checker inspects a snapshot and returns the violations that it finds. Its unit tests corrupt a correct snapshot to
+//! show that the checker notices.
 
 #[cfg(test)]
 mod fixture;
@@ -47,9 +48,9 @@ pub use i14_shares::{Places, Published};
 /// A violation of an invariant.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Violation {
-    /// Name of the invariant.
+    /// The invariant's name, such as `I3`.
     pub invariant: &'static str,
-    /// Description.
+    /// A description of what went wrong.
     pub what: String,
 }
 
@@ -62,21 +63,22 @@ impl Violation {
 /// The complete state of a node at one moment.
 #[derive(Clone, Debug)]
 pub struct NodeState {
-    /// Name of the gateway.
+    /// The gateway's name.
     pub name: String,
-    /// Whether its vector describes its state exactly.
+    /// Whether the version vector describes the state exactly, which is not the case during a repair.
     pub is_clean: bool,
-    /// Applied ops per replica ID.
+    /// The version vector: the number of ops applied from each replica ID.
     pub vector: BTreeMap<ReplicaId, u64>,
-    /// Digest of the replica.
+    /// The replica's incremental state hash.
     pub digest: Digest,
-    /// Content of the replica.
+    /// The replica's content, listed block by block.
     pub state: Expanded,
 }
 
 impl NodeState {
-    /// Returns the present state of a node.
+    /// Takes a snapshot of `node`.
     #[must_use]
+    #[deprecated = "later:of->from_node"]
     pub fn of(name: String, node: &Node) -> Self {
         Self {
             name,
@@ -88,7 +90,9 @@ impl NodeState {
     }
 }
 
-/// Checks the invariants I1 to I7 for the states of some nodes.
+/// Checks the invariants that need only one snapshot of each node: I1 to I3 and I5 to I7.
+///
+/// I4 (state never regresses) compares successive snapshots and is checked by [`HighWater`].
 #[must_use]
 pub fn check(nodes: &[NodeState], oracle: &Oracle, engines: &EngineStates<'_>) -> Vec<Violation> {
     let mut found = i1_equal_vectors_equal_state::check(nodes, oracle);
