@@ -1,17 +1,20 @@
-//! [`ConvergenceTimes`]: the distribution of the time to converge over the seeds of a swarm, and its limits.
+//! The distribution of convergence times over a batch of seeds, and regression limits for its percentiles.
 //!
-//! The bound of I10 allows for the worst sequence of timeouts, so it cannot notice that usual runs have become slower.
+//! Invariant I10 requires the replicas to converge within a deadline after the last fault. That deadline allows for the
+//! worst sequence of timeouts, so it cannot detect that typical runs have become slower. These limits can.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
-/// Percentiles and their limits in virtual milliseconds. The seeds 0..500 had 1,626, 5,832 and 7,238 when they were
-/// set. The margins cover the variation between batches of 300 seeds, in which p99 would depend on only three.
+/// Pairs of a percentile and its limit in virtual milliseconds.
+///
+/// When the limits were chosen, seeds 0..500 measured 1,626, 5,832 and 7,238 ms. The margins cover the variation
+/// between batches of 300 seeds. There is no limit for p99, which would depend on only three seeds of such a batch.
 const LIMITS_MS: [(usize, u64); 3] = [(50, 2_000), (90, 7_000), (98, 12_000)];
-/// Number of slow seeds in the text.
-const SLOWEST: usize = 5;
+/// How many of the slowest seeds the report lists.
+const SLOWEST_SEEDS_SHOWN: usize = 5;
 
-/// Virtual milliseconds from the end of the faults to convergence, each with its seed.
+/// The time from the last fault to convergence, as `(virtual milliseconds, seed)` pairs from fastest to slowest.
 #[derive(Clone, Debug, Default)]
 pub struct ConvergenceTimes(BTreeSet<(u64, u64)>);
 
@@ -20,22 +23,24 @@ impl ConvergenceTimes {
         self.0.insert((ms, seed));
     }
 
-    /// Returns the time within which this percentage of the seeds has converged; 0 without seeds.
+    /// Returns a nearest-rank percentile, or 0 if no seed was recorded.
     fn percentile_ms(&self, percent: usize) -> u64 {
-        let rank = (self.0.len() * percent).div_ceil(100).saturating_sub(1);
-        self.0.iter().nth(rank).map_or(0, |(ms, _)| *ms)
+        let index = (self.0.len() * percent).div_ceil(100).saturating_sub(1);
+        self.0.iter().nth(index).map_or(0, |(ms, _)| *ms)
     }
 
-    /// Returns the percentiles that have a limit, by names such as `p90`, and the maximum as `max`.
+    /// Returns the percentiles that have a limit, under keys such as `p90`, and the maximum under `max`.
     #[must_use]
     pub fn summary_ms(&self) -> BTreeMap<String, u64> {
-        let named = LIMITS_MS.map(|(percent, _)| (format!("p{percent}"), percent));
-        let all = named.into_iter().chain([("max".to_owned(), 100)]);
-        all.map(|(name, percent)| (name, self.percentile_ms(percent)))
-            .collect()
+        let mut summary = BTreeMap::new();
+        for (percent, _) in LIMITS_MS {
+            summary.insert(format!("p{percent}"), self.percentile_ms(percent));
+        }
+        summary.insert("max".to_owned(), self.percentile_ms(100));
+        summary
     }
 
-    /// Describes the percentiles that exceed their limits. The result is significant only for some hundred seeds.
+    /// Describes each percentile that exceeds its limit. The result is only meaningful for a few hundred seeds or more.
     #[must_use]
     pub fn exceeded(&self) -> Vec<String> {
         let exceeded = LIMITS_MS.into_iter().filter_map(|(percent, limit_ms)| {
@@ -53,7 +58,8 @@ impl fmt::Display for ConvergenceTimes {
             format!("p{percent} {ms} (limit {limit_ms})")
         });
         writeln!(f, "convergence in virtual ms: {}", percentiles.join(", "))?;
-        let slowest = self.0.iter().rev().take(SLOWEST);
+
+        let slowest = self.0.iter().rev().take(SLOWEST_SEEDS_SHOWN);
         let slowest: Vec<_> = slowest
             .map(|(ms, seed)| format!("{ms} (seed {seed})"))
             .collect();

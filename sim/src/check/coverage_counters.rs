@@ -1,12 +1,16 @@
-//! Coverage counters: names of rare paths, counted during a run, so that a batch of runs shows which paths it took.
-//! Mesh events of the core and faults of the simulator set coverage counters.
+//! Coverage counters, which show whether a batch of simulated runs exercised the rare code paths.
+//!
+//! A counter is a name that the simulator counts whenever the protocol reports an event or a fault is injected. This
+//! file maps events to counter names and lists the counters that a large batch must hit. "Coverage" means test coverage
+//! here, not cached blocks.
 
 use covey_events::subscriber;
 use covey_mesh::mesh_event::{AbortReason, DropReason, MeshEvent, RepairReason};
 use covey_mesh::output::NewReplicaId;
 
-/// Returns the coverage counter of a mesh event.
+/// Returns the counter name for a mesh event. Drops and repairs get a separate counter for each reason.
 #[must_use]
+#[deprecated = "later:of_event->for_mesh_event"]
 pub const fn of_event(event: &MeshEvent) -> &'static str {
     match event {
         MeshEvent::Applied { .. } => "applied",
@@ -93,8 +97,9 @@ pub const fn of_event(event: &MeshEvent) -> &'static str {
     }
 }
 
-/// Returns the coverage counter of a new replica ID.
+/// Returns the counter name for the reason why a gateway switched to a new replica ID.
 #[must_use]
+#[deprecated = "later:of_new_replica_id->for_new_replica_id"]
 pub const fn of_new_replica_id(why: NewReplicaId) -> &'static str {
     match why {
         NewReplicaId::ClockStepped => "new-replica-id-clock-stepped",
@@ -104,8 +109,11 @@ pub const fn of_new_replica_id(why: NewReplicaId) -> &'static str {
     }
 }
 
-/// Returns the coverage counter of a mesh event of a subscriber.
+/// Returns the counter name for an event from a subscriber, the part of a gateway that receives a worker's KV events.
+///
+/// A generation is one continuous numbering of those KV events. Each reason for starting a new one has its own counter.
 #[must_use]
+#[deprecated = "later:of_subscriber->for_subscriber_event"]
 pub const fn of_subscriber(event: &subscriber::SubscriberEvent) -> &'static str {
     use subscriber::{SubscriberEvent, Why};
     match event {
@@ -137,7 +145,7 @@ pub const fn of_subscriber(event: &subscriber::SubscriberEvent) -> &'static str 
     }
 }
 
-/// Coverage counters that every batch of at least 300 seeds must contain.
+/// Coverage counters that every batch of at least 300 seeds must hit.
 const REQUIRED: &str = "
     applied blocked capacity-grew capacity-shrank clean clock clock-far clock-frozen cloned cut dirty dropped-clock
     dropped-incarnation dropped-unknown-worker expiry-moved flap frame-delayed generation-outrun generation-raised
@@ -153,7 +161,7 @@ const REQUIRED: &str = "
     warm-restart warm-restart-in-sections
 ";
 
-/// Returns the coverage counters that every batch of at least 300 seeds must contain.
+/// Returns the coverage counters that every batch of at least 300 seeds must hit.
 pub fn required() -> impl Iterator<Item = &'static str> {
     REQUIRED.split_whitespace()
 }

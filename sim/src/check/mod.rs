@@ -1,5 +1,8 @@
-//! Checks of simulated runs: the invariants, the oracle that they compare with, and the search for scenarios that
-//! violate them.
+//! Correctness checking for simulated runs.
+//!
+//! [`invariants`] compares the gateways with the reference model in [`oracle`]. [`swarm`] runs many random scenarios in
+//! search of a violation, and [`shrink`] reduces a failing scenario to a small one. [`mutant`] lists the deliberate
+//! bugs that test the checkers themselves.
 
 pub mod convergence_times;
 pub mod coverage_counters;

@@ -1,6 +1,7 @@
-//! The mutants: deliberate bugs in the protocol, which show that the checks notice the absence of each rule.
+//! Mutants: deliberate protocol bugs for mutation testing. They show that the checkers notice when a rule is broken.
 //!
-//! Each has a switch with its name at the place of the bug. A switch disables one rule and none of its fallbacks.
+//! Each mutant is a named switch in the protocol code that disables one rule and leaves its fallbacks intact. Labels
+//! such as P1 and R5 refer to the numbered rules in `gateway-plugin/docs/protocol.md`.
 
 /// Whether this build can activate mutants.
 pub const COMPILED_IN: bool = cfg!(feature = "mutants");
@@ -8,20 +9,20 @@ pub const COMPILED_IN: bool = cfg!(feature = "mutants");
 /// A deliberate bug that a test can activate.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Mutant {
-    /// Name of its switch.
+    /// The name of the switch that activates the bug.
     pub name: &'static str,
-    /// A seed that violates an invariant with this bug; `None` if it has a test of its own instead.
+    /// A seed that violates an invariant when the bug is active, or `None` if a dedicated test covers the bug.
     pub seed: Option<u64>,
     /// The bug and its effect.
     pub description: &'static str,
 }
 
 impl Mutant {
-    /// Runs `then` with this bug active in the current thread, if mutants are [`COMPILED_IN`].
-    pub fn with<T>(self, then: impl FnOnce() -> T) -> T {
+    /// Runs `work` with this bug active in the current thread, if mutants are [`COMPILED_IN`].
+    pub fn with<T>(self, work: impl FnOnce() -> T) -> T {
         #[cfg(feature = "mutants")]
-        let then = || covey_crdt::mutant::with(self.name, then);
-        then()
+        let work = || covey_crdt::mutant::with(self.name, work);
+        work()
     }
 }
 
@@ -192,7 +193,7 @@ pub const MUTANTS: &[Mutant] = &[
     Mutant {
         name: "vector-jumps-back",
         seed: Some(0),
-        description: "the vector adopted after a session replaces the own one even where that is further ahead",
+        description: "the vector adopted after a session replaces the local one even where the local one is ahead",
     },
     Mutant {
         name: "feed-gap-applied",

@@ -1,10 +1,10 @@
-//! Shows that the swarm finds each mutant: replays its stored seed, and searches another one if that no longer finds
-//! it.
+//! Mutation testing: verifies that random simulation detects each mutant (a deliberate protocol bug).
 //!
-//! A seed that also fails without the mutant does not count. A run that does not end is aborted.
+//! Every mutant stores a seed that is known to expose it. If that seed no longer does, the search tries other seeds. A
+//! seed that also fails without the mutant does not count.
 
 use std::fmt;
-use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::panic::catch_unwind;
 
 use covey_mesh::limits::Sizes;
 use rayon::prelude::*;
@@ -15,24 +15,24 @@ use crate::check::swarm::{CHECKED_SEEDS, on_threads, without_panic_messages};
 use crate::scenario::Plan;
 use crate::world::{Watch, World};
 
-/// A run with more events does not end. The largest runs without a mutant have a tenth of this.
+/// A run that reaches this many events is aborted as endless. The largest runs without a mutant have a tenth as many.
 const EVENTS_MAX: u64 = 5_000_000;
 
-/// First lines of a Markdown table. Its rows are [`MutantSearch`]s.
+/// The header of a Markdown table. Each [`MutantSearch`] is displayed as one of its rows.
 pub const HEADER: &str = "| mutant | description | found by | seed |\n|---|---|---|---:|\n";
 
 /// Result of the search for one mutant.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct MutantSearch {
-    /// Name of the mutant.
+    /// The mutant's name.
     pub name: &'static str,
-    /// Description of the mutant.
+    /// The bug and its effect.
     pub description: &'static str,
-    /// The violated invariant, or `panic` for an assertion of the core; `None` if no seed found the mutant.
+    /// The violated invariant, or `panic` if an assertion failed. `None` if no seed exposed the mutant.
     pub invariant: Option<&'static str>,
-    /// The seed that found it.
+    /// The seed that exposed the mutant.
     pub seed: Option<u64>,
-    /// Whether the stored seed no longer finds it.
+    /// Whether the stored seed no longer exposes the mutant.
     pub is_outdated: bool,
 }
 
@@ -40,73 +40,84 @@ impl fmt::Display for MutantSearch {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "| `{}` | {} | ", self.name, self.description)?;
         match self.invariant.zip(self.seed) {
-            Some((by, seed)) if self.is_outdated => {
-                write!(f, "{by} | {seed} (store it in sim/src/check/mutant.rs) |")
+            Some((invariant, seed)) if self.is_outdated => {
+                write!(
+                    f,
+                    "{invariant} | {seed} (store it in sim/src/check/mutant.rs) |"
+                )
             }
-            Some((by, seed)) => write!(f, "{by} | {seed} |"),
+            Some((invariant, seed)) => write!(f, "{invariant} | {seed} |"),
             None => write!(f, "**not found** | |"),
         }
     }
 }
 
-/// Checks the mutants that have a seed, on `jobs` threads. `each` receives every result.
+/// Searches for every mutant that has a stored seed, using `jobs` threads. Calls `on_result` as each search finishes.
 pub fn search_all(
     mutants: &[Mutant],
     jobs: usize,
-    each: impl Fn(&MutantSearch) + Sync,
+    on_result: impl Fn(&MutantSearch) + Sync,
 ) -> Vec<MutantSearch> {
     let searches = mutants
         .par_iter()
         .filter_map(|mutant| Some(search(*mutant, mutant.seed?)))
-        .inspect(&each);
+        .inspect(&on_result);
     on_threads(jobs, || searches.collect())
 }
 
-fn search(mutant: Mutant, stored: u64) -> MutantSearch {
-    let others = CHECKED_SEEDS
-        .filter(|seed| *seed != stored && has_conditions(mutant, &Plan::from_seed(*seed)));
-    let found = std::iter::once(stored).chain(others).find_map(|seed| {
-        let invariant = mutant.with(|| violated(seed))?;
-        violated(seed).is_none().then_some((seed, invariant))
+/// Finds a seed that fails with the mutant and passes without it, trying `stored_seed` first.
+fn search(mutant: Mutant, stored_seed: u64) -> MutantSearch {
+    let other_seeds = CHECKED_SEEDS
+        .filter(|seed| *seed != stored_seed && can_trigger(mutant, &Plan::from_seed(*seed)));
+    let mut candidates = std::iter::once(stored_seed).chain(other_seeds);
+
+    let found = candidates.find_map(|seed| {
+        let invariant = mutant.with(|| first_violation(seed))?;
+        let passes_without_mutant = first_violation(seed).is_none();
+        passes_without_mutant.then_some((seed, invariant))
     });
+
     let (seed, invariant) = found.unzip();
     MutantSearch {
         name: mutant.name,
         description: mutant.description,
         invariant,
         seed,
-        is_outdated: seed != Some(stored),
+        is_outdated: seed != Some(stored_seed),
     }
 }
 
-/// Returns whether a plan has the conditions under which a rare bug has an effect. Other plans are skipped.
-fn has_conditions(mutant: Mutant, plan: &Plan) -> bool {
-    let (sizes, usual) = (&plan.sizes, Sizes::default());
+/// Returns whether the mutant can have any effect in `plan`. Some bugs need rare settings, so most plans can be
+/// skipped.
+fn can_trigger(mutant: Mutant, plan: &Plan) -> bool {
+    let sizes = &plan.sizes;
+    let defaults = Sizes::default();
+
     match mutant.name {
         "layout-not-repaired" => plan.caches.iter().any(|cache| !cache.is_plain()),
         "pending-unbounded" => plan.serving.is_none(),
-        "held-ops-unbounded" => sizes.held_bytes < usual.held_bytes,
-        "vector-cut-locally" => sizes.replica_ids < usual.replica_ids,
-        "tombstones-uncut" => sizes.tombstones < usual.tombstones,
+        "held-ops-unbounded" => sizes.held_bytes < defaults.held_bytes,
+        "vector-cut-locally" => sizes.replica_ids < defaults.replica_ids,
+        "tombstones-uncut" => sizes.tombstones < defaults.tombstones,
         "restores-last-vector" => plan.saves.is_some(),
         _ => true,
     }
 }
 
-/// Returns the first invariant that a seed violates.
-fn violated(seed: u64) -> Option<&'static str> {
-    let run = || {
-        let mut world = World::new(Plan::from_seed(seed), Watch::default());
-        while world.step() {
-            if world.outcome().events >= EVENTS_MAX {
-                return Some("I9");
-            }
+/// Returns the first invariant that a seed violates, or `panic` if the run panics.
+fn first_violation(seed: u64) -> Option<&'static str> {
+    let result = without_panic_messages(|| catch_unwind(|| run_bounded(seed)));
+    result.unwrap_or(Some("panic"))
+}
+
+/// Runs a seed and returns the first violated invariant. An endless run violates I9 (all work is bounded).
+fn run_bounded(seed: u64) -> Option<&'static str> {
+    let mut world = World::new(Plan::from_seed(seed), Watch::default());
+    while world.step() {
+        if world.outcome().events >= EVENTS_MAX {
+            return Some("I9");
         }
-        world
-            .outcome()
-            .violations
-            .first()
-            .map(|first| first.invariant)
-    };
-    without_panic_messages(|| catch_unwind(AssertUnwindSafe(run))).unwrap_or(Some("panic"))
+    }
+
+    Some(world.outcome().violations.first()?.invariant)
 }

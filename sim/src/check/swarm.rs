@@ -1,5 +1,7 @@
-//! Runs many seeds on several threads. A panic or a different second run is a failure of the seed, and the
-//! others continue.
+//! Swarm testing: runs many randomly generated plans in parallel, one for each seed.
+//!
+//! A seed fails if its run violates an invariant or panics. Some seeds run twice to verify determinism, and also fail
+//! if the two runs differ. A failure does not stop the remaining seeds.
 
 use std::any::Any;
 use std::cell::Cell;
@@ -22,19 +24,19 @@ use crate::world::{Outcome, Watch, World};
 
 /// The seeds that `make check` runs.
 pub const CHECKED_SEEDS: Range<u64> = 0..500;
-/// One of this many seeds runs twice: 2 %.
+/// By default, every 50th seed runs twice to verify determinism.
 pub const TWICE_EVERY: u64 = 50;
 
 /// A batch of seeds.
 #[derive(Clone, Debug)]
 pub struct Batch {
-    /// The seeds.
+    /// The seeds to run.
     pub seeds: Range<u64>,
-    /// Number of threads; 0 for one on each core.
+    /// The number of threads, or 0 for one per core.
     pub jobs: usize,
     /// No seed starts after this time.
     pub until: Option<Instant>,
-    /// One of this many seeds runs twice; 0 for none.
+    /// Seeds that are a multiple of this number run twice. 0 disables the determinism check.
     pub twice_every: u64,
 }
 
@@ -47,15 +49,15 @@ pub struct Report {
     pub twice: u64,
     /// Failed seeds with their violations.
     pub failures: BTreeMap<u64, Vec<Violation>>,
-    /// Count of each coverage counter.
+    /// How often each coverage counter (a named rare code path) was hit.
     pub coverage_counters: BTreeMap<&'static str, u64>,
-    /// Number of inputs and outputs of nodes, including second runs.
+    /// Number of node inputs and outputs, including those of repeated runs.
     pub events: u64,
     /// Number of written ops by seed.
     pub ops: BTreeMap<u64, u64>,
-    /// Times of the seeds that converged.
+    /// The convergence time of each seed that converged.
     pub convergence: ConvergenceTimes,
-    /// CPU time of the threads in seconds.
+    /// Total CPU time across all threads, in seconds.
     pub cpu_s: f64,
 }
 
@@ -78,7 +80,7 @@ impl Report {
         ops.get(ops.len() / 2).copied().unwrap_or(0)
     }
 
-    /// Returns the required coverage counters that no seed set.
+    /// Returns the required coverage counters that no seed hit.
     #[must_use]
     pub fn counters_missing(&self) -> Vec<&'static str> {
         coverage_counters::required()
@@ -86,8 +88,14 @@ impl Report {
             .collect()
     }
 
-    fn add(&mut self, seed: u64, outcome: Outcome) {
+    /// Adds one seed's result to the totals.
+    fn add(&mut self, seed: u64, result: SeedResult) {
         self.seeds += 1;
+        self.twice += u64::from(result.ran_twice);
+        self.events += result.events;
+        self.cpu_s += result.cpu_s;
+
+        let outcome = result.outcome;
         self.ops.insert(seed, outcome.ops);
         if let Some(ms) = outcome.converged_ms {
             self.convergence.record(seed, ms);
@@ -101,55 +109,78 @@ impl Report {
     }
 }
 
-/// Runs all seeds on `jobs` threads. `each` receives every seed after its run, and whether it failed.
-pub fn swarm(seeds: Range<u64>, jobs: usize, each: impl Fn(u64, bool) + Sync) -> Report {
+/// Runs all `seeds` on `jobs` threads. After each run, calls `on_seed` with the seed and whether it failed.
+pub fn swarm(seeds: Range<u64>, jobs: usize, on_seed: impl Fn(u64, bool) + Sync) -> Report {
     let batch = Batch {
         seeds,
         jobs,
         until: None,
         twice_every: TWICE_EVERY,
     };
-    swarm_by(&batch, &run_traced, each)
+    swarm_by(&batch, &run_traced, on_seed)
 }
 
-/// As [`swarm`], with all options. `run` runs a plan with an optional tracer.
+/// Like [`swarm`], but takes all options from `batch` and executes each plan with `run`.
 pub fn swarm_by(
     batch: &Batch,
     run: &(impl Fn(&Plan, Option<Box<dyn Tracer>>) -> Outcome + Sync),
-    each: impl Fn(u64, bool) + Sync,
+    on_seed: impl Fn(u64, bool) + Sync,
 ) -> Report {
+    // `par_bridge` starts the seeds in order, so a batch that runs out of time leaves no gaps.
+    let seeds = batch
+        .seeds
+        .clone()
+        .take_while(|_| batch.until.is_none_or(|deadline| Instant::now() < deadline))
+        .par_bridge();
+
     let report = Mutex::new(Report::default());
-    let run_seed = |seed: u64| {
-        let before_s = thread_cpu_s();
-        let plan = Plan::from_seed(seed);
-        let mut outcome = run_guarded(&plan, None, run);
-        let mut events = outcome.core_events;
-        let twice = batch.twice_every > 0 && seed.is_multiple_of(batch.twice_every);
-        if twice {
-            let again = run_guarded(&plan, None, run);
-            events += again.core_events;
-            outcome
-                .violations
-                .extend(difference(&plan, &outcome, &again, run));
-        }
-        let failed = !outcome.violations.is_empty();
-        let cpu_s = thread_cpu_s() - before_s;
-        let mut report = report.lock();
-        report.twice += u64::from(twice);
-        report.events += events;
-        report.cpu_s += cpu_s;
-        report.add(seed, outcome);
-        drop(report);
-        each(seed, failed);
-    };
-    let has_time = |_: &u64| batch.until.is_none_or(|until| Instant::now() < until);
-    // The bridge starts seeds in their order, so a batch that stops early has no gaps.
-    let seeds = batch.seeds.clone().take_while(has_time).par_bridge();
-    on_threads(batch.jobs, || seeds.for_each(run_seed));
+    on_threads(batch.jobs, || {
+        seeds.for_each(|seed| {
+            let result = run_seed(seed, batch, run);
+            let has_failed = !result.outcome.violations.is_empty();
+            report.lock().add(seed, result);
+            on_seed(seed, has_failed);
+        });
+    });
     report.into_inner()
 }
 
-/// Runs `work` so that its parallel iterators use `jobs` threads; 0 means one for each core.
+/// One seed's outcome and cost. `events` and `cpu_s` include the second run, if there was one.
+struct SeedResult {
+    outcome: Outcome,
+    ran_twice: bool,
+    events: u64,
+    cpu_s: f64,
+}
+
+/// Runs the plan generated from `seed`, and repeats it if `batch` selects the seed for the determinism check.
+fn run_seed(
+    seed: u64,
+    batch: &Batch,
+    run: &impl Fn(&Plan, Option<Box<dyn Tracer>>) -> Outcome,
+) -> SeedResult {
+    let start_cpu_s = thread_cpu_s();
+    let plan = Plan::from_seed(seed);
+    let mut outcome = run_guarded(&plan, None, run);
+    let mut events = outcome.core_events;
+
+    let should_repeat = batch.twice_every > 0 && seed.is_multiple_of(batch.twice_every);
+    if should_repeat {
+        let repeated = run_guarded(&plan, None, run);
+        events += repeated.core_events;
+        let violation = check_determinism(&plan, &outcome, &repeated, run);
+        outcome.violations.extend(violation);
+    }
+
+    SeedResult {
+        outcome,
+        ran_twice: should_repeat,
+        events,
+        cpu_s: thread_cpu_s() - start_cpu_s,
+    }
+}
+
+/// Runs `work` in a Rayon pool with `jobs` threads, or with one thread per core if `jobs` is 0.
 pub fn on_threads<T: Send>(jobs: usize, work: impl FnOnce() -> T + Send) -> T {
     let pool = rayon::ThreadPoolBuilder::new().num_threads(jobs).build();
     pool.expect("threads can be started").install(work)
@@ -169,6 +200,7 @@ pub fn run_traced(plan: &Plan, tracer: Option<Box<dyn Tracer>>) -> Outcome {
     world.finish()
 }
 
+/// Runs a plan, and converts a panic into an outcome with a `panic` violation.
 fn run_guarded(
     plan: &Plan,
     tracer: Option<Box<dyn Tracer>>,
@@ -183,7 +215,7 @@ fn run_guarded(
     })
 }
 
-/// Returns the message of a panic.
+/// Extracts the message from a panic payload.
 #[must_use]
 pub fn panic_text(panic: &(dyn Any + Send)) -> &str {
     let text = panic.downcast_ref::<&str>().copied();
@@ -195,51 +227,53 @@ thread_local! {
     static IS_QUIET: Cell<bool> = const { Cell::new(false) };
 }
 
-/// Runs `then` without printing the messages of panics in this thread: they are results there.
-pub fn without_panic_messages<T>(then: impl FnOnce() -> T) -> T {
+/// Runs `work` with panic messages suppressed on this thread, for callers that expect panics and catch them.
+pub fn without_panic_messages<T>(work: impl FnOnce() -> T) -> T {
+    // The panic hook is global, so install it once and let it consult a thread-local flag.
     static HOOK: Once = Once::new();
     HOOK.call_once(|| {
-        let default = std::panic::take_hook();
+        let previous_hook = std::panic::take_hook();
         std::panic::set_hook(Box::new(move |panic| {
             if !IS_QUIET.get() {
-                default(panic);
+                previous_hook(panic);
             }
         }));
     });
+
     IS_QUIET.set(true);
-    let result = then();
+    let result = work();
     IS_QUIET.set(false);
     result
 }
 
-/// Compares two runs of one plan. If they differ, both are repeated with traces to find the first difference.
-fn difference(
+/// Reports a violation if two runs of the same plan had different outcomes.
+fn check_determinism(
     plan: &Plan,
-    one: &Outcome,
-    other: &Outcome,
+    first: &Outcome,
+    second: &Outcome,
     run: &impl Fn(&Plan, Option<Box<dyn Tracer>>) -> Outcome,
 ) -> Option<Violation> {
-    let sum = |outcome: &Outcome| {
-        (
-            outcome.trace,
-            outcome.events,
-            outcome.bytes,
-            outcome.ended_us,
-        )
-    };
-    if sum(one) == sum(other) && one.violations == other.violations {
+    let are_identical = first.trace == second.trace
+        && first.events == second.events
+        && first.bytes == second.bytes
+        && first.ended_us == second.ended_us
+        && first.violations == second.violations;
+    if are_identical {
         return None;
     }
-    let runs = [(); 2].map(|()| {
+
+    // An outcome only has a hash of its trace. Run the plan twice more with full traces to locate the divergence.
+    let [first_trace, second_trace] = std::array::from_fn(|_| {
         let collector = Collector::default();
         run_guarded(plan, Some(Box::new(collector.clone())), run);
         collector.take()
     });
-    let first = first_difference(&runs[0], &runs[1])
+    let difference = first_difference(&first_trace, &second_trace)
         .unwrap_or_else(|| "the runs were equal when they were repeated with traces".to_owned());
+
     let what = format!(
-        "two runs have the traces {:016x} and {:016x}; {first}",
-        one.trace, other.trace
+        "two runs have the traces {:016x} and {:016x}; {difference}",
+        first.trace, second.trace
     );
     Some(Violation::new("determinism", what))
 }

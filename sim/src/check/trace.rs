@@ -1,6 +1,7 @@
-//! Traces: the last events of a run as text, their causes, and the first difference between two runs.
+//! Event traces for debugging a simulated run.
 //!
-//! A run without a [`Tracer`] builds no descriptions.
+//! A trace holds the most recent events, each with a link to the event that caused it. It can explain a failure, or
+//! show where two runs diverge. Events are only formatted if the run has a [`Tracer`].
 
 use std::collections::{BTreeSet, VecDeque};
 use std::fmt;
@@ -15,7 +16,7 @@ use parking_lot::Mutex;
 
 use crate::scenario::Plan;
 
-/// Largest number of events that a [`Collector`] stores.
+/// The maximum number of events that a [`Collector`] keeps.
 const STEPS_MAX: usize = 400_000;
 
 /// An event that was executed.
@@ -23,59 +24,65 @@ const STEPS_MAX: usize = 400_000;
 pub struct Step {
     /// Virtual time in microseconds.
     pub t_us: u64,
-    /// Number of the event, starting at 1.
+    /// The event's sequence number, starting at 1.
     pub seq: u64,
-    /// The gateway; `None` for events of the whole mesh.
+    /// The gateway where the event happened, or `None` if it concerns the whole mesh.
     pub node: Option<usize>,
-    /// Number of the event that caused it; 0 for the plan.
+    /// The sequence number of the event that caused this one, or 0 if the plan scheduled it.
     pub cause: u64,
-    /// Digest of the gateway's replica afterwards.
+    /// The hash of the gateway's replicated state after the event.
     pub digest: Option<Digest>,
     /// Hash of all events so far.
     pub hash: u64,
     /// Description of the event.
     pub text: String,
-    /// Whether a frame arrived.
+    /// Whether the event is the arrival of a frame from a peer.
     pub is_frame: bool,
-    /// Mesh events of nodes during the event.
+    /// The mesh events reported during this step, as pairs of a gateway index and a description.
     pub mesh_events: Vec<(usize, String)>,
 }
 
 impl fmt::Display for Step {
+    /// Writes one line with the time, sequence number, cause, gateway, description, digest and mesh events.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self {
+            seq, cause, text, ..
+        } = self;
         let node = self.node.map_or_else(|| "-".to_owned(), node_name);
-        let (at_s, seq, cause) = (self.t_us as f64 / 1e6, self.seq, self.cause);
+        let at_s = self.t_us as f64 / 1e6;
         write!(
             f,
-            "{at_s:>12.6} s  #{seq:<7} <- #{cause:<7} {node:<6} {}",
-            self.text
+            "{at_s:>12.6} s  #{seq:<7} <- #{cause:<7} {node:<6} {text}"
         )?;
+
         if let Some(digest) = self.digest {
+            // Abbreviate the 128-bit digest to its first eight hex digits.
             write!(f, ", digest {:08x}", digest.0 >> 96)?;
         }
-        self.mesh_events
-            .iter()
-            .try_for_each(|(node, event)| write!(f, " [{}: {event}]", node_name(*node)))
+        for (node, event) in &self.mesh_events {
+            write!(f, " [{}: {event}]", node_name(*node))?;
+        }
+        Ok(())
     }
 }
 
 /// Receives the events of a run.
 pub trait Tracer: Send {
-    /// Receives an event after its execution.
+    /// Called after each simulator event.
     fn step(&mut self, step: Step);
 
-    /// Returns whether events are described for [`Self::step`]. Descriptions are expensive.
+    /// Returns whether the tracer needs [`Self::step`]. Returning `false` avoids the cost of formatting every event.
     fn wants_steps(&self) -> bool {
         true
     }
 
-    /// Receives a mesh event of a node before the other outputs of the same turn. `now` is the node's clock.
+    /// Called for each mesh event, before the node's other outputs for the same input. `now` is the node's clock.
     fn record_event(&mut self, _node: usize, _now: MonoTime, _event: &MeshEvent) {}
 
-    /// Receives a frame that a node sends.
+    /// Called for each frame that a node sends.
     fn frame(&mut self, _node: usize, _class: Class, _frame: &Bytes) {}
 
-    /// Receives the time between a batch of engine events and its application at a gateway.
+    /// Called when a gateway applies a batch of KV events, with the time since the engine emitted the batch.
     fn feed_op(&mut self, _delay_ms: u64) {}
 }
 
@@ -85,14 +92,14 @@ pub fn node_name(node: usize) -> String {
     format!("gw-{node}")
 }
 
-/// Returns a hash of a plan, 16 hex digits.
+/// Returns the plan's hash as 16 hex digits.
 #[must_use]
 pub fn plan_hash(plan: &Plan) -> String {
     let text = serde_json::to_string(plan).expect("plain fields can be encoded");
     format!("{:016x}", xxhash_rust::xxh3::xxh3_64(text.as_bytes()))
 }
 
-/// Stores the last events.
+/// A tracer that keeps the most recent events in a ring buffer. Clones share the buffer.
 #[derive(Clone, Debug, Default)]
 pub struct Collector(Arc<Mutex<Collected>>);
 
@@ -119,53 +126,74 @@ impl Tracer for Collector {
 }
 
 impl Collected {
+    /// Returns the event with sequence number `seq`, if it is still stored.
     fn get(&self, seq: u64) -> Option<&Step> {
         let first = self.0.front()?.seq;
         self.0.get(usize::try_from(seq.checked_sub(first)?).ok()?)
     }
 
-    /// Returns at most `most` events before the last one, oldest first: its causes, and the last events at `nodes` with
-    /// their causes. An empty list means all nodes.
+    /// Returns up to `limit` events that explain how the run ended, oldest first.
+    ///
+    /// The search starts from the last event and from recent protocol activity at `nodes`, and follows their causes
+    /// backwards. If `nodes` is empty, all gateways are included.
     #[must_use]
-    pub fn causes(&self, nodes: &[usize], most: usize) -> Vec<&Step> {
-        let mut due: BTreeSet<u64> = self.0.back().map(|last| last.seq).into_iter().collect();
-        let is_relevant = |step: &&Step| {
-            let is_here = step
-                .node
-                .is_some_and(|node| nodes.is_empty() || nodes.contains(&node));
-            is_here && (step.is_frame || !step.mesh_events.is_empty())
-        };
-        due.extend(
-            self.0
-                .iter()
-                .rev()
-                .filter(is_relevant)
-                .take(most / 2)
-                .map(|step| step.seq),
-        );
-        let mut found = Vec::new();
-        while let Some(seq) = due.pop_last().filter(|_| found.len() < most) {
+    pub fn causes(&self, nodes: &[usize], limit: usize) -> Vec<&Step> {
+        // Recent activity gets only half of the limit, which leaves space for its causes.
+        let recent_activity = self
+            .0
+            .iter()
+            .rev()
+            .filter(|step| is_protocol_activity(step, nodes))
+            .take(limit / 2);
+        let mut to_visit: BTreeSet<u64> = recent_activity
+            .chain(self.0.back())
+            .map(|step| step.seq)
+            .collect();
+
+        let mut steps = Vec::new();
+        while steps.len() < limit
+            && let Some(seq) = to_visit.pop_last()
+        {
             let Some(step) = self.get(seq) else { continue };
-            due.extend((1..seq).contains(&step.cause).then_some(step.cause));
-            found.push(step);
+            if (1..seq).contains(&step.cause) {
+                to_visit.insert(step.cause);
+            }
+            steps.push(step);
         }
-        found.reverse();
-        found
+
+        steps.reverse();
+        steps
     }
+
+    fn last_seq(&self) -> u64 {
+        self.0.back().map_or(0, |step| step.seq)
+    }
+}
+
+/// Returns whether `step` delivered a frame or produced a mesh event at one of `nodes` (at any gateway if empty).
+fn is_protocol_activity(step: &Step, nodes: &[usize]) -> bool {
+    let is_selected = step
+        .node
+        .is_some_and(|node| nodes.is_empty() || nodes.contains(&node));
+    is_selected && (step.is_frame || !step.mesh_events.is_empty())
 }
 
 /// Describes the first difference between two runs. Returns `None` if the stored events are equal.
 #[must_use]
 pub fn first_difference(one: &Collected, other: &Collected) -> Option<String> {
-    if let Some((a, b)) = one.0.iter().zip(&other.0).find(|(a, b)| a != b) {
-        return Some(format!("the first different events are\n  {a}\n  {b}"));
+    for (left, right) in one.0.iter().zip(&other.0) {
+        if left != right {
+            return Some(format!(
+                "the first different events are\n  {left}\n  {right}"
+            ));
+        }
     }
-    let last = [one, other]
-        .into_iter()
-        .map(|run| run.0.back().map_or(0, |step| step.seq))
-        .min();
-    (one.0.len() != other.0.len())
-        .then(|| format!("one run ends after event {}", last.unwrap_or(0)))
+    if one.0.len() == other.0.len() {
+        return None;
+    }
+
+    let last_common = one.last_seq().min(other.last_seq());
+    Some(format!("one run ends after event {last_common}"))
 }
 
 #[cfg(test)]

@@ -1,35 +1,42 @@
-//! Bounds for the state of uncertain workers: at least the ops that the vector counts, and nothing that was never
-//! written.
+//! Bounds for *uncertain* workers, whose exact state no longer follows from a replica's version vector.
+//!
+//! The lower bound is that the state reflects every op that the vector counts. The upper bound is that it contains
+//! nothing that was never written.
 
 use std::collections::BTreeMap;
 
 use covey_crdt::change::HolderKey;
 use covey_crdt::id::{ReplicaId, WorkerId};
+use covey_crdt::lane::LaneId;
 use covey_crdt::replica::Expanded;
 use covey_crdt::timestamp::Watermark;
 
 use super::{Coverage, Oracle};
 
 impl Oracle {
-    /// Returns what is wrong with the uncertain workers of a clean replica with this vector.
+    /// Describes each uncertain worker whose `state` is outside the bounds for the version vector `vector`.
     #[must_use]
     pub fn out_of_bounds(
         &self,
         vector: &BTreeMap<ReplicaId, u64>,
         state: &Expanded,
     ) -> Vec<String> {
+        // If a process was cloned, later sequence numbers are ambiguous. Only require the ops from before the clone.
         let mut vector = vector.clone();
-        for (replica_id, certain) in &self.copied {
+        for (replica_id, unambiguous_ops) in &self.copied {
             if let Some(seq) = vector.get_mut(replica_id) {
-                *seq = (*seq).min(*certain);
+                *seq = (*seq).min(*unambiguous_ops);
             }
         }
+
         self.uncertain
             .iter()
             .filter_map(|worker| self.worker_out_of_bounds(worker, &vector, state))
             .collect()
     }
 
+    /// Describes the first bound that a worker violates: an outdated incarnation (cache lifetime), a block that was
+    /// never written, or a missing block.
     fn worker_out_of_bounds(
         &self,
         worker: &WorkerId,
@@ -37,32 +44,40 @@ impl Oracle {
         state: &Expanded,
     ) -> Option<String> {
         let history = self.history.get(worker)?;
-        let held = state.records.get(worker).map(|record| &record.incarnation);
-        if let Some((counted, _)) = history.newest(vector)
-            && held.is_none_or(|held| held < counted)
-            && !self.may_be_forgotten(worker)
+        // A replica that dropped a removed worker's tombstone is allowed to know nothing about that worker.
+        let has_lower_bound = !self.may_be_forgotten(worker);
+
+        let incarnation = state.records.get(worker).map(|record| &record.incarnation);
+        if has_lower_bound
+            && let Some((counted, _)) = history.newest(vector)
+            && incarnation.is_none_or(|actual| actual < counted)
         {
             return Some(format!(
-                "{worker} has incarnation {held:?}, and the vector counts {counted:?}"
+                "{worker} has incarnation {incarnation:?}, and the vector counts {counted:?}"
             ));
         }
-        let ops = history.incarnation(held?)?;
-        let nothing = (Watermark::LOWEST, Coverage::new());
+
+        // A worker has one holder (a set of cached blocks) for each keyspace.
+        let ops = history.incarnation(incarnation?)?;
+        let empty = (Watermark::LOWEST, Coverage::new());
         ops.keyspaces().find_map(|keyspace| {
             let key = HolderKey {
                 worker: worker.clone(),
                 keyspace: keyspace.clone(),
-                lane: covey_crdt::lane::LaneId::PLAIN,
+                lane: LaneId::PLAIN,
             };
-            let (watermark, blocks) = state.coverage.get(&key).unwrap_or(&nothing);
+            let (watermark, blocks) = state.coverage.get(&key).unwrap_or(&empty);
             let holder = ops.holder(keyspace)?;
-            if let Some(what) = holder.invented(&self.paths, blocks) {
-                return Some(format!("{worker} covers {what}"));
+
+            if let Some(block) = holder.find_phantom(&self.paths, blocks) {
+                return Some(format!("{worker} covers {block}"));
             }
-            let missing = holder
-                .missing(&self.paths, vector, *watermark, blocks)
-                .filter(|_| !self.may_be_forgotten(worker));
-            missing.map(|what| format!("{worker} lacks {what}"))
+            if has_lower_bound
+                && let Some(block) = holder.find_missing(&self.paths, vector, *watermark, blocks)
+            {
+                return Some(format!("{worker} lacks {block}"));
+            }
+            None
         })
     }
 }

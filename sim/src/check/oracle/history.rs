@@ -1,7 +1,9 @@
-//! All ops about one worker, sorted so that the effect of the ops that a vector counts can be computed.
+//! Every op ever written about one worker, indexed so that its state can be recomputed for any version vector.
 //!
-//! Coverage is computed in the simplest way: touches from the newest to the oldest, each from the root to its tip,
-//! until the holder is full or the watermark is reached.
+//! Ops are grouped by *incarnation* (one lifetime of the worker's cache) and then by *holder* (the cache for one
+//! keyspace). A *touch* marks all blocks of a prompt as used, from the first to the *tip*. A block's timestamp and
+//! depth give its *rank* in the eviction order, and a *watermark* evicts every block at or below a rank. The blocks
+//! that remain are the holder's *coverage*.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -16,13 +18,14 @@ use covey_crdt::timestamp::{Rank, Timestamp, Watermark};
 use super::Coverage;
 use super::paths::{PathNumber, Paths, ROOT};
 
-/// Replica ID and number of an op.
-pub(super) type Source = (ReplicaId, u64);
+/// Identifies an op by its writer's replica ID and its sequence number.
+pub(super) type OpId = (ReplicaId, u64);
 
-/// Number of ops per replica ID.
-pub(super) type Counts = BTreeMap<ReplicaId, u64>;
+/// The number of ops applied from each replica ID.
+pub(super) type VersionVector = BTreeMap<ReplicaId, u64>;
 
-fn counts(vector: &Counts, (replica_id, seq): Source) -> bool {
+/// Returns whether a replica with this version vector has applied the op.
+fn is_counted(vector: &VersionVector, (replica_id, seq): OpId) -> bool {
     vector
         .get(&replica_id)
         .is_some_and(|applied| *applied >= seq)
@@ -37,27 +40,31 @@ pub(super) struct History {
 /// Ops about one incarnation of a worker.
 #[derive(Clone, Debug, Default)]
 pub(super) struct IncarnationHistory {
-    /// The first op of each replica ID with this incarnation.
-    first: BTreeMap<ReplicaId, u64>,
-    capacities: Vec<(u64, Source)>,
+    /// The sequence number of each writer's first op about this incarnation.
+    first_seqs: BTreeMap<ReplicaId, u64>,
+    /// Every reported cache capacity, in tokens.
+    capacities: Vec<(u64, OpId)>,
     holders: BTreeMap<Arc<Keyspace>, HolderHistory>,
 }
 
 /// Ops about one holder.
 #[derive(Clone, Debug, Default)]
 pub(super) struct HolderHistory {
-    watermarks: Vec<(Rank, Source)>,
-    touches: BTreeMap<Timestamp, Vec<(PathNumber, Source)>>,
+    watermarks: Vec<(Rank, OpId)>,
+    /// The tip of every touch, by timestamp.
+    touches: BTreeMap<Timestamp, Vec<(PathNumber, OpId)>>,
 }
 
 impl History {
-    /// Records an op.
-    pub(super) fn add(&mut self, paths: &Paths, source: Source, op: &Op) {
+    /// Records an op under the incarnation that it refers to.
+    pub(super) fn add(&mut self, paths: &Paths, op_id: OpId, op: &Op) {
         let incarnation = match op {
             Op::Touch(touch) => &touch.incarnation,
             Op::Watermark(raise) => &raise.incarnation,
             Op::Worker(update) => &update.incarnation,
         };
+
+        // Unlike `entry`, this clones the key only when it is new.
         if !self.incarnations.contains_key(incarnation) {
             self.incarnations
                 .insert(incarnation.clone(), IncarnationHistory::default());
@@ -65,20 +72,20 @@ impl History {
         self.incarnations
             .get_mut(incarnation)
             .expect("inserted above")
-            .add(paths, source, op);
+            .add(paths, op_id, op);
     }
 
-    /// Returns the newest incarnation that the vector counts.
-    pub(super) fn newest(&self, vector: &Counts) -> Option<(&Incarnation, &IncarnationHistory)> {
-        let is_counted = |ops: &IncarnationHistory| {
-            ops.first
+    /// Returns the newest incarnation for which `vector` counts at least one op.
+    pub(super) fn newest(
+        &self,
+        vector: &VersionVector,
+    ) -> Option<(&Incarnation, &IncarnationHistory)> {
+        self.incarnations.iter().rev().find(|(_, history)| {
+            history
+                .first_seqs
                 .iter()
-                .any(|(replica_id, seq)| counts(vector, (*replica_id, *seq)))
-        };
-        self.incarnations
-            .iter()
-            .rev()
-            .find(|(_, ops)| is_counted(ops))
+                .any(|(&replica_id, &seq)| is_counted(vector, (replica_id, seq)))
+        })
     }
 
     /// Returns the ops about an incarnation.
@@ -88,59 +95,57 @@ impl History {
 }
 
 impl IncarnationHistory {
-    fn add(&mut self, paths: &Paths, source: Source, op: &Op) {
-        self.first.entry(source.0).or_insert(source.1);
+    /// Records a touch or watermark under its holder, and a capacity for the whole incarnation.
+    fn add(&mut self, paths: &Paths, op_id: OpId, op: &Op) {
+        let (replica_id, seq) = op_id;
+        self.first_seqs.entry(replica_id).or_insert(seq);
+
         match op {
             Op::Touch(touch) => {
-                // A path that no worker accepted violates I6 and covers nothing here.
-                if let Some(number) = paths.number(touch.tip.path) {
-                    let holder = self.holders.entry(Arc::clone(&touch.keyspace)).or_default();
-                    holder
-                        .touches
-                        .entry(touch.timestamp)
-                        .or_default()
-                        .push((number, source));
-                }
+                // Ignore prompts that no worker accepted. The checker for I6 (no phantom blocks) reports them.
+                let Some(tip) = paths.number(touch.tip.path) else {
+                    return;
+                };
+                let holder = self.holders.entry(Arc::clone(&touch.keyspace)).or_default();
+                let touches = holder.touches.entry(touch.timestamp).or_default();
+                touches.push((tip, op_id));
             }
             Op::Watermark(raise) => {
-                self.holders
-                    .entry(Arc::clone(&raise.keyspace))
-                    .or_default()
-                    .watermarks
-                    .push((raise.watermark, source));
+                let holder = self.holders.entry(Arc::clone(&raise.keyspace)).or_default();
+                holder.watermarks.push((raise.watermark, op_id));
             }
-            Op::Worker(update) => self
-                .capacities
-                .extend(update.capacity_tokens.map(|tokens| (tokens, source))),
+            Op::Worker(update) => {
+                if let Some(tokens) = update.capacity_tokens {
+                    self.capacities.push((tokens, op_id));
+                }
+            }
         }
     }
 
-    /// Adds the exact coverage of every holder of this incarnation.
-    pub(super) fn cover(
+    /// Computes each holder's blocks from the ops that `vector` counts, and adds the non-empty holders to `coverage`.
+    pub(super) fn collect_coverage(
         &self,
         worker: &WorkerId,
-        vector: &Counts,
+        vector: &VersionVector,
         paths: &Paths,
         coverage: &mut BTreeMap<HolderKey, Coverage>,
     ) {
-        let counted = self
-            .capacities
-            .iter()
-            .filter(|(_, source)| counts(vector, *source));
-        let capacity = counted.map(|(tokens, _)| *tokens).min();
+        // Within an incarnation, the smallest reported capacity wins.
+        let capacity_tokens = counted_values(&self.capacities, vector).min();
+
         for (keyspace, holder) in &self.holders {
-            let blocks = holder.cover(vector, paths, keyspace.capacity_blocks(capacity) as usize);
-            if !blocks.is_empty() {
-                let (worker, keyspace) = (worker.clone(), Arc::clone(keyspace));
-                coverage.insert(
-                    HolderKey {
-                        worker,
-                        keyspace,
-                        lane: LaneId::PLAIN,
-                    },
-                    blocks,
-                );
+            let capacity_blocks = keyspace.capacity_blocks(capacity_tokens) as usize;
+            let blocks = holder.coverage(vector, paths, capacity_blocks);
+            if blocks.is_empty() {
+                continue;
             }
+
+            let key = HolderKey {
+                worker: worker.clone(),
+                keyspace: Arc::clone(keyspace),
+                lane: LaneId::PLAIN,
+            };
+            coverage.insert(key, blocks);
         }
     }
 
@@ -149,63 +154,63 @@ impl IncarnationHistory {
         self.holders.get(keyspace)
     }
 
-    /// Returns all holders with ops.
+    /// Returns the keyspace of every holder that has ops.
     pub(super) fn keyspaces(&self) -> impl Iterator<Item = &Arc<Keyspace>> {
         self.holders.keys()
     }
 }
 
 impl HolderHistory {
-    fn cover(&self, vector: &Counts, paths: &Paths, capacity: usize) -> Coverage {
-        let watermarks = self
-            .watermarks
-            .iter()
-            .filter(|(_, source)| counts(vector, *source));
-        let watermark = watermarks
-            .map(|(rank, _)| *rank)
+    /// Computes the content of an LRU cache after the ops that `vector` counts.
+    ///
+    /// Visits the touches from newest to oldest, each from its first block to its tip, until the cache is full or the
+    /// watermark is reached.
+    fn coverage(&self, vector: &VersionVector, paths: &Paths, capacity_blocks: usize) -> Coverage {
+        let watermark = counted_values(&self.watermarks, vector)
             .max()
             .unwrap_or(Rank::LOWEST);
-        let mut seen = BTreeSet::new();
+
+        let mut visited = BTreeSet::new();
         let mut blocks = Coverage::new();
-        for (timestamp, touches) in self.touches.iter().rev() {
-            for (tip, _) in touches.iter().filter(|(_, source)| counts(vector, *source)) {
-                let mut path = Vec::new();
-                let mut at = *tip;
-                // A newer touch has covered everything between its blocks and the root.
-                while at != ROOT && seen.insert(at) {
-                    path.push(at);
-                    at = paths.get(at).parent;
+        for (&timestamp, touches) in self.touches.iter().rev() {
+            for tip in counted_values(touches, vector) {
+                // Walk towards the root. If a newer touch visited a block, it also visited the prefix before it.
+                let mut new_blocks = Vec::new();
+                let mut current = tip;
+                while current != ROOT && visited.insert(current) {
+                    new_blocks.push(current);
+                    current = paths.get(current).parent;
                 }
-                for number in path.into_iter().rev() {
+
+                for number in new_blocks.into_iter().rev() {
                     let path = paths.get(number);
                     let rank = Rank {
-                        timestamp: *timestamp,
+                        timestamp,
                         depth: path.depth,
                     };
-                    if rank <= watermark || blocks.len() == capacity {
+                    if rank <= watermark || blocks.len() == capacity_blocks {
                         return blocks;
                     }
-                    blocks.insert(path.id, (*timestamp, path.depth));
+                    blocks.insert(path.id, (timestamp, path.depth));
                 }
             }
         }
         blocks
     }
 
-    /// Returns a block that no touch with its timestamp covered.
-    pub(super) fn invented(&self, paths: &Paths, blocks: &Coverage) -> Option<String> {
-        let mut by_timestamp: BTreeMap<Timestamp, BTreeSet<PathNumber>> = BTreeMap::new();
+    /// Describes the first of `blocks` that was never touched at the timestamp recorded for it.
+    pub(super) fn find_phantom(&self, paths: &Paths, blocks: &Coverage) -> Option<String> {
+        // Many blocks have the same timestamp, so memoize the touched blocks.
+        let mut touched_by_timestamp = BTreeMap::new();
+
         for (path, (timestamp, depth)) in blocks {
-            let covered = by_timestamp.entry(*timestamp).or_insert_with(|| {
-                let tips = self.touches.get(timestamp).into_iter().flatten();
-                tips.flat_map(|(tip, _)| paths.upwards(*tip))
-                    .map(|(number, _)| number)
-                    .collect()
-            });
-            if !paths
+            let touched = touched_by_timestamp
+                .entry(*timestamp)
+                .or_insert_with(|| self.touched_at(paths, *timestamp));
+            let was_touched = paths
                 .number(*path)
-                .is_some_and(|number| covered.contains(&number))
-            {
+                .is_some_and(|number| touched.contains(&number));
+            if !was_touched {
                 return Some(format!(
                     "{path:?} at depth {depth} with {timestamp:?}, but no such touch"
                 ));
@@ -214,34 +219,44 @@ impl HolderHistory {
         None
     }
 
-    /// Returns a block above the watermark that the vector counts and the coverage does not contain.
-    pub(super) fn missing(
+    /// Returns all blocks that were touched at `timestamp`.
+    fn touched_at(&self, paths: &Paths, timestamp: Timestamp) -> BTreeSet<PathNumber> {
+        let touches = self.touches.get(&timestamp).into_iter().flatten();
+        touches
+            .flat_map(|(tip, _)| paths.ancestors(*tip))
+            .map(|(number, _)| number)
+            .collect()
+    }
+
+    /// Describes a block that `blocks` lacks, or has with too old a timestamp, although `vector` counts a touch that
+    /// ranks the block above `watermark`.
+    pub(super) fn find_missing(
         &self,
         paths: &Paths,
-        vector: &Counts,
+        vector: &VersionVector,
         watermark: Watermark,
         blocks: &Coverage,
     ) -> Option<String> {
-        for (timestamp, touches) in self
-            .touches
-            .iter()
-            .rev()
-            .take_while(|(timestamp, _)| **timestamp >= watermark.timestamp)
-        {
-            for (tip, source) in touches.iter().filter(|(_, source)| counts(vector, *source)) {
-                for (_, path) in paths.upwards(*tip) {
-                    let is_above = Rank {
-                        timestamp: *timestamp,
+        for (&timestamp, touches) in self.touches.range(watermark.timestamp..).rev() {
+            for &(tip, op_id) in touches {
+                if !is_counted(vector, op_id) {
+                    continue;
+                }
+
+                for (_, path) in paths.ancestors(tip) {
+                    let rank = Rank {
+                        timestamp,
                         depth: path.depth,
-                    } > watermark;
-                    if is_above
+                    };
+                    if rank > watermark
                         && blocks
                             .get(&path.id)
-                            .is_none_or(|(held, _)| held < timestamp)
+                            .is_none_or(|(recorded, _)| *recorded < timestamp)
                     {
+                        let (replica_id, seq) = op_id;
                         return Some(format!(
-                            "{:?} at depth {} of op {} of {:?}",
-                            path.id, path.depth, source.1, source.0
+                            "{:?} at depth {} of op {seq} of {replica_id:?}",
+                            path.id, path.depth
                         ));
                     }
                 }
@@ -249,4 +264,15 @@ impl HolderHistory {
         }
         None
     }
+}
+
+/// Returns the values that were written by ops that `vector` counts.
+fn counted_values<T: Copy>(
+    entries: &[(T, OpId)],
+    vector: &VersionVector,
+) -> impl Iterator<Item = T> {
+    entries
+        .iter()
+        .filter(|(_, op_id)| is_counted(vector, *op_id))
+        .map(|(value, _)| *value)
 }

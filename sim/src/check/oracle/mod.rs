@@ -1,13 +1,18 @@
-//! The oracle: all ops that were written, all chains that workers accepted, and a simple model that computes the state
-//! of a replica from its vector.
+//! The test oracle: a simple reference model that predicts a replica's state from its version vector.
 //!
-//! The model shares no code with the replicated types. It keeps all ops (`history`) and recomputes the state from those
-//! that a vector counts.
+//! The oracle records every op that a gateway wrote and every prompt that a worker accepted. From the ops that a vector
+//! counts, it recomputes each worker's *incarnation* (the current lifetime of its cache) and *coverage* (its cached
+//! blocks). It shares no merge logic with the CRDT that it checks.
 //!
-//! In some cases, a vector does not determine the state: an op was lost with its writer (P6), a replica ID was cut from
-//! the vector (P14), or two processes used one replica ID (P16). The workers that such ops name are *uncertain*. For
-//! them, the oracle computes bounds: the state contains at least the ops that its vector counts, and nothing that was
-//! never written.
+//! In some cases, the vector no longer determines the state:
+//!
+//! - an op was lost together with its writer (rule P6),
+//! - a replica ID was dropped to bound the vector's size (P14),
+//! - a cloned process kept writing under the same replica ID (P16), or
+//! - a removed worker's tombstone may have been dropped.
+//!
+//! The affected workers are *uncertain*, and the oracle only checks bounds for them: the state must reflect every op
+//! that the vector counts, and contain nothing that was never written.
 
 mod bounds;
 mod history;
@@ -25,44 +30,61 @@ use covey_mesh::node::Node;
 use history::History;
 use paths::Paths;
 
-/// Coverage of a holder: timestamp and depth per path.
+/// The blocks in one cache: the time of last use and the depth in the prompt, keyed by the prefix that the block ends.
 pub type Coverage = BTreeMap<PathId, (Timestamp, u32)>;
 
-/// Number of a branch with ops that no vector counts with certainty.
+/// The sequence number recorded for a clone's ops. No vector reaches it, so a replica may have them but never has to.
 const NOT_COUNTED: u64 = u64::MAX;
 
-/// Ops that one process wrote with one replica ID.
+/// The number of the first process that used a replica ID. Its clones are numbered from 1.
+const ORIGINAL_PROCESS: u32 = 0;
+
+/// The ops that one process wrote under one replica ID.
 #[derive(Clone, Debug, Default)]
 struct Log {
-    /// Number of ops that it shares with the process it was copied from.
+    /// The number of ops inherited from the process that this one was cloned from. They are not stored in `ops`.
     shared: u64,
     ops: Vec<Op>,
 }
 
-/// Everything that was written and accepted.
+impl Log {
+    /// Returns the sequence number of the last op, or 0 if there is none.
+    fn last_seq(&self) -> u64 {
+        self.shared + self.ops.len() as u64
+    }
+
+    /// Returns the workers affected by the stored ops after sequence number `seq`.
+    fn workers_after(&self, seq: u64) -> impl Iterator<Item = WorkerId> {
+        let skipped = seq.saturating_sub(self.shared) as usize;
+        self.ops.iter().skip(skipped).map(|op| op.worker().clone())
+    }
+}
+
+/// A record of all written ops and accepted prompts in a run.
 #[derive(Clone, Debug, Default)]
 pub struct Oracle {
-    /// All ops by replica ID and process. A replica ID has several processes if a machine was copied.
+    /// All ops, by replica ID and process number. A replica ID has several processes if its machine was cloned.
     logs: BTreeMap<(ReplicaId, u32), Log>,
-    /// Number of certain ops of replica IDs with several processes.
+    /// For each cloned replica ID, the number of initial ops that all its processes have in common.
     copied: BTreeMap<ReplicaId, u64>,
+    /// The workers whose state a version vector does not determine.
     uncertain: BTreeSet<WorkerId>,
     /// Whether equal vectors no longer imply equal states.
     is_inexact: bool,
-    /// Whether tombstones of removed workers can be cut, and the workers that were removed then.
+    /// Whether replicas may drop the tombstones of removed workers in this run.
     cuts_tombstones: bool,
+    /// The workers that were removed. Only tracked if `cuts_tombstones` is set.
     removed: BTreeSet<WorkerId>,
     history: BTreeMap<WorkerId, History>,
     /// Incarnations of all feeds that were published.
     feeds: BTreeMap<WorkerId, BTreeSet<Incarnation>>,
     paths: Paths,
     written: u64,
-    /// The last replica ID that expired placements of each worker, and the number of changes.
-    expiries: (BTreeMap<WorkerId, ReplicaId>, u64),
+    expiries: ExpiryTracker,
 }
 
 impl Oracle {
-    /// Creates an oracle. With `cuts_tombstones`, removed workers are uncertain.
+    /// Creates an empty oracle. If `cuts_tombstones` is set, a worker becomes uncertain when it is removed.
     #[must_use]
     pub fn new(cuts_tombstones: bool) -> Self {
         Self {
@@ -71,12 +93,12 @@ impl Oracle {
         }
     }
 
-    /// Records that a worker accepted a chain.
+    /// Records that a worker accepted the prompt with the block hashes `chain`.
     pub fn accept(&mut self, worker: &WorkerId, incarnation: &Incarnation, chain: &[BlockHash]) {
         self.paths.accept(worker, incarnation, chain);
     }
 
-    /// Records that a replica has a feed of this incarnation.
+    /// Records that some replica has a KV event feed for this incarnation of `worker`.
     pub fn record_feed(&mut self, worker: &WorkerId, incarnation: &Incarnation) {
         if !self.has_feed(worker, incarnation) {
             self.feeds
@@ -86,7 +108,7 @@ impl Oracle {
         }
     }
 
-    /// Returns whether a feed of this incarnation was published.
+    /// Returns whether a KV event feed was published for this incarnation of `worker`.
     #[must_use]
     pub fn has_feed(&self, worker: &WorkerId, incarnation: &Incarnation) -> bool {
         self.feeds
@@ -96,111 +118,121 @@ impl Oracle {
 
     /// Records the ops that a node has written since the last call.
     pub fn record(&mut self, node: &Node) {
-        self.record_process(node, 0);
+        self.record_process(node, ORIGINAL_PROCESS);
     }
 
-    /// Records the ops that a process has written. `process` distinguishes the processes of a replica ID.
+    /// Records the ops that `node` has written since the last call. `process` is 0, or the number that
+    /// [`Self::copy_process`] assigned to a clone.
     ///
     /// # Panics
-    /// If the node no longer retains an op that was not recorded.
+    /// Panics if the node trimmed an op from its log before the op was recorded.
     pub fn record_process(&mut self, node: &Node, process: u32) {
         let replica_id = node.replica_id();
-        let seq = node.vector().seq(replica_id);
-        if seq == 0 {
+        let last_seq = node.vector().seq(replica_id);
+        if last_seq == 0 {
             return;
         }
+
         let log = self.logs.entry((replica_id, process)).or_default();
-        let first = log.shared + log.ops.len() as u64 + 1;
-        if seq < first {
+        let recorded_seq = log.last_seq();
+        if last_seq <= recorded_seq {
             return;
         }
-        let certain = self.copied.get(&replica_id).copied().unwrap_or(u64::MAX);
-        let ops = node.own_ops(first);
+
+        let new_ops = node.own_ops(recorded_seq + 1);
         assert_eq!(
-            ops.len() as u64,
-            seq + 1 - first,
+            new_ops.len() as u64,
+            last_seq - recorded_seq,
             "own ops are recorded when they are written"
         );
-        for (seq, op) in ops {
-            self.written += 1;
-            let removes = matches!(&op, Op::Worker(update) if update.incarnation.is_removed());
-            if removes && self.cuts_tombstones {
-                // Late ops create a worker again after its tombstone was cut, so the order of ops matters.
-                self.is_inexact = true;
-                self.removed.insert(op.worker().clone());
-            }
-            if seq > certain || (removes && self.cuts_tombstones) {
-                self.uncertain.insert(op.worker().clone());
-            }
-            if !self.history.contains_key(op.worker()) {
-                self.history.insert(op.worker().clone(), History::default());
-            }
-            let source = (replica_id, if process == 0 { seq } else { NOT_COUNTED });
-            self.history
-                .get_mut(op.worker())
-                .expect("inserted above")
-                .add(&self.paths, source, &op);
-            count_expiry(&mut self.expiries, replica_id, &op);
-            log.ops.push(op);
+        for (seq, op) in new_ops {
+            self.record_op(replica_id, process, seq, op);
         }
     }
 
-    /// Records that a second process uses a replica ID from op number `shared + 1` on. Returns the number of the
-    /// process.
+    /// Adds an op to its worker's history and its writer's log, and notes whether it makes the worker uncertain.
+    fn record_op(&mut self, replica_id: ReplicaId, process: u32, seq: u64, op: Op) {
+        let worker = op.worker();
+
+        // Once a tombstone is dropped, a late op recreates the worker. The state then depends on the delivery order.
+        let is_removal = matches!(&op, Op::Worker(update) if update.incarnation.is_removed());
+        if is_removal && self.cuts_tombstones {
+            self.is_inexact = true;
+            self.removed.insert(worker.clone());
+            self.uncertain.insert(worker.clone());
+        }
+
+        // After a clone, the same sequence number can refer to different ops.
+        if let Some(&common_ops) = self.copied.get(&replica_id)
+            && seq > common_ops
+        {
+            self.uncertain.insert(worker.clone());
+        }
+
+        if !self.history.contains_key(worker) {
+            self.history.insert(worker.clone(), History::default());
+        }
+        let history = self.history.get_mut(worker).expect("inserted above");
+        let counted_seq = if process == ORIGINAL_PROCESS {
+            seq
+        } else {
+            NOT_COUNTED
+        };
+        history.add(&self.paths, (replica_id, counted_seq), &op);
+
+        self.written += 1;
+        self.expiries.record(replica_id, &op);
+        let log = self.logs.entry((replica_id, process)).or_default();
+        log.ops.push(op);
+    }
+
+    /// Records that a process was cloned after writing `shared` ops under `replica_id`. Returns the clone's process
+    /// number.
     pub fn copy_process(&mut self, replica_id: ReplicaId, shared: u64) -> u32 {
         self.is_inexact = true;
-        let certain = self.copied.entry(replica_id).or_insert(shared);
-        *certain = shared.min(*certain);
-        for log in self
-            .logs
-            .range((replica_id, 0)..=(replica_id, u32::MAX))
-            .map(|(_, log)| log)
-        {
-            let after = certain.saturating_sub(log.shared) as usize;
-            self.uncertain
-                .extend(log.ops.iter().skip(after).map(|op| op.worker().clone()));
+        let common_ops = self.copied.entry(replica_id).or_insert(shared);
+        *common_ops = shared.min(*common_ops);
+
+        // The clone will reuse the later sequence numbers, so ops that already have them become ambiguous.
+        let all_processes = (replica_id, ORIGINAL_PROCESS)..=(replica_id, u32::MAX);
+        for (_, log) in self.logs.range(all_processes.clone()) {
+            self.uncertain.extend(log.workers_after(*common_ops));
         }
-        // The first process may not have written an op yet.
-        self.logs.entry((replica_id, 0)).or_default();
-        let process = self
-            .logs
-            .range((replica_id, 0)..=(replica_id, u32::MAX))
-            .count() as u32;
-        self.logs.insert(
-            (replica_id, process),
-            Log {
-                shared,
-                ops: Vec::new(),
-            },
-        );
+
+        // Reserve the original's number, in case that process has not written an op yet.
+        self.logs.entry((replica_id, ORIGINAL_PROCESS)).or_default();
+        let process = self.logs.range(all_processes).count() as u32;
+        let log = Log {
+            shared,
+            ops: Vec::new(),
+        };
+        self.logs.insert((replica_id, process), log);
         process
     }
 
-    /// Records that a replica stopped waiting for ops (P6): it may contain effects of ops that its vector does not
-    /// count.
+    /// Records that `node` gave up waiting for lost ops (P6). Its state may now reflect ops beyond its version vector.
     pub fn dropped_targets(&mut self, node: &Node) {
         self.is_inexact = true;
-        let beyond = self.logs.iter().flat_map(|((replica_id, _), log)| {
-            let applied = node.vector().seq(*replica_id).saturating_sub(log.shared) as usize;
-            log.ops.iter().skip(applied)
-        });
-        self.uncertain.extend(beyond.map(|op| op.worker().clone()));
+
+        for ((replica_id, _), log) in &self.logs {
+            let applied_seq = node.vector().seq(*replica_id);
+            self.uncertain.extend(log.workers_after(applied_seq));
+        }
     }
 
-    /// Records that a replica cut replica IDs from its vector (P14): it contains effects of ops that its vector does
-    /// not count.
+    /// Records that `node` dropped replica IDs from its version vector (P14). Its state still reflects their ops.
     pub fn cut_vector(&mut self, node: &Node) {
         self.is_inexact = true;
-        let watermark = node.vector().watermark();
-        let cut = self
-            .logs
-            .iter()
-            .filter(|((replica_id, _), _)| *replica_id <= watermark)
-            .flat_map(|(_, log)| &log.ops);
-        self.uncertain.extend(cut.map(|op| op.worker().clone()));
+
+        let highest_dropped = node.vector().watermark();
+        for ((replica_id, _), log) in &self.logs {
+            if *replica_id <= highest_dropped {
+                self.uncertain.extend(log.workers_after(0));
+            }
+        }
     }
 
-    /// Returns whether equal clean vectors imply equal states.
+    /// Returns whether clean replicas with equal version vectors must still have equal states.
     #[must_use]
     pub const fn is_exact(&self) -> bool {
         !self.is_inexact
@@ -212,7 +244,7 @@ impl Oracle {
         !self.uncertain.contains(worker)
     }
 
-    /// Returns whether the tombstone of a worker may have been cut. The worker can then return with an old incarnation.
+    /// Returns whether the worker's tombstone may have been dropped, which lets it return with an old incarnation.
     #[must_use]
     pub fn may_be_forgotten(&self, worker: &WorkerId) -> bool {
         self.removed.contains(worker)
@@ -224,20 +256,22 @@ impl Oracle {
         self.copied.contains_key(&replica_id)
     }
 
-    /// Returns every replica ID that wrote ops, and the number of its last op.
+    /// Returns every replica ID that wrote ops, with its highest sequence number.
     pub fn last_ops(&self) -> impl Iterator<Item = (ReplicaId, u64)> + '_ {
         let mut last: BTreeMap<ReplicaId, u64> = BTreeMap::new();
         for ((replica_id, _), log) in &self.logs {
             let seq = last.entry(*replica_id).or_default();
-            *seq = (log.shared + log.ops.len() as u64).max(*seq);
+            *seq = log.last_seq().max(*seq);
         }
         last.into_iter()
     }
 
-    /// Returns the ops of a replica ID in order, without those of copied processes.
+    /// Returns the ops that the original process wrote under `replica_id`, in order.
     #[must_use]
     pub fn log(&self, replica_id: ReplicaId) -> &[Op] {
-        self.logs.get(&(replica_id, 0)).map_or(&[], |log| &log.ops)
+        self.logs
+            .get(&(replica_id, ORIGINAL_PROCESS))
+            .map_or(&[], |log| &log.ops)
     }
 
     /// Returns the number of ops that were written.
@@ -246,10 +280,10 @@ impl Oracle {
         self.written
     }
 
-    /// Returns how often the placements of a worker were expired by another replica ID than before.
+    /// Returns how often the job of expiring a worker's idle blocks moved to a different replica ID.
     #[must_use]
     pub const fn expiry_changes(&self) -> u64 {
-        self.expiries.1
+        self.expiries.handovers
     }
 
     /// Returns the ops that a vector counts.
@@ -257,9 +291,9 @@ impl Oracle {
         &'a self,
         vector: &'a BTreeMap<ReplicaId, u64>,
     ) -> impl Iterator<Item = &'a Op> {
-        let logs = vector
-            .iter()
-            .filter_map(|(replica_id, seq)| Some((self.logs.get(&(*replica_id, 0))?, *seq)));
+        let logs = vector.iter().filter_map(|(replica_id, seq)| {
+            Some((self.logs.get(&(*replica_id, ORIGINAL_PROCESS))?, *seq))
+        });
         logs.flat_map(|(log, seq)| log.ops.iter().take(seq as usize))
     }
 
@@ -268,29 +302,31 @@ impl Oracle {
         self.logs.values().flat_map(|log| &log.ops)
     }
 
-    /// Returns the parent of a path that was placed.
+    /// Returns the prefix that is one block shorter than `path`, or `None` if no worker accepted `path`.
     #[must_use]
     pub fn parent(&self, path: PathId) -> Option<PathId> {
         self.paths.parent(path)
     }
 
-    /// Returns the 64-bit hash of the last block of a path.
+    /// Returns the hash of the last block in `path`.
     #[must_use]
     pub fn block(&self, path: PathId) -> Option<BlockHash> {
         self.paths.block(path)
     }
 
-    /// Returns whether an incarnation of a worker accepted a path.
+    /// Returns whether this incarnation of `worker` accepted a prompt that starts with `path`.
     #[must_use]
     pub fn was_accepted(&self, worker: &WorkerId, incarnation: &Incarnation, path: PathId) -> bool {
         self.paths.was_accepted(worker, incarnation, path)
     }
 
-    /// Returns the incarnation of every certain worker and the coverage of its holders in a clean replica with this
-    /// vector.
+    /// Predicts the incarnations and the coverage of a replica that has applied exactly the ops in `vector`. Uncertain
+    /// workers are omitted.
     ///
-    /// `feeds` contains the incarnations that the replica has adopted from feeds: feed ops are not part of the vector.
+    /// `feeds` holds the incarnations that the replica adopted from KV event feeds, whose ops the vector does not
+    /// count.
     #[must_use]
+    #[deprecated = "later:expect->expected_state"]
     pub fn expect(
         &self,
         vector: &BTreeMap<ReplicaId, u64>,
@@ -301,42 +337,54 @@ impl Oracle {
     ) {
         let mut incarnations = BTreeMap::new();
         let mut coverage = BTreeMap::new();
-        for (worker, history) in self
-            .history
-            .iter()
-            .filter(|(worker, _)| self.is_certain(worker))
-        {
-            let Some((incarnation, ops)) = history.newest(vector) else {
+
+        for (worker, history) in &self.history {
+            if !self.is_certain(worker) {
+                continue;
+            }
+            let Some((from_ops, _)) = history.newest(vector) else {
                 continue;
             };
-            let fed = feeds.get(worker).filter(|fed| *fed > incarnation);
-            incarnations.insert(worker.clone(), fed.unwrap_or(incarnation).clone());
-            let Some(ops) = fed.map_or(Some(ops), |fed| history.incarnation(fed)) else {
-                continue;
+
+            let incarnation = match feeds.get(worker) {
+                Some(from_feed) if from_feed > from_ops => from_feed,
+                _ => from_ops,
             };
-            if !incarnation.is_removed() {
-                ops.cover(worker, vector, &self.paths, &mut coverage);
+            incarnations.insert(worker.clone(), incarnation.clone());
+
+            if !from_ops.is_removed()
+                && let Some(ops) = history.incarnation(incarnation)
+            {
+                ops.collect_coverage(worker, vector, &self.paths, &mut coverage);
             }
         }
         (incarnations, coverage)
     }
 }
 
-/// Counts changes of the replica ID that expires a worker's placements.
-fn count_expiry(
-    (last, changes): &mut (BTreeMap<WorkerId, ReplicaId>, u64),
-    replica_id: ReplicaId,
-    op: &Op,
-) {
-    let Op::Watermark(raise) = op else { return };
-    // The watermark of a reset has the timestamp of the op; that of an expiry is older.
-    let is_expiry = raise.watermark.timestamp != raise.timestamp;
-    if is_expiry
-        && last
-            .insert(raise.worker.clone(), replica_id)
-            .is_some_and(|before| before != replica_id)
-    {
-        *changes += 1;
+/// Tracks which replica ID expires each worker's idle blocks.
+#[derive(Clone, Debug, Default)]
+struct ExpiryTracker {
+    last_writers: BTreeMap<WorkerId, ReplicaId>,
+    /// How often an expiry came from a different replica ID than the worker's previous one.
+    handovers: u64,
+}
+
+impl ExpiryTracker {
+    /// Records `op` if it is an expiry.
+    fn record(&mut self, writer: ReplicaId, op: &Op) {
+        let Op::Watermark(raise) = op else { return };
+
+        // A cache reset evicts everything up to the op's timestamp, whereas an expiry uses an older cutoff.
+        let is_reset = raise.watermark.timestamp == raise.timestamp;
+        if is_reset {
+            return;
+        }
+
+        let previous = self.last_writers.insert(raise.worker.clone(), writer);
+        if previous.is_some_and(|previous| previous != writer) {
+            self.handovers += 1;
+        }
     }
 }
 

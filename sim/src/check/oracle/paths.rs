@@ -1,16 +1,20 @@
-//! All paths that were placed, with parent, depth, last block, and the incarnations that accepted them.
+//! A prefix tree of every prompt that any worker has accepted.
+//!
+//! A *path* is a node of the tree: one block together with the prefix before it. Paths are numbered consecutively, so a
+//! bitset can record which of them each *incarnation* (one lifetime of a worker's cache) accepted.
 
 use std::collections::{BTreeMap, HashMap};
 
 use covey_crdt::hash::{BlockHash, PathId};
 use covey_crdt::id::{Incarnation, WorkerId};
 
-/// Number of a path.
+/// A path's index in [`Paths`].
 pub(super) type PathNumber = u32;
 
-/// Number of the root, which is not a path.
+/// The parent of a prompt's first block. The root is not stored as a path.
 pub(super) const ROOT: PathNumber = PathNumber::MAX;
 
+/// A node of the prefix tree. A prompt's first block has depth 1.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Path {
     pub(super) id: PathId,
@@ -19,67 +23,73 @@ pub(super) struct Path {
     block: BlockHash,
 }
 
-/// All paths. The hash map is never iterated, so its order has no effect.
+/// The prefix tree. The hash map is never iterated, so its order cannot affect determinism.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Paths {
     numbers: HashMap<PathId, PathNumber>,
     paths: Vec<Path>,
-    /// Accepted paths of each incarnation, as bits.
-    accepted: BTreeMap<WorkerId, BTreeMap<Incarnation, Vec<u64>>>,
+    /// The paths that each incarnation accepted.
+    accepted: BTreeMap<WorkerId, BTreeMap<Incarnation, PathSet>>,
 }
 
 impl Paths {
+    /// Adds every prefix of `chain` to the tree, and marks it as accepted by this incarnation of `worker`.
     pub(super) fn accept(
         &mut self,
         worker: &WorkerId,
         incarnation: &Incarnation,
         chain: &[BlockHash],
     ) {
+        // Unlike `entry`, this clones the keys only when they are new.
         if !self.accepted.contains_key(worker) {
             self.accepted.insert(worker.clone(), BTreeMap::new());
         }
         let incarnations = self.accepted.get_mut(worker).expect("inserted above");
         if !incarnations.contains_key(incarnation) {
-            incarnations.insert(incarnation.clone(), Vec::new());
+            incarnations.insert(incarnation.clone(), PathSet::default());
         }
-        let bits = incarnations.get_mut(incarnation).expect("inserted above");
-        let (mut id, mut parent) = (PathId::ROOT, ROOT);
-        for (depth, block) in (1..).zip(chain) {
-            id = id.child(*block);
-            let new = self.paths.len() as PathNumber;
-            let number = *self.numbers.entry(id).or_insert(new);
-            if number == new {
+        let accepted = incarnations.get_mut(incarnation).expect("inserted above");
+
+        let mut id = PathId::ROOT;
+        let mut parent = ROOT;
+        for (depth, &block) in (1..).zip(chain) {
+            id = id.child(block);
+            let next_number = self.paths.len() as PathNumber;
+            let number = *self.numbers.entry(id).or_insert(next_number);
+            if number == next_number {
                 self.paths.push(Path {
                     id,
                     parent,
                     depth,
-                    block: *block,
+                    block,
                 });
             }
-            let word = number as usize / 64;
-            if bits.len() <= word {
-                bits.resize(word + 1, 0);
-            }
-            bits[word] |= 1 << (number % 64);
+
+            accepted.insert(number);
             parent = number;
         }
     }
 
+    /// Returns a path's number, or `None` if no worker accepted the path.
     pub(super) fn number(&self, path: PathId) -> Option<PathNumber> {
         self.numbers.get(&path).copied()
     }
 
-    /// Returns a path that is not the root.
+    /// Returns the path with this number, which must not be [`ROOT`].
     pub(super) fn get(&self, number: PathNumber) -> &Path {
         &self.paths[number as usize]
     }
 
-    /// Returns the paths from the given one up to the root, deepest first.
-    pub(super) fn upwards(&self, number: PathNumber) -> impl Iterator<Item = (PathNumber, &Path)> {
-        let above = |number: PathNumber| (number != ROOT).then(|| (number, self.get(number)));
-        std::iter::successors(above(number), move |(_, path)| above(path.parent))
+    /// Returns a path followed by its ancestors, excluding the root.
+    pub(super) fn ancestors(
+        &self,
+        number: PathNumber,
+    ) -> impl Iterator<Item = (PathNumber, &Path)> {
+        let lookup = |number: PathNumber| (number != ROOT).then(|| (number, self.get(number)));
+        std::iter::successors(lookup(number), move |(_, path)| lookup(path.parent))
     }
 
+    /// Returns the path that is one block shorter, or `None` if `path` is unknown.
     pub(super) fn parent(&self, path: PathId) -> Option<PathId> {
         let parent = self.get(self.number(path)?).parent;
         Some(if parent == ROOT {
@@ -89,24 +99,45 @@ impl Paths {
         })
     }
 
+    /// Returns the hash of a path's last block.
     pub(super) fn block(&self, path: PathId) -> Option<BlockHash> {
         Some(self.get(self.number(path)?).block)
     }
 
+    /// Returns whether this incarnation of `worker` accepted a prompt that starts with `path`.
     pub(super) fn was_accepted(
         &self,
         worker: &WorkerId,
         incarnation: &Incarnation,
         path: PathId,
     ) -> bool {
-        let bits = self
-            .accepted
-            .get(worker)
-            .and_then(|incarnations| incarnations.get(incarnation));
-        let (Some(bits), Some(number)) = (bits, self.number(path)) else {
+        let Some(number) = self.number(path) else {
             return false;
         };
-        bits.get(number as usize / 64)
-            .is_some_and(|word| word >> (number % 64) & 1 == 1)
+
+        self.accepted
+            .get(worker)
+            .and_then(|incarnations| incarnations.get(incarnation))
+            .is_some_and(|accepted| accepted.contains(number))
+    }
+}
+
+/// A growable bitset of path numbers.
+#[derive(Clone, Debug, Default)]
+struct PathSet(Vec<u64>);
+
+impl PathSet {
+    fn insert(&mut self, number: PathNumber) {
+        let index = (number / u64::BITS) as usize;
+        if self.0.len() <= index {
+            self.0.resize(index + 1, 0);
+        }
+        self.0[index] |= 1 << (number % u64::BITS);
+    }
+
+    fn contains(&self, number: PathNumber) -> bool {
+        let index = (number / u64::BITS) as usize;
+        let mask = 1 << (number % u64::BITS);
+        self.0.get(index).is_some_and(|word| word & mask != 0)
     }
 }

@@ -236,9 +236,9 @@ fn bounds_accept_uncounted_ops_and_find_missing_and_invented_blocks() {
         })
         .min()
         .expect("blocks");
-    assert_eq!(holder.invented(&made.oracle.paths, &blocks), None);
+    assert_eq!(holder.find_phantom(&made.oracle.paths, &blocks), None);
     assert_eq!(
-        holder.missing(&made.oracle.paths, &vector, lowest, &blocks),
+        holder.find_missing(&made.oracle.paths, &vector, lowest, &blocks),
         None
     );
     let newest = *blocks
@@ -250,12 +250,16 @@ fn bounds_accept_uncounted_ops_and_find_missing_and_invented_blocks() {
     less.remove(&newest);
     assert!(
         holder
-            .missing(&made.oracle.paths, &more, lowest, &less)
+            .find_missing(&made.oracle.paths, &more, lowest, &less)
             .is_some()
     );
     let mut restamped = blocks;
     restamped.get_mut(&newest).expect("covered").0.replica_id = ReplicaId(99);
-    assert!(holder.invented(&made.oracle.paths, &restamped).is_some());
+    assert!(
+        holder
+            .find_phantom(&made.oracle.paths, &restamped)
+            .is_some()
+    );
 }
 
 #[test]

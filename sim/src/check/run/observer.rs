@@ -1,4 +1,4 @@
-//! Measures traffic, delays and the time until gateways are ready during a scenario.
+//! A tracer that measures mesh traffic, op propagation delays and gateway startup times during a run.
 
 use std::sync::Arc;
 
@@ -11,48 +11,58 @@ use parking_lot::{Mutex, MutexGuard};
 use super::results::Repair;
 use crate::check::trace::{Collector, Step, Tracer};
 
-/// Delays are counted per millisecond up to this value.
-const DELAYS_MS: usize = 10_000;
+/// The last bucket of the delay histogram, which also counts all longer delays.
+const DELAY_MS_MAX: usize = 10_000;
 
-/// Measured values.
+/// The measurements so far.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Measured {
     pub(super) repair: Repair,
-    /// Frames and bytes between the last fault and equal replicas.
-    pub(super) heal: (u64, u64),
+    /// The frames sent while `is_healing` was set.
+    pub(super) heal_frames: u64,
+    /// The bytes sent while `is_healing` was set.
+    pub(super) heal_bytes: u64,
+    /// Whether the last fault has ended but the replicas are not yet in sync.
     pub(super) is_healing: bool,
+    /// The longest time that any gateway took to join the mesh.
     pub(super) ready_ms: u64,
+    /// The number of ops that peers applied.
     pub(super) applied: u64,
+    /// The number of local ops that were dropped because of a size limit.
     pub(super) rejected: u64,
-    /// Number of ops that were applied after the start, by delay in milliseconds.
+    /// A histogram of op propagation delays, with one bucket per millisecond.
     delays: Vec<u64>,
 }
 
 impl Measured {
+    /// Counts an op that was applied `ms` milliseconds after it was written.
     fn add_delay(&mut self, ms: u64) {
         self.applied += 1;
-        self.delays.resize(DELAYS_MS + 1, 0);
-        self.delays[(ms as usize).min(DELAYS_MS)] += 1;
+        self.delays.resize(DELAY_MS_MAX + 1, 0);
+        self.delays[(ms as usize).min(DELAY_MS_MAX)] += 1;
     }
 
-    /// Discards the delays of the time in which all gateways start.
-    pub(super) fn start_delays(&mut self) {
+    /// Discards the delays recorded so far.
+    pub(super) fn reset_delays(&mut self) {
         self.delays.clear();
     }
 
-    /// Returns the 99th percentile of the delays in milliseconds.
+    /// Returns the 99th percentile of the propagation delay, or 0 if no delay was recorded.
     pub(super) fn delay_p99_ms(&self) -> u64 {
-        let most = self.delays.iter().sum::<u64>() * 99 / 100;
-        let mut sum = 0;
-        let found = self.delays.iter().position(|count| {
-            sum += count;
-            sum > most
-        });
-        found.unwrap_or(0) as u64
+        let threshold = self.delays.iter().sum::<u64>() * 99 / 100;
+
+        let mut cumulative = 0;
+        for (delay_ms, count) in self.delays.iter().enumerate() {
+            cumulative += count;
+            if cumulative > threshold {
+                return delay_ms as u64;
+            }
+        }
+        0
     }
 }
 
-/// Collects the values. Clones share them.
+/// Takes the measurements and forwards trace steps to an optional collector. Clones share the same measurements.
 #[derive(Clone, Debug)]
 pub(super) struct Observer {
     measured: Arc<Mutex<Measured>>,
@@ -81,6 +91,7 @@ impl Tracer for Observer {
         self.steps.is_some()
     }
 
+    /// Updates the measurements. `now` is the node's monotonic clock, which counts from the node's start.
     #[expect(
         clippy::wildcard_enum_match_arm,
         reason = "most mesh events are not measured"
@@ -110,8 +121,8 @@ impl Tracer for Observer {
     fn frame(&mut self, _: usize, _: Class, frame: &Bytes) {
         let mut measured = self.lock();
         if measured.is_healing {
-            measured.heal.0 += 1;
-            measured.heal.1 += frame.len() as u64;
+            measured.heal_frames += 1;
+            measured.heal_bytes += frame.len() as u64;
         }
     }
 }

@@ -1,9 +1,9 @@
-//! Finds a smaller plan that violates the same invariant: fewer gateways, workers, ops and faults, smaller numbers, an
-//! earlier end.
+//! Test case shrinking: reduces a failing *plan* (a simulated fleet with its load and faults) to a smaller one that
+//! violates the same invariant.
 //!
-//! Each pass tries plans that are smaller in one way and keeps those that still violate the invariant. Passes repeat
-//! until none finds a smaller plan or the limit of runs is reached. Equal plans and limits have equal results, because
-//! a run is deterministic and the removal of one fault does not change the random numbers of the others.
+//! Each *pass* simplifies one aspect of the plan, such as the gateway count, and keeps the candidates that still fail.
+//! The passes repeat until none makes progress or the run budget is spent. Shrinking is reproducible, because runs are
+//! deterministic and removing one fault does not change the random numbers of the others.
 
 mod numbers;
 mod sizes;
@@ -16,12 +16,14 @@ use crate::world::{Outcome, run};
 pub struct Shrinker<'a> {
     /// The invariant that every plan must violate.
     invariant: &'static str,
+    /// The smallest failing plan so far.
     best: Plan,
+    /// The outcome of running `best`.
     outcome: Outcome,
     runs: u64,
     runs_max: u64,
     run: &'a mut dyn FnMut(&Plan) -> Outcome,
-    each: &'a mut dyn FnMut(&Progress<'_>),
+    on_progress: &'a mut dyn FnMut(&Progress<'_>),
 }
 
 /// Progress of the search.
@@ -29,9 +31,9 @@ pub struct Shrinker<'a> {
 pub struct Progress<'a> {
     /// Number of runs so far.
     pub runs: u64,
-    /// Largest number of runs.
+    /// The run budget.
     pub runs_max: u64,
-    /// Pass that found the last smaller plan.
+    /// The pass that found `plan`.
     pub pass: &'a str,
     /// The smallest plan so far.
     pub plan: &'a Plan,
@@ -40,30 +42,37 @@ pub struct Progress<'a> {
 /// Result of the search.
 #[derive(Clone, Debug)]
 pub struct Shrunk {
-    /// The smallest plan. It ends with the violation.
+    /// The smallest plan found, which stops at the violation.
     pub plan: Plan,
-    /// The violation.
+    /// The first violation in that plan.
     pub violation: Violation,
     /// Number of runs.
     pub runs: u64,
-    /// Whether the limit of runs ended the search.
+    /// Whether the run budget was spent, in which case a smaller plan may exist.
     pub is_limited: bool,
 }
 
-/// Shrinks a plan with at most `runs_max` runs. Returns `None` if it violates no invariant.
-pub fn shrink(plan: &Plan, runs_max: u64, each: &mut dyn FnMut(&Progress<'_>)) -> Option<Shrunk> {
-    shrink_by(plan, runs_max, &mut run, each)
+/// Shrinks `plan` with a budget of `runs_max` runs, and calls `on_progress` for every smaller failing plan.
+///
+/// Returns `None` if `plan` violates no invariant.
+pub fn shrink(
+    plan: &Plan,
+    runs_max: u64,
+    on_progress: &mut dyn FnMut(&Progress<'_>),
+) -> Option<Shrunk> {
+    shrink_by(plan, runs_max, &mut run, on_progress)
 }
 
-/// As [`shrink`], with another function that runs plans.
+/// Like [`shrink`], but executes each plan with `run` instead of the simulator.
 pub fn shrink_by(
     plan: &Plan,
     runs_max: u64,
     run: &mut dyn FnMut(&Plan) -> Outcome,
-    each: &mut dyn FnMut(&Progress<'_>),
+    on_progress: &mut dyn FnMut(&Progress<'_>),
 ) -> Option<Shrunk> {
     let outcome = run(plan);
     let invariant = outcome.violations.first()?.invariant;
+
     let mut shrinker = Shrinker {
         invariant,
         best: plan.clone(),
@@ -71,73 +80,84 @@ pub fn shrink_by(
         runs: 1,
         runs_max,
         run,
-        each,
+        on_progress,
     };
+
+    // Let candidates run to completion, because they may fail later than the original plan.
     shrinker.best.end_us = None;
-    while shrinker.pass() && !shrinker.is_limited() {}
-    Some(shrinker.end())
+    while shrinker.run_passes() && !shrinker.is_budget_spent() {}
+    Some(shrinker.finish())
 }
 
 impl Shrinker<'_> {
-    /// Executes all passes once. Returns whether one found a smaller plan.
-    fn pass(&mut self) -> bool {
+    /// Runs every pass once. Returns whether the plan became smaller.
+    fn run_passes(&mut self) -> bool {
         let before = self.best.clone();
-        sizes::nodes(self);
-        sizes::workers(self);
-        sizes::duration(self);
-        sizes::classes(self);
-        sizes::events(self);
+
+        sizes::reduce_nodes(self);
+        sizes::reduce_workers(self);
+        sizes::reduce_duration(self);
+        sizes::remove_fault_kinds(self);
+        sizes::remove_events(self);
         numbers::restore_defaults(self);
-        numbers::lower(self);
+        numbers::simplify_fields(self);
+
         self.best != before
     }
 
-    fn is_limited(&self) -> bool {
+    fn is_budget_spent(&self) -> bool {
         self.runs >= self.runs_max
     }
 
-    /// Keeps `plan` if it is valid and violates the same invariant. Returns whether it does.
+    /// Runs a candidate plan and keeps it if it violates the same invariant. Returns whether it was kept.
+    ///
+    /// Invalid or unchanged candidates are rejected without a run, as are all candidates once the budget is spent.
     fn try_plan(&mut self, pass: &str, plan: Plan) -> bool {
-        if self.is_limited() || plan == self.best || plan.check().is_err() {
+        if self.is_budget_spent() || plan == self.best || plan.check().is_err() {
             return false;
         }
-        self.runs += 1;
-        let outcome = (self.run)(&plan);
-        let is_violated = outcome
-            .violations
-            .first()
-            .is_some_and(|first| first.invariant == self.invariant);
-        if is_violated {
-            self.best = plan;
-            self.outcome = outcome;
-            (self.each)(&Progress {
-                runs: self.runs,
-                runs_max: self.runs_max,
-                pass,
-                plan: &self.best,
-            });
+        if !self.keep_if_failing(plan) {
+            return false;
         }
-        is_violated
+
+        (self.on_progress)(&Progress {
+            runs: self.runs,
+            runs_max: self.runs_max,
+            pass,
+            plan: &self.best,
+        });
+        true
     }
 
-    /// Sets the end of the plan to the time of the violation. A panic has no such time.
-    fn end(mut self) -> Shrunk {
-        let is_limited = self.is_limited();
+    /// Runs `plan` and makes it the best plan if it first violates the same invariant. Returns whether it was kept.
+    fn keep_if_failing(&mut self, plan: Plan) -> bool {
+        self.runs += 1;
+        let outcome = (self.run)(&plan);
+
+        let still_fails = outcome
+            .violations
+            .first()
+            .is_some_and(|violation| violation.invariant == self.invariant);
+        if still_fails {
+            self.best = plan;
+            self.outcome = outcome;
+        }
+        still_fails
+    }
+
+    /// Returns the best plan, after one extra run that tries to stop it at the time of the violation.
+    fn finish(mut self) -> Shrunk {
+        let is_limited = self.is_budget_spent();
+
+        // A run that panicked has no end time.
         if self.outcome.ended_us > 0 {
-            let ended = Plan {
+            let truncated = Plan {
                 end_us: Some(self.outcome.ended_us),
                 ..self.best.clone()
             };
-            let outcome = (self.run)(&ended);
-            self.runs += 1;
-            if outcome
-                .violations
-                .first()
-                .is_some_and(|first| first.invariant == self.invariant)
-            {
-                (self.best, self.outcome) = (ended, outcome);
-            }
+            self.keep_if_failing(truncated);
         }
+
         let violation = self
             .outcome
             .violations

@@ -1,17 +1,18 @@
-//! Passes over single numbers of a plan: 0, the smallest value, then smaller values by bisection.
+//! Shrinking passes that simplify the fields of a failing plan one at a time. A change is kept if the plan still fails.
 //!
-//! The passes process the JSON form of a plan, so they cover new fields automatically. Invalid plans are rejected by
-//! their own check.
+//! The passes edit the plan's JSON form and address fields by JSON pointer, so they cover new fields automatically.
+//! Candidates that do not parse or validate are discarded.
 
+use covey_mesh::limits::Sizes;
 use serde::Serialize;
 use serde_json::Value;
 
 use super::Shrinker;
 use crate::compare::Method;
-use crate::scenario::{CachePlan, EnginePlan, Plan};
+use crate::scenario::{CachePlan, EnginePlan, LinkPlan, Plan};
 
-/// Fields with smaller values that are not simpler.
-const EXCLUDED: &[&str] = &[
+/// Top-level fields that another pass handles, or for which a smaller value is not simpler.
+const EXCLUDED_FIELDS: &[&str] = &[
     "seed",
     "nodes",
     "workers",
@@ -22,125 +23,117 @@ const EXCLUDED: &[&str] = &[
     "links",
     "sizes",
 ];
-/// A slower engine is not simpler either.
-const ENGINE: &str = "/serving/engine";
-/// Largest number of bisection steps for one number.
-const HALVINGS: u32 = 12;
-/// Smallest relevant difference between probabilities.
-const CHANCE_STEP: f64 = 0.000_5;
+/// The engine settings. They are reset instead of reduced, because a slower engine is not simpler.
+const ENGINE_PATH: &str = "/serving/engine";
+/// The maximum number of bisection steps for one integer.
+const BISECTION_STEPS_MAX: u32 = 12;
+/// The interval width at which the bisection of a probability stops.
+const PROBABILITY_PRECISION: f64 = 0.000_5;
 
 pub(super) fn to_json(value: &impl Serialize) -> Value {
     serde_json::to_value(value).expect("plans are plain fields")
 }
 
-pub(super) fn from_json(json: Value) -> Option<Plan> {
-    serde_json::from_value(json).ok()
+/// Tries the best plan with the field at `path` set to `value`. Returns whether the change was kept.
+fn try_value(shrinker: &mut Shrinker<'_>, path: &str, value: Value) -> bool {
+    let mut json = to_json(&shrinker.best);
+    let Some(field) = json.pointer_mut(path) else {
+        // The field belongs to an optional part that the plan does not have, or no longer has.
+        return false;
+    };
+    *field = value;
+
+    serde_json::from_value::<Plan>(json).is_ok_and(|plan| shrinker.try_plan(path, plan))
 }
 
-/// Restores the defaults of sizes, idle times, hashes, links, engines and the method.
+/// Tries to reset the size limits, idle timeout, hash width, links, routing method and engine to their defaults, and to
+/// switch off the engine's attention and decode costs.
 pub(super) fn restore_defaults(shrinker: &mut Shrinker<'_>) {
-    let mut proposals: Vec<(&str, Value)> = vec![
-        ("/sizes", to_json(&covey_mesh::limits::Sizes::default())),
+    let default_sizes = to_json(&Sizes::default());
+    let candidates = [
+        ("/sizes", default_sizes.clone()),
         ("/idle_ms", 3_600_000.into()),
         ("/hash_bits", 64.into()),
-        ("/links", to_json(&crate::scenario::LinkPlan::default())),
+        ("/links", to_json(&LinkPlan::default())),
         ("/serving/method", to_json(&Method::Mesh)),
-        (ENGINE, to_json(&EnginePlan::default())),
+        (ENGINE_PATH, to_json(&EnginePlan::default())),
         ("/serving/engine/cache", to_json(&CachePlan::default())),
         ("/serving/engine/attention_tokens", 0.into()),
         ("/serving/engine/decode_step_us", 0.into()),
         ("/serving/engine/decode_read_tokens_per_s", 0.into()),
     ];
-    let sizes = to_json(&covey_mesh::limits::Sizes::default());
-    let names: Vec<String> = sizes
-        .as_object()
-        .into_iter()
-        .flatten()
-        .map(|(name, _)| format!("/sizes/{name}"))
-        .collect();
-    for name in &names {
-        let value = sizes
-            .pointer(name.trim_start_matches("/sizes"))
-            .cloned()
-            .unwrap_or_default();
-        proposals.push((name, value));
+    for (path, value) in candidates {
+        try_value(shrinker, path, value);
     }
-    for (path, value) in proposals {
-        let mut json = to_json(&shrinker.best);
-        let Some(place) = json.pointer_mut(path) else {
-            continue;
-        };
-        *place = value;
-        if let Some(plan) = from_json(json) {
-            shrinker.try_plan(path, plan);
-        }
+
+    // If the failure depends on one size limit, the others can still be reset individually.
+    for (name, value) in default_sizes.as_object().into_iter().flatten() {
+        try_value(shrinker, &format!("/sizes/{name}"), value.clone());
     }
 }
 
-/// Reduces every number, clears every flag and removes every optional part.
-pub(super) fn lower(shrinker: &mut Shrinker<'_>) {
-    let mut paths = Vec::new();
+/// Tries to reduce every number, clear every flag and list, and remove every optional part.
+pub(super) fn simplify_fields(shrinker: &mut Shrinker<'_>) {
     let json = to_json(&shrinker.best);
+    let mut paths = Vec::new();
+    let mut fault_paths = Vec::new();
     for (name, value) in json.as_object().into_iter().flatten() {
-        if !EXCLUDED.contains(&name.as_str()) {
-            // Faults are last, because they have many numbers and most of them are times.
-            let rank = u8::from(name == "events");
-            collect(value, format!("/{name}"), rank, &mut paths);
+        if name == "events" {
+            collect_paths(value, format!("/{name}"), &mut fault_paths);
+        } else if !EXCLUDED_FIELDS.contains(&name.as_str()) {
+            collect_paths(value, format!("/{name}"), &mut paths);
         }
     }
-    paths.retain(|(_, path)| !path.starts_with(ENGINE));
-    paths.sort_by_key(|(rank, _)| *rank);
-    for (_, path) in paths {
-        if shrinker.is_limited() {
+    paths.retain(|path| !path.starts_with(ENGINE_PATH));
+
+    // Faults come last, because they contain many numbers and most of those are just times.
+    for path in paths.iter().chain(&fault_paths) {
+        if shrinker.is_budget_spent() {
             return;
         }
-        lower_one(shrinker, &path);
+        simplify_field(shrinker, path);
     }
 }
 
-fn collect(value: &Value, path: String, rank: u8, paths: &mut Vec<(u8, String)>) {
+/// Appends the JSON pointer of everything in `value` that might be simplified, parents before their children. `path` is
+/// the pointer of `value` itself.
+fn collect_paths(value: &Value, path: String, paths: &mut Vec<String>) {
     match value {
-        Value::Array(list) => {
-            if !list.is_empty() {
-                paths.push((rank, path.clone()));
+        Value::Array(elements) => {
+            if !elements.is_empty() {
+                paths.push(path.clone());
             }
-            for (nth, value) in list.iter().enumerate() {
-                collect(value, format!("{path}/{nth}"), rank, paths);
+            for (index, element) in elements.iter().enumerate() {
+                collect_paths(element, format!("{path}/{index}"), paths);
             }
         }
         Value::Object(fields) => {
-            paths.push((rank, path.clone()));
-            for (name, value) in fields {
-                collect(value, format!("{path}/{name}"), rank, paths);
+            paths.push(path.clone());
+            for (name, field) in fields {
+                collect_paths(field, format!("{path}/{name}"), paths);
             }
         }
-        Value::Number(_) | Value::Bool(true) => paths.push((rank, path)),
+        Value::Number(_) | Value::Bool(true) => paths.push(path),
         Value::Null | Value::Bool(false) | Value::String(_) => {}
     }
 }
 
-fn lower_one(shrinker: &mut Shrinker<'_>, path: &str) {
+/// Tries simpler values for the field at `path`, according to its JSON type.
+fn simplify_field(shrinker: &mut Shrinker<'_>, path: &str) {
     let json = to_json(&shrinker.best);
-    let mut propose = |value: Value| {
-        let mut json = to_json(&shrinker.best);
-        // The field may have been removed with its event.
-        let Some(place) = json.pointer_mut(path) else {
-            return false;
-        };
-        *place = value;
-        from_json(json).is_some_and(|plan| shrinker.try_plan(path, plan))
-    };
+    let mut propose = |value: Value| try_value(shrinker, path, value);
+
     match json.pointer(path) {
         Some(Value::Bool(true)) => {
             propose(false.into());
         }
-        // If the part is not optional, the plan does not parse.
+        // If the object is required, the candidate fails to parse and is discarded.
         Some(Value::Object(_)) => {
             propose(Value::Null);
         }
         Some(Value::Number(number)) => match number.as_i64() {
-            Some(value) => lower_whole(value, propose),
-            None => lower_chance(number.as_f64().unwrap_or(0.0), propose),
+            Some(value) => reduce_integer(value, propose),
+            None => reduce_probability(number.as_f64().unwrap_or(0.0), propose),
         },
         Some(Value::Array(_)) => {
             propose(Value::Array(Vec::new()));
@@ -149,36 +142,44 @@ fn lower_one(shrinker: &mut Shrinker<'_>, path: &str) {
     }
 }
 
-fn lower_whole(mut value: i64, mut propose: impl FnMut(Value) -> bool) {
-    let least = value.signum();
-    if value == 0 || propose(0.into()) || value == least || propose(least.into()) {
+/// Moves an integer towards zero: tries 0, then ±1, then bisects. `propose` returns whether a value was kept.
+fn reduce_integer(mut value: i64, mut propose: impl FnMut(Value) -> bool) {
+    if value == 0 || propose(0.into()) {
         return;
     }
-    let mut too_low = least;
-    for _ in 0..HALVINGS {
-        let middle = too_low + (value - too_low) / 2;
-        if middle == too_low {
+    let unit = value.signum();
+    if value == unit || propose(unit.into()) {
+        return;
+    }
+
+    let mut rejected = unit;
+    for _ in 0..BISECTION_STEPS_MAX {
+        let middle = rejected + (value - rejected) / 2;
+        if middle == rejected {
             return;
         }
+
         if propose(middle.into()) {
-            value = middle
+            value = middle;
         } else {
-            too_low = middle
+            rejected = middle;
         }
     }
 }
 
-fn lower_chance(mut value: f64, mut propose: impl FnMut(Value) -> bool) {
+/// Moves a probability towards zero: tries 0, then bisects. `propose` returns whether a value was kept.
+fn reduce_probability(mut value: f64, mut propose: impl FnMut(Value) -> bool) {
     if value == 0.0 || propose(0.0.into()) {
         return;
     }
-    let mut too_low = 0.0;
-    while value - too_low > CHANCE_STEP {
-        let middle = f64::midpoint(too_low, value);
+
+    let mut rejected = 0.0;
+    while value - rejected > PROBABILITY_PRECISION {
+        let middle = f64::midpoint(rejected, value);
         if propose(middle.into()) {
             value = middle
         } else {
-            too_low = middle
+            rejected = middle
         }
     }
 }

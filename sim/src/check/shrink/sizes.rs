@@ -1,4 +1,6 @@
-//! Passes over the number of gateways, workers and faults, and the duration.
+//! Shrinking passes that remove gateways, workers and faults from a failing plan, and shorten it.
+//!
+//! A plan's *events* are its scheduled faults. The shrinker keeps a candidate plan only if it still fails.
 
 use std::collections::BTreeSet;
 
@@ -6,73 +8,95 @@ use super::Shrinker;
 use super::numbers::to_json;
 use crate::scenario::{Event, Fault, Plan};
 
-/// Removes the last gateways, and everything that refers to them.
-pub(super) fn nodes(shrinker: &mut Shrinker<'_>) {
+/// The smallest mesh that still replicates anything.
+const NODES_MIN: u64 = 2;
+
+/// Removes as many of the highest-numbered gateways as possible.
+pub(super) fn reduce_nodes(shrinker: &mut Shrinker<'_>) {
     bisect(
         shrinker,
         "nodes",
-        2,
+        NODES_MIN,
         |plan| plan.nodes as u64,
         |plan, nodes| with_nodes(plan, nodes as usize),
     );
 }
 
-/// Removes the last workers.
-pub(super) fn workers(shrinker: &mut Shrinker<'_>) {
-    let with = |plan: &Plan, workers: u64| {
-        fitting(Plan {
-            workers: workers as usize,
-            ..plan.clone()
-        })
-    };
-    bisect(shrinker, "workers", 1, |plan| plan.workers as u64, with);
+/// Removes as many of the highest-numbered workers as possible.
+pub(super) fn reduce_workers(shrinker: &mut Shrinker<'_>) {
+    bisect(
+        shrinker,
+        "workers",
+        1,
+        |plan| plan.workers as u64,
+        with_workers,
+    );
 }
 
-/// Ends faults and load at the violation, then earlier.
-pub(super) fn duration(shrinker: &mut Shrinker<'_>) {
-    let cut = |plan: &Plan, ms: u64| {
-        fitting(Plan {
-            faults_ms: ms,
-            ..plan.clone()
-        })
-    };
-    let violated_ms = shrinker.outcome.ended_us / 1_000 + 1;
-    if violated_ms < shrinker.best.faults_ms {
-        let plan = cut(&shrinker.best, violated_ms);
+fn with_workers(plan: &Plan, workers: u64) -> Plan {
+    make_consistent(Plan {
+        workers: workers as usize,
+        ..plan.clone()
+    })
+}
+
+/// Shortens the period of faults and load, first to the time of the violation and then by bisection.
+pub(super) fn reduce_duration(shrinker: &mut Shrinker<'_>) {
+    let violation_ms = shrinker.outcome.ended_us / 1_000 + 1;
+    if violation_ms < shrinker.best.faults_ms {
+        let plan = with_duration(&shrinker.best, violation_ms);
         shrinker.try_plan("duration", plan);
     }
-    bisect(shrinker, "duration", 1, |plan| plan.faults_ms, cut);
+
+    bisect(
+        shrinker,
+        "duration",
+        1,
+        |plan| plan.faults_ms,
+        with_duration,
+    );
 }
 
-/// Reduces one size by bisection, starting with the smallest value.
+fn with_duration(plan: &Plan, faults_ms: u64) -> Plan {
+    make_consistent(Plan {
+        faults_ms,
+        ..plan.clone()
+    })
+}
+
+/// Searches for the smallest size at which the plan still fails: tries `minimum` first, then bisects.
+///
+/// `size` reads the size from a plan, and `resize` returns a copy of a plan with a different size.
 fn bisect(
     shrinker: &mut Shrinker<'_>,
     pass: &str,
-    least: u64,
-    of: impl Fn(&Plan) -> u64,
-    with: impl Fn(&Plan, u64) -> Plan,
+    minimum: u64,
+    size: impl Fn(&Plan) -> u64,
+    resize: impl Fn(&Plan, u64) -> Plan,
 ) {
-    let mut too_small = least.saturating_sub(1);
-    while too_small + 1 < of(&shrinker.best) && !shrinker.is_limited() {
-        let present = of(&shrinker.best);
-        let value = if too_small < least {
-            least
+    let mut too_small = minimum.saturating_sub(1);
+    while too_small + 1 < size(&shrinker.best) && !shrinker.is_budget_spent() {
+        let current = size(&shrinker.best);
+        let candidate = if too_small < minimum {
+            minimum
         } else {
-            too_small + (present - too_small) / 2
+            too_small + (current - too_small) / 2
         };
-        let plan = with(&shrinker.best, value);
+
+        let plan = resize(&shrinker.best, candidate);
         if !shrinker.try_plan(pass, plan) {
-            too_small = value;
+            too_small = candidate;
         }
     }
 }
 
-/// Returns the plan with its first `nodes` gateways.
+/// Returns a copy of `plan` with only the first `nodes` gateways, and without settings or faults for the others.
 fn with_nodes(plan: &Plan, nodes: usize) -> Plan {
     let mut plan = Plan {
         nodes,
         ..plan.clone()
     };
+
     plan.starts_ms.truncate(nodes);
     plan.offsets_ms.truncate(nodes);
     plan.drifts_ppm.truncate(nodes);
@@ -80,40 +104,45 @@ fn with_nodes(plan: &Plan, nodes: usize) -> Plan {
     if let Some(queues) = &mut plan.network.queues {
         queues.nodes.retain(|node| *node < nodes);
     }
+
+    // Only a minority of the gateways may stay broken after the faults end.
+    let largest_minority = nodes.saturating_sub(1) / 2;
     plan.broken.retain(|broken| broken.node < nodes);
-    // At most a minority can stay defective.
-    while plan.broken.len() * 2 >= nodes && plan.broken.pop().is_some() {}
-    fitting(plan)
+    plan.broken.truncate(largest_minority);
+
+    make_consistent(plan)
 }
 
-/// Returns the plan without invalid events. An outage keeps the workers that remain.
-fn fitting(mut plan: Plan) -> Plan {
-    plan.starts_ms
-        .iter_mut()
-        .for_each(|ms| *ms = plan.faults_ms.min(*ms));
+/// Fixes up a plan whose fleet or duration was reduced, by clamping start times and dropping invalid events.
+fn make_consistent(mut plan: Plan) -> Plan {
+    for start_ms in &mut plan.starts_ms {
+        *start_ms = plan.faults_ms.min(*start_ms);
+    }
     if let Some(serving) = &mut plan.serving {
         serving.from_ms = serving.from_ms.min(plan.faults_ms);
     }
+
+    // Restrict outages to the remaining workers, so that they stay valid.
     let mut events = std::mem::take(&mut plan.events);
     for event in &mut events {
         if let Fault::WorkersDown { worker, count, .. } = &mut event.fault {
             *count = plan.workers.saturating_sub(*worker).min(*count);
         }
     }
-    let fits = |event: &Event| {
-        Plan {
+
+    events.retain(|event| {
+        let single_event_plan = Plan {
             events: vec![*event],
             ..plan.clone()
-        }
-        .check()
-        .is_ok()
-    };
-    let events = events.into_iter().filter(fits).collect();
+        };
+        single_event_plan.check().is_ok()
+    });
     Plan { events, ..plan }
 }
 
-/// Returns the name of a kind of fault.
-fn class(event: &Event) -> String {
+/// Returns the fault's variant name. Serde encodes a variant as a single-key object, or as a string if it has no
+/// fields.
+fn fault_kind(event: &Event) -> String {
     let fault = to_json(&event.fault);
     let name = fault
         .as_object()
@@ -123,38 +152,45 @@ fn class(event: &Event) -> String {
     name.unwrap_or_default().to_owned()
 }
 
-/// Removes all faults of a kind.
-pub(super) fn classes(shrinker: &mut Shrinker<'_>) {
+/// Tries to remove all faults. If the failure needs some of them, tries to remove one kind of fault at a time.
+pub(super) fn remove_fault_kinds(shrinker: &mut Shrinker<'_>) {
     if !shrinker.best.events.is_empty() {
-        let none = Plan {
+        let without_faults = Plan {
             events: Vec::new(),
             ..shrinker.best.clone()
         };
-        if shrinker.try_plan("all faults", none) {
+        if shrinker.try_plan("all faults", without_faults) {
             return;
         }
     }
-    let names: BTreeSet<String> = shrinker.best.events.iter().map(class).collect();
+
+    let names: BTreeSet<String> = shrinker.best.events.iter().map(fault_kind).collect();
     for name in names {
         let mut plan = shrinker.best.clone();
-        plan.events.retain(|event| class(event) != name);
+        plan.events.retain(|event| fault_kind(event) != name);
         shrinker.try_plan(&name, plan);
     }
 }
 
-/// Removes events by delta debugging: large parts first, then smaller ones.
-pub(super) fn events(shrinker: &mut Shrinker<'_>) {
-    let mut part = shrinker.best.events.len().div_ceil(2);
-    while part > 0 && !shrinker.is_limited() {
-        let mut from = 0;
-        while from < shrinker.best.events.len() {
+/// Removes events by delta debugging: tries to delete each chunk of the list, then halves the chunk size and repeats.
+pub(super) fn remove_events(shrinker: &mut Shrinker<'_>) {
+    let mut chunk_size = shrinker.best.events.len().div_ceil(2);
+    while chunk_size > 0 && !shrinker.is_budget_spent() {
+        let mut start = 0;
+        while start < shrinker.best.events.len() {
             let mut plan = shrinker.best.clone();
-            let to = (from + part).min(plan.events.len());
-            plan.events.drain(from..to);
+            let end = (start + chunk_size).min(plan.events.len());
+            plan.events.drain(start..end);
+
+            // After a successful deletion, the next chunk is already at `start`.
             if !shrinker.try_plan("events", plan) {
-                from = to;
+                start = end;
             }
         }
-        part = if part == 1 { 0 } else { part.div_ceil(2) };
+
+        if chunk_size == 1 {
+            return;
+        }
+        chunk_size = chunk_size.div_ceil(2);
     }
 }
