@@ -18,7 +18,8 @@ pub(super) fn check(node: &NodeState, oracle: &Oracle) -> Vec<Violation> {
         return Vec::new();
     }
 
-    let (incarnations, coverage) = oracle.expect(&node.vector, &feed_incarnations(node, oracle));
+    let (incarnations, coverage) =
+        oracle.expected_state(&node.vector, &feed_incarnations(node, oracle));
 
     let mut mismatches = Vec::new();
     for (worker, expected) in &incarnations {

@@ -32,7 +32,7 @@ impl HighWater {
         let current = Self::from_node(node);
 
         let mut regressions = self.vector_regressions(node);
-        regressions.extend(self.record_regressions(&current, oracle));
+        regressions.extend(self.record_regressions(node, oracle));
         regressions.extend(self.watermark_regressions(&current, oracle));
         *self = current;
 
@@ -90,13 +90,15 @@ impl HighWater {
     }
 
     /// Describes each worker that disappeared, returned to an older incarnation, or gained capacity within one.
-    fn record_regressions(&self, current: &Self, oracle: &Oracle) -> Vec<String> {
+    fn record_regressions(&self, node: &Node, oracle: &Oracle) -> Vec<String> {
         let mut regressions = Vec::new();
         for (worker, before) in &self.records {
             if oracle.may_be_forgotten(worker) {
                 continue;
             }
-            let Some(after) = current.records.get(worker) else {
+
+            // Query the replica directly, because the captured records omit the tombstones of removed workers.
+            let Some(after) = node.replica().record(worker) else {
                 regressions.push(format!("the record of {worker} is missing"));
                 continue;
             };

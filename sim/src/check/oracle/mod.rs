@@ -326,8 +326,7 @@ impl Oracle {
     /// `feeds` holds the incarnations that the replica adopted from KV event feeds, whose ops the vector does not
     /// count.
     #[must_use]
-    #[deprecated = "later:expect->expected_state"]
-    pub fn expect(
+    pub fn expected_state(
         &self,
         vector: &BTreeMap<ReplicaId, u64>,
         feeds: &BTreeMap<WorkerId, Incarnation>,

@@ -180,7 +180,7 @@ fn the_history_yields_the_same_state_as_all_counted_ops() {
                 .map(|replica_id| (ReplicaId(replica_id), random.below(25)))
                 .collect();
             let (newest, blocks) = recompute(&made, &vector);
-            let (incarnations, coverage) = made.oracle.expect(&vector, &BTreeMap::new());
+            let (incarnations, coverage) = made.oracle.expected_state(&vector, &BTreeMap::new());
             assert_eq!(
                 incarnations.get(&worker()),
                 newest.as_ref(),
@@ -226,7 +226,7 @@ fn bounds_accept_uncounted_ops_and_find_missing_and_invented_blocks() {
         "the seed is chosen for this"
     );
     let holder = ops.holder(&keyspace()).expect("touches");
-    let (_, mut coverage) = made.oracle.expect(&more, &BTreeMap::new());
+    let (_, mut coverage) = made.oracle.expected_state(&more, &BTreeMap::new());
     let blocks = coverage.pop_first().expect("a holder").1;
     let lowest = blocks
         .values()
