@@ -1,4 +1,4 @@
-//! [`Api`]: what clients and operators see of a gateway over HTTP.
+//! An HTTP client for a gateway's client and admin ports. A *page* is the response body of an admin endpoint.
 
 use std::net::SocketAddr;
 
@@ -8,7 +8,7 @@ use serde_json::Value;
 use super::client::{CHAT, chat_body, client, response_of, status_of, text_of};
 use super::wait::until_read;
 
-/// The two ports of a gateway. Pages are those of the admin port.
+/// A gateway's client and admin addresses, and an HTTP client for them.
 #[derive(Clone)]
 pub(crate) struct Api {
     pub(crate) listen: String,
@@ -42,7 +42,7 @@ impl Api {
     }
 
     pub(crate) fn admin_get(&self, path: &str) -> RequestBuilder {
-        // Tests fill the admin port with connections, which replace idle ones.
+        // Avoid connection reuse: some tests flood the admin port, which then closes idle connections.
         self.client
             .get(self.admin_url(path))
             .header("connection", "close")
@@ -52,7 +52,7 @@ impl Api {
         response_of(self.post(CHAT).body(body.to_string())).await
     }
 
-    /// Sends a non-streaming chat that must succeed.
+    /// Sends a non-streaming chat request and asserts that it succeeds.
     pub(crate) async fn ask(&self, prompt: &str) {
         assert_eq!(
             status_of(self.post(CHAT).json(&chat_body(prompt, false))).await,
@@ -60,7 +60,7 @@ impl Api {
         );
     }
 
-    /// Returns the status and the text of a page.
+    /// Fetches an admin endpoint, and returns the status and body.
     pub(crate) async fn get(&self, path: &str) -> (u16, String) {
         text_of(self.admin_get(path)).await
     }
@@ -74,7 +74,7 @@ impl Api {
         serde_json::from_str(&text).unwrap_or_else(|_| panic!("{path}: {text}"))
     }
 
-    /// Returns the value of a series, or the sum of a metric. It must exist.
+    /// Returns one series' value, or the sum over a metric's series. Panics if there is no match.
     pub(crate) async fn metric(&self, series: &str) -> f64 {
         metric(self, series, &[]).await.expect(series)
     }
@@ -84,17 +84,17 @@ impl Api {
         until_read(path, async || self.page(path).await, |page| holds(page)).await
     }
 
-    /// Waits until a series or the sum of a metric is above a value.
+    /// Waits until [`metric`] exceeds `value`.
     pub(crate) async fn until_above(&self, series: &str, value: f64) {
         until_read(
             series,
             async || metric(self, series, &[]).await,
-            |it| *it > Some(value),
+            |current| *current > Some(value),
         )
         .await;
     }
 
-    /// Waits until the rows of `/feeds` meet a condition, and returns them.
+    /// Waits until the KV event streams listed at `/feeds` meet a condition, and returns them.
     pub(crate) async fn until_feeds(
         &self,
         what: &str,
@@ -111,24 +111,31 @@ impl Api {
     }
 }
 
-/// Returns the sum of all series of a metric that have these labels; `None` if there is none. `name` can be a whole
-/// series.
+/// Sums a metric's series that have these labels, or returns `None` if there are none. `name` may also include the full
+/// label set, to select one series.
 pub(crate) async fn metric(api: &Api, name: &str, labels: &[(&str, &str)]) -> Option<f64> {
-    let value = |line: &str| {
-        let (rest, value) = line.strip_prefix(name)?.rsplit_once(' ')?;
-        let has = |(key, value): &(&str, &str)| rest.contains(&format!("{key}=\"{value}\""));
-        let is_match = (rest.is_empty() || rest.starts_with('{')) && labels.iter().all(has);
-        is_match.then(|| value.parse::<f64>().expect("a number"))
-    };
     let page = api.page("/metrics").await;
-    page.lines().filter_map(value).reduce(|sum, it| sum + it)
+    page.lines()
+        .filter_map(|line| sample_value(line, name, labels))
+        .reduce(|sum, value| sum + value)
+}
+
+/// Parses the value from a line of Prometheus text, if the line has this metric name and all of these labels.
+fn sample_value(line: &str, name: &str, labels: &[(&str, &str)]) -> Option<f64> {
+    let (label_text, value) = line.strip_prefix(name)?.rsplit_once(' ')?;
+    let is_whole_name = label_text.is_empty() || label_text.starts_with('{');
+    let has_labels = labels
+        .iter()
+        .all(|(key, value)| label_text.contains(&format!("{key}=\"{value}\"")));
+
+    (is_whole_name && has_labels).then(|| value.parse().expect("a number"))
 }
 
 /// Waits until [`metric`] returns `wanted`. A missing series counts as 0.
 pub(crate) async fn until_metric(api: &Api, name: &str, labels: &[(&str, &str)], wanted: f64) {
     let read = async || metric(api, name, labels).await.unwrap_or_default();
-    until_read(&format!("{name} {labels:?} is {wanted}"), read, |it| {
-        *it == wanted
+    until_read(&format!("{name} {labels:?} is {wanted}"), read, |current| {
+        *current == wanted
     })
     .await;
 }

@@ -1,4 +1,4 @@
-//! Bodies of requests, and parts of responses.
+//! Helpers that build requests and inspect responses.
 
 use covey_worker::scripted::FakeWorker;
 use serde_json::{Value, json};
@@ -6,12 +6,12 @@ use serde_json::{Value, json};
 pub(crate) const MODEL: &str = "test-model";
 pub(crate) const CHAT: &str = "/v1/chat/completions";
 
-/// Creates a client with separate connections.
+/// Creates an HTTP client with a new connection pool.
 pub(crate) fn client() -> reqwest::Client {
     covey_lab::launch::http().build().expect("a client")
 }
 
-/// Sends a request that must get a response.
+/// Sends a request, and panics if there is no response.
 pub(crate) async fn response_of(request: reqwest::RequestBuilder) -> reqwest::Response {
     request.send().await.expect("a response")
 }
@@ -28,12 +28,13 @@ pub(crate) async fn status_of(request: reqwest::RequestBuilder) -> u16 {
     text_of(request).await.0
 }
 
-/// Returns the cached tokens that the gateway has predicted.
+/// Returns the number of cached tokens that the gateway predicted.
 pub(crate) fn predicted(response: &reqwest::Response) -> u64 {
     let tokens = header(response, "x-covey-predicted-tokens");
     tokens.parse().expect("a number")
 }
 
+/// Returns a header's value, or an empty string if it is missing.
 pub(crate) fn header<'a>(response: &'a reqwest::Response, name: &str) -> &'a str {
     response
         .headers()
@@ -42,6 +43,7 @@ pub(crate) fn header<'a>(response: &'a reqwest::Response, name: &str) -> &'a str
         .unwrap_or_default()
 }
 
+/// Asserts that the body is an OpenAI-style error. Returns the status and the `error` object.
 pub(crate) async fn error_of(response: reqwest::Response) -> (u16, Value) {
     let status = response.status().as_u16();
     let text = response.text().await.expect("a body");
@@ -58,12 +60,13 @@ pub(crate) fn chat_body(content: &str, stream: bool) -> Value {
     json!({"model": MODEL, "messages": [{"role": "user", "content": content}], "stream": stream})
 }
 
-/// Returns a chat of about `tokens` tokens. A longer chat with the same number continues it.
+/// Builds a chat request of about `tokens` tokens. Requests with the same `number` share their prompt prefix.
 pub(crate) fn chat(model: &str, number: usize, tokens: usize) -> Value {
     let content = format!("{number:03} ").repeat(tokens);
     json!({"model": model, "messages": [{"role": "user", "content": content}]})
 }
 
+/// Turns a request body into a streaming request.
 pub(crate) fn streamed(mut body: Value) -> Value {
     body["stream"] = json!(true);
     body
@@ -73,7 +76,7 @@ pub(crate) fn urls(engines: &[FakeWorker]) -> Vec<String> {
     engines.iter().map(|engine| engine.url()).collect()
 }
 
-/// Returns the number of valid requests of each engine.
+/// Returns how many requests each engine accepted.
 pub(crate) fn accepted(engines: &[FakeWorker]) -> Vec<usize> {
     engines
         .iter()
@@ -81,7 +84,7 @@ pub(crate) fn accepted(engines: &[FakeWorker]) -> Vec<usize> {
         .collect()
 }
 
-/// Returns the number of requests that any engine has rejected.
+/// Returns how many requests the engines rejected in total.
 pub(crate) fn rejected(engines: &[FakeWorker]) -> usize {
     engines.iter().map(|engine| engine.state().rejected).sum()
 }

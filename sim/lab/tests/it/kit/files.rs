@@ -1,4 +1,4 @@
-//! Files that gateways read: secrets and tokenizers.
+//! Temporary secret and tokenizer files for gateways under test.
 
 use std::path::{Path, PathBuf};
 
@@ -15,7 +15,7 @@ pub(crate) fn secret() -> Secret {
     secret_of(b's')
 }
 
-/// Creates a secret that consists of this byte.
+/// Creates a secret that repeats `byte`.
 pub(crate) fn secret_of(byte: u8) -> Secret {
     let dir = tempfile::tempdir().expect("a directory");
     let path = dir.path().join("secret");
@@ -23,7 +23,7 @@ pub(crate) fn secret_of(byte: u8) -> Secret {
     Secret { _dir: dir, path }
 }
 
-/// Creates the directory of a model from the fixture `tests/tokens/cases.json`.
+/// Creates a directory with the tokenizer files of the model `name`, taken from `tests/tokens/cases.json`.
 pub(crate) fn model_dir(name: &str) -> tempfile::TempDir {
     let path =
         Path::new(env!("CARGO_MANIFEST_DIR")).join("../../gateway-plugin/tests/tokens/cases.json");
@@ -35,6 +35,7 @@ pub(crate) fn model_dir(name: &str) -> tempfile::TempDir {
         .iter()
         .find(|model| model["name"] == name);
     let model = model.expect("a model of that name");
+
     let dir = tempfile::tempdir().expect("a directory");
     let tokenizer = &cases["tokenizers"][model["tokenizer"].as_str().expect("a name")];
     std::fs::write(dir.path().join("tokenizer.json"), tokenizer.to_string()).expect("written");

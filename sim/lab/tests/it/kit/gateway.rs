@@ -1,4 +1,8 @@
-//! Gateways in this process, started like those of the command line.
+//! Runs gateways inside the test process, using the same argument parsing and startup code as the binary.
+//!
+//! The `extra` arguments hold additional settings (`key = value`) or flags, as described in [`Settings::with`]. A
+//! *placement* is the cache index's record that a worker computed a prompt. The mesh thread applies placements
+//! asynchronously, so tests must wait for them.
 
 use std::ops::Deref;
 use std::sync::Arc;
@@ -18,17 +22,18 @@ use super::api::Api;
 use super::client::{MODEL, header, urls};
 use super::wait::{until, until_described, until_read};
 
-/// An entry of `extra` that leaves out the setting `models`.
+/// Clears the default `models` setting, so that the gateway relies on the models that workers report.
 pub(crate) const NO_MODELS: &str = "models = []";
 
-/// Settings with which a gateway soon knows the changes of its workers.
+/// Makes a gateway notice worker changes quickly.
 pub(crate) const FAST_PROBES: &str =
     "limits.health_interval = '50ms'\nlimits.probe_interval = '100ms'";
 
-/// Settings that show decisions. Freeing each slot of their buffer visits all threads, and this process has hundreds.
+/// Exposes routing decisions. The buffer is small because freeing each entry visits every thread, and the test process
+/// has hundreds.
 pub(crate) const DECISIONS: &str = "expose_decisions = true\ndecisions = 256";
 
-/// A setting with which a stream soon gets its head, although its worker has sent no token.
+/// Makes a gateway send a stream's response headers early, even before the worker's first token.
 pub(crate) const EARLY_HEAD: &str = "limits.keep_alive_interval = '50ms'";
 
 /// Returns the settings that all tests start from.
@@ -40,6 +45,7 @@ pub(crate) fn settings(command: &'static str, urls: &[String]) -> Settings {
     ])
 }
 
+/// An in-process gateway. Dereferences to its HTTP [`Api`].
 pub(crate) struct TestGateway {
     pub(crate) running: Running,
     api: Api,
@@ -47,12 +53,13 @@ pub(crate) struct TestGateway {
     pub(crate) dir: tempfile::TempDir,
 }
 
-/// Starts a gateway on free ports in front of `workers`, with the names w0, w1, … For `extra`, see [`Settings::with`].
+/// Starts a gateway on free ports in front of `workers`, which are named w0, w1, and so on.
 pub(crate) async fn gateway(workers: &[&FakeWorker], extra: &[&str]) -> TestGateway {
     let urls: Vec<String> = workers.iter().map(|worker| worker.url()).collect();
     gateway_at(&urls, extra).await
 }
 
+/// Starts a gateway in front of the workers at these URLs.
 pub(crate) async fn gateway_at(urls: &[String], extra: &[&str]) -> TestGateway {
     start_with(settings("gateway", urls).with(&[DECISIONS]), extra).await
 }
@@ -62,11 +69,13 @@ pub(crate) async fn picker_at(urls: &[String], extra: &[&str]) -> TestGateway {
     start_with(settings("picker", urls), extra).await
 }
 
-/// Starts a gateway, and waits until it has checked its workers. Without seeds, it also has their records then.
+/// Starts a gateway or picker and waits for its first health checks. Without seeds, also waits until the workers are
+/// registered in the index.
 async fn start_with(settings: Settings, extra: &[&str]) -> TestGateway {
     let dir = tempfile::tempdir().unwrap();
     let settings = settings.with(&[FAST_PROBES]).with(extra);
     let flags = settings.write(dir.path()).unwrap();
+
     let cli = Cli::try_parse_from(std::iter::once("covey".to_owned()).chain(flags))
         .expect("the flags are valid");
     let source: ConfigSource = match cli.command {
@@ -83,6 +92,7 @@ async fn start_with(settings: Settings, extra: &[&str]) -> TestGateway {
             panic!("not a gateway")
         }
     };
+
     let config = source().expect("a valid configuration");
     let running = start(config, source).await.expect("the gateway starts");
     let gateway = TestGateway {
@@ -90,17 +100,18 @@ async fn start_with(settings: Settings, extra: &[&str]) -> TestGateway {
         running,
         dir,
     };
+
     let router = gateway.router();
-    // Before this, requests find only a part of the workers.
+    // Until the first health checks finish, requests would see only some of the workers.
     until("all are checked", || router.unchecked_workers() == 0).await;
-    // A test can be about seeds that do not reply.
+    // Some tests use unreachable seeds, so do not wait for the gateway to join them.
     if !settings.has_seeds() {
         gateway.until_recorded().await;
     }
     gateway
 }
 
-/// Starts a gateway without the setting `models`, and waits until it has read all workers.
+/// Starts a gateway without the `models` setting, and waits until it has discovered every worker's models.
 pub(crate) async fn gateway_for(workers: &[FakeWorker], extra: &[&str]) -> TestGateway {
     let gateway = gateway_at(&urls(workers), &[&[NO_MODELS], extra].concat()).await;
     gateway.ready().await;
@@ -108,16 +119,15 @@ pub(crate) async fn gateway_for(workers: &[FakeWorker], extra: &[&str]) -> TestG
     gateway
 }
 
-/// Sends a chat that must succeed. Returns the name of its worker.
+/// Sends a chat request, asserts that it succeeds, and returns the name of the worker that served it.
 pub(crate) async fn worker_of(gateway: &TestGateway, body: &Value) -> String {
     let response = gateway.chat(body).await;
-    let (status, worker) = (
-        response.status(),
-        header(&response, "x-covey-worker").to_owned(),
-    );
+    let status = response.status();
+    let worker = header(&response, "x-covey-worker").to_owned();
     let text = response.text().await.expect("a body");
     assert_eq!(status, 200, "from {worker:?}: {text}");
-    // A follow-up must not overtake the placement.
+
+    // Make sure that a follow-up request will find this prompt in the index.
     gateway.until_placed().await;
     worker
 }
@@ -134,6 +144,7 @@ impl TestGateway {
         self.running.gateway().mesh()
     }
 
+    /// Returns how many errors of this kind the gateway has counted.
     pub(crate) fn faults(&self, fault: Fault) -> u64 {
         self.running.gateway().counters().errors.get(fault.name())
     }
@@ -146,12 +157,12 @@ impl TestGateway {
         self.running.gateway().router()
     }
 
-    /// Returns the workers in the order of the configuration.
+    /// Returns the workers in configuration order.
     pub(crate) fn workers(&self) -> Vec<Arc<Worker>> {
         self.router().roster().workers().cloned().collect()
     }
 
-    /// Waits until the index has a record of each worker with metrics. Before this, placements are dropped.
+    /// Waits until every worker that reports metrics is registered in the index. Earlier placements would be dropped.
     async fn until_recorded(&self) {
         let link = self.router().link();
         let is_recorded = |worker: &Arc<Worker>| {
@@ -163,21 +174,22 @@ impl TestGateway {
         .await;
     }
 
-    /// Waits until the index has the placements that were submitted so far.
+    /// Waits until the index contains all placements submitted so far.
     pub(crate) async fn until_placed(&self) {
         let mesh = self.running.gateway().mesh();
         until("the placements are taken", || mesh.queued() == 0).await;
-        // The second status is from a later turn of the mesh thread than the one that has applied them.
+
+        // Two round trips guarantee that the mesh thread has finished the iteration that applied the placements.
         mesh.fresh_status().await;
         mesh.fresh_status().await;
     }
 
-    /// Waits until the gateway is ready, and keeps the placements of requests.
+    /// Waits until the gateway is ready and can record placements.
     pub(crate) async fn ready(&self) {
         until_read(
             "ready",
             async || self.get("/readyz").await,
-            |it| it.0 == 200,
+            |(status, _)| *status == 200,
         )
         .await;
         self.until_recorded().await;

@@ -1,4 +1,5 @@
-//! [`Load`]: clients that send streaming and non-streaming requests all the time, and never retry.
+//! Continuous background load of streaming and non-streaming requests. The clients never retry, so every failure is
+//! visible to the test.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -17,10 +18,11 @@ pub(crate) struct Tally {
     pub(crate) served: usize,
     /// Streams that broke after they had delivered output.
     pub(crate) cut_off: usize,
-    /// All other responses without their full output.
+    /// Descriptions of all other failed or incomplete requests.
     pub(crate) failures: Vec<String>,
 }
 
+/// A set of running clients, each with one request in flight.
 pub(crate) struct Load {
     clients: JoinSet<()>,
     tally: Arc<Mutex<Tally>>,
@@ -28,8 +30,8 @@ pub(crate) struct Load {
 }
 
 impl Load {
-    /// Starts clients that alternate between the gateways, between chats and token IDs, and between both kinds of
-    /// responses.
+    /// Starts clients that cycle through the gateways and through four request kinds: chat or token IDs, each streaming
+    /// or non-streaming.
     pub(crate) fn start(
         gateways: &[&Api],
         model: &'static str,
@@ -41,14 +43,20 @@ impl Load {
             tally: Arc::default(),
             is_stopping: Arc::default(),
         };
+
         for client in 0..clients {
             let gateways: Vec<Api> = gateways.iter().copied().cloned().collect();
-            let (tally, is_stopping) = (Arc::clone(&load.tally), Arc::clone(&load.is_stopping));
+            let tally = Arc::clone(&load.tally);
+            let is_stopping = Arc::clone(&load.is_stopping);
+
             load.clients.spawn(async move {
-                for nth in (client..).take_while(|_| !is_stopping.load(Ordering::Relaxed)) {
-                    let (path, mut body) = request(client, nth);
-                    (body["model"], body["max_tokens"]) = (json!(model), json!(output_tokens));
-                    let gateway = &gateways[nth / 4 % gateways.len()];
+                for sequence in (client..).take_while(|_| !is_stopping.load(Ordering::Relaxed)) {
+                    let (path, mut body) = request(client, sequence);
+                    body["model"] = json!(model);
+                    body["max_tokens"] = json!(output_tokens);
+
+                    // Send all four request kinds to a gateway before moving to the next.
+                    let gateway = &gateways[sequence / 4 % gateways.len()];
                     send(gateway.post(path).json(&body), &tally).await;
                 }
             });
@@ -56,13 +64,13 @@ impl Load {
         load
     }
 
-    /// Waits until this many further requests have succeeded.
+    /// Waits until `requests` more requests have succeeded.
     pub(crate) async fn advance(&self, requests: usize) {
         let wanted = self.tally.lock().served + requests;
         until("requests succeed", || self.tally.lock().served >= wanted).await;
     }
 
-    /// Lets the clients finish their requests.
+    /// Stops the clients after their current requests, and returns the results.
     pub(crate) async fn stop(self) -> Tally {
         self.is_stopping.store(true, Ordering::Relaxed);
         self.clients.join_all().await;
@@ -70,21 +78,23 @@ impl Load {
     }
 }
 
-/// Returns a request that shares its start with the previous ones of its client.
-fn request(client: usize, nth: usize) -> (&'static str, Value) {
-    let mut body = json!({"stream": nth.is_multiple_of(2), "ignore_eos": true});
-    if nth % 4 < 2 {
-        let content = format!("client {client}, ").repeat(40) + &nth.to_string();
+/// Returns the path and body of a client's next request, which shares a prefix with its earlier requests.
+fn request(client: usize, sequence: usize) -> (&'static str, Value) {
+    let mut body = json!({"stream": sequence.is_multiple_of(2), "ignore_eos": true});
+    if sequence % 4 < 2 {
+        let content = format!("client {client}, ").repeat(40) + &sequence.to_string();
         body["messages"] = json!([{"role": "user", "content": content}]);
         (CHAT, body)
     } else {
-        body["prompt"] = json!([vec![10 + client; 100], vec![10 + nth % 100]].concat());
+        body["prompt"] = json!([vec![10 + client; 100], vec![10 + sequence % 100]].concat());
         ("/v1/completions", body)
     }
 }
 
+/// Sends a request, reads the whole response and counts the outcome.
 async fn send(request: reqwest::RequestBuilder, tally: &Mutex<Tally>) {
-    let (mut text, mut is_stream) = (String::new(), false);
+    let mut text = String::new();
+    let mut is_stream = false;
     let reading = async {
         let mut response = request.send().await?;
         is_stream = super::header(&response, "content-type").starts_with("text/event-stream");
@@ -93,11 +103,13 @@ async fn send(request: reqwest::RequestBuilder, tally: &Mutex<Tally>) {
         }
         Ok::<_, reqwest::Error>(response.status())
     };
-    let (result, mut tally) = (reading.await, tally.lock());
-    // An aborted request also has status 200.
-    let is_whole = text.contains(r#""finish_reason":"length""#);
+    let result = reading.await;
+
+    let mut tally = tally.lock();
+    // An aborted request also has status 200, so check the finish reason.
+    let is_complete = text.contains(r#""finish_reason":"length""#);
     match result {
-        Ok(status) if status == 200 && is_whole => tally.served += 1,
+        Ok(status) if status == 200 && is_complete => tally.served += 1,
         Err(_) if is_stream && text.contains("\"choices\"") => tally.cut_off += 1,
         result => tally.failures.push(format!("{result:?}: {text:.300}")),
     }

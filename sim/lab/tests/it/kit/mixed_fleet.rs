@@ -1,5 +1,8 @@
-//! 2,000 requests for twelve workers with three models and two context lengths. One worker loads an
-//! adapter during the run.
+//! A workload of 2,000 requests for a mixed fleet: twelve workers, three models and two context lengths. One worker
+//! loads a LoRA adapter during the run.
+//!
+//! A *follow-up* is any turn after a conversation's first. Follow-ups should stay on the worker that has the
+//! conversation cached, unless they outgrow its context.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
@@ -22,13 +25,13 @@ const TURNS: usize = 20;
 const PARALLEL: usize = 12;
 /// Time between a response and the next turn.
 const THINK_TIME: Duration = Duration::from_millis(20);
-/// The same after the first response, whose placement must reach the other gateways also on a busy
-/// machine. Later follow-ups find the placements of earlier turns.
+/// A longer pause after the first response, so that the other gateways learn where the conversation is cached even on a
+/// busy machine. Later turns can rely on what they learned from earlier ones.
 const FIRST_THINK_TIME: Duration = Duration::from_millis(400);
-/// Time between the starts of two users.
+/// The delay between starting one user and the next.
 const START_INTERVAL: Duration = Duration::from_millis(80);
 
-/// Counts of a run.
+/// Request statistics for a run.
 #[derive(Debug, Default)]
 struct Counts {
     requests: usize,
@@ -36,6 +39,7 @@ struct Counts {
     for_adapter: usize,
     above_small_context: usize,
     follow_ups: usize,
+    /// Follow-ups served by the same worker as the previous turn.
     stayed: usize,
     /// Follow-ups that left a small worker because they had nearly filled its context.
     forced_moves: usize,
@@ -44,53 +48,62 @@ struct Counts {
 /// A request and its result.
 struct Turn {
     model: &'static str,
-    /// The name of the worker and the tokens of the prompt.
+    /// The worker's name and the prompt's token count.
     result: Result<(String, u64), Failure>,
 }
 
-/// Starts two small and two large workers for each model. The last one is large.
+/// Starts two small-context and two large-context workers per model. The last worker has a large context.
 pub(crate) async fn workers() -> Vec<Served> {
-    let flags = |nth: usize| {
-        let (size, tokens) = if nth % 4 < 2 {
+    let flags = |index: usize| {
+        let (size, tokens) = if index % 4 < 2 {
             ("small", SMALL_TOKENS)
         } else {
             ("large", LARGE_TOKENS)
         };
-        let model = MODELS[nth / 4];
+        let model = MODELS[index / 4];
         let speed = "--decode-step-ms=2\n--prefill-tokens-per-s=50000";
-        format!("--id={size}-{nth}\n--model={model}\n--max-model-len={tokens}\n{speed}")
+        format!("--id={size}-{index}\n--model={model}\n--max-model-len={tokens}\n{speed}")
     };
     Served::fleet(12, flags).await
 }
 
-/// Sends all requests to `urls` in round robin, prints the results, and checks them.
+/// Runs the workload against `urls` in round-robin order, then prints and checks the results.
 pub(crate) async fn check(title: &str, workers: &[Served], urls: &[String]) {
     let client = Client::new().unwrap();
-    let (next, loaded) = (AtomicUsize::new(0), OnceCell::new());
+    let next_conversation = AtomicUsize::new(0);
+    let adapter_loaded = OnceCell::new();
     let pools = MODELS.map(|_| Semaphore::new(if is_full() { PARALLEL } else { 1 }));
-    let user = async |nth: usize| {
-        // A burst of new prompts would make follow-ups move for good reason.
-        tokio::time::sleep(START_INTERVAL * nth as u32).await;
+
+    let user = async |index: usize| {
+        // Stagger the users, because a burst of new prompts would justify moving follow-ups to other workers.
+        tokio::time::sleep(START_INTERVAL * index as u32).await;
+
         let mut conversations = Vec::new();
-        while let number @ ..CONVERSATIONS = next.fetch_add(1, Ordering::Relaxed) {
+        while let number @ ..CONVERSATIONS = next_conversation.fetch_add(1, Ordering::Relaxed) {
             let model = if number >= CONVERSATIONS / 4 && number % 8 == 0 {
-                loaded
+                adapter_loaded
                     .get_or_init(|| load_adapter(&client, &workers[11], urls))
                     .await;
                 ADAPTER
             } else {
                 MODELS[number % MODELS.len()]
             };
-            // The adapter is in the last pool.
-            let pool = &pools[MODELS.iter().position(|it| *it == model).unwrap_or(2)];
+            // The adapter runs on the last model's workers.
+            let pool = &pools[MODELS.iter().position(|name| *name == model).unwrap_or(2)];
             conversations.push(converse(&client, urls, pool, model, number).await);
         }
         conversations
     };
+
     let mut counts = Counts::default();
     for turns in join_all((0..PARALLEL).map(user)).await.iter().flatten() {
         counts.add(turns);
     }
+    assert_results(title, counts);
+}
+
+/// Prints the counts. Asserts that every request succeeded and that nearly all follow-ups stayed on their worker.
+fn assert_results(title: &str, counts: Counts) {
     let Counts {
         requests,
         failures,
@@ -100,37 +113,39 @@ pub(crate) async fn check(title: &str, workers: &[Served], urls: &[String]) {
         stayed,
         forced_moves,
     } = counts;
-    let share = stayed as f64 / follow_ups as f64;
+    let stayed_fraction = stayed as f64 / follow_ups as f64;
     eprintln!(
         "{title}: {} of {requests} requests failed ({for_adapter} for the adapter, {above_small_context} above the small context)\n\
          {title}: {stayed} of {follow_ups} follow-ups reached their worker ({:.1} %); {forced_moves} outgrew its context, {} moved otherwise",
         failures.len(),
-        100.0 * share,
+        100.0 * stayed_fraction,
         follow_ups - stayed - forced_moves,
     );
+
     assert_eq!((requests, failures.first()), (CONVERSATIONS * TURNS, None));
     assert!(forced_moves > 0, "no conversation outgrew its worker");
-    assert!(share >= 0.98, "{stayed} of {follow_ups}");
+    assert!(stayed_fraction >= 0.98, "{stayed} of {follow_ups}");
 }
 
 /// Loads the adapter, and waits until all gateways list it, as a deployment would.
 async fn load_adapter(client: &Client, worker: &Served, urls: &[String]) {
     let body = json!({"lora_name": ADAPTER, "lora_path": ADAPTER}).to_string();
     assert_eq!(worker.send("/v1/load_lora_adapter", &body).await.0, 200);
-    let lists_it = async |url: &String| {
+
+    let lists_adapter = async |url: &String| {
         let page = client.page(&format!("{url}/v1/models"), TIMEOUT).await;
         page.unwrap().contains(&format!("\"{ADAPTER}\""))
     };
-    // One Envoy uses all pickers, so a single response is not enough.
-    let read = async || join_all(urls.iter().cycle().take(30).map(&lists_it)).await;
+    // A URL may be an Envoy that balances over several pickers, so sample repeatedly.
+    let read = async || join_all(urls.iter().cycle().take(30).map(&lists_adapter)).await;
     until_read("all gateways list the adapter", read, |all| {
         !all.contains(&false)
     })
     .await;
 }
 
-/// Plays a conversation that starts with 800 tokens. One in five grows to 3,300 tokens, and the
-/// others to 1,400.
+/// Runs a conversation that starts at 800 tokens. Every fifth conversation grows to 3,300 tokens, which exceeds the
+/// small context, and the others grow to 1,400.
 async fn converse(
     client: &Client,
     urls: &[String],
@@ -144,7 +159,9 @@ async fn converse(
         format!("You are agent {number:04}. ").repeat(160),
     )];
     let words = if number.is_multiple_of(5) { 100 } else { 4 };
-    let (mut turns, answer) = (Vec::new(), "It is done, sir.");
+    let answer = "It is done, sir.";
+
+    let mut turns = Vec::new();
     for turn in 0..TURNS {
         messages.push(message(
             "user",
@@ -160,12 +177,14 @@ async fn converse(
             messages: &messages,
             answer,
         };
-        // On a busy machine, simultaneous requests of a pool form queues, which make follow-ups move for good reason.
+
+        // Limit concurrency per model. On a busy machine, queues would form and justify moving follow-ups.
         let permit = pool.acquire().await;
         let reply = client
             .send(&urls[(number + turn) % urls.len()], chat, form)
             .await;
         drop(permit);
+
         turns.push(Turn {
             model,
             result: reply.map(|reply| (reply.engine, reply.prompt_tokens)),
@@ -182,8 +201,9 @@ async fn converse(
 }
 
 impl Counts {
+    /// Counts the turns of one conversation.
     fn add(&mut self, turns: &[Turn]) {
-        let mut last: Option<&String> = None;
+        let mut last_worker: Option<&String> = None;
         for turn in turns {
             self.requests += 1;
             self.for_adapter += usize::from(turn.model == ADAPTER);
@@ -195,13 +215,15 @@ impl Counts {
                 }
             };
             self.above_small_context += usize::from(tokens > SMALL_TOKENS);
-            let Some(last) = last.replace(worker) else {
+
+            let Some(previous) = last_worker.replace(worker) else {
                 continue;
             };
             self.follow_ups += 1;
-            self.stayed += usize::from(last == worker);
-            // Without a tokenizer, gateways estimate the length with a margin.
-            let is_nearly_full = last.starts_with("small") && tokens > SMALL_TOKENS * 4 / 5;
+            self.stayed += usize::from(previous == worker);
+
+            // Without a tokenizer, gateways estimate prompt lengths with a safety margin, so they move early.
+            let is_nearly_full = previous.starts_with("small") && tokens > SMALL_TOKENS * 4 / 5;
             self.forced_moves += usize::from(is_nearly_full && worker.starts_with("large"));
         }
     }

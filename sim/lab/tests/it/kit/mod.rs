@@ -1,8 +1,9 @@
-//! What all tests share: [`covey_lab::launch`] with defaults and with panics instead of errors, and clients.
+//! Shared helpers for the end-to-end tests. They wrap [`covey_lab::launch`] with test defaults, and panic on errors.
 //!
-//! - Workers: [`FakeWorker`] has scripted responses and faults. [`Served`] is the engine model, with a cache.
-//! - Gateways: [`Process`] is the real binary. [`TestGateway`] runs in the test, which can then read its router.
-//! - Time: wait with [`until`] or [`until_read`]. Only [`assert_within`] may bound a duration.
+//! - Workers: [`FakeWorker`] has scripted responses and faults. [`Served`] is a simulated engine with a KV cache.
+//! - Gateways: [`Process`] runs the real binary. [`TestGateway`] runs in-process, so that a test can inspect its
+//!   router.
+//! - Time: wait for conditions with [`until`] or [`until_read`]. Assert on durations only with [`assert_within`].
 
 mod agents;
 mod api;

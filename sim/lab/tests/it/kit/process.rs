@@ -1,4 +1,6 @@
-//! The real binaries as processes.
+//! Runs the real `covey` and `covey-sim` binaries as child processes.
+//!
+//! The `extra` arguments hold additional settings (`key = value`) or flags, as described in [`Settings::with`].
 
 use std::ops::Deref;
 use std::process::{Command, Output};
@@ -13,26 +15,30 @@ use super::api::Api;
 use super::gateway::settings;
 use super::wait::until;
 
-/// Returns the path of `covey`. Its directory also contains `covey-sim`. `COVEY_BINARY` selects another build.
+/// Returns the path of the `covey` binary, in a directory that also contains `covey-sim`. Set `COVEY_BINARY` to test
+/// another build.
 pub(crate) fn binary() -> std::path::PathBuf {
     if let Some(path) = std::env::var_os("COVEY_BINARY") {
         return path.into();
     }
+
     let dir =
         std::path::Path::new(env!("CARGO_BIN_EXE_covey-under-test")).with_file_name("under-test");
     std::fs::create_dir_all(&dir).expect("a directory");
-    // The links can exist already.
+    // Another test may have created the links already.
     let _ = std::os::unix::fs::symlink("../covey-under-test", dir.join("covey"));
     let _ = std::os::unix::fs::symlink("../covey-sim", dir.join("covey-sim"));
     dir.join("covey")
 }
 
+/// Builds a `covey` command with an empty environment.
 pub(crate) fn covey(args: &[&str]) -> Command {
     let mut command = Command::new(binary());
     command.args(args).env_clear();
     command
 }
 
+/// Builds a `covey-sim` command that launches the `covey` binary under test.
 pub(crate) fn covey_sim(args: &[&str]) -> Command {
     let mut command = Command::new(env!("CARGO_BIN_EXE_covey-sim"));
     command.args(args).env("COVEY_BINARY", binary());
@@ -73,16 +79,17 @@ impl From<Gateway> for Process {
 }
 
 impl Process {
+    /// Starts a gateway in front of one worker.
     pub(crate) async fn start(worker: &FakeWorker, extra: &[&str]) -> Self {
         Self::for_workers(&[worker], extra).await
     }
 
-    /// Starts a gateway in front of `workers`, with the names w0, w1, … For `extra`, see [`Settings::with`].
+    /// Starts a gateway in front of `workers`, which are named w0, w1, and so on.
     pub(crate) async fn for_workers(workers: &[&FakeWorker], extra: &[&str]) -> Self {
         Self::with_env(workers, extra, &[]).await
     }
 
-    /// Does the same with environment variables.
+    /// Like [`Self::for_workers`], but also sets environment variables.
     pub(crate) async fn with_env(
         workers: &[&FakeWorker],
         extra: &[&str],
@@ -99,7 +106,7 @@ impl Process {
         Self::launch(covey(&[]), &Self::settings("gateway", urls).with(extra)).await
     }
 
-    /// Starts a gateway after a command of the shell, such as `ulimit -n 256`.
+    /// Starts a gateway from a shell that first runs `script`, such as `ulimit -n 256`.
     pub(crate) async fn after(script: &str, worker: &FakeWorker, extra: &[&str]) -> Self {
         let mut shell = Command::new("/bin/sh");
         shell.args(["-c", &format!("{script} && exec \"$0\" \"$@\"")]);
@@ -111,65 +118,72 @@ impl Process {
         .await
     }
 
-    /// Starts the members g0, g1, … of a mesh, and waits until each has a link to all others.
+    /// Starts `count` gateways named g0, g1, and so on, and waits until they are all connected to each other.
     pub(crate) async fn members(mesh: &Mesh, count: usize, settings: &Settings) -> Vec<Self> {
-        let mut all = Vec::new();
-        for nth in 0..count {
-            let own = settings.clone().with(&[&mesh.member(&format!("g{nth}"))]);
-            all.push(Self::launch(covey(&[]), &own).await);
-            all[nth].started().await;
+        let mut members = Vec::new();
+        for index in 0..count {
+            let member_settings = settings.clone().with(&[&mesh.member(&format!("g{index}"))]);
+            let member = Self::launch(covey(&[]), &member_settings).await;
+            member.started().await;
+            members.push(member);
         }
-        for one in &all {
-            super::api::until_metric(one, "covey_mesh_peer_linked", &[], (count - 1) as f64).await;
+
+        let peers = count.saturating_sub(1) as f64;
+        for member in &members {
+            super::api::until_metric(member, "covey_mesh_peer_linked", &[], peers).await;
         }
-        all
+        members
     }
 
-    /// Returns the defaults of processes. Most tests have no load balancer that needs the drain delay.
+    /// Returns the default settings for a process. The drain delay is short because most tests have no load balancer.
     pub(crate) fn settings(command: &'static str, urls: &[String]) -> Settings {
         let decisions = format!("expose_decisions = {}", command == "gateway");
         settings(command, urls).with(&["limits.drain_delay = '10ms'", &decisions])
     }
 
+    /// Starts `command` and waits until it is listening. Without seeds, also waits for [`Self::started`].
     pub(crate) async fn launch(command: Command, settings: &Settings) -> Self {
         let mut process = Self::from(Gateway::start("covey", command, settings).unwrap());
         process.listening().await;
-        // A test can be about seeds that do not reply.
+        // Some tests use unreachable seeds, so do not wait for the gateway to join them.
         if !settings.has_seeds() {
             process.started().await;
         }
         process
     }
 
-    /// Waits until the gateway serves its ports and handles signals. It then prints its addresses.
+    /// Waits for the startup banner, which the gateway prints once it is serving its ports and handling signals.
     pub(crate) async fn listening(&mut self) {
         let url = self.admin_url("/readyz");
         self.child
             .until_page(Wait::DEFAULT, &url, |_, _| true)
             .await
             .unwrap();
+
         until("the banner", || {
             self.child.log().contains(&self.admin_url(","))
         })
         .await;
     }
 
-    /// Waits until the gateway has joined the mesh and checked its workers. Before this, requests find only a part of
-    /// the workers, and their placements are dropped.
+    /// Waits until the gateway has joined the mesh and health-checked its workers. Earlier requests would see only some
+    /// of the workers, and would not be recorded in the cache index.
     pub(crate) async fn started(&self) {
         let is_started =
-            |it: &str| it.starts_with("ready") || it.starts_with("no worker can be used");
+            |page: &str| page.starts_with("ready") || page.starts_with("no worker can be used");
         self.until_page("/readyz", is_started).await;
-        // The second status is from a later turn of the mesh thread than the one that has recorded the workers.
+
+        // Two round trips guarantee that the mesh thread has finished the iteration that registered the workers.
         self.page("/mesh").await;
         self.page("/mesh").await;
     }
 
-    /// Returns the resident memory: `VmRSS` now, `VmHWM` at its peak. Only Linux reports it, so it is 0 elsewhere.
+    /// Returns the current (`VmRSS`) or peak (`VmHWM`) resident memory. Returns 0 on systems other than Linux.
     pub(crate) fn memory_kib(&self, name: &str) -> u64 {
         if !cfg!(target_os = "linux") {
             return 0;
         }
+
         let status = std::fs::read_to_string(self.child.proc_directory().join("status")).unwrap();
         let line = status.lines().find(|line| line.starts_with(name)).unwrap();
         line.split_whitespace().nth(1).unwrap().parse().unwrap()
@@ -179,19 +193,21 @@ impl Process {
         self.child.signal(signal);
     }
 
-    /// Waits until the process has ended successfully. Returns its log without the banner.
+    /// Waits for the process to exit, and asserts that it succeeded. Returns its log without the startup banner.
     pub(crate) async fn finish(mut self) -> String {
-        let (code, log) = (self.child.exit_code().await.unwrap(), self.child.log());
+        let code = self.child.exit_code().await.unwrap();
+        let log = self.child.log();
         assert!(
             code == Some(0) && !log.contains("panicked"),
             "{code:?}: {log}"
         );
+
         log.split_inclusive('\n')
             .filter(|line| !line.starts_with("covey gateway: clients"))
             .collect()
     }
 
-    /// Sends SIGTERM, and [finishes](Self::finish).
+    /// Sends SIGTERM, then calls [`Self::finish`].
     pub(crate) async fn stop(self) -> String {
         self.signal(Signal::TERM);
         self.finish().await
@@ -206,19 +222,20 @@ pub(crate) async fn until_converged(gateways: &[&Process]) {
     until("convergence", || {
         gateways
             .iter()
-            .all(|it| has_converged(it, gateways.len() - 1))
+            .all(|gateway| has_converged(gateway, gateways.len() - 1))
     })
     .await;
 }
 
+/// Runs `covey status` against an admin address.
 pub(crate) fn status(admin: &str, extra: &[&str]) -> Output {
     covey(&[&["status", "--timeout=90s", "--admin", admin], extra].concat())
         .output()
         .expect("it runs")
 }
 
-/// Returns whether `covey status` finds nothing wrong, and the replica is equal to those of `peers` other gateways at
-/// this moment. The verdict alone does not show this, because it has hysteresis.
+/// Returns whether `covey status` succeeds and the gateway is currently in sync with exactly `peers` others. The exit
+/// code alone is not enough, because the verdict has hysteresis.
 pub(crate) fn has_converged(gateway: &Process, peers: usize) -> bool {
     let (code, report) = report(gateway);
     let present = report.status.peers.iter().filter(|peer| !peer.left);
@@ -232,7 +249,7 @@ pub(crate) fn report(gateway: &Process) -> (Option<i32>, MeshReport) {
     (output.status.code(), report)
 }
 
-/// Returns whether `covey status` names an incident of this kind, and exits with 1.
+/// Returns whether `covey status` reports an incident of this kind and exits with 1.
 pub(crate) fn has_incident(gateway: &Process, kind: IncidentKind) -> bool {
     let (code, report) = report(gateway);
     let mut incidents = report.assessment.incidents.iter();

@@ -1,4 +1,4 @@
-//! Waiting for conditions, and bounds on time.
+//! Helpers that poll for conditions and check time bounds.
 
 use std::fmt::Debug;
 use std::time::Duration;
@@ -6,10 +6,10 @@ use std::time::Duration;
 use covey_lab::launch::Wait;
 use covey_worker::scripted::{FakeWorker, Publisher};
 
-/// Deadline for anything that must happen.
+/// How long tests wait for an expected event before failing.
 pub(crate) const TIMEOUT: Duration = Wait::DEFAULT.timeout;
 
-/// Reads a value until it meets a condition, and returns it.
+/// Polls `read` until its value satisfies `holds`, and returns that value. Panics on timeout, quoting `what`.
 pub(crate) async fn until_read<T: Debug>(
     what: &str,
     read: impl AsyncFnMut() -> T,
@@ -24,23 +24,24 @@ pub(crate) async fn until(what: &str, mut holds: impl FnMut() -> bool) {
     until_read(what, async || (), |()| holds()).await;
 }
 
-/// Waits until a path of a worker was probed this many times from now on.
+/// Waits until the worker has received `times` more probes of `path`.
 pub(crate) async fn until_probed(worker: &FakeWorker, path: &str, times: usize) {
     let wanted = worker.probes(path) + times;
     until(path, || worker.probes(path) >= wanted).await;
 }
 
-/// Waits until a single gateway has processed the present models of a worker.
+/// Waits until the gateway knows the worker's current models. Assumes that only one gateway probes the worker.
 pub(crate) async fn until_described(worker: &FakeWorker) {
-    // A gateway starts a read after it has processed the previous one.
+    // Probes are sequential, so the second one proves that the first was processed.
     until_probed(worker, "/v1/models", 2).await;
 }
 
+/// Waits until a KV event publisher has at least `gateways` subscriptions.
 pub(crate) async fn until_subscribed(publisher: &Publisher, gateways: usize) {
     until("subscriptions", || publisher.subscriptions() >= gateways).await;
 }
 
-/// Returns whether tests have their full size and check durations (`COVEY_FULL=1`). This needs an idle machine.
+/// Returns whether tests run at full size and enforce time bounds (`COVEY_FULL=1`), which needs an idle machine.
 pub(crate) fn is_full() -> bool {
     std::env::var_os("COVEY_FULL").is_some()
 }
