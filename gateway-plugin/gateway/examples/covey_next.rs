@@ -1,6 +1,7 @@
-//! `covey` with the next wire version and added fields, for the test of upgrades.
+//! A build of `covey` that simulates the next wire version, with extra fields, for the rolling upgrade test.
 //!
-//! It is an example, because a build of the binary with the feature `next-wire` would replace the real `covey`.
+//! This is an example target because building the main binary with the `next-wire` feature would overwrite the real
+//! `covey`.
 
 fn main() -> std::process::ExitCode {
     covey_gateway::program::main()

@@ -1,8 +1,10 @@
-//! Measures the cost of the dashboard for a gateway in a mesh of 64 gateways, 2,000 workers and 5,000 keys.
+//! Measures the dashboard's CPU and memory cost for one gateway in a mesh of 64 gateways, 2,000 workers and 5,000
+//! tenants. See `docs/index-cost.md` for how to run it.
 //!
-//! `docs/index-cost.md` has its command. It builds the snapshots of 25 minutes, with one reader and
-//! one search each second. The report of the gateway itself comes from a real node. Those of its peers are generated,
-//! with differences in flight, and the mesh is partitioned for one minute of every five. Sockets are not included.
+//! Gateways send each other reports, which each gateway combines into one status *snapshot* per second. This benchmark
+//! builds 25 minutes of snapshots, with one dashboard read and one search per second. A real mesh node supplies the
+//! local view. The reports are synthetic, and differ slightly as if updates were in flight. Network I/O is not
+//! measured.
 
 #![expect(clippy::print_stdout, reason = "the output is the result")]
 
@@ -28,43 +30,71 @@ use xxhash_rust::xxh3::xxh3_64;
 
 const GATEWAYS: u64 = 64;
 const WORKERS: u64 = 2_000;
-const KEYS: u64 = 5_000;
-/// Of each gateway.
+const TENANTS: u64 = 5_000;
+/// The request rate per gateway.
 const REQUESTS_PER_S: u64 = 100;
 const SECONDS: u64 = 25 * 60;
 const START_MS: u64 = 1_800_000_000_000;
 
-/// The allocator of the gateway.
+/// Matches the allocator that the gateway uses.
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+/// The simulated clock, in microseconds.
 static NOW_US: AtomicU64 = AtomicU64::new(0);
 
+/// The total time spent in each stage.
+#[derive(Default)]
+struct Timings {
+    /// Collecting the mesh and worker state.
+    view: Duration,
+    /// Building snapshots.
+    snapshot: Duration,
+    /// Storing snapshots in the history.
+    history: Duration,
+    /// Serving the latest snapshot.
+    reader: Duration,
+    /// Searching for workers.
+    search: Duration,
+    /// Recording request statistics.
+    counting: Duration,
+}
+
+/// Simulates the mesh second by second, timing each stage, and prints the results.
 fn main() {
     let clock = Clock::new(|| NOW_US.load(Ordering::Relaxed));
     let router = Router::new(Config::new(Vec::new()), 0, clock).expect("the defaults");
     let mut results: Vec<_> = (0..GATEWAYS).map(|_| OwnResults::default()).collect();
-    let (node, history) = (node(), History::default());
+    let node = node();
+    let history = History::default();
     let mut builder = SnapshotBuilder::default();
     let mut reports: Vec<GatewayReport> = (0..GATEWAYS).map(report).collect();
-    let mut times = [Duration::ZERO; 6];
+    let mut timings = Timings::default();
+
     for second in 0..SECONDS {
         if second % 60 == 0 {
             eprintln!("minute {} of {}", second / 60 + 1, SECONDS / 60);
         }
         NOW_US.store(second * 1_000_000, Ordering::Relaxed);
-        for ((nth, report), results) in (0..).zip(&mut reports).zip(&mut results) {
-            let seed = second * GATEWAYS + nth;
-            let routing = Some(timed(&mut times[5], || traffic(results, &router, seed)));
+
+        // Every gateway serves a second of traffic and updates its report.
+        for ((index, report), results) in (0..).zip(&mut reports).zip(&mut results) {
+            let seed = second * GATEWAYS + index;
+            let routing = Some(timed(&mut timings.counting, || {
+                simulate_traffic(results, &router, seed)
+            }));
             report.summary = Arc::new(Summary {
                 routing,
-                ..summary(nth, second)
+                ..summary(index, second)
             });
         }
-        let (view, local) = timed(&mut times[0], || {
+
+        // The measured gateway combines the reports into a snapshot.
+        let (view, local) = timed(&mut timings.view, || {
             let mut view = node.view(MonoTime::from_ms(0));
+            // The node has no real peers, so substitute the synthetic reports after paying for the real view.
             black_box(&view);
             view.gateways.clone_from(&reports);
-            let local = (0..WORKERS).map(|nth| (worker(nth), local(nth)));
+            let local = (0..WORKERS).map(|index| (worker(index), worker_view(index)));
             (Arc::new(view), local.collect::<BTreeMap<_, _>>())
         });
         let input = SnapshotInput {
@@ -77,7 +107,9 @@ fn main() {
             pools: &[],
             faults: Vec::new(),
         };
-        let snapshot = timed(&mut times[1], || builder.snapshot(input));
+        let snapshot = timed(&mut timings.snapshot, || builder.snapshot(input));
+
+        // The dashboard stores the snapshot and serves one user.
         let workers = WorkerIndex {
             results: builder.worker_results(),
             view,
@@ -85,21 +117,26 @@ fn main() {
             overdue: Vec::new(),
             silent_ms: 0,
         };
-        timed(&mut times[2], || history.push(snapshot, Some(workers)));
-        timed(&mut times[3], || history.latest_json());
-        timed(&mut times[4], || {
+        timed(&mut timings.history, || {
+            history.push(snapshot, Some(workers))
+        });
+        timed(&mut timings.reader, || history.latest_json());
+        timed(&mut timings.search, || {
             serde_json::to_vec(&history.search("worker-1", None)).expect("plain data serializes")
         });
     }
-    // Each gateway counts only its own requests.
-    times[5] /= GATEWAYS as u32;
-    print(&times, &history);
+
+    // The loop counted requests for all gateways, but the result is the cost for one.
+    timings.counting /= GATEWAYS as u32;
+    print_results(&timings, &history);
 }
 
-/// Returns the report of a gateway after a second of requests.
-fn traffic(results: &mut OwnResults, router: &Router, seed: u64) -> RoutingStats {
-    for random in (0..REQUESTS_PER_S).map(|nth| mix(seed * REQUESTS_PER_S + nth)) {
-        let key = format!("key-{}", random % KEYS);
+/// Records one second of pseudo-random requests in a gateway's `results`, and returns the statistics that it would send
+/// to its peers.
+fn simulate_traffic(results: &mut OwnResults, router: &Router, seed: u64) -> RoutingStats {
+    for random in (0..REQUESTS_PER_S).map(|index| mix(seed * REQUESTS_PER_S + index)) {
+        let key = format!("key-{}", random % TENANTS);
+        // The shifts yield a time to first token below 1,024 ms and fewer than 16,384 cached tokens.
         let ended = Ended {
             key: Some(&key),
             first_token: Some(Duration::from_millis(random >> 54)),
@@ -112,40 +149,57 @@ fn traffic(results: &mut OwnResults, router: &Router, seed: u64) -> RoutingStats
         results.count(None, &ended);
         results.count_attempt(&worker(mix(random) % WORKERS), &ended);
     }
+
     RoutingStats {
         batches: results.batches(router),
         ..RoutingStats::default()
     }
 }
 
-fn print(times: &[Duration; 6], history: &History) {
-    let ms_per_s = |time: &Duration| time.as_secs_f64() * 1e3 / SECONDS as f64;
-    let names = [
-        "view", "snapshot", "history", "reader", "search", "counting",
+/// Converts a total over the whole run to milliseconds per simulated second.
+fn ms_per_second(total: Duration) -> f64 {
+    total.as_secs_f64() * 1e3 / SECONDS as f64
+}
+
+/// Prints each stage's cost and the history size, then measures the initial download of a newly opened dashboard.
+fn print_results(timings: &Timings, history: &History) {
+    let stages = [
+        ("view", timings.view),
+        ("snapshot", timings.snapshot),
+        ("history", timings.history),
+        ("reader", timings.reader),
+        ("search", timings.search),
+        ("counting", timings.counting),
     ];
-    for (name, time) in names.iter().zip(times) {
-        println!("{name:10}{:6.2} ms per second", ms_per_s(time));
+    let mut total = Duration::ZERO;
+    for (name, time) in stages {
+        println!("{name:10}{:6.2} ms per second", ms_per_second(time));
+        total += time;
     }
-    let percent = ms_per_s(&times.iter().sum()) / 10.0;
+    // 10 ms per second is 1 % of a core.
+    let percent = ms_per_second(total) / 10.0;
     println!("{:10}{percent:6.2} % of a core", "total");
+
     let (bytes, covered) = history.size();
     println!(
         "the history has {:.1} MB and covers {:.1} minutes",
         bytes as f64 / 1e6,
         covered.as_secs_f64() / 60.0
     );
+
     let mut time = Duration::ZERO;
     let sizes: Vec<usize> = timed(&mut time, || {
         history.recording().map(|line| line.len()).collect()
     });
     println!(
-        "a page that opens reads {} snapshots with {:.1} MB in {} ms",
+        "opening the dashboard reads {} snapshots ({:.1} MB) in {} ms",
         sizes.len(),
         sizes.iter().sum::<usize>() as f64 / 1e6,
         time.as_millis()
     );
 }
 
+/// Runs `work` and adds its duration to `total`.
 fn timed<T>(total: &mut Duration, work: impl FnOnce() -> T) -> T {
     let start = Instant::now();
     let result = black_box(work());
@@ -153,39 +207,43 @@ fn timed<T>(total: &mut Duration, work: impl FnOnce() -> T) -> T {
     result
 }
 
-fn random(numbers: [u64; 3]) -> u64 {
+/// Hashes the inputs into a reproducible pseudo-random number.
+fn pseudo_random(numbers: [u64; 3]) -> u64 {
     xxh3_64(numbers.map(u64::to_le_bytes).as_flattened())
 }
 
-fn worker(nth: u64) -> WorkerId {
-    WorkerId::new(&format!("worker-{nth:04}"), 0).expect("a name")
+fn worker(index: u64) -> WorkerId {
+    WorkerId::new(&format!("worker-{index:04}"), 0).expect("a name")
 }
 
-fn gateway(nth: u64) -> GatewayName {
-    GatewayName::new(&format!("gw-{nth}")).expect("a name")
+fn gateway(index: u64) -> GatewayName {
+    GatewayName::new(&format!("gw-{index}")).expect("a name")
 }
 
-fn local(nth: u64) -> WorkerView {
+/// Generates the measured gateway's view of a healthy worker.
+fn worker_view(index: u64) -> WorkerView {
     WorkerView {
-        url: Some(format!("http://10.0.{}.{}:8000", nth / 250, nth % 250)),
-        id: worker(nth).to_string(),
+        url: Some(format!("http://10.0.{}.{}:8000", index / 250, index % 250)),
+        id: worker(index).to_string(),
         pool: Some("*".to_owned()),
         up: Some(true),
         ..WorkerView::default()
     }
 }
 
-/// Returns a node whose replica has all workers.
+/// Creates a mesh node and registers every worker with it, as if each had been probed.
 fn node() -> Node {
     let config = NodeConfig {
         placement_ttl_ms: 900_000,
         ..NodeConfig::new(gateway(0))
     };
-    let (now, wall) = (MonoTime::from_ms(0), WallMs(START_MS));
+    let now = MonoTime::from_ms(0);
+    let wall = WallMs(START_MS);
     let mut node = Node::new(config, ReplicaId::new(START_MS, 1), 1, now, wall);
-    for nth in 0..WORKERS {
+
+    for index in 0..WORKERS {
         let probed = Local::Probed {
-            worker: worker(nth),
+            worker: worker(index),
             started_at: Incarnation::unknown(),
             boot_id: BootId::new("1764400000.5").expect("a boot ID"),
             capacity_tokens: Some(1_000_000),
@@ -193,67 +251,92 @@ fn node() -> Node {
         node.handle(now, wall, Input::Local(probed));
         while node.poll_output().is_some() {}
     }
+
     assert_eq!(node.summary(now).replica.workers, WORKERS);
     node
 }
 
-/// Returns the rows of a gateway, in the pages in which they arrive.
-fn report(nth: u64) -> GatewayReport {
-    let seen = |of: u64| WorkerSeen {
-        worker: worker(of).name().into(),
+/// Generates one gateway's summary of a worker's cache.
+fn worker_seen(gateway_index: u64, worker_index: u64) -> WorkerSeen {
+    let random = |field| pseudo_random([gateway_index, worker_index, field]);
+    WorkerSeen {
+        worker: worker(worker_index).name().into(),
         incarnation: 1,
-        blocks: 60_000 + random([nth, of, 0]) % 999,
+        blocks: 60_000 + random(0) % 999,
         stored: Some(60_000),
-        digest: random([nth, of, 1]),
-        watermark_ms: Some(START_MS - random([nth, of, 2]) % 60_000),
-        newest_ms: Some(START_MS - random([nth, of, 3]) % 60_000),
+        digest: random(1),
+        watermark_ms: Some(START_MS - random(2) % 60_000),
+        newest_ms: Some(START_MS - random(3) % 60_000),
         ..WorkerSeen::default()
-    };
-    let mut workers = Reported::default();
-    let all: Vec<WorkerSeen> = (0..WORKERS).map(seen).collect();
-    for (second, page) in (0..).zip(all.chunks(SUMMARY_WORKERS)) {
-        workers.push(page.to_vec(), 63_000 - second * 1_000);
-    }
-    let feed = |of: u64| {
-        let roles = [Role::Publisher, Role::Standby];
-        Some(FeedSeen {
-            role: *roles.get(((of + nth) % GATEWAYS) as usize)?,
-            worker: worker(of).name().into(),
-            ..FeedSeen::default()
-        })
-    };
-    GatewayReport {
-        replica_id: ReplicaId::new(START_MS, nth.into()),
-        name: gateway(nth),
-        summary: Arc::default(),
-        age_ms: 0,
-        workers,
-        feeds: Reported::new((0..WORKERS).filter_map(feed).collect(), 0),
     }
 }
 
-fn summary(nth: u64, second: u64) -> Summary {
-    let is_partitioned = second / 60 % 5 == 4;
-    let peer = |other: u64| {
-        let random = random([nth, other, second]);
-        PeerSeen {
-            name: gateway(other).as_str().into(),
-            linked: !is_partitioned || nth % 2 == other % 2,
-            left: false,
-            last_seen_ms: Some(random % 250),
-            lag_ops: Some(random % 7),
-            lag_ms: Some(random % 23),
-            rtt_us: Some(random % 1_999),
-            offset_ms: Some(0),
-        }
+/// Generates a gateway's subscription to a worker's KV events, if it is one of the worker's two subscribers.
+fn feed_seen(gateway_index: u64, worker_index: u64) -> Option<FeedSeen> {
+    let role = match (worker_index + gateway_index) % GATEWAYS {
+        0 => Role::Publisher,
+        1 => Role::Standby,
+        _ => return None,
     };
-    let others = (0..GATEWAYS).filter(|other| *other != nth);
-    let vector = random([nth, nth, second]);
+    Some(FeedSeen {
+        role,
+        worker: worker(worker_index).name().into(),
+        ..FeedSeen::default()
+    })
+}
+
+/// Generates the parts of a gateway's report that stay constant during the run.
+fn report(index: u64) -> GatewayReport {
+    // Worker rows arrive one page per second, so earlier pages are older.
+    let rows: Vec<WorkerSeen> = (0..WORKERS)
+        .map(|worker| worker_seen(index, worker))
+        .collect();
+    let mut workers = Reported::default();
+    for (second, page) in (0..).zip(rows.chunks(SUMMARY_WORKERS)) {
+        let age_ms = 63_000 - second * 1_000;
+        workers.push(page.to_vec(), age_ms);
+    }
+
+    let feeds = (0..WORKERS).filter_map(|worker| feed_seen(index, worker));
+    GatewayReport {
+        replica_id: ReplicaId::new(START_MS, index.into()),
+        name: gateway(index),
+        summary: Arc::default(),
+        age_ms: 0,
+        workers,
+        feeds: Reported::new(feeds.collect(), 0),
+    }
+}
+
+/// Generates the link state from gateway `index` to gateway `other`. During every fifth minute, a network partition
+/// separates the odd and even gateways.
+fn peer_seen(index: u64, other: u64, second: u64) -> PeerSeen {
+    let is_partitioned = second / 60 % 5 == 4;
+    let random = pseudo_random([index, other, second]);
+
+    PeerSeen {
+        name: gateway(other).as_str().into(),
+        linked: !is_partitioned || index % 2 == other % 2,
+        left: false,
+        last_seen_ms: Some(random % 250),
+        lag_ops: Some(random % 7),
+        lag_ms: Some(random % 23),
+        rtt_us: Some(random % 1_999),
+        offset_ms: Some(0),
+    }
+}
+
+/// Generates a gateway's replication summary for the given second.
+fn summary(index: u64, second: u64) -> Summary {
+    let others = (0..GATEWAYS).filter(|other| *other != index);
+    let vector = pseudo_random([index, index, second]);
     Summary {
         phase: Phase::Clean,
         digest: Some(format!("{vector:032x}")),
         vector,
-        peers: others.map(peer).collect(),
+        peers: others
+            .map(|other| peer_seen(index, other, second))
+            .collect(),
         ..Summary::default()
     }
 }
