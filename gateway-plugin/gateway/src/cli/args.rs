@@ -1,4 +1,4 @@
-//! Commands and flags of `covey`.
+//! The subcommands of `covey`. Doc comments here become the `--help` text and the command reference.
 
 mod tools;
 
@@ -14,42 +14,43 @@ use super::gateway::GatewayArgs;
 use super::init::InitArgs;
 use super::picker::PickerArgs;
 
-/// Covey: a coverage mesh for LLM gateways.
+/// Covey: a KV-cache-aware gateway mesh for LLM inference.
 #[derive(Debug, Parser)]
 #[command(name = "covey", max_term_width = 110)]
 pub struct Cli {
-    /// The command.
+    /// The subcommand to run.
     #[command(subcommand)]
     pub command: Command,
 }
 
-/// A command.
+/// A `covey` subcommand.
 #[derive(Debug, Subcommand)]
 pub enum Command {
-    /// Create the secret, the hash key and the configuration of a new mesh. It never overwrites a file.
+    /// Create the configuration file, secret and hash key for a new mesh. Never overwrites existing files.
     Init(InitArgs),
-    /// Run an OpenAI-compatible gateway. It sends each request to the worker that has most of its prompt cached.
+    /// Run an OpenAI-compatible gateway that routes requests by cached prompt prefix and worker load.
     Gateway(Box<GatewayArgs>),
-    /// Run an endpoint picker for Envoy. It has the same mesh and settings as a gateway.
+    /// Run an endpoint picker (EPP) for Envoy, using the same mesh and settings as a gateway.
     Picker(Box<PickerArgs>),
-    /// Show whether requests are served and the mesh has converged, all incidents, and what the mesh gains.
+    /// Show whether requests are succeeding and the gateways are in sync, along with incidents, latency and cache hit
+    /// rates.
     Status(StatusArgs),
-    /// Compare the coverage of two gateways, and explain the differences. Name both with --admin.
+    /// Compare two gateways' cache indexes and explain any differences. Pass both addresses to --admin.
     Diff(DiffArgs),
-    /// Compare predicted with reported cached tokens of each worker, and name the cause of differences. It can also
-    /// record a capture of one worker, and replay it.
+    /// Diagnose configuration, worker and cache prediction problems, and suggest fixes. Can also record a worker's KV
+    /// events and replay them offline.
     Doctor(DoctorArgs),
-    /// Show why a request was sent to its worker. Name all gateways that may have handled it with --admin.
+    /// Show why a request was routed to its worker. You can ask any gateway in the mesh.
     Explain(ExplainArgs),
-    /// Record the requests of gateways for the simulator: times, lengths and keyed hashes, and no text. Name all
-    /// gateways with --admin; a host name stands for all its addresses.
+    /// Record live traffic for the simulator as timings, lengths and keyed hashes, without any prompt text. Pass every
+    /// gateway to --admin; a host name expands to all of its addresses.
     Trace(TraceArgs),
-    /// List the workers, or add, drain and remove one on all gateways while they run.
+    /// List workers, or add, drain or remove a worker across the mesh without a restart.
     Workers(WorkersArgs),
-    /// Print the hash key that gateways derive from a mesh secret. With it in `mesh.hash_key_file`, the secret can be
-    /// rotated without a loss of coverage.
+    /// Print the hash key that gateways derive from a mesh secret. Save the key in `mesh.hash_key_file` to rotate the
+    /// secret without losing the cache index.
     HashKey {
-        /// File with the secret with which the gateways were started.
+        /// File containing the secret that the gateways were started with.
         #[arg(value_name = "FILE")]
         secret_file: PathBuf,
     },

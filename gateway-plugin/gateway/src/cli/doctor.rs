@@ -1,4 +1,16 @@
-//! `covey doctor`: prints the incidents, and the problems of a gateway's models and workers, with the remedies.
+//! `covey doctor` reports problems with a gateway's models and workers, and suggests fixes.
+//!
+//! Most findings concern how well the gateway predicts cache hits. The report uses these terms:
+//!
+//! - *KV events* are an engine's reports of the prompt blocks that it stored or evicted. A worker's event stream is its
+//!   *feed*.
+//! - *Placements* are the gateways' records of which prompts each worker computed. They are the fallback when KV events
+//!   cannot be used.
+//! - The *self-check* verifies that the gateway tokenizes prompts like the engine, by looking for them in the KV
+//!   events.
+//! - A *lane* is one of a worker's independently evicted caches.
+//!
+//! The command can also record a worker's KV events to a file, and replay such a *capture* offline.
 
 mod capture;
 mod record;
@@ -17,97 +29,109 @@ use super::incidents;
 use crate::admin::DoctorReport;
 use crate::admin::printable::{json_line, printable_report};
 
-/// Requests the report of a gateway, or records or replays a capture. Returns whether nothing needs attention, and the
-/// text to print.
+/// Records a capture, replays one, or fetches a gateway's report, depending on the flags. Returns whether everything is
+/// fine, and the text to print.
 ///
 /// # Errors
-/// [`ToolError`] if the gateway or the worker does not reply, or if a file cannot be read or written.
+/// Returns [`ToolError`] if the gateway or worker does not respond, or a file cannot be read or written.
 pub async fn doctor(args: &DoctorArgs) -> Result<(bool, String), ToolError> {
     if let Some(path) = &args.recording.record {
         let (recorded, text) = record::record(path, &args.recording).await?;
-        return Ok((recorded.batches > 0 && recorded.has_cached_tokens, text));
+        let is_usable = recorded.batches > 0 && recorded.has_cached_tokens;
+        return Ok((is_usable, text));
     }
+
     if let Some(path) = &args.capture {
         let replayed = Replayed::new(path, args.requests.as_deref(), args.chunk_tokens)?;
         return Ok((replayed.is_ok(), output(args, &replayed, replayed.text())));
     }
+
     let admin = args.address.as_deref().unwrap_or(args.gateways.first());
     let report: DoctorReport = AdminClient::new(admin, args.timeout)?
         .json("/doctor")
         .await?;
-    let text = text(&printable_report(&report));
+    let text = render(&printable_report(&report));
     Ok((!report.needs_attention(), output(args, &report, text)))
 }
 
-/// Returns what is printed.
+/// Returns `report` as JSON if `--json` was given, and otherwise `text`.
 fn output(args: &DoctorArgs, report: &impl Serialize, text: String) -> String {
     if args.json { json_line(report) } else { text }
 }
 
-fn text(report: &DoctorReport) -> String {
+/// Formats a gateway's report: incidents and warnings first, then models, then workers.
+fn render(report: &DoctorReport) -> String {
     let mut text = incidents::text(&report.incidents, report.t_ms);
     for warning in &report.warnings {
         let _ = writeln!(text, "warning: {warning}");
     }
+
     for model in &report.models_without_workers {
-        let _ = writeln!(
-            text,
-            "model {model}: the settings name it, but no worker serves it"
-        );
+        let _ = writeln!(text, "model {model}: configured, but no worker serves it");
         let _ = writeln!(
             text,
             "  to do: start a worker, or correct the name; `covey workers list` shows the models"
         );
     }
+
     for model in &report.models {
-        let _ = writeln!(text, "model {}: {}", model.model, model_text(model));
+        let _ = writeln!(text, "model {}: {}", model.model, model_summary(model));
         let checks = report.checks.iter();
         for check in checks.filter(|check| check.model == model.model) {
-            check_text(&mut text, check);
+            write_self_check(&mut text, check);
         }
     }
+
     for (reason, count) in &report.untokenized {
         let _ = writeln!(
             text,
             "{count} requests were looked up by text, because they have no token ids ({reason})"
         );
     }
+
     for worker in &report.workers {
-        worker_text(&mut text, worker);
+        write_worker(&mut text, worker);
     }
     text
 }
 
-fn model_text(model: &PoolDetails) -> String {
+/// Summarizes a model's worker count, tokenizer, block size and average token length.
+fn model_summary(model: &PoolDetails) -> String {
     let tokenizer = if model.tokenizer {
         "has a tokenizer"
     } else {
         "no --tokenizer: text has no token ids"
     };
-    let blocks = match (model.block_tokens, model.flag, model.learned_from) {
-        (None, _, _) => {
-            "block size unknown, so requests are looked up by text (set tokens.block_tokens)"
-                .to_owned()
-        }
-        (Some(used), Some(_), 0) => {
-            format!("blocks of {used} tokens by the setting tokens.block_tokens")
-        }
-        (Some(used), None, 0) => format!("blocks of {used} tokens by the metrics of the workers"),
-        (Some(used), Some(flag), _) if flag != used => {
-            format!(
-                "blocks of {used} tokens by KV events, which override the setting: correct tokens.block_tokens = {flag}"
-            )
-        }
-        (Some(used), _, workers) => {
-            format!("blocks of {used} tokens by the KV events of {workers} workers")
-        }
-    };
-    let (workers, bytes) = (model.workers, model.bytes_per_100_tokens as f64 / 100.0);
+    let block_size = describe_block_size(model);
+    let workers = model.workers;
     let noun = if workers == 1 { "worker" } else { "workers" };
-    format!("{workers} {noun}; {tokenizer}; {blocks}; {bytes:.1} bytes per token")
+    let bytes_per_token = model.bytes_per_100_tokens as f64 / 100.0;
+
+    format!("{workers} {noun}; {tokenizer}; {block_size}; {bytes_per_token:.1} bytes per token")
 }
 
-fn check_text(text: &mut String, check: &SelfCheckView) {
+/// Describes a model's KV cache block size and where it came from: KV events, the configuration, or worker metrics.
+fn describe_block_size(model: &PoolDetails) -> String {
+    let Some(block_tokens) = model.block_tokens else {
+        return "block size unknown, so requests are looked up by text (set tokens.block_tokens)"
+            .to_owned();
+    };
+    let configured_size = model.flag;
+    let workers_with_events = model.learned_from;
+
+    let source = match (configured_size, workers_with_events) {
+        (Some(_), 0) => "the tokens.block_tokens setting".to_owned(),
+        (None, 0) => "worker metrics".to_owned(),
+        (Some(size), _) if size != block_tokens => {
+            format!("KV events, which override the setting: correct tokens.block_tokens = {size}")
+        }
+        _ => format!("the KV events of {workers_with_events} workers"),
+    };
+    format!("blocks of {block_tokens} tokens according to {source}")
+}
+
+/// Appends the self-check result for one request kind. A failed check includes the evidence and a suggested fix.
+fn write_self_check(text: &mut String, check: &SelfCheckView) {
     let SelfCheckView {
         kind,
         passed,
@@ -120,6 +144,7 @@ fn check_text(text: &mut String, check: &SelfCheckView) {
         "{passed} of {} prompts were found in the KV events",
         passed + failed
     );
+
     let _ = match check.cause {
         None => writeln!(text, "  self-check of {kind} requests: passed; {counts}"),
         Some(cause) => writeln!(
@@ -130,11 +155,13 @@ fn check_text(text: &mut String, check: &SelfCheckView) {
     };
 }
 
-fn worker_text(text: &mut String, worker: &WorkerDetails) {
+/// Appends a worker's section: a status line, its details, and how its predicted cache hits compare with the hits that
+/// the engine reported.
+fn write_worker(text: &mut String, worker: &WorkerDetails) {
     let diagnosis = &worker.diagnosis;
     let state = match worker.view.up {
         Some(false) => "cannot be reached",
-        Some(true) | None if diagnosis.requests == 0 => "nothing to judge: no requests yet",
+        Some(true) | None if diagnosis.requests == 0 => "no requests yet",
         Some(true) | None => diagnosis.mismatch.map_or("ok", |mismatch| mismatch.name()),
     };
     let feed = match worker.feed {
@@ -148,7 +175,8 @@ fn worker_text(text: &mut String, worker: &WorkerDetails) {
         .map(|tokens| format!(", blocks of {tokens} tokens"))
         .unwrap_or_default();
     let _ = writeln!(text, "worker {}: {state}; {feed}{blocks}", worker.view.id);
-    service_text(text, worker);
+    write_worker_details(text, worker);
+
     if diagnosis.requests > 0 {
         let Diagnosis {
             requests,
@@ -168,10 +196,11 @@ fn worker_text(text: &mut String, worker: &WorkerDetails) {
     if worker.lowered_percent > 0 {
         let _ = writeln!(
             text,
-            "  its predictions are lowered by {} %, because it has reported fewer cached tokens",
+            "  its predictions are lowered by {} %, because it reported fewer cached tokens than predicted",
             worker.lowered_percent
         );
     }
+
     if diagnosis.mismatch.is_some() {
         let _ = writeln!(text, "  {}\n  to do: {}", diagnosis.evidence, worker.remedy);
     }
@@ -180,8 +209,8 @@ fn worker_text(text: &mut String, worker: &WorkerDetails) {
     }
 }
 
-/// Writes what a worker serves, and why it gets no requests.
-fn service_text(text: &mut String, worker: &WorkerDetails) {
+/// Appends a worker's engine, models and limits, followed by any problems that affect routing to it.
+fn write_worker_details(text: &mut String, worker: &WorkerDetails) {
     let context = worker
         .context_tokens
         .map_or_else(|| "unknown".to_owned(), |tokens| format!("{tokens} tokens"));
@@ -193,6 +222,7 @@ fn service_text(text: &mut String, worker: &WorkerDetails) {
         models(&worker.models),
         slots.unwrap_or_default()
     );
+
     for fact in &worker.unknown {
         let _ = writeln!(text, "  unknown: {fact}");
     }
@@ -202,20 +232,25 @@ fn service_text(text: &mut String, worker: &WorkerDetails) {
     if let Some(advice) = &worker.unknown_rule {
         let _ = writeln!(text, "  its KV events are not used, because {advice}");
     }
+
     if let Some(reason) = &worker.view.ineligible {
         let _ = writeln!(text, "  not eligible: {reason}");
     }
     for failure in &worker.failing_probes {
         let _ = writeln!(text, "  {failure}");
     }
-    for it in worker.problems() {
-        let _ = writeln!(text, "  {}. {}\n  to do: {}", it.what, it.effect, it.action);
+    for problem in worker.problems() {
+        let _ = writeln!(
+            text,
+            "  {}. {}\n  to do: {}",
+            problem.what, problem.effect, problem.action
+        );
     }
     if worker.models == [covey::ANY_MODEL] {
         let _ = writeln!(
             text,
-            "  it reports no model, so it gets the requests for all models that no other worker has\n  \
-             to do: set `models` of the worker, or --model"
+            "  it reports no model, so it receives requests for any model that no other worker serves\n  \
+             to do: set the worker's `models`, or pass --model"
         );
     }
 }

@@ -1,5 +1,7 @@
-//! `covey explain ID`: the reason for a routing decision, and its result. Each given gateway asks its whole mesh, until
-//! one finds the request.
+//! `covey explain ID` shows why a request was routed to its worker, and how the request ended.
+//!
+//! Each gateway stores its recent routing decisions. The gateway that we query searches its entire mesh, so one admin
+//! address is normally enough.
 
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 
@@ -8,21 +10,22 @@ use crate::admin::printable::{json_line, printable, printable_report};
 use crate::cli::args::ExplainArgs;
 use crate::telemetry::decisions::{DecisionsReport, text};
 
-/// No gateway has a decision about the request.
+/// No gateway returned a routing decision for the request.
 #[derive(Debug, thiserror::Error)]
 #[error(
-    "no gateway has a decision about request {}{}\n  to do: pass the x-request-id of the response, and the admin \
-     address of a gateway of its mesh (--admin, repeatable). A gateway stores a limited number of decisions \
-     (setting decisions), and none about requests that it rejected itself",
+    "no gateway has a decision about request {}{}\n  to do: pass the response's x-request-id, and the admin \
+     address of any gateway in the mesh (--admin). Gateways store only recent decisions (see the `decisions` \
+     setting), and none for requests that they rejected themselves",
     printable(.id),
     indented(.reasons)
 )]
 pub struct ExplainError {
     id: String,
-    /// One reason for each gateway.
+    /// Why each gateway's lookup failed.
     reasons: Vec<ToolError>,
 }
 
+/// Formats each reason on a new, indented line.
 fn indented(reasons: &[ToolError]) -> String {
     let lines: Vec<_> = reasons
         .iter()
@@ -31,32 +34,30 @@ fn indented(reasons: &[ToolError]) -> String {
     lines.concat()
 }
 
-/// Returns the text to print.
+/// Tries the gateways in order, and returns the first explanation found as text to print.
 ///
 /// # Errors
-/// [`ExplainError`] with a reason for each gateway.
+/// Returns [`ExplainError`] if every gateway is unreachable or does not know the request.
 pub async fn explain(args: &ExplainArgs) -> Result<String, ExplainError> {
+    let addresses = args.gateways.admin.iter().map(|admin| admin.trim());
     let mut reasons = Vec::new();
-    for admin in args
-        .gateways
-        .admin
-        .iter()
-        .map(|admin| admin.trim())
-        .filter(|admin| !admin.is_empty())
-    {
-        match request(args, admin).await {
+
+    for admin in addresses.filter(|admin| !admin.is_empty()) {
+        match fetch_decisions(args, admin).await {
             Ok(report) if args.json => return Ok(json_line(&report)),
             Ok(report) => return Ok(text::text(&printable_report(&report))),
             Err(error) => reasons.push(error),
         }
     }
+
     Err(ExplainError {
         id: args.id.clone(),
         reasons,
     })
 }
 
-async fn request(args: &ExplainArgs, admin: &str) -> Result<DecisionsReport, ToolError> {
+/// Asks the gateway at `admin` for the request's routing decisions.
+async fn fetch_decisions(args: &ExplainArgs, admin: &str) -> Result<DecisionsReport, ToolError> {
     let id = utf8_percent_encode(&args.id, NON_ALPHANUMERIC);
     AdminClient::new(admin, args.timeout)?
         .json(&format!("/decisions/{id}"))

@@ -1,14 +1,14 @@
-//! Texts about workers and pools, for `covey status` and `covey workers`.
+//! Formats workers and pools for `covey status`, `covey workers` and `covey doctor`.
+//!
+//! A *pool* is the set of workers that serve one model. A worker is *eligible* if it can currently receive requests.
 
 use std::fmt::Write as _;
 
 use covey_status::{PoolDetails, WorkerDetails};
 
-/// Returns a table with one line for each worker.
+/// Formats a table with one row per worker.
 pub(super) fn worker_table(workers: &[WorkerDetails]) -> String {
-    let tokens =
-        |tokens: Option<u64>| tokens.map_or_else(|| "unknown".to_owned(), |n| n.to_string());
-    let head = [
+    let header = [
         "WORKER",
         "STATE",
         "REQUESTS",
@@ -17,33 +17,39 @@ pub(super) fn worker_table(workers: &[WorkerDetails]) -> String {
         "MODELS",
     ]
     .map(str::to_owned);
-    let row = |worker: &WorkerDetails| {
-        [
-            worker.view.id.clone(),
-            state(worker).to_owned(),
-            worker.view.requests.to_string(),
-            tokens(worker.view.capacity_tokens),
-            tokens(worker.context_tokens),
-            models(&worker.models),
-        ]
-    };
-    let width = workers
+    let id_width = workers
         .iter()
         .map(|worker| worker.view.id.chars().count())
-        .fold(head[0].len(), usize::max);
+        .fold(header[0].len(), usize::max);
+
     let mut out = String::new();
     for [id, state, requests, cache, context, models] in
-        std::iter::once(head).chain(workers.iter().map(row))
+        std::iter::once(header).chain(workers.iter().map(worker_row))
     {
         let _ = writeln!(
             out,
-            "{id:<width$}  {state:<11}  {requests:>8}  {cache:>14}  {context:>8}  {models}"
+            "{id:<id_width$}  {state:<11}  {requests:>8}  {cache:>14}  {context:>8}  {models}"
         );
     }
     out
 }
 
-/// Returns the names of a worker's models.
+fn worker_row(worker: &WorkerDetails) -> [String; 6] {
+    [
+        worker.view.id.clone(),
+        state(worker).to_owned(),
+        worker.view.requests.to_string(),
+        token_count(worker.view.capacity_tokens),
+        token_count(worker.context_tokens),
+        models(&worker.models),
+    ]
+}
+
+fn token_count(tokens: Option<u64>) -> String {
+    tokens.map_or_else(|| "unknown".to_owned(), |tokens| tokens.to_string())
+}
+
+/// Joins a worker's model names, or returns "unknown" if there are none.
 pub(super) fn models(names: &[String]) -> String {
     if names.is_empty() {
         "unknown".to_owned()
@@ -52,6 +58,7 @@ pub(super) fn models(names: &[String]) -> String {
     }
 }
 
+/// Returns the `STATE` column, which for an ineligible worker shows the reason.
 fn state(worker: &WorkerDetails) -> &str {
     match (&worker.view.ineligible, worker.view.up) {
         (Some(reason), _) => reason,
@@ -60,7 +67,7 @@ fn state(worker: &WorkerDetails) -> &str {
     }
 }
 
-/// Returns one line about a pool.
+/// Summarizes a pool in one line: its workers, cache usage, queued requests, and any adapters or model aliases.
 pub(super) fn pool_line(pool: &PoolDetails) -> String {
     let mut line = format!(
         "pool {}: {} of {} workers eligible",
@@ -69,17 +76,20 @@ pub(super) fn pool_line(pool: &PoolDetails) -> String {
     if let Some(percent) = pool.working_set_percent {
         let _ = write!(line, ", live conversations fill {percent} % of the caches");
     }
-    let for_slots = pool
+
+    // Queued requests need either KV cache headroom or just a free slot under a worker's concurrency limit.
+    let waiting_for_slot = pool
         .waiting_requests
         .saturating_sub(pool.waiting_for_kv_cache);
-    for (requests, what) in [
-        (for_slots, "a slot"),
-        (pool.waiting_for_kv_cache, "room in a cache"),
+    for (requests, resource) in [
+        (waiting_for_slot, "a slot"),
+        (pool.waiting_for_kv_cache, "KV cache headroom"),
     ] {
         if requests > 0 {
-            let _ = write!(line, ", {requests} requests wait for {what}");
+            let _ = write!(line, ", {requests} requests waiting for {resource}");
         }
     }
+
     if !pool.other_names.is_empty() {
         let _ = write!(line, "; also serves {}", pool.other_names.join(", "));
     }

@@ -1,4 +1,7 @@
-//! Flags of `covey gateway`: the settings that most gateways need. All settings are in the configuration file.
+//! Flags of `covey gateway`. They cover the most common settings, and override the configuration file.
+//!
+//! Loading has two steps: the file and the flags are merged into raw [`Settings`], which are then validated into a
+//! [`Config`].
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -8,27 +11,27 @@ use covey::ANY_MODEL;
 
 use crate::config::{Config, ConfigError, NO_ADDRESS, Settings, WorkerSettings};
 
-fn address(text: &str) -> Result<SocketAddr, &'static str> {
+fn parse_address(text: &str) -> Result<SocketAddr, &'static str> {
     text.parse().map_err(|_| NO_ADDRESS)
 }
 
-/// Flags of `covey gateway`. They have precedence over the configuration file.
+/// Flags of `covey gateway`, which take precedence over the configuration file.
 #[derive(Clone, Debug, Default, Args)]
 pub struct GatewayArgs {
-    /// Configuration file (TOML). Its paths are relative to it. SIGHUP reloads it. Default: none.
+    /// TOML configuration file, reloaded on SIGHUP. Paths in the file are relative to its directory. Default: none.
     #[arg(long, env = "COVEY_CONFIG", value_name = "FILE")]
     pub config: Option<PathBuf>,
-    /// Check a configuration file, and exit.
+    /// Validate a configuration file and exit.
     #[arg(long, value_name = "FILE", conflicts_with = "config")]
     pub check: Option<PathBuf>,
-    /// TCP address for clients. Default: 127.0.0.1:8080.
-    #[arg(long, env = "COVEY_LISTEN", value_name = "ADDR:PORT", value_parser = address)]
+    /// TCP address for client requests. Default: 127.0.0.1:8080.
+    #[arg(long, env = "COVEY_LISTEN", value_name = "ADDR:PORT", value_parser = parse_address)]
     pub listen: Option<SocketAddr>,
-    /// TCP address for operators: dashboard, metrics, health. Default: 127.0.0.1:9080.
-    #[arg(long, env = "COVEY_ADMIN_LISTEN", value_name = "ADDR:PORT", value_parser = address)]
+    /// TCP address for the admin API, dashboard, metrics and health checks. Default: 127.0.0.1:9080.
+    #[arg(long, env = "COVEY_ADMIN_LISTEN", value_name = "ADDR:PORT", value_parser = parse_address)]
     pub admin_listen: Option<SocketAddr>,
-    /// Inference worker (repeatable; comma-separated in the environment). Needed here or in the file. Default ID: the
-    /// URL.
+    /// Inference worker (repeatable or comma-separated). Required unless the configuration file lists workers. The ID
+    /// defaults to the URL.
     #[arg(
         long,
         env = "COVEY_WORKER",
@@ -36,12 +39,12 @@ pub struct GatewayArgs {
         value_name = "[ID=]URL"
     )]
     pub worker: Vec<String>,
-    /// Model of the workers that report none (repeatable; comma-separated in the environment). Requests
-    /// without a model mean the first. Default: none, the workers report their models.
+    /// Model to assume for workers that do not report one (repeatable or comma-separated). Requests that omit the model
+    /// use the first. Default: the models that the workers report.
     #[arg(long, env = "COVEY_MODEL", value_delimiter = ',', value_name = "NAME")]
     pub model: Vec<String>,
-    /// Tokenizer of a model, or of all: `tokenizer.json`, or the directory that contains it (repeatable). Default:
-    /// none, prompts are compared by their text.
+    /// Path to `tokenizer.json` or its directory, for one model or for all models (repeatable). Without a tokenizer,
+    /// prompts are matched by their text.
     #[arg(
         long,
         env = "COVEY_TOKENIZER",
@@ -49,11 +52,11 @@ pub struct GatewayArgs {
         value_name = "[MODEL=]PATH"
     )]
     pub tokenizer: Vec<String>,
-    /// Directory in which the replica is saved, so that coverage and drains survive a restart of all gateways. Default:
-    /// none.
+    /// Directory for saving the mesh state, so that the cache index and worker drains survive a restart of all
+    /// gateways. Default: none.
     #[arg(long, env = "COVEY_STATE_DIR", value_name = "DIR")]
     pub state_dir: Option<PathBuf>,
-    /// Name of this gateway, unique in the mesh. Default: the host's name.
+    /// This gateway's name, which must be unique in the mesh. Default: the host name.
     #[arg(
         long,
         env = "COVEY_MESH_NAME",
@@ -61,26 +64,26 @@ pub struct GatewayArgs {
         value_name = "NAME"
     )]
     pub mesh_name: Option<String>,
-    /// UDP address for the other gateways. Default: 127.0.0.1:7080.
+    /// UDP address for traffic between gateways. Default: 127.0.0.1:7080.
     #[arg(
         long,
         env = "COVEY_MESH_LISTEN",
         help_heading = "Mesh",
         value_name = "ADDR:PORT",
-        value_parser = address
+        value_parser = parse_address
     )]
     pub mesh_listen: Option<SocketAddr>,
-    /// Address under which the other gateways reach this one. Default: the address of --mesh-listen.
+    /// Address that other gateways use to reach this one. Default: the --mesh-listen address.
     #[arg(
         long,
         env = "COVEY_MESH_ADVERTISE",
         help_heading = "Mesh",
         value_name = "ADDR:PORT",
-        value_parser = address
+        value_parser = parse_address
     )]
     pub mesh_advertise: Option<SocketAddr>,
-    /// Addresses of other gateways (repeatable or comma-separated). Names are resolved at each attempt. Default: none,
-    /// this is the first gateway.
+    /// Gateways to contact when joining the mesh (repeatable or comma-separated). Host names are resolved again on
+    /// every attempt. The first gateway needs no seeds.
     #[arg(
         long,
         env = "COVEY_MESH_SEEDS",
@@ -89,8 +92,7 @@ pub struct GatewayArgs {
         value_name = "HOST:PORT"
     )]
     pub mesh_seeds: Vec<String>,
-    /// File with the secret that all gateways of the mesh share, at least 32 bytes. Default: none, the gateway is
-    /// alone.
+    /// File containing the mesh's shared secret (at least 32 bytes). Without a secret, the gateway runs standalone.
     #[arg(
         long,
         env = "COVEY_MESH_SECRET_FILE",
@@ -98,20 +100,22 @@ pub struct GatewayArgs {
         value_name = "FILE"
     )]
     pub mesh_secret_file: Option<PathBuf>,
-    /// Allow operators to break the mesh thread. For tests; --admin-listen must be a loopback address.
+    /// Enable admin endpoints that inject faults into the mesh thread. For tests only; --admin-listen must be a
+    /// loopback address.
     #[arg(long, hide = true)]
     pub test_hooks: bool,
 }
 
 impl GatewayArgs {
-    /// Reads the configuration file, and applies the flags.
+    /// Reads the configuration file, applies the flags and validates the result.
     ///
     /// # Errors
-    /// [`ConfigError`] with the setting, the problem and the solution.
+    /// Returns [`ConfigError`] if a file is unreadable or a setting is invalid.
     pub fn load(&self) -> Result<Config, ConfigError> {
         self.config(&self.settings()?)
     }
 
+    /// Reads the configuration file, if there is one, and applies the flags.
     pub(super) fn settings(&self) -> Result<Settings, ConfigError> {
         let mut settings = match self.config.as_ref().or(self.check.as_ref()) {
             Some(path) => Settings::read(path)?,
@@ -121,13 +125,13 @@ impl GatewayArgs {
         Ok(settings)
     }
 
+    /// Validates `settings`. Test hooks can disrupt a gateway, so they require a debug build and a loopback admin
+    /// address.
     pub(super) fn config(&self, settings: &Settings) -> Result<Config, ConfigError> {
         let config = Config::new(settings)?;
+
         if self.test_hooks && !cfg!(debug_assertions) {
-            return Err(ConfigError::new(
-                "--test-hooks",
-                "only a debug build has them",
-            ));
+            return Err(ConfigError::new("--test-hooks", "requires a debug build"));
         }
         if self.test_hooks && !config.admin_listen.ip().is_loopback() {
             return Err(ConfigError::new(
@@ -135,64 +139,86 @@ impl GatewayArgs {
                 "--admin-listen must be a loopback address",
             ));
         }
+
         Ok(Config {
             test_hooks: self.test_hooks,
             ..config
         })
     }
 
+    /// Overrides `settings` with the flags that were given. List flags replace the file's list, except that tokenizers
+    /// are merged by model.
     fn apply(&self, settings: &mut Settings) {
-        fn set<T: Clone>(setting: &mut T, flag: Option<&T>) {
-            if let Some(value) = flag {
-                setting.clone_from(value);
-            }
+        if let Some(listen) = self.listen {
+            settings.listen = listen;
         }
-        let given = |texts: &[String]| -> Vec<String> {
-            texts
+        if let Some(admin_listen) = self.admin_listen {
+            settings.admin_listen = admin_listen;
+        }
+        if let Some(state_dir) = &self.state_dir {
+            settings.state_dir = Some(state_dir.clone());
+        }
+
+        let models = non_blank(&self.model);
+        if !models.is_empty() {
+            settings.models = models;
+        }
+
+        let workers = non_blank(&self.worker);
+        if !workers.is_empty() {
+            settings.workers = workers
                 .iter()
-                .map(|text| text.trim().to_owned())
-                .filter(|text| !text.is_empty())
-                .collect()
-        };
-        set(&mut settings.listen, self.listen.as_ref());
-        set(&mut settings.admin_listen, self.admin_listen.as_ref());
-        set(
-            &mut settings.models,
-            Some(given(&self.model))
-                .filter(|models| !models.is_empty())
-                .as_ref(),
-        );
-        let workers: Vec<_> = given(&self.worker)
-            .iter()
-            .map(|text| WorkerSettings::parse(text))
-            .collect();
-        set(
-            &mut settings.workers,
-            Some(workers).filter(|workers| !workers.is_empty()).as_ref(),
-        );
-        for text in given(&self.tokenizer) {
-            // Paths may contain a `=`, too.
-            let named = text.split_once('=').filter(|_| !Path::new(&text).exists());
-            let (model, path) = named.unwrap_or((ANY_MODEL, &text));
+                .map(|worker| WorkerSettings::parse(worker))
+                .collect();
+        }
+
+        for tokenizer in non_blank(&self.tokenizer) {
+            let (model, path) = split_tokenizer(&tokenizer);
             settings
                 .tokens
                 .tokenizers
                 .insert(model.to_owned(), path.into());
         }
-        settings.state_dir = self.state_dir.clone().or(settings.state_dir.take());
+
+        self.apply_mesh_flags(settings);
+    }
+
+    /// Overrides the `[mesh]` settings with the `--mesh-*` flags that were given.
+    fn apply_mesh_flags(&self, settings: &mut Settings) {
         let mesh = &mut settings.mesh;
-        mesh.name = self.mesh_name.clone().or_else(|| mesh.name.take());
-        set(&mut mesh.listen, self.mesh_listen.as_ref());
-        mesh.advertise = self.mesh_advertise.or(mesh.advertise);
-        set(
-            &mut mesh.seeds,
-            Some(given(&self.mesh_seeds))
-                .filter(|seeds| !seeds.is_empty())
-                .as_ref(),
-        );
-        mesh.secret_file = self
-            .mesh_secret_file
-            .clone()
-            .or_else(|| mesh.secret_file.take());
+        if let Some(name) = &self.mesh_name {
+            mesh.name = Some(name.clone());
+        }
+        if let Some(listen) = self.mesh_listen {
+            mesh.listen = listen;
+        }
+        if let Some(advertise) = self.mesh_advertise {
+            mesh.advertise = Some(advertise);
+        }
+        if let Some(secret_file) = &self.mesh_secret_file {
+            mesh.secret_file = Some(secret_file.clone());
+        }
+
+        let seeds = non_blank(&self.mesh_seeds);
+        if !seeds.is_empty() {
+            mesh.seeds = seeds;
+        }
+    }
+}
+
+/// Trims the values of a list flag and drops the empty ones.
+fn non_blank(values: &[String]) -> Vec<String> {
+    values
+        .iter()
+        .map(|value| value.trim().to_owned())
+        .filter(|value| !value.is_empty())
+        .collect()
+}
+
+/// Splits `[MODEL=]PATH` into the model and the path. Paths can contain `=` too, so an existing path is never split.
+fn split_tokenizer(value: &str) -> (&str, &str) {
+    match value.split_once('=') {
+        Some((model, path)) if !Path::new(value).exists() => (model, path),
+        _ => (ANY_MODEL, value),
     }
 }

@@ -1,14 +1,16 @@
-//! The text of incidents, for `covey status` and `covey doctor`.
+//! Formats incidents for `covey status` and `covey doctor`. An incident is an ongoing problem that a gateway has
+//! detected, together with its impact and a suggested fix.
 
 use std::fmt::Write as _;
 
 use covey_status::Incident;
 use covey_status::text::duration;
 
-/// Largest number of incidents in a text.
+/// The maximum number of incidents shown.
 const SHOWN_MAX: usize = 10;
 
-/// Returns a paragraph for each incident, each with an empty line after it. `now_ms` is the time of their snapshot.
+/// Formats each incident as a paragraph followed by a blank line. Ages are relative to `now_ms`, the time of the status
+/// snapshot that contains the incidents.
 pub(super) fn text(incidents: &[Incident], now_ms: u64) -> String {
     let mut text = String::new();
     for incident in incidents.iter().take(SHOWN_MAX) {
@@ -19,6 +21,7 @@ pub(super) fn text(incidents: &[Incident], now_ms: u64) -> String {
         let _ = writeln!(text, "  effect: {}", incident.effect);
         let _ = writeln!(text, "  to do:  {}\n", incident.action);
     }
+
     if incidents.len() > SHOWN_MAX {
         let more = incidents.len() - SHOWN_MAX;
         let _ = writeln!(text, "and {more} more incidents; --json shows all\n");

@@ -1,8 +1,14 @@
-//! `covey init`: creates the files of a new mesh, either all or none. It never overwrites a file.
+//! `covey init` creates the files for a new mesh and prints the commands that start its gateways.
+//!
+//! The files are the configuration, the secret with which gateways authenticate each other, and the key for hashing
+//! prompts. Either all three are created or none is, and existing files are never overwritten.
+//!
+//! A *seed* is an address that a gateway contacts to join the mesh. Loopback seeds select a single-machine setup, and
+//! other seeds select a multi-host setup.
 
 use std::fs::{self, DirBuilder, File, Permissions};
 use std::io::{self, ErrorKind, Write as _};
-use std::net::{Ipv4Addr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
 
@@ -13,108 +19,131 @@ use serde_json::json;
 use crate::admin::printable::json_line;
 use crate::config::{Found, Settings, WorkerList, WorkerSettings, is_remote, split_seed};
 
-/// Default address of vLLM.
-const WORKER: &str = "http://127.0.0.1:8000";
-/// Stands for an IP address in a printed command.
+/// vLLM's default address.
+const DEFAULT_WORKER: &str = "http://127.0.0.1:8000";
+/// Appears in printed commands where the user must fill in an IP address.
 const PLACEHOLDER: &str = "HOST_IP";
+/// File mode of the configuration.
+const WORLD_READABLE: u32 = 0o644;
+/// File mode of the secret and the hash key.
+const OWNER_ONLY: u32 = 0o600;
 
 /// Flags of `covey init`.
 #[derive(Clone, Debug, Args)]
 pub struct InitArgs {
-    /// Directory for covey.toml, mesh.secret and hash.key. It is created if it is missing.
+    /// Directory for covey.toml, mesh.secret and hash.key. Created if it does not exist.
     #[arg(value_name = "DIR", default_value = ".")]
     dir: String,
-    /// Inference worker (repeatable or comma-separated). Default: vLLM at port 8000 of this machine.
+    /// Inference worker (repeatable or comma-separated). Default: a local vLLM on port 8000.
     #[arg(long, value_delimiter = ',', value_name = "[ID=]URL")]
     worker: Vec<String>,
-    /// Mesh address of a gateway (repeatable or comma-separated). The default is for a mesh on this machine.
+    /// Mesh address of a gateway that others contact to join (repeatable or comma-separated). The default suits a
+    /// single-machine mesh.
     #[arg(long, value_delimiter = ',', value_name = "HOST:PORT", default_value = "127.0.0.1:7080", value_parser = Seed::parse)]
     seed: Vec<Seed>,
-    /// Print the files and the commands as JSON.
+    /// Print the created files and the start commands as JSON.
     #[arg(long)]
     pub json: bool,
 }
 
-/// Creates the files. Returns the text to print.
+/// Creates the mesh's files and returns the text to print.
 ///
 /// # Errors
-/// If an argument is invalid, or a file exists or cannot be written. No new file remains then.
+/// Fails if an argument is invalid, or if a file already exists or cannot be written. No new files are left behind.
 pub fn init(args: &InitArgs) -> Result<String, String> {
-    let local = args.local_address()?;
-    let config = args.config(local);
+    let local_address = args.local_address()?;
+    let config = args.config(local_address);
+
+    // Validate the settings and the worker list before writing anything.
+    let is_multi_host = local_address.is_none();
     Settings::parse(&config)
-        .and_then(|settings| WorkerList::new(&settings, local.is_none())?.with(&Found::new()))
+        .and_then(|settings| WorkerList::new(&settings, is_multi_host)?.with(&Found::new()))
         .map_err(|error| error.to_string())?;
+
     let paths = ["covey.toml", "mesh.secret", "hash.key"].map(|name| args.path(name));
     let contents = [
-        (config, 0o644),
-        (random_key()?, 0o600),
-        (random_key()?, 0o600),
+        (config, WORLD_READABLE),
+        (random_key()?, OWNER_ONLY),
+        (random_key()?, OWNER_ONLY),
     ];
     create_all(Path::new(&args.dir), &paths, &contents)?;
 
-    let [config, secret, key] = paths.each_ref().map(quoted);
+    let [config, secret, key] = paths.each_ref().map(shell_quote);
     let start = format!("covey gateway --config {config}");
-    let (commands, advice) = match local {
-        Some(first) => on_this_machine(&start, first, &args.seed),
-        None => on_hosts(&start, &args.seed),
+    let instructions = match local_address {
+        Some(first) => single_machine_instructions(&start, first, &args.seed),
+        None => multi_host_instructions(&start, &args.seed),
     };
     if args.json {
         return Ok(json_line(
-            &json!({"files": paths, "workers": args.workers(), "commands": commands}),
+            &json!({"files": paths, "workers": args.workers(), "commands": instructions.commands}),
         ));
     }
+
     let mut text = format!("Created {config}, {secret} and {key}.\n");
     if args.worker.is_empty() {
-        text +=
-            &format!("The worker is {WORKER}, the default of vLLM. For others, edit {config}.\n");
+        text += &format!(
+            "Using vLLM's default address, {DEFAULT_WORKER}, as the worker. Edit {config} to change this.\n"
+        );
     }
-    Ok(text + &advice)
+    Ok(text + &instructions.text)
 }
 
 impl InitArgs {
-    /// Returns the mesh address of the first gateway, or `None` if the mesh has several hosts.
+    /// Returns the first gateway's mesh address in a single-machine setup, or `None` in a multi-host setup. Fails if
+    /// loopback and remote seeds are mixed, or if a multi-host setup lacks `--worker`.
     fn local_address(&self) -> Result<Option<SocketAddr>, &'static str> {
-        match self
+        let remote_seeds = self
             .seed
             .iter()
             .filter(|seed| is_remote(&seed.text))
-            .count()
-        {
-            0 => Ok(self.seed[0].address),
-            remote if remote < self.seed.len() => Err(
-                "--seed: other hosts cannot reach a loopback address; name each host by its address in the network",
-            ),
-            _ if self.worker.is_empty() => {
-                Err("a mesh on several hosts has no default worker; add --worker http://HOST:PORT")
-            }
-            _ => Ok(None),
+            .count();
+        if remote_seeds == 0 {
+            // `--seed` has a default value, so the list is never empty.
+            return Ok(self.seed[0].address);
         }
+
+        if remote_seeds < self.seed.len() {
+            return Err(
+                "--seed: other hosts cannot reach a loopback address; use each host's network address",
+            );
+        }
+        if self.worker.is_empty() {
+            return Err(
+                "a mesh on several hosts has no default worker; add --worker http://HOST:PORT",
+            );
+        }
+        Ok(None)
     }
 
+    /// Returns the `--worker` values, or the default worker if there are none.
     fn workers(&self) -> Vec<&str> {
         match &self.worker[..] {
-            [] => vec![WORKER],
+            [] => vec![DEFAULT_WORKER],
             given => given.iter().map(|text| text.trim()).collect(),
         }
     }
 
+    /// Returns the path of a file in the target directory.
     fn path(&self, name: &str) -> PathBuf {
         match self.dir.as_str() {
             "." => name.into(),
-            // In the printed command, it would be a flag.
+            // A leading dash would look like a flag in the printed commands.
             dir if dir.starts_with('-') => Path::new(".").join(dir).join(name),
             dir => Path::new(dir).join(name),
         }
     }
 
-    /// Returns the text of `covey.toml`. TOML has the escapes of JSON.
-    fn config(&self, local: Option<SocketAddr>) -> String {
+    /// Generates `covey.toml`. In a multi-host setup, `local_address` is `None` and the mesh address is left out,
+    /// because it differs between hosts.
+    fn config(&self, local_address: Option<SocketAddr>) -> String {
         let Settings {
             listen,
             admin_listen,
             ..
         } = Settings::default();
+
+        // TOML accepts JSON's string escapes, so `json!` can quote the values.
         let mut workers = String::new();
         for worker in self.workers().into_iter().map(WorkerSettings::parse) {
             let id = worker.id.map(|id| format!("id = {}\n", json!(id)));
@@ -124,23 +153,26 @@ impl InitArgs {
                 json!(worker.url)
             );
         }
+
         let seeds =
             Vec::from_iter(self.seed.iter().map(|seed| json!(seed.text).to_string())).join(", ");
-        let mesh_listen = match local {
+        let mesh_listen = match local_address {
             Some(address) => {
                 format!("listen = \"{address}\"         # UDP, for the other gateways")
             }
-            None => "# Start each gateway with the address of its host: --mesh-listen IP:PORT"
-                .to_owned(),
+            None => {
+                "# Start each gateway with its host's address: --mesh-listen IP:PORT".to_owned()
+            }
         };
+
         format!(
-            r#"# All gateways of the mesh use this file. Its paths are relative to its directory.
-listen = "{listen}"         # clients; without [[keys]], all who reach it have access
+            r#"# Shared by all gateways in the mesh. Paths are relative to this file.
+listen = "{listen}"         # client API; unauthenticated unless you add [[keys]]
 admin_listen = "{admin_listen}"   # dashboard and metrics; keep it private
 {workers}
 [mesh]
 secret_file = "mesh.secret"       # authenticates the gateways
-hash_key_file = "hash.key"        # key of block hashes; it stays if the secret is rotated
+hash_key_file = "hash.key"        # key for prompt hashes; keep it when rotating the secret
 seeds = [{seeds}]
 {mesh_listen}
 "#
@@ -148,27 +180,34 @@ seeds = [{seeds}]
     }
 }
 
+/// A parsed `--seed` value.
 #[derive(Clone, Debug)]
 struct Seed {
     text: String,
     port: u16,
-    /// `None` for a name in DNS, which can stand for several hosts.
+    /// `None` for a DNS name, which may resolve to several hosts.
     address: Option<SocketAddr>,
 }
 
 impl Seed {
+    /// Parses `HOST:PORT` without a DNS lookup.
     fn parse(text: &str) -> Result<Self, &'static str> {
         let text = text.trim();
         let (host, port) = split_seed(text).ok_or("write HOST:PORT, such as 10.0.0.1:7080")?;
-        let localhost = (!is_remote(text)).then_some(Ipv4Addr::LOCALHOST.into());
-        let address = host
-            .parse()
-            .ok()
-            .or(localhost)
-            .map(|ip| SocketAddr::new(ip, port));
-        if address.is_some_and(|it| it.ip().is_unspecified()) {
-            return Err("gateways cannot connect to it; write the address of a host");
+
+        let ip = match host.parse::<IpAddr>() {
+            Ok(ip) => Some(ip),
+            Err(_) if is_remote(text) => None,
+            // The host is a name for the loopback address, such as `localhost`.
+            Err(_) => Some(Ipv4Addr::LOCALHOST.into()),
+        };
+        if ip.is_some_and(|ip| ip.is_unspecified()) {
+            return Err(
+                "gateways cannot connect to a wildcard address; use a specific host's address",
+            );
         }
+
+        let address = ip.map(|ip| SocketAddr::new(ip, port));
         Ok(Self {
             text: text.to_owned(),
             port,
@@ -177,44 +216,59 @@ impl Seed {
     }
 }
 
-/// Returns the commands that start two gateways, and the text that explains them.
-fn on_this_machine(start: &str, first: SocketAddr, seeds: &[Seed]) -> (Vec<String>, String) {
-    let seed = seeds
-        .iter()
-        .filter_map(|seed| seed.address)
-        .find(|it| *it != first);
-    let address = seed.unwrap_or(SocketAddr::new(first.ip(), first.port().wrapping_add(1)));
-    let second = format!(
-        "{start} --mesh-name second --listen 127.0.0.1:8081 --admin-listen 127.0.0.1:9081 --mesh-listen {}",
-        quoted(address.to_string())
-    );
-    let text =
-        format!("Start a gateway:\n  {start}\nStart a second one on this machine:\n  {second}\n");
-    (vec![start.to_owned(), second], text)
+/// How to start the new mesh.
+struct Instructions {
+    /// The bare shell commands, for `--json`.
+    commands: Vec<String>,
+    /// The commands with explanations.
+    text: String,
 }
 
-/// Returns the commands for the seeds and for any other host, and the text that explains them.
-fn on_hosts(start: &str, seeds: &[Seed]) -> (Vec<String>, String) {
-    let any_host = |seed: &Seed| format!("{PLACEHOLDER}:{}", seed.port);
-    let addresses = seeds.iter().map(|seed| {
-        seed.address
-            .map_or_else(|| any_host(seed), |it| it.to_string())
+/// Explains how to start two local gateways. `start` is the first gateway's command, and `first` is its mesh address.
+fn single_machine_instructions(start: &str, first: SocketAddr, seeds: &[Seed]) -> Instructions {
+    // The second gateway listens on another seed address if there is one, and otherwise on the next port.
+    let other_seed = seeds
+        .iter()
+        .filter_map(|seed| seed.address)
+        .find(|address| *address != first);
+    let address = other_seed.unwrap_or(SocketAddr::new(first.ip(), first.port().wrapping_add(1)));
+    let second = format!(
+        "{start} --mesh-name second --listen 127.0.0.1:8081 --admin-listen 127.0.0.1:9081 --mesh-listen {}",
+        shell_quote(address.to_string())
+    );
+
+    let text =
+        format!("Start a gateway:\n  {start}\nStart a second one on this machine:\n  {second}\n");
+    Instructions {
+        commands: vec![start.to_owned(), second],
+        text,
+    }
+}
+
+/// Explains how to start a gateway on each seed host and on any additional host. `start` is the command prefix that all
+/// hosts share.
+fn multi_host_instructions(start: &str, seeds: &[Seed]) -> Instructions {
+    let addresses = seeds.iter().map(|seed| match seed.address {
+        Some(address) => address.to_string(),
+        None => format!("{PLACEHOLDER}:{}", seed.port),
     });
+    let other_hosts = format!("{PLACEHOLDER}:{}", seeds[0].port);
     let mut commands: Vec<_> = addresses
-        .chain([any_host(&seeds[0])])
-        .map(|address| format!("{start} --mesh-listen {}", quoted(address)))
+        .chain([other_hosts])
+        .map(|address| format!("{start} --mesh-listen {}", shell_quote(address)))
         .collect();
     commands.dedup();
+
     let text = format!(
-        "Copy them to each host, with their permissions (scp -p). Start one gateway there, with the IP address of that host:\n  {}\n\
+        "Copy them to each host, preserving permissions (scp -p). Then start one gateway per host, using that host's IP address:\n  {}\n\
          Allow UDP between these addresses. If host names are not unique, add --mesh-name NAME.\n\
          Only clients on the same host can connect. For others, add --listen {PLACEHOLDER}:8080.\n",
         commands.join("\n  ")
     );
-    (commands, text)
+    Instructions { commands, text }
 }
 
-/// Returns a line with 256 bits from the operating system.
+/// Generates a secure random 256-bit key, as a line of hexadecimal digits.
 fn random_key() -> Result<String, &'static str> {
     let mut bytes = [0_u8; 32];
     SystemRandom::new()
@@ -223,50 +277,61 @@ fn random_key() -> Result<String, &'static str> {
     Ok(bytes.map(|byte| format!("{byte:02x}")).concat() + "\n")
 }
 
-/// Creates files with these texts and modes. After an error, it removes those that it has created.
+/// Creates `dir` and the files at `paths`. `contents` holds each file's text and Unix mode. On failure, removes the
+/// files created so far.
 fn create_all(dir: &Path, paths: &[PathBuf], contents: &[(String, u32)]) -> Result<(), String> {
     DirBuilder::new()
         .recursive(true)
         .mode(0o755)
         .create(dir)
-        .map_err(|error| format!("cannot create the directory {}: {error}", quoted(dir)))?;
+        .map_err(|error| format!("cannot create the directory {}: {error}", shell_quote(dir)))?;
+
     let mut created = Vec::new();
     for (path, (text, mode)) in paths.iter().zip(contents) {
-        let mut create = || -> io::Result<()> {
-            // This is atomic, and does not follow a symbolic link.
-            let mut file = File::options()
-                .write(true)
-                .create_new(true)
-                .mode(*mode)
-                .open(path)?;
-            created.push(path);
-            // The umask can have removed permissions.
-            file.set_permissions(Permissions::from_mode(*mode))?;
-            file.write_all(text.as_bytes())?;
-            file.sync_all()
-        };
-        if let Err(error) = create() {
-            for path in created.iter().rev() {
-                let _ = fs::remove_file(path);
+        if let Err(error) = create_file(path, text, *mode, &mut created) {
+            for created_path in created.iter().rev() {
+                let _ = fs::remove_file(created_path);
             }
-            return Err(if error.kind() == ErrorKind::AlreadyExists {
-                format!(
-                    "{} exists, so nothing was written; for a new mesh, name another directory: covey init DIR",
-                    quoted(path)
-                )
-            } else {
-                format!(
-                    "cannot write {}: {error}; nothing was written",
-                    quoted(path)
-                )
-            });
+            return Err(describe_write_error(path, &error));
         }
     }
     Ok(())
 }
 
-/// Returns one word of a POSIX shell.
-fn quoted(word: impl AsRef<std::ffi::OsStr>) -> String {
+/// Writes a new file. Adds its path to `created` as soon as it exists, so that a partial write can be rolled back.
+fn create_file<'a>(
+    path: &'a Path,
+    text: &str,
+    mode: u32,
+    created: &mut Vec<&'a Path>,
+) -> io::Result<()> {
+    // `create_new` checks for an existing file atomically and does not follow symbolic links.
+    let mut file = File::options()
+        .write(true)
+        .create_new(true)
+        .mode(mode)
+        .open(path)?;
+    created.push(path);
+
+    // Restore any permission bits that the umask removed.
+    file.set_permissions(Permissions::from_mode(mode))?;
+    file.write_all(text.as_bytes())?;
+    file.sync_all()
+}
+
+fn describe_write_error(path: &Path, error: &io::Error) -> String {
+    let path = shell_quote(path);
+    if error.kind() == ErrorKind::AlreadyExists {
+        format!(
+            "{path} exists, so nothing was written; for a new mesh, choose another directory: covey init DIR"
+        )
+    } else {
+        format!("cannot write {path}: {error}; nothing was written")
+    }
+}
+
+/// Quotes a word for a POSIX shell, unless it contains only safe characters.
+fn shell_quote(word: impl AsRef<std::ffi::OsStr>) -> String {
     let word = word.as_ref().to_string_lossy();
     if word
         .chars()

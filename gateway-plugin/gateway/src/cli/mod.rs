@@ -1,4 +1,7 @@
-//! The command line of `covey`, and the commands that query the admin port.
+//! The `covey` command line: argument parsing and the operator commands.
+//!
+//! Most commands query a running gateway's admin port. They return their output as text, which [`crate::program`]
+//! prints.
 
 pub mod args;
 pub(crate) mod client;

@@ -1,4 +1,7 @@
-//! `covey workers`: lists, adds, drains and removes workers through the admin port.
+//! `covey workers` lists, adds, drains and removes workers through a gateway's admin port. That gateway replicates each
+//! change to the rest of the mesh.
+//!
+//! A draining worker gets no new conversations, but keeps serving its existing ones for an optional grace period.
 
 use std::time::Duration;
 
@@ -12,28 +15,21 @@ use crate::admin::MeshReport;
 use crate::admin::printable::{json_line, printable_report};
 use crate::admin::workers::NEVER_UP;
 
-/// Pause between two looks at a draining worker.
-const POLL: Duration = Duration::from_millis(500);
-/// Pause between two lines about the progress.
-const PROGRESS: Duration = Duration::from_secs(10);
-/// Time for which a drain waits for a gateway that does not reply. Gateways can restart at the same time.
+/// How often to check whether a draining worker is idle.
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// How often to print a drain's progress.
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(10);
+/// How long `drain --wait` tolerates an unresponsive gateway, which may be restarting along with the worker.
 const OUTAGE_MAX: Duration = Duration::from_secs(30);
 
-/// Executes a command on a gateway. Returns the text to print.
+/// Runs a `covey workers` subcommand and returns the text to print.
 ///
 /// # Errors
-/// [`ToolError`] if the gateway does not reply, or refuses the change.
+/// Returns [`ToolError`] if the token file is unreadable, or the gateway does not respond or rejects the change.
 pub async fn workers(args: &WorkersArgs) -> Result<String, ToolError> {
     let client = AdminClient::new(args.gateways.first(), args.timeout)?;
     let (action, body) = match &args.command {
-        WorkersCommand::List { json } => {
-            let report: MeshReport = client.json("/mesh").await?;
-            return Ok(if *json {
-                json_line(&report.workers)
-            } else {
-                worker_table(&printable_report(&report.workers))
-            });
-        }
+        WorkersCommand::List { json } => return list(&client, *json).await,
         WorkersCommand::Add { worker } => ("add", json!({"worker": worker})),
         WorkersCommand::Drain { worker, grace, .. } => (
             "drain",
@@ -41,56 +37,85 @@ pub async fn workers(args: &WorkersArgs) -> Result<String, ToolError> {
         ),
         WorkersCommand::Remove { worker } => ("remove", json!({"worker": worker})),
     };
-    let (token, path) = (
-        read_token(args.token_file.as_deref())?,
-        format!("/workers/{action}"),
-    );
-    let waits = matches!(args.command, WorkersCommand::Drain { wait: true, .. });
-    let patience = if waits { OUTAGE_MAX } else { Duration::ZERO };
+
+    let token = read_token(args.token_file.as_deref())?;
+    let path = format!("/workers/{action}");
+    let should_wait = matches!(args.command, WorkersCommand::Drain { wait: true, .. });
+    let retry_for = if should_wait {
+        OUTAGE_MAX
+    } else {
+        Duration::ZERO
+    };
     let reply = client
-        .post_patiently(&path, token.as_deref(), &body, patience)
+        .post_with_retries(&path, token.as_deref(), &body, retry_for)
         .await?;
-    // Control characters, and so the end of a line, have become spaces.
+    // The client replaces control characters with spaces, so restore the line break before a warning.
     let reply = reply.replace(" warning: ", "\nwarning: ");
-    let WorkersCommand::Drain {
+
+    if let WorkersCommand::Drain {
         worker,
         grace,
         wait: true,
     } = &args.command
-    else {
-        return Ok(reply + "\n");
-    };
-    eprintln!("{reply}");
-    if !reply.contains(NEVER_UP) {
-        until_idle(&client, worker, *grace).await?;
+    {
+        eprintln!("{reply}");
+        // A worker that never started has no requests to wait for.
+        if !reply.contains(NEVER_UP) {
+            wait_until_idle(&client, worker, *grace).await?;
+        }
+        return Ok(format!("{worker} is idle\n"));
     }
-    Ok(format!("{worker} is idle\n"))
+    Ok(reply + "\n")
 }
 
-/// Waits until the grace period has passed and the worker has no requests. It cannot end earlier, because a worker is
-/// also idle between two turns of a conversation.
-async fn until_idle(client: &AdminClient, worker: &str, grace: Duration) -> Result<(), ToolError> {
-    let name = String::from_iter(url::form_urlencoded::byte_serialize(worker.as_bytes()));
-    let (path, start) = (format!("/workers/requests?worker={name}"), Instant::now());
-    let (mut replied, mut shown, mut was_idle) = (start, start, false);
+/// Fetches the gateway's workers and formats them as JSON or as a table.
+async fn list(client: &AdminClient, as_json: bool) -> Result<String, ToolError> {
+    let report: MeshReport = client.json("/mesh").await?;
+    if as_json {
+        Ok(json_line(&report.workers))
+    } else {
+        Ok(worker_table(&printable_report(&report.workers)))
+    }
+}
+
+/// Polls until the grace period is over and the worker has no requests in flight.
+///
+/// Always waits for the full grace period, because a worker also looks idle between two turns of a conversation. Fails
+/// if polling keeps failing for [`OUTAGE_MAX`].
+async fn wait_until_idle(
+    client: &AdminClient,
+    worker: &str,
+    grace: Duration,
+) -> Result<(), ToolError> {
+    let encoded_id = String::from_iter(url::form_urlencoded::byte_serialize(worker.as_bytes()));
+    let path = format!("/workers/requests?worker={encoded_id}");
+
+    let start = Instant::now();
+    let mut last_response = start;
+    let mut last_printed = start;
+    let mut was_idle = false;
+
     loop {
-        let left = grace.saturating_sub(start.elapsed());
+        let grace_left = grace.saturating_sub(start.elapsed());
         match client.json::<u32>(&path).await {
-            // Twice, because the drain and the last requests of other gateways can be in transit.
+            // Require two idle polls in a row. Other gateways may not have seen the drain yet, or may not have
+            // reported their latest requests.
             Ok(0) if was_idle => return Ok(()),
             Ok(requests) => {
-                (replied, was_idle) = (Instant::now(), requests == 0 && left.is_zero());
-                if shown.elapsed() >= PROGRESS {
-                    shown = replied;
+                last_response = Instant::now();
+                was_idle = requests == 0 && grace_left.is_zero();
+
+                if last_printed.elapsed() >= PROGRESS_INTERVAL {
+                    last_printed = last_response;
                     eprintln!(
-                        "{requests} requests are in flight; {} s of the grace period are left",
-                        left.as_secs()
+                        "{requests} requests are in flight; {} s left in the grace period",
+                        grace_left.as_secs()
                     );
                 }
             }
-            Err(error) if replied.elapsed() >= OUTAGE_MAX => return Err(error),
+            Err(error) if last_response.elapsed() >= OUTAGE_MAX => return Err(error),
             Err(_) => {}
         }
-        sleep(POLL).await;
+        sleep(POLL_INTERVAL).await;
     }
 }

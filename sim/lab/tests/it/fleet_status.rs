@@ -74,10 +74,10 @@ async fn doctor_names_stalled_workers_and_models_without_workers() {
     let (code, doctor) = run(&gateway, &["doctor"]).await;
     contains(
         &doctor,
-        &["model typo: the settings name it", "computes nothing"],
+        &["model typo: configured, but no worker", "computes nothing"],
     );
     assert!(
-        code == Some(1) && !doctor.contains("model a: the settings"),
+        code == Some(1) && !doctor.contains("model a: configured"),
         "{doctor}"
     );
 }
@@ -91,8 +91,8 @@ async fn doctor_names_the_models_of_a_key_that_no_worker_serves() {
     );
     let gateway = gateway_for(&engines, &[&keys, "aliases.gpt = 'a'"]).await;
     let (_, doctor) = run(&gateway, &["doctor"]).await;
-    contains(&doctor, &["model typo: the settings name it"]);
-    assert_eq!(doctor.matches("the settings name it").count(), 1);
+    contains(&doctor, &["model typo: configured, but no worker"]);
+    assert_eq!(doctor.matches("configured, but no worker").count(), 1);
 }
 
 #[tokio::test]
@@ -135,7 +135,8 @@ async fn doctor_compares_predictions_without_a_tokenizer() {
         ],
     );
     assert!(
-        !doctor.contains("no requests yet") && !doctor.contains("by the setting"),
+        !doctor.contains("no requests yet")
+            && !doctor.contains("according to the tokens.block_tokens setting"),
         "{doctor}"
     );
 }

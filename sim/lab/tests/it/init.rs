@@ -47,7 +47,7 @@ fn without_arguments_the_files_are_valid_and_the_keys_are_new_and_private() {
             &format!("umask {umask}; covey init && covey gateway --check covey.toml"),
         );
         for part in [
-            "default of vLLM",
+            "vLLM's default address",
             "\n  covey gateway --config covey.toml\n",
             "go to http://127.0.0.1:8000/",
         ] {

@@ -274,7 +274,7 @@ async fn a_refused_or_lonely_gateway_is_converging_and_then_degraded() {
     assert_eq!(verdict(&lonely), (Some(1), "degraded".to_owned()));
     let (code, text) = result(&diff(&one, &lonely, &["--settle", "50ms"]));
     assert!(
-        code == Some(1) && text.contains("ops of one") && text.contains("ops of three"),
+        code == Some(1) && text.contains("ops from one") && text.contains("ops from three"),
         "{text}"
     );
 }

@@ -167,8 +167,8 @@ async fn a_worker_with_another_template_is_reported_in_metrics_and_by_the_doctor
     let text = String::from_utf8_lossy(&fine.stdout).into_owned();
     assert_eq!(fine.status.code(), Some(0), "{text}");
     assert!(
-        text.contains("worker w0: nothing to judge")
-            && text.contains("blocks of 16 tokens by the setting tokens.block_tokens"),
+        text.contains("worker w0: no requests yet")
+            && text.contains("blocks of 16 tokens according to the tokens.block_tokens setting"),
         "{text}"
     );
     for turn in 0..4 {

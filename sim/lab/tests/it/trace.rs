@@ -118,7 +118,7 @@ async fn a_conversation_over_two_gateways_has_each_block_once_and_no_text() {
     assert_eq!(second.parent, first.blocks.last().copied());
     assert!(second.blocks.len() <= 7 && first.at_us < second.at_us);
     assert!(!recorded.text.contains("private"));
-    for part in ["2 requests of 2 gateways", "next: covey-sim run --trace"] {
+    for part in ["2 requests from 2 gateways", "next: covey-sim run --trace"] {
         assert!(recorded.output.contains(part), "{}", recorded.output);
     }
 }

@@ -1,4 +1,4 @@
-//! Flags of the commands for operators. Most of them request data from running gateways.
+//! Flags of the operator commands. Doc comments on fields become the `--help` text and the command reference.
 
 use std::num::NonZeroU32;
 use std::path::PathBuf;
@@ -11,10 +11,10 @@ use covey_router::Endpoint;
 use crate::command_line::{ADMIN_DEFAULT, ADMIN_VARIABLE};
 use crate::config::quantity::{parse_duration, parse_duration_or_zero};
 
-/// The flag `--admin` of all commands that ask gateways.
+/// The `--admin` flag, shared by all commands that query gateways.
 #[derive(Debug, Args)]
 pub struct AdminArgs {
-    /// Admin addresses of gateways (repeatable or comma-separated). A command that needs one gateway asks the first.
+    /// Gateway admin addresses (repeatable or comma-separated). Commands that need only one gateway use the first.
     #[arg(
         long,
         global = true,
@@ -37,13 +37,13 @@ impl AdminArgs {
 /// Flags of `covey status`.
 #[derive(Debug, Args)]
 pub struct StatusArgs {
-    /// Admin address of the gateway.
+    /// The gateway to query.
     #[command(flatten)]
     pub gateways: AdminArgs,
-    /// Print one JSON object instead of text.
+    /// Print a JSON object instead of text.
     #[arg(long)]
     pub json: bool,
-    /// Time limit for the response (seconds, or with a unit: ms, s, m, h).
+    /// How long to wait for a response (seconds, or with a unit: ms, s, m, h).
     #[arg(long, default_value = "3s", value_parser = parse_duration, value_name = "TIME")]
     pub timeout: Duration,
 }
@@ -51,20 +51,20 @@ pub struct StatusArgs {
 /// Flags of `covey diff`.
 #[derive(Debug, Args)]
 pub struct DiffArgs {
-    /// The two gateways.
+    /// The two gateways to compare.
     #[command(flatten)]
     pub gateways: AdminArgs,
-    /// Short form of --admin.
+    /// Positional shorthand for --admin.
     #[arg(hide = true, value_name = "ADDR:PORT")]
     pub addresses: Vec<String>,
-    /// Print one JSON object instead of text.
+    /// Print a JSON object instead of text.
     #[arg(long)]
     pub json: bool,
-    /// Pause between two readings of the gateways, so that ops in flight can arrive. There are 2 to 6 readings
-    /// (seconds, or with a unit: ms, s, m, h).
+    /// Delay between reads, which lets in-flight updates arrive (seconds, or with a unit: ms, s, m, h). Each gateway is
+    /// read 2 to 6 times.
     #[arg(long, default_value = "500ms", value_parser = parse_duration, value_name = "TIME")]
     pub settle: Duration,
-    /// Time limit for one reading of a gateway (seconds, or with a unit: ms, s, m, h).
+    /// How long to wait for a gateway's complete state (seconds, or with a unit: ms, s, m, h).
     #[arg(long, default_value = "5s", value_parser = parse_duration, value_name = "TIME")]
     pub timeout: Duration,
 }
@@ -72,22 +72,22 @@ pub struct DiffArgs {
 /// Flags of `covey doctor`.
 #[derive(Debug, Args)]
 pub struct DoctorArgs {
-    /// Short form of --admin.
+    /// Positional shorthand for --admin.
     #[arg(hide = true, value_name = "ADDR:PORT")]
     pub address: Option<String>,
-    /// Admin address of the gateway.
+    /// The gateway to query.
     #[command(flatten)]
     pub gateways: AdminArgs,
-    /// Time limit for the response (seconds, or with a unit: ms, s, m, h).
+    /// How long to wait for a response (seconds, or with a unit: ms, s, m, h).
     #[arg(long, default_value = "3s", value_parser = parse_duration, value_name = "TIME")]
     pub timeout: Duration,
-    /// Print one JSON object instead of text.
+    /// Print a JSON object instead of text.
     #[arg(long)]
     pub json: bool,
-    /// Replay the KV events and requests in this file, without a gateway or an engine. It can be compressed with gzip.
+    /// Replay the KV events and requests in this file, which may be gzip-compressed. Needs no gateway or engine.
     #[arg(long, help_heading = "Replay a capture", value_name = "FILE")]
     pub capture: Option<PathBuf>,
-    /// Requests that were recorded separately from the events. Their times place them between the events.
+    /// File of separately recorded requests, which are merged with the events by timestamp.
     #[arg(
         long,
         requires = "capture",
@@ -95,7 +95,8 @@ pub struct DoctorArgs {
         value_name = "FILE"
     )]
     pub requests: Option<PathBuf>,
-    /// Chunk size of a model with chunked local attention, which events do not contain. Default: that in the capture.
+    /// Chunk size for models with chunked local attention, which KV events do not report. Default: the size stored in
+    /// the capture.
     #[arg(
         long,
         requires = "capture",
@@ -103,7 +104,7 @@ pub struct DoctorArgs {
         value_name = "TOKENS"
     )]
     pub chunk_tokens: Option<NonZeroU32>,
-    /// The flags of a recording.
+    /// Flags for recording a capture.
     #[command(flatten)]
     pub recording: RecordArgs,
 }
@@ -112,23 +113,23 @@ pub struct DoctorArgs {
 #[derive(Debug, Args)]
 #[command(next_help_heading = "Record a capture")]
 pub struct RecordArgs {
-    /// Send 24 probe requests to a worker, and write them with its KV events to this new file (compressed if it ends in
-    /// .gz). The events contain the token IDs of all prompts that the engine has served.
+    /// Send 24 probe requests to a worker and save them with its KV events to this new file (compressed if the name
+    /// ends in .gz). The events contain the token IDs of all prompts that the engine has served.
     #[arg(long, requires = "worker", conflicts_with_all = ["capture", "json"], value_name = "FILE")]
     pub record: Option<PathBuf>,
-    /// The worker: its URL, or its ID in --config.
+    /// URL of the worker to record, or its ID in the --config file.
     #[arg(long, requires = "record", value_name = "URL|ID")]
     pub worker: Option<String>,
-    /// Configuration file of a gateway, for the endpoints of the events and the key of the workers.
+    /// Gateway configuration file from which to read the worker's KV event endpoints and API key.
     #[arg(long, requires = "record", value_name = "FILE")]
     pub config: Option<PathBuf>,
-    /// Endpoint of the worker's KV events. Default: that in --config, or the one that the worker reports.
+    /// The worker's KV event endpoint. Default: taken from --config, or else reported by the worker.
     #[arg(long, requires = "record", value_parser = Endpoint::parse, value_name = "tcp://HOST:PORT")]
     pub events: Option<Endpoint>,
-    /// Endpoint at which the worker replays its earlier events.
+    /// The worker's endpoint for replaying earlier KV events.
     #[arg(long, requires = "events", value_parser = Endpoint::parse, value_name = "tcp://HOST:PORT")]
     pub replay: Option<Endpoint>,
-    /// Time after each request in which its events must arrive (seconds, or with a unit: ms, s, m, h).
+    /// How long to wait for KV events after each request (seconds, or with a unit: ms, s, m, h).
     #[arg(long, default_value = "100ms", value_parser = parse_duration, value_name = "TIME")]
     pub pause: Duration,
 }
@@ -136,16 +137,16 @@ pub struct RecordArgs {
 /// Flags of `covey explain`.
 #[derive(Debug, Args)]
 pub struct ExplainArgs {
-    /// The x-request-id of the response.
+    /// Request ID, from the x-request-id response header.
     #[arg(value_name = "ID", value_parser = NonEmptyStringValueParser::new())]
     pub id: String,
-    /// Admin addresses of the gateways that may have handled the request (repeatable or comma-separated).
+    /// The gateways to try, in order. Each one searches its entire mesh.
     #[command(flatten)]
     pub gateways: AdminArgs,
-    /// Print one JSON object instead of text.
+    /// Print a JSON object instead of text.
     #[arg(long)]
     pub json: bool,
-    /// Time limit for the response of each gateway (seconds, or with a unit: ms, s, m, h).
+    /// How long to wait for each gateway's response (seconds, or with a unit: ms, s, m, h).
     #[arg(long, default_value = "3s", value_parser = parse_duration, value_name = "TIME")]
     pub timeout: Duration,
 }
@@ -153,23 +154,23 @@ pub struct ExplainArgs {
 /// Flags of `covey trace`.
 #[derive(Debug, Args)]
 pub struct TraceArgs {
-    /// The file to create. It gets one JSON line for each request.
+    /// Trace file to create, with one JSON line per request.
     #[arg(default_value = "trace.jsonl", value_name = "FILE")]
     pub file: PathBuf,
-    /// Admin addresses of all gateways (repeatable or comma-separated). A host name stands for all its addresses.
+    /// The gateways to record. A host name expands to all of its addresses.
     #[command(flatten)]
     pub gateways: AdminArgs,
-    /// Length of the recording (seconds, or with a unit: ms, s, m, h). Default: until Ctrl-C.
+    /// How long to record (seconds, or with a unit: ms, s, m, h). Default: until Ctrl-C.
     #[arg(long = "for", value_parser = parse_duration, value_name = "TIME")]
     pub duration: Option<Duration>,
-    /// Record only this base model, with its adapters. Default: all models.
+    /// Record only this base model and its adapters. Default: all models.
     #[arg(long, value_name = "NAME")]
     pub model: Option<String>,
-    /// File with the gateways' admin token (setting `admin.token_file`). Default: none, which is enough at a loopback
-    /// address.
+    /// File containing the admin token (see `admin.token_file`). By default, admin ports on a loopback address need no
+    /// token.
     #[arg(long, env = "COVEY_ADMIN_TOKEN_FILE", value_name = "FILE")]
     pub token_file: Option<PathBuf>,
-    /// Time limit for the first response of each gateway (seconds, or with a unit: ms, s, m, h).
+    /// How long to wait for each gateway to start recording (seconds, or with a unit: ms, s, m, h).
     #[arg(long, default_value = "3s", value_parser = parse_duration, value_name = "TIME")]
     pub timeout: Duration,
 }
@@ -177,14 +178,14 @@ pub struct TraceArgs {
 /// Flags of `covey workers`.
 #[derive(Debug, Args)]
 pub struct WorkersArgs {
-    /// The command.
+    /// The subcommand to run.
     #[command(subcommand)]
     pub command: WorkersCommand,
-    /// Admin address of one of the gateways.
+    /// Any gateway in the mesh.
     #[command(flatten)]
     pub gateways: AdminArgs,
-    /// File with the gateway's admin token (setting `admin.token_file`). Default: none, which is enough at a loopback
-    /// address.
+    /// File containing the admin token (see `admin.token_file`). By default, admin ports on a loopback address need no
+    /// token.
     #[arg(
         long,
         global = true,
@@ -192,42 +193,44 @@ pub struct WorkersArgs {
         value_name = "FILE"
     )]
     pub token_file: Option<PathBuf>,
-    /// Time limit for the response (seconds, or with a unit: ms, s, m, h).
+    /// How long to wait for a response (seconds, or with a unit: ms, s, m, h).
     #[arg(long, global = true, default_value = "3s", value_parser = parse_duration, value_name = "TIME")]
     pub timeout: Duration,
 }
 
-/// A command of `covey workers`.
+/// A `covey workers` subcommand.
 #[derive(Debug, Subcommand)]
 pub enum WorkersCommand {
-    /// Show the workers of a gateway.
+    /// List the workers with their state, load and models.
     List {
-        /// Print one JSON array instead of text.
+        /// Print a JSON array instead of text.
         #[arg(long)]
         json: bool,
     },
-    /// Use a new worker, or one that was drained, on all gateways.
+    /// Add a worker to all gateways, or return a drained worker to service.
     Add {
-        /// The worker, or the ID of one that was drained.
+        /// URL of the new worker, or the ID of a drained worker.
         #[arg(value_name = "[ID=]URL")]
         worker: String,
     },
-    /// Send no new requests to a worker from any gateway. Requests in flight continue, and its coverage stays. It gets
-    /// requests again after `add`, or when its engine restarts.
+    /// Stop routing new requests to a worker. In-flight requests finish, and the gateways remember what it has cached.
+    /// The drain lasts until you run `add` or the engine restarts.
     Drain {
-        /// ID of the worker.
+        /// ID of the worker to drain.
         #[arg(value_name = "ID")]
         worker: String,
-        /// Time for which the conversations in its cache can continue there (seconds, or with a unit: ms, s, m, h).
+        /// How long the worker keeps serving conversations that it already has cached (seconds, or with a unit: ms, s,
+        /// m, h).
         #[arg(long, default_value = "0s", value_parser = parse_duration_or_zero, value_name = "TIME")]
         grace: Duration,
-        /// Return when the grace period has passed and the worker has no requests. It can then be stopped.
+        /// Wait until the grace period is over and the worker is idle, so that it is safe to stop.
         #[arg(long)]
         wait: bool,
     },
-    /// Remove a worker and its coverage immediately. If a gateway has it in its configuration, remove it there.
+    /// Remove a worker immediately and forget what it has cached. If the worker is listed in a gateway's configuration,
+    /// remove it there instead.
     Remove {
-        /// ID of the worker.
+        /// ID of the worker to remove.
         #[arg(value_name = "ID")]
         worker: String,
     },

@@ -1,50 +1,51 @@
-//! Compares two gateways by two readings of each.
+//! Compares two gateways, using two consecutive readings of each one's state.
 //!
-//! Replicas only grow, and clean replicas with the same ops are equal (I1). Suppose that at the second reading, each
-//! gateway has applied all ops that the other one had applied at the first reading. A part that did not change between
-//! the readings must then be equal on both gateways. If it is not, an update was lost.
+//! Every gateway writes its updates (*ops*) to a numbered log, and applies all logs to its replica. A reading lists the
+//! progress in each log, and a digest for each *part* of the replica. A part is either a worker's metadata or a
+//! *holder*, which tracks the prompt blocks in one worker cache. A replica is *clean* unless it is joining or being
+//! repaired.
+//!
+//! Replicas only move forward, and clean replicas that applied the same ops are equal (invariant I1). Suppose that by
+//! the second reading, each gateway has applied every op that the other had at the first. Any part that did not change
+//! between the readings must then be equal on both gateways. If it differs, an update was lost.
 
 use std::collections::BTreeSet;
 
 use covey_mesh::inspection::Difference;
 use covey_mesh::status::Phase;
 
-use super::reading::{PartName, Reading};
+use super::reading::{PartId, Reading};
 use super::report::{DiffReport, GatewayRow, LogDiff, PartDiff};
 
+/// Finds and classifies the differences between two gateways. `before` and `after` each hold one reading per gateway.
 pub(super) fn compare(before: &[Reading; 2], after: &[Reading; 2]) -> DiffReport {
     let [one, other] = after;
     let logs: Vec<LogDiff> = missing_ops(&before[0], other)
         .chain(missing_ops(&before[1], one))
         .collect();
-    let mut moments = before
-        .iter()
-        .chain(after)
-        .flat_map(|reading| [&reading.first, &reading.last]);
-    let class = if moments.any(|moment| moment.phase != Phase::Clean) {
-        Difference::Dirty
-    } else {
-        logs.iter()
-            .map(|log| log.class)
-            .min()
-            .unwrap_or(Difference::Lost)
-    };
-    let names: BTreeSet<&PartName> = one.parts.keys().chain(other.parts.keys()).collect();
-    let (mut parts, mut changing) = (Vec::new(), 0);
-    for name in names
-        .into_iter()
-        .filter(|name| one.digest(name) != other.digest(name))
-    {
+    let class = classify(before, after, &logs);
+
+    let part_ids: BTreeSet<&PartId> = one.parts.keys().chain(other.parts.keys()).collect();
+    let mut parts = Vec::new();
+    let mut changing = 0;
+    for id in part_ids {
+        if one.digest(id) == other.digest(id) {
+            continue;
+        }
+
+        // A part that changed between the readings may differ because of newer ops, so it does not prove a loss.
         let is_unchanged = before
             .iter()
             .zip(after)
-            .all(|(before, after)| before.digest(name) == after.digest(name));
+            .all(|(before, after)| before.digest(id) == after.digest(id));
         if class == Difference::Lost && !is_unchanged {
             changing += 1;
         } else {
-            parts.push(part_diff(name, after, class));
+            parts.push(part_diff(id, after, class));
         }
     }
+
+    // List the most serious differences first, and the largest first within each class.
     parts.sort_by_key(|part| {
         std::cmp::Reverse((part.class, part.blocks[0].abs_diff(part.blocks[1])))
     });
@@ -56,77 +57,89 @@ pub(super) fn compare(before: &[Reading; 2], after: &[Reading; 2]) -> DiffReport
     }
 }
 
-/// Returns the logs of which `behind` has applied fewer ops than `ahead` had before.
+/// Returns the explanation for any parts that differ. A lost update is assumed only if both replicas were clean
+/// throughout and neither is missing ops.
+fn classify(before: &[Reading; 2], after: &[Reading; 2], logs: &[LogDiff]) -> Difference {
+    let always_clean = before
+        .iter()
+        .chain(after)
+        .all(|reading| reading.first.phase == Phase::Clean && reading.last.phase == Phase::Clean);
+    if !always_clean {
+        return Difference::Dirty;
+    }
+
+    let least_serious = logs.iter().map(|log| log.class).min();
+    least_serious.unwrap_or(Difference::Lost)
+}
+
+/// Returns the logs in which `behind` has not caught up with `ahead`, an earlier reading of the other gateway.
 fn missing_ops(ahead: &Reading, behind: &Reading) -> impl Iterator<Item = LogDiff> {
-    ahead.last.logs.iter().filter_map(|log| {
-        let row = behind
+    ahead.last.logs.iter().filter_map(|ahead_log| {
+        let behind_log = behind
             .first
             .logs
             .iter()
-            .find(|row| row.replica_id == log.replica_id);
-        let missing = log
-            .seq
-            .checked_sub(row.map_or(0, |row| row.seq))
-            .filter(|missing| *missing > 0)?;
-        let arrived = row.map_or(0, |row| row.held);
+            .find(|log| log.replica_id == ahead_log.replica_id);
+        let applied = behind_log.map_or(0, |log| log.seq);
+        let missing = ahead_log.seq.saturating_sub(applied);
+        if missing == 0 {
+            return None;
+        }
+
+        // Held ops have arrived but cannot be applied yet, for example because they are ahead of the local clock.
+        let arrived = behind_log.map_or(0, |log| log.held);
+        let class = if arrived >= missing {
+            Difference::Held
+        } else {
+            Difference::Lag
+        };
+
+        let writer_name = ahead_log.name.clone().or_else(|| behind_log?.name.clone());
         Some(LogDiff {
             behind: behind.last.name.clone(),
-            writer: log
-                .name
-                .clone()
-                .or_else(|| row?.name.clone())
-                .unwrap_or_else(|| log.replica_id.to_string()),
+            writer: writer_name.unwrap_or_else(|| ahead_log.replica_id.to_string()),
             missing,
             arrived,
-            since_ms: row.and_then(|row| row.gap_ms),
-            class: if arrived >= missing {
-                Difference::Held
-            } else {
-                Difference::Lag
-            },
+            since_ms: behind_log.and_then(|log| log.gap_ms),
+            class,
         })
     })
 }
 
-fn part_diff(
-    (worker, rank, holder): &PartName,
-    after: &[Reading; 2],
-    class: Difference,
-) -> PartDiff {
-    let parts = after
-        .each_ref()
-        .map(|reading| reading.parts.get(&(worker.clone(), *rank, *holder)));
+/// Describes a part that differs between the gateways. `class` is the overall explanation from [`classify`].
+fn part_diff(id: &PartId, after: &[Reading; 2], class: Difference) -> PartDiff {
+    let parts = after.each_ref().map(|reading| reading.parts.get(id));
+
+    // The watermark is a holder's eviction threshold. If it differs while ops are missing, one gateway has evicted
+    // blocks (a capacity cut) and the other has yet to follow.
     let watermarks = parts.map(|part| part.and_then(|part| part.watermark));
-    let is_explained_by_ops = matches!(class, Difference::Lag | Difference::Held);
+    let is_missing_ops = matches!(class, Difference::Lag | Difference::Held);
+    let is_cut = is_missing_ops && watermarks[0] != watermarks[1];
+
+    let worker = match id.rank {
+        0 => id.worker.clone(),
+        data_parallel_rank => format!("{}#{data_parallel_rank}", id.worker),
+    };
     PartDiff {
-        worker: if *rank == 0 {
-            worker.clone()
-        } else {
-            format!("{worker}#{rank}")
-        },
+        worker,
         model: parts.iter().flatten().find_map(|part| part.model.clone()),
         blocks: parts.map(|part| part.map_or(0, |part| part.blocks)),
-        class: if is_explained_by_ops && watermarks[0] != watermarks[1] {
-            Difference::Cut
-        } else {
-            class
-        },
+        class: if is_cut { Difference::Cut } else { class },
     }
 }
 
+/// Totals a gateway's applied ops, non-empty holders and blocks.
 fn gateway_row(reading: &Reading) -> GatewayRow {
-    let holders = || reading.parts.values().filter(|part| part.blocks > 0);
+    let applied_ops = reading.last.logs.iter().map(|log| log.seq);
+    let holders = reading.parts.values().filter(|part| part.blocks > 0);
+
     GatewayRow {
         admin: reading.admin.clone(),
         name: reading.last.name.clone(),
         replica_id: reading.last.replica_id,
         phase: reading.last.phase,
-        ops: reading
-            .last
-            .logs
-            .iter()
-            .fold(0, |sum, log| log.seq.saturating_add(sum)),
-        holders: holders().count(),
-        blocks: holders().fold(0, |sum, part| part.blocks.saturating_add(sum)),
+        ops: applied_ops.fold(0, u64::saturating_add),
+        holders: holders.clone().count(),
+        blocks: holders.map(|part| part.blocks).fold(0, u64::saturating_add),
     }
 }

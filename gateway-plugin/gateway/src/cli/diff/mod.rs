@@ -1,13 +1,16 @@
-//! `covey diff`: compares the replicas of two running gateways, and explains their differences.
+//! `covey diff` compares two running gateways' replicas of the cache index, and explains their differences.
 //!
-//! Traffic changes both replicas, and two gateways are never read at the same moment. They are therefore read several
-//! times, until the difference is explained.
+//! Traffic keeps changing both replicas, and they cannot be read at exactly the same moment. The command therefore
+//! reads them repeatedly, to tell updates that are still in flight from real divergence.
 //!
-//! Upholds I12: parts that cannot be compared are reported as such.
+//! Parts that change too quickly to compare are reported as such (I12: a displayed value is either correct or shown as
+//! unknown).
 
 mod compare;
 mod reading;
 mod report;
+
+use std::time::Duration;
 
 use tokio::time::sleep;
 
@@ -18,50 +21,59 @@ use super::client::{AdminClient, ToolError};
 use crate::admin::printable::json_line;
 use crate::cli::args::DiffArgs;
 
-/// Largest number of readings after the first one.
-const READINGS_MAX: usize = 5;
+/// The maximum number of comparisons before the latest result is reported.
+const COMPARISONS_MAX: usize = 5;
 
-/// Compares two gateways. Returns the report and the text to print.
+/// Compares two gateways, retrying while the differences may be temporary. Returns the report and the text to print.
 ///
 /// # Errors
-/// [`ToolError`] if one of them does not reply, or is not a gateway.
+/// Returns [`ToolError`] unless there are exactly two addresses and a gateway responds at each.
 pub async fn diff(args: &DiffArgs) -> Result<(DiffReport, String), ToolError> {
     let addresses = match args.addresses.as_slice() {
         [] => args.gateways.admin.as_slice(),
         addresses => addresses,
     };
     let [one, other] = addresses else {
-        let problem = "name two gateways: --admin ADDR:PORT,ADDR:PORT";
+        let problem = "specify two gateways: --admin ADDR:PORT,ADDR:PORT";
         return Err(ToolError(problem.to_owned()));
     };
     let clients = [
         AdminClient::new(one, args.timeout)?,
         AdminClient::new(other, args.timeout)?,
     ];
-    let read = async || -> Result<[Reading; 2], ToolError> {
-        let (one, other) = tokio::try_join!(
-            reading::read(&clients[0], args.timeout),
-            reading::read(&clients[1], args.timeout)
-        )?;
-        Ok([one, other])
-    };
-    let (mut before, mut readings) = (read().await?, 0);
+
+    let mut before = read_both(&clients, args.timeout).await?;
+    let mut comparisons = 0;
     let report = loop {
         sleep(args.settle).await;
-        let after = read().await?;
-        readings += 1;
+        let after = read_both(&clients, args.timeout).await?;
+        comparisons += 1;
+
         let report = compare::compare(&before, &after);
-        if report.is_final() || readings == READINGS_MAX {
+        if report.is_final() || comparisons == COMPARISONS_MAX {
             break report;
         }
         before = after;
     };
+
     let text = if args.json {
         json_line(&report)
     } else {
         report.text()
     };
     Ok((report, text))
+}
+
+/// Reads both gateways' state concurrently.
+async fn read_both(
+    clients: &[AdminClient; 2],
+    timeout: Duration,
+) -> Result<[Reading; 2], ToolError> {
+    let (one, other) = tokio::try_join!(
+        reading::read(&clients[0], timeout),
+        reading::read(&clients[1], timeout)
+    )?;
+    Ok([one, other])
 }
 
 #[cfg(test)]

@@ -1,4 +1,7 @@
-//! Result of `covey diff` as data and as text. Pairs have the order of the command line.
+//! The result of `covey diff`, and its text format. Pairs list the two gateways in command-line order.
+//!
+//! An *op* is a replicated update, numbered in the log of the gateway that wrote it. A *holder* tracks the prompt
+//! blocks in one worker cache, and a *worker record* holds the worker's metadata.
 
 use std::fmt::Write as _;
 
@@ -9,25 +12,25 @@ use serde::{Deserialize, Serialize};
 
 use crate::admin::printable::printable_report;
 
-/// Largest number of differences in the text. The JSON contains all of them.
+/// The maximum number of differing parts in the text output. The JSON output lists them all.
 const LISTED_MAX: usize = 40;
 
-/// State of a gateway at the last reading.
+/// A gateway's state when it was last read.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct GatewayRow {
     /// Admin address.
     pub admin: String,
-    /// Name of the gateway.
+    /// The gateway's name.
     pub name: String,
-    /// Its replica ID.
+    /// The gateway's replica ID, which changes on every restart.
     pub replica_id: Hex128,
-    /// Phase of its replica.
+    /// Whether the replica is joining, in sync or being repaired.
     pub phase: Phase,
-    /// Ops applied, over all logs.
+    /// Total ops applied from all logs.
     pub ops: u64,
-    /// Holders with blocks.
+    /// Number of non-empty holders.
     pub holders: usize,
-    /// Blocks, over all holders.
+    /// Total blocks in all holders.
     pub blocks: u64,
 }
 
@@ -44,38 +47,38 @@ pub struct LogDiff {
     pub arrived: u64,
     /// Milliseconds since the gateway noticed the gap; `None` if it has not.
     pub since_ms: Option<u64>,
-    /// `lag` or `held`.
+    /// `held` if all missing ops have arrived, and otherwise `lag`.
     pub class: Difference,
 }
 
-/// A holder or the record of a worker that is not equal on both gateways.
+/// A holder or worker record that differs between the gateways.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PartDiff {
-    /// The worker.
+    /// The worker's ID.
     pub worker: String,
-    /// Model of the holder; `None` for the record of the worker.
+    /// The holder's model, or `None` for a worker record.
     pub model: Option<String>,
-    /// Blocks of the holder on each gateway.
+    /// The holder's block count on each gateway.
     pub blocks: [u64; 2],
-    /// Explanation.
+    /// Why the gateways differ.
     pub class: Difference,
 }
 
 /// Differences between two gateways.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DiffReport {
-    /// The gateways.
+    /// The two gateways that were compared.
     pub gateways: [GatewayRow; 2],
-    /// Missing ops.
+    /// The logs in which one gateway is behind.
     pub logs: Vec<LogDiff>,
     /// Holders and worker records that differ, the most serious first.
     pub parts: Vec<PartDiff>,
-    /// Number of holders and records that traffic changed between the readings, so that they could not be compared.
+    /// Number of holders and records that could not be compared because they changed between reads.
     pub changing: usize,
 }
 
 impl DiffReport {
-    /// Returns the most serious explanation; `None` if the gateways are equal.
+    /// Returns the most serious kind of difference, or `None` if none was found.
     pub(super) fn class(&self) -> Option<Difference> {
         self.logs
             .iter()
@@ -84,72 +87,37 @@ impl DiffReport {
             .max()
     }
 
-    /// Returns whether the gateways have the same coverage.
+    /// Returns whether no difference was found.
     #[must_use]
     pub fn is_equal(&self) -> bool {
         self.class().is_none()
     }
 
-    /// Returns whether another reading would not change the result.
+    /// Returns whether the result is conclusive: either every part is equal, or an update was lost.
     pub(super) fn is_final(&self) -> bool {
-        self.class()
-            .map_or(self.changing == 0, |class| class == Difference::Lost)
+        match self.class() {
+            None => self.changing == 0,
+            Some(class) => class == Difference::Lost,
+        }
     }
 
+    /// Formats one line per gateway and per difference, followed by the conclusion.
     pub(super) fn text(&self) -> String {
-        let (mut out, report) = (String::new(), printable_report(self));
-        for GatewayRow {
-            admin,
-            name,
-            phase,
-            ops,
-            holders,
-            blocks,
-            ..
-        } in &report.gateways
-        {
-            let phase = sync_state(*phase);
-            let _ = writeln!(
-                out,
-                "{name} at {admin}: {phase}, {ops} ops, {holders} holders, {blocks} blocks"
-            );
+        let report = printable_report(self);
+        let mut out = String::new();
+
+        for gateway in &report.gateways {
+            let _ = writeln!(out, "{}", gateway_line(gateway));
         }
         if report.gateways[0].replica_id == report.gateways[1].replica_id {
             let _ = writeln!(out, "both addresses belong to the same gateway");
         }
-        for LogDiff {
-            behind,
-            writer,
-            missing,
-            arrived,
-            since_ms,
-            class,
-        } in &report.logs
-        {
-            let since = since_ms
-                .map(|ms| format!(", for {:.1} s", ms as f64 / 1e3))
-                .unwrap_or_default();
-            let class = class.name();
-            let _ = writeln!(
-                out,
-                "{class:<5} {behind} is missing {missing} ops of {writer} ({arrived} have arrived{since})"
-            );
+
+        for log in &report.logs {
+            let _ = writeln!(out, "{}", log_line(log));
         }
-        for PartDiff {
-            worker,
-            model,
-            blocks: [one, other],
-            class,
-        } in report.parts.iter().take(LISTED_MAX)
-        {
-            let class = class.name();
-            let _ = match model {
-                Some(model) => writeln!(
-                    out,
-                    "{class:<5} holder {worker} {model}: {one} and {other} blocks"
-                ),
-                None => writeln!(out, "{class:<5} record of worker {worker}"),
-            };
+        for part in report.parts.iter().take(LISTED_MAX) {
+            let _ = writeln!(out, "{}", part_line(part));
         }
         if report.parts.len() > LISTED_MAX {
             let _ = writeln!(
@@ -158,6 +126,7 @@ impl DiffReport {
                 report.parts.len() - LISTED_MAX
             );
         }
+
         if report.changing > 0 {
             let changing = report.changing;
             let _ = writeln!(
@@ -169,23 +138,58 @@ impl DiffReport {
     }
 }
 
+fn gateway_line(gateway: &GatewayRow) -> String {
+    format!(
+        "{} at {}: {}, {} ops, {} holders, {} blocks",
+        gateway.name,
+        gateway.admin,
+        sync_state(gateway.phase),
+        gateway.ops,
+        gateway.holders,
+        gateway.blocks
+    )
+}
+
+fn log_line(log: &LogDiff) -> String {
+    let class = log.class.name();
+    let gap_age = match log.since_ms {
+        Some(ms) => format!(", for {:.1} s", ms as f64 / 1e3),
+        None => String::new(),
+    };
+    format!(
+        "{class:<5} {} is missing {} ops from {} ({} have arrived{gap_age})",
+        log.behind, log.missing, log.writer, log.arrived
+    )
+}
+
+fn part_line(part: &PartDiff) -> String {
+    let class = part.class.name();
+    let worker = &part.worker;
+    let [one, other] = part.blocks;
+    match &part.model {
+        Some(model) => format!("{class:<5} holder {worker} {model}: {one} and {other} blocks"),
+        None => format!("{class:<5} record of worker {worker}"),
+    }
+}
+
+/// Returns the report's last line, which explains the most serious difference and what to do about it.
 const fn conclusion(class: Option<Difference>) -> &'static str {
     match class {
         None => "equal",
         Some(Difference::Lag) => {
-            "different: ops have not arrived yet. If this persists, check the connection of the gateways with covey status"
+            "different: ops have not arrived yet. If this persists, check the connection between the gateways with covey status"
         }
         Some(Difference::Held) => {
-            "different: ops have arrived, but wait for earlier ones or are ahead of the clock. If this persists, see covey status"
+            "different: ops have arrived, but are waiting for earlier ones or are ahead of the clock. If this persists, see covey status"
         }
         Some(Difference::Dirty) => {
             "different: a replica is joining or being repaired. Repeat the command when covey status shows it as in sync"
         }
         Some(Difference::Cut) => {
-            "different: one gateway has removed old blocks, the other one has not applied this op yet"
+            "different: one gateway has removed old blocks, and the other has not applied this op yet"
         }
         Some(Difference::Lost) => {
-            "LOST: both gateways have applied the same ops, but differ. This is a defect: keep the logs of both and report it"
+            "LOST: both gateways have applied the same ops, but differ. This is a bug: save both gateways' logs and report it"
         }
     }
 }

@@ -226,7 +226,7 @@ fn ops_that_do_not_arrive_are_lag_or_held() {
     let text = report.text();
     for line in [
         "one at a:1: in sync",
-        "lag   other is missing 1 ops of one",
+        "lag   other is missing 1 ops from one",
         "lag   holder w m: 3000 and 0 blocks",
     ] {
         assert!(text.contains(line), "no {line:?} in {text}");

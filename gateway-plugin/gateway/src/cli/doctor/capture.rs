@@ -1,5 +1,11 @@
-//! `covey doctor --capture`: reads the files of a capture, and prints the result of its replay.
+//! `covey doctor --capture` replays a capture offline and prints the result.
+//!
+//! A *capture* is a line-based file of one engine's KV events (its reports of stored and evicted prompt blocks) and the
+//! requests that it served. The replay rebuilds the cache contents from the events and predicts each request's cached
+//! tokens. A *mismatch* is a request for which the engine reported a different number. A *lane* is one of the engine's
+//! independently evicted caches.
 
+use std::collections::BTreeSet;
 use std::fmt::Write as _;
 use std::fs::File;
 use std::io::{self, BufRead, BufReader, Read as _};
@@ -14,37 +20,42 @@ use serde::Serialize;
 use super::super::client::ToolError;
 use crate::admin::printable::printable;
 
-/// Maximum number of mismatches and of bad lines in the text.
+/// The maximum number of entries shown per list.
 const SHOWN_MAX: usize = 20;
-/// Number of bad lines after which a file does not count as a capture.
+/// A file with more unreadable lines than this is assumed not to be a capture.
 const BAD_LINES_MAX: usize = 10_000;
 const GZIP_MAGIC: [u8; 2] = [0x1f, 0x8b];
 
-/// The result of a replay, with the problems of its files.
+/// A replay's result, and the input lines that had to be skipped.
 #[derive(Debug, Serialize)]
 pub(super) struct Replayed {
     #[serde(flatten)]
     report: Report,
-    /// Each has the form `FILE:LINE: REASON`.
+    /// The skipped lines, as `FILE:LINE: REASON`.
     bad_lines: Vec<String>,
 }
 
 impl Replayed {
-    /// Reads and replays a capture.
+    /// Reads and replays the capture at `events`, adding separately recorded `requests` if given. `chunk_tokens`
+    /// overrides the chunk size for models with chunked local attention.
+    ///
+    /// Fails if a file is unreadable or the capture contains no KV events.
     pub(super) fn new(
         events: &Path,
         requests: Option<&Path>,
         chunk_tokens: Option<NonZeroU32>,
     ) -> Result<Self, ToolError> {
-        let (mut capture, mut bad_lines) = (Capture::default(), Vec::new());
+        let mut capture = Capture::default();
+        let mut bad_lines = Vec::new();
+
         read(events, Part::Events, &mut capture, &mut bad_lines)?;
         if !capture.has_events() {
-            let first = bad_lines
+            let first_problem = bad_lines
                 .first()
                 .map(|line| format!(" ({line})"))
                 .unwrap_or_default();
             return Err(ToolError(format!(
-                "{} contains no KV events{first}; --capture takes the file with the events, and --requests a file with \
+                "{} contains no KV events{first_problem}; --capture takes the file with the events, and --requests a file with \
                  only requests; `covey doctor --record` writes a capture",
                 events.display()
             )));
@@ -52,17 +63,21 @@ impl Replayed {
         if let Some(requests) = requests {
             read(requests, Part::Requests, &mut capture, &mut bad_lines)?;
         }
+
         let report = capture.replay(chunk_tokens);
         Ok(Self { report, bad_lines })
     }
 
+    /// Returns whether every line was readable and the replay found nothing that needs attention.
     pub(super) fn is_ok(&self) -> bool {
         !self.report.needs_attention() && self.bad_lines.is_empty()
     }
 
+    /// Formats the conclusion, token totals, event summary, mismatches and skipped lines.
     pub(super) fn text(&self) -> String {
         let report = &self.report;
         let mut text = format!("{}\n\n", self.conclusion());
+
         if report.requests > 0 {
             let _ = write!(
                 text,
@@ -86,15 +101,19 @@ impl Replayed {
                 report.skipped_requests
             );
         }
-        events_text(&mut text, report);
-        mismatches_text(&mut text, report);
+
+        write_event_summary(&mut text, report);
+        write_mismatches(&mut text, report);
+
         for line in self.bad_lines.iter().take(SHOWN_MAX) {
             let _ = writeln!(text, "skipped {line}");
         }
-        more_text(&mut text, self.bad_lines.len());
+        write_omitted_count(&mut text, self.bad_lines.len());
         text
     }
 
+    /// Summarizes the replay in one line: the verdict, the number of exact predictions, and counts of harmless
+    /// mismatches and unusable input.
     fn conclusion(&self) -> String {
         let Report {
             requests,
@@ -103,6 +122,7 @@ impl Replayed {
             ..
         } = &self.report;
         let exact = requests - mismatches.len();
+
         let mut line = if self.is_ok() { "ok: " } else { "problems: " }.to_owned();
         line += &match requests {
             0 => "the events were replayed; there are no requests to compare (see --requests)"
@@ -111,27 +131,37 @@ impl Replayed {
                 "the events predict the cached tokens of {exact} of {requests} requests exactly"
             ),
         };
-        let count = |cause| {
-            mismatches
-                .iter()
-                .filter(|mismatch| mismatch.cause == Some(cause))
-                .count() as u64
-        };
-        for (count, what) in [
-            (count(Cause::Reset), Cause::Reset.into()),
-            (count(Cause::WholePrompt), Cause::WholePrompt.into()),
+
+        for (count, label) in [
+            (self.count_mismatches(Cause::Reset), Cause::Reset.into()),
+            (
+                self.count_mismatches(Cause::WholePrompt),
+                Cause::WholePrompt.into(),
+            ),
             (*refused_events, "refused events"),
             (self.bad_lines.len() as u64, "unreadable lines"),
         ] {
             if count > 0 {
-                let _ = write!(line, "; {what}: {count}");
+                let _ = write!(line, "; {label}: {count}");
             }
         }
         line
     }
+
+    fn count_mismatches(&self, cause: Cause) -> u64 {
+        self.report
+            .mismatches
+            .iter()
+            .filter(|mismatch| mismatch.cause == Some(cause))
+            .count() as u64
+    }
 }
 
-/// Adds the lines of a file, which can be compressed. If it breaks off, the lines before that are kept.
+/// Adds a file's lines to `capture`, and lists the unusable ones in `bad_lines`. `part` says whether this is the event
+/// file or the request file.
+///
+/// A truncated or oversized file is read as far as possible. Fails only if the file cannot be opened or has too many
+/// bad lines.
 fn read(
     path: &Path,
     part: Part,
@@ -141,40 +171,40 @@ fn read(
     let name = path.display();
     let reader =
         open(path).map_err(|error| ToolError(format!("{name} cannot be read: {error}")))?;
-    let (mut reader, mut line) = (reader.take(FILE_BYTES_MAX + 1), Vec::new());
+    // Allow one extra byte, so that exhausting the limit proves that the file is too large.
+    let mut reader = reader.take(FILE_BYTES_MAX + 1);
+    let mut line = Vec::new();
+
     for number in 1.. {
-        let mut skip =
+        let mut report_skipped =
             |reason: &str| bad_lines.push(format!("{name}:{number}: {}", printable(reason)));
-        line.clear();
-        let mut length = (&mut reader)
-            .take(LINE_BYTES_MAX as u64)
-            .read_until(b'\n', &mut line);
-        if line.len() == LINE_BYTES_MAX {
-            length = length.and_then(|length| Ok(length + reader.skip_until(b'\n')?));
-        }
-        match length {
+
+        match read_line(&mut reader, &mut line) {
             Ok(0) => break,
             Ok(_) if reader.limit() == 0 => {
-                skip(&format!(
+                report_skipped(&format!(
                     "the rest of the file, because it has more than {} GiB",
                     FILE_BYTES_MAX >> 30
                 ));
                 break;
             }
-            Ok(LINE_BYTES_MAX..) => skip(&format!(
+            Ok(LINE_BYTES_MAX..) => report_skipped(&format!(
                 "the line has more than {} MiB",
                 LINE_BYTES_MAX >> 20
             )),
-            Ok(_) => capture
-                .push(part, number, line.trim_ascii_end())
-                .unwrap_or_else(|error| skip(&error.to_string())),
+            Ok(_) => {
+                if let Err(error) = capture.push(part, number, line.trim_ascii_end()) {
+                    report_skipped(&error.to_string());
+                }
+            }
             Err(error) => {
-                skip(&format!(
+                report_skipped(&format!(
                     "the rest of the file: {error}; copy or record it again"
                 ));
                 break;
             }
         }
+
         if bad_lines.len() > BAD_LINES_MAX {
             return Err(ToolError(format!(
                 "{name} is not a capture: more than {BAD_LINES_MAX} lines cannot be read, such as {}",
@@ -185,6 +215,21 @@ fn read(
     Ok(())
 }
 
+/// Reads the next line into `line`, discarding anything beyond [`LINE_BYTES_MAX`]. Returns the number of bytes
+/// consumed, which is 0 at the end of the file.
+fn read_line(reader: &mut impl BufRead, line: &mut Vec<u8>) -> io::Result<usize> {
+    line.clear();
+    let mut length = reader
+        .by_ref()
+        .take(LINE_BYTES_MAX as u64)
+        .read_until(b'\n', line)?;
+    if line.len() == LINE_BYTES_MAX {
+        length += reader.skip_until(b'\n')?;
+    }
+    Ok(length)
+}
+
+/// Opens a file, decompressing it if it starts with the gzip signature.
 fn open(path: &Path) -> io::Result<Box<dyn BufRead>> {
     let mut file = BufReader::new(File::open(path)?);
     Ok(if file.fill_buf()?.starts_with(&GZIP_MAGIC) {
@@ -194,7 +239,8 @@ fn open(path: &Path) -> io::Result<Box<dyn BufRead>> {
     })
 }
 
-fn events_text(text: &mut String, report: &Report) {
+/// Appends the event counts and the cache's state at the end of the replay.
+fn write_event_summary(text: &mut String, report: &Report) {
     let Report {
         events,
         batches,
@@ -206,10 +252,11 @@ fn events_text(text: &mut String, report: &Report) {
         text,
         "KV events: {events} in {batches} batches; {refused_events} refused; {gaps} gaps"
     );
+
     let meaning = match report.state {
         FeedHealth::Exact => "the events describe the whole cache",
         FeedHealth::Bootstrapping | FeedHealth::Gap | FeedHealth::Stale => {
-            "the engine can have further blocks, which the events do not show"
+            "the engine may hold more blocks that the events do not show"
         }
     };
     let _ = writeln!(
@@ -217,6 +264,7 @@ fn events_text(text: &mut String, report: &Report) {
         "state at the end: {} ({meaning})",
         report.state.name()
     );
+
     if !report.lanes.is_empty() {
         let _ = writeln!(text, "lanes (the engine's separate caches) at the end:");
     }
@@ -239,14 +287,17 @@ fn events_text(text: &mut String, report: &Report) {
     }
 }
 
-fn mismatches_text(text: &mut String, report: &Report) {
+/// Appends the first [`SHOWN_MAX`] mismatches and the suggested fixes.
+fn write_mismatches(text: &mut String, report: &Report) {
     let mut mismatches: Vec<_> = report.mismatches.iter().collect();
-    // Those without a known cause come first.
+    // List unexplained mismatches first, since they may indicate a bug.
     mismatches.sort_by_key(|mismatch| mismatch.cause.is_some());
+
     if !mismatches.is_empty() {
         let _ = writeln!(text, "mismatches:");
     }
     for mismatch in mismatches.iter().take(SHOWN_MAX) {
+        // `limits` describes what kept the predicted cache hit from being longer.
         let limit = match &mismatch.limits[..] {
             [] => String::new(),
             limits => format!(" ({})", limits.join("; ")),
@@ -262,34 +313,37 @@ fn mismatches_text(text: &mut String, report: &Report) {
             mismatch.cause.map_or("cause unknown", <&str>::from),
         );
     }
-    more_text(text, mismatches.len());
-    let causes: std::collections::BTreeSet<_> =
-        mismatches.iter().map(|mismatch| mismatch.cause).collect();
+    write_omitted_count(text, mismatches.len());
+
+    // Suggest one fix per distinct cause.
+    let causes: BTreeSet<_> = mismatches.iter().map(|mismatch| mismatch.cause).collect();
     for cause in causes {
         let _ = writeln!(text, "  to do: {}", remedy(cause));
     }
 }
 
-fn more_text(text: &mut String, count: usize) {
+/// Appends a note if a list of `count` entries was truncated.
+fn write_omitted_count(text: &mut String, count: usize) {
     if count > SHOWN_MAX {
         let _ = writeln!(text, "  and {} more; --json lists all", count - SHOWN_MAX);
     }
 }
 
+/// Returns the suggested fix for a mismatch. `None` means that the cause is unknown.
 const fn remedy(cause: Option<Cause>) -> &'static str {
     match cause {
         Some(Cause::Reset) => {
-            "nothing for a reset: vLLM publishes it only with the events of its next request"
+            "nothing; vLLM publishes a cache reset only with the events of its next request"
         }
         Some(Cause::WholePrompt) => {
-            "nothing for a whole prompt: vLLM also loads its last block from host memory"
+            "nothing; when the whole prompt is cached, vLLM also loads its last block from host memory"
         }
         Some(Cause::Incomplete) => {
-            "record again with --replay, or directly after the engine's start; without a lane of full attention, vLLM's events \
+            "record again with --replay, or right after the engine starts; without a full-attention lane, vLLM's events \
              are always incomplete"
         }
         Some(Cause::UnknownChunk) => {
-            "set --chunk-tokens to `attention_chunk_size` of the model's config.json"
+            "set --chunk-tokens to `attention_chunk_size` from the model's config.json"
         }
         Some(Cause::UnknownRule) => "use vLLM 0.22 or later, and the newest Covey",
         Some(Cause::NoSalts) => "upgrade the engine if clients send `cache_salt`",

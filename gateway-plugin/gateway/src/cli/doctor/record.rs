@@ -1,4 +1,7 @@
-//! `covey doctor --record`: finds the worker in the flags or the configuration, and writes a capture of it.
+//! `covey doctor --record` sends probe requests to a worker and saves a *capture*.
+//!
+//! A capture contains the requests and the worker's KV events, which report the prompt blocks that it stored and
+//! evicted. `covey doctor --capture` replays the file offline to check the cache hit predictions.
 
 use std::fmt::Write as _;
 use std::fs::OpenOptions;
@@ -17,17 +20,20 @@ use super::super::client::ToolError;
 use crate::admin::printable::printable;
 use crate::config::{Config, ConfigError, Settings, WorkerSettings};
 
-/// Records a capture. Returns its content, and the text to print.
+/// Records a capture to a new file, compressed if `path` ends in `.gz`. Returns the recording's statistics and the text
+/// to print.
 pub(super) async fn record(
     path: &Path,
     args: &RecordArgs,
 ) -> Result<(Recorded, String), ToolError> {
-    let (worker, authorization) = worker(args).map_err(|error| ToolError(error.to_string()))?;
+    let (worker, authorization) =
+        resolve_worker(args).map_err(|error| ToolError(error.to_string()))?;
     let recorder = Recorder::connect(worker, authorization)
         .await
-        .map_err(explained)?;
+        .map_err(with_remedy)?;
+
     let name = path.display();
-    // The file contains the prompts of clients. An existing one could be readable by others.
+    // The capture contains users' prompts. Never reuse an existing file, which others might be able to read.
     let file = OpenOptions::new()
         .write(true)
         .create_new(true)
@@ -35,6 +41,7 @@ pub(super) async fn record(
         .open(path);
     let mut file =
         file.map_err(|error| ToolError(format!("--record: {name} cannot be created: {error}")))?;
+
     let recorded = if path.extension().is_some_and(|extension| extension == "gz") {
         let mut file = GzEncoder::new(file, Compression::fast());
         let recorded = recorder.record(args.pause, &mut file).await;
@@ -42,24 +49,33 @@ pub(super) async fn record(
     } else {
         recorder.record(args.pause, &mut file).await
     };
-    let privacy = format!(
-        "{name} contains the token IDs of all prompts and responses in the engine's events, also those of other clients. \
+
+    let privacy_notice = format!(
+        "{name} contains the token IDs of all prompts and responses in the engine's events, including those of other clients. \
          Anyone with the model's tokenizer can read them. Share it only if these are not private."
     );
     let recorded = recorded.map_err(|error| {
         ToolError(format!(
-            "{}\nThe recording is incomplete. {privacy}",
-            explained(error)
+            "{}\nThe recording is incomplete. {privacy_notice}",
+            with_remedy(error)
         ))
     })?;
+
+    let text = summarize(&recorded, path, &privacy_notice);
+    Ok((recorded, text))
+}
+
+/// Describes a finished recording, warns about anything that it lacks, and suggests the next command.
+fn summarize(recorded: &Recorded, path: &Path, privacy_notice: &str) -> String {
     let mut text = format!(
-        "recorded {} requests and {} batches of KV events\nwarning: {privacy}\n",
+        "recorded {} requests and {} batches of KV events\nwarning: {privacy_notice}\n",
         recorded.requests, recorded.batches
     );
+
     if let Some(problem) = &recorded.replay_problem {
         let _ = writeln!(
             text,
-            "warning: earlier events can be missing: {}; see --replay",
+            "warning: earlier events may be missing: {}; see --replay",
             printable(problem)
         );
     }
@@ -67,49 +83,58 @@ pub(super) async fn record(
         text += "warning: no response reported cached tokens; start vLLM with --enable-prompt-tokens-details, or SGLang with \
                  --enable-cache-report\n";
     }
+
     let _ = match recorded.batches {
         0 => writeln!(
             text,
             "warning: no events arrived; check --events, `engines.events_topic`, and that prefix caching is enabled"
         ),
-        _ => writeln!(text, "next: covey doctor --capture {name}"),
+        _ => writeln!(text, "next: covey doctor --capture {}", path.display()),
     };
-    Ok((recorded, text))
+    text
 }
 
-/// Returns the worker to record, and the key for it.
-fn worker(args: &RecordArgs) -> Result<(WorkerSpec, Option<HeaderValue>), ConfigError> {
-    let mut settings = args
-        .config
-        .as_deref()
-        .map_or_else(|| Ok(Settings::default()), Settings::read)?;
-    let given = args.worker.as_deref().unwrap_or_default();
-    let url = WorkerSpec::parse(given).ok().map(|worker| worker.url);
-    let has_url = |worker: &WorkerSettings| {
-        WorkerSpec::parse(&worker.url).ok().map(|worker| worker.url) == url
+/// Resolves `--worker` against the configuration and applies `--events` and `--replay`. Returns the worker and the
+/// `Authorization` header to send to it.
+fn resolve_worker(args: &RecordArgs) -> Result<(WorkerSpec, Option<HeaderValue>), ConfigError> {
+    let mut settings = match &args.config {
+        Some(path) => Settings::read(path)?,
+        None => Settings::default(),
     };
-    if url.is_some() && !settings.workers.iter().any(has_url) {
-        // The settings of all engines also apply to a worker that the gateway discovers.
-        settings.workers = vec![WorkerSettings::parse(given)];
+    let url_or_id = args.worker.as_deref().unwrap_or_default();
+    let url = WorkerSpec::parse(url_or_id).ok().map(|worker| worker.url);
+
+    // A URL may be missing from the file because the gateway discovers it at run time. Treat it as a configured
+    // worker, so that the common `[engines]` settings apply to it.
+    if let Some(url) = &url {
+        let is_configured = settings
+            .workers
+            .iter()
+            .any(|worker| WorkerSpec::parse(&worker.url).is_ok_and(|spec| spec.url == *url));
+        if !is_configured {
+            settings.workers = vec![WorkerSettings::parse(url_or_id)];
+        }
     }
+
     let config = Config::new(&settings)?.covey;
-    let is_given = |worker: &&WorkerSpec| {
+    let found = config.workers.iter().find(|worker| {
         Some(&worker.url) == url.as_ref()
-            || worker.id.to_string() == given
-            || worker.id.name() == given
-    };
-    let Some(mut worker) = config.workers.iter().find(is_given).cloned() else {
+            || worker.id.to_string() == url_or_id
+            || worker.id.name() == url_or_id
+    });
+    let Some(mut worker) = found.cloned() else {
         let ids: Vec<_> = config
             .workers
             .iter()
             .map(|worker| worker.id.to_string())
             .collect();
         let problem = format!(
-            "{given} is neither a URL nor one of the configured workers: {}",
+            "{url_or_id} is neither a URL nor one of the configured workers: {}",
             ids.join(", ")
         );
         return Err(ConfigError::new("--worker", problem));
     };
+
     if let Some(events) = &args.events {
         worker.events = Some(Source {
             events: events.clone(),
@@ -121,13 +146,14 @@ fn worker(args: &RecordArgs) -> Result<(WorkerSpec, Option<HeaderValue>), Config
     Ok((worker, authorization))
 }
 
-fn explained(error: RecordError) -> ToolError {
+/// Converts a recording error into a message with a suggested fix.
+fn with_remedy(error: RecordError) -> ToolError {
     let remedy = match error {
         RecordError::Request { .. } => {
             "; check --worker, and pass --config if the engine needs `engines.api_key_file`"
         }
         RecordError::NoEndpoint | RecordError::Events(..) => {
-            "; start the engine with --kv-events-config, and name its endpoint with --events tcp://HOST:PORT"
+            "; start the engine with --kv-events-config, and pass its endpoint with --events tcp://HOST:PORT"
         }
         RecordError::Write(_) => "",
     };

@@ -1,8 +1,11 @@
-//! [`TraceFile`]: writes the requests of all gateways, with new hashes.
+//! Writes the requests from all gateways to one trace file, in JSON Lines format.
 //!
-//! Upholds: the file has no hash that can be computed from a guessed prompt or session. The hashes of a gateway can:
-//! its key is public without a mesh, and sessions are hashed without one. The key of the file exists only in this
-//! process.
+//! A prompt is stored as a chain of block hashes. To save space, each line lists only the blocks that are new to the
+//! file, and refers to the last known block as its `parent`.
+//!
+//! A reader must not be able to confirm a guessed prompt or session ID. The gateways' hashes would allow that, because
+//! a standalone gateway's hash key is public and session IDs are hashed without a key. Every hash is therefore hashed
+//! again with HMAC, under a random key that never leaves this process.
 
 use std::collections::BTreeMap;
 use std::fs::{File, OpenOptions};
@@ -18,27 +21,31 @@ use ring::rand::SystemRandom;
 use super::super::client::ToolError;
 use crate::traffic::known_blocks::KnownBlocks;
 
-/// Most models that are counted. Any process may listen at an address.
+/// The maximum number of models counted, which bounds memory use if a server sends arbitrary names.
 const MODELS_MAX: usize = 1_000;
 
-/// Sums over the written requests.
+/// Statistics about the requests written so far.
 #[derive(Debug, Default)]
 pub(super) struct Totals {
+    /// The file size.
     pub(super) bytes: u64,
     pub(super) requests: u64,
     pub(super) failed: u64,
+    /// Successful requests whose token counts are estimates.
     pub(super) estimated: u64,
     pub(super) requests_by_model: BTreeMap<String, u64>,
-    /// Prompt tokens of the requests for which cached tokens were reported.
+    /// Prompt tokens in requests that reported their cached tokens. This is the denominator of the cache hit rate.
     pub(super) measured_tokens: f64,
     pub(super) cached_tokens: f64,
 }
 
 impl Totals {
+    /// Counts a request that is being written to the file.
     fn add(&mut self, request: &TracedRequest) {
         self.requests += 1;
         self.failed += u64::from(request.has_failed());
         self.estimated += u64::from(request.is_estimated && !request.has_failed());
+
         if let Some(model) = &request.model
             && self.requests_by_model.len() < MODELS_MAX
         {
@@ -56,8 +63,9 @@ pub(super) struct TraceFile {
     path: PathBuf,
     out: BufWriter<File>,
     key: hmac::Key,
+    /// Blocks that the file already contains.
     known: KnownBlocks,
-    /// The only model to record.
+    /// If set, requests for other models are skipped.
     model: Option<String>,
     totals: Totals,
 }
@@ -71,11 +79,12 @@ impl TraceFile {
     ) -> Result<Self, ToolError> {
         let key = hmac::Key::generate(hmac::HMAC_SHA256, &SystemRandom::new())
             .map_err(|_| ToolError("the system provides no random numbers".to_owned()))?;
+
         let mut options = OpenOptions::new();
         let file = options.write(true).create_new(true).mode(0o600).open(path);
         let file = file.map_err(|error| {
             let advice = if error.kind() == io::ErrorKind::AlreadyExists {
-                "; a recording overwrites nothing, so name another file"
+                "; existing files are never overwritten, so choose another name"
             } else {
                 ""
             };
@@ -84,6 +93,7 @@ impl TraceFile {
                 path.display()
             ))
         })?;
+
         let mut file = Self {
             path: path.to_owned(),
             out: BufWriter::new(file),
@@ -97,33 +107,37 @@ impl TraceFile {
         Ok(file)
     }
 
-    /// Writes a request of a gateway's stream.
+    /// Deduplicates a request's blocks, anonymizes its hashes and appends it to the file.
     pub(super) fn write(&mut self, mut request: TracedRequest) -> Result<(), ToolError> {
-        // Models have no blocks in common, so no later line has its parent in a skipped one. A request for an unknown
-        // model has no blocks.
+        // Skipping a request cannot orphan a later line: models never share blocks, and requests for unknown models
+        // have no blocks.
         if self.model.is_some() && request.model != self.model {
             return Ok(());
         }
-        // Each gateway knows only the blocks that it has sent itself.
+
+        // A gateway omits only the blocks that it already sent, so deduplicate across gateways here.
         let (parent, blocks) = self.known.split(request.blocks.iter().map(|block| block.0));
-        (request.parent, request.blocks) = (parent.or(request.parent), blocks);
-        let names = [
+        request.parent = parent.or(request.parent);
+        request.blocks = blocks;
+
+        let identifiers = [
             &mut request.session,
             &mut request.client,
             &mut request.parent,
         ];
-        for hash in names.into_iter().flatten().chain(&mut request.blocks) {
-            *hash = keyed(&self.key, *hash);
+        for hash in identifiers.into_iter().flatten().chain(&mut request.blocks) {
+            *hash = rehash(&self.key, *hash);
         }
+
         self.totals.add(&request);
         self.write_line(&Line::Request(request))
     }
 
     pub(super) fn flush(&mut self) -> Result<(), ToolError> {
-        self.out.flush().map_err(|error| self.failed(&error))
+        self.out.flush().map_err(|error| self.write_error(&error))
     }
 
-    /// Writes the last line.
+    /// Appends the summary line, flushes the file and returns its statistics.
     pub(super) fn finish(mut self, summary: &Summary) -> Result<Totals, ToolError> {
         self.write_line(&Line::Summary(summary.clone()))?;
         self.flush()?;
@@ -134,10 +148,10 @@ impl TraceFile {
         let line = serde_json::to_string(line).expect("plain data serializes") + "\n";
         self.totals.bytes += line.len() as u64;
         let written = self.out.write_all(line.as_bytes());
-        written.map_err(|error| self.failed(&error))
+        written.map_err(|error| self.write_error(&error))
     }
 
-    fn failed(&self, error: &io::Error) -> ToolError {
+    fn write_error(&self, error: &io::Error) -> ToolError {
         ToolError(format!(
             "{} cannot be written: {error}. The simulator can replay the part that was written",
             self.path.display()
@@ -145,8 +159,9 @@ impl TraceFile {
     }
 }
 
-fn keyed(key: &hmac::Key, hash: Hex64) -> Hex64 {
+/// Returns the HMAC of `hash`, truncated to 64 bits.
+fn rehash(key: &hmac::Key, hash: Hex64) -> Hex64 {
     let tag = hmac::sign(key, &hash.0.to_le_bytes());
-    let start = tag.as_ref().first_chunk().expect("a tag has 32 bytes");
-    Hex64(u64::from_le_bytes(*start))
+    let prefix = tag.as_ref().first_chunk().expect("a tag has 32 bytes");
+    Hex64(u64::from_le_bytes(*prefix))
 }

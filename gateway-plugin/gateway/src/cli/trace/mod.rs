@@ -1,6 +1,7 @@
-//! `covey trace`: records the requests of running gateways in one file, for the simulator.
+//! `covey trace` records live traffic to a file that the simulator can replay.
 //!
-//! Upholds: the file consists of whole lines after the end of `--for`, after a signal and after the loss of gateways.
+//! Each gateway streams its finished requests from its admin port, and this command merges the streams. The file always
+//! ends with a complete line, whether the recording times out, is interrupted by a signal, or loses its gateways.
 
 mod file;
 mod gateways;
@@ -24,14 +25,14 @@ use super::client::{ToolError, read_token};
 use crate::admin::printable::printable;
 use crate::clock::unix_ms;
 
-/// Longest wait for the requests that are in flight at the end of a recording.
+/// How long to wait for in-flight requests when the recording stops.
 const IN_FLIGHT_WAIT: Duration = Duration::from_secs(60);
 
-/// Records until `--for` has passed or a signal arrives. Returns whether no request was dropped and no gateway was
-/// lost, and the text to print.
+/// Records until the `--for` duration elapses or a signal arrives. Returns whether the trace is complete (no dropped
+/// requests or lost gateways), and the text to print.
 ///
 /// # Errors
-/// [`ToolError`] if a gateway does not start its recording, or the file cannot be written.
+/// Returns [`ToolError`] if a gateway cannot start recording or the file cannot be written.
 pub async fn trace(args: &TraceArgs) -> Result<(bool, String), ToolError> {
     let token = read_token(args.token_file.as_deref())?;
     let mut signals = Signals::new()?;
@@ -40,30 +41,46 @@ pub async fn trace(args: &TraceArgs) -> Result<(bool, String), ToolError> {
         version: VERSION,
         block_bytes: gateways.block_bytes,
         started_unix_ms: unix_ms(),
-        gateways: gateways.list.iter().map(|one| one.name.clone()).collect(),
+        gateways: gateways
+            .list
+            .iter()
+            .map(|gateway| gateway.name.clone())
+            .collect(),
     };
+
     let started = Instant::now();
-    let opening = (gateways.list.iter().enumerate())
+    let opening = gateways
+        .list
+        .iter()
+        .enumerate()
         .map(|(index, gateway)| Stream::open(index, gateway, token.as_deref(), started));
     let mut streams = try_join_all(opening).await?;
     let file = RefCell::new(TraceFile::create(&args.file, header, args.model.clone())?);
     announce(args, &gateways);
 
+    // When it is time to stop, ask the gateways to end their streams, and give in-flight requests time to finish.
     let stopped_after = Cell::new(None);
-    let ids: Vec<_> = streams.iter().map(Stream::id).collect();
+    let recording_ids: Vec<_> = streams.iter().map(Stream::id).collect();
     let stopping = async {
         signals.wait(args.duration).await;
         stopped_after.set(Some(started.elapsed()));
-        hint("waiting for the requests in flight; Ctrl-C skips them");
-        let stop = |(gateway, id)| Stream::stop(gateway, id, token.as_deref());
-        let stops = join_all(gateways.list.iter().zip(ids).map(stop));
+        print_notice("waiting for the requests in flight; Ctrl-C skips them");
+
+        let recordings = gateways.list.iter().zip(recording_ids);
+        let stops =
+            join_all(recordings.map(|(gateway, id)| Stream::stop(gateway, id, token.as_deref())));
         tokio::join!(stops, signals.wait(Some(IN_FLIGHT_WAIT)));
     };
-    let copying = (streams.iter_mut()).map(|stream| stream.copy(&file, &stopped_after));
+
+    // Copy until every stream ends, or until `stopping` gives up on the remaining requests.
+    let copying = streams
+        .iter_mut()
+        .map(|stream| stream.copy(&file, &stopped_after));
     tokio::select! {
         copied = try_join_all(copying) => drop(copied?),
         () = stopping => {}
     }
+
     let summary = report::summary(&streams);
     let is_complete = summary.dropped == 0 && summary.lost.is_empty();
     let totals = file.into_inner().finish(&summary)?;
@@ -72,43 +89,49 @@ pub async fn trace(args: &TraceArgs) -> Result<(bool, String), ToolError> {
     Ok((is_complete, text))
 }
 
+/// Tells the user that recording has started, and warns about gateways that are not included.
 fn announce(args: &TraceArgs, gateways: &gateways::Gateways) {
     if !gateways.missing.is_empty() {
-        hint(&format!(
-            "warning: these gateways of the mesh are not recorded: {}. Add their addresses to --admin, or the trace lacks turns \
-             of most conversations",
+        print_notice(&format!(
+            "warning: these gateways in the mesh are not recorded: {}. Add their addresses to --admin, or the trace will miss \
+             turns from most conversations",
             printable(&gateways.missing.join(", "))
         ));
     }
+
     let end = args.duration.map_or_else(
         || "until Ctrl-C".to_owned(),
         |duration| format!("for {}", humantime::format_duration(duration)),
     );
     let gateways = report::counted(gateways.list.len() as u64, "gateway");
     let file = args.file.display();
-    hint(&format!("recording {gateways} to {file} {end}"));
+    print_notice(&format!("recording {gateways} to {file} {end}"));
 }
 
-/// Prints a line to standard error. If its reader has gone, `eprintln!` would end the recording with a panic.
-fn hint(line: &str) {
+/// Prints a line to standard error. Unlike `eprintln!`, this does not panic if the pipe is closed.
+fn print_notice(line: &str) {
     let _ = writeln!(std::io::stderr(), "{line}");
 }
 
-/// SIGINT and SIGTERM.
-struct Signals([Signal; 2]);
+/// Listens for SIGINT and SIGTERM.
+struct Signals {
+    interrupt: Signal,
+    terminate: Signal,
+}
 
 impl Signals {
     fn new() -> Result<Self, ToolError> {
-        let handle = |kind| {
-            signal(kind).map_err(|error| ToolError(format!("cannot handle signals: {error}")))
-        };
-        Ok(Self([
-            handle(SignalKind::interrupt())?,
-            handle(SignalKind::terminate())?,
-        ]))
+        Ok(Self {
+            interrupt: Self::listen(SignalKind::interrupt())?,
+            terminate: Self::listen(SignalKind::terminate())?,
+        })
     }
 
-    /// Waits for a signal, at most for `limit`.
+    fn listen(kind: SignalKind) -> Result<Signal, ToolError> {
+        signal(kind).map_err(|error| ToolError(format!("cannot handle signals: {error}")))
+    }
+
+    /// Waits until a signal arrives or the optional time limit elapses.
     async fn wait(&mut self, limit: Option<Duration>) {
         let elapsed = async {
             match limit {
@@ -116,10 +139,10 @@ impl Signals {
                 None => pending().await,
             }
         };
-        let [interrupt, terminate] = &mut self.0;
+
         tokio::select! {
-            _ = interrupt.recv() => {}
-            _ = terminate.recv() => {}
+            _ = self.interrupt.recv() => {}
+            _ = self.terminate.recv() => {}
             () = elapsed => {}
         }
     }

@@ -1,4 +1,4 @@
-//! The text that `covey trace` prints at its end: what the file has, what it lacks, and the next command.
+//! The final report of `covey trace`: what was recorded, what is missing, and how to replay the file.
 
 use std::fmt::Write as _;
 use std::path::Path;
@@ -8,10 +8,10 @@ use bytesize::ByteSize;
 use covey_status::trace::Summary;
 
 use super::file::Totals;
-use super::stream::Stream;
+use super::stream::{Disconnect, Stream};
 use crate::admin::printable::printable;
 
-/// Returns the requests that the file lacks.
+/// Sums up what the trace is missing: dropped requests, unfinished requests and lost gateways.
 pub(super) fn summary(streams: &[Stream]) -> Summary {
     let sum = |count: fn(&Stream) -> u64| streams.iter().map(count).fold(0, u64::saturating_add);
     let lost = streams.iter().filter(|stream| stream.lost.is_some());
@@ -22,10 +22,13 @@ pub(super) fn summary(streams: &[Stream]) -> Summary {
     }
 }
 
+/// Formats the report for the trace file at `path`. There is one stream per recorded gateway.
 pub(super) fn text(path: &Path, duration: Duration, totals: &Totals, streams: &[Stream]) -> String {
-    let (name, summary) = (path.display(), summary(streams));
+    let name = path.display();
+    let summary = summary(streams);
+
     let mut text = format!(
-        "recorded {} of {} in {:.0} s; {} dropped\n{name} has {}: times, lengths and keyed hashes, and no text\n",
+        "recorded {} from {} in {:.0} s; {} dropped\n{name} has {}: times, lengths and keyed hashes, and no text\n",
         counted(totals.requests, "request"),
         counted(streams.len() as u64, "gateway"),
         duration.as_secs_f64(),
@@ -39,19 +42,21 @@ pub(super) fn text(path: &Path, duration: Duration, totals: &Totals, streams: &[
             "workers reported {percent:.1}% of the prompt tokens as cached"
         );
     }
+
     for warning in warnings(totals, &summary, streams) {
         let _ = writeln!(text, "warning: {warning}");
     }
     let _ = match totals.requests {
         0 => writeln!(
             text,
-            "warning: no request for generated text arrived; check --admin and --model"
+            "warning: no generation requests arrived; check --admin and --model"
         ),
         _ => writeln!(text, "next: covey-sim run --trace {name}"),
     };
     text
 }
 
+/// Lists the ways in which a replay of the trace will differ from the real traffic.
 fn warnings(totals: &Totals, summary: &Summary, streams: &[Stream]) -> Vec<String> {
     let counts = [
         (
@@ -65,30 +70,38 @@ fn warnings(totals: &Totals, summary: &Summary, streams: &[Stream]) -> Vec<Strin
             "with estimated lengths, because workers reported no usage (stream_options.include_usage)",
         ),
     ];
-    let mut warnings: Vec<_> = (counts.iter().filter(|(count, _)| *count > 0))
-        .map(|(count, what)| format!("{} {what}", counted(*count, "request")))
-        .collect();
-    warnings.extend(streams.iter().filter_map(|stream| {
-        let (after, reason) = stream.lost.as_ref()?;
-        let (name, admin, seconds) = (&stream.name, &stream.admin, after.as_secs_f64());
-        Some(format!(
-            "the requests of {name} at {admin} end after {seconds:.0} s: {reason}"
-        ))
-    }));
+    let mut warnings = Vec::new();
+    for (count, description) in counts {
+        if count > 0 {
+            warnings.push(format!("{} {description}", counted(count, "request")));
+        }
+    }
+
+    for stream in streams {
+        if let Some(Disconnect { after, reason }) = &stream.lost {
+            warnings.push(format!(
+                "the requests from {} at {} end after {:.0} s: {reason}",
+                stream.name,
+                stream.admin,
+                after.as_secs_f64()
+            ));
+        }
+    }
+
     let models = &totals.requests_by_model;
-    if let Some((model, _)) = models.iter().max_by_key(|(_, requests)| **requests)
+    if let Some((busiest, _)) = models.iter().max_by_key(|(_, requests)| **requests)
         && models.len() > 1
     {
         warnings.push(format!(
             "the file has {} models, and the simulator replays the busiest one, {}; --model records another one",
             models.len(),
-            printable(model)
+            printable(busiest)
         ));
     }
     warnings
 }
 
-/// Returns a number with its noun.
+/// Formats a count with a singular or plural noun, such as "1 request" or "2 requests".
 pub(super) fn counted(count: u64, noun: &str) -> String {
     format!("{count} {noun}{}", if count == 1 { "" } else { "s" })
 }

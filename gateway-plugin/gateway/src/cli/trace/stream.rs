@@ -1,4 +1,7 @@
-//! [`Stream`]: the requests of one gateway, as they arrive from its admin port.
+//! Receives one gateway's recorded requests from its admin port.
+//!
+//! The response to `POST /trace` has one JSON message per line: `Start`, then any number of `Request` and `Progress`
+//! messages, and finally `End`.
 
 use std::cell::{Cell, RefCell};
 use std::time::{Duration, Instant};
@@ -14,32 +17,41 @@ use super::gateways::Gateway;
 use crate::admin::printable::printable;
 use crate::traffic::recorders::{Message, Progress};
 
-/// Longest time without data. A gateway sends its progress each second.
-const SILENCE_MAX: Duration = Duration::from_secs(15);
-/// Longest line. A block takes 19 bytes.
+/// A gateway that is silent for this long is considered lost. Gateways normally report progress every second.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(15);
+/// The maximum line length. Each of a prompt's block hashes takes 19 bytes of JSON.
 const LINE_BYTES_MAX: usize = 20 * CHAIN_BLOCKS_MAX as usize;
 
-/// The recording of one gateway.
+/// One gateway's stream of recorded requests.
 pub(super) struct Stream {
     pub(super) name: String,
-    /// Gateways without a mesh can have equal names.
+    /// The admin address, which distinguishes standalone gateways that have the same name.
     pub(super) admin: String,
-    /// The last numbers that the gateway has sent.
+    /// The gateway's latest counts of dropped and in-flight requests.
     pub(super) progress: Progress,
-    /// When and why the stream has ended early.
-    pub(super) lost: Option<(Duration, String)>,
-    /// Index of the gateway in the header.
+    /// Set if the stream ended unexpectedly.
+    pub(super) lost: Option<Disconnect>,
+    /// The gateway's position in the trace header.
     index: usize,
+    /// The gateway's ID for this recording, which is needed to stop it.
     id: u64,
-    /// Start of the whole recording.
+    /// When the overall recording started.
     started: Instant,
-    /// Time from there to the start of this stream. With it, the clocks of the gateways need not agree.
+    /// How long after `started` this stream opened. Gateways send times relative to their stream's start, so adding
+    /// this offset aligns them without synchronized clocks.
     offset_us: u64,
-    lines: Lines,
+    messages: MessageReader,
+}
+
+/// When and why a stream ended unexpectedly.
+pub(super) struct Disconnect {
+    /// Time since the recording started.
+    pub(super) after: Duration,
+    pub(super) reason: String,
 }
 
 impl Stream {
-    /// Starts the recording at a gateway.
+    /// Asks a gateway to start recording, and waits for its `Start` message. `token` is the admin token.
     pub(super) async fn open(
         index: usize,
         gateway: &Gateway,
@@ -47,13 +59,14 @@ impl Stream {
         started: Instant,
     ) -> Result<Self, ToolError> {
         let client = &gateway.client;
-        let mut lines = Lines {
+        let mut messages = MessageReader {
             response: client.stream("/trace", token, &Value::Null).await?,
             buffer: BytesMut::new(),
         };
-        let Ok(Message::Start(id)) = lines.next().await else {
+        let Ok(Message::Start(id)) = messages.next().await else {
             return Err(client.not_a_gateway("the response to /trace is not a recording"));
         };
+
         Ok(Self {
             name: gateway.name.clone(),
             admin: client.admin.clone(),
@@ -63,7 +76,7 @@ impl Stream {
             id,
             started,
             offset_us: started.elapsed().as_micros() as u64,
-            lines,
+            messages,
         })
     }
 
@@ -71,20 +84,23 @@ impl Stream {
         self.id
     }
 
-    /// Tells a gateway to record no further requests.
+    /// Asks a gateway to stop recording new requests.
     pub(super) async fn stop(gateway: &Gateway, id: u64, token: Option<&str>) {
-        // If this fails, the stream fails too, or ends with the process.
+        // Errors can be ignored: the stream will either fail as well, or close when this process exits.
         let _ = gateway.client.post("/trace/stop", token, &json!(id)).await;
     }
 
-    /// Writes the requests to the file until the stream ends. Only a problem of the file is an error.
+    /// Copies requests to the file until the stream ends. `stopped_after` is set once the gateways are asked to stop.
+    ///
+    /// Fails only if the file cannot be written. A broken stream is noted in `self.lost` instead, so that the other
+    /// gateways can keep recording.
     pub(super) async fn copy(
         &mut self,
         file: &RefCell<TraceFile>,
         stopped_after: &Cell<Option<Duration>>,
     ) -> Result<(), ToolError> {
         let reason = loop {
-            match self.lines.next().await {
+            match self.messages.next().await {
                 Ok(Message::Request(mut request)) => {
                     request.gateway = self.index;
                     request.at_us = request.at_us.saturating_add(self.offset_us);
@@ -101,42 +117,51 @@ impl Stream {
                     }
                     break "it has shut down".to_owned();
                 }
-                Ok(Message::Start(_)) => break "it sent a second start".to_owned(),
+                Ok(Message::Start(_)) => break "it sent a second start message".to_owned(),
                 Err(reason) => break reason,
             }
         };
-        let (name, admin) = (&self.name, &self.admin);
-        super::hint(&format!(
-            "warning: lost the gateway {name} at {admin}: {reason}"
+
+        super::print_notice(&format!(
+            "warning: lost the gateway {} at {}: {reason}",
+            self.name, self.admin
         ));
-        self.lost = Some((self.started.elapsed(), reason));
+        self.lost = Some(Disconnect {
+            after: self.started.elapsed(),
+            reason,
+        });
         Ok(())
     }
 }
 
-struct Lines {
+/// Parses a streaming response as newline-delimited JSON.
+struct MessageReader {
     response: reqwest::Response,
     buffer: BytesMut,
 }
 
-impl Lines {
-    /// Returns the next message, or the reason why there is none.
+impl MessageReader {
+    /// Reads the next message. Fails with a printable reason if the stream closes, stalls or is malformed.
     async fn next(&mut self) -> Result<Message, String> {
+        // The number of buffered bytes that are known to contain no newline.
         let mut searched = 0;
         loop {
-            if let Some(end) = memchr::memchr(b'\n', &self.buffer[searched..]) {
-                let message = serde_json::from_slice(&self.buffer[..searched + end]);
-                self.buffer.advance(searched + end + 1);
+            if let Some(offset) = memchr::memchr(b'\n', &self.buffer[searched..]) {
+                let line_end = searched + offset;
+                let message = serde_json::from_slice(&self.buffer[..line_end]);
+                self.buffer.advance(line_end + 1);
                 return message.map_err(|error| printable(&format!("invalid line: {error}")));
             }
+
             searched = self.buffer.len();
             if searched > LINE_BYTES_MAX {
                 return Err("it sent a line that is too long".to_owned());
             }
-            match timeout(SILENCE_MAX, self.response.chunk()).await {
+
+            match timeout(IDLE_TIMEOUT, self.response.chunk()).await {
                 Ok(Ok(Some(chunk))) => self.buffer.extend_from_slice(&chunk),
                 Ok(Ok(None) | Err(_)) => return Err("the connection was closed".to_owned()),
-                Err(_) => return Err(format!("it sent nothing for {SILENCE_MAX:?}")),
+                Err(_) => return Err(format!("it sent nothing for {IDLE_TIMEOUT:?}")),
             }
         }
     }

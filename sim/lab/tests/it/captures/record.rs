@@ -177,7 +177,7 @@ async fn the_worker_names_its_endpoint_and_live_events_are_recorded() {
     engine.release(24);
     let (code, text) = recording.await.expect("it ends");
     assert!(
-        code == Some(0) && text.contains("earlier events can be missing"),
+        code == Some(0) && text.contains("earlier events may be missing"),
         "{text}"
     );
     let (_, report) = replay(file.to_str().expect("a path"), &[]);

@@ -49,7 +49,7 @@ async fn gateways_keep_the_cache_from_thrashing_and_show_who_waits() {
     let text =
         async || String::from_utf8(status(&gateways[0].admin.to_string(), &[]).stdout).unwrap();
     until_read("the status tells why", text, |it| {
-        it.contains("% of the caches") && it.contains("wait for room in a cache")
+        it.contains("% of the caches") && it.contains("waiting for KV cache headroom")
     })
     .await;
 }
