@@ -45,7 +45,7 @@ groups:
       - record: covey:sent_bytes:rate5m
         expr: sum by (job, class) (rate(covey_mesh_sent_bytes_total[5m]))
 
-  # Signals for autoscaling the workers: gateway-plugin/docs/kubernetes.md#scale-the-workers.
+  # Signals for autoscaling the workers: gateway-plugin/docs/autoscaling.md.
   - name: covey-scaling
     interval: 5s
     rules:
