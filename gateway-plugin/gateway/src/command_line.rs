@@ -2,6 +2,7 @@
 //!
 //! Both programs parse their arguments with [`parse`], and their tests enforce the conventions with [`violations`].
 
+use std::ffi::OsString;
 use std::io::Write as _;
 use std::process::ExitCode;
 use std::sync::LazyLock;
@@ -53,8 +54,16 @@ pub fn command<C: Parser>() -> Command {
 /// Parses the process arguments. Exits the process after printing help, completions or a usage error.
 #[must_use]
 pub fn parse<C: Parser>() -> C {
+    parse_from(std::env::args_os())
+}
+
+/// Like [`parse`], for the given arguments. The first argument is the program name.
+#[must_use]
+pub fn parse_from<C: Parser>(arguments: impl IntoIterator<Item = OsString>) -> C {
     let mut program = command::<C>();
-    let matches = program.get_matches_mut();
+    let matches = program
+        .try_get_matches_from_mut(arguments)
+        .unwrap_or_else(|error| error.exit());
 
     if let Some(shell) = matches.get_one::<Shell>("completions") {
         // Generate into memory, because the generator panics if it writes to a closed pipe.
