@@ -51,7 +51,7 @@ class Network:
 
 
 def points(run):
-    return 100 * (run["followup_cached_share"] or 0)
+    return 100 * (run["followup_cache_hit_rate"] or 0)
 
 
 def table(runs):

@@ -6,6 +6,8 @@
 mod args;
 mod calibrate;
 mod checked;
+mod deprecated;
+mod dispatch;
 mod failure;
 pub mod history;
 mod plan;
@@ -30,6 +32,7 @@ use serde::Serialize;
 
 pub use args::{Cli, Command, Live};
 pub use calibrate::{CalibrateArgs, calibrate};
+pub use dispatch::main;
 pub use plan::{PlanArgs, plan};
 pub use play::{PlayArgs, play};
 pub use run::{RunArgs, run};

@@ -1,9 +1,10 @@
-//! [`Engine`]: the engine model over HTTP, as a task or as a process.
+//! [`Engine`]: a simulated inference engine that serves HTTP, either as a task in this process or as a child process.
 
 use std::io;
 use std::net::SocketAddr;
 use std::process::Command;
 
+use anyhow::{Context as _, Result, bail};
 use clap::{Args as _, FromArgMatches as _};
 use covey_worker::http::{Worker, WorkerArgs};
 use tokio::task::JoinSet;
@@ -11,27 +12,32 @@ use tokio::task::JoinSet;
 use super::child::Child;
 use super::ports::{free_address, free_ports};
 
-/// Ranks for whose KV events ports are reserved.
+/// How many data-parallel ranks to reserve ports for. Each rank publishes its KV events on a separate port.
 const RANKS_MAX: u16 = 2;
 
 /// A running `covey-sim worker`.
 #[derive(Debug)]
 pub struct Engine {
-    /// Its arguments, with all addresses.
+    /// The worker's parsed arguments, including the addresses that it listens on.
     pub args: WorkerArgs,
-    /// `None` if it is a task. Only a process can be killed with its connections.
+    /// The child process, or `None` if the engine runs as a task. Only killing a process also drops open connections.
     child: Option<Child>,
+    /// The serving task. Empty if the engine runs as a process.
     task: JoinSet<io::Result<()>>,
 }
 
 impl Engine {
-    /// Starts a task. Each line of `flags` is a flag of `covey-sim worker`, and replaces an earlier one. `prepare` gets
-    /// the worker before it serves.
-    pub async fn start(flags: &[&str], prepare: impl FnOnce(&Worker)) -> Result<Self, String> {
+    /// Starts the engine as a task in this process.
+    ///
+    /// Each line of `flags` is one `covey-sim worker` flag, and later flags override earlier ones. `prepare` is called
+    /// before the worker starts serving.
+    pub async fn start(flags: &[&str], prepare: impl FnOnce(&Worker)) -> Result<Self> {
         let args = parse(&arguments(flags)?)?;
-        let worker = Worker::bind(&args).await;
-        let worker = worker.map_err(|why| format!("engine {} cannot start: {why}", args.id))?;
+        let worker = Worker::bind(&args)
+            .await
+            .with_context(|| format!("engine {} cannot start", args.id))?;
         prepare(&worker);
+
         Ok(Self {
             args,
             child: None,
@@ -39,10 +45,11 @@ impl Engine {
         })
     }
 
-    /// Starts the program `covey-sim`, and waits until it serves.
-    pub async fn spawn(mut program: Command, flags: &[&str]) -> Result<Self, String> {
+    /// Starts the engine as a child process and waits until it is healthy. `program` must be the `covey-sim` binary.
+    pub async fn spawn(mut program: Command, flags: &[&str]) -> Result<Self> {
         let arguments = arguments(flags)?;
         let args = parse(&arguments)?;
+
         program.args(arguments);
         let child = Some(Child::start(&args.id, program, super::directory()?)?);
         let mut engine = Self {
@@ -50,28 +57,33 @@ impl Engine {
             child,
             task: JoinSet::new(),
         };
+
         let url = engine.url() + "/health";
         engine.process()?.until_ok(&url).await?;
         Ok(engine)
     }
 
-    /// Returns the flags for KV events and their replays on free ports.
-    pub fn event_flags() -> Result<String, String> {
-        let (events, replay) = (free_ports(RANKS_MAX)?, free_ports(RANKS_MAX)?);
+    /// Returns flags that make an engine publish KV events and serve event replays on free ports.
+    pub fn event_flags() -> Result<String> {
+        let events = free_ports(RANKS_MAX)?;
+        let replay = free_ports(RANKS_MAX)?;
         Ok(format!(
             "--kv-events=tcp://127.0.0.1:{events}\n--replay=tcp://127.0.0.1:{replay}"
         ))
     }
 
-    /// Returns the [settings](super::Settings::with) with which gateways read its KV events, if it has any.
+    /// Returns the gateway [settings](super::Settings::with) for subscribing to this engine's KV events, if any.
     #[must_use]
     pub fn event_settings(&self) -> String {
         let WorkerArgs { id, kv, .. } = &self.args;
-        let line = |(key, address): (&str, &Option<String>)| {
-            Some(format!("{id}.{key} = '{}'\n", address.as_ref()?))
-        };
-        let addresses = [("events", &kv.kv_events), ("replay", &kv.replay)];
-        addresses.into_iter().filter_map(line).collect()
+
+        let mut settings = String::new();
+        for (key, address) in [("events", &kv.kv_events), ("replay", &kv.replay)] {
+            if let Some(address) = address {
+                settings += &format!("{id}.{key} = '{address}'\n");
+            }
+        }
+        settings
     }
 
     /// Returns the HTTP address.
@@ -86,46 +98,45 @@ impl Engine {
         format!("http://{}", self.address())
     }
 
-    /// Kills its process.
-    pub fn kill(&mut self) -> Result<(), String> {
+    /// Kills the engine's process. Fails if the engine runs as a task.
+    pub fn kill(&mut self) -> Result<()> {
         self.process().map(Child::kill)
     }
 
-    /// Starts its process again at the same addresses, and waits until it serves.
-    pub async fn restart(&mut self) -> Result<(), String> {
+    /// Restarts the engine's process on the same addresses and waits until it is healthy.
+    pub async fn restart(&mut self) -> Result<()> {
         let url = self.url() + "/health";
         self.process()?.restart()?;
         self.process()?.until_ok(&url).await
     }
 
-    /// Returns an error if it has ended.
-    pub fn check(&mut self) -> Result<(), String> {
+    /// Returns an error if the engine is no longer running.
+    pub fn check(&mut self) -> Result<()> {
         match self.task.try_join_next() {
-            Some(ended) => Err(format!("{} has ended: {ended:?}", self.args.id)),
+            Some(outcome) => bail!("{} has ended: {outcome:?}", self.args.id),
             None => self.child.as_mut().map_or(Ok(()), Child::check),
         }
     }
 
-    /// Returns its process, or an error if it is a task.
-    pub fn process(&mut self) -> Result<&mut Child, String> {
-        self.child
-            .as_mut()
-            .ok_or_else(|| "the engine is not a process".to_owned())
+    /// Returns the child process, or an error if the engine runs as a task.
+    pub fn process(&mut self) -> Result<&mut Child> {
+        self.child.as_mut().context("the engine is not a process")
     }
 }
 
-fn arguments(flags: &[&str]) -> Result<Vec<String>, String> {
-    let mut all = vec!["worker".to_owned(), format!("--listen={}", free_address()?)];
+/// Builds the `covey-sim` arguments for a worker on a free port. If a flag is repeated, only its last value is kept.
+fn arguments(flags: &[&str]) -> Result<Vec<String>> {
+    let mut arguments = vec!["worker".to_owned(), format!("--listen={}", free_address()?)];
     for flag in flags.iter().flat_map(|lines| lines.lines()) {
-        all.retain(|earlier| earlier.split('=').next() != flag.split('=').next());
-        all.push(flag.to_owned());
+        let name = flag.split('=').next();
+        arguments.retain(|earlier| earlier.split('=').next() != name);
+        arguments.push(flag.to_owned());
     }
-    Ok(all)
+    Ok(arguments)
 }
 
-fn parse(arguments: &[String]) -> Result<WorkerArgs, String> {
+fn parse(arguments: &[String]) -> Result<WorkerArgs> {
     let command = WorkerArgs::augment_args(clap::Command::new("worker"));
-    let matches = command.try_get_matches_from(arguments);
-    let args = matches.and_then(|matches| WorkerArgs::from_arg_matches(&matches));
-    args.map_err(|why| why.to_string())
+    let matches = command.try_get_matches_from(arguments)?;
+    Ok(WorkerArgs::from_arg_matches(&matches)?)
 }

@@ -1,8 +1,9 @@
-//! [`Gateway`]: a gateway or a picker as a process.
+//! [`Gateway`]: a `covey gateway`, a `covey picker` or a third-party router, running as a child process.
 
 use std::net::SocketAddr;
 use std::process::Command;
 
+use anyhow::Result;
 use tempfile::TempDir;
 
 use super::child::Child;
@@ -12,7 +13,7 @@ use super::settings::Settings;
 /// A running gateway. It keeps its addresses when it restarts.
 #[derive(Debug)]
 pub struct Gateway {
-    /// Its directory contains the configuration file.
+    /// The process. Its temporary directory contains the configuration file.
     pub child: Child,
     /// Address for clients.
     pub listen: SocketAddr,
@@ -21,18 +22,20 @@ pub struct Gateway {
 }
 
 impl Gateway {
-    /// Starts the program `covey` on free ports. It is not ready yet.
-    pub fn start(name: &str, mut covey: Command, settings: &Settings) -> Result<Self, String> {
+    /// Starts `covey` on free ports. Call [`Self::ready`] before sending requests.
+    pub fn start(name: &str, mut covey: Command, settings: &Settings) -> Result<Self> {
         let dir = super::directory()?;
         covey.args(settings.write(dir.path())?);
         Self::start_in(name, covey, dir)
     }
 
-    /// Does the same for a command with its arguments, and with its files in `dir`.
-    pub fn start_in(name: &str, mut command: Command, dir: TempDir) -> Result<Self, String> {
-        let (listen, admin) = (free_address()?, free_address()?);
+    /// Like [`Self::start`], for a command that already has its arguments and whose files are in `dir`.
+    pub fn start_in(name: &str, mut command: Command, dir: TempDir) -> Result<Self> {
+        let listen = free_address()?;
+        let admin = free_address()?;
         command.arg(format!("--listen={listen}"));
         command.arg(format!("--admin-listen={admin}"));
+
         Ok(Self {
             child: Child::start(name, command, dir)?,
             listen,
@@ -41,7 +44,7 @@ impl Gateway {
     }
 
     /// Waits until the gateway is ready.
-    pub async fn ready(&mut self) -> Result<(), String> {
+    pub async fn ready(&mut self) -> Result<()> {
         let url = format!("http://{}/readyz", self.admin);
         self.child.until_ok(&url).await
     }

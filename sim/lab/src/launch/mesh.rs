@@ -1,15 +1,16 @@
-//! [`Mesh`]: the secret and the addresses with which gateways form a mesh.
+//! [`Mesh`]: the shared secret and the addresses that local gateways need to form a mesh.
 
 use std::hash::{BuildHasher as _, RandomState};
 use std::net::SocketAddr;
 use std::path::PathBuf;
 
+use anyhow::Result;
 use parking_lot::Mutex;
 use tempfile::TempDir;
 
 use super::ports::free_address;
 
-/// The settings that members share. The first member is the seed of the others.
+/// Generates the settings for each mesh member. The first member is the seed through which the others join.
 #[derive(Debug)]
 pub struct Mesh {
     dir: TempDir,
@@ -18,42 +19,51 @@ pub struct Mesh {
 
 impl Mesh {
     /// Creates a mesh with a random secret.
-    pub fn new() -> Result<Self, String> {
+    pub fn new() -> Result<Self> {
         let mesh = Self {
             dir: super::directory()?,
             addresses: Mutex::default(),
         };
-        let random = |part: u8| format!("{:016x}", RandomState::new().hash_one(part));
-        super::write_private(&mesh.secret_file(), &(0..4).map(random).collect::<String>())?;
+
+        // `RandomState` has random keys, so four of its hashes make a 32-byte secret without another dependency.
+        let secret: String = (0..4_u8)
+            .map(|part| format!("{:016x}", RandomState::new().hash_one(part)))
+            .collect();
+        super::write_private(&mesh.secret_file(), &secret)?;
         Ok(mesh)
     }
 
-    /// Returns the path of the secret.
+    /// Returns the path of the secret file.
     #[must_use]
     pub fn secret_file(&self) -> PathBuf {
         self.dir.path().join("secret")
     }
 
-    /// Returns the [settings](super::Settings::with) of a further member.
+    /// Allocates an address for a new member and returns the member's [settings](super::Settings::with).
     ///
     /// # Panics
     /// If no port is free.
     pub fn member(&self, name: &str) -> String {
-        let (own, secret) = (free_address().expect("a free port"), self.secret_file());
-        let mut text =
-            format!("mesh.name = '{name}'\nmesh.listen = '{own}'\nmesh.secret_file = {secret:?}\n");
+        let listen = free_address().expect("a free port");
+        let secret = self.secret_file();
+        let mut settings = format!(
+            "mesh.name = '{name}'\nmesh.listen = '{listen}'\nmesh.secret_file = {secret:?}\n"
+        );
+
         let mut addresses = self.addresses.lock();
-        text.extend(addresses.first().map(|seed| Self::seeds(&[*seed])));
-        addresses.push(own);
-        text
+        if let Some(seed) = addresses.first() {
+            settings += &Self::seeds(&[*seed]);
+        }
+        addresses.push(listen);
+        settings
     }
 
-    /// Returns the UDP addresses of the members, in the order of their creation.
+    /// Returns the members' UDP addresses, in creation order.
     pub fn addresses(&self) -> Vec<SocketAddr> {
         self.addresses.lock().clone()
     }
 
-    /// Returns the setting for these seeds.
+    /// Formats the `mesh.seeds` setting.
     #[must_use]
     pub fn seeds(addresses: &[SocketAddr]) -> String {
         let seeds: Vec<_> = addresses.iter().map(ToString::to_string).collect();

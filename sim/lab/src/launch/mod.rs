@@ -1,7 +1,6 @@
-//! Starts gateways, engine models and other programs on loopback, for measurements and for tests.
+//! Starts gateways, simulated engines and other programs on the loopback interface, for benchmarks and tests.
 //!
-//! Upholds: dropping a value ends what it has started. Errors are texts for the user, with the last output of the
-//! program.
+//! Dropping a handle stops whatever it started. When a program fails, the error includes its last lines of output.
 
 mod child;
 mod engine;
@@ -15,10 +14,10 @@ mod wait;
 use std::io::Write as _;
 use std::path::Path;
 
+use anyhow::{Context as _, Result};
 use tempfile::{NamedTempFile, TempDir};
 
-pub use child::Child;
-pub(crate) use child::resident_kib;
+pub use child::{Child, resident_kib};
 pub use engine::Engine;
 pub use envoy::Envoy;
 pub use gateway::Gateway;
@@ -27,25 +26,26 @@ pub use ports::{free_address, free_ports};
 pub use settings::Settings;
 pub use wait::Wait;
 
-/// Returns the builder of a client for plain HTTP. It reads no CA certificates, which takes long and can fail.
+/// Returns a builder for a plain HTTP client. CA certificates are not loaded, because that is slow and can fail.
 pub fn http() -> reqwest::ClientBuilder {
-    // An error means that a provider is installed already.
+    // An error only means that a provider is already installed.
     let _ = rustls::crypto::ring::default_provider().install_default();
     reqwest::Client::builder().no_proxy().tls_certs_only([])
 }
 
 /// Creates a temporary directory.
-pub fn directory() -> Result<TempDir, String> {
-    TempDir::new().map_err(|why| format!("no temporary directory: {why}"))
+pub fn directory() -> Result<TempDir> {
+    TempDir::new().context("cannot create a temporary directory")
 }
 
-/// Creates or replaces a file in one step. Only its owner can read it, as gateways require for secrets.
-pub fn write_private(path: &Path, text: &str) -> Result<(), String> {
-    let write = || -> std::io::Result<()> {
-        let mut file = NamedTempFile::new_in(path.parent().unwrap_or(path))?;
-        file.write_all(text.as_bytes())?;
-        file.persist(path)?;
-        Ok(())
-    };
-    write().map_err(|why| format!("{} cannot be written: {why}", path.display()))
+/// Atomically creates or replaces a file that only its owner can read, which gateways require for secrets.
+pub fn write_private(path: &Path, text: &str) -> Result<()> {
+    write_and_rename(path, text).with_context(|| format!("{} cannot be written", path.display()))
+}
+
+fn write_and_rename(path: &Path, text: &str) -> std::io::Result<()> {
+    let mut file = NamedTempFile::new_in(path.parent().unwrap_or(path))?;
+    file.write_all(text.as_bytes())?;
+    file.persist(path)?;
+    Ok(())
 }

@@ -1,22 +1,26 @@
-//! Loopback ports that stay free before a program binds them, and while it restarts.
+//! Allocates loopback ports that remain available until a program binds them, and while that program restarts.
 //!
-//! A process reserves a block of ports by listening on the first one. So tests and demos can run at the same time.
+//! Ports are divided into blocks. A process reserves a whole block by listening on its first port, which acts as a lock
+//! between processes. This lets tests and demos run concurrently.
 
 use std::collections::VecDeque;
 use std::net::{Ipv4Addr, SocketAddr, TcpListener, UdpSocket};
 use std::ops::Range;
 
+use anyhow::{Context as _, Result};
 use parking_lot::Mutex;
 
-/// Operating systems assign higher ports to outgoing connections, and for port 0.
+/// The ports to allocate from. They lie below the ephemeral range used for outgoing connections and for port 0.
 const PORTS: Range<u16> = 20_000..32_000;
 const BLOCK_PORTS: u16 = 50;
-/// A soak takes ports without end, so the oldest block is released.
+/// How many blocks a process may hold. A soak test keeps allocating ports, so the oldest block is eventually released.
 const BLOCKS_MAX: usize = 80;
 
-/// The blocks of one process.
+/// The port blocks that this process has reserved.
 struct Reservations {
+    /// One listener per block, newest first.
     listeners: VecDeque<TcpListener>,
+    /// The ports in the newest block that have not been handed out yet.
     unused: Range<u16>,
 }
 
@@ -28,8 +32,10 @@ impl Reservations {
         }
     }
 
+    /// Allocates `count` consecutive ports and returns the first, reserving a new block if necessary.
     fn take(&mut self, count: u16) -> Option<u16> {
         assert!(count < BLOCK_PORTS, "the ports fit into a block");
+
         if self.unused.len() < count.into() {
             let (first, listener) = PORTS
                 .step_by(BLOCK_PORTS.into())
@@ -38,20 +44,23 @@ impl Reservations {
             self.listeners.truncate(BLOCKS_MAX);
             self.unused = first + 1..first + BLOCK_PORTS;
         }
+
+        let first = self.unused.start;
         self.unused.start += count;
-        Some(self.unused.start - count)
+        Some(first)
     }
 }
 
-/// Returns the first of `count` successive ports that are free for TCP and UDP.
-pub fn free_ports(count: u16) -> Result<u16, String> {
-    static OWN: Mutex<Reservations> = Mutex::new(Reservations::new());
-    let first = OWN.lock().take(count);
-    first.ok_or_else(|| format!("the loopback ports {PORTS:?} are in use"))
+/// Returns the first of `count` consecutive ports that are free for TCP and UDP.
+pub fn free_ports(count: u16) -> Result<u16> {
+    static RESERVATIONS: Mutex<Reservations> = Mutex::new(Reservations::new());
+
+    let first = RESERVATIONS.lock().take(count);
+    first.with_context(|| format!("the loopback ports {PORTS:?} are in use"))
 }
 
 /// Returns an address that is free for TCP and UDP.
-pub fn free_address() -> Result<SocketAddr, String> {
+pub fn free_address() -> Result<SocketAddr> {
     free_ports(1).map(loopback)
 }
 
@@ -62,9 +71,12 @@ fn loopback(port: u16) -> SocketAddr {
 /// Reserves a block, unless one of its ports is in use.
 fn reserve(first: u16) -> Option<TcpListener> {
     let listener = TcpListener::bind(loopback(first)).ok()?;
-    let is_free = |at| TcpListener::bind(at).is_ok() && UdpSocket::bind(at).is_ok();
     let mut others = (first + 1..first + BLOCK_PORTS).map(loopback);
     others.all(is_free).then_some(listener)
+}
+
+fn is_free(address: SocketAddr) -> bool {
+    TcpListener::bind(address).is_ok() && UdpSocket::bind(address).is_ok()
 }
 
 #[cfg(test)]

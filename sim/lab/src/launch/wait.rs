@@ -3,45 +3,50 @@
 use std::fmt::Debug;
 use std::time::Duration;
 
+use anyhow::{Result, bail};
 use tokio::time::{Instant, sleep};
 
 /// Deadline and poll interval.
 #[derive(Clone, Copy, Debug)]
 pub struct Wait {
-    /// Time after which waiting fails.
+    /// How long to wait before giving up.
     pub timeout: Duration,
-    /// Longest time between two polls. The interval is an eighth of the time so far.
+    /// The longest pause between polls. Up to this limit, the pause is an eighth of the time waited so far.
     pub interval_max: Duration,
 }
 
 impl Wait {
-    /// For conditions whose time is measured.
+    /// Polls frequently, for callers that measure how long the wait takes.
     pub const PRECISE: Self = Self {
         interval_max: Duration::from_millis(20),
         ..Self::DEFAULT
     };
-    /// For all others. Only a fault reaches this deadline, also on a busy machine.
+    /// Suits most waits. The timeout is generous, so that even on a busy machine only a real failure reaches it.
     pub const DEFAULT: Self = Self {
         timeout: Duration::from_secs(90),
         interval_max: Duration::from_millis(250),
     };
 
-    /// Reads a value until it meets a condition, and returns it. The error contains the last value.
+    /// Calls `read` until its result satisfies `holds`, and returns that result.
+    ///
+    /// # Errors
+    /// On timeout. The message includes the description `what` and the last value read.
     pub async fn until<T: Debug>(
         self,
         what: &str,
         mut read: impl AsyncFnMut() -> T,
         mut holds: impl FnMut(&T) -> bool,
-    ) -> Result<T, String> {
+    ) -> Result<T> {
         let started = Instant::now();
         loop {
             let value = read().await;
             if holds(&value) {
                 return Ok(value);
             }
+
             let waited = started.elapsed();
             if waited > self.timeout {
-                return Err(format!("timed out after {waited:.0?}: {what}: {value:?}"));
+                bail!("timed out after {waited:.0?}: {what}: {value:?}");
             }
             sleep((waited / 8).clamp(Duration::from_millis(1), self.interval_max)).await;
         }

@@ -1,62 +1,63 @@
-//! Client that sends chats with scripted responses and measures them.
+//! An HTTP client that sends chat requests to simulated engines and measures the responses.
 //!
-//! Upholds: a response that differs from its script is an error, so a gateway that corrupts responses cannot go
-//! unnoticed.
+//! Each request carries a *script*: the text that the simulated engine must generate. A response that differs from its
+//! script is an error, so a gateway cannot corrupt responses unnoticed.
 
 use std::fmt;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use anyhow::{Context as _, Result};
+use covey_sim::workload::Message;
+use covey_worker::http::chat_job;
 use reqwest::header::{CONTENT_TYPE, HeaderMap};
 use reqwest::{RequestBuilder, Response};
 use serde_json::{Value, json};
 
-use covey_sim::workload::Message;
-use covey_worker::http::chat_job;
+/// A request fails after this long without receiving data.
+const READ_TIMEOUT: Duration = Duration::from_secs(60);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(30);
+/// How many characters of a bad response an error message includes.
+const EXCERPT_CHARS_MAX: usize = 200;
 
-/// Time without data after which a request fails.
-const SILENCE_MAX: Duration = Duration::from_secs(60);
-/// Longest time to connect.
-const CONNECT_MAX: Duration = Duration::from_secs(30);
-/// Characters of an error response that are quoted.
-const QUOTE_CHARS_MAX: usize = 200;
-
-/// A chat and the response that the engine model sends.
+/// A chat request, together with its scripted response.
 #[derive(Clone, Copy, Debug)]
 pub struct Chat<'a> {
     /// Model name.
     pub model: &'a str,
     /// The conversation.
     pub messages: &'a [Message],
-    /// The response.
+    /// The text that the engine must generate.
     pub answer: &'a str,
 }
 
-/// Form of a request.
+/// How a [`Chat`] is encoded as a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Form {
     /// A chat with a streamed response.
     Streamed,
     /// A chat with a non-streaming response.
     Whole,
-    /// The token ids of the chat, with a streamed response.
+    /// A completion request with the chat's token IDs as its prompt, and a streamed response.
     TokenIds,
     /// Like `Streamed`, with a copy of the script outside `metadata`, which LiteLLM does not forward.
     ForAnyProxy,
 }
 
 impl Chat<'_> {
-    /// Returns the body of the request. The script is in `metadata` because some routers drop fields that OpenAI's API
-    /// does not have.
+    /// Builds the JSON request body. The script goes in `metadata`, because some routers drop fields that are not part
+    /// of the OpenAI API.
     ///
     /// # Errors
     /// If the engine model rejects the chat.
-    pub fn body(&self, form: Form) -> Result<Value, String> {
+    pub fn body(&self, form: Form) -> Result<Value> {
         let metadata = json!({"covey_script": self.answer});
         let mut body =
             json!({"model": self.model, "messages": self.messages, "metadata": metadata});
+
         if form == Form::TokenIds {
-            let job = chat_job(body.to_string().as_bytes()).map_err(|error| error.to_string())?;
+            // Tokenize the chat exactly as the engine would.
+            let job = chat_job(body.to_string().as_bytes())?;
             body = json!({"model": self.model, "prompt": job.prompt(), "metadata": metadata});
         }
         if form == Form::ForAnyProxy {
@@ -70,29 +71,29 @@ impl Chat<'_> {
     }
 }
 
-/// A response.
+/// Measurements from a complete and correct response.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Reply {
-    /// Time from sending to the first token.
+    /// Time to first token, measured from when the request was sent.
     pub ttft: Duration,
-    /// Tokens of the prompt, as the engine reports them.
+    /// The prompt length reported by the engine.
     pub prompt_tokens: u64,
-    /// Those that were in the engine's cache.
+    /// How many prompt tokens hit the engine's cache.
     pub cached_tokens: u64,
-    /// The engine, as Covey's gateways report it.
+    /// The worker that the gateway says it selected. Only Covey reports this.
     pub worker: Option<String>,
-    /// The engine, as it reports itself (`system_fingerprint`).
+    /// The name that the engine reported in `system_fingerprint`.
     pub engine: String,
-    /// Cached tokens that the gateway predicted.
+    /// How many cached tokens the gateway predicted.
     pub predicted_tokens: Option<u64>,
-    /// Time in which the gateway selected the engine.
+    /// How long the gateway took to select the worker, in microseconds.
     pub lookup_us: Option<f64>,
 }
 
-/// Reason for a missing response.
+/// Why a request did not get a correct response.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Failure {
-    /// The server does not respond. Sending the request to another one is safe.
+    /// The server did not respond. The request can safely be retried on another server.
     Unreachable(String),
     /// The server rejected the request.
     Refused {
@@ -101,7 +102,7 @@ pub enum Failure {
         /// Start of the body.
         body: String,
     },
-    /// The response broke off.
+    /// The response was truncated, or ended with an error event.
     Cut(String),
     /// The response is complete but differs from the script.
     Wrong(String),
@@ -110,39 +111,47 @@ pub enum Failure {
 impl fmt::Display for Failure {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Unreachable(why) => write!(f, "no response: {why}"),
+            Self::Unreachable(error) => write!(f, "no response: {error}"),
             Self::Refused { status, body } => write!(f, "status {status}: {body}"),
-            Self::Cut(why) => write!(f, "the response broke off: {why}"),
-            Self::Wrong(why) => write!(f, "wrong response: {why}"),
+            Self::Cut(error) => write!(f, "the response broke off: {error}"),
+            Self::Wrong(error) => write!(f, "wrong response: {error}"),
         }
     }
 }
 
 impl std::error::Error for Failure {}
 
-/// Client with reused connections. Cheap to clone.
+/// An HTTP client with a connection pool. Cheap to clone.
 #[derive(Clone, Debug)]
 pub struct Client {
     http: reqwest::Client,
-    /// API key of chats.
+    /// The API key sent with each chat request.
     key: Option<Arc<str>>,
-    /// Header that names the conversation of chats, and the conversation's number.
-    session: Option<(Arc<str>, usize)>,
+    session: Option<SessionHeader>,
+}
+
+/// The header that carries a session ID.
+#[derive(Clone, Debug)]
+struct SessionHeader {
+    name: Arc<str>,
+    conversation: usize,
 }
 
 impl Client {
     /// Creates a client.
     ///
     /// # Errors
-    /// If TLS cannot be set up. The HTTP library requires it also for plain HTTP.
-    pub fn new() -> Result<Self, String> {
-        let client = crate::launch::http().tcp_nodelay(true);
-        let client = client
-            .connect_timeout(CONNECT_MAX)
-            .read_timeout(SILENCE_MAX)
-            .build();
+    /// If TLS cannot be initialized, which reqwest requires even for plain HTTP.
+    pub fn new() -> Result<Self> {
+        let http = crate::launch::http()
+            .tcp_nodelay(true)
+            .connect_timeout(CONNECT_TIMEOUT)
+            .read_timeout(READ_TIMEOUT)
+            .build()
+            .context("cannot create an HTTP client")?;
+
         Ok(Self {
-            http: client.map_err(|why| format!("no HTTP client: {why}"))?,
+            http,
             key: None,
             session: None,
         })
@@ -155,10 +164,13 @@ impl Client {
         Self { key, ..self }
     }
 
-    /// Returns a client that names a conversation in `header`, if there is one.
-    pub(super) fn in_session(&self, header: Option<&str>, number: usize) -> Self {
+    /// Returns a client that sends the conversation's session ID in `header`, if a header is given.
+    pub(super) fn in_session(&self, header: Option<&str>, conversation: usize) -> Self {
         Self {
-            session: header.map(|header| (header.into(), number)),
+            session: header.map(|name| SessionHeader {
+                name: name.into(),
+                conversation,
+            }),
             ..self.clone()
         }
     }
@@ -166,49 +178,53 @@ impl Client {
     /// Sends a chat to `base` (`http://host:port`) and reads the streamed response.
     ///
     /// # Errors
-    /// If there is no complete response that equals the script.
+    /// If the request fails, or the response is incomplete or differs from the script.
     pub async fn chat(&self, base: &str, chat: Chat<'_>) -> Result<Reply, Failure> {
         self.send(base, chat, Form::Streamed).await
     }
 
-    /// Sends a chat in one of the forms and reads the response.
+    /// Sends a chat to `base` (`http://host:port`) in the given form, and reads the whole response.
     ///
     /// # Errors
-    /// If there is no complete response that equals the script.
+    /// If the request fails, or the response is incomplete or differs from the script.
     pub async fn send(&self, base: &str, chat: Chat<'_>, form: Form) -> Result<Reply, Failure> {
         let path = if form == Form::TokenIds {
             "completions"
         } else {
             "chat/completions"
         };
-        let mut request = self
-            .http
-            .post(format!("{base}/v1/{path}"))
-            .json(&chat.body(form).map_err(Failure::Wrong)?);
+        let body = chat
+            .body(form)
+            .map_err(|error| Failure::Wrong(format!("{error:#}")))?;
+        let mut request = self.http.post(format!("{base}/v1/{path}")).json(&body);
+        // The request holds a serialized copy, so free the prompt instead of keeping it for the whole response.
+        drop(body);
+
         if let Some(key) = &self.key {
             request = request.bearer_auth(key);
         }
-        if let Some((header, number)) = &self.session {
-            request = request.header(&**header, format!("conversation-{number}"));
+        if let Some(SessionHeader { name, conversation }) = &self.session {
+            request = request.header(&**name, format!("conversation-{conversation}"));
         }
+
         let sent = Instant::now();
         let mut response = open(request).await?;
-        let mut reading = Reading::default();
+        let mut parser = ResponseParser::default();
         while let Some(bytes) = response
             .chunk()
             .await
-            .map_err(|why| Failure::Cut(cause(&why)))?
+            .map_err(|error| Failure::Cut(cause(&error)))?
         {
-            reading.push(&bytes, sent.elapsed())?;
+            parser.push(&bytes, sent.elapsed())?;
         }
-        reading.finish(chat.answer, response.headers())
+        parser.finish(chat.answer, response.headers())
     }
 
-    /// Sends a JSON body and returns the body of the response.
+    /// Posts a JSON body and returns the response body.
     ///
     /// # Errors
-    /// If there is no complete and successful response.
-    pub async fn post_json(&self, url: &str, body: String) -> Result<String, String> {
+    /// If the request fails or the status is not 2xx.
+    pub async fn post_json(&self, url: &str, body: String) -> Result<String> {
         let request = self.http.post(url).header(CONTENT_TYPE, "application/json");
         text(request.body(body)).await
     }
@@ -217,161 +233,177 @@ impl Client {
     ///
     /// # Errors
     /// If the engine does not accept it.
-    pub async fn fault(&self, base: &str, fault: &Value) -> Result<(), String> {
-        let done = open(self.http.post(format!("{base}/covey/fault")).json(fault)).await;
-        done.map(drop)
-            .map_err(|why| format!("{base}, fault {fault}: {why}"))
+    pub async fn fault(&self, base: &str, fault: &Value) -> Result<()> {
+        let request = self.http.post(format!("{base}/covey/fault")).json(fault);
+        open(request)
+            .await
+            .with_context(|| format!("{base}, fault {fault}"))?;
+        Ok(())
     }
 
     /// Sends an empty POST.
     ///
     /// # Errors
-    /// If there is no successful response in time.
-    pub async fn post(&self, url: &str, timeout: Duration) -> Result<(), String> {
+    /// If the request fails or times out, or the status is not 2xx.
+    pub async fn post(&self, url: &str, timeout: Duration) -> Result<()> {
         text(self.http.post(url).timeout(timeout)).await.map(drop)
     }
 
     /// Sends a DELETE request.
-    pub(super) async fn delete(&self, url: &str) -> Result<(), String> {
+    ///
+    /// # Errors
+    /// If the request fails or the status is not 2xx.
+    pub async fn delete(&self, url: &str) -> Result<()> {
         text(self.http.delete(url)).await.map(drop)
     }
 
-    /// Returns a page as text.
+    /// Sends a GET request and returns the response body.
     ///
     /// # Errors
-    /// If there is no successful response in time.
-    pub async fn page(&self, url: &str, timeout: Duration) -> Result<String, String> {
+    /// If the request fails or times out, or the status is not 2xx.
+    pub async fn page(&self, url: &str, timeout: Duration) -> Result<String> {
         text(self.http.get(url).timeout(timeout)).await
     }
 }
 
-/// Sends a request, and returns its response if the status is a success.
+/// Sends a request and waits for the response headers. Any status other than 2xx is an error.
 pub(crate) async fn open(request: RequestBuilder) -> Result<Response, Failure> {
     let response = request
         .send()
         .await
-        .map_err(|why| Failure::Unreachable(cause(&why)))?;
+        .map_err(|error| Failure::Unreachable(cause(&error)))?;
     let status = response.status();
     if status.is_success() {
         return Ok(response);
     }
-    let body = response
-        .text()
-        .await
-        .unwrap_or_default()
-        .chars()
-        .take(QUOTE_CHARS_MAX)
-        .collect();
+
+    let body = response.text().await.unwrap_or_default();
     Err(Failure::Refused {
         status: status.as_u16(),
-        body,
+        body: excerpt(body.as_bytes()),
     })
 }
 
-async fn text(request: RequestBuilder) -> Result<String, String> {
-    let response = open(request).await.map_err(|why| why.to_string())?;
-    response.text().await.map_err(|why| cause(&why))
+/// Sends a request and returns the body of a successful response.
+async fn text(request: RequestBuilder) -> Result<String> {
+    Ok(open(request).await?.text().await?)
 }
 
-/// The received part of a response: server-sent events, or one JSON object without a line end.
+/// Returns the start of a response, for use in an error message.
+fn excerpt(bytes: &[u8]) -> String {
+    String::from_utf8_lossy(bytes)
+        .chars()
+        .take(EXCERPT_CHARS_MAX)
+        .collect()
+}
+
+/// An incremental parser for a response body: either server-sent events, or one JSON object without a newline.
 #[derive(Debug, Default)]
-struct Reading {
-    rest: Vec<u8>,
-    first: Option<Duration>,
-    last: Duration,
+struct ResponseParser {
+    /// The bytes received since the last newline.
+    partial_line: Vec<u8>,
+    /// The time to first token, once any text has arrived.
+    ttft: Option<Duration>,
+    /// When the latest chunk arrived, measured from when the request was sent.
+    elapsed: Duration,
+    /// The text generated so far.
     text: String,
     usage: Value,
     engine: String,
+    /// Whether the stream's final `[DONE]` event has arrived.
     is_done: bool,
 }
 
-impl Reading {
-    fn push(&mut self, bytes: &[u8], since: Duration) -> Result<(), Failure> {
-        self.last = since;
-        self.rest.extend_from_slice(bytes);
-        while let Some(end) = self.rest.iter().position(|byte| *byte == b'\n') {
-            let line: Vec<u8> = self.rest.drain(..=end).collect();
+impl ResponseParser {
+    /// Appends a chunk that arrived `elapsed` after the request was sent, and parses the lines that it completes.
+    fn push(&mut self, bytes: &[u8], elapsed: Duration) -> Result<(), Failure> {
+        self.elapsed = elapsed;
+        self.partial_line.extend_from_slice(bytes);
+
+        while let Some(end) = self.partial_line.iter().position(|byte| *byte == b'\n') {
+            let line: Vec<u8> = self.partial_line.drain(..=end).collect();
             match line.strip_prefix(b"data:").map(<[u8]>::trim_ascii) {
                 Some(b"[DONE]") => self.is_done = true,
-                Some(data) => self.read(data)?,
+                Some(data) => self.parse_message(data)?,
                 None => {}
             }
         }
         Ok(())
     }
 
-    fn read(&mut self, json: &[u8]) -> Result<(), Failure> {
-        let quote = || {
-            String::from_utf8_lossy(json)
-                .chars()
-                .take(QUOTE_CHARS_MAX)
-                .collect::<String>()
-        };
-        let mut part: Value = serde_json::from_slice(json)
-            .map_err(|why| Failure::Wrong(format!("{why} in {:?}", quote())))?;
-        if part.get("error").is_some() {
-            return Err(Failure::Cut(quote()));
+    /// Collects the generated text and token usage from one stream event, or from a whole non-streaming response.
+    fn parse_message(&mut self, json: &[u8]) -> Result<(), Failure> {
+        let mut message: Value = serde_json::from_slice(json)
+            .map_err(|error| Failure::Wrong(format!("{error} in {:?}", excerpt(json))))?;
+        if message.get("error").is_some() {
+            return Err(Failure::Cut(excerpt(json)));
         }
-        let choice = &part["choices"][0];
-        let texts = [
+
+        // Streaming chats, non-streaming chats and completions each put the text in a different field.
+        let choice = &message["choices"][0];
+        let text_fields = [
             &choice["delta"]["content"],
             &choice["message"]["content"],
             &choice["text"],
         ];
-        if let Some(text) = texts
-            .into_iter()
-            .find_map(Value::as_str)
-            .filter(|text| !text.is_empty())
+        if let Some(text) = text_fields.into_iter().find_map(Value::as_str)
+            && !text.is_empty()
         {
-            self.first.get_or_insert(self.last);
+            self.ttft.get_or_insert(self.elapsed);
             self.text.push_str(text);
         }
-        if part["usage"].is_object() {
-            self.usage = part["usage"].take();
-            part["system_fingerprint"]
-                .as_str()
-                .unwrap_or_default()
-                .clone_into(&mut self.engine);
+
+        if message["usage"].is_object() {
+            self.usage = message["usage"].take();
+            let fingerprint = message["system_fingerprint"].as_str().unwrap_or_default();
+            fingerprint.clone_into(&mut self.engine);
         }
         Ok(())
     }
 
-    fn finish(mut self, answer: &str, headers: &HeaderMap) -> Result<Reply, Failure> {
-        let rest = std::mem::take(&mut self.rest);
+    /// Checks that the response is complete and matches `script`, and returns its measurements.
+    fn finish(mut self, script: &str, headers: &HeaderMap) -> Result<Reply, Failure> {
+        // Without `[DONE]`, the remaining bytes must be a non-streaming response. Anything else was truncated.
         if !self.is_done {
-            self.read(&rest)
+            let body = std::mem::take(&mut self.partial_line);
+            self.parse_message(&body)
                 .map_err(|_| Failure::Cut(format!("after {} bytes of text", self.text.len())))?;
         }
-        if self.text != answer {
-            let why = format!(
+
+        if self.text != script {
+            return Err(Failure::Wrong(format!(
                 "{} bytes of text differ from the script's {}",
                 self.text.len(),
-                answer.len()
-            );
-            return Err(Failure::Wrong(why));
+                script.len()
+            )));
         }
-        let count = |value: &Value| {
-            value
-                .as_u64()
-                .ok_or_else(|| Failure::Wrong(format!("usage: {}", self.usage)))
+        let Some(ttft) = self.ttft else {
+            return Err(Failure::Wrong("no text".to_owned()));
         };
-        let header = |name: &str| headers.get(name).and_then(|value| value.to_str().ok());
+
         Ok(Reply {
+            ttft,
+            prompt_tokens: self.token_count("/prompt_tokens")?,
+            cached_tokens: self.token_count("/prompt_tokens_details/cached_tokens")?,
+            worker: parse_header(headers, "x-covey-worker"),
             engine: self.engine,
-            ttft: self
-                .first
-                .ok_or_else(|| Failure::Wrong("no text".to_owned()))?,
-            prompt_tokens: count(&self.usage["prompt_tokens"])?,
-            cached_tokens: count(&self.usage["prompt_tokens_details"]["cached_tokens"])?,
-            worker: header("x-covey-worker").map(str::to_owned),
-            predicted_tokens: header("x-covey-predicted-tokens")
-                .and_then(|tokens| tokens.parse().ok()),
-            lookup_us: header("x-covey-lookup-us").and_then(|us| us.parse().ok()),
+            predicted_tokens: parse_header(headers, "x-covey-predicted-tokens"),
+            lookup_us: parse_header(headers, "x-covey-lookup-us"),
         })
+    }
+
+    /// Returns the number at a JSON pointer within the `usage` object.
+    fn token_count(&self, pointer: &str) -> Result<u64, Failure> {
+        let count = self.usage.pointer(pointer).and_then(Value::as_u64);
+        count.ok_or_else(|| Failure::Wrong(format!("usage: {}", self.usage)))
     }
 }
 
-/// Returns an error with its causes.
+fn parse_header<T: std::str::FromStr>(headers: &HeaderMap, name: &str) -> Option<T> {
+    headers.get(name)?.to_str().ok()?.parse().ok()
+}
+
+/// Formats an error followed by its chain of causes, separated by colons.
 pub(crate) fn cause(error: &dyn std::error::Error) -> String {
     let causes = std::iter::successors(Some(error), |error| error.source());
     causes
@@ -388,11 +420,11 @@ mod tests {
         r#""usage":{"prompt_tokens":9,"prompt_tokens_details":{"cached_tokens":4}}"#;
 
     fn read(text: &str, piece: usize) -> Result<Reply, Failure> {
-        let mut reading = Reading::default();
+        let mut parser = ResponseParser::default();
         for (at, bytes) in text.as_bytes().chunks(piece).enumerate() {
-            reading.push(bytes, Duration::from_millis(at as u64))?;
+            parser.push(bytes, Duration::from_millis(at as u64))?;
         }
-        reading.finish("grün", &HeaderMap::new())
+        parser.finish("grün", &HeaderMap::new())
     }
 
     #[test]

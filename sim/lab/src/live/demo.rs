@@ -1,47 +1,49 @@
-//! `covey-sim demo`: the same conversations through Covey, a stick table and gateways without the mesh, first in calm
-//! traffic and then in overload.
+//! `covey-sim demo`: sends the same conversations through several routing *methods*, first under normal load and then
+//! under overload. By default, the methods are Covey, a stick table (session affinity), and Covey without its mesh.
 //!
-//! Each arm has its own engines, and all run at the same time. So a busy machine affects them equally.
+//! Each method gets a separate *fleet* of gateways and simulated engines. All fleets run concurrently, so a busy
+//! machine affects them equally.
 
 use std::io::{IsTerminal as _, stdout};
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::time::{Duration, SystemTime};
 
+use anyhow::{Result, bail};
 use clap::Args;
+use covey_sim::workload::generate::RAMP;
+use covey_sim::workload::{Kind, Recording, RecordingConfig, Shape, Workload};
 use futures_util::future::try_join_all;
-use tempfile::TempDir;
 use tokio::time::Instant;
 
-use super::arm::{Arm, installed};
 use super::client::{Client, Form};
 use super::fault::Fault;
 use super::fleet::Fleet;
 use super::load::{Balance, Load, Pace, Player};
+use super::method::{Method, installed};
 use super::progress::Progress;
 use super::report::{Run, finish, print, table};
 use super::setup::Setup;
 use super::{Options, interruptible, optimum, simulated, up_to};
-use covey_sim::workload::generate::RAMP;
-use covey_sim::workload::{Kind, Recording, RecordingConfig, Shape, Workload};
+use crate::launch::directory;
 
-/// How recorded conversations are played: longer pauses and responses are shortened.
+/// Limits for replaying recorded conversations. Longer pauses and responses are shortened.
 const RECORDING: RecordingConfig = RecordingConfig {
     gap_max: Duration::from_millis(500),
     answer_tokens_max: 512,
 };
-/// Conversations in the overload, for each one in calm traffic. By default, about half of them fit into the caches.
+/// How many times more conversations run during overload. With the defaults, about half of them fit in the caches.
 const OVERLOAD_FACTOR: usize = 4;
-/// Throughputs within this ratio are a tie: runs this short differ by several percent between seeds.
+/// Throughputs within this ratio count as a tie, because runs this short vary by several percent between seeds.
 const TIE_RATIO: f64 = 1.1;
-/// Conversations at the same time while the dashboard stays open.
-const STAY_LIVE: usize = 6;
-/// Time at which `make demo` was started, in seconds since 1970.
+/// Concurrent conversations while the dashboard stays open after the comparison.
+const STAY_CONCURRENCY: usize = 6;
+/// The environment variable in which `make demo` passes its start time, in Unix seconds.
 const STARTED_VARIABLE: &str = "COVEY_DEMO_STARTED";
 
 /// Arguments of `covey-sim demo`.
 #[derive(Args, Clone, Debug)]
-// Few slow engines, so that they saturate long before unoptimized gateways on two cores do.
+// Use a few slow engines, so that they saturate long before unoptimized gateways on two cores do.
 #[command(
     mut_arg("gateways", |arg| arg.default_value("4")),
     mut_arg("workers", |arg| arg.default_value("4")),
@@ -49,24 +51,24 @@ const STARTED_VARIABLE: &str = "COVEY_DEMO_STARTED";
     mut_arg("prefill_tokens_per_s", |arg| arg.default_value("8000"))
 )]
 pub struct DemoArgs {
-    /// Gateways to compare. They run at the same time
+    /// Routing methods to compare. They run concurrently
     #[arg(
         long,
         value_delimiter = ',',
         value_enum,
-        default_value = "mesh,stick-table,off"
+        default_value = "covey,stick-table,off"
     )]
-    arms: Vec<Arm>,
-    /// Fault during the run with the mesh
+    methods: Vec<Method>,
+    /// Fault to inject into the `covey` method's run
     #[arg(long, value_enum)]
     fault: Option<Fault>,
-    /// Number of conversations in calm traffic
+    /// Total number of conversations under normal load
     #[arg(long, default_value_t = 16, value_parser = up_to(100_000), conflicts_with = "conversations")]
     sessions: usize,
-    /// Conversations at the same time. The overload has four times as many
+    /// Number of concurrent conversations. The overload phase has four times as many
     #[arg(long, default_value_t = 12, value_parser = up_to(10_000))]
     live: usize,
-    /// Duration of the overload; 0 skips it. So do --fault, --conversations and --simulate
+    /// Duration of the overload phase. The phase is skipped with 0, --fault, --conversations or --simulate
     #[arg(long, default_value_t = 30, value_parser = clap::value_parser!(u64).range(..=3_600), conflicts_with_all = ["fault", "conversations", "simulate"])]
     overload_seconds: u64,
     /// Mean pause between a response and the next request, in milliseconds
@@ -76,14 +78,13 @@ pub struct DemoArgs {
     /// plain or .zst
     #[arg(long, value_name = "FILE")]
     conversations: Option<PathBuf>,
-    /// Record the calm run with the mesh to this new file with `covey trace`, for `covey-sim run --trace`
+    /// Record the `covey` method under normal load to this new file, for `covey-sim run --trace`
     #[arg(long, value_name = "FILE", conflicts_with = "fault")]
     record: Option<PathBuf>,
-    /// Repeat the run with the mesh in the simulator, from its conversations and from its recording, and compare the
-    /// results
+    /// Repeat the `covey` method's run in the simulator, from both its workload and its trace, and compare the results
     #[arg(long, conflicts_with_all = ["fault", "conversations", "think_ms", "stay"])]
     simulate: bool,
-    /// Continue with light load until Ctrl-C, with the dashboard. This is the default on a terminal
+    /// Keep the dashboard open under light load until Ctrl-C. This is the default on a terminal
     #[arg(long)]
     stay: bool,
     #[command(flatten, next_help_heading = "Fleet")]
@@ -91,38 +92,41 @@ pub struct DemoArgs {
 }
 
 impl DemoArgs {
-    fn check(&self) -> Result<(), &'static str> {
+    /// Rejects flag combinations that the demo cannot run.
+    fn check(&self) -> Result<()> {
         if self.fault.is_some_and(Fault::needs_events) {
-            return Err(
-                "this fault needs engines with KV events: use `covey-sim live events --faults`",
-            );
+            bail!("this fault needs engines with KV events: use `covey-sim live events --faults`");
         }
         if self.fault.is_some() && self.options.gateways < 2 {
-            return Err("--fault needs at least two gateways");
+            bail!("--fault needs at least two gateways");
         }
-        if (self.simulate || self.record.is_some() || self.fault.is_some())
-            && !self.arms.contains(&Arm::Mesh)
-        {
-            return Err("--fault, --simulate and --record need `mesh` in --arms");
+
+        let needs_covey = self.simulate || self.record.is_some() || self.fault.is_some();
+        if needs_covey && !self.methods.contains(&Method::Covey) {
+            bail!("--fault, --simulate and --record need `covey` in --methods");
         }
         Ok(())
     }
 
+    /// Returns the distributions that generated conversations are drawn from.
     fn shape(&self) -> Shape {
         Kind::CodingAgents
             .shape()
             .with_think_s(self.think_ms as f64 / 1e3)
     }
 
-    fn calm(&self) -> Result<Load, String> {
+    /// Returns the load for the first phase: recorded conversations if a file is given, and generated ones otherwise.
+    fn normal_load(&self) -> Result<Load> {
         let seed = self.options.seed;
+        let workload = match &self.conversations {
+            Some(file) => read_conversations(file)?,
+            None => Workload::longest_first(&self.shape(), self.sessions, seed),
+        };
+
         Ok(Load {
-            workload: match &self.conversations {
-                Some(file) => recorded(file)?,
-                None => Workload::longest_first(&self.shape(), self.sessions, seed),
-            },
+            workload,
             pace: Pace::Closed {
-                live: self.live,
+                concurrency: self.live,
                 ramp: RAMP,
             },
             form: Form::Streamed,
@@ -130,17 +134,25 @@ impl DemoArgs {
         })
     }
 
+    /// Returns the load for the overload phase, or `None` if that phase is skipped.
     fn overload(&self) -> Option<Load> {
         let is_skipped = self.fault.is_some() || self.conversations.is_some() || self.simulate;
-        // With the same seed, the caches would already have these conversations.
+        let seconds = self.overload_seconds;
+        if is_skipped || seconds == 0 {
+            return None;
+        }
+
+        // Use a different seed, because the first phase's conversations are already cached.
         let seed = self.options.seed.wrapping_add(1);
-        let (live, seconds) = (self.live * OVERLOAD_FACTOR, self.overload_seconds);
-        // More than the clients can finish: an average conversation has over 1,000 output tokens.
-        let rounds = seconds / self.options.decode_step_ms.max(1);
-        (seconds > 0 && !is_skipped).then(|| Load {
-            workload: Workload::new(&self.shape(), live * (rounds as usize + 2), seed),
+        let concurrency = self.live * OVERLOAD_FACTOR;
+
+        // Generate more conversations than the clients can finish. An average conversation has over 1,000 output
+        // tokens, so it takes at least `decode_step_ms` seconds.
+        let sessions_per_client = (seconds / self.options.decode_step_ms.max(1)) as usize + 2;
+        Some(Load {
+            workload: Workload::new(&self.shape(), concurrency * sessions_per_client, seed),
             pace: Pace::Timed {
-                live,
+                concurrency,
                 duration: Duration::from_secs(seconds),
             },
             form: Form::Streamed,
@@ -149,20 +161,24 @@ impl DemoArgs {
     }
 }
 
-/// Runs the demo and prints its results. Exit code 1 if a check has failed.
+/// Runs the demo and prints its results. The exit code is 1 if a check failed.
 ///
 /// # Errors
 /// If a process cannot start, or the conversations cannot be read.
-pub async fn run(args: &DemoArgs) -> Result<ExitCode, String> {
-    let (started, is_json) = (Instant::now(), args.options.json);
+pub async fn run(args: &DemoArgs) -> Result<ExitCode> {
+    let started = Instant::now();
+    let is_json = args.options.json;
     args.check()?;
-    let mut load = args.calm()?;
-    let (runs, mesh) = interruptible(compare(args, &load)).await?;
-    let text = format!("{}\n{NEXT}\n", duration(started.elapsed()));
+
+    let mut load = args.normal_load()?;
+    let (runs, covey_fleet) = interruptible(compare(args, &load)).await?;
+    let text = format!("{}\n{NEXT_STEPS}\n", elapsed_message(started.elapsed()));
     let code = finish(&text, &runs, is_json)?;
-    if args.stay || (stdout().is_terminal() && !args.simulate && !is_json) {
-        // Ctrl-C ends the demo as intended.
-        let _ = interruptible(stay(args, mesh, &mut load)).await;
+
+    let is_interactive = stdout().is_terminal() && !args.simulate && !is_json;
+    if args.stay || is_interactive {
+        // Ctrl-C is the normal way to end the demo from here on, so the interruption is not an error.
+        let _ = interruptible(keep_dashboard_open(args, covey_fleet, &mut load)).await;
     } else {
         print(
             "On a terminal, or with --stay, the demo ends with the dashboard.\n",
@@ -175,166 +191,207 @@ pub async fn run(args: &DemoArgs) -> Result<ExitCode, String> {
 const OVERLOAD_CAVEAT: &str = "Short pauses and short outputs, the demo's defaults, are the best case for Covey.\n\
     See gateway-plugin/docs/overload.md for workloads where it gains less or loses.\n\n";
 
-const NEXT: &str = "Next: README.md shows how to enable the mesh. `make demo ARGS='--fault kill'` kills a gateway.";
+const NEXT_STEPS: &str = "Next: README.md shows how to enable the mesh. `make demo ARGS='--fault kill'` kills a gateway.";
 
-/// Runs both loads, and prints the results after each. Returns them, and the fleet with the mesh.
-async fn compare(args: &DemoArgs, load: &Load) -> Result<(Vec<Run>, Option<Fleet>), String> {
+/// Runs both phases and prints the results after each. Returns all results, and Covey's fleet, which is still running.
+async fn compare(args: &DemoArgs, load: &Load) -> Result<(Vec<Run>, Option<Fleet>)> {
     let Options {
         gateways,
         workers,
         json,
         ..
     } = args.options;
-    let (client, mut fleets) = (Client::new()?, Vec::new());
-    for arm in installed(&args.arms, &args.options) {
-        let setup = Setup::new(&args.options, arm);
-        let setup = Setup {
-            fault: args.fault.filter(|_| arm == Arm::Mesh),
-            ..setup
-        };
-        fleets.push((setup, Fleet::start(&setup, &client).await?));
-    }
-    print(
-        &format!(
-            "Agents talk to {workers} simulated LLM engines. Each method has its own engines.\n\
-             Covey has {gateways} real gateways, and each request goes to a random one.\n\
-             A stick table is the best simple balancer: it keeps each conversation at one engine.\n\n"
-        ),
-        json,
-    )?;
-    let show = |title: String, runs: &[Run]| {
-        print(
-            &format!("\n{title}\n{}\n{}\n", table(runs), verdicts(runs)),
-            json,
-        )
-    };
-    let mut runs = calm(args, &mut fleets, load).await?;
-    show(
-        format!("CALM TRAFFIC: {} agents at a time", args.live),
-        &runs,
-    )?;
+
+    let mut fleets = start_fleets(args).await?;
+    let introduction = format!(
+        "Agents talk to {workers} simulated LLM engines. Each method has its own engines.\n\
+         Covey has {gateways} real gateways, and each request goes to a random one.\n\
+         A stick table is the best simple load balancer: it pins each conversation to one engine.\n\n"
+    );
+    print(&introduction, json)?;
+
+    let mut runs = measure_normal_load(args, &mut fleets, load).await?;
+    print_phase("NORMAL LOAD", args.live, &runs, json)?;
+
     if let Some(load) = args.overload() {
-        let measuring = fleets
+        let measurements = fleets
             .iter_mut()
             .map(|(setup, fleet)| setup.measure_on(fleet, &load));
-        let overloaded = try_join_all(measuring).await?;
-        show(
-            format!("OVERLOAD: {} agents at a time", args.live * OVERLOAD_FACTOR),
-            &overloaded,
+        let overload_runs = try_join_all(measurements).await?;
+        print_phase(
+            "OVERLOAD",
+            args.live * OVERLOAD_FACTOR,
+            &overload_runs,
+            json,
         )?;
         print(OVERLOAD_CAVEAT, json)?;
-        runs.extend(overloaded.into_iter().map(|run| Run {
-            name: format!("{}-overload", run.name),
-            ..run
-        }));
+
+        for mut run in overload_runs {
+            run.name += "-overload";
+            runs.push(run);
+        }
     }
-    let mesh = fleets.into_iter().find(|(setup, _)| setup.arm == Arm::Mesh);
-    Ok((runs, mesh.map(|(_, fleet)| fleet)))
+
+    let covey = fleets
+        .into_iter()
+        .find(|(setup, _)| setup.method == Method::Covey);
+    Ok((runs, covey.map(|(_, fleet)| fleet)))
 }
 
-async fn calm(
+/// Starts one fleet per installed method. The fault, if any, applies only to Covey's fleet.
+async fn start_fleets(args: &DemoArgs) -> Result<Vec<(Setup<'_>, Fleet)>> {
+    let client = Client::new()?;
+
+    let mut fleets = Vec::new();
+    for method in installed(&args.methods, &args.options) {
+        let mut setup = Setup::new(&args.options, method);
+        if method == Method::Covey {
+            setup.fault = args.fault;
+        }
+        fleets.push((setup, Fleet::start(&setup, &client).await?));
+    }
+    Ok(fleets)
+}
+
+fn print_phase(title: &str, agents: usize, runs: &[Run], is_json: bool) -> Result<()> {
+    let text = format!(
+        "\n{title}: {agents} agents at a time\n{}\n{}\n",
+        table(runs),
+        verdicts(runs)
+    );
+    print(&text, is_json)
+}
+
+/// Measures all fleets under normal load. Returns one result per fleet, followed by the simulator's results if
+/// `--simulate` is set, and by the best possible cache hit rate.
+async fn measure_normal_load(
     args: &DemoArgs,
     fleets: &mut [(Setup<'_>, Fleet)],
     load: &Load,
-) -> Result<Vec<Run>, String> {
-    let files = TempDir::new().map_err(|why| format!("no temporary directory: {why}"))?;
-    let temporary = args.simulate.then(|| files.path().join("trace.jsonl"));
-    let trace_file = args.record.as_deref().or(temporary.as_deref());
-    let measuring = fleets.iter_mut().map(async |(setup, fleet)| {
-        let trace_file = trace_file.filter(|_| setup.arm == Arm::Mesh);
-        let mut run = Setup {
-            trace_file,
-            ..*setup
+) -> Result<Vec<Run>> {
+    // The simulator replays a trace, so `--simulate` records one even without `--record`.
+    let dir = directory()?;
+    let temporary_trace = args.simulate.then(|| dir.path().join("trace.jsonl"));
+    let trace_file = args.record.as_deref().or(temporary_trace.as_deref());
+
+    let measurements = fleets.iter_mut().map(async |(setup, fleet)| {
+        let mut setup = *setup;
+        if setup.method == Method::Covey {
+            setup.trace_file = trace_file;
         }
-        .measure_on(fleet, load)
-        .await?;
-        run.requests_per_minute = run.seconds.map(|it| run.order.len() as f64 * 60.0 / it);
-        Ok::<_, String>(run)
+        setup.measure_on(fleet, load).await
     });
-    let mut runs = try_join_all(measuring).await?;
-    if let Some(real) = runs.iter().find(|run| args.simulate && run.name == "mesh") {
-        let scenario = simulated::scenario(&args.options, args.live, args.sessions);
-        runs.extend([
-            simulated::run(&scenario, None, real)?,
-            simulated::run(&scenario, trace_file, real)?,
-        ]);
+    let mut runs = try_join_all(measurements).await?;
+    for run in &mut runs {
+        let successful_requests = run.order.len() as f64;
+        run.requests_per_minute = run
+            .seconds
+            .map(|seconds| successful_requests * 60.0 / seconds);
     }
+
+    if args.simulate
+        && let Some(real) = runs.iter().find(|run| run.name == "covey")
+    {
+        let scenario = simulated::scenario(&args.options, args.live, args.sessions);
+        let from_workload = simulated::run(&scenario, None, real)?;
+        let from_trace = simulated::run(&scenario, trace_file, real)?;
+        runs.extend([from_workload, from_trace]);
+    }
+
     optimum::add(&mut runs, load, &args.options)?;
     Ok(runs)
 }
 
-fn recorded(file: &Path) -> Result<Workload, String> {
+/// Reads recorded conversations from a file, and prints a summary to standard error.
+fn read_conversations(file: &Path) -> Result<Workload> {
     let Recording {
         name,
         workload,
         skipped,
         answers_cut,
-    } = Recording::read(file, &RECORDING)?;
-    let (requests, sessions) = (workload.requests(), workload.sessions.len());
+    } = Recording::read(file, &RECORDING).map_err(anyhow::Error::msg)?;
+
+    let requests = workload.requests();
+    let sessions = workload.sessions.len();
     eprintln!(
         "{name}: {requests} requests of {sessions} conversations; {skipped} with an empty prompt skipped, {answers_cut} responses cut"
     );
     Ok(workload)
 }
 
-/// Compares the mesh with each other arm: the throughput, and its price if there is one.
+/// Describes how Covey did against each of the other methods.
 fn verdicts(runs: &[Run]) -> String {
-    let mesh = runs.iter().find(|run| run.name == "mesh");
-    let verdict = |other: &Run| {
-        let ratio =
-            mesh?.requests_per_minute? / other.requests_per_minute.filter(|it| *it > 0.0)?;
-        let result = if mesh?.errors.max(other.errors) > Some(0) {
-            "no result, because requests have failed.".to_owned()
-        } else if ratio > TIE_RATIO {
-            format!("Covey wins, with {ratio:.1} times the throughput.")
-        } else if ratio < 1.0 / TIE_RATIO {
-            format!("Covey loses, with {ratio:.1} times the throughput.")
-        } else {
-            "a tie in throughput.".to_owned()
-        };
-        let (own_s, other_s) = (mesh?.ttft_ms?.p99 / 1e3, other.ttft_ms?.p99 / 1e3);
-        // Below a second, the difference is that of a single prompt.
-        let price = (own_s > other_s * TIE_RATIO + 1.0).then(|| {
-            format!(
-                "  Covey's slowest requests wait longer: {own_s:.1} s instead of {other_s:.1} s.\n"
-            )
-        });
-        Some(format!(
-            "Against \"{}\": {result}\n{}",
-            other.title,
-            price.unwrap_or_default()
-        ))
+    let Some(covey) = runs.iter().find(|run| run.name == "covey") else {
+        return String::new();
     };
-    let others = runs.iter().filter(|run| run.name != "mesh");
-    others.filter_map(verdict).collect()
+    runs.iter()
+        .filter(|run| run.name != covey.name)
+        .filter_map(|baseline| verdict(covey, baseline))
+        .collect()
 }
 
-/// Returns the time since the start of `make demo`, or of this command.
-fn duration(elapsed: Duration) -> String {
-    let started = std::env::var(STARTED_VARIABLE)
-        .ok()
-        .and_then(|seconds| seconds.trim().parse().ok());
-    let since = started
-        .and_then(|started| SystemTime::UNIX_EPOCH.checked_add(Duration::from_secs(started)));
-    let (elapsed, command) = match since.and_then(|since| since.elapsed().ok()) {
-        Some(elapsed) => (elapsed, "make demo"),
-        None => (elapsed, "the demo"),
+/// States whether Covey beats a baseline on throughput, and adds a caveat if Covey's p99 time to first token is clearly
+/// worse. Returns `None` if either run lacks these measurements.
+fn verdict(covey: &Run, baseline: &Run) -> Option<String> {
+    let baseline_rate = baseline.requests_per_minute.filter(|rate| *rate > 0.0)?;
+    let ratio = covey.requests_per_minute? / baseline_rate;
+    let has_errors = covey.errors.unwrap_or(0) > 0 || baseline.errors.unwrap_or(0) > 0;
+
+    let outcome = if has_errors {
+        "no result, because some requests failed.".to_owned()
+    } else if ratio > TIE_RATIO {
+        format!("Covey wins, with {ratio:.1} times the throughput.")
+    } else if ratio < 1.0 / TIE_RATIO {
+        format!("Covey loses, with {ratio:.1} times the throughput.")
+    } else {
+        "a tie in throughput.".to_owned()
     };
+    let mut text = format!("Against \"{}\": {outcome}\n", baseline.title);
+
+    // Allow one extra second, because a single prompt can cause a difference of that size.
+    let covey_s = covey.ttft_ms?.p99 / 1e3;
+    let baseline_s = baseline.ttft_ms?.p99 / 1e3;
+    if covey_s > baseline_s * TIE_RATIO + 1.0 {
+        text += &format!(
+            "  Covey's slowest requests wait longer: {covey_s:.1} s instead of {baseline_s:.1} s.\n"
+        );
+    }
+    Some(text)
+}
+
+/// Says how long the demo took. Under `make demo`, this includes the build time.
+fn elapsed_message(demo_time: Duration) -> String {
+    let (elapsed, command) = match time_since_make_started() {
+        Some(elapsed) => (elapsed, "make demo"),
+        None => (demo_time, "the demo"),
+    };
+    let seconds = elapsed.as_secs();
     format!(
         "{} min {} s since {command} was started.",
-        elapsed.as_secs() / 60,
-        elapsed.as_secs() % 60
+        seconds / 60,
+        seconds % 60
     )
 }
 
-/// Prints the address of the dashboard, and sends conversations until the future is dropped.
-async fn stay(args: &DemoArgs, mesh: Option<Fleet>, load: &mut Load) -> Result<(), String> {
+fn time_since_make_started() -> Option<Duration> {
+    let unix_seconds = std::env::var(STARTED_VARIABLE).ok()?.trim().parse().ok()?;
+    let started = SystemTime::UNIX_EPOCH.checked_add(Duration::from_secs(unix_seconds))?;
+    started.elapsed().ok()
+}
+
+/// Prints the dashboard URL, and then sends light load until the future is dropped.
+async fn keep_dashboard_open(
+    args: &DemoArgs,
+    covey_fleet: Option<Fleet>,
+    load: &mut Load,
+) -> Result<()> {
     let client = Client::new()?;
-    let fleet = match mesh {
-        // Its charts show the comparison.
+    let fleet = match covey_fleet {
+        // Reuse the fleet, so that the dashboard's charts still show both phases.
         Some(fleet) => fleet,
-        None => Fleet::start(&Setup::new(&args.options, Arm::Mesh), &client).await?,
+        None => Fleet::start(&Setup::new(&args.options, Method::Covey), &client).await?,
     };
+
     print(
         &format!(
             "\nThe gateways continue with light load. Dashboard: {}/ (Ctrl-C ends the demo)\n",
@@ -342,22 +399,22 @@ async fn stay(args: &DemoArgs, mesh: Option<Fleet>, load: &mut Load) -> Result<(
         ),
         args.options.json,
     )?;
+
     load.pace = Pace::Closed {
-        live: STAY_LIVE,
+        concurrency: STAY_CONCURRENCY,
         ramp: RAMP,
     };
     let progress = Progress::hidden();
     loop {
-        Player {
+        let player = Player {
             load,
             client: &client,
             targets: &fleet.targets,
             balance: Balance::Random,
             session_header: None,
             progress: &progress,
-        }
-        .play()
-        .await;
+        };
+        player.play().await;
         load.seed = load.seed.wrapping_add(1);
     }
 }
@@ -394,7 +451,8 @@ mod tests {
             ttft_ms: Some(super::super::report::Quantiles { p50: 1.0, p99 }),
             ..Run::default()
         };
-        let against = |rate, p99| verdicts(&[run("mesh", 100.0, 9_000.0), run("other", rate, p99)]);
+        let against =
+            |rate, p99| verdicts(&[run("covey", 100.0, 9_000.0), run("other", rate, p99)]);
         for (rate, word) in [
             (95.0, "a tie"),
             (105.0, "a tie"),

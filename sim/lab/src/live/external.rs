@@ -1,25 +1,26 @@
-//! `covey-sim live send`: conversations of agents for gateways that the caller has started.
+//! `covey-sim live send`: sends agent conversations to gateways that are already running.
 //!
-//! The workers must be engine models, because each response is compared with its script. `make check-sidecars` uses
-//! this command.
+//! The workers must be simulated engines (`covey-sim worker`), because each request dictates its response text and the
+//! client verifies that text. `make check-sidecars` uses this command.
 
 use std::process::ExitCode;
 use std::time::Duration;
 
+use anyhow::Result;
 use clap::Args;
+use covey_sim::workload::{Kind, Workload};
 use tokio::time::Instant;
 
 use super::client::{Client, Form};
 use super::load::{Balance, Load, Pace, Player, Targets};
 use super::progress::Progress;
 use super::report::{Run, finish, table};
-use super::run::ERRORS_QUOTED;
+use super::run::ERRORS_SHOWN_MAX;
 use super::{MODEL, interruptible, up_to};
-use covey_sim::workload::{Kind, Workload};
 
-/// Time between the starts of the first conversations.
+/// The delay between the starts of the initial conversations.
 const RAMP: Duration = Duration::from_millis(200);
-/// Heading and name of the results.
+/// The column heading in the results table.
 const TITLE: &str = "your gateways";
 
 /// Arguments of `covey-sim live send`.
@@ -31,7 +32,7 @@ pub struct SendArgs {
     /// Model name
     #[arg(long, default_value = MODEL, value_name = "NAME")]
     model: String,
-    /// API key of the requests. Default: none
+    /// API key to send with each request. Default: none
     #[arg(
         long,
         env = "COVEY_SIM_API_KEY",
@@ -39,44 +40,47 @@ pub struct SendArgs {
         value_name = "KEY"
     )]
     api_key: Option<String>,
-    /// Header in which each request names its conversation, such as x-session-id. Default: none
+    /// Header in which to send a session ID, such as x-session-id. Default: none
     #[arg(long, value_name = "NAME")]
     session_header: Option<String>,
     /// Number of conversations
     #[arg(long, default_value_t = 64, value_parser = up_to(100_000))]
     sessions: usize,
-    /// Number of conversations at the same time
+    /// Number of concurrent conversations
     #[arg(long, default_value_t = 16, value_parser = up_to(10_000))]
     live: usize,
-    /// Milliseconds between a response and the next request of its conversation, on average
+    /// Mean pause between a response and the next request, in milliseconds
     #[arg(long, default_value_t = 500, value_parser = up_to(3_600_000))]
     think_ms: usize,
-    /// Determines prompts, responses, pauses and the gateway of each request
+    /// Random seed for prompts, responses, pauses and each request's gateway
     #[arg(long, default_value_t = 1)]
     seed: u64,
-    /// Print the results as JSON; their text then goes to standard error
+    /// Print the results as JSON; the text report then goes to standard error
     #[arg(long)]
     json: bool,
 }
 
-/// Sends the conversations and prints the results. Exit code 1 if a request has failed.
+/// Sends the conversations and prints the results. The exit code is 1 if a request failed.
 ///
 /// # Errors
 /// If the command is interrupted, or cannot print.
-pub async fn run(args: &SendArgs) -> Result<ExitCode, String> {
+pub async fn run(args: &SendArgs) -> Result<ExitCode> {
     let think_s = args.think_ms as f64 / 1_000.0;
     let shape = Kind::CodingAgents.shape().with_think_s(think_s);
     let load = Load {
         workload: Workload::new(&shape, args.sessions, args.seed),
         pace: Pace::Closed {
-            live: args.live,
+            concurrency: args.live,
             ramp: RAMP,
         },
         form: Form::ForAnyProxy,
         seed: args.seed,
     };
-    let urls = args.gateway.iter();
-    let urls = urls.map(|url| url.trim_end_matches('/').to_owned());
+
+    let urls = args
+        .gateway
+        .iter()
+        .map(|url| url.trim_end_matches('/').to_owned());
     let player = Player {
         load: &load,
         client: &Client::new()?.with_key(args.api_key.as_deref()),
@@ -88,13 +92,15 @@ pub async fn run(args: &SendArgs) -> Result<ExitCode, String> {
         session_header: args.session_header.as_deref(),
         progress: &Progress::new(TITLE, load.workload.requests()),
     };
+
     let started = Instant::now();
     let (samples, errors) = interruptible(async { Ok(player.play().await) }).await?;
+
     let runs = [Run {
         title: TITLE.to_owned(),
         name: "gateways".to_owned(),
-        problems: errors.iter().take(ERRORS_QUOTED).cloned().collect(),
-        ..Run::of(&samples, errors.len(), started.elapsed().as_secs_f64())
+        problems: errors.iter().take(ERRORS_SHOWN_MAX).cloned().collect(),
+        ..Run::from_samples(&samples, errors.len(), started.elapsed().as_secs_f64())
     }];
     finish(&table(&runs), &runs, args.json)
 }

@@ -1,9 +1,9 @@
-//! Faults that a run can have. [`super::recovery`] injects them.
+//! The faults that [`super::recovery`] can inject during a run.
 
 use clap::ValueEnum;
 use serde::Serialize;
 
-/// A fault.
+/// A gateway, network or engine failure.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum, Serialize)]
 #[serde(rename_all = "kebab-case")]
 pub(super) enum Fault {
@@ -11,13 +11,13 @@ pub(super) enum Fault {
     Kill,
     /// Cut the network between a gateway and the others for 10 seconds
     Cut,
-    /// Let the mesh thread of a gateway panic (needs a debug build of covey)
+    /// Make a gateway's mesh thread panic (needs a debug build of covey)
     Panic,
-    /// Let the mesh thread of a gateway stall (needs a debug build of covey)
+    /// Make a gateway's mesh thread stall (needs a debug build of covey)
     Stall,
-    /// Kill the gateway that reads the KV events of an engine for the mesh
+    /// Kill the gateway that subscribes to an engine's KV events on behalf of the mesh
     KillSubscriber,
-    /// Kill this gateway and its standby
+    /// Kill both the subscribing gateway and its standby
     KillSubscribers,
     /// Restart an engine, with its clock set back by an hour
     RestartEngine,
@@ -37,7 +37,7 @@ impl Fault {
         }
     }
 
-    /// Returns whether gateways must be able to break their mesh thread.
+    /// Returns whether gateways must run with `--test-hooks`, which adds endpoints that break the mesh thread.
     pub(super) const fn needs_test_hooks(self) -> bool {
         matches!(self, Self::Panic | Self::Stall)
     }
@@ -50,7 +50,7 @@ impl Fault {
         )
     }
 
-    /// Returns the longest acceptable time to recover.
+    /// Returns the longest acceptable recovery time, in milliseconds.
     pub(super) const fn limit_ms(self) -> f64 {
         match self {
             Self::Kill | Self::Panic | Self::Stall => 10_000.0,

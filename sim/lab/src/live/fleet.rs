@@ -1,95 +1,95 @@
-//! The fleet of a run: engine models as tasks of this process, and gateways as processes.
+//! [`Fleet`]: the simulated engines and gateway processes of one benchmark run.
 //!
-//! Upholds: dropping the fleet ends all its processes.
+//! The run's [`Setup`] selects a routing *method*, which determines whether the gateways are Covey or a third-party
+//! router. Gateways and engines are identified by index. Dropping the fleet stops all of its processes.
 
 use std::collections::BTreeSet;
-use std::path::PathBuf;
 use std::process::Command;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use anyhow::{Context as _, Result};
+use covey_engine::BLOCK_TOKENS;
 use covey_mesh::feed::Role as FeedRole;
 use covey_mesh::status::Status;
 use futures_util::future::join_all;
 use serde::Deserialize;
 
-use super::arm::Arm;
 use super::client::Client;
 use super::fault::Fault;
 use super::haproxy::Haproxy;
 use super::load::Targets;
-use super::setup::Setup;
+use super::method::Method;
+use super::setup::{Envoys, Setup};
 use super::switch::Switch;
 use super::{MODEL, command};
 use crate::launch::{Engine, Envoy, Gateway, Mesh, Settings, Wait, free_address, write_private};
-use covey_engine::BLOCK_TOKENS;
-use covey_worker::http::{History, Worker};
 
-/// Key of the mesh's block hashes: with it, this program computes the same hashes.
+/// The key for the mesh's block hashes. The key is fixed so that this program can compute the same hashes.
 pub(super) const HASH_KEY: [u8; 32] = [0x5a; 32];
-/// Longest time to load a page.
-pub(super) const PAGE_MAX: Duration = Duration::from_secs(30);
-/// Milliseconds after which an engine publishes the events of a step.
+/// The timeout for requests to admin endpoints.
+pub(super) const ADMIN_TIMEOUT: Duration = Duration::from_secs(30);
+/// How long an engine waits before publishing a step's KV events.
 const EVENT_DELAY_MS: u32 = 5;
 
-/// The processes of a run.
+/// Running engines and the gateways in front of them.
 #[derive(Debug)]
 pub(super) struct Fleet {
     pub(super) engines: Vec<Engine>,
-    /// KV events of each engine; empty if engines publish none.
-    pub(super) histories: Vec<History>,
+    /// The endpoints that clients send requests to.
     pub(super) targets: Arc<Targets>,
-    /// Network between the gateways, if it can be cut.
+    /// Relays mesh traffic between the gateways. Present only in runs that inject a network partition.
     pub(super) switch: Option<Switch>,
     pub(super) client: Client,
-    arm: Arm,
+    method: Method,
     pub(super) gateways: Vec<Gateway>,
-    /// The gateways that a fault has stopped.
+    /// The gateways that were deliberately killed and have not been restarted.
     stopped: BTreeSet<usize>,
-    /// Envoys in front of the gateways, if there are any.
+    /// If there are Envoys, they proxy the requests, and the gateways act only as their endpoint pickers.
     envoys: Vec<Envoy>,
     mesh: Mesh,
 }
 
-/// The part of a gateway's `/mesh` that is read here.
+/// The fields of a gateway's `/mesh` response that benchmarks use.
 #[derive(Clone, Debug, Deserialize)]
 pub(super) struct MeshPage {
     pub(super) status: Status,
-    pub(super) propagation_ms: Measured,
+    /// How long updates from peers took to reach this gateway.
+    pub(super) propagation_ms: HistogramSummary,
 }
 
-/// Quantiles of a histogram.
+/// A histogram's sample count and quantiles.
 #[derive(Clone, Copy, Debug, Deserialize)]
-pub(super) struct Measured {
+pub(super) struct HistogramSummary {
     pub(super) count: u64,
     pub(super) p50: u64,
     pub(super) p99: u64,
 }
 
-/// A gateway's knowledge of an engine's KV events: a row of `/feeds`.
+/// A row of `/feeds`: the state of one engine's KV event stream, as one gateway sees it.
 #[derive(Clone, Debug, Deserialize)]
 pub(super) struct Feed {
     pub(super) worker: String,
     pub(super) role: FeedRole,
+    /// Increases when the engine restarts.
     pub(super) incarnation: Option<u64>,
+    /// How far the gateway has advanced through the engine's event batches.
     pub(super) position: Option<u64>,
 }
 
 impl Fleet {
     /// Starts engines and gateways, and waits until the gateways are ready.
-    pub(super) async fn start(setup: &Setup<'_>, client: &Client) -> Result<Self, String> {
-        let (mut engines, mut histories) = (Vec::new(), Vec::new());
-        for index in 0..setup.options.workers + usize::from(setup.has_scaling) {
+    pub(super) async fn start(setup: &Setup<'_>, client: &Client) -> Result<Self> {
+        // A scaling run needs one spare engine to add later.
+        let count = setup.options.workers + usize::from(setup.has_scaling);
+
+        let mut engines = Vec::new();
+        for index in 0..count {
             let flags = engine_flags(setup, &format!("w{index}"))?;
-            let keep =
-                |it: &Worker| histories.extend(setup.replay_steps.map(|_| it.keep_history()));
-            engines.push(Engine::start(&[&flags], keep).await?);
+            engines.push(Engine::start(&[&flags], |_| ()).await?);
         }
-        Ok(Self {
-            histories,
-            ..Self::in_front_of(engines, setup, client).await?
-        })
+        Self::in_front_of(engines, setup, client).await
     }
 
     /// Starts gateways for running engines, and waits until the gateways are ready.
@@ -97,72 +97,110 @@ impl Fleet {
         engines: Vec<Engine>,
         setup: &Setup<'_>,
         client: &Client,
-    ) -> Result<Self, String> {
+    ) -> Result<Self> {
         let mut fleet = Self {
             engines,
-            histories: Vec::new(),
             targets: Arc::new(Targets::new(Vec::new())),
             switch: None,
             client: client.clone(),
-            arm: setup.arm,
+            method: setup.method,
             gateways: Vec::new(),
             stopped: BTreeSet::new(),
             envoys: Vec::new(),
             mesh: Mesh::new()?,
         };
-        let urls: Vec<_> = fleet.engines.iter().map(Engine::url).collect();
-        let listed = &urls[..urls.len() - usize::from(setup.has_scaling)];
-        let common = fleet.settings(setup, listed)?;
-        let peers = (0..setup.gateways()).filter(|_| setup.arm.is_haproxy());
-        let haproxy = Haproxy {
-            peers: peers.map(|_| free_address()).collect::<Result<_, _>>()?,
-            urls: &urls,
-            enabled: listed.len(),
-            session_header: setup.arm.session_header(),
-        };
-        for (index, member) in fleet.members(setup).await?.iter().enumerate() {
-            fleet.gateways.push(if setup.arm.is_covey() {
-                let settings = common.clone().with(&[member]);
-                Gateway::start(&format!("g{index}"), program(setup)?, &settings)?
-            } else if setup.arm.is_haproxy() {
-                haproxy.start(index, program(setup)?)?
-            } else {
-                setup.arm.start_other(program(setup)?, listed)?
-            });
-        }
+
+        // In a scaling run, the last engine is a spare that initially receives no requests.
+        let all_urls: Vec<_> = fleet.engines.iter().map(Engine::url).collect();
+        let active_urls = &all_urls[..all_urls.len() - usize::from(setup.has_scaling)];
+
+        fleet.start_gateways(setup, &all_urls, active_urls).await?;
         for gateway in 0..fleet.gateways.len() {
-            fleet.ready(gateway, listed).await?;
+            fleet.ready(gateway, active_urls).await?;
         }
-        let gateways: Vec<_> = fleet.gateways.iter().map(|it| it.listen).collect();
-        let mut targets = gateways.iter().map(|at| format!("http://{at}")).collect();
-        if setup.arm == Arm::StickTable {
-            targets = listed.to_vec();
+
+        let target_urls = if setup.method == Method::StickTable {
+            // The clients balance the load themselves and connect directly to the engines.
+            active_urls.to_vec()
         } else if let Some(envoys) = setup.envoys {
-            let workers: Vec<_> = fleet.engines.iter().map(Engine::address).collect();
-            let text = Envoy::configuration(&workers, &gateways);
-            for _ in 0..envoys.count {
-                fleet
-                    .envoys
-                    .push(Envoy::start(command(envoys.program), &text).await?);
-            }
-            targets = fleet.envoys.iter().map(|envoy| envoy.url.clone()).collect();
-        }
-        fleet.targets = Arc::new(Targets::new(targets));
+            fleet.start_envoys(envoys).await?;
+            fleet.envoys.iter().map(|envoy| envoy.url.clone()).collect()
+        } else {
+            fleet
+                .gateways
+                .iter()
+                .map(|gateway| format!("http://{}", gateway.listen))
+                .collect()
+        };
+        fleet.targets = Arc::new(Targets::new(target_urls));
         Ok(fleet)
     }
 
-    /// Returns the settings that all gateways of Covey have.
-    fn settings(&self, setup: &Setup<'_>, urls: &[String]) -> Result<Settings, String> {
+    /// Spawns gateways that route to the engines at `active_urls`. HAProxy also lists the rest of `all_urls`, disabled.
+    async fn start_gateways(
+        &mut self,
+        setup: &Setup<'_>,
+        all_urls: &[String],
+        active_urls: &[String],
+    ) -> Result<()> {
+        if setup.method.runs_covey() {
+            let common = self.settings(setup, active_urls)?;
+            for (index, mesh_settings) in self.mesh_settings(setup).await?.iter().enumerate() {
+                let settings = common.clone().with(&[mesh_settings]);
+                let gateway = Gateway::start(&format!("g{index}"), program(setup)?, &settings)?;
+                self.gateways.push(gateway);
+            }
+        } else if setup.method.is_haproxy() {
+            let haproxy = Haproxy {
+                peers: (0..setup.gateways())
+                    .map(|_| free_address())
+                    .collect::<Result<_>>()?,
+                urls: all_urls,
+                enabled: active_urls.len(),
+                session_header: setup.method.session_header(),
+            };
+            for index in 0..setup.gateways() {
+                self.gateways.push(haproxy.start(index, program(setup)?)?);
+            }
+        } else {
+            for _ in 0..setup.gateways() {
+                let router = setup
+                    .method
+                    .start_third_party(program(setup)?, active_urls)?;
+                self.gateways.push(router);
+            }
+        }
+        Ok(())
+    }
+
+    /// Starts Envoys that use the gateways as endpoint pickers.
+    async fn start_envoys(&mut self, envoys: Envoys<'_>) -> Result<()> {
+        let workers: Vec<_> = self.engines.iter().map(Engine::address).collect();
+        let pickers: Vec<_> = self.gateways.iter().map(|picker| picker.listen).collect();
+        let configuration = Envoy::configuration(&workers, &pickers);
+
+        for _ in 0..envoys.count {
+            let envoy = Envoy::start(command(envoys.program), &configuration).await?;
+            self.envoys.push(envoy);
+        }
+        Ok(())
+    }
+
+    /// Returns the settings common to all Covey gateways in the fleet, which route to the workers at `urls`.
+    fn settings(&self, setup: &Setup<'_>, urls: &[String]) -> Result<Settings> {
         let mut lines = vec![format!("models = ['{MODEL}']\nexpose_decisions = true")];
-        if setup.arm == Arm::RoundRobin {
+        if setup.method == Method::RoundRobin {
             lines.push("policy = 'round-robin'".to_owned());
         }
         if setup.has_scaling {
+            // Allow the spare engine to be added through the admin API.
             lines.push("engines.allowed_networks = ['127.0.0.0/8']".to_owned());
         }
         if setup.fault.is_some_and(Fault::needs_test_hooks) {
             lines.push("--test-hooks".to_owned());
         }
+
+        // If the engines publish KV events, subscribe to them and use the engines' block size.
         if setup.replay_steps.is_some() {
             let key = self.mesh.secret_file().with_file_name("hash-key");
             write_private(&key, &HASH_KEY.map(|byte| format!("{byte:02x}")).concat())?;
@@ -170,42 +208,58 @@ impl Fleet {
             lines.push(format!("tokens.block_tokens = {BLOCK_TOKENS}"));
             lines.push(self.engines.iter().map(Engine::event_settings).collect());
         }
-        let settings = Settings::new(setup.envoys.map_or("gateway", |_| "picker"), urls);
+
+        let subcommand = if setup.envoys.is_some() {
+            "picker"
+        } else {
+            "gateway"
+        };
+        let settings = Settings::new(subcommand, urls);
         Ok(settings.with(&[&lines.join("\n")]).with(setup.settings))
     }
 
-    /// Returns the mesh settings of each gateway. Starts the switch between them, if the fault needs one.
-    async fn members(&mut self, setup: &Setup<'_>) -> Result<Vec<String>, String> {
-        if setup.arm != Arm::Mesh {
+    /// Returns each gateway's mesh settings, which are empty if the method does not use the mesh. For a run with a
+    /// network partition, also starts the switch and routes all mesh traffic through it.
+    async fn mesh_settings(&mut self, setup: &Setup<'_>) -> Result<Vec<String>> {
+        if setup.method != Method::Covey {
             return Ok(vec![String::new(); setup.gateways()]);
         }
-        let member = |index| self.mesh.member(&format!("g{index}"));
-        let members: Vec<_> = (0..setup.gateways()).map(member).collect();
+
+        let mut members: Vec<_> = (0..setup.gateways())
+            .map(|index| self.mesh.member(&format!("g{index}")))
+            .collect();
         let mut advertised = self.mesh.addresses();
         if setup.fault == Some(Fault::Cut) {
-            let started = Switch::start(advertised).await;
-            let (switch, ports) = started.map_err(|why| format!("no switch: {why}"))?;
-            (self.switch, advertised) = (Some(switch), ports);
+            let (switch, switch_ports) = Switch::start(advertised)
+                .await
+                .context("cannot start the network switch")?;
+            self.switch = Some(switch);
+            advertised = switch_ports;
         }
-        // Any gateway can be killed, so all others are seeds.
-        let settings = |(index, member): (usize, &String)| {
+
+        // Any gateway may be killed, so each one lists all the others as seeds.
+        for (index, settings) in members.iter_mut().enumerate() {
             let mut seeds = advertised.clone();
-            let own = seeds.remove(index);
-            format!("{member}mesh.advertise = '{own}'\n{}", Mesh::seeds(&seeds))
-        };
-        Ok(members.iter().enumerate().map(settings).collect())
+            let address = seeds.remove(index);
+            *settings += &format!("mesh.advertise = '{address}'\n{}", Mesh::seeds(&seeds));
+        }
+        Ok(members)
     }
 
-    async fn ready(&mut self, gateway: usize, workers: &[String]) -> Result<(), String> {
+    /// Waits until a gateway is ready to route requests to the worker URLs in `workers`.
+    async fn ready(&mut self, gateway: usize, workers: &[String]) -> Result<()> {
         let gateway = &mut self.gateways[gateway];
-        if self.arm.is_covey() {
+        if self.method.runs_covey() {
             return gateway.ready().await;
         }
-        let (child, url) = (&mut gateway.child, format!("http://{}", gateway.listen));
+
+        let url = format!("http://{}", gateway.listen);
+        let child = &mut gateway.child;
         child.until_ok(&format!("{url}/readiness")).await?;
-        // sglang-router serves before it has found its workers.
-        if self.arm.is_sglang() {
-            let has_all = |_, text: &str| workers.iter().all(|it| text.contains(it));
+
+        // sglang-router reports readiness before it has discovered all of its workers.
+        if self.method.is_sglang() {
+            let has_all = |_, body: &str| workers.iter().all(|worker| body.contains(worker));
             child
                 .until_page(Wait::PRECISE, &format!("{url}/workers"), has_all)
                 .await?;
@@ -213,25 +267,20 @@ impl Fleet {
         Ok(())
     }
 
-    /// Returns `http://host:port` of a gateway's page for operators.
+    /// Returns the base URL of a gateway's admin port.
     pub(super) fn admin(&self, gateway: usize) -> String {
         format!("http://{}", self.gateways[gateway].admin)
     }
 
-    /// Returns the directory of the process of a gateway in `/proc`.
-    pub(super) fn proc_directory(&self, gateway: usize) -> PathBuf {
-        self.gateways[gateway].child.proc_directory()
-    }
-
-    /// Returns the gateways that no fault has stopped.
+    /// Returns the indices of the gateways that have not been killed.
     pub(super) fn running(&self) -> impl Iterator<Item = usize> {
         (0..self.gateways.len()).filter(|gateway| !self.stopped.contains(gateway))
     }
 
-    /// Kills a gateway (SIGKILL). Clients use the others.
+    /// Kills a gateway with SIGKILL, and makes clients fail over to the others.
     pub(super) fn kill(&mut self, gateway: usize) {
         self.stopped.insert(gateway);
-        // Clients of Envoy do not know the pickers.
+        // With Envoy in front, clients never connect to the gateways, and Envoy handles the failover.
         if self.envoys.is_empty() {
             self.targets.stopped[gateway].store(true, Ordering::SeqCst);
             self.targets.kills[gateway].fetch_add(1, Ordering::SeqCst);
@@ -240,7 +289,7 @@ impl Fleet {
     }
 
     /// Starts a killed gateway again, and waits until it is ready.
-    pub(super) async fn restart(&mut self, gateway: usize) -> Result<(), String> {
+    pub(super) async fn restart(&mut self, gateway: usize) -> Result<()> {
         self.gateways[gateway].child.restart()?;
         self.ready(gateway, &[]).await?;
         self.stopped.remove(&gateway);
@@ -250,14 +299,18 @@ impl Fleet {
         Ok(())
     }
 
-    /// Returns an error if an engine has ended, or a gateway that no fault has stopped.
-    pub(super) fn check(&mut self) -> Result<(), String> {
+    /// Returns an error if any engine, Envoy or gateway has exited unexpectedly.
+    pub(super) fn check(&mut self) -> Result<()> {
         self.engines.iter_mut().try_for_each(Engine::check)?;
-        self.envoys.iter_mut().try_for_each(|it| it.child.check())?;
-        let running: Vec<_> = self.running().collect();
-        running
-            .into_iter()
-            .try_for_each(|gateway| self.gateways[gateway].child.check())
+        for envoy in &mut self.envoys {
+            envoy.child.check()?;
+        }
+        for (index, gateway) in self.gateways.iter_mut().enumerate() {
+            if !self.stopped.contains(&index) {
+                gateway.child.check()?;
+            }
+        }
+        Ok(())
     }
 
     /// Returns the CPU time of all gateways in seconds, if the system reports it.
@@ -267,20 +320,21 @@ impl Fleet {
             .sum()
     }
 
-    /// Returns the CPU time per request in microseconds, since [`Self::cpu_s`] has returned `start_s`.
+    /// Returns the CPU microseconds per request, counted from an earlier [`Self::cpu_s`] reading, `start_s`.
     pub(super) fn cpu_us_since(&self, start_s: Option<f64>, requests: usize) -> Option<f64> {
         Some((self.cpu_s()? - start_s?) * 1e6 / requests.max(1) as f64)
     }
 
     /// Returns a gateway's view of the mesh.
-    pub(super) async fn mesh(&self, gateway: usize) -> Result<MeshPage, String> {
+    pub(super) async fn mesh(&self, gateway: usize) -> Result<MeshPage> {
         let url = format!("{}/mesh", self.admin(gateway));
-        let page = self.client.page(&url, PAGE_MAX).await?;
-        serde_json::from_str(&page).map_err(|why| format!("{url}: {why}"))
+        let page = self.client.page(&url, ADMIN_TIMEOUT).await?;
+        serde_json::from_str(&page).context(url)
     }
 
-    /// Returns the number of gateways with a replica that is not complete or differs from that of the first one.
-    pub(super) async fn differing(&self) -> usize {
+    /// Counts the running gateways that are out of sync: those that report no digest of their replicated state, or a
+    /// different digest from the first gateway's.
+    pub(super) async fn count_out_of_sync(&self) -> usize {
         let pages = join_all(self.running().map(|gateway| self.mesh(gateway))).await;
         let digests: Vec<_> = pages
             .into_iter()
@@ -292,28 +346,26 @@ impl Fleet {
             .count()
     }
 
-    /// Returns each running gateway's knowledge of an engine's KV events, if all gateways respond.
-    pub(super) async fn feeds(&self, engine: usize) -> Result<Vec<(usize, Feed)>, String> {
+    /// Returns each running gateway's index and its view of an engine's KV events. Fails if a gateway does not respond.
+    pub(super) async fn feeds(&self, engine: usize) -> Result<Vec<(usize, Feed)>> {
         let mut feeds = Vec::new();
         for gateway in self.running() {
             let url = format!("{}/feeds", self.admin(gateway));
-            let page = self.client.page(&url, PAGE_MAX).await?;
-            let rows: Vec<Feed> =
-                serde_json::from_str(&page).map_err(|why| format!("{url}: {why}"))?;
-            let row = rows
+            let page = self.client.page(&url, ADMIN_TIMEOUT).await?;
+            let rows: Vec<Feed> = serde_json::from_str(&page).with_context(|| url.clone())?;
+
+            let feed = rows
                 .into_iter()
-                .find(|feed| feed.worker == self.engines[engine].args.id);
-            feeds.push((
-                gateway,
-                row.ok_or_else(|| format!("{url} does not contain the engine"))?,
-            ));
+                .find(|feed| feed.worker == self.engines[engine].args.id)
+                .with_context(|| format!("{url} does not contain the engine"))?;
+            feeds.push((gateway, feed));
         }
         Ok(feeds)
     }
 }
 
-/// Returns the flags of an engine.
-pub(super) fn engine_flags(setup: &Setup<'_>, name: &str) -> Result<String, String> {
+/// Returns the `covey-sim worker` flags for the engine called `name`, one per line.
+pub(super) fn engine_flags(setup: &Setup<'_>, name: &str) -> Result<String> {
     let options = setup.options;
     let mut flags = vec![
         format!("--model={MODEL}"),
@@ -322,6 +374,7 @@ pub(super) fn engine_flags(setup: &Setup<'_>, name: &str) -> Result<String, Stri
         format!("--prefill-tokens-per-s={}", options.prefill_tokens_per_s),
         format!("--decode-step-ms={}", options.decode_step_ms),
     ];
+
     if setup.has_fixed_responses {
         flags.push("--fixed-responses".to_owned());
     }
@@ -333,12 +386,13 @@ pub(super) fn engine_flags(setup: &Setup<'_>, name: &str) -> Result<String, Stri
     Ok(flags.join("\n"))
 }
 
-/// Returns the command of a gateway, without arguments.
-fn program(setup: &Setup<'_>) -> Result<Command, String> {
-    let program = setup.arm.program(setup.options)?;
+/// Returns the command that runs the gateway binary, pinned to the first core if the setup asks for that.
+fn program(setup: &Setup<'_>) -> Result<Command> {
+    let program = setup.method.program(setup.options)?;
     if !setup.is_pinned {
         return Ok(command(program));
     }
+
     let mut pinned = command("taskset");
     pinned.args(["-c", "0"]).arg(program);
     Ok(pinned)

@@ -1,32 +1,35 @@
-//! HAProxy as a rival: its configuration, and commands for its runtime API.
+//! Configures and starts HAProxy as a baseline for benchmarks.
 //!
 //! Written for [HAProxy 2.6](https://docs.haproxy.org/2.6/configuration.html).
 
 use std::net::SocketAddr;
 use std::process::Command;
 
-use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
-use tokio::net::TcpStream;
+use anyhow::Result;
 
 use crate::launch::{Child, Gateway, directory, free_address, write_private};
 
-/// The settings that all instances have.
+/// The settings shared by all HAProxy instances in a run.
 pub(super) struct Haproxy<'a> {
     /// The address at which each instance shares its stick table.
     pub(super) peers: Vec<SocketAddr>,
+    /// The workers' base URLs.
     pub(super) urls: &'a [String],
-    /// Number of workers that get requests from the start. A command enables the others.
+    /// How many of the workers are initially enabled. The rest can be enabled through the runtime API.
     pub(super) enabled: usize,
-    /// Without it, the start of the body is hashed.
+    /// The header to use for session affinity. If `None`, HAProxy hashes the start of the request body instead.
     pub(super) session_header: Option<&'a str>,
 }
 
 impl Haproxy<'_> {
-    /// Starts one of the peers. Its admin port has the runtime API.
-    pub(super) fn start(&self, index: usize, mut program: Command) -> Result<Gateway, String> {
-        let (dir, listen, admin) = (directory()?, free_address()?, free_address()?);
+    /// Starts the instance at `index` in `peers`. The returned admin address serves HAProxy's runtime API.
+    pub(super) fn start(&self, index: usize, mut program: Command) -> Result<Gateway> {
+        let dir = directory()?;
+        let listen = free_address()?;
+        let admin = free_address()?;
         let file = dir.path().join("haproxy.cfg");
         write_private(&file, &self.configuration(listen, admin))?;
+
         program.args(["-L", &format!("g{index}"), "-f"]).arg(file);
         Ok(Gateway {
             child: Child::start("HAProxy", program, dir)?,
@@ -35,30 +38,34 @@ impl Haproxy<'_> {
         })
     }
 
+    /// Renders `haproxy.cfg` for one instance.
     fn configuration(&self, listen: SocketAddr, admin: SocketAddr) -> String {
-        let peer = |(index, address)| format!("peer g{index} {address}\n");
-        let peers: String = self.peers.iter().enumerate().map(peer).collect();
-        let server = |(index, url): (usize, &String)| {
+        let mut peers = String::new();
+        for (index, address) in self.peers.iter().enumerate() {
+            peers += &format!("peer g{index} {address}\n");
+        }
+
+        let mut servers = String::new();
+        for (index, url) in self.urls.iter().enumerate() {
+            let address = url.trim_start_matches("http://");
             let state = if index < self.enabled { "" } else { "disabled" };
-            format!(
-                "server w{index} {} {state}\n",
-                url.trim_start_matches("http://")
-            )
-        };
-        let servers: String = self.urls.iter().enumerate().map(server).collect();
+            servers += &format!("server w{index} {address} {state}\n");
+        }
+
         let policy = match self.session_header {
             Some(header) => format!(
                 "balance leastconn
                 stick-table type string len 64 size 1m expire 1h peers gateways
                 stick on req.hdr({header})"
             ),
-            // With bounded loads, because some prefixes are far more popular than others.
+            // Use consistent hashing with bounded loads, because some prefixes are far more popular than others.
             None => "option http-buffer-request
                 balance hash req.body,bytes(0,1024)
                 hash-type consistent
                 hash-balance-factor 150"
                 .to_owned(),
         };
+
         format!(
             "global
                 maxconn 2000
@@ -76,23 +83,5 @@ impl Haproxy<'_> {
                 {policy}
                 {servers}"
         )
-    }
-}
-
-/// Sets the state of a worker at one instance: `ready`, or `drain`, in which it keeps its sessions.
-pub(super) async fn set_state(admin: SocketAddr, worker: usize, state: &str) -> Result<(), String> {
-    let (command, mut reply) = (
-        format!("set server workers/w{worker} state {state}\n"),
-        String::new(),
-    );
-    let exchange = async {
-        let mut stream = TcpStream::connect(admin).await?;
-        stream.write_all(command.as_bytes()).await?;
-        stream.read_to_string(&mut reply).await
-    };
-    exchange.await.map_err(|why| format!("HAProxy: {why}"))?;
-    match reply.trim() {
-        "" => Ok(()),
-        why => Err(format!("HAProxy: {why}")),
     }
 }

@@ -1,39 +1,49 @@
-//! The load driver: plays conversations against gateways, in a closed or an open loop.
+//! The load generator, which plays conversations against gateways in a closed or an open loop.
 //!
-//! Upholds: a random gateway depends on the seed alone, except while a fault has stopped it.
+//! A *session* is one conversation, and a *turn* is one request in it. Each turn is preceded by a *think time*. The
+//! random gateway for a turn is determined by the seed, unless an injected fault has stopped that gateway.
 
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::time::Duration;
 
+use anyhow::{Context as _, Result};
+use covey_sim::kernel::Random;
+use covey_sim::workload::{Session, Workload};
 use futures_util::stream::{self, StreamExt as _};
 use tokio::time::{Instant, sleep_until};
 
 use super::MODEL;
 use super::client::{Chat, Client, Form, Reply};
 use super::progress::Progress;
-use covey_sim::kernel::Random;
-use covey_sim::workload::{Session, Workload};
 
-/// How often a client repeats a request that a fault has broken.
+/// How many times a client retries a request that failed because of an injected fault.
 const RETRIES: usize = 5;
 
-/// The times of requests.
+/// Determines when requests are sent.
 #[derive(Clone, Debug)]
 pub(super) enum Pace {
-    /// Closed loop. A request follows its pause after the previous response.
+    /// Closed loop: each request waits for the previous response, and then for its think time.
     Closed {
-        /// Number of conversations at the same time.
-        live: usize,
-        /// Time between the starts of the first conversations.
+        /// The number of concurrent conversations.
+        concurrency: usize,
+        /// The delay between the starts of the initial conversations.
         ramp: Duration,
     },
-    /// Closed loop in which no request starts after a duration.
-    Timed { live: usize, duration: Duration },
-    /// Open loop. The times do not depend on responses, except that a request waits for the response that it quotes.
+    /// A closed loop that stops sending requests after `duration`.
+    Timed {
+        concurrency: usize,
+        duration: Duration,
+    },
+    /// Open loop: requests follow a fixed schedule. A request still waits for the previous response in its
+    /// conversation, because its prompt includes that response.
+    #[cfg_attr(
+        not(feature = "benchmarks"),
+        expect(dead_code, reason = "only benchmarks use an open loop")
+    )]
     Open {
-        /// Start of each conversation.
+        /// When each conversation starts, relative to the start of the run.
         starts: Vec<Duration>,
-        /// Time between two requests of a conversation, in addition to the pause.
+        /// The time between two requests in a conversation, on top of the think time.
         turn_min: Duration,
     },
 }
@@ -51,13 +61,15 @@ impl Pace {
 /// How clients select the target of a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Balance {
+    /// Each request goes to a random target.
     Random,
+    /// Each conversation is pinned to a random target.
     RandomForSession,
-    /// A conversation stays at the target that had the fewest requests in flight at its start.
+    /// Each conversation is pinned to the target that had the fewest in-flight requests when it started.
     StickTable,
 }
 
-/// What clients send. It is the same for all gateways that are compared.
+/// What clients send, and when. All routing methods in a comparison get the same load.
 #[derive(Clone, Debug)]
 pub(super) struct Load {
     pub(super) workload: Workload,
@@ -66,11 +78,11 @@ pub(super) struct Load {
     pub(super) seed: u64,
 }
 
-/// A request with a response.
+/// The record of one successful request.
 #[derive(Clone, Debug)]
 pub(super) struct Sample {
     pub(super) session: usize,
-    /// Number of earlier requests of the conversation.
+    /// The request's zero-based position in its conversation.
     pub(super) turn: usize,
     pub(super) gateway: usize,
     pub(super) sent: Instant,
@@ -84,13 +96,12 @@ pub(super) struct Targets {
     pub(super) urls: Vec<String>,
     /// Model name in requests.
     pub(super) model: String,
-    /// Gateways that a fault has stopped. Clients do not use them, like clients behind a load balancer that checks
-    /// readiness.
+    /// Whether each gateway is stopped. Clients skip stopped gateways, as a health-checking load balancer would.
     pub(super) stopped: Vec<AtomicBool>,
-    /// Counts the kills of each gateway. A slow client can notice one only after the restart.
+    /// How often each gateway was killed. A slow client may only notice a kill after `stopped` has been cleared again.
     pub(super) kills: Vec<AtomicU32>,
     pub(super) in_flight: Vec<AtomicU32>,
-    /// Counts the starts and ends of restarts of an engine. Clients repeat the requests that a restart breaks off.
+    /// Incremented at the start and at the end of each engine restart, so it is odd while a restart is in progress.
     pub(super) restart_steps: AtomicU32,
 }
 
@@ -111,75 +122,92 @@ impl Targets {
         self.stopped[gateway].load(Ordering::SeqCst)
     }
 
-    /// Returns the target with the fewest requests in flight. Equal ones take turns, as with HAProxy's `leastconn`.
+    /// Returns the target with the fewest in-flight requests. Ties are broken round-robin, as in HAProxy's `leastconn`.
     fn least_connections(&self, session: usize) -> usize {
-        let all = self.urls.len();
-        (session..session + all)
-            .map(|next| next % all)
-            .min_by_key(|next| self.in_flight[*next].load(Ordering::SeqCst))
+        self.rotated_from(session)
+            .min_by_key(|target| self.in_flight[*target].load(Ordering::SeqCst))
             .unwrap_or_default()
     }
 
-    /// Returns the gateway, or the next one that runs.
+    /// Returns all target indices, starting at `first` and wrapping around.
+    fn rotated_from(&self, first: usize) -> impl Iterator<Item = usize> {
+        let count = self.urls.len();
+        (first..first + count).map(move |index| index % count)
+    }
+
+    /// Returns `gateway` if it is running, and otherwise the next running gateway.
     fn running(&self, gateway: usize) -> usize {
-        let all = self.urls.len();
-        (gateway..gateway + all)
-            .map(|next| next % all)
-            .find(|next| !self.is_stopped(*next))
+        self.rotated_from(gateway)
+            .find(|candidate| !self.is_stopped(*candidate))
             .unwrap_or(gateway)
     }
 }
 
-/// Clients that send a load.
+/// Plays a [`Load`] against a set of [`Targets`].
 pub(super) struct Player<'a> {
     pub(super) load: &'a Load,
     pub(super) client: &'a Client,
     pub(super) targets: &'a Targets,
     pub(super) balance: Balance,
-    /// Header in which each request names its conversation.
+    /// The header in which to send a session ID, if any.
     pub(super) session_header: Option<&'a str>,
     pub(super) progress: &'a Progress,
 }
 
 impl Player<'_> {
-    /// Plays all conversations. Returns the responses in the order of their requests, and the errors.
+    /// Plays all conversations. Returns the successful requests in send order, and a message for each failed one.
     pub(super) async fn play(&self) -> (Vec<Sample>, Vec<String>) {
-        let (sessions, started) = (&self.load.workload.sessions, Instant::now());
-        let live = match &self.load.pace {
-            Pace::Closed { live, .. } | Pace::Timed { live, .. } => *live,
+        let started = Instant::now();
+        let concurrency = match &self.load.pace {
+            Pace::Closed { concurrency, .. } | Pace::Timed { concurrency, .. } => *concurrency,
             Pace::Open { starts, .. } => starts.len(),
         };
-        let playing = stream::iter(sessions).map(|session| self.session(session, started));
-        let results: Vec<Vec<_>> = playing.buffer_unordered(live.max(1)).collect().await;
-        let (mut samples, mut errors) = (Vec::new(), Vec::new());
+        let results: Vec<Vec<_>> = stream::iter(&self.load.workload.sessions)
+            .map(|session| self.play_session(session, started))
+            .buffer_unordered(concurrency.max(1))
+            .collect()
+            .await;
+
+        let mut samples = Vec::new();
+        let mut errors = Vec::new();
         for result in results.into_iter().flatten() {
             match result {
                 Ok(sample) => samples.push(sample),
-                Err(why) => errors.push(why),
+                Err(error) => errors.push(format!("{error:#}")),
             }
         }
-        samples.sort_by_key(|sample: &Sample| sample.sent);
+        samples.sort_by_key(|sample| sample.sent);
         (samples, errors)
     }
 
-    async fn session(&self, session: &Session, started: Instant) -> Vec<Result<Sample, String>> {
-        let (mut due, mut gateway, mut results) = (started, 0, Vec::new());
+    /// Sends a conversation's requests in order, each when it is due. `started` is the start time of the whole run.
+    async fn play_session(&self, session: &Session, started: Instant) -> Vec<Result<Sample>> {
+        let deadline = self.load.pace.duration().map(|duration| started + duration);
+        let mut due = started;
+        let mut gateway = 0;
+        let mut results = Vec::new();
+
         for (number, turn) in session.turns.iter().enumerate() {
             due = match &self.load.pace {
-                Pace::Closed { live, ramp } if number == 0 && session.index < *live => {
+                // Stagger the initial conversations.
+                Pace::Closed { concurrency, ramp }
+                    if number == 0 && session.index < *concurrency =>
+                {
                     started + *ramp * session.index as u32 + turn.think
                 }
                 Pace::Closed { .. } | Pace::Timed { .. } => Instant::now() + turn.think,
                 Pace::Open { starts, .. } if number == 0 => started + starts[session.index],
                 Pace::Open { turn_min, .. } => due + *turn_min + turn.think,
             };
-            let end = self.load.pace.duration().map(|it| started + it);
-            if let Some(end) = end.filter(|end| due >= *end) {
-                // Otherwise, the client would start another conversation instead of its pause.
-                sleep_until(end).await;
+            if let Some(deadline) = deadline
+                && due >= deadline
+            {
+                // Returning early would let another conversation start while this client should still be thinking.
+                sleep_until(deadline).await;
                 break;
             }
             sleep_until(due).await;
+
             if number == 0 || self.balance == Balance::Random {
                 gateway = self.select(session.index, number);
             }
@@ -191,6 +219,7 @@ impl Player<'_> {
         results
     }
 
+    /// Chooses the target for a request.
     fn select(&self, session: usize, turn: usize) -> usize {
         match self.balance {
             Balance::StickTable => self.targets.least_connections(session),
@@ -201,12 +230,9 @@ impl Player<'_> {
         }
     }
 
-    async fn request(
-        &self,
-        session: &Session,
-        turn: usize,
-        mut gateway: usize,
-    ) -> Result<Sample, String> {
+    /// Sends one turn of a conversation, failing over to another gateway if `gateway` is stopped. Only failures that an
+    /// injected fault can explain are retried.
+    async fn request(&self, session: &Session, turn: usize, mut gateway: usize) -> Result<Sample> {
         let messages = session.messages(turn);
         let chat = Chat {
             model: &self.targets.model,
@@ -214,21 +240,24 @@ impl Player<'_> {
             answer: &session.turns[turn].answer,
         };
         let client = self.client.in_session(self.session_header, session.index);
+
         let mut retries = 0;
         loop {
             gateway = self.targets.running(gateway);
-            let kills = self.targets.kills[gateway].load(Ordering::SeqCst);
-            let (sent, steps) = (
-                Instant::now(),
-                self.targets.restart_steps.load(Ordering::SeqCst),
-            );
+            let kills_before = self.targets.kills[gateway].load(Ordering::SeqCst);
+            let restart_steps_before = self.targets.restart_steps.load(Ordering::SeqCst);
+
+            let sent = Instant::now();
             let reply = client
                 .send(&self.targets.urls[gateway], chat, self.load.form)
                 .await;
-            let overlaps_restart =
-                steps % 2 == 1 || steps != self.targets.restart_steps.load(Ordering::SeqCst);
-            let was_killed = kills != self.targets.kills[gateway].load(Ordering::SeqCst);
-            let is_broken = self.targets.is_stopped(gateway) || was_killed || overlaps_restart;
+
+            let overlaps_engine_restart = restart_steps_before % 2 == 1
+                || restart_steps_before != self.targets.restart_steps.load(Ordering::SeqCst);
+            let was_killed = kills_before != self.targets.kills[gateway].load(Ordering::SeqCst);
+            let hit_fault =
+                self.targets.is_stopped(gateway) || was_killed || overlaps_engine_restart;
+
             match reply {
                 Ok(reply) => {
                     return Ok(Sample {
@@ -239,10 +268,10 @@ impl Player<'_> {
                         reply,
                     });
                 }
-                Err(_) if is_broken && retries < RETRIES => retries += 1,
-                Err(why) => {
-                    return Err(format!(
-                        "conversation {}, request {turn}, gateway g{gateway}: {why}",
+                Err(_) if hit_fault && retries < RETRIES => retries += 1,
+                Err(failure) => {
+                    return Err(failure).context(format!(
+                        "conversation {}, request {turn}, gateway g{gateway}",
                         session.index
                     ));
                 }
@@ -251,40 +280,9 @@ impl Player<'_> {
     }
 }
 
-/// Draws the starts of conversations from a Poisson process.
-pub(super) fn arrivals(seed: u64, per_s: f64, within: Duration) -> Vec<Duration> {
-    let (mut random, mut at_s) = (Random::new(seed, "arrivals"), 0.0);
-    let starts = std::iter::from_fn(|| {
-        at_s += random.exponential(1.0 / per_s);
-        (at_s < within.as_secs_f64()).then(|| Duration::from_secs_f64(at_s))
-    });
-    starts.collect()
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn conversations_arrive_at_the_rate_and_at_random() {
-        let starts = arrivals(1, 4.0, Duration::from_secs(200));
-        assert!(
-            (700..900).contains(&starts.len()),
-            "{} conversations",
-            starts.len()
-        );
-        let gaps: Vec<_> = starts
-            .windows(2)
-            .map(|two| (two[1] - two[0]).as_secs_f64())
-            .collect();
-        let mean = gaps.iter().sum::<f64>() / gaps.len() as f64;
-        let deviation =
-            (gaps.iter().map(|gap| (gap - mean).powi(2)).sum::<f64>() / gaps.len() as f64).sqrt();
-        assert!(
-            (0.85..1.15).contains(&(deviation / mean)),
-            "the gaps of a Poisson process"
-        );
-    }
 
     #[test]
     fn new_conversations_take_turns_at_the_least_busy_targets() {

@@ -1,39 +1,28 @@
-//! Benchmarks with real processes on this machine: gateways of Covey, other routers or nginx in front of engine models.
+//! Measurements with real processes on this machine: Covey or other routers in front of simulated engines.
 //!
-//! `run` measures one fleet (`fleet`) under one load (`load`), with at most one fault (`fault`). `report` prints the
-//! same table for all scenarios: [`demo`], [`race`], [`cpu`], [`events`] and [`envoy`]. The engine models are tasks of
-//! this process. [`soak`] uses the same fleet and load for a long run, with engine models as processes. [`external`]
-//! sends such a load to gateways that run already. [`idle`] and [`streams`] measure costs with workers that have no
-//! engine model.
+//! A *run* measures one *fleet* of gateways and engines under one *load*, with at most one injected *fault*. The run's
+//! *method* determines which router the fleet uses. Dropping a fleet stops all of its processes.
 //!
-//! Upholds: dropping a fleet ends all its processes.
+//! [`demo`] compares several methods, and [`external`] sends load to gateways that are already running. The
+//! developer-only commands are in the `benchmarks` module, behind the Cargo feature of the same name.
 
-mod arm;
+#[cfg(feature = "benchmarks")]
+pub mod benchmarks;
 pub mod client;
-mod costs;
-pub mod cpu;
 pub mod demo;
-pub mod envoy;
-pub mod events;
 pub mod external;
 mod fault;
 mod fleet;
 mod haproxy;
-pub mod idle;
 mod load;
+mod method;
 mod optimum;
 mod progress;
-pub mod race;
 mod recovery;
 mod report;
 mod run;
-mod scaling;
 mod setup;
 mod simulated;
-pub mod soak;
-mod states;
-mod streaming_chat;
-pub mod streams;
 mod switch;
 mod tracer;
 
@@ -43,20 +32,20 @@ use std::path::PathBuf;
 use std::process::Command;
 use std::time::Duration;
 
+use anyhow::{Result, bail};
 use clap::Args;
 use clap::builder::RangedU64ValueParser;
+use covey_worker::http::shutdown_signal;
 use tokio::time::Instant;
 
 use crate::launch::Wait;
 
-use covey_worker::http::shutdown_signal;
-
-/// Model name of the engines.
+/// The model that the simulated engines serve.
 const MODEL: &str = "demo";
-/// Pause between two checks of a condition.
-const POLL: Duration = Duration::from_millis(20);
+/// How often a run checks whether it is time to inject the fault.
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// Arguments of all scenarios.
+/// Arguments common to all commands that start a fleet.
 #[derive(Args, Clone, Debug)]
 struct Options {
     /// Number of gateways
@@ -65,25 +54,25 @@ struct Options {
     /// Number of engines
     #[arg(long, default_value_t = 6, value_parser = up_to(64))]
     workers: usize,
-    /// KV cache of each engine, in tokens
+    /// KV cache size per engine, in tokens
     #[arg(long, default_value_t = 120_000)]
     cache_tokens: u64,
-    /// Prompt tokens that an engine computes per second
+    /// Prefill rate per engine, in tokens per second
     #[arg(long, default_value_t = 16_000)]
     prefill_tokens_per_s: u32,
-    /// Milliseconds in which an engine generates one token for each running request
+    /// Duration of a decode step, which generates one token per running request, in milliseconds
     #[arg(long, default_value_t = 10)]
     decode_step_ms: u64,
-    /// Determines prompts, responses, pauses and the gateway of each request
+    /// Random seed for prompts, responses, pauses and each request's gateway
     #[arg(long, default_value_t = 1)]
     seed: u64,
-    /// Print the results as JSON; their text then goes to standard error
+    /// Print the results as JSON; the text report then goes to standard error
     #[arg(long)]
     json: bool,
-    /// Binary of the gateway [default: `covey` next to this program]
+    /// Path to the gateway binary [default: `covey` next to this program]
     #[arg(long, value_name = "FILE", env = "COVEY_BINARY")]
     covey: Option<PathBuf>,
-    /// Directory with the programs vllm-router and sglang-router
+    /// Directory that contains vllm-router and sglang-router
     #[arg(long, value_name = "DIR")]
     routers: Option<PathBuf>,
 }
@@ -93,19 +82,19 @@ fn up_to(max: u64) -> RangedU64ValueParser<usize> {
     RangedU64ValueParser::new().range(1..=max)
 }
 
-/// Runs a scenario. If the process receives a signal to stop, the scenario is dropped, which ends its processes.
-async fn interruptible<T>(scenario: impl Future<Output = Result<T, String>>) -> Result<T, String> {
+/// Runs `future` until it completes or a shutdown signal arrives. Dropping the future stops the processes it started.
+async fn interruptible<T>(future: impl Future<Output = Result<T>>) -> Result<T> {
     tokio::select! {
-        result = scenario => result,
-        () = shutdown_signal() => Err("interrupted".to_owned()),
+        result = future => result,
+        () = shutdown_signal() => bail!("interrupted"),
     }
 }
 
-/// Returns the command for a program. It has its own process group, so that only this program receives Ctrl-C.
+/// Builds a command that runs in a new process group, so that Ctrl-C reaches only `covey-sim` and not the child.
 fn command(program: impl AsRef<OsStr>) -> Command {
     let mut command = Command::new(program);
     for (key, _) in std::env::vars_os() {
-        // These are settings of the user's own gateways.
+        // `COVEY_*` variables are meant for the user's real gateways, and must not reconfigure the measured ones.
         if key.to_string_lossy().starts_with("COVEY_") {
             command.env_remove(key);
         }
@@ -114,9 +103,11 @@ fn command(program: impl AsRef<OsStr>) -> Command {
     command
 }
 
-/// Returns the time until a condition holds.
-async fn until(condition: &str, holds: impl AsyncFnMut() -> bool) -> Result<Duration, String> {
+/// Polls until `holds` returns true, and returns how long that took. `description` appears in the timeout error.
+async fn until(description: &str, holds: impl AsyncFnMut() -> bool) -> Result<Duration> {
     let started = Instant::now();
-    Wait::PRECISE.until(condition, holds, |it| *it).await?;
+    Wait::PRECISE
+        .until(description, holds, |is_met| *is_met)
+        .await?;
     Ok(started.elapsed())
 }

@@ -1,84 +1,99 @@
-//! The optimum: the cached share if one cache, as large as those of all engines together, received all requests.
+//! Computes the *optimum*: the hit rate of a single LRU prefix cache that is as large as all engine caches combined and
+//! receives every request. This is the yardstick for routing methods.
 //!
-//! It is computed from the requests in the order in which a run has sent them, with the blocks of the engine model.
+//! A *follow-up* is any request after the first one in its conversation.
 
-use super::client::{Chat, Form};
-use super::load::Load;
-use super::report::{Run, percent};
-use super::{MODEL, Options};
+use anyhow::Result;
 use covey_engine::BLOCK_TOKENS;
 use covey_sim::compare::PrefixLru;
 use covey_worker::http::chat_job;
 
-/// The mesh must reach this share of the optimum.
-const REACHED_MIN: f64 = 0.9;
+use super::client::{Chat, Form};
+use super::load::Load;
+use super::report::{HitCounter, Run, percent};
+use super::{MODEL, Options};
 
-/// Appends the optimum to the runs. Adds a problem to the run with the mesh if its share is far lower.
+/// Covey must reach at least this fraction of the optimal follow-up hit rate.
+const FRACTION_OF_OPTIMUM_MIN: f64 = 0.9;
+
+/// Appends the optimum to `runs`, based on the request order of the first run. Reports a problem in Covey's run if that
+/// run had no fault and still fell far short of the optimum.
 ///
 /// # Errors
 /// If the engine model rejects a request.
-pub(super) fn add(runs: &mut Vec<Run>, load: &Load, options: &Options) -> Result<(), String> {
+pub(super) fn add(runs: &mut Vec<Run>, load: &Load, options: &Options) -> Result<()> {
     let Some(first) = runs.first() else {
         return Ok(());
     };
     let tokens = options.cache_tokens * options.workers as u64;
     let optimum = compute(load, &first.order, tokens)?;
-    let followups = optimum.followup_cached_share;
-    for run in runs
-        .iter_mut()
-        .filter(|run| run.name == "mesh" && run.recovery.is_none())
-    {
-        if let Some((share, best)) = run.followup_cached_share.zip(followups)
-            && share < REACHED_MIN * best
+
+    for run in runs.iter_mut() {
+        let had_fault = run.recovery.is_some();
+        if run.name != "covey" || had_fault {
+            continue;
+        }
+
+        if let Some(actual) = run.followup_cache_hit_rate
+            && let Some(best) = optimum.followup_cache_hit_rate
+            && actual < FRACTION_OF_OPTIMUM_MIN * best
         {
             run.problems.push(format!(
-                "found only {} in caches; {} are possible",
-                percent(share),
+                "the follow-up cache hit rate is only {}, but {} is possible",
+                percent(actual),
                 percent(best)
             ));
         }
     }
+
     runs.push(optimum);
     Ok(())
 }
 
-fn compute(load: &Load, order: &[(usize, usize)], cache_tokens: u64) -> Result<Run, String> {
-    let block = u64::from(BLOCK_TOKENS);
-    let mut cache =
-        PrefixLru::new(usize::try_from(cache_tokens / block).map_err(|why| why.to_string())?);
-    // Prompt tokens and cached tokens: of first requests and of the others.
-    let (mut prompts, mut cached) = ([0; 2], [0; 2]);
+/// Replays requests through one cache that holds `cache_tokens` tokens. `order` lists them as `(session, turn)`.
+fn compute(load: &Load, order: &[(usize, usize)], cache_tokens: u64) -> Result<Run> {
+    let block_tokens = u64::from(BLOCK_TOKENS);
+    let mut cache = PrefixLru::new(usize::try_from(cache_tokens / block_tokens)?);
+    let mut overall = HitCounter::default();
+    let mut followups = HitCounter::default();
+
     for &(session, turn) in order {
+        // Tokenize the request and its response as the simulated engine does.
         let session = &load.workload.sessions[session];
-        let (messages, answer) = (session.messages(turn), &session.turns[turn].answer);
-        let body = Chat {
+        let chat = Chat {
             model: MODEL,
-            messages: &messages,
-            answer,
-        }
-        .body(Form::Streamed)?;
-        let job = chat_job(body.to_string().as_bytes()).map_err(|error| error.to_string())?;
-        let prompt = u64::from(job.prompt_tokens());
-        // Half of the 128 bits are sufficient for the blocks of one run.
-        let mut chain: Vec<u64> = job
+            messages: &session.messages(turn),
+            answer: &session.turns[turn].answer,
+        };
+        let job = chat_job(chat.body(Form::Streamed)?.to_string().as_bytes())?;
+        let prompt_tokens = u64::from(job.prompt_tokens());
+
+        // Truncate the 128-bit block hashes. 64 bits are enough to tell one run's blocks apart.
+        let mut block_hashes: Vec<u64> = job
             .chain(BLOCK_TOKENS)
             .iter()
             .map(|block| block.key.0 as u64)
             .collect();
-        // Engines always compute the last token of a prompt, and never that of a response.
-        let reusable = ((prompt - 1) / block) as usize;
-        let kind = usize::from(turn > 0);
-        prompts[kind] += prompt;
-        cached[kind] += cache.depth(&chain).min(reusable) as u64 * block;
-        chain.truncate(((prompt + u64::from(job.output_tokens()) - 1) / block) as usize);
-        cache.touch(&chain);
+
+        // Engines always recompute the last prompt token, so its block cannot be a hit.
+        let reusable_blocks = ((prompt_tokens - 1) / block_tokens) as usize;
+        let cached_tokens = cache.depth(&block_hashes).min(reusable_blocks) as u64 * block_tokens;
+        overall.add(cached_tokens, prompt_tokens);
+        if turn > 0 {
+            followups.add(cached_tokens, prompt_tokens);
+        }
+
+        // The last output token is never fed back into the model, so it does not enter the cache.
+        let stored_tokens = prompt_tokens + u64::from(job.output_tokens()) - 1;
+        block_hashes.truncate((stored_tokens / block_tokens) as usize);
+        cache.touch(&block_hashes);
     }
-    let share = |cached: u64, prompts: u64| (prompts > 0).then(|| cached as f64 / prompts as f64);
+
     Ok(Run {
         name: "optimum".to_owned(),
         title: "best possible".to_owned(),
-        cached_share: share(cached.iter().sum(), prompts.iter().sum()),
-        followup_cached_share: share(cached[1], prompts[1]),
+        cache_hit_rate: overall.hit_rate(),
+        followup_cache_hit_rate: followups.hit_rate(),
         ..Run::default()
     })
 }
@@ -96,7 +111,7 @@ mod tests {
         let load = Load {
             workload,
             pace: Pace::Closed {
-                live: 1,
+                concurrency: 1,
                 ramp: Duration::ZERO,
             },
             form: Form::Streamed,
@@ -104,7 +119,7 @@ mod tests {
         };
         compute(&load, order, cache_tokens)
             .expect("valid requests")
-            .followup_cached_share
+            .followup_cache_hit_rate
             .expect("a follow-up")
     }
 

@@ -1,4 +1,4 @@
-//! Progress of a run on standard error: a bar on a terminal, otherwise lines.
+//! Reports a run's progress on standard error: as a progress bar on a terminal, and as periodic log lines otherwise.
 
 use std::sync::LazyLock;
 use std::time::{Duration, Instant};
@@ -6,17 +6,17 @@ use std::time::{Duration, Instant};
 use indicatif::{MultiProgress, ProgressBar, ProgressStyle};
 use parking_lot::Mutex;
 
-/// Pause between two lines if there is no terminal.
-const LINE_EVERY: Duration = Duration::from_secs(10);
-/// The bars of all runs at the same time.
+/// The interval between log lines when there is no terminal.
+const LOG_INTERVAL: Duration = Duration::from_secs(10);
+/// Draws the bars of concurrent runs together.
 static BARS: LazyLock<MultiProgress> = LazyLock::new(MultiProgress::new);
 
 /// Counts the completed requests of a run.
 pub(super) struct Progress {
     bar: ProgressBar,
     title: String,
-    /// Time of the last line; `None` if there is a bar.
-    line: Option<Mutex<Instant>>,
+    /// When the last log line was printed. `None` if progress is shown as a bar, or not at all.
+    last_logged: Option<Mutex<Instant>>,
 }
 
 impl Progress {
@@ -35,6 +35,8 @@ impl Progress {
         Self::start(title, &template, &extent)
     }
 
+    /// Shows a bar in the style of `template`. Without a terminal, logs `extent` instead, which says how long the run
+    /// is.
     fn start(title: &str, template: &str, extent: &str) -> Self {
         let bar = BARS
             .add(ProgressBar::no_length())
@@ -42,16 +44,18 @@ impl Progress {
         let style = ProgressStyle::with_template(template);
         bar.set_style(style.expect("a valid template"));
         bar.enable_steady_tick(Duration::from_millis(200));
-        let line = bar.is_hidden().then(|| Mutex::new(Instant::now()));
-        let progress = Self {
+
+        let mut last_logged = None;
+        if bar.is_hidden() {
+            eprintln!("{title}: {extent}");
+            last_logged = Some(Mutex::new(Instant::now()));
+        }
+
+        Self {
             bar,
             title: title.to_owned(),
-            line,
-        };
-        if progress.line.is_some() {
-            progress.print(&format!("{title}: {extent}"));
+            last_logged,
         }
-        progress
     }
 
     /// Counts without printing.
@@ -59,26 +63,29 @@ impl Progress {
         Self {
             bar: ProgressBar::hidden(),
             title: String::new(),
-            line: None,
+            last_logged: None,
         }
     }
 
-    /// Prints a line.
+    /// Prints a line without garbling the progress bars.
     pub(super) fn print(&self, line: &str) {
-        if self.line.is_some() {
+        if self.last_logged.is_some() {
             eprintln!("{line}");
         } else {
             self.bar.println(line);
         }
     }
 
-    /// Counts a request.
+    /// Counts one completed request, and logs the total if a log line is due.
     pub(super) fn count(&self) {
         self.bar.inc(1);
-        let Some(line) = &self.line else { return };
-        let mut printed = line.lock();
-        if printed.elapsed() > LINE_EVERY {
-            *printed = Instant::now();
+
+        let Some(last_logged) = &self.last_logged else {
+            return;
+        };
+        let mut last_logged = last_logged.lock();
+        if last_logged.elapsed() > LOG_INTERVAL {
+            *last_logged = Instant::now();
             eprintln!("{}: {} requests completed", self.title, self.completed());
         }
     }

@@ -1,8 +1,13 @@
 //! Injects a fault in the middle of a run, and measures the time until the fleet has recovered.
+//!
+//! Some faults affect a *feed*, the stream of KV cache events from one engine. One gateway, the *publisher*, subscribes
+//! to the feed and forwards it to the mesh, and a *standby* is ready to take over. A feed's *position* counts its event
+//! batches, and its *incarnation* increases when the engine restarts.
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use anyhow::{Context as _, Result, bail};
 use covey_mesh::feed::Role;
 use covey_mesh::status::Phase;
 use serde::{Deserialize, Serialize};
@@ -10,20 +15,21 @@ use serde_json::json;
 use tokio::time::{Instant, sleep};
 
 use super::fault::Fault;
-use super::fleet::{Feed, Fleet, PAGE_MAX};
+use super::fleet::{ADMIN_TIMEOUT, Feed, Fleet};
 use super::load::Sample;
 use super::until;
 
-/// The gateway and the engine that faults affect.
+/// The index of the gateway that faults target.
 const GATEWAY: usize = 1;
+/// The index of the engine that faults target.
 const ENGINE: usize = 0;
-/// Duration of a network cut. Connections time out after 8 seconds.
-const CUT: Duration = Duration::from_secs(10);
-/// Time after which a stalled mesh thread has continued.
-const STALL: Duration = Duration::from_secs(7);
-/// Seconds by which the clock of a restarted engine is behind.
+/// How long a network partition lasts. This exceeds the mesh's 8-second connection timeout.
+const CUT_DURATION: Duration = Duration::from_secs(10);
+/// How long to wait to be sure that a stalled mesh thread has resumed.
+const STALL_DURATION: Duration = Duration::from_secs(7);
+/// How far a restarted engine's clock is set back, in seconds.
 const CLOCK_BACK_S: u32 = 3_600;
-/// Largest number of prompt tokens that conversations have in common.
+/// An upper bound on the prefix length that different conversations share.
 const SHARED_TOKENS: u64 = 256;
 
 /// A fault and its effects.
@@ -32,22 +38,20 @@ pub(super) struct Recovery {
     pub(super) fault: Fault,
     #[serde(skip)]
     began: Instant,
-    /// Time at which the recovery was seen. It is later than `began` plus `recovered_ms`, because the injection takes
-    /// time.
+    /// When the recovery was observed. This is later than `began` plus `recovered_ms`, because injection takes time.
     #[serde(skip)]
     ended: Instant,
-    /// Time until the fleet worked as before. It begins when a killed gateway is started again, or when a network cut
-    /// ends.
+    /// The recovery time. For a killed gateway it is measured from the restart, and for a partition from when it heals.
     pub(super) recovered_ms: f64,
-    /// Requests with a response in the meantime: by the affected gateway and by the others.
+    /// How many requests succeeded during the fault: first at the targeted gateway, then at all the others.
     pub(super) answered: [usize; 2],
 }
 
 /// Injects the fault and waits until the fleet has recovered.
 ///
 /// # Errors
-/// If it does not recover.
-pub(super) async fn inject(fault: Fault, fleet: &mut Fleet) -> Result<Recovery, String> {
+/// If the fleet does not recover.
+pub(super) async fn inject(fault: Fault, fleet: &mut Fleet) -> Result<Recovery> {
     let began = Instant::now();
     let recovered = match fault {
         Fault::Kill => kill(fleet).await,
@@ -60,6 +64,7 @@ pub(super) async fn inject(fault: Fault, fleet: &mut Fleet) -> Result<Recovery, 
         Fault::KillSubscribers => kill_subscribers(fleet, &[Role::Publisher, Role::Standby]).await,
         Fault::RestartEngine => restart_engine(fleet).await,
     };
+
     let recovered_ms = recovered?.as_secs_f64() * 1_000.0;
     Ok(Recovery {
         fault,
@@ -71,215 +76,215 @@ pub(super) async fn inject(fault: Fault, fleet: &mut Fleet) -> Result<Recovery, 
 }
 
 impl Recovery {
-    /// Counts the requests during the fault. Returns the problems that they show.
-    pub(super) fn judge(&mut self, samples: &[Sample], engine: &str) -> Vec<String> {
-        let (mut problems, title) = (Vec::new(), self.fault.title());
-        if self.recovered_ms > self.fault.limit_ms() {
-            let limit = self.fault.limit_ms();
+    /// Counts the requests that succeeded during the fault, and returns a message for each failed check. `samples` are
+    /// the run's successful requests, and `engine` is the ID of the targeted engine.
+    pub(super) fn evaluate(&mut self, samples: &[Sample], engine: &str) -> Vec<String> {
+        self.count_responses(samples);
+
+        let mut problems = Vec::new();
+        let title = self.fault.title();
+        let limit = self.fault.limit_ms();
+        if self.recovered_ms > limit {
             problems.push(format!(
                 "{title}: recovered after {:.0} ms, limit {limit:.0} ms",
                 self.recovered_ms
             ));
         }
-        let cut = if self.fault == Fault::Cut {
-            CUT
-        } else {
-            Duration::ZERO
-        };
-        let end = self.began + cut + Duration::from_secs_f64(self.recovered_ms / 1_000.0);
-        for sample in samples
-            .iter()
-            .filter(|sample| (self.began..end).contains(&sample.sent))
-        {
-            self.answered[usize::from(sample.gateway != GATEWAY)] += 1;
+        if self.fault != Fault::RestartEngine {
+            return problems;
         }
-        if self.fault == Fault::RestartEngine {
-            // `/feeds` reads the index that requests use, so no request after `ended` can find the old incarnation.
-            let outdated = samples.iter().filter(|sample| {
-                sample.sent > self.ended && self.is_outdated(sample, samples, engine)
-            });
-            for Sample {
-                session,
-                turn,
-                sent,
-                reply,
-                ..
-            } in outdated
-            {
-                let (predicted, after) = (
-                    reply.predicted_tokens.unwrap_or_default(),
-                    *sent - self.ended,
-                );
+
+        // Recovery was observed through `/feeds`, which reads the same index as routing does. No request sent after
+        // `ended` should therefore be routed based on the cache from before the restart.
+        for sample in samples {
+            if sample.sent > self.ended && self.has_stale_prediction(sample, samples, engine) {
+                let Sample { session, turn, .. } = sample;
+                let predicted = sample.reply.predicted_tokens.unwrap_or_default();
+                let delay = sample.sent - self.ended;
                 problems.push(format!(
-                    "{title}: {predicted} tokens of turn {turn} of conversation {session} were predicted from the old cache, \
-                     {after:.0?} after the new start was known"
+                    "{title}: conversation {session}, turn {turn}: {predicted} tokens were predicted from the \
+                     old cache, {delay:.0?} after the restart was detected"
                 ));
             }
         }
         problems
     }
 
-    /// Returns whether the gateway predicted that the restarted engine has the conversation, but the engine did not
-    /// have it. This is no error if the engine got the conversation after the restart: it can have evicted it just
-    /// before the request.
-    fn is_outdated(&self, sample: &Sample, samples: &[Sample], engine: &str) -> bool {
-        let is_there = |sample: &Sample| sample.reply.worker.as_deref() == Some(engine);
-        let mut earlier = samples
+    /// Counts the successful requests that were sent between the injection and the recovery.
+    fn count_responses(&mut self, samples: &[Sample]) {
+        let mut end = self.began + Duration::from_secs_f64(self.recovered_ms / 1_000.0);
+        if self.fault == Fault::Cut {
+            end += CUT_DURATION;
+        }
+
+        let [at_target, at_others] = &mut self.answered;
+        for sample in samples {
+            if !(self.began..end).contains(&sample.sent) {
+                continue;
+            }
+            if sample.gateway == GATEWAY {
+                *at_target += 1;
+            } else {
+                *at_others += 1;
+            }
+        }
+    }
+
+    /// Returns whether the gateway predicted a cache hit based on what `engine` had cached before it restarted.
+    fn has_stale_prediction(&self, sample: &Sample, samples: &[Sample], engine: &str) -> bool {
+        let went_to_engine = |sample: &Sample| sample.reply.worker.as_deref() == Some(engine);
+        let predicted_hit = sample.reply.predicted_tokens.unwrap_or_default() > 2 * SHARED_TOKENS;
+        let was_hit = sample.reply.cached_tokens > SHARED_TOKENS;
+        if !went_to_engine(sample) || !predicted_hit || was_hit {
+            return false;
+        }
+
+        // If the engine served this conversation after the restart, the prediction was legitimate: the engine may have
+        // evicted the conversation just before this request.
+        let served_since_restart = samples
             .iter()
-            .filter(|other| other.session == sample.session && other.turn < sample.turn);
-        let predicted = sample.reply.predicted_tokens.unwrap_or_default();
-        is_there(sample)
-            && sample.reply.cached_tokens <= SHARED_TOKENS
-            && predicted > 2 * SHARED_TOKENS
-            && !earlier.any(|other| other.sent + other.reply.ttft > self.began && is_there(other))
+            .filter(|other| other.session == sample.session && other.turn < sample.turn)
+            .any(|earlier| {
+                earlier.sent + earlier.reply.ttft > self.began && went_to_engine(earlier)
+            });
+        !served_since_restart
     }
 }
 
-async fn kill(fleet: &mut Fleet) -> Result<Duration, String> {
+/// Kills and restarts a gateway. Returns how long the gateway takes to become ready again.
+async fn kill(fleet: &mut Fleet) -> Result<Duration> {
     fleet.kill(GATEWAY);
+
     let started = Instant::now();
     fleet.restart(GATEWAY).await?;
     Ok(started.elapsed())
 }
 
-async fn cut(fleet: &Fleet) -> Result<Duration, String> {
+/// Partitions a gateway from its peers for a while. Returns how long the mesh takes to converge afterwards.
+async fn cut(fleet: &Fleet) -> Result<Duration> {
     let switch = fleet
         .switch
         .as_ref()
-        .ok_or("the network of this run cannot be cut")?;
+        .context("this run's network cannot be cut")?;
     switch.cut(GATEWAY);
-    sleep(CUT).await;
-    let is_separated = fleet
-        .mesh(GATEWAY)
-        .await?
-        .status
-        .peers
-        .iter()
-        .all(|peer| !peer.linked);
+    sleep(CUT_DURATION).await;
+
+    let peers = fleet.mesh(GATEWAY).await?.status.peers;
     switch.heal();
-    if !is_separated {
-        return Err("the network cut did not separate the gateway from the others".to_owned());
+    if peers.iter().any(|peer| peer.linked) {
+        bail!("the network cut did not separate the gateway from the others");
     }
+
     until(
-        "all gateways have the same state after the network cut",
-        async || fleet.differing().await == 0,
+        "all gateways are in sync after the network cut",
+        async || fleet.count_out_of_sync().await == 0,
     )
     .await
 }
 
-/// Breaks the mesh thread of a gateway. Returns the time until a new one works, and its replica ID.
-async fn break_mesh(fleet: &Fleet, how: &str) -> Result<(Duration, String), String> {
-    let before = fleet.mesh(GATEWAY).await?.status.replica_id;
+/// Breaks a gateway's mesh thread through the test hook `hook`, either "panic" or "stall". The gateway then starts a
+/// replacement thread with a new replica ID. Returns how long the replacement takes to get in sync, and its ID.
+async fn break_mesh(fleet: &Fleet, hook: &str) -> Result<(Duration, String)> {
+    let old_replica_id = fleet.mesh(GATEWAY).await?.status.replica_id;
+    let url = format!("{}/test/mesh/{hook}", fleet.admin(GATEWAY));
+    fleet.client.post(&url, ADMIN_TIMEOUT).await?;
+
     let mut replica_id = String::new();
-    fleet
-        .client
-        .post(
-            &format!("{}/test/mesh/{how}", fleet.admin(GATEWAY)),
-            PAGE_MAX,
-        )
-        .await?;
-    let recovered = until("a new mesh thread", async || {
+    let recovery_time = until("a new mesh thread", async || {
         let Ok(page) = fleet.mesh(GATEWAY).await else {
             return false;
         };
         replica_id = page.status.replica_id;
-        replica_id != before && page.status.phase == Phase::Clean
-    });
-    Ok((recovered.await?, replica_id))
+        replica_id != old_replica_id && page.status.phase == Phase::Clean
+    })
+    .await?;
+    Ok((recovery_time, replica_id))
 }
 
-async fn stall(fleet: &Fleet) -> Result<Duration, String> {
+/// Stalls a gateway's mesh thread, and checks that the thread does not interfere with its replacement when it resumes.
+async fn stall(fleet: &Fleet) -> Result<Duration> {
     let (recovered, replica_id) = break_mesh(fleet, "stall").await?;
-    sleep(STALL.saturating_sub(recovered)).await;
+    sleep(STALL_DURATION.saturating_sub(recovered)).await;
+
     let status = fleet.mesh(GATEWAY).await?.status;
     if status.replica_id != replica_id || status.phase != Phase::Clean {
-        return Err("the stalled mesh thread continued and disturbed the new one".to_owned());
+        bail!("the stalled mesh thread resumed and interfered with its replacement");
     }
     Ok(recovered)
 }
 
-/// Kills the gateways with these roles for the engine's KV events, and waits until another one publishes new events.
-async fn kill_subscribers(fleet: &mut Fleet, roles: &[Role]) -> Result<Duration, String> {
-    let mut readers = Vec::new();
-    until(
-        "two gateways read the KV events of the engine",
-        async || {
-            let feeds = fleet.feeds(ENGINE).await.unwrap_or_default();
-            let reader = |role: &Role| {
-                feeds
-                    .iter()
-                    .find(|(_, feed)| feed.role == *role)
-                    .map(|(gateway, _)| *gateway)
-            };
-            readers = [Role::Publisher, Role::Standby]
-                .iter()
-                .filter_map(reader)
-                .collect();
-            readers.len() == 2
-        },
-    )
-    .await?;
-    let killed = Instant::now();
-    for reader in &readers[..roles.len()] {
-        fleet.kill(*reader);
-    }
-    let position = position(fleet).await?;
-    until("new KV events on all gateways", async || {
-        all(fleet, |feed| feed.position > Some(position)).await
+/// Kills the gateways that have these roles for the engine's feed. Returns how long it takes until new events reach all
+/// remaining gateways.
+async fn kill_subscribers(fleet: &mut Fleet, roles: &[Role]) -> Result<Duration> {
+    let mut feeds = Vec::new();
+    until("the engine's KV events have two subscribers", async || {
+        feeds = fleet.feeds(ENGINE).await.unwrap_or_default();
+        gateway_with_role(&feeds, Role::Publisher).is_some()
+            && gateway_with_role(&feeds, Role::Standby).is_some()
     })
     .await?;
-    Ok(killed.elapsed())
+
+    let killed_at = Instant::now();
+    for &role in roles {
+        if let Some(gateway) = gateway_with_role(&feeds, role) {
+            fleet.kill(gateway);
+        }
+    }
+
+    let position_at_kill = engine_position(fleet).await?;
+    until("new KV events on all gateways", async || {
+        holds_on_all_gateways(fleet, |feed| feed.position > Some(position_at_kill)).await
+    })
+    .await?;
+    Ok(killed_at.elapsed())
 }
 
-async fn restart_engine(fleet: &Fleet) -> Result<Duration, String> {
-    // Otherwise the first events of the old process would count as the new start.
+fn gateway_with_role(feeds: &[(usize, Feed)], role: Role) -> Option<usize> {
+    let (gateway, _) = feeds.iter().find(|(_, feed)| feed.role == role)?;
+    Some(*gateway)
+}
+
+/// Restarts the engine with its clock set back. Returns how long it takes all gateways to detect the restart.
+async fn restart_engine(fleet: &Fleet) -> Result<Duration> {
+    // Wait for the current incarnation first, so that its initial events are not mistaken for the restart.
     until("all gateways have the engine's events", async || {
-        all(fleet, |feed| feed.incarnation.is_some()).await
+        holds_on_all_gateways(fleet, |feed| feed.incarnation.is_some()).await
     })
     .await?;
-    let before = fleet
-        .feeds(ENGINE)
-        .await?
-        .into_iter()
-        .filter_map(|(_, feed)| feed.incarnation)
-        .max();
+    let feeds = fleet.feeds(ENGINE).await?;
+    let old_incarnation = feeds.iter().filter_map(|(_, feed)| feed.incarnation).max();
+
+    // Clients retry requests that fail between the two increments of `restart_steps`.
     fleet.targets.restart_steps.fetch_add(1, Ordering::SeqCst);
     let fault = json!({"kind": "restart", "clock_back_s": CLOCK_BACK_S});
-    fleet
-        .client
-        .fault(&fleet.engines[ENGINE].url(), &fault)
-        .await?;
-    let known = until(
-        "the engine's new start is known to all gateways",
-        async || all(fleet, |feed| feed.incarnation > before).await,
-    );
-    let known = known.await;
+    let url = fleet.engines[ENGINE].url();
+    fleet.client.fault(&url, &fault).await?;
+
+    let detection_time = until("all gateways detect the engine restart", async || {
+        holds_on_all_gateways(fleet, |feed| feed.incarnation > old_incarnation).await
+    })
+    .await;
     fleet.targets.restart_steps.fetch_add(1, Ordering::SeqCst);
-    known
+    detection_time
 }
 
-/// Returns whether a condition holds for the engine's KV events on all running gateways.
-async fn all(fleet: &Fleet, condition: impl Fn(&Feed) -> bool) -> bool {
+/// Returns whether the engine's feed satisfies `condition` on every running gateway.
+async fn holds_on_all_gateways(fleet: &Fleet, condition: impl Fn(&Feed) -> bool) -> bool {
     fleet
         .feeds(ENGINE)
         .await
         .is_ok_and(|feeds| feeds.iter().all(|(_, feed)| condition(feed)))
 }
 
-/// Returns the number of event batches that the engine has created.
-async fn position(fleet: &Fleet) -> Result<u64, String> {
+/// Asks the simulated engine how many event batches it has produced.
+async fn engine_position(fleet: &Fleet) -> Result<u64> {
     #[derive(Deserialize)]
     struct Truth {
         position: u64,
     }
-    let page = fleet
-        .client
-        .page(
-            &format!("{}/covey/truth", fleet.engines[ENGINE].url()),
-            PAGE_MAX,
-        )
-        .await?;
-    serde_json::from_str::<Truth>(&page)
-        .map(|truth| truth.position)
-        .map_err(|why| format!("/covey/truth: {why}"))
+
+    let url = format!("{}/covey/truth", fleet.engines[ENGINE].url());
+    let page = fleet.client.page(&url, ADMIN_TIMEOUT).await?;
+    let truth: Truth = serde_json::from_str(&page).context("/covey/truth")?;
+    Ok(truth.position)
 }

@@ -1,17 +1,21 @@
-//! Results of runs: one table for all scenarios, and the same as JSON.
+//! The results of benchmark runs, printed as a table or as JSON.
 //!
-//! Upholds: unknown values are a dash in the table and null in JSON, never 0.
+//! A value that was not measured appears as a dash in the table and as null in JSON, never as 0.
 
 use std::fmt::Write as _;
 use std::io;
 use std::process::ExitCode;
 
+use anyhow::{Context as _, Result};
+use covey_gateway::command_line::exit_code;
 use serde::Serialize;
 use serde_json::json;
 
 use super::load::Sample;
 use super::recovery::Recovery;
-use super::states::Compared;
+
+/// The minimum width of a table column, in characters.
+const COLUMN_WIDTH_MIN: usize = 9;
 
 /// Median and 99th percentile.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize)]
@@ -20,10 +24,10 @@ pub(super) struct Quantiles {
     pub(super) p99: f64,
 }
 
-/// Results of a run.
+/// The results of one run: one routing method under one load.
 #[derive(Clone, Debug, Default, Serialize)]
 pub(super) struct Run {
-    /// Heading of its column.
+    /// The column heading in the table.
     #[serde(skip)]
     pub(super) title: String,
     pub(super) name: String,
@@ -31,116 +35,138 @@ pub(super) struct Run {
     /// Requests without a correct response.
     pub(super) errors: Option<usize>,
     pub(super) seconds: Option<f64>,
-    /// Throughput of a closed loop.
+    /// The throughput. Measured only in a closed loop.
     pub(super) requests_per_minute: Option<f64>,
-    /// Share of the prompt tokens that were in the engine's cache.
-    pub(super) cached_share: Option<f64>,
-    /// The same without the first request of each conversation.
-    pub(super) followup_cached_share: Option<f64>,
+    /// The fraction of prompt tokens that hit the engine's cache.
+    pub(super) cache_hit_rate: Option<f64>,
+    /// The cache hit rate, excluding the first request of each conversation.
+    pub(super) followup_cache_hit_rate: Option<f64>,
+    /// Time to first token.
     pub(super) ttft_ms: Option<Quantiles>,
+    /// How long gateways took to select a worker.
     pub(super) lookup_us: Option<Quantiles>,
-    /// CPU time of the gateways per request.
+    /// Gateway CPU time per request.
     pub(super) cpu_us: Option<f64>,
-    /// The same, divided by that of nginx.
+    /// Gateway CPU time as a multiple of nginx's.
     pub(super) cpu_to_nginx: Option<f64>,
+    /// How long mesh updates took to reach other gateways.
     pub(super) propagation_ms: Option<Quantiles>,
+    /// How many gateways were out of sync at the end of the run.
     pub(super) differing_gateways: Option<usize>,
-    /// Share of requests for which the gateway predicted the number of cached tokens exactly.
-    pub(super) exact_share: Option<f64>,
+    /// The fraction of requests for which the gateway predicted the number of cached tokens exactly.
+    pub(super) exact_prediction_rate: Option<f64>,
     pub(super) recovery: Option<Recovery>,
-    pub(super) states: Option<Compared>,
-    /// Unexpected results. They make the command fail.
+    pub(super) states: Option<ViewComparison>,
+    /// Failed checks. Any entry makes the command exit with code 1.
     pub(super) problems: Vec<String>,
-    /// Conversation and number of each request, in the order in which they were sent.
+    /// The `(session, turn)` of each successful request, in send order.
     #[serde(skip)]
     pub(super) order: Vec<(usize, usize)>,
 }
 
-/// Label and content of a line.
-type Line = (&'static str, fn(&Run) -> Option<String>);
+/// The outcome of checking the gateways' views of the engine caches against the actual contents.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
+pub(super) struct ViewComparison {
+    /// How many views were checked.
+    pub(super) states: usize,
+    /// A description of each view that did not match.
+    pub(super) wrong: Vec<String>,
+    /// The most times that gateways had to start over on an engine's KV events, because of gaps they could not fill.
+    pub(super) generations: u32,
+}
 
-const LINES: [Line; 20] = [
+/// Accumulates token counts to compute a cache hit rate.
+#[derive(Default)]
+pub(super) struct HitCounter {
+    cached_tokens: u64,
+    prompt_tokens: u64,
+}
+
+impl HitCounter {
+    pub(super) const fn add(&mut self, cached_tokens: u64, prompt_tokens: u64) {
+        self.cached_tokens += cached_tokens;
+        self.prompt_tokens += prompt_tokens;
+    }
+
+    /// Returns the fraction of prompt tokens that were cached, or `None` if nothing was counted.
+    pub(super) fn hit_rate(&self) -> Option<f64> {
+        (self.prompt_tokens > 0).then(|| self.cached_tokens as f64 / self.prompt_tokens as f64)
+    }
+}
+
+/// A table row: its label, and a function that formats a run's cell if the value was measured.
+type Row = (&'static str, fn(&Run) -> Option<String>);
+
+const ROWS: [Row; 20] = [
     ("", |run| Some(run.title.clone())),
-    ("requests", |run| {
-        run.requests.map(|count| count.to_string())
-    }),
-    ("failed requests", |run| {
-        run.errors.map(|count| count.to_string())
-    }),
-    ("duration", |run| {
-        run.seconds.map(|seconds| format!("{seconds:.0} s"))
-    }),
+    ("requests", |run| Some(run.requests?.to_string())),
+    ("failed requests", |run| Some(run.errors?.to_string())),
+    ("duration", |run| Some(format!("{:.0} s", run.seconds?))),
     ("requests per minute", |run| {
-        run.requests_per_minute.map(|rate| format!("{rate:.0}"))
+        Some(format!("{:.0}", run.requests_per_minute?))
     }),
-    ("prompt tokens found in the engine's cache", |run| {
-        run.cached_share.map(percent)
+    ("cache hit rate", |run| run.cache_hit_rate.map(percent)),
+    ("  follow-up requests only", |run| {
+        run.followup_cache_hit_rate.map(percent)
     }),
-    ("  without the first request of a conversation", |run| {
-        run.followup_cached_share.map(percent)
-    }),
-    ("time to the first token, median", |run| {
-        run.ttft_ms.map(|of| format!("{:.0} ms", of.p50))
+    ("time to first token (TTFT), median", |run| {
+        Some(format!("{:.0} ms", run.ttft_ms?.p50))
     }),
     ("  99th percentile", |run| {
-        run.ttft_ms.map(|of| format!("{:.0} ms", of.p99))
+        Some(format!("{:.0} ms", run.ttft_ms?.p99))
     }),
-    ("time to select an engine, median", |run| {
-        run.lookup_us.map(|of| format!("{:.0} µs", of.p50))
-    }),
-    ("  99th percentile", |run| {
-        run.lookup_us.map(|of| format!("{:.0} µs", of.p99))
-    }),
-    ("CPU time of the gateways per request", |run| {
-        run.cpu_us.map(|us| format!("{us:.0} µs"))
-    }),
-    ("  to nginx", |run| {
-        run.cpu_to_nginx.map(|ratio| format!("{ratio:.2}"))
-    }),
-    ("propagation in the mesh, median", |run| {
-        run.propagation_ms.map(|of| format!("{:.0} ms", of.p50))
+    ("routing decision time, median", |run| {
+        Some(format!("{:.0} µs", run.lookup_us?.p50))
     }),
     ("  99th percentile", |run| {
-        run.propagation_ms.map(|of| format!("{:.0} ms", of.p99))
+        Some(format!("{:.0} µs", run.lookup_us?.p99))
     }),
-    ("gateways with a different state at the end", |run| {
-        run.differing_gateways.map(|count| count.to_string())
+    ("gateway CPU time per request", |run| {
+        Some(format!("{:.0} µs", run.cpu_us?))
     }),
-    ("cached tokens predicted exactly", |run| {
-        run.exact_share.map(percent)
+    ("  relative to nginx", |run| {
+        Some(format!("{:.2}", run.cpu_to_nginx?))
     }),
-    ("time to recover from the fault", |run| {
-        run.recovery
-            .as_ref()
-            .map(|of| format!("{:.0} ms", of.recovered_ms))
+    ("mesh propagation delay, median", |run| {
+        Some(format!("{:.0} ms", run.propagation_ms?.p50))
     }),
-    ("engine states compared with the engine", |run| {
-        run.states.as_ref().map(|of| of.states.to_string())
+    ("  99th percentile", |run| {
+        Some(format!("{:.0} ms", run.propagation_ms?.p99))
     }),
-    ("  wrong", |run| {
-        run.states.as_ref().map(|of| of.wrong.len().to_string())
+    ("gateways out of sync at the end", |run| {
+        Some(run.differing_gateways?.to_string())
+    }),
+    ("exact cache hit predictions", |run| {
+        run.exact_prediction_rate.map(percent)
+    }),
+    ("fault recovery time", |run| {
+        Some(format!("{:.0} ms", run.recovery.as_ref()?.recovered_ms))
+    }),
+    ("cache views checked against the engine", |run| {
+        Some(run.states.as_ref()?.states.to_string())
+    }),
+    ("  mismatches", |run| {
+        Some(run.states.as_ref()?.wrong.len().to_string())
     }),
 ];
 
-/// Returns the table: a column for each run, and the lines for which a run has a value.
+/// Formats a table with one column per run. Rows for which no run has a value are omitted.
 pub(super) fn table(runs: &[Run]) -> String {
-    let cells = LINES
-        .iter()
-        .map(|(label, cell)| (*label, runs.iter().map(cell).collect::<Vec<_>>()));
-    let lines: Vec<_> = cells
-        .filter(|(_, cells)| cells.iter().any(Option::is_some))
-        .collect();
-    let width = |text: &str| text.chars().count();
-    let label_width = lines
-        .iter()
-        .map(|(label, _)| width(label))
-        .max()
-        .unwrap_or_default();
-    let widths: Vec<_> = runs.iter().map(|run| width(&run.title).max(9)).collect();
+    let mut rows = Vec::new();
+    let mut label_width = 0;
+    for (label, format_cell) in ROWS {
+        let cells: Vec<_> = runs.iter().map(format_cell).collect();
+        if cells.iter().any(Option::is_some) {
+            label_width = label_width.max(label.chars().count());
+            rows.push((label, cells));
+        }
+    }
+
     let mut text = String::new();
-    for (label, cells) in &lines {
+    for (label, cells) in &rows {
         let _ = write!(text, "{label:<label_width$}");
-        for (cell, width) in cells.iter().zip(&widths) {
+        for (cell, run) in cells.iter().zip(runs) {
+            let width = run.title.chars().count().max(COLUMN_WIDTH_MIN);
             let _ = write!(text, "  {:>width$}", cell.as_deref().unwrap_or("-"));
         }
         text.push('\n');
@@ -148,31 +174,28 @@ pub(super) fn table(runs: &[Run]) -> String {
     text
 }
 
-/// Prints a text and then the problems of all runs. With `is_json`, also prints the runs as JSON. The command fails if
-/// there are problems.
+/// Prints `text` followed by any failed checks, and with `is_json` also prints the runs as JSON. Returns the command's
+/// exit code, which is 1 if a check failed.
 ///
 /// # Errors
-/// If a result cannot be written.
-pub(super) fn finish(text: &str, runs: &[Run], is_json: bool) -> Result<ExitCode, String> {
-    let problems = runs.iter().flat_map(|run| {
-        run.problems
-            .iter()
-            .map(|why| format!("FAILED: {}: {why}\n", run.title))
-    });
-    let problems: String = problems.collect();
-    print(&format!("{text}{problems}"), is_json)?;
+/// If the output cannot be written.
+pub(super) fn finish(text: &str, runs: &[Run], is_json: bool) -> Result<ExitCode> {
+    let mut failures = String::new();
+    for run in runs {
+        for problem in &run.problems {
+            let _ = writeln!(failures, "FAILED: {}: {problem}", run.title);
+        }
+    }
+
+    print(&format!("{text}{failures}"), is_json)?;
     if is_json {
         print_json(&json!({ "runs": runs }))?;
     }
-    Ok(if problems.is_empty() {
-        ExitCode::SUCCESS
-    } else {
-        ExitCode::FAILURE
-    })
+    Ok(exit_code(failures.is_empty()))
 }
 
-/// Prints a text to standard output, or to standard error if the results are printed as JSON.
-pub(super) fn print(text: &str, is_json: bool) -> Result<(), String> {
+/// Prints text to standard output, or to standard error if standard output is reserved for JSON.
+pub(super) fn print(text: &str, is_json: bool) -> Result<()> {
     if is_json {
         write(io::stderr(), text)
     } else {
@@ -180,40 +203,45 @@ pub(super) fn print(text: &str, is_json: bool) -> Result<(), String> {
     }
 }
 
-pub(super) fn print_json(results: &serde_json::Value) -> Result<(), String> {
+pub(super) fn print_json(results: &serde_json::Value) -> Result<()> {
     write(io::stdout(), &format!("{results:#}\n"))
 }
 
-fn write(mut out: impl io::Write, text: &str) -> Result<(), String> {
-    let printed = out.write_all(text.as_bytes()).and_then(|()| out.flush());
-    printed.map_err(|why| format!("results cannot be printed: {why}"))
+fn write(mut out: impl io::Write, text: &str) -> Result<()> {
+    out.write_all(text.as_bytes())
+        .and_then(|()| out.flush())
+        .context("results cannot be printed")
 }
 
-/// Formats a share.
-pub(super) fn percent(share: f64) -> String {
-    format!("{:.1} %", share * 100.0)
+/// Formats a fraction as a percentage.
+pub(super) fn percent(fraction: f64) -> String {
+    format!("{:.1} %", fraction * 100.0)
 }
 
-/// Returns the nearest-rank quantiles; `None` without values.
+/// Computes the median and 99th percentile. Returns `None` if there are no values.
 pub(super) fn quantiles(values: impl Iterator<Item = f64>) -> Option<Quantiles> {
     let mut values: Vec<_> = values.collect();
     values.sort_by(f64::total_cmp);
-    let rank = |percent: usize| {
-        values
-            .get((values.len() * percent).div_ceil(100).max(1) - 1)
-            .copied()
-    };
+
     Some(Quantiles {
-        p50: rank(50)?,
-        p99: rank(99)?,
+        p50: percentile(&values, 50)?,
+        p99: percentile(&values, 99)?,
     })
 }
 
-/// Returns the cached share of all prompt tokens; `None` without requests.
-pub(super) fn cached_share<'a>(samples: impl Iterator<Item = &'a Sample>) -> Option<f64> {
-    let tokens = samples.map(|sample| (sample.reply.cached_tokens, sample.reply.prompt_tokens));
-    let (cached, prompt) = tokens.fold((0, 0), |sum, of| (sum.0 + of.0, sum.1 + of.1));
-    (prompt > 0).then(|| cached as f64 / prompt as f64)
+/// Picks a percentile from sorted values by the nearest-rank method.
+fn percentile(sorted: &[f64], percent: usize) -> Option<f64> {
+    let rank = (sorted.len() * percent).div_ceil(100).max(1);
+    sorted.get(rank - 1).copied()
+}
+
+/// Returns the fraction of prompt tokens that were cached, or `None` if there are no samples.
+pub(super) fn cache_hit_rate<'a>(samples: impl Iterator<Item = &'a Sample>) -> Option<f64> {
+    let mut counter = HitCounter::default();
+    for sample in samples {
+        counter.add(sample.reply.cached_tokens, sample.reply.prompt_tokens);
+    }
+    counter.hit_rate()
 }
 
 #[cfg(test)]
@@ -250,7 +278,7 @@ mod tests {
         };
         let best = Run {
             title: "optimum".to_owned(),
-            cached_share: Some(0.8642),
+            cache_hit_rate: Some(0.8642),
             ..Run::default()
         };
         let table = table(&[mesh, best]);

@@ -1,41 +1,43 @@
-//! One run: a fleet under a load, with at most one fault.
+//! Executes one benchmark run: plays a load against a fleet of gateways and engines, injects the fault if there is one,
+//! and collects the results. A [`Sample`] is the record of one successful request.
 
 use std::time::Duration;
 
+use anyhow::Result;
 use tokio::time::{Instant, sleep};
 
-use super::arm::Arm;
-use super::client::Client;
 use super::fault::Fault;
-use super::fleet::{Fleet, Measured};
+use super::fleet::{Fleet, HistogramSummary};
 use super::load::{Load, Player, Sample};
+use super::method::Method;
 use super::progress::Progress;
-use super::recovery::inject;
-use super::report::{Quantiles, Run, cached_share, quantiles};
-use super::scaling::add_and_drain;
+use super::recovery::{Recovery, inject};
+use super::report::{Quantiles, Run, cache_hit_rate, quantiles};
 use super::setup::Setup;
-use super::states::{Compared, Recorder};
 use super::tracer::Tracer;
-use super::{POLL, until};
+use super::{POLL_INTERVAL, until};
 
-/// Errors of requests in the report.
-pub(super) const ERRORS_QUOTED: usize = 3;
+/// How many request errors a report lists.
+pub(super) const ERRORS_SHOWN_MAX: usize = 3;
 
 impl Setup<'_> {
     /// Starts the fleet, plays the load and returns the results.
     ///
     /// # Errors
-    /// If a process cannot start or ends, or if the fleet does not recover from the fault.
-    pub(super) async fn measure(&self, load: &Load) -> Result<Run, String> {
-        let mut fleet = Fleet::start(self, &Client::new()?).await?;
+    /// If a process fails to start or exits unexpectedly, or if the fleet does not recover from the fault.
+    #[cfg(feature = "benchmarks")]
+    pub(super) async fn measure(&self, load: &Load) -> Result<Run> {
+        let client = super::client::Client::new()?;
+        let mut fleet = Fleet::start(self, &client).await?;
         self.measure_on(&mut fleet, load).await
     }
 
-    /// Like [`Self::measure`], with a fleet that runs already.
-    pub(super) async fn measure_on(&self, fleet: &mut Fleet, load: &Load) -> Result<Run, String> {
-        if self.arm == Arm::Mesh && !self.is_pinned {
+    /// Plays the load against a running fleet and returns the results. Records a trace if the setup asks for one.
+    pub(super) async fn measure_on(&self, fleet: &mut Fleet, load: &Load) -> Result<Run> {
+        if self.method == Method::Covey && !self.is_pinned {
             eprintln!("Dashboard during this run: {}/", fleet.admin(0));
         }
+
         let Some(file) = self.trace_file else {
             return self.play(load, fleet).await;
         };
@@ -45,86 +47,104 @@ impl Setup<'_> {
         Ok(run)
     }
 
-    async fn play(&self, load: &Load, fleet: &mut Fleet) -> Result<Run, String> {
-        let title = self.fault.map_or_else(|| self.arm.title(), Fault::title);
+    /// Sends the load while injecting the fault, and then gathers the client-side and gateway-side measurements.
+    async fn play(&self, load: &Load, fleet: &mut Fleet) -> Result<Run> {
+        let title = self.fault.map_or_else(|| self.method.title(), Fault::title);
         let progress = match load.pace.duration() {
             Some(duration) => Progress::timed(title, duration),
             None => Progress::new(title, load.workload.requests()),
         };
         let client = &fleet.client.clone();
-        let recorder = self.replay_steps.map(|_| Recorder::start(fleet));
-        let (cpu_s, started, targets) = (fleet.cpu_s(), Instant::now(), fleet.targets.clone());
+        let targets = fleet.targets.clone();
         let player = Player {
             load,
             client,
             targets: &targets,
-            balance: self.arm.balance(),
-            session_header: self.arm.session_header(),
+            balance: self.method.balance(),
+            session_header: self.method.session_header(),
             progress: &progress,
         };
-        let playing = async { Ok((player.play().await, started.elapsed().as_secs_f64())) };
-        let breaking = async {
-            if let Some(duration) = load.pace.duration().filter(|_| self.has_scaling) {
-                add_and_drain(fleet, self.arm, duration).await?;
-            }
-            let Some(fault) = self.fault else {
-                return Ok(None);
-            };
-            while progress.completed() < load.workload.requests() / 4 {
-                sleep(POLL).await;
-            }
-            progress.print(&format!(
-                "Fault after {:.0} s: {}",
-                started.elapsed().as_secs_f64(),
-                fault.title()
-            ));
-            inject(fault, fleet).await.map(Some)
+
+        let cpu_before_s = fleet.cpu_s();
+        let started = Instant::now();
+        let playing = async {
+            let (samples, errors) = player.play().await;
+            Ok((samples, errors, started.elapsed()))
         };
-        let (((samples, errors), seconds), recovery) = tokio::try_join!(playing, breaking)?;
+        let injecting = self.inject_fault(fleet, load, &progress, started);
+        let ((samples, errors, elapsed), recovery) = tokio::try_join!(playing, injecting)?;
         fleet.check()?;
-        let requests = samples.len() + errors.len();
+
         let mut run = Run {
             title: title.to_owned(),
-            name: self.arm.name(),
+            name: self.method.name(),
             recovery,
-            requests_per_minute: load
-                .pace
-                .duration()
-                .map(|it| per_minute(&samples, started, it)),
-            ..Run::of(&samples, errors.len(), seconds)
+            ..Run::from_samples(&samples, errors.len(), elapsed.as_secs_f64())
         };
-        if self.has_cpu_time {
-            run.cpu_us = fleet.cpu_us_since(cpu_s, requests);
+        if let Some(duration) = load.pace.duration() {
+            run.requests_per_minute = Some(requests_per_minute(&samples, started, duration));
         }
-        let quoted = errors.iter().take(ERRORS_QUOTED);
-        if self.arm.is_covey() {
-            run.problems.extend(quoted.cloned());
-        } else {
-            quoted.for_each(|why| progress.print(why));
+        if self.measures_cpu_time {
+            run.cpu_us = fleet.cpu_us_since(cpu_before_s, samples.len() + errors.len());
         }
-        if self.arm == Arm::Mesh {
-            run.add_mesh(fleet).await?;
+        let has_kv_events = self.replay_steps.is_some();
+        if has_kv_events {
+            run.exact_prediction_rate = exact_prediction_rate(&samples);
         }
-        if let Some(recorder) = recorder {
-            run.add_events(&samples, recorder.finish(fleet).await);
+
+        // Request errors fail the command only for Covey. A baseline's errors are just printed.
+        for error in errors.iter().take(ERRORS_SHOWN_MAX) {
+            if self.method.runs_covey() {
+                run.problems.push(error.clone());
+            } else {
+                progress.print(error);
+            }
+        }
+
+        if self.method == Method::Covey {
+            run.add_mesh_results(fleet).await?;
         }
         if let Some(recovery) = &mut run.recovery {
-            run.problems
-                .extend(recovery.judge(&samples, &fleet.engines[0].args.id));
+            let problems = recovery.evaluate(&samples, &fleet.engines[0].args.id);
+            run.problems.extend(problems);
         }
         Ok(run)
+    }
+
+    /// Injects the fault once a quarter of the requests have completed, and waits for the fleet to recover. Returns
+    /// `None` if the run has no fault.
+    async fn inject_fault(
+        &self,
+        fleet: &mut Fleet,
+        load: &Load,
+        progress: &Progress,
+        started: Instant,
+    ) -> Result<Option<Recovery>> {
+        let Some(fault) = self.fault else {
+            return Ok(None);
+        };
+
+        while progress.completed() < load.workload.requests() / 4 {
+            sleep(POLL_INTERVAL).await;
+        }
+
+        let seconds = started.elapsed().as_secs_f64();
+        progress.print(&format!("Fault after {seconds:.0} s: {}", fault.title()));
+        inject(fault, fleet).await.map(Some)
     }
 }
 
 impl Run {
-    /// Returns the results that clients can measure.
-    pub(super) fn of(samples: &[Sample], errors: usize, seconds: f64) -> Self {
+    /// Computes the client-side results of a run that took `seconds` and had `errors` failed requests.
+    pub(super) fn from_samples(samples: &[Sample], errors: usize, seconds: f64) -> Self {
         Self {
             requests: Some(samples.len() + errors),
             errors: Some(errors),
             seconds: Some(seconds),
-            cached_share: cached_share(samples.iter()),
-            followup_cached_share: cached_share(samples.iter().filter(|sample| sample.turn > 0)),
+            cache_hit_rate: cache_hit_rate(samples.iter()),
+            followup_cache_hit_rate: cache_hit_rate(
+                samples.iter().filter(|sample| sample.turn > 0),
+            ),
             ttft_ms: quantiles(
                 samples
                     .iter()
@@ -139,38 +159,40 @@ impl Run {
         }
     }
 
-    /// Adds the results of KV events.
-    fn add_events(&mut self, samples: &[Sample], states: Compared) {
-        self.exact_share = exact_share(samples);
-        self.problems.extend(states.wrong.first().cloned());
-        self.states = Some(states);
-    }
-
-    /// Waits until all gateways have the same state, and adds the measurements of the mesh.
-    async fn add_mesh(&mut self, fleet: &Fleet) -> Result<(), String> {
-        let equal = until("equal state on all gateways", async || {
-            fleet.differing().await == 0
+    /// Waits for the gateways to converge, and records the mesh's propagation delay. Failing to converge is reported as
+    /// a problem.
+    async fn add_mesh_results(&mut self, fleet: &Fleet) -> Result<()> {
+        let convergence = until("all gateways are in sync", async || {
+            fleet.count_out_of_sync().await == 0
         })
         .await;
-        self.differing_gateways = Some(fleet.differing().await);
-        self.problems.extend(equal.err());
+        self.differing_gateways = Some(fleet.count_out_of_sync().await);
+        if let Err(timeout) = convergence {
+            self.problems.push(format!("{timeout:#}"));
+        }
+
         let mut propagation = Vec::new();
         for gateway in fleet.running() {
             propagation.push(fleet.mesh(gateway).await?.propagation_ms);
         }
-        self.propagation_ms = over_all(&propagation);
+        self.propagation_ms = merge_quantiles(&propagation);
         Ok(())
     }
 }
 
-/// Returns the rate of the successful requests whose first token arrived in time. A long queue at the end gains nothing.
-fn per_minute(samples: &[Sample], started: Instant, duration: Duration) -> f64 {
-    let is_in_time = |it: &&Sample| it.sent + it.reply.ttft <= started + duration;
-    samples.iter().filter(is_in_time).count() as f64 * 60.0 / duration.as_secs_f64()
+/// Computes the throughput of a timed run. Only requests whose first token arrived before the deadline count, so that a
+/// long queue at the end does not inflate the result.
+fn requests_per_minute(samples: &[Sample], started: Instant, duration: Duration) -> f64 {
+    let deadline = started + duration;
+    let on_time = samples
+        .iter()
+        .filter(|sample| sample.sent + sample.reply.ttft <= deadline)
+        .count();
+    on_time as f64 * 60.0 / duration.as_secs_f64()
 }
 
-/// Returns the share of requests with an exact prediction of the cached tokens.
-fn exact_share(samples: &[Sample]) -> Option<f64> {
+/// Returns the fraction of requests for which the gateway predicted the number of cached tokens exactly.
+fn exact_prediction_rate(samples: &[Sample]) -> Option<f64> {
     let exact = samples
         .iter()
         .filter(|sample| sample.reply.predicted_tokens == Some(sample.reply.cached_tokens))
@@ -178,15 +200,13 @@ fn exact_share(samples: &[Sample]) -> Option<f64> {
     (!samples.is_empty()).then(|| exact as f64 / samples.len() as f64)
 }
 
-/// Returns the median of the gateways' medians, and the largest 99th percentile. Histograms cannot be merged from
-/// quantiles.
-fn over_all(measured: &[Measured]) -> Option<Quantiles> {
-    let known = || measured.iter().filter(|of| of.count > 0);
-    let p99 = known().map(|of| of.p99).max()? as f64;
-    Some(Quantiles {
-        p99,
-        ..quantiles(known().map(|of| of.p50 as f64))?
-    })
+/// Approximates fleet-wide quantiles by the median of the gateways' medians and the largest 99th percentile. Exact
+/// values would require the full histograms.
+fn merge_quantiles(histograms: &[HistogramSummary]) -> Option<Quantiles> {
+    let non_empty = histograms.iter().filter(|histogram| histogram.count > 0);
+    let p99 = non_empty.clone().map(|histogram| histogram.p99).max()? as f64;
+    let p50 = quantiles(non_empty.map(|histogram| histogram.p50 as f64))?.p50;
+    Some(Quantiles { p50, p99 })
 }
 
 #[cfg(test)]
@@ -195,20 +215,20 @@ mod tests {
 
     #[test]
     fn gateways_without_measurements_do_not_count_as_fast() {
-        let none = Measured {
+        let none = HistogramSummary {
             count: 0,
             p50: 0,
             p99: 0,
         };
-        let some = Measured {
+        let some = HistogramSummary {
             count: 5,
             p50: 2,
             p99: 9,
         };
         assert_eq!(
-            over_all(&[none, some]),
+            merge_quantiles(&[none, some]),
             Some(Quantiles { p50: 2.0, p99: 9.0 })
         );
-        assert_eq!(over_all(&[none]), None);
+        assert_eq!(merge_quantiles(&[none]), None);
     }
 }

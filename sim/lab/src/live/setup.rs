@@ -1,13 +1,12 @@
-//! Settings of a run: the fleet and its fault.
+//! [`Setup`]: describes a benchmark run, including which gateways and engines to start and which fault to inject.
 
 use std::path::Path;
 
 use super::Options;
-use super::arm::Arm;
-
 use super::fault::Fault;
+use super::method::Method;
 
-/// The Envoys of a run.
+/// Which Envoy binary to start, and how many instances.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Envoys<'a> {
     pub(super) program: &'a Path,
@@ -18,37 +17,38 @@ pub(super) struct Envoys<'a> {
 #[derive(Clone, Copy)]
 pub(super) struct Setup<'a> {
     pub(super) options: &'a Options,
-    pub(super) arm: Arm,
-    /// Injected after a quarter of the requests.
+    pub(super) method: Method,
+    /// The fault to inject once a quarter of the requests have completed.
     pub(super) fault: Option<Fault>,
-    /// Whether a worker is added and another one is drained, in a run with a fixed duration.
+    /// Whether to start a spare engine that can be added to the gateways during the run.
     pub(super) has_scaling: bool,
-    /// Number of batches of KV events that engines keep for replays. `None`: engines publish no events.
+    /// How many KV event batches engines keep for replay. If `None`, engines publish no KV events.
     pub(super) replay_steps: Option<u32>,
-    /// Envoys that clients use. The gateways are pickers then.
+    /// If set, clients connect to Envoy, and Covey runs as Envoy's endpoint picker.
     pub(super) envoys: Option<Envoys<'a>>,
     /// Whether to measure the gateways' CPU time.
-    pub(super) has_cpu_time: bool,
-    /// Whether gateways use the first core only.
+    pub(super) measures_cpu_time: bool,
+    /// Whether gateways are pinned to the first CPU core.
     pub(super) is_pinned: bool,
     /// Whether workers respond without reading the prompt.
     pub(super) has_fixed_responses: bool,
     /// New file to which `covey trace` records the requests.
     pub(super) trace_file: Option<&'a Path>,
-    /// More settings of Covey's gateways.
+    /// Additional settings for Covey gateways.
     pub(super) settings: &'a [&'a str],
 }
 
 impl<'a> Setup<'a> {
-    pub(super) const fn new(options: &'a Options, arm: Arm) -> Self {
+    /// Creates a plain run of one routing method, with no fault and all optional features off.
+    pub(super) const fn new(options: &'a Options, method: Method) -> Self {
         Self {
             options,
-            arm,
+            method,
             fault: None,
             has_scaling: false,
             replay_steps: None,
             envoys: None,
-            has_cpu_time: false,
+            measures_cpu_time: false,
             is_pinned: false,
             has_fixed_responses: false,
             trace_file: None,
@@ -56,11 +56,11 @@ impl<'a> Setup<'a> {
         }
     }
 
-    /// Returns the number of gateways.
+    /// Returns how many gateways to start. The stick table needs none, because the clients implement it.
     pub(super) const fn gateways(&self) -> usize {
-        if matches!(self.arm, Arm::StickTable) {
+        if matches!(self.method, Method::StickTable) {
             0
-        } else if self.arm.is_single() {
+        } else if self.method.is_single() {
             1
         } else {
             self.options.gateways

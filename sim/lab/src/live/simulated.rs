@@ -1,21 +1,23 @@
-//! The demo in the simulator, to check the simulator against real processes.
+//! Repeats the demo in the simulator, to validate the simulator against real processes.
 //!
-//! It runs twice: with the sessions from which the demo has rendered its texts, and with the trace that `covey trace`
-//! has recorded.
+//! The simulation runs twice: once from the same generated workload as the demo, and once from the trace that
+//! `covey trace` recorded during the demo.
 
 use std::path::Path;
 
-use super::Options;
-use super::report::{Quantiles, Run, percent};
+use anyhow::Result;
 use covey_sim::compare::compare;
 use covey_sim::scenario::file::{Overrides, Scenario};
 
-/// Largest difference of the cached shares.
-const CACHED_DIFFERENCE_MAX: f64 = 0.02;
-/// Largest difference of the median times to first token, divided by the real one.
+use super::Options;
+use super::report::{Quantiles, Run, percent};
+
+/// The largest acceptable absolute difference between the simulated and real cache hit rates.
+const HIT_RATE_DIFFERENCE_MAX: f64 = 0.02;
+/// The largest acceptable relative error in the median time to first token (TTFT).
 const TTFT_DIFFERENCE_MAX: f64 = 0.2;
 
-/// Returns the scenario file of a demo with the mesh.
+/// Renders a scenario file that matches the demo, with `sessions` conversations of which `clients` run concurrently.
 pub(super) fn scenario(options: &Options, clients: usize, sessions: usize) -> String {
     let Options {
         gateways,
@@ -26,7 +28,10 @@ pub(super) fn scenario(options: &Options, clients: usize, sessions: usize) -> St
         seed,
         ..
     } = options;
+
+    // Size the prefill chunks so that each takes as long as one decode step.
     let chunk_tokens = (u64::from(*prefill_tokens_per_s) * decode_step_ms / 1_000).max(1);
+
     format!(
         "gateways = {gateways}
         workers = {workers}
@@ -34,7 +39,7 @@ pub(super) fn scenario(options: &Options, clients: usize, sessions: usize) -> St
         workload = {{ kind = 'coding-agents', clients = {clients}, total_sessions = {sessions}, bytes_per_token = 4, streaming = true }}
         warmup = '0s'
         seeds = 1
-        compare = ['mesh']
+        compare = ['covey']
         [engine]
         cache_tokens = {cache_tokens}
         prefill_tokens_per_s = {prefill_tokens_per_s}
@@ -45,27 +50,35 @@ pub(super) fn scenario(options: &Options, clients: usize, sessions: usize) -> St
     )
 }
 
-/// Simulates a scenario with its sessions, or with a trace instead. Differences from the real run are problems.
+/// Simulates `scenario`, replacing its workload with `trace` if one is given. Significant differences from the `real`
+/// run are listed in the result's `problems`.
 ///
 /// # Errors
 /// If the scenario or the trace is invalid.
-pub(super) fn run(scenario: &str, trace: Option<&Path>, real: &Run) -> Result<Run, String> {
+pub(super) fn run(scenario: &str, trace: Option<&Path>, real: &Run) -> Result<Run> {
     let overrides = Overrides {
         trace,
         ..Overrides::default()
     };
-    let scenario = Scenario::parse(scenario, Path::new("the demo"), overrides);
-    let comparison = compare(&scenario.map_err(|why| why.to_string())?, &|_, _| ())?;
+    let scenario =
+        Scenario::parse(scenario, Path::new("the demo"), overrides).map_err(anyhow::Error::msg)?;
+    let comparison = compare(&scenario, &|_, _| ()).map_err(anyhow::Error::msg)?;
+
+    // The scenario has only one method. Take its metrics over the whole run.
     let whole = comparison.methods[0].mean.whole;
-    let name = trace.map_or("simulated", |_| "replayed");
+    let name = if trace.is_some() {
+        "replayed"
+    } else {
+        "simulated"
+    };
     let ttft_s = whole.ttft_median_s.zip(whole.ttft_p99_s);
     let mut run = Run {
         title: name.to_owned(),
         name: name.to_owned(),
         requests: Some(whole.requests as usize),
         errors: Some((whole.errors + whole.unfinished) as usize),
-        cached_share: whole.cached,
-        followup_cached_share: whole.cached_followups,
+        cache_hit_rate: whole.cached,
+        followup_cache_hit_rate: whole.cached_followups,
         ttft_ms: ttft_s.map(|(p50, p99)| Quantiles {
             p50: p50 * 1e3,
             p99: p99 * 1e3,
@@ -76,23 +89,31 @@ pub(super) fn run(scenario: &str, trace: Option<&Path>, real: &Run) -> Result<Ru
     Ok(run)
 }
 
+/// Describes each metric on which the simulation deviates too far from the real run.
 fn differences(simulated: &Run, real: &Run) -> Vec<String> {
     let mut problems = Vec::new();
     if (simulated.requests, simulated.errors) != (real.requests, real.errors) {
-        problems.push("the numbers of requests or errors differ from the real ones".to_owned());
+        problems.push("the request or error count differs from the real run".to_owned());
     }
-    if let Some((share, real)) = simulated.cached_share.zip(real.cached_share)
-        && (share - real).abs() > CACHED_DIFFERENCE_MAX
-    {
-        let (share, real) = (percent(share), percent(real));
-        problems.push(format!("{share} are cached instead of {real}"));
-    }
-    if let Some((ms, real)) = simulated.ttft_ms.zip(real.ttft_ms)
-        && (ms.p50 / real.p50 - 1.0).abs() > TTFT_DIFFERENCE_MAX
+
+    if let Some(simulated_rate) = simulated.cache_hit_rate
+        && let Some(real_rate) = real.cache_hit_rate
+        && (simulated_rate - real_rate).abs() > HIT_RATE_DIFFERENCE_MAX
     {
         problems.push(format!(
-            "the first token comes after {:.0} ms instead of {:.0} ms; a busy machine delays the real one",
-            ms.p50, real.p50
+            "the cache hit rate is {} instead of {}",
+            percent(simulated_rate),
+            percent(real_rate)
+        ));
+    }
+
+    if let Some(simulated_ttft) = simulated.ttft_ms
+        && let Some(real_ttft) = real.ttft_ms
+        && (simulated_ttft.p50 / real_ttft.p50 - 1.0).abs() > TTFT_DIFFERENCE_MAX
+    {
+        problems.push(format!(
+            "the median TTFT is {:.0} ms instead of {:.0} ms; a busy machine may have slowed the real run",
+            simulated_ttft.p50, real_ttft.p50
         ));
     }
     problems

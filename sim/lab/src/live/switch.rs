@@ -1,8 +1,8 @@
-//! A network switch in user space. It forwards every datagram between gateways, and can cut one gateway off.
+//! A user-space UDP switch that relays all mesh traffic between gateways, so that one gateway can be partitioned off.
 //!
-//! Each gateway has a port here, which is the address that it advertises. A datagram for a gateway's port is sent on
-//! from the port of its sender. Each gateway thus sees the others at their ports only, and replies take the same way
-//! back. Datagrams from unknown senders are dropped.
+//! Each gateway is assigned a switch port, which it advertises as its address. A datagram that arrives at a gateway's
+//! port is forwarded to that gateway from the sender's port. Gateways therefore see only switch ports, and replies also
+//! pass through the switch. Datagrams from unknown senders are dropped.
 
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr};
@@ -17,8 +17,8 @@ use tokio::time::sleep;
 /// Value of `cut` while no gateway is cut off.
 const NONE: usize = usize::MAX;
 const DATAGRAM_BYTES_MAX: usize = 65_535;
-/// Pause after an error, which may be permanent.
-const AFTER_ERROR: Duration = Duration::from_millis(1);
+/// The backoff after a receive error, which prevents a busy loop if the error persists.
+const ERROR_BACKOFF: Duration = Duration::from_millis(1);
 
 /// A running switch.
 #[derive(Debug)]
@@ -29,21 +29,25 @@ pub(super) struct Switch {
 
 #[derive(Debug)]
 struct Ports {
-    /// Address of each gateway.
+    /// Each gateway's real address.
     gateways: Vec<SocketAddr>,
+    /// Each gateway's switch port.
     sockets: Vec<UdpSocket>,
+    /// The index of the gateway that is cut off, or [`NONE`].
     cut: AtomicUsize,
 }
 
 impl Switch {
-    /// Starts a switch for gateways. Also returns the addresses that they have to advertise.
+    /// Starts a switch for the gateways at these addresses. Also returns the address that each gateway must advertise.
     pub(super) async fn start(gateways: Vec<SocketAddr>) -> io::Result<(Self, Vec<SocketAddr>)> {
-        let (mut advertised, mut sockets) = (Vec::new(), Vec::new());
+        let mut advertised = Vec::new();
+        let mut sockets = Vec::new();
         for _ in &gateways {
             let socket = UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).await?;
             advertised.push(socket.local_addr()?);
             sockets.push(socket);
         }
+
         let ports = Arc::new(Ports {
             gateways,
             sockets,
@@ -52,6 +56,7 @@ impl Switch {
         let forwarding = (0..ports.gateways.len())
             .map(|to| Arc::clone(&ports).forward(to))
             .collect();
+
         let switch = Self {
             ports,
             _forwarding: forwarding,
@@ -59,7 +64,7 @@ impl Switch {
         Ok((switch, advertised))
     }
 
-    /// Drops all datagrams from and to a gateway.
+    /// Starts dropping all datagrams to and from a gateway.
     pub(super) fn cut(&self, gateway: usize) {
         self.ports.cut.store(gateway, Ordering::SeqCst);
     }
@@ -71,20 +76,21 @@ impl Switch {
 }
 
 impl Ports {
-    /// Forwards the datagrams for a gateway.
+    /// Forwards datagrams addressed to the gateway with index `to`, unless it or the sender is cut off.
     async fn forward(self: Arc<Self>, to: usize) {
         let mut buffer = vec![0; DATAGRAM_BYTES_MAX];
         loop {
             let Ok((bytes, sender)) = self.sockets[to].recv_from(&mut buffer).await else {
-                sleep(AFTER_ERROR).await;
+                sleep(ERROR_BACKOFF).await;
                 continue;
             };
             let Some(from) = self.gateways.iter().position(|gateway| *gateway == sender) else {
                 continue;
             };
+
             let cut = self.cut.load(Ordering::SeqCst);
             if cut != from && cut != to {
-                // An error is a lost datagram, as in any network.
+                // Treat a send error as ordinary packet loss.
                 let _ = self.sockets[from]
                     .send_to(&buffer[..bytes], self.gateways[to])
                     .await;

@@ -1,7 +1,8 @@
-//! [`Tracer`]: `covey trace` for all gateways of a fleet.
+//! [`Tracer`]: runs `covey trace` to record the requests that a fleet's gateways handle.
 
 use std::path::Path;
 
+use anyhow::{Result, bail};
 use rustix::process::Signal;
 
 use super::fleet::Fleet;
@@ -13,32 +14,32 @@ use crate::launch::{Child, directory};
 pub(super) struct Tracer(Child);
 
 impl Tracer {
-    /// Starts to record to a new file, and waits until all gateways record.
-    pub(super) async fn start(
-        setup: &Setup<'_>,
-        fleet: &Fleet,
-        file: &Path,
-    ) -> Result<Self, String> {
+    /// Starts recording to `file`, which must not exist yet, and waits until every gateway is being recorded.
+    pub(super) async fn start(setup: &Setup<'_>, fleet: &Fleet, file: &Path) -> Result<Self> {
         if file.exists() {
-            return Err(format!("{} exists already", file.display()));
+            bail!("{} already exists", file.display());
         }
+
         let admins: Vec<_> = fleet
             .running()
             .map(|gateway| fleet.admin(gateway))
             .collect();
-        let mut command = super::command(setup.arm.program(setup.options)?);
+        let mut command = super::command(setup.method.program(setup.options)?);
         command
             .args(["trace", "--timeout=20s", "--admin", &admins.join(",")])
             .arg(file);
         let child = Child::start("covey trace", command, directory()?)?;
-        // It creates the file after all gateways have responded.
-        let started = until("covey trace records", async || file.exists()).await;
-        started.map_err(|why| child.error(&why))?;
+
+        // `covey trace` creates the file only after all gateways have responded.
+        until("the recording starts", async || file.exists())
+            .await
+            .map_err(|timeout| child.error(&timeout.to_string()))?;
         Ok(Self(child))
     }
 
-    /// Ends the recording as Ctrl-C does. Returns an error if it lacks requests.
-    pub(super) async fn finish(mut self) -> Result<(), String> {
+    /// Stops the recording with SIGINT. Returns an error if `covey trace` fails, for example because it missed
+    /// requests.
+    pub(super) async fn finish(mut self) -> Result<()> {
         self.0.signal(Signal::INT);
         if self.0.exit_code().await? == Some(0) {
             return Ok(());

@@ -7,7 +7,8 @@ fn check(url: &str, settings: &[&str]) -> Result<(), String> {
     let dir = tempfile::tempdir().unwrap();
     crate::kit::settings("gateway", &[url.to_owned()])
         .with(settings)
-        .write(dir.path())?;
+        .write(dir.path())
+        .unwrap();
     let file = dir.path().join("covey.toml");
     let output = covey(&["gateway", "--check"])
         .arg(file)

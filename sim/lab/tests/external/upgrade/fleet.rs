@@ -206,7 +206,7 @@ impl Fleet {
         self.shared.is_in_service[nth].store(false, Ordering::SeqCst);
         let gateway = &mut self.gateways[nth];
         gateway.signal(Signal::TERM);
-        assert_eq!(gateway.child.exit_code().await, Ok(Some(0)));
+        assert_eq!(gateway.child.exit_code().await.unwrap(), Some(0));
         gateway.child.replace(Command::new(program)).unwrap();
         gateway.listening().await;
         gateway.started().await;

@@ -273,7 +273,7 @@ async fn a_rolling_update_of_eight_workers_fails_no_request() {
         if nth % 2 == 0 {
             cluster.pod(nth, false);
         }
-        assert_eq!(process.exit_code().await, Ok(Some(0)));
+        assert_eq!(process.exit_code().await.unwrap(), Some(0));
         cluster.delete_pod(nth);
         *engine = new;
     }

@@ -172,6 +172,11 @@ fn sections(command: &Command, level: &str, gateway: &[[String; 2]]) -> String {
 
 #[test]
 fn commands() {
+    if !cfg!(feature = "benchmarks") {
+        eprintln!("SKIPPED: the page includes the developer benchmarks; use FEATURES=full");
+        return;
+    }
+
     let mut programs = [
         command::<covey_gateway::cli::args::Cli>(),
         command::<covey_lab::cli::Cli>(),

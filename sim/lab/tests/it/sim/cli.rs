@@ -28,7 +28,7 @@ fn values_out_of_range_are_wrong_usage() {
     for args in [
         ["worker", "--cache-tokens", "3"],
         ["worker", "--prefill-tokens-per-s", "0"],
-        ["demo", "--arms", "none"],
+        ["demo", "--methods", "none"],
     ] {
         let text = fails(&args, 2);
         assert!(text.contains(args[1]), "{text}");
@@ -179,10 +179,24 @@ fn invalid_arguments_of_the_demo_are_reported_before_a_process_starts() {
             vec!["demo", "--fault", "restart-engine"],
             "covey-sim live events",
         ),
-        (vec!["live", "race", "--rate", "0"], "--rate"),
+        #[cfg(feature = "benchmarks")]
+        (vec!["live", "benchmark", "--rate", "0"], "--rate"),
+        #[cfg(not(feature = "benchmarks"))]
+        (
+            vec!["live", "benchmark", "--rate", "0"],
+            "make benchmark-build",
+        ),
     ] {
         let text = fails(&args, 2);
         assert!(text.contains(word), "{text}");
+    }
+}
+
+#[test]
+fn deprecated_names_are_accepted_with_a_warning() {
+    let text = fails(&["demo", "--arms=mesh", "--fault=kill", "--gateways=1"], 2);
+    for expected in ["use `--methods`", "use `covey`", "two gateways"] {
+        assert!(text.contains(expected), "{text}");
     }
 }
 
@@ -196,7 +210,7 @@ fn the_output_of_a_gateway_that_cannot_start_is_reported() {
             env!("CARGO_BIN_EXE_covey-sim"),
             "--workers",
             "1",
-            "--arms",
+            "--methods",
             "one",
         ],
         2,

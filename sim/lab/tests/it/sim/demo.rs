@@ -49,7 +49,7 @@ fn gateways_with_the_mesh_find_nearly_all_that_is_cached_and_agree_at_the_end() 
     let [mesh, table, off, optimum] = [0, 1, 2, 3].map(|run| &runs[run]);
     assert_eq!(
         (mesh["name"].as_str(), mesh["differing_gateways"].as_u64()),
-        (Some("mesh"), Some(0)),
+        (Some("covey"), Some(0)),
         "{text}"
     );
     assert_eq!(
@@ -57,7 +57,7 @@ fn gateways_with_the_mesh_find_nearly_all_that_is_cached_and_agree_at_the_end() 
         "all gateways get the same work"
     );
     assert!([mesh, off].iter().all(|run| run["errors"] == 0), "{text}");
-    let share = |run: &Value| run["followup_cached_share"].as_f64().unwrap();
+    let share = |run: &Value| run["followup_cache_hit_rate"].as_f64().unwrap();
     assert!(
         share(mesh) > share(off) + 0.05 && share(optimum) >= share(mesh),
         "{text}"
@@ -78,9 +78,9 @@ fn the_demo_ties_in_calm_traffic_and_wins_in_overload() {
         assert!(overload.contains(r#""stick table": Covey wins"#), "{text}");
         return;
     }
-    let flags = "--arms=mesh,stick-table --gateways=2 --sessions=1 --live=1 --think-ms=50 --overload-seconds=2";
+    let flags = "--methods=covey,stick-table --gateways=2 --sessions=1 --live=1 --think-ms=50 --overload-seconds=2";
     let (_, text, runs) = play("demo", &flags.split(' ').collect::<Vec<_>>());
-    for (nth, name) in [(3, "mesh-overload"), (4, "stick-table-overload")] {
+    for (nth, name) in [(3, "covey-overload"), (4, "stick-table-overload")] {
         let run = &runs[nth];
         assert!(
             run["name"] == name && run["errors"] == 0 && run["requests"] != 0,
@@ -93,11 +93,11 @@ fn the_demo_ties_in_calm_traffic_and_wins_in_overload() {
 #[test]
 fn the_simulator_finds_the_cached_share_of_real_processes_also_from_their_trace() {
     // With a worker for each conversation, no queue moves one, however slow the machine is.
-    let args = "--gateways 3 --workers 8 --sessions 8 --live 8 --arms mesh --simulate";
+    let args = "--gateways 3 --workers 8 --sessions 8 --live 8 --methods covey --simulate";
     // Routers move more conversations if they measure a fast prefill. Only simulated engines reach that of `FAST`.
     let engines = ["--decode-step-ms", "1", "--prefill-tokens-per-s", "20000"];
     let (_, text, runs) = play_with(engines, "demo", &args.split(' ').collect::<Vec<_>>());
-    let share = |run: &Value| run["cached_share"].as_f64().expect(&text);
+    let share = |run: &Value| run["cache_hit_rate"].as_f64().expect(&text);
     for (nth, name) in [(1, "simulated"), (2, "replayed")] {
         let (real, run) = (&runs[0], &runs[nth]);
         assert_eq!(run["name"], name, "{text}");
@@ -108,7 +108,14 @@ fn the_simulator_finds_the_cached_share_of_real_processes_also_from_their_trace(
 
 /// Runs the mesh with a fault. No request may fail, and all gateways must have the same state at the end.
 fn recovery(fault: &str, think_ms: &str) -> (Value, String) {
-    let (_, text, runs) = demo(&["--arms", "mesh", "--fault", fault, "--think-ms", think_ms]);
+    let (_, text, runs) = demo(&[
+        "--methods",
+        "covey",
+        "--fault",
+        fault,
+        "--think-ms",
+        think_ms,
+    ]);
     let mesh = &runs[0];
     assert_eq!(
         (mesh["errors"].as_u64(), mesh["differing_gateways"].as_u64()),
@@ -159,7 +166,7 @@ async fn start(flags: &[&str], label: &str) -> (Child, String) {
         "demo",
         "--gateways=2",
         "--workers=2",
-        "--arms=mesh",
+        "--methods=covey",
         "--overload-seconds=0",
     ]);
     command.args(flags);
@@ -198,7 +205,7 @@ async fn an_interrupted_demo_leaves_no_process_behind() {
     let runs = |pid: &&str| test_kill_process(Pid::from_raw(pid.parse().unwrap()).unwrap()).is_ok();
     assert_eq!(pids.lines().filter(runs).count(), 2);
     demo.signal(Signal::INT);
-    assert_eq!(demo.exit_code().await, Ok(Some(2)));
+    assert_eq!(demo.exit_code().await.unwrap(), Some(2));
     assert_eq!(pids.lines().filter(runs).count(), 0);
 }
 
@@ -222,8 +229,8 @@ async fn the_dashboard_stays_open_until_the_demo_is_interrupted() {
     demo.check().unwrap();
     demo.signal(Signal::INT);
     assert_eq!(
-        demo.exit_code().await,
-        Ok(Some(0)),
+        demo.exit_code().await.unwrap(),
+        Some(0),
         "the comparison was successful"
     );
     assert!(

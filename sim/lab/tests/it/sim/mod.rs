@@ -1,10 +1,12 @@
 //! Tests with real processes, in real time: the engine model over HTTP and ZMQ, fleets with faults.
 
 mod admission;
+#[cfg(feature = "benchmarks")]
+mod benchmark;
 mod calibrate;
 mod cli;
 mod control;
-#[cfg(target_os = "linux")]
+#[cfg(all(feature = "benchmarks", target_os = "linux"))]
 mod costs;
 pub(crate) mod demo;
 mod feeds;
@@ -14,7 +16,6 @@ mod kv_events;
 mod lockstep;
 mod pools;
 mod prefill;
-mod race;
 mod ranks;
 mod recording;
 mod restart;

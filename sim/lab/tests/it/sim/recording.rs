@@ -63,7 +63,7 @@ fn recorded_prompts_are_found_through_both_gateways() {
     }
     assert_eq!(runs[0]["differing_gateways"], 0, "{text}");
     let [mesh, optimum] =
-        [0, 2].map(|run: usize| runs[run]["followup_cached_share"].as_f64().unwrap());
+        [0, 2].map(|run: usize| runs[run]["followup_cache_hit_rate"].as_f64().unwrap());
     // Each prompt contains the previous one, so at least half of it is cached.
     assert!(mesh > 0.6 && mesh > 0.85 * optimum, "{text}");
 }

@@ -2,6 +2,7 @@
 
 mod answers;
 mod docs;
+#[cfg(feature = "benchmarks")]
 mod events;
 #[cfg(target_os = "linux")]
 mod page_cost;

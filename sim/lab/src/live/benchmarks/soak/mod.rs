@@ -1,11 +1,10 @@
-//! `covey-sim live soak`: a long run with full caches, periods of overload, changing workers and restarts. It finds
-//! leaks of memory and of open files.
+//! `covey-sim live soak`: a soak test that looks for memory and file descriptor leaks. It runs for a long time with
+//! full caches, periodic overload, and *churn*: workers that come and go, and process restarts.
 //!
-//! The first gateway is never restarted, so it is the one that is measured. Upholds: the memory of this program does
-//! not depend on the number of requests.
+//! The first gateway is the one being measured, so it is never restarted. Load is generated in ten-second *rounds* and
+//! only totals are kept, so this program's memory use does not grow with the number of requests.
 
 mod churn;
-
 mod usage;
 
 use std::cell::RefCell;
@@ -13,33 +12,36 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::time::Duration;
 
+use anyhow::{Context as _, Result, bail};
 use clap::Args;
+use covey_gateway::command_line::exit_code;
+use covey_sim::workload::{Distribution, Kind, Shape, Workload};
 use futures_util::stream::{self, StreamExt as _};
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use self::churn::Churn;
 use self::usage::{Growth, Usage};
-use super::arm::Arm;
-use super::client::{Client, Form};
-use super::load::{Balance, Load, Pace, Player, Targets, arrivals};
-use super::progress::Progress;
-use super::report::{percent, print, print_json};
-use super::setup::Setup;
-use super::{Options, interruptible, up_to};
-use covey_sim::workload::{Distribution, Kind, Shape, Workload};
+use super::arrivals::arrivals;
+use crate::live::client::{Client, Form};
+use crate::live::load::{Balance, Load, Pace, Player, Targets};
+use crate::live::method::Method;
+use crate::live::progress::Progress;
+use crate::live::report::{percent, print, print_json};
+use crate::live::setup::Setup;
+use crate::live::{Options, interruptible, up_to};
 
-/// The gateway that is measured.
+/// The index of the gateway that is checked for leaks.
 const MEASURED: usize = 0;
-/// Time in which the conversations of one round start. The usage is also measured once per round.
+/// The length of a round. Each round starts a batch of conversations, and samples resource usage once.
 const ROUND: Duration = Duration::from_secs(10);
 const ROUNDS_PER_MINUTE: usize = 6;
-/// Largest number of rounds with unfinished conversations.
+/// How many rounds may have unfinished conversations at the same time.
 const ROUNDS_LIVE_MAX: usize = 6;
-/// Rounds use these forms in round robin, so that both the text view and the token view are written.
+/// Rounds cycle through these request forms, to exercise both the text-based and the token-based cache index.
 const FORMS: [Form; 3] = [Form::Streamed, Form::TokenIds, Form::Whole];
-/// Requests of a conversation.
+/// Requests per conversation.
 const TURNS: usize = 4;
-/// Short conversations: leaks depend on the number of requests, and CPU time on their size.
+/// The steady load uses short conversations, because leaks grow with the request count but CPU cost with request size.
 const SHAPE: Shape = Shape {
     shared: Distribution::constant(72),
     first: Distribution::uniform(143, 343),
@@ -48,22 +50,24 @@ const SHAPE: Shape = Shape {
     turns: Distribution::constant(TURNS as u64),
     ..Kind::ShortChat.shape().with_think_s(1.0)
 };
-/// Rounds from one overload to the next. A third of 90 minutes has whole periods, so its ends are comparable.
+/// Rounds between overloads. The period divides 30 minutes, so the last third of a 90-minute run starts and ends at the
+/// same point in the cycle.
 const OVERLOAD_EVERY: usize = 5 * ROUNDS_PER_MINUTE;
-/// Time in which agents send requests in addition to the steady load.
+/// How long an overload lasts. During this time, agents send requests on top of the steady load.
 const OVERLOAD: Duration = Duration::from_secs(30);
-/// Tokens of an agent's conversation, on average.
+/// The average length of an agent conversation, in tokens.
 const AGENT_TOKENS: u64 = 2_000;
+/// The agent conversations that cause an overload.
 const AGENT: Shape = Shape {
     first: Distribution::uniform(1_200, 1_800),
     output: Distribution::uniform(20, 40),
     turns: Distribution::uniform(4, 10),
     ..SHAPE.with_think_s(0.3)
 };
-/// Batches of KV events that engines keep for replays.
+/// How many KV event batches engines keep for replay.
 const REPLAY_STEPS: u32 = 1_000;
-/// Errors of requests that are printed.
-const ERRORS_QUOTED: usize = 20;
+/// How many request errors are printed.
+const ERRORS_SHOWN_MAX: usize = 20;
 
 /// Arguments of `covey-sim live soak`.
 #[derive(Args, Clone, Debug)]
@@ -76,10 +80,10 @@ pub struct SoakArgs {
     /// Duration of the run
     #[arg(long, default_value_t = 90, value_parser = up_to(100_000))]
     minutes: usize,
-    /// Requests per second, to all gateways together
+    /// Total requests per second across all gateways
     #[arg(long, default_value_t = 40, value_parser = up_to(10_000))]
     rate: usize,
-    /// Binary of the engine models [default: this program]
+    /// Binary that runs the simulated engines [default: this program]
     #[arg(long, value_name = "FILE")]
     engine: Option<PathBuf>,
     #[command(flatten, next_help_heading = "Fleet")]
@@ -94,18 +98,20 @@ struct Totals {
     prompt_tokens: u64,
     cached_tokens: u64,
     overloads: usize,
-    /// Those in which requests have waited at the measured gateway.
+    /// How many overloads caused requests to queue at the measured gateway.
     overloads_with_queue: usize,
 }
 
-/// Runs the scenario and prints a line each minute. Exit code 1 if a request has failed or the gateway has grown.
+/// Runs the soak test and prints a line each minute. The exit code is 1 if a request failed, the gateway leaked, or the
+/// overloads were too weak to exercise its queue.
 ///
 /// # Errors
-/// If a process cannot start or ends, or if a gateway refuses a change of the workers.
-pub async fn run(args: &SoakArgs) -> Result<ExitCode, String> {
+/// If a process fails to start or exits unexpectedly, or if a gateway refuses to add or remove a worker.
+pub(super) async fn run(args: &SoakArgs) -> Result<ExitCode> {
     if !cfg!(target_os = "linux") {
-        return Err("this measurement needs Linux, which reports memory in /proc".to_owned());
+        bail!("this measurement needs Linux, which reports memory in /proc");
     }
+
     let totals = RefCell::new(Totals::default());
     let usages = interruptible(soak(args, &totals)).await?;
     let Totals {
@@ -115,18 +121,23 @@ pub async fn run(args: &SoakArgs) -> Result<ExitCode, String> {
         overloads_with_queue,
         ..
     } = totals.into_inner();
+
     let is_json = args.options.json;
     if is_json {
         print_json(
             &serde_json::json!({"requests": requests, "errors": errors, "overloads": overloads_with_queue, "usage": usages}),
         )?;
     }
+
     let growth = Growth::in_last_third(&usages);
     let mut problems = growth.problems();
-    problems.extend((errors > 0).then(|| format!("{errors} requests have failed")));
-    if 2 * overloads_with_queue < overloads {
-        problems.push("most overloads have not filled the queue, so it was not tested".to_owned());
+    if errors > 0 {
+        problems.push(format!("{errors} requests failed"));
     }
+    if 2 * overloads_with_queue < overloads {
+        problems.push("the queue was not tested, because most overloads left it empty".to_owned());
+    }
+
     print(
         &format!(
             "\n{requests} requests, {errors} errors. Requests waited in {overloads_with_queue} of {overloads} overloads.\n{growth}"
@@ -136,24 +147,24 @@ pub async fn run(args: &SoakArgs) -> Result<ExitCode, String> {
     for problem in &problems {
         print(&format!("FAILED: {problem}\n"), is_json)?;
     }
-    Ok(ExitCode::from(u8::from(!problems.is_empty())))
+    Ok(exit_code(problems.is_empty()))
 }
 
-/// Starts the processes and runs load, changes and measurements together. Returns the usage after each round.
-async fn soak(args: &SoakArgs, totals: &RefCell<Totals>) -> Result<Vec<Usage>, String> {
+/// Starts the fleet, and runs the steady load, the overloads and the churn concurrently. Returns the measured gateway's
+/// resource usage after each round.
+async fn soak(args: &SoakArgs, totals: &RefCell<Totals>) -> Result<Vec<Usage>> {
     let setup = Setup {
         replay_steps: Some(REPLAY_STEPS),
         settings: &["engines.allowed_networks = ['127.0.0.0/8']"],
-        ..Setup::new(&args.options, Arm::Mesh)
+        ..Setup::new(&args.options, Method::Covey)
     };
-    let own = std::env::current_exe()
-        .map_err(|why| format!("the path of this program is unknown: {why}"))?;
+    let this_program = std::env::current_exe().context("the path of this program is unknown")?;
+    let engine_program = args.engine.as_ref().unwrap_or(&this_program);
     let client = Client::new()?;
-    let mut churn = Churn::start(&setup, args.engine.as_ref().unwrap_or(&own), &client).await?;
-    let (targets, process) = (
-        churn.fleet.targets.clone(),
-        churn.fleet.proc_directory(MEASURED),
-    );
+    let mut churn = Churn::start(&setup, engine_program, &client).await?;
+
+    let targets = churn.fleet.targets.clone();
+    let process = churn.fleet.gateways[MEASURED].child.proc_directory();
     print(
         &format!(
             "Gateway g{MEASURED} is measured and never restarted. Its dashboard: {}/\n\n",
@@ -161,36 +172,45 @@ async fn soak(args: &SoakArgs, totals: &RefCell<Totals>) -> Result<Vec<Usage>, S
         ),
         args.options.json,
     )?;
-    let (started, rounds) = (Instant::now(), args.minutes * ROUNDS_PER_MINUTE);
+
+    let started = Instant::now();
+    let rounds = args.minutes * ROUNDS_PER_MINUTE;
     let measuring = measure(&process, started, rounds, totals, args.options.json);
     let playing = stream::iter(0..rounds).for_each_concurrent(ROUNDS_LIVE_MAX, async |round| {
         sleep_until(started + ROUND * round as u32).await;
         play(&load(args, round), &client, &targets, totals).await;
     });
+
     let metrics = format!("{}/metrics", churn.fleet.admin(MEASURED));
     let overloading = async {
-        // Only whole periods: the idle connections after a late overload would look like a leak.
+        // Skip a final partial period, because the idle connections left by a late overload would look like a leak.
         for period in 0..(rounds / OVERLOAD_EVERY).max(1) {
             let round = period * OVERLOAD_EVERY;
             sleep_until(started + ROUND * round as u32).await;
-            let [patient, impatient] = [0, 1].map(|nth| agents(args, rounds + round + nth));
+
+            // Batch numbers start at `rounds`, so that the seeds differ from those of the steady load.
+            let patient = overload(args, rounds + round);
+            let impatient = overload(args, rounds + round + 1);
             let ((), _, waiting) = tokio::join!(
                 play(&patient, &client, &targets, totals),
-                // These clients disconnect while their requests wait or run.
+                // The impatient clients disconnect while their requests are queued or running.
                 timeout(OVERLOAD / 2, play(&impatient, &client, &targets, totals)),
                 timeout(OVERLOAD, until_requests_wait(&client, &metrics)),
             );
-            totals.borrow_mut().overloads += 1;
-            totals.borrow_mut().overloads_with_queue += usize::from(waiting.is_ok());
+
+            let mut totals = totals.borrow_mut();
+            totals.overloads += 1;
+            totals.overloads_with_queue += usize::from(waiting.is_ok());
         }
     };
+
     tokio::select! {
         (usages, (), ()) = async { tokio::join!(measuring, playing, overloading) } => usages,
-        why = churn.run() => Err(why),
+        error = churn.run() => Err(error),
     }
 }
 
-/// Returns the conversations of a round. No other round has the same ones, so the engines evict all the time.
+/// Generates one round of steady load. Every round has different conversations, which keeps the engines evicting.
 fn load(args: &SoakArgs, round: usize) -> Load {
     let seed = (args.options.seed << 32) ^ round as u64;
     let starts = arrivals(seed, args.rate as f64 / TURNS as f64, ROUND);
@@ -205,15 +225,17 @@ fn load(args: &SoakArgs, round: usize) -> Load {
     }
 }
 
-/// Returns agents whose conversations alone fill all caches. `number` makes them differ from all others.
-fn agents(args: &SoakArgs, number: usize) -> Load {
-    let seed = (args.options.seed << 32) ^ number as u64;
-    let live = args.options.workers * args.options.cache_tokens.div_ceil(AGENT_TOKENS) as usize;
+/// Generates enough concurrent agent conversations to fill all caches. Each `batch` number gives different ones.
+fn overload(args: &SoakArgs, batch: usize) -> Load {
+    let seed = (args.options.seed << 32) ^ batch as u64;
+    let concurrency =
+        args.options.workers * args.options.cache_tokens.div_ceil(AGENT_TOKENS) as usize;
+
     Load {
-        // A conversation takes some four seconds.
-        workload: Workload::new(&AGENT, 10 * live, seed),
+        // A conversation takes about four seconds, so ten per client outlast the overload.
+        workload: Workload::new(&AGENT, 10 * concurrency, seed),
         pace: Pace::Timed {
-            live,
+            concurrency,
             duration: OVERLOAD,
         },
         form: Form::Streamed,
@@ -221,21 +243,28 @@ fn agents(args: &SoakArgs, number: usize) -> Load {
     }
 }
 
-async fn until_requests_wait(client: &Client, metrics: &str) {
-    let shows_queue = |line: &str| {
-        let count = line.strip_prefix("covey_model_waiting_for_headroom_requests");
-        count.and_then(|it| it.rsplit(' ').next()?.parse().ok()) > Some(0.0)
-    };
-    while !client
-        .page(metrics, OVERLOAD)
-        .await
-        .is_ok_and(|page| page.lines().any(shows_queue))
-    {
+/// Polls a gateway's metrics until they show queued requests.
+async fn until_requests_wait(client: &Client, metrics_url: &str) {
+    loop {
+        let metrics = client.page(metrics_url, OVERLOAD).await.unwrap_or_default();
+        if metrics
+            .lines()
+            .filter_map(queue_length)
+            .any(|length| length > 0.0)
+        {
+            return;
+        }
         sleep(Duration::from_secs(1)).await;
     }
 }
 
-/// Plays a round and adds its results to the totals.
+/// Parses a Prometheus metrics line, if it reports the number of requests waiting for KV cache headroom.
+fn queue_length(line: &str) -> Option<f64> {
+    let labels_and_value = line.strip_prefix("covey_model_waiting_for_headroom_requests")?;
+    labels_and_value.rsplit(' ').next()?.parse().ok()
+}
+
+/// Plays a load and adds its results to the totals. Prints only the first few errors of the whole soak test.
 async fn play(load: &Load, client: &Client, targets: &Targets, totals: &RefCell<Totals>) {
     let player = Player {
         load,
@@ -246,11 +275,13 @@ async fn play(load: &Load, client: &Client, targets: &Targets, totals: &RefCell<
         progress: &Progress::hidden(),
     };
     let (samples, errors) = player.play().await;
+
     let mut totals = totals.borrow_mut();
-    let quoted = ERRORS_QUOTED.saturating_sub(totals.errors);
-    for error in errors.iter().take(quoted) {
+    let errors_to_print = ERRORS_SHOWN_MAX.saturating_sub(totals.errors);
+    for error in errors.iter().take(errors_to_print) {
         eprintln!("error: {error}");
     }
+
     totals.requests += samples.len() + errors.len();
     totals.errors += errors.len();
     for sample in samples {
@@ -259,36 +290,40 @@ async fn play(load: &Load, client: &Client, targets: &Targets, totals: &RefCell<
     }
 }
 
-/// Measures a process after each round, and prints a line each minute.
+/// Samples resource usage from the `/proc/PID` directory `process` after each round, and returns the samples. Once a
+/// minute, prints the usage together with that minute's traffic.
 async fn measure(
     process: &Path,
     started: Instant,
     rounds: usize,
     totals: &RefCell<Totals>,
     is_json: bool,
-) -> Result<Vec<Usage>, String> {
+) -> Result<Vec<Usage>> {
     print(
-        "minute  resident MiB  open files  requests  errors  cached tokens\n",
+        "minute  resident MiB  open files  requests  errors  cache hit rate\n",
         is_json,
     )?;
-    let (mut usages, mut before) = (Vec::new(), Totals::default());
+
+    let mut usages = Vec::new();
+    let mut before = Totals::default();
     for round in 1..=rounds {
         sleep_until(started + ROUND * round as u32).await;
         let usage = Usage::read(process, ROUND * round as u32)?;
         usages.push(usage);
+
         if round % ROUNDS_PER_MINUTE == 0 {
             let now = *totals.borrow();
-            let cached_share = (now.cached_tokens - before.cached_tokens) as f64
+            let cache_hit_rate = (now.cached_tokens - before.cached_tokens) as f64
                 / (now.prompt_tokens - before.prompt_tokens).max(1) as f64;
             print(
                 &format!(
-                    "{:>6}  {:>12.1}  {:>10}  {:>8}  {:>6}  {:>13}\n",
+                    "{:>6}  {:>12.1}  {:>10}  {:>8}  {:>6}  {:>14}\n",
                     round / ROUNDS_PER_MINUTE,
                     usage.resident_mib,
                     usage.open_files,
                     now.requests - before.requests,
                     now.errors - before.errors,
-                    percent(cached_share),
+                    percent(cache_hit_rate),
                 ),
                 is_json,
             )?;

@@ -1,4 +1,4 @@
-//! The race with real processes: Covey and round robin, few engines and conversations.
+//! The router benchmark with real processes: Covey and round robin, few engines and conversations.
 
 use serde_json::Value;
 
@@ -11,18 +11,18 @@ fn covey_is_nearer_to_the_optimum_than_round_robin_under_the_same_load() {
         "2",
         "--workload",
         "chat",
-        "--arms",
-        "mesh,round-robin,sglang-router",
+        "--methods",
+        "covey,round-robin,sglang-router",
         "--workers",
         "3",
     ];
     let rate = ["--rate", "4", "--seconds", "3", "--turn-ms", "300"];
-    let (_, text, runs) = play("live race", &[&args[..], &rate].concat());
+    let (_, text, runs) = play("live benchmark", &[&args[..], &rate].concat());
     assert!(text.contains("SKIPPED: sglang-router"), "{text}");
     let runs = runs.as_array().unwrap();
     assert_eq!(
         runs.iter().map(|run| &run["name"]).collect::<Vec<_>>(),
-        ["mesh", "round-robin", "optimum"],
+        ["covey", "round-robin", "optimum"],
         "{text}"
     );
     assert!(
@@ -37,7 +37,7 @@ fn covey_is_nearer_to_the_optimum_than_round_robin_under_the_same_load() {
         );
         assert!(run["ttft_ms"]["p50"].as_f64().unwrap() <= run["ttft_ms"]["p99"].as_f64().unwrap());
     }
-    let share = |run: &Value| run["followup_cached_share"].as_f64().unwrap();
+    let share = |run: &Value| run["followup_cache_hit_rate"].as_f64().unwrap();
     assert!(
         share(&runs[2]) >= share(&runs[0]) && share(&runs[0]) > share(&runs[1]) + 0.05,
         "{text}"

@@ -1,14 +1,14 @@
-//! The changes of a soak: workers come and go, engines and gateways are killed and restarted, and the configuration is
-//! reloaded.
+//! Generates churn during a soak test: adds and removes workers, restarts engines and gateways, and reloads the
+//! configuration.
 //!
-//! Upholds: one change happens at a time, and the measured gateway is never killed.
+//! Only one change happens at a time, and the gateway that is being checked for leaks ([`MEASURED`]) is never killed.
 
 use std::path::Path;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use anyhow::{Context as _, Result};
 use serde_json::json;
-
 use tokio::time::sleep;
 
 use super::MEASURED;
@@ -20,30 +20,30 @@ use crate::live::setup::Setup;
 
 /// Pause between two changes.
 const PAUSE: Duration = Duration::from_secs(10);
-/// Time for which a killed process stays down.
+/// How long a killed process stays down.
 const DOWNTIME: Duration = Duration::from_secs(5);
 
-/// The processes of a soak.
+/// A fleet whose processes are repeatedly restarted and reconfigured.
 pub(super) struct Churn<'a> {
     pub(super) fleet: Fleet,
-
     setup: &'a Setup<'a>,
-    /// Binary of the engines.
+    /// The `covey-sim` binary that runs the engines.
     program: &'a Path,
 }
 
 impl<'a> Churn<'a> {
-    /// Starts engines and gateways.
+    /// Starts the fleet. The engines run as child processes, so that they can be killed.
     pub(super) async fn start(
         setup: &'a Setup<'a>,
         program: &'a Path,
         client: &Client,
-    ) -> Result<Self, String> {
+    ) -> Result<Self> {
         let mut engines = Vec::new();
         for index in 0..setup.options.workers {
             let flags = engine_flags(setup, &format!("w{index}"))?;
             engines.push(Engine::spawn(command(program), &[&flags]).await?);
         }
+
         Ok(Self {
             fleet: Fleet::in_front_of(engines, setup, client).await?,
             setup,
@@ -51,59 +51,64 @@ impl<'a> Churn<'a> {
         })
     }
 
-    /// Repeats all changes until one fails. Returns its error.
-    pub(super) async fn run(&mut self) -> String {
+    /// Repeats the cycle of changes until one fails, and returns that error.
+    pub(super) async fn run(&mut self) -> anyhow::Error {
         let mut cycle = 0;
         loop {
-            if let Err(why) = self.cycle(cycle).await {
-                return why;
+            if let Err(error) = self.cycle(cycle).await {
+                return error;
             }
             cycle += 1;
         }
     }
 
     /// Makes each change once. This takes about a minute.
-    async fn cycle(&mut self, cycle: usize) -> Result<(), String> {
+    async fn cycle(&mut self, cycle: usize) -> Result<()> {
         self.pause().await?;
-        // Each added worker has a new name and new ports, so that everything that is stored per worker must be removed.
+
+        // Give each added worker a new name and new ports, so that any leftover per-worker state shows up as a leak.
         let name = format!("added{cycle}");
         let flags = engine_flags(self.setup, &name)?;
         let added = Engine::spawn(command(self.program), &[&flags]).await?;
         let spec = format!("{name}={}", added.url());
         self.admin("workers/add", &spec).await?;
+
         self.pause().await?;
         self.restart_engine(cycle % self.fleet.engines.len())
             .await?;
+
         self.pause().await?;
         self.restart_gateway(cycle).await?;
+
         self.pause().await?;
         self.admin("workers/remove", &name).await?;
-        // Its last requests end in the meantime.
+        // Let the removed worker's in-flight requests finish before stopping it.
         self.pause().await?;
         drop(added);
+
         self.admin("reload", "").await
     }
 
-    /// Waits for the next change. Returns an error if a process has ended.
-    async fn pause(&mut self) -> Result<(), String> {
+    /// Waits until the next change is due. Returns an error if a process exited unexpectedly.
+    async fn pause(&mut self) -> Result<()> {
         sleep(PAUSE).await;
-
         self.fleet.check()
     }
 
     /// Sends a command to the admin port of the measured gateway.
-    async fn admin(&self, path: &str, worker: &str) -> Result<(), String> {
+    async fn admin(&self, path: &str, worker: &str) -> Result<()> {
         let url = format!("{}/{path}", self.fleet.admin(MEASURED));
         let body = json!({"worker": worker}).to_string();
-        let reply = self.fleet.client.post_json(&url, body).await;
-        reply.map(drop).map_err(|why| format!("{url}: {why}"))
+        self.fleet.client.post_json(&url, body).await.context(url)?;
+        Ok(())
     }
 
-    async fn restart_engine(&mut self, engine: usize) -> Result<(), String> {
-        let (engine, steps) = (
-            &mut self.fleet.engines[engine],
-            &self.fleet.targets.restart_steps,
-        );
+    /// Kills an engine, and restarts it after [`DOWNTIME`].
+    async fn restart_engine(&mut self, engine: usize) -> Result<()> {
+        let engine = &mut self.fleet.engines[engine];
+
+        // Clients retry requests that fail between the two increments of `restart_steps`.
+        let steps = &self.fleet.targets.restart_steps;
         steps.fetch_add(1, Ordering::SeqCst);
         engine.kill()?;
         sleep(DOWNTIME).await;
@@ -112,11 +117,17 @@ impl<'a> Churn<'a> {
         Ok(())
     }
 
-    async fn restart_gateway(&mut self, cycle: usize) -> Result<(), String> {
-        let others: Vec<_> = self.fleet.running().filter(|of| *of != MEASURED).collect();
+    /// Kills a gateway, and restarts it after [`DOWNTIME`]. Successive cycles rotate through the unmeasured gateways.
+    async fn restart_gateway(&mut self, cycle: usize) -> Result<()> {
+        let others: Vec<_> = self
+            .fleet
+            .running()
+            .filter(|gateway| *gateway != MEASURED)
+            .collect();
         let Some(index) = cycle.checked_rem(others.len()) else {
             return Ok(());
         };
+
         self.fleet.kill(others[index]);
         sleep(DOWNTIME).await;
         self.fleet.restart(others[index]).await

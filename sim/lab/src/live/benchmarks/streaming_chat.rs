@@ -3,7 +3,7 @@
 use covey::Api;
 use serde_json::json;
 
-use super::MODEL;
+use crate::live::MODEL;
 
 /// A streaming chat request.
 pub(super) struct Chat {
@@ -14,17 +14,19 @@ pub(super) struct Chat {
 }
 
 impl Chat {
-    /// Sends the request to a gateway, and waits for the head of a successful response.
+    /// Sends the request to a gateway and waits for the response headers. Fails on an error status.
     pub(super) async fn send(
         self,
         http: &reqwest::Client,
         gateway: std::net::SocketAddr,
     ) -> reqwest::Result<reqwest::Response> {
+        // Fill the prompt with the request number, padded to eight bytes.
         let content = format!("{:07} ", self.number).repeat(self.prompt_bytes.div_ceil(8));
         let body = json!({
             "model": MODEL, "stream": true, "max_tokens": self.output_tokens,
             "messages": [{"role": "user", "content": content}],
         });
+
         let request = http.post(format!("http://{gateway}{}", Api::Chat.path()));
         request.json(&body).send().await?.error_for_status()
     }

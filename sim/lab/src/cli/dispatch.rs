@@ -1,0 +1,70 @@
+//! The entry point of `covey-sim`: parses the command line and runs the selected command.
+
+use std::io::Write as _;
+use std::process::ExitCode;
+
+use anyhow::{Context as _, Result};
+use covey_gateway::command_line::{self, COULD_NOT_RUN};
+use tokio::runtime::Runtime;
+
+use super::args::{Cli, Command, Live};
+use super::deprecated;
+use crate::live::{demo, external};
+
+/// Runs `covey-sim` with the process's arguments, and returns an exit code as defined in [`command_line`].
+///
+/// This function is neither async nor inlined, so that the binary crate does not compile every command's future again.
+#[must_use]
+#[inline(never)]
+pub fn main() -> ExitCode {
+    // Messages use `writeln!`, because `eprintln!` panics if the reader has closed the pipe.
+    let mut stderr = std::io::stderr();
+
+    let mut arguments: Vec<_> = std::env::args_os().collect();
+    for warning in deprecated::replace_old_names(&mut arguments) {
+        let _ = writeln!(stderr, "covey-sim: warning: {warning}");
+    }
+
+    let cli: Cli = command_line::parse_from(arguments);
+    dispatch(cli.command).unwrap_or_else(|error| {
+        let _ = writeln!(stderr, "covey-sim: {error:#}");
+        ExitCode::from(COULD_NOT_RUN)
+    })
+}
+
+/// Runs a command to completion. An error means that the command could not run at all.
+fn dispatch(command: Command) -> Result<ExitCode> {
+    match command {
+        Command::Run(args) => runtime()?
+            .block_on(super::run(&args))
+            .map_err(anyhow::Error::msg),
+        Command::Plan(args) => super::plan(&args).map_err(anyhow::Error::msg),
+        Command::Play(args) => runtime()?
+            .block_on(super::play(&args))
+            .map_err(anyhow::Error::msg),
+        Command::Calibrate(args) => runtime()?
+            .block_on(super::calibrate(&args))
+            .map_err(anyhow::Error::msg),
+        Command::Swarm(args) => super::swarm(&args).map_err(anyhow::Error::msg),
+        Command::Shrink(args) => super::shrink(&args).map_err(anyhow::Error::msg),
+        Command::Scenarios(args) => super::scenarios(&args).map_err(anyhow::Error::msg),
+        Command::Demo(args) => runtime()?.block_on(demo::run(&args)),
+        Command::Worker(args) => {
+            runtime()?.block_on(covey_worker::http::run(&args))?;
+            Ok(ExitCode::SUCCESS)
+        }
+        Command::Live(Live::Send(args)) => runtime()?.block_on(external::run(&args)),
+        #[cfg(feature = "benchmarks")]
+        Command::Live(Live::Benchmarks(benchmark)) => benchmark.run(),
+        #[cfg(not(feature = "benchmarks"))]
+        Command::Live(Live::Unavailable(arguments)) => anyhow::bail!(
+            "this build has no `live {}` command. To get the developer benchmarks (benchmark, cpu, streams, idle, \
+             events, envoy and soak), run `make benchmark-build`",
+            arguments[0]
+        ),
+    }
+}
+
+fn runtime() -> Result<Runtime> {
+    Runtime::new().context("cannot start the async runtime")
+}
