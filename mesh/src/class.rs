@@ -1,19 +1,21 @@
-//! Traffic classes of frames.
+//! Traffic classes, which keep bulk transfers from delaying latency-sensitive frames.
 
-/// Traffic class of a frame. The frames of one class and peer stay in order. Classes can overtake each other.
+/// A frame's traffic class.
+///
+/// Frames of the same class reach a peer in order. Frames of different classes can overtake each other.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, strum::VariantNames)]
 #[strum(serialize_all = "snake_case")]
 pub enum Class {
-    /// New ops and load registers. Latency matters.
+    /// New ops and load updates, which are latency-sensitive.
     Push,
-    /// Vectors, pulls and their replies.
+    /// Version vectors, summaries, requests, and replies to pulls.
     Control,
-    /// Repair sessions: bulk data with the lowest priority.
+    /// Bulk data from repair sessions and state transfers. Has the lowest priority.
     Repair,
 }
 
 impl Class {
-    /// All classes, in order of priority.
+    /// All classes, highest priority first.
     pub const ALL: [Self; 3] = [Self::Push, Self::Control, Self::Repair];
 
     /// Returns the name used in metrics and logs.

@@ -1,15 +1,14 @@
-//! State of the local clock compared with the clocks of the peers (P11).
+//! Clock skew detection: compares the local wall clock with the median clock of the mesh (P11).
 //!
-//! A reading is the peer's wall clock relative to the local *monotonic* clock, so that a step of the local wall clock
-//! is detected at once. The peer read its clock at an unknown moment of a round trip. So a reading is an interval with
-//! the length of the round trip, as in NTP ([RFC 5905](https://www.rfc-editor.org/rfc/rfc5905#section-4)). A pause of
-//! either gateway or a slow link widens the interval, and never makes a right clock look wrong.
+//! Peers include their wall clock in their periodic exchange messages. The peer read its clock at some unknown point
+//! during a round trip, so each reading is an interval as wide as that round trip, as in NTP
+//! ([RFC 5905](https://www.rfc-editor.org/rfc/rfc5905#section-4)). A slow link or a paused process widens the interval,
+//! but never makes a correct clock look wrong. Readings are stored relative to the local *monotonic* clock, so a jump
+//! in the local wall clock shows up immediately.
 //!
-//! A gateway publishes no ops if it is more than 250 ms ahead of the median for all times in these intervals. The
-//! median includes the local clock (even count: the lower middle). So of two gateways, the one with the faster clock
-//! publishes no ops. Ops with timestamps more than 500 ms ahead wait.
-//!
-//! Time is an argument; nothing here reads a clock.
+//! A gateway stops publishing timestamped ops when its clock is certain to be more than 250 ms ahead of the median. The
+//! median includes the local clock, and is the lower middle value if the count is even. When two gateways disagree, it
+//! is therefore the one with the later clock that stops.
 
 use std::collections::BTreeMap;
 
@@ -19,19 +18,21 @@ use covey_crdt::timestamp::WallMs;
 
 use crate::context::Context;
 use crate::input::MonoTime;
-use crate::limits::{EPS_MS, EXCHANGE_MS, READING_MS};
+use crate::limits::{CLOCK_READING_TTL_MS, EPS_MS, EXCHANGE_MS};
 use crate::observe::mesh_event::{ClockState, MeshEvent};
 
-/// Largest accepted difference from the median, in milliseconds.
+/// How far the local clock may be from the median, in milliseconds.
 const TOLERANCE_MS: u64 = EPS_MS / 2;
+/// Variation in the round-trip time that is too small to matter: a tenth of the tolerance, in microseconds.
+const RTT_JITTER_US: u64 = TOLERANCE_MS * 1_000 / 10;
 
-/// Wall clock of a peer relative to the local monotonic clock.
+/// The offset of a peer's wall clock from the local monotonic clock, as an interval.
 #[derive(Clone, Copy, Debug)]
 struct Reading {
-    /// The peer's wall clock at the time of sending, minus the monotonic clock at the time of receipt.
+    /// The interval's lower bound: the peer's wall clock when sending, minus the local monotonic clock on receipt.
     earliest_us: i128,
     rtt_us: u64,
-    at: MonoTime,
+    taken_at: MonoTime,
 }
 
 impl Reading {
@@ -39,7 +40,7 @@ impl Reading {
         Self {
             earliest_us: i128::from(wall.0) * 1_000 - i128::from(now.us),
             rtt_us,
-            at: now,
+            taken_at: now,
         }
     }
 
@@ -48,26 +49,26 @@ impl Reading {
     }
 
     fn latest_us(&self) -> i128 {
-        // Wall clocks are rounded down to milliseconds.
+        // Add a millisecond, because the peer rounded its wall clock down.
         self.earliest_us + i128::from(self.rtt_us) + 1_000
     }
 
     fn is_valid(&self, now: MonoTime) -> bool {
-        now.since_ms(self.at) <= READING_MS
+        now.since_ms(self.taken_at) <= CLOCK_READING_TTL_MS
     }
 
-    /// Returns whether a newer reading is too imprecise to replace this one, and does not contradict it.
+    /// Returns whether to keep this reading because `newer` is much less precise and does not contradict it.
     fn is_better_than(&self, newer: &Self) -> bool {
-        // Usual jitter does not count: a round trip of up to twice the time, plus a tenth of the tolerance.
-        newer.rtt_us > 2 * self.rtt_us + TOLERANCE_MS * 1_000 / 10
-            && newer.earliest_us <= self.latest_us()
-            && self.earliest_us <= newer.latest_us()
-            // The next exchange must arrive before this reading expires.
-            && self.is_valid(newer.at.plus_ms(4 * EXCHANGE_MS))
+        let is_much_more_precise = newer.rtt_us > 2 * self.rtt_us + RTT_JITTER_US;
+        let overlaps =
+            newer.earliest_us <= self.latest_us() && self.earliest_us <= newer.latest_us();
+        let outlasts_next_exchange = self.is_valid(newer.taken_at.plus_ms(4 * EXCHANGE_MS));
+
+        is_much_more_precise && overlaps && outlasts_next_exchange
     }
 }
 
-/// Milliseconds by which the local clock is ahead of the median, with the bounds of the error.
+/// How far the local clock is ahead of the median: the best estimate and its error bounds.
 #[derive(Clone, Copy, Debug, Default)]
 struct Skew {
     ms: i64,
@@ -76,6 +77,7 @@ struct Skew {
 }
 
 impl Skew {
+    /// Classifies the clock as wrong only if measurement error cannot explain the skew.
     const fn state(self) -> ClockState {
         if self.ms_min > TOLERANCE_MS as i64 {
             ClockState::Ahead
@@ -87,7 +89,7 @@ impl Skew {
     }
 }
 
-/// The local clock and the readings of the peers' clocks.
+/// Tracks the peers' clocks, and whether the local clock agrees with them.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Clock {
     state: ClockState,
@@ -99,22 +101,30 @@ impl Clock {
         self.state
     }
 
-    /// Returns whether the gateway may issue timestamps (rule a).
+    /// Returns whether the gateway may issue timestamps, which it must not while its clock is ahead (clock rule a).
     pub(crate) fn allows_ops(&self) -> bool {
         self.state != ClockState::Ahead || mutant::is_active("ahead-publishes")
     }
 
-    /// Records the wall clock of a peer, which was read at most `rtt_us` ago.
-    pub(crate) fn read(&mut self, now: MonoTime, peer: ReplicaId, wall: WallMs, rtt_us: u64) {
-        let new = Reading::new(now, wall, rtt_us);
-        let kept = self.readings.entry(peer).or_insert(new);
-        // Otherwise, a pause would hide a wrong clock until the next exchange.
-        if !kept.is_better_than(&new) {
-            *kept = new;
+    /// Records a peer's wall clock, which the peer read at most `rtt_us` ago.
+    pub(crate) fn record_reading(
+        &mut self,
+        now: MonoTime,
+        peer: ReplicaId,
+        wall: WallMs,
+        rtt_us: u64,
+    ) {
+        let reading = Reading::new(now, wall, rtt_us);
+        let stored = self.readings.entry(peer).or_insert(reading);
+
+        // Prefer a precise reading, so that one slow round trip cannot hide a wrong clock until the next exchange.
+        if !stored.is_better_than(&reading) {
+            *stored = reading;
         }
     }
 
-    /// Returns whether the local clock is good and agrees with a peer's. Such a reading cannot change the state.
+    /// Returns whether the local clock is good and agrees with `peer`, in which case that peer's reading cannot change
+    /// the state.
     pub(crate) fn is_confirmed_by(&self, ctx: &Context, peer: ReplicaId) -> bool {
         let offset_ms = self.offset_ms(ctx.now, ctx.wall.0.into(), peer);
         self.state == ClockState::Good
@@ -125,8 +135,8 @@ impl Clock {
         self.readings.remove(&peer);
     }
 
-    /// Compares the local clock with the live peers' clocks.
-    pub(crate) fn compare(&mut self, ctx: &mut Context, is_live: impl Fn(ReplicaId) -> bool) {
+    /// Compares the local clock with the live peers' clocks, and emits an event if its state changed.
+    pub(crate) fn update_state(&mut self, ctx: &mut Context, is_live: impl Fn(ReplicaId) -> bool) {
         let skew = self.skew(ctx.now, ctx.wall, is_live).unwrap_or_default();
         let state = skew.state();
         if state != self.state {
@@ -138,7 +148,7 @@ impl Clock {
         }
     }
 
-    /// Returns the milliseconds by which the local clock is ahead of the median; `None` without a live peer.
+    /// Returns how far the local clock is ahead of the median, or `None` if no live peer has a valid reading.
     pub(crate) fn ahead_ms(
         &self,
         now: MonoTime,
@@ -148,13 +158,18 @@ impl Clock {
         Some(self.skew(now, wall, is_live)?.ms)
     }
 
-    /// Returns the milliseconds by which a peer's clock is ahead of the local one.
+    /// Returns how far a peer's clock is ahead of the local wall clock `wall_ms`, or `None` without a valid reading.
     pub(crate) fn offset_ms(&self, now: MonoTime, wall_ms: i128, peer: ReplicaId) -> Option<i64> {
-        let reading = self.readings.get(&peer).filter(|it| it.is_valid(now))?;
+        let reading = self.readings.get(&peer)?;
+        if !reading.is_valid(now) {
+            return None;
+        }
+
         let peer_ms = (reading.middle_us() + i128::from(now.us)) / 1_000;
         i64::try_from(peer_ms - wall_ms).ok()
     }
 
+    /// Measures the local clock against the median clock. Returns `None` if no live peer has a valid reading.
     fn skew(
         &self,
         now: MonoTime,
@@ -170,22 +185,35 @@ impl Clock {
         if readings.is_empty() {
             return None;
         }
+
+        // The local clock gets a vote too.
         if !mutant::is_active("median-without-self") {
             readings.push(Reading::new(now, wall, 0));
         }
-        let middle = (readings.len() - 1) / 2;
-        let mut ahead_of = |time_us: fn(&Reading) -> i128| {
-            let median = readings.select_nth_unstable_by_key(middle, time_us).1;
-            let ms = i128::from(wall.0) - (time_us(median) + i128::from(now.us)) / 1_000;
-            ms.clamp(i64::MIN.into(), i64::MAX.into()) as i64
-        };
-        // A median grows with each of its values, so the medians of the bounds are the bounds of the median.
+
+        // The median is monotonic in each input, so the medians of the readings' bounds are bounds on the true median.
         Some(Skew {
-            ms: ahead_of(Reading::middle_us),
-            ms_min: ahead_of(Reading::latest_us),
-            ms_max: ahead_of(|reading| reading.earliest_us),
+            ms: ms_ahead_of_median(now, wall, &mut readings, Reading::middle_us),
+            ms_min: ms_ahead_of_median(now, wall, &mut readings, Reading::latest_us),
+            ms_max: ms_ahead_of_median(now, wall, &mut readings, |reading| reading.earliest_us),
         })
     }
+}
+
+/// Returns how far `wall` is ahead of the median of `readings`, which must not be empty. `offset_us` selects the point
+/// to use from each reading's interval.
+fn ms_ahead_of_median(
+    now: MonoTime,
+    wall: WallMs,
+    readings: &mut [Reading],
+    offset_us: fn(&Reading) -> i128,
+) -> i64 {
+    let middle = (readings.len() - 1) / 2;
+    let (_, median, _) = readings.select_nth_unstable_by_key(middle, offset_us);
+    let median_wall_ms = (offset_us(median) + i128::from(now.us)) / 1_000;
+
+    let ahead_ms = i128::from(wall.0) - median_wall_ms;
+    ahead_ms.clamp(i64::MIN.into(), i64::MAX.into()) as i64
 }
 
 #[cfg(test)]
@@ -194,7 +222,7 @@ mod tests {
 
     fn read(clock: &mut Clock, now_ms: u64, walls: &[u64], rtt_ms: u64) {
         for (peer, wall) in (0..).map(ReplicaId).zip(walls) {
-            clock.read(
+            clock.record_reading(
                 MonoTime::from_ms(now_ms),
                 peer,
                 WallMs(*wall),
@@ -258,6 +286,6 @@ mod tests {
         read(&mut clock, 0, &[1_000; 2], 100);
         assert_eq!(ahead_ms(&clock, 2_000, 3_050), Some(0));
         assert_eq!(ahead_ms(&clock, 2_000, 9_050), Some(6_000));
-        assert_eq!(ahead_ms(&clock, READING_MS + 1, 0), None);
+        assert_eq!(ahead_ms(&clock, CLOCK_READING_TTL_MS + 1, 0), None);
     }
 }

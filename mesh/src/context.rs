@@ -1,6 +1,7 @@
-//! Time, identity, randomness and output queue of a node: the context that all components use.
+//! [`Context`]: the current time, identity, random number generator and output queue that all of a node's components
+//! use.
 //!
-//! Equal seeds and inputs produce equal outputs.
+//! The generator is seeded, so the same seed and inputs always produce the same outputs.
 
 use std::collections::VecDeque;
 
@@ -18,20 +19,20 @@ use crate::observe::summary::Counters;
 use crate::output::{NewReplicaId, Output};
 use crate::wire::Message;
 
-/// Context of one node.
+/// The state that a node passes to each of its components.
 #[derive(Clone, Debug)]
 pub(crate) struct Context {
-    /// Monotonic time of the current input.
+    /// The monotonic time of the current input.
     pub(crate) now: MonoTime,
-    /// Wall clock at the current input.
+    /// The wall clock time of the current input.
     pub(crate) wall: WallMs,
-    /// The node's replica ID.
+    /// The identity under which the node currently writes ops.
     pub(crate) replica_id: ReplicaId,
     pub(crate) sizes: Sizes,
     pub(crate) counters: Counters,
-    /// Whether the node waits for a new replica ID and ignores all input.
+    /// Whether the node has stopped replicating to wait for a new replica ID.
     pub(crate) is_halted: bool,
-    random: ChaCha8Rng,
+    rng: ChaCha8Rng,
     outbox: VecDeque<Output>,
 }
 
@@ -44,21 +45,26 @@ impl Context {
             sizes: Sizes::default(),
             counters: Counters::default(),
             is_halted: false,
-            random: ChaCha8Rng::seed_from_u64(seed),
+            rng: ChaCha8Rng::seed_from_u64(seed),
             outbox: VecDeque::new(),
         }
     }
 
-    /// Starts a new replica ID. Queued outputs stay, except frames: the links of the old replica ID are closed.
+    /// Switches to a new replica ID, resets the counters and resumes replication.
     pub(crate) fn adopt_replica_id(&mut self, replica_id: ReplicaId, now: MonoTime, wall: WallMs) {
+        // Queued frames were meant for links that are now closed. The host still needs all other outputs.
         self.outbox.retain(|output| {
             !matches!(
                 output,
                 Output::Send { .. } | Output::MeshEvent(MeshEvent::Sent { .. })
             )
         });
-        (self.replica_id, self.now, self.wall) = (replica_id, self.now.max(now), wall);
-        (self.is_halted, self.counters) = (false, Counters::default());
+
+        self.replica_id = replica_id;
+        self.now = self.now.max(now);
+        self.wall = wall;
+        self.is_halted = false;
+        self.counters = Counters::default();
     }
 
     pub(crate) fn poll_output(&mut self) -> Option<Output> {
@@ -69,7 +75,7 @@ impl Context {
         self.outbox.push_back(output);
     }
 
-    /// Counts and queues an observation.
+    /// Counts an event and queues it for the host.
     pub(crate) fn record_event(&mut self, event: MeshEvent) {
         self.counters.count(&event);
         self.outbox.push_back(Output::MeshEvent(event));
@@ -80,7 +86,7 @@ impl Context {
         self.send_frame(to, class, message.encode());
     }
 
-    /// Queues an encoded frame. Several peers can share its bytes.
+    /// Queues a frame that is already encoded, so that several peers can share one buffer.
     pub(crate) fn send_frame(&mut self, to: ReplicaId, class: Class, bytes: Bytes) {
         self.record_event(MeshEvent::Sent {
             class,
@@ -89,45 +95,53 @@ impl Context {
         self.outbox.push_back(Output::Send { to, class, bytes });
     }
 
-    /// Reports an invalid frame and closes the link with its sender.
-    pub(crate) fn malformed(&mut self, peer: ReplicaId, offset: usize) {
+    /// Reports that `peer` sent a malformed frame, and closes the link.
+    pub(crate) fn reject_frame(&mut self, peer: ReplicaId) {
+        self.reject_frame_at(peer, 0);
+    }
+
+    /// Like [`Self::reject_frame`], for when the offset of the first invalid byte is known.
+    pub(crate) fn reject_frame_at(&mut self, peer: ReplicaId, offset: usize) {
         self.record_event(MeshEvent::Malformed { peer, offset });
         self.outbox.push_back(Output::Close { peer });
     }
 
-    /// Requests a new replica ID that starts after `after_ms`. The node ignores all input until then.
+    /// Halts the node and asks the host for a new replica ID. The new ID's start time must be later than both
+    /// `after_ms` and the current ID's start time.
     pub(crate) fn request_replica_id(&mut self, why: NewReplicaId, after_ms: u64) {
-        if !self.is_halted {
-            self.is_halted = true;
-            let after_ms = after_ms.max(self.replica_id.started_ms());
-            self.outbox
-                .push_back(Output::NewReplicaId { why, after_ms });
+        if self.is_halted {
+            return;
         }
+
+        self.is_halted = true;
+        let after_ms = after_ms.max(self.replica_id.started_ms());
+        self.output(Output::NewReplicaId { why, after_ms });
     }
 
-    /// Returns whether a timestamp is ahead of the local clock by more than the tolerance.
+    /// Returns whether a timestamp is further ahead of the local clock than the tolerated skew.
     pub(crate) const fn is_future(&self, timestamp: Timestamp) -> bool {
         timestamp.hlc.ms() > self.wall.0.saturating_add(EPS_MS)
     }
 
-    /// Returns the time in `ms` milliseconds, plus or minus an eighth.
-    pub(crate) fn jittered(&mut self, ms: u64) -> MonoTime {
-        let range = (ms / 4).max(1);
-        self.now
-            .plus_ms(ms - range / 2 + u64::from(self.random.next_u32()) % range)
+    /// Returns the time `delay_ms` from now, with ±12.5 % jitter.
+    pub(crate) fn jittered_deadline(&mut self, delay_ms: u64) -> MonoTime {
+        let range_ms = (delay_ms / 4).max(1);
+        let jitter_ms = u64::from(self.rng.next_u32()) % range_ms;
+        self.now.plus_ms(delay_ms - range_ms / 2 + jitter_ms)
     }
 
     pub(crate) fn random(&mut self) -> u64 {
-        self.random.next_u64()
+        self.rng.next_u64()
     }
 
-    /// Returns a random element.
-    pub(crate) fn pick<T: Copy>(&mut self, among: &[T]) -> Option<T> {
-        if among.is_empty() {
+    /// Returns a random candidate, or `None` if there are none.
+    pub(crate) fn pick_random<T: Copy>(&mut self, candidates: &[T]) -> Option<T> {
+        if candidates.is_empty() {
             return None;
         }
-        let nth = self.random.next_u64() % among.len() as u64;
-        among.get(usize::try_from(nth).unwrap_or(0)).copied()
+
+        let index = self.rng.next_u64() % candidates.len() as u64;
+        Some(candidates[index as usize])
     }
 }
 

@@ -1,7 +1,11 @@
-//! Expiry of placements that were not touched for a long time.
+//! Expires placements that have not been reused within their TTL.
 //!
-//! Only the first owner of a worker publishes these ops. If gateways disagree about the owner, the ops are published
-//! twice, which has the same effect.
+//! A *placement* records that a worker cached a prompt. Placements are grouped by worker and keyspace, and each group
+//! has a *watermark* below which everything is removed. Expiry is an op that raises this watermark, so all replicas
+//! remove the same placements.
+//!
+//! Only the gateway that owns a worker by rendezvous hashing publishes the op. If gateways disagree about the owner,
+//! several of them publish it, which is harmless.
 
 use std::sync::Arc;
 
@@ -10,44 +14,44 @@ use covey_crdt::placed::Placed;
 use covey_crdt::timestamp::{Hlc, Timestamp};
 
 use crate::context::Context;
-use crate::events::is_owner;
-use crate::events::raise_watermark;
+use crate::events::{is_owner, raise_watermark};
 use crate::log::Logs;
 use crate::members::Members;
 use crate::node_config::NodeConfig;
 
-/// Raises the watermarks of placements that were not touched for the configured time.
+/// Expires the idle placements of the workers that this gateway owns.
 pub(crate) fn expire_idle(
     ctx: &mut Context,
     logs: &mut Logs,
     members: &Members,
     config: &NodeConfig,
 ) {
-    let Some(limit) = ctx.wall.0.checked_sub(config.placement_ttl_ms) else {
+    let Some(cutoff_ms) = ctx.wall.0.checked_sub(config.placement_ttl_ms) else {
         return;
     };
-    let limit = Timestamp {
-        hlc: Hlc::new(limit, 0),
+    let cutoff = Timestamp {
+        hlc: Hlc::new(cutoff_ms, 0),
         replica_id: ReplicaId(0),
     };
-    let has_idle = |placed: &Placed| {
-        placed
-            .segments(None)
-            .next()
-            .is_some_and(|oldest| oldest.timestamp < limit)
-    };
-    let holders = logs
+
+    // Only KV cache placements expire. Engines keep stored responses indefinitely, and the placement is the only record
+    // of which worker has one.
+    let idle: Vec<_> = logs
         .replica
         .holders()
-        // An engine keeps a stored response for any time, and only its placement names its owner.
-        .filter(|(_, keyspace, placed)| keyspace.is_kv_cache() && has_idle(placed));
-    let idle: Vec<_> = holders
+        .filter(|(_, keyspace, placed)| keyspace.is_kv_cache() && has_older_than(placed, cutoff))
         .map(|(worker, keyspace, _)| (worker.clone(), Arc::clone(keyspace)))
         .collect();
-    for (worker, keyspace) in idle
-        .into_iter()
-        .filter(|(worker, _)| is_owner(config, members, worker))
-    {
-        raise_watermark(ctx, logs, &worker, keyspace, limit);
+
+    for (worker, keyspace) in idle {
+        if is_owner(config, members, &worker) {
+            raise_watermark(ctx, logs, &worker, keyspace, cutoff);
+        }
     }
+}
+
+/// Returns whether any placement is older than `cutoff`.
+fn has_older_than(placed: &Placed, cutoff: Timestamp) -> bool {
+    let oldest = placed.segments(None).next();
+    oldest.is_some_and(|segment| segment.timestamp < cutoff)
 }

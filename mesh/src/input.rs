@@ -1,4 +1,7 @@
-//! Events that a node handles. The list is closed: it is the contract between the protocol and its host.
+//! The inputs to the protocol state machine. Together with the outputs, they form the contract between a node and its
+//! host.
+//!
+//! See the [crate documentation](crate) for terms such as placement, incarnation and feed.
 
 use std::sync::Arc;
 
@@ -12,10 +15,10 @@ use crate::events::feed::FeedReport;
 
 pub use crate::observe::routing_stats::{Batch, Problem, RoutingStats, short_text};
 
-/// Monotonic time since the start of the host process, for timers. Never compared between hosts.
+/// A monotonic instant, measured from the start of the host process. Instants from different hosts are not comparable.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct MonoTime {
-    /// Microseconds.
+    /// Microseconds since the process started.
     pub us: u64,
 }
 
@@ -44,7 +47,7 @@ impl MonoTime {
 /// An event that a node handles.
 #[derive(Clone, Debug)]
 pub enum Input {
-    /// An event of the gateway that runs the node.
+    /// An event from the gateway that runs the node.
     Local(Local),
     /// A frame from a peer. The transport has authenticated the peer's replica ID.
     ///
@@ -56,109 +59,114 @@ pub enum Input {
         /// The frame.
         bytes: Bytes,
     },
-    /// A change of a link.
+    /// A link changed state.
     Link(Link),
-    /// A report of the failure detector. It may be late, wrong or flapping.
+    /// A report from the failure detector. Reports may be late, wrong or flapping.
     Member(Member),
-    /// The transport found a second running process with this node's replica ID: a cloned machine (P16).
+    /// The transport found another process with this node's replica ID, which means that the machine was cloned (P16).
     ReplicaIdTaken,
     /// The deadline returned by [`Node::next_deadline`](crate::node::Node::next_deadline) has passed.
     Elapsed,
 }
 
-/// An event of the gateway that runs the node.
+/// An event from the gateway that runs the node.
 #[derive(Clone, Debug)]
 pub enum Local {
-    /// A worker accepted a prompt or completed a response: its cache holds this chain.
+    /// A worker accepted a prompt or completed a response, so its cache now holds this chain of blocks.
     Place {
         /// The worker.
         worker: WorkerId,
-        /// The keyspace of the hashes.
+        /// The keyspace in which the blocks were hashed.
         keyspace: Arc<Keyspace>,
-        /// The worker's incarnation when the request was routed. If it has changed, the placement is dropped.
+        /// The worker's incarnation when the request was routed. If the engine has restarted since, the placement is
+        /// dropped.
         incarnation: Incarnation,
-        /// All blocks of the chain, from the root.
+        /// The chain's block hashes, starting at the root.
         chain: Arc<[BlockHash]>,
-        /// Number of leading blocks that are the prompt; 0 if the prompt of this request was placed before.
+        /// How many leading blocks belong to the prompt, or 0 if this request's prompt was already placed.
         prompt_blocks: u32,
     },
-    /// A worker answered a probe. The gateway lists the worker from now on.
+    /// A worker responded to a probe. This also marks the worker as [listed](Self::Listed).
     Probed {
         /// The worker.
         worker: WorkerId,
-        /// The replicated incarnation when the probe was started (P12).
+        /// The worker's incarnation when the probe started. Used to discard results that predate an engine restart
+        /// (P12).
         started_at: Incarnation,
         /// The engine's boot ID.
         boot_id: BootId,
         /// The engine's cache capacity in tokens, if it reports one.
         capacity_tokens: Option<u64>,
     },
-    /// Whether the gateway's configuration or discovery lists a worker. A worker that no live gateway lists for a
-    /// minute is removed (R5). Only gateways that list a worker own its feed.
+    /// A worker was added to or removed from the gateway's worker list, by configuration or service discovery.
+    ///
+    /// A worker that no live gateway lists for a minute is removed from the mesh (R5). A gateway can only own the feeds
+    /// of workers that it lists.
     Listed {
         /// The worker.
         worker: WorkerId,
-        /// `false` if it is no longer listed.
+        /// Whether the worker is now listed.
         is_listed: bool,
     },
-    /// An operator or discovery removed a worker.
+    /// An operator or service discovery removed a worker.
     Removed {
         /// The worker.
         worker: WorkerId,
     },
-    /// An operator discards the placements of a worker.
+    /// An operator asked to discard a worker's placements.
     Reset {
         /// The worker.
         worker: WorkerId,
     },
-    /// An operator discards all coverage of a worker, including coverage that is still in transit. The node raises the
-    /// incarnation and keeps the engine's boot ID. Coverage from engine events is published again.
+    /// An operator asked to discard all of a worker's coverage, including updates that are still in transit.
+    ///
+    /// The node starts a new incarnation with the same boot ID. Coverage derived from KV events is then republished.
     RaiseIncarnation {
         /// The worker.
         worker: WorkerId,
     },
-    /// An operator sets the labels of a worker. They apply until its engine restarts.
+    /// An operator set a worker's labels. Labels last until the engine restarts.
     Labelled {
         /// The worker.
         worker: WorkerId,
-        /// The labels. They replace earlier ones.
+        /// The new labels, which replace any earlier ones.
         labels: Vec<Arc<str>>,
     },
-    /// New value of this gateway's load register for a worker.
+    /// This gateway's load on a worker changed.
     Load {
         /// The worker.
         worker: WorkerId,
         /// The load.
         load: Load,
     },
-    /// All pending prompts of this gateway, by worker and in any order. They replace the earlier ones. Hashes beyond
+    /// Replaces all of this gateway's pending prompts. Workers and hashes may be in any order. Hashes beyond
     /// [`PENDING_HASHES_PER_WORKER_MAX`](crate::limits::PENDING_HASHES_PER_WORKER_MAX) and
     /// [`PENDING_HASHES_MAX`](crate::limits::PENDING_HASHES_MAX) are dropped.
     Pending(Vec<(WorkerId, PendingHashes)>),
-    /// New value of a named register of this gateway.
+    /// One of this gateway's named registers changed.
     Register(Register),
-    /// Whether this gateway can read the KV events of a worker. `false` also frees the space for another worker.
+    /// This gateway gained or lost the ability to subscribe to a worker's KV events.
     CanReadEvents {
         /// The worker.
         worker: WorkerId,
-        /// `false` if it no longer can.
+        /// Whether the gateway can subscribe. `false` also frees the node's local state for the feed.
         can: bool,
     },
-    /// An op that the gateway's subscriber created from a batch of engine events.
+    /// The local subscriber converted a batch of KV events into an op.
     FeedOp(Box<StoredOp>),
-    /// Progress of the gateway's subscriber for a worker.
+    /// The local subscriber for a worker reported its progress.
     FeedReport {
         /// The worker.
         worker: WorkerId,
         /// The progress.
         report: FeedReport,
     },
-    /// The gateway's subscriber requests the state of another gateway's subscriber.
+    /// The local subscriber wants to resume from the state of a peer's subscriber.
     RequestHandOff {
         /// The worker.
         worker: WorkerId,
     },
-    /// The state of the gateway's subscriber, for a peer that requested it.
+    /// The local subscriber exported its state for a peer that requested it.
     HandOff {
         /// The peer.
         to: ReplicaId,
@@ -167,36 +175,39 @@ pub enum Local {
         /// The state, or `None` if there is no usable state.
         state: Option<Bytes>,
     },
-    /// Routing statistics of the gateway. They are sent to peers for display only.
+    /// The gateway's latest routing statistics. Peers only display them.
     RoutingStats(Box<RoutingStats>),
-    /// The gateway shuts down gracefully.
+    /// The gateway is shutting down gracefully.
     Leave,
 }
 
-/// Outstanding work of one gateway on one worker.
+/// The work that a gateway has outstanding on a worker.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Load {
     /// Requests in flight.
     pub requests: u32,
-    /// Prompt tokens that were sent, are not predicted to be cached, and have no response byte yet.
+    /// Tokens waiting for prefill: the prompt tokens not predicted to be cached, over all requests whose response has
+    /// not started.
     pub queued_tokens: u64,
-    /// The part of them whose responses start only after decoding, so that nothing shows when they are computed.
+    /// The portion of `queued_tokens` from non-streaming requests. These respond only after decoding, so the gateway
+    /// cannot see when their prefill ends.
     pub non_streaming_tokens: u64,
-    /// Prompt tokens of the requests in flight. Each step of decoding reads them.
+    /// Total prompt tokens of the requests in flight. The engine reads them on every decode step.
     pub context_tokens: u64,
-    /// The same without prefixes that many conversations share: the part of the cache that these requests occupy.
+    /// KV cache tokens occupied by the requests in flight: `context_tokens` minus prefixes that many conversations
+    /// share.
     pub pinned_tokens: u64,
 }
 
 impl Load {
-    /// Returns the queued tokens that leave the queue when they are computed.
+    /// Returns the queued tokens from streaming requests, which leave the queue as soon as their prefill ends.
     #[must_use]
     #[inline]
     pub const fn streaming_tokens(self) -> u64 {
         self.queued_tokens.saturating_sub(self.non_streaming_tokens)
     }
 
-    /// Returns the sum of two loads. It saturates.
+    /// Returns the saturating sum of two loads.
     #[must_use]
     #[inline]
     pub const fn plus(self, other: Self) -> Self {
@@ -212,18 +223,20 @@ impl Load {
     }
 }
 
-/// A named value that one gateway writes and all others read. The mesh drops those beyond
-/// [`REGISTERS_MAX`](crate::limits::REGISTERS_MAX) and [`REGISTER_BYTES_MAX`](crate::limits::REGISTER_BYTES_MAX).
+/// A named value that one gateway writes and all others read.
+///
+/// The mesh drops registers that exceed [`REGISTERS_MAX`](crate::limits::REGISTERS_MAX) or
+/// [`REGISTER_BYTES_MAX`](crate::limits::REGISTER_BYTES_MAX).
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Register {
-    /// Each gateway has its own register of a name.
+    /// The register's name. Each gateway has a separate namespace.
     pub name: smol_str::SmolStr,
-    /// An empty value removes the register.
+    /// The register's value. An empty value removes the register.
     pub value: Arc<[u8]>,
 }
 
 impl Register {
-    /// Returns the change that removes it.
+    /// Returns an update that removes this register.
     #[must_use]
     pub fn removed(self) -> Self {
         Self {
@@ -233,21 +246,22 @@ impl Register {
     }
 }
 
-/// The pending prompts of one gateway at one worker: some of the chained block hashes of each prompt.
+/// A sample of block hashes from the prompts that a gateway has in flight on a worker.
 pub type PendingHashes = Arc<[BlockHash]>;
 
-/// A change of the link with a peer.
+/// A state change on the link to a peer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Link {
     /// The link is up and the peer is authenticated.
     Up(ReplicaId),
     /// The link is down. Frames in transit are lost.
     Down(ReplicaId),
-    /// The push queue is nearly full. The node stops pushing to this peer.
+    /// The link's send queue is nearly full. The node pauses pushes to this peer.
     Blocked(ReplicaId),
-    /// The push queue has room again.
+    /// The link's send queue has drained, so pushes can resume.
     Writable(ReplicaId),
-    /// The transport needs traffic to determine whether the link still works. The node sends an exchange at once.
+    /// The transport needs traffic to test whether the link still works. The node responds by sending an exchange
+    /// immediately.
     Probe(ReplicaId),
 }
 
@@ -265,7 +279,7 @@ impl Link {
     }
 }
 
-/// A report of the failure detector about a peer.
+/// The failure detector's verdict on a peer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Member {
     /// The peer is live.

@@ -1,20 +1,41 @@
-//! The coverage mesh: replication of coverage between gateways.
+//! The protocol that replicates KV cache coverage between Covey gateways.
 //!
-//! [`node::Node`] is the protocol as a value: inputs in, outputs queued, time as an argument. It never blocks, spawns,
-//! logs, reads a clock or draws ambient randomness. `covey-mesh-net` drives it with tokio, quinn and chitchat. The
-//! simulator drives it in virtual time.
+//! [`node::Node`] is a sans-I/O state machine: it takes inputs and the current time, and queues outputs. It never
+//! blocks, spawns, logs, reads a clock or uses unseeded randomness. In production, the `covey-mesh-net` crate drives it
+//! over QUIC. The simulator drives the same code in virtual time.
 //!
-//! Links are reliable and ordered for each traffic class (push, control, repair). A host never
-//! drops a frame silently: a frame that cannot be delivered breaks the link. The protocol therefore
-//! has no resends.
+//! # What is replicated
 //!
-//! Membership determines only whose load counts and who owns feeds. Any two replicas with the same
-//! secret and cluster name merge, however long they were partitioned.
+//! Each gateway holds a *replica* of the *coverage*, a CRDT that records which worker has which prompt blocks cached.
+//! The replica changes by applying *ops*, which come from two kinds of log:
 //!
-//! A gateway takes a new replica ID if its clock stepped back (R8), if it was restored from a
-//! snapshot (R3), if a second process has the same ID (P16), or if its ID is below the watermark of
-//! the version vector (P14). It keeps its replica, except after a clock step. Events of the host
-//! that arrive between two replica IDs take effect under the second.
+//! - Each gateway writes a log under its *replica ID*. Most of its ops are *placements*, which record that a worker
+//!   accepted a prompt. A prompt is represented as a *chain* of block hashes.
+//! - A worker that emits KV events has a log called its *feed*. A *subscriber* on one of the gateways converts the
+//!   events into ops. If a gap cannot be filled, the feed restarts from a full snapshot in a new *generation*.
+//!
+//! Coverage belongs to an *incarnation*, one lifetime of a worker's cache, and is discarded when the engine restarts.
+//! Gateways also send each other soft state that is not part of the replica: their load on each worker, the *pending
+//! prompts* of requests in flight, and named *registers*.
+//!
+//! # How replicas converge
+//!
+//! 1. **Push.** New ops go directly to every peer.
+//! 2. **Pull.** Peers periodically send each other their version vectors in *exchanges*, and request any ops that they
+//!    missed.
+//! 3. **Repair** (anti-entropy). When ops are not enough, a gateway compares its state with a peer, the *donor*, and
+//!    fetches the difference.
+//!
+//! Links are reliable and ordered within each [traffic class](class::Class). A frame that cannot be delivered breaks
+//! the link, so the protocol never retransmits frames.
+//!
+//! Membership only determines whose load counts and who owns each feed. Any two replicas with the same secret and
+//! cluster name can merge, no matter how long they were partitioned.
+//!
+//! A gateway occasionally has to switch to a new replica ID; [`output::NewReplicaId`] lists the reasons. Local events
+//! that arrive during the switch take effect under the new ID.
+//!
+//! Labels such as I9, P4 and R7 refer to the numbered invariants and rules in `gateway-plugin/docs/protocol.md`.
 
 pub mod class;
 mod clock;

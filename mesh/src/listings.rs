@@ -1,7 +1,7 @@
-//! [`Listings`]: which peers list a worker, and which can read its events.
+//! [`Listings`]: which peers have a worker in their worker list, and which can read its KV events.
 //!
-//! Nearly all gateways list the same workers, so each worker has one entry with a bit for each peer. Upholds I9: a peer
-//! has at most [`WORKERS_MAX`] workers.
+//! Nearly all gateways list the same workers, so the data is stored as a bit matrix with a row per worker and a column
+//! per peer. To bound memory (I9), each peer can list at most [`WORKERS_MAX`] workers.
 
 use std::collections::BTreeMap;
 
@@ -11,7 +11,7 @@ use covey_crdt::table::Table;
 
 use crate::limits::PEERS_MAX;
 
-/// What a gateway reports about a worker, besides its load.
+/// A gateway's relationship to a worker.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Listing {
     pub(crate) is_listed: bool,
@@ -19,98 +19,127 @@ pub(crate) struct Listing {
 }
 
 impl Listing {
+    /// Returns whether the gateway is a candidate for publishing the worker's KV events to the mesh.
     pub(crate) const fn can_own_feed(self) -> bool {
         self.is_listed && self.can_read_events
     }
 }
 
-/// The listings of one worker: two bits for each peer.
+const LISTED_BIT: u64 = 0b01;
+const READS_EVENTS_BIT: u64 = 0b10;
+const BITS_PER_COLUMN: usize = 2;
+const COLUMNS_PER_WORD: usize = u64::BITS as usize / BITS_PER_COLUMN;
+
+/// One row of the matrix: every peer's listing for one worker.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-struct ListingBits([u64; PEERS_MAX.div_ceil(32)]);
+struct ListingBits([u64; PEERS_MAX.div_ceil(COLUMNS_PER_WORD)]);
 
 impl ListingBits {
     const fn get(&self, column: usize) -> Listing {
-        let bits = self.0[column / 32] >> (column % 32 * 2);
+        let shift = column % COLUMNS_PER_WORD * BITS_PER_COLUMN;
+        let bits = self.0[column / COLUMNS_PER_WORD] >> shift;
         Listing {
-            is_listed: bits & 1 != 0,
-            can_read_events: bits & 2 != 0,
+            is_listed: bits & LISTED_BIT != 0,
+            can_read_events: bits & READS_EVENTS_BIT != 0,
         }
     }
 
     fn set(&mut self, column: usize, listing: Listing) {
-        let (word, shift) = (&mut self.0[column / 32], column % 32 * 2);
-        let bits = u64::from(listing.is_listed) | u64::from(listing.can_read_events) << 1;
-        *word = *word & !(3 << shift) | bits << shift;
+        let shift = column % COLUMNS_PER_WORD * BITS_PER_COLUMN;
+        let word = &mut self.0[column / COLUMNS_PER_WORD];
+
+        *word &= !((LISTED_BIT | READS_EVENTS_BIT) << shift);
+        if listing.is_listed {
+            *word |= LISTED_BIT << shift;
+        }
+        if listing.can_read_events {
+            *word |= READS_EVENTS_BIT << shift;
+        }
+    }
+
+    fn is_empty(&self) -> bool {
+        *self == Self::default()
     }
 }
 
-/// The place of a peer in each row, and the number of rows in which it has a bit.
+/// A peer's column in the matrix.
 #[derive(Clone, Copy, Debug)]
 struct Column {
-    nth: usize,
+    index: usize,
+    /// Number of rows in which this column has a bit set.
     workers: usize,
 }
 
 /// The listings of all linked peers.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Listings {
+    /// Rows are removed when their last bit is cleared.
     rows: Table<WorkerId, ListingBits>,
     columns: BTreeMap<ReplicaId, Column>,
 }
 
 impl Listings {
-    /// Returns what a peer has reported about a worker.
-    pub(crate) fn of(&self, worker: &WorkerId, peer: ReplicaId) -> Listing {
-        let found = self.rows.get(worker).zip(self.columns.get(&peer));
-        found.map_or_else(Listing::default, |(row, column)| row.get(column.nth))
+    /// Returns what `peer` last reported about `worker`.
+    pub(crate) fn get(&self, worker: &WorkerId, peer: ReplicaId) -> Listing {
+        match (self.rows.get(worker), self.columns.get(&peer)) {
+            (Some(row), Some(column)) => row.get(column.index),
+            _ => Listing::default(),
+        }
     }
 
-    /// Stores the reports of a linked peer.
+    /// Stores listings from a linked peer. New workers are ignored once the peer has reached its limit.
     pub(crate) fn set(
         &mut self,
         peer: ReplicaId,
         reports: impl Iterator<Item = (WorkerId, Listing)>,
     ) {
-        let nth = self.columns.get(&peer).map(|column| column.nth);
-        let nth = nth.or_else(|| {
-            let mut is_free = [true; PEERS_MAX];
-            for column in self.columns.values() {
-                is_free[column.nth] = false;
-            }
-            is_free.iter().position(|is_free| *is_free)
-        });
-        let column = self.columns.entry(peer).or_insert(Column {
-            nth: nth.expect("links are bounded"),
-            workers: 0,
-        });
+        let index = match self.columns.get(&peer) {
+            Some(column) => column.index,
+            None => self.first_free_column(),
+        };
+        let column = self
+            .columns
+            .entry(peer)
+            .or_insert(Column { index, workers: 0 });
+
         for (worker, listing) in reports {
             let is_set = listing != Listing::default();
-            let has_room = column.workers < WORKERS_MAX;
+            let is_below_limit = column.workers < WORKERS_MAX;
+
             if let Some(row) = self.rows.get_mut(&worker) {
-                let was_set = row.get(column.nth) != Listing::default();
-                if was_set || has_room {
-                    row.set(column.nth, listing);
+                let was_set = row.get(index) != Listing::default();
+                if was_set || is_below_limit {
+                    row.set(index, listing);
                     column.workers = column.workers + usize::from(is_set) - usize::from(was_set);
                 }
-                if *row == ListingBits::default() {
+                if row.is_empty() {
                     self.rows.remove(&worker);
                 }
-            } else if is_set && has_room {
-                self.rows
-                    .entry(worker)
-                    .or_default()
-                    .set(column.nth, listing);
+            } else if is_set && is_below_limit {
+                self.rows.entry(worker).or_default().set(index, listing);
                 column.workers += 1;
             }
         }
+        debug_assert!(column.workers <= WORKERS_MAX);
     }
 
-    /// Discards the reports of a peer.
+    fn first_free_column(&self) -> usize {
+        let mut is_free = [true; PEERS_MAX];
+        for column in self.columns.values() {
+            is_free[column.index] = false;
+        }
+        is_free
+            .iter()
+            .position(|is_free| *is_free)
+            .expect("there is a column for every link")
+    }
+
+    /// Clears a peer's column and frees it for reuse.
     pub(crate) fn forget_peer(&mut self, peer: ReplicaId) {
         if let Some(column) = self.columns.remove(&peer) {
             self.rows.retain(|_, row| {
-                row.set(column.nth, Listing::default());
-                *row != ListingBits::default()
+                row.set(column.index, Listing::default());
+                !row.is_empty()
             });
         }
     }
@@ -140,7 +169,7 @@ mod tests {
         }
         listings.forget_peer(ReplicaId(40));
         listings.set(ReplicaId(999), [(worker(1), LISTED)].into_iter());
-        let listed = |peer| [0, 1].map(|nth| listings.of(&worker(nth), ReplicaId(peer)).is_listed);
+        let listed = |peer| [0, 1].map(|nth| listings.get(&worker(nth), ReplicaId(peer)).is_listed);
         assert_eq!(
             [40, 41, 42, 999].map(listed),
             [[false, false], [false, true], [true, false], [false, true]]
@@ -158,7 +187,7 @@ mod tests {
             (worker(WORKERS_MAX), LISTED),
         ];
         listings.set(peer, replaced.into_iter());
-        assert_eq!(listings.of(&worker(WORKERS_MAX), peer), LISTED);
+        assert_eq!(listings.get(&worker(WORKERS_MAX), peer), LISTED);
         listings.forget_peer(peer);
         assert_eq!(listings.rows.len(), 1);
     }

@@ -1,10 +1,13 @@
-//! Load registers: the outstanding work of each gateway on each worker. Each register has a single writer, and only
-//! changed registers are sent.
+//! The soft state that gateways send each other: load, pending prompts and named registers.
 //!
-//! Registers also show which gateway lists which worker, so that workers that no live gateway lists can be removed
-//! (R5). Only gateways that list a worker and can read its events own its feed.
+//! A *load register* holds the work that one gateway has outstanding on one worker. Only that gateway writes it, and it
+//! is sent to peers only when it changes. The register also says whether the gateway *lists* the worker (has it in its
+//! worker list) and can read its KV events. Listings determine who can own the worker's event feed, and let the mesh
+//! remove workers that nobody lists (R5).
 //!
-//! Pending prompts ([`crate::pending`]) and [`crate::registers`] are sent, withdrawn and restored with the load.
+//! A peer's soft state only counts while the peer is *live*, meaning that the failure detector does not suspect it. The
+//! state is withdrawn from the host when the peer is suspected, and restored if the peer recovers. This also applies to
+//! [pending prompts](crate::pending) and [named registers](crate::registers).
 
 use std::collections::BTreeMap;
 use std::ops::Bound::{Excluded, Unbounded};
@@ -24,26 +27,69 @@ use crate::pending::PendingSets;
 use crate::registers::Registers;
 use crate::wire::{LoadRow, PendingRow, RegisterRow};
 
-/// Value of a register.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 struct LoadRegister {
     load: Load,
     listing: Listing,
 }
 
-/// Registers of this gateway.
-#[derive(Clone, Debug, Default)]
-pub(crate) struct OwnLoads {
-    registers: Table<WorkerId, (LoadRegister, u64)>,
-    /// Worker by the version of its last change.
-    changed: BTreeMap<u64, WorkerId>,
+impl LoadRegister {
+    /// Converts the register to its wire representation.
+    fn to_row(self, worker: &WorkerId) -> LoadRow {
+        LoadRow {
+            worker: worker.name().into(),
+            rank: worker.rank(),
+            requests: self.load.requests,
+            queued_tokens: self.load.queued_tokens,
+            context_tokens: self.load.context_tokens,
+            pinned_tokens: self.load.pinned_tokens,
+            non_streaming_tokens: self.load.non_streaming_tokens,
+            is_listed: self.listing.is_listed,
+            can_read_events: self.listing.can_read_events,
+            #[cfg(feature = "next-wire")]
+            added: crate::wire::added(),
+        }
+    }
+
+    /// Reads a register from its wire representation.
+    const fn from_row(row: &LoadRow) -> Self {
+        Self {
+            load: Load {
+                requests: row.requests,
+                queued_tokens: row.queued_tokens,
+                context_tokens: row.context_tokens,
+                pinned_tokens: row.pinned_tokens,
+                non_streaming_tokens: row.non_streaming_tokens,
+            },
+            listing: Listing {
+                is_listed: row.is_listed,
+                can_read_events: row.can_read_events,
+            },
+        }
+    }
+}
+
+/// A local load register, with the version at which it last changed.
+#[derive(Clone, Copy, Debug)]
+struct VersionedRegister {
+    value: LoadRegister,
     version: u64,
-    /// The cursors of peers share earlier values, so it is replaced and never changed.
+}
+
+/// The soft state that this gateway writes.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct LocalLoads {
+    registers: Table<WorkerId, VersionedRegister>,
+    /// An index of `registers` by version, for finding the changes that a peer has not received.
+    by_version: BTreeMap<u64, WorkerId>,
+    /// Incremented whenever a load register changes.
+    version: u64,
+    /// Replaced instead of mutated, because each peer's push cursor refers to the value that it last received.
     pending: Arc<PendingSets>,
     pub(crate) named: Registers,
 }
 
-impl OwnLoads {
+impl LocalLoads {
     /// Replaces all pending prompts. Returns whether they changed.
     pub(crate) fn set_pending(&mut self, sets: Vec<(WorkerId, PendingHashes)>) -> bool {
         let pending = PendingSets::bounded(sets);
@@ -58,54 +104,71 @@ impl OwnLoads {
         &self.pending
     }
 
-    /// Sets the load of a worker. Returns whether it changed.
+    /// Sets this gateway's load on a worker. Returns whether the register changed.
     pub(crate) fn set_load(&mut self, worker: WorkerId, load: Load) -> bool {
         self.update(worker, |register| register.load = load)
     }
 
-    /// Records whether this gateway lists a worker. Returns whether it changed.
+    /// Records whether this gateway lists a worker. Returns whether the register changed.
     pub(crate) fn set_listed(&mut self, worker: WorkerId, is_listed: bool) -> bool {
         self.update(worker, |register| register.listing.is_listed = is_listed)
     }
 
-    /// Records whether this gateway can read the events of a worker. Returns whether it changed.
-    pub(crate) fn set_can_read_events(&mut self, worker: WorkerId, can: bool) -> bool {
-        self.update(worker, |register| register.listing.can_read_events = can)
+    /// Records whether this gateway can read a worker's KV events. Returns whether the register changed.
+    pub(crate) fn set_can_read_events(&mut self, worker: WorkerId, can_read: bool) -> bool {
+        self.update(worker, |register| {
+            register.listing.can_read_events = can_read
+        })
     }
 
+    /// Applies `change` to a worker's register and gives it a new version. Returns `false` if the value is unchanged or
+    /// the table is full.
     fn update(&mut self, worker: WorkerId, change: impl FnOnce(&mut LoadRegister)) -> bool {
-        let known = self.registers.get(&worker).copied();
-        let mut register = known.map(|(register, _)| register).unwrap_or_default();
-        let before = register;
-        change(&mut register);
-        if register == before {
+        let existing = self.registers.get(&worker).copied();
+        let old_value = existing.map(|register| register.value).unwrap_or_default();
+        let mut value = old_value;
+        change(&mut value);
+        if value == old_value {
             return false;
         }
-        if known.is_none() && self.registers.len() >= WORKERS_MAX && !self.remove_unused() {
+
+        if let Some(existing) = existing {
+            self.by_version.remove(&existing.version);
+        } else if self.registers.len() >= WORKERS_MAX && !self.evict_unused() {
             return false;
         }
-        if let Some((_, version)) = known {
-            self.changed.remove(&version);
-        }
+
         self.version += 1;
-        self.changed.insert(self.version, worker.clone());
-        self.registers.insert(worker, (register, self.version));
+        let version = self.version;
+        self.by_version.insert(version, worker.clone());
+        self.registers
+            .insert(worker, VersionedRegister { value, version });
+        debug_assert_eq!(self.registers.len(), self.by_version.len());
         true
     }
 
-    /// Removes the register that has been unused for the longest time: that of a worker that was replaced. Returns
-    /// `false` if all registers are used.
-    fn remove_unused(&mut self) -> bool {
-        let is_unused = |worker: &&WorkerId| {
-            self.registers
-                .get(*worker)
-                .is_some_and(|(it, _)| *it == LoadRegister::default())
-        };
-        let Some(worker) = self.changed.values().find(is_unused).cloned() else {
+    /// Evicts the register that has been empty the longest, which typically belongs to a replaced worker. Returns
+    /// `false` if all registers are in use.
+    fn evict_unused(&mut self) -> bool {
+        let oldest_unused = self
+            .by_version
+            .iter()
+            .find(|(_, worker)| self.get(worker) == LoadRegister::default());
+        let Some((&version, worker)) = oldest_unused else {
             return false;
         };
-        let removed = self.registers.remove(&worker);
-        removed.is_some_and(|(_, version)| self.changed.remove(&version).is_some())
+
+        self.registers.remove(worker);
+        self.by_version.remove(&version);
+        true
+    }
+
+    /// Returns a worker's register, which is empty if the worker is unknown.
+    fn get(&self, worker: &WorkerId) -> LoadRegister {
+        self.registers
+            .get(worker)
+            .map(|register| register.value)
+            .unwrap_or_default()
     }
 
     pub(crate) const fn version(&self) -> u64 {
@@ -113,59 +176,39 @@ impl OwnLoads {
     }
 
     pub(crate) fn is_listed(&self, worker: &WorkerId) -> bool {
-        self.registers
-            .get(worker)
-            .is_some_and(|(register, _)| register.listing.is_listed)
+        self.get(worker).listing.is_listed
     }
 
-    /// Returns whether this gateway lists a worker and can read its events.
+    /// Returns whether this gateway lists a worker and can read its KV events.
     pub(crate) fn can_own_feed(&self, worker: &WorkerId) -> bool {
-        self.registers
-            .get(worker)
-            .is_some_and(|(register, _)| register.listing.can_own_feed())
+        self.get(worker).listing.can_own_feed()
     }
 
-    /// Returns registers that changed after version `since`, at most one frame of them, and the version that they
-    /// reach.
+    /// Returns up to one frame's worth of the registers that changed after version `since`, and the version to resume
+    /// from.
     pub(crate) fn rows_since(&self, since: u64) -> (Vec<LoadRow>, u64) {
         if mutant::is_active("loads-dropped") {
             return (Vec::new(), self.version);
         }
-        let mut changed = self.changed.range((Excluded(since), Unbounded));
-        let some: Vec<_> = changed.by_ref().take(LOADS_PER_FRAME).collect();
-        let last = if changed.next().is_none() {
-            self.version
-        } else {
-            some.last().map_or(since, |(version, _)| **version)
-        };
-        let rows = some
-            .into_iter()
-            .filter_map(|(_, worker)| Some(row(worker, self.registers.get(worker)?.0)));
-        (rows.collect(), last)
+
+        let mut rows = Vec::new();
+        let mut last_version = since;
+        for (version, worker) in self.by_version.range((Excluded(since), Unbounded)) {
+            if rows.len() == LOADS_PER_FRAME {
+                return (rows, last_version);
+            }
+            rows.push(self.get(worker).to_row(worker));
+            last_version = *version;
+        }
+        (rows, self.version)
     }
 }
 
-fn row(worker: &WorkerId, register: LoadRegister) -> LoadRow {
-    LoadRow {
-        worker: worker.name().into(),
-        rank: worker.rank(),
-        requests: register.load.requests,
-        queued_tokens: register.load.queued_tokens,
-        context_tokens: register.load.context_tokens,
-        pinned_tokens: register.load.pinned_tokens,
-        non_streaming_tokens: register.load.non_streaming_tokens,
-        is_listed: register.listing.is_listed,
-        can_read_events: register.listing.can_read_events,
-        #[cfg(feature = "next-wire")]
-        added: crate::wire::added(),
-    }
-}
-
-/// Registers of this gateway and its peers.
+/// The soft state of this gateway and all linked peers.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Loads {
-    pub(crate) own: OwnLoads,
-    /// The loads of peers that are not zero.
+    pub(crate) local: LocalLoads,
+    /// Each peer's load by worker. Zero loads are not stored.
     peers: BTreeMap<ReplicaId, Table<WorkerId, Load>>,
     listings: Listings,
     pending: BTreeMap<ReplicaId, PendingSets>,
@@ -173,8 +216,8 @@ pub(crate) struct Loads {
 }
 
 impl Loads {
-    /// Stores registers received from a peer. The host receives those of live peers only.
-    pub(crate) fn on_rows(
+    /// Stores load registers from a peer, and forwards load changes to the host if the peer is live.
+    pub(crate) fn on_loads(
         &mut self,
         ctx: &mut Context,
         from: ReplicaId,
@@ -184,37 +227,31 @@ impl Loads {
         if rows.is_empty() {
             return;
         }
+
         let loads = self.peers.entry(from).or_default();
         let mut listings = Vec::with_capacity(rows.len());
         for row in rows {
             let Ok(worker) = WorkerId::new(&row.worker, row.rank) else {
                 continue;
             };
-            let load = Load {
-                requests: row.requests,
-                queued_tokens: row.queued_tokens,
-                context_tokens: row.context_tokens,
-                pinned_tokens: row.pinned_tokens,
-                non_streaming_tokens: row.non_streaming_tokens,
-            };
-            if set_load(loads, &worker, load) && is_live {
+            let LoadRegister { load, listing } = LoadRegister::from_row(row);
+
+            let has_changed = set_peer_load(loads, &worker, load);
+            if has_changed && is_live {
                 ctx.output(Output::Load {
                     replica_id: from,
                     worker: worker.clone(),
                     load: Some(load),
                 });
             }
-            let listing = Listing {
-                is_listed: row.is_listed,
-                can_read_events: row.can_read_events,
-            };
             listings.push((worker, listing));
         }
+
         self.listings.set(from, listings.into_iter());
     }
 
-    /// Applies changes of a peer's pending prompts. The host receives those of live peers only. Returns `false` at the
-    /// first row that is invalid or exceeds a bound.
+    /// Updates a peer's pending prompts, and forwards the new sets to the host if the peer is live. Stops and returns
+    /// `false` if a row is invalid or exceeds a limit.
     pub(crate) fn on_pending(
         &mut self,
         ctx: &mut Context,
@@ -223,9 +260,11 @@ impl Loads {
         is_live: bool,
     ) -> bool {
         for row in rows {
-            let Some((worker, hashes)) = self.pending.entry(from).or_default().apply(row) else {
+            let sets = self.pending.entry(from).or_default();
+            let Some((worker, hashes)) = sets.apply(row) else {
                 return false;
             };
+
             if is_live {
                 ctx.output(Output::Pending {
                     replica_id: from,
@@ -237,11 +276,11 @@ impl Loads {
         true
     }
 
-    /// Stores named registers of a peer. The host receives those of live peers only.
+    /// Stores a peer's named registers, and forwards changes to the host if the peer is live.
     pub(crate) fn on_registers(
         &mut self,
         ctx: &mut Context,
-        replica_id: ReplicaId,
+        from: ReplicaId,
         rows: &[RegisterRow],
         is_live: bool,
     ) {
@@ -250,90 +289,88 @@ impl Loads {
                 name: row.name.clone(),
                 value: row.value.as_slice().into(),
             };
-            if self
-                .named
-                .entry(replica_id)
-                .or_default()
-                .receive(register.clone())
-                && is_live
-            {
+
+            let registers = self.named.entry(from).or_default();
+            let has_changed = registers.set_or_remove(register.clone());
+            if has_changed && is_live {
                 ctx.output(Output::Register {
-                    replica_id,
+                    replica_id: from,
                     register,
                 });
             }
         }
     }
 
-    /// Passes all named registers of a peer to the host, or removes them there if the peer is not live.
-    fn output_registers(&self, ctx: &mut Context, replica_id: ReplicaId, is_live: bool) {
-        for register in self
-            .named
-            .get(&replica_id)
-            .into_iter()
-            .flat_map(Registers::iter)
-        {
+    /// Tells the host to drop the soft state of a peer that is no longer live. The node keeps its copy until the link
+    /// goes down, in case the peer recovers.
+    pub(crate) fn withdraw_peer(&self, ctx: &mut Context, peer: ReplicaId) {
+        let is_live = false;
+        self.output_registers(ctx, peer, is_live);
+        if !mutant::is_active("pending-kept") {
+            self.output_pending(ctx, peer, is_live);
+        }
+        self.output_loads(ctx, peer, is_live);
+    }
+
+    /// Gives the host back the soft state of a peer that is live again.
+    pub(crate) fn restore_peer(&self, ctx: &mut Context, peer: ReplicaId) {
+        let is_live = true;
+        self.output_registers(ctx, peer, is_live);
+        self.output_pending(ctx, peer, is_live);
+        self.output_loads(ctx, peer, is_live);
+    }
+
+    /// Sends the host all of a peer's named registers, or a removal for each one if the peer is not live.
+    fn output_registers(&self, ctx: &mut Context, peer: ReplicaId, is_live: bool) {
+        let Some(registers) = self.named.get(&peer) else {
+            return;
+        };
+
+        for register in registers.iter() {
             let register = if is_live {
                 register
             } else {
                 register.removed()
             };
             ctx.output(Output::Register {
-                replica_id,
+                replica_id: peer,
                 register,
             });
         }
     }
 
-    /// Passes all pending prompts of a peer to the host, or empty sets in their place if the peer is not live.
+    /// Sends the host all of a peer's pending prompts, or empty sets if the peer is not live.
     fn output_pending(&self, ctx: &mut Context, peer: ReplicaId, is_live: bool) {
-        for (worker, hashes) in self
-            .pending
-            .get(&peer)
-            .into_iter()
-            .flat_map(PendingSets::iter)
-        {
+        let Some(sets) = self.pending.get(&peer) else {
+            return;
+        };
+
+        for (worker, hashes) in sets.iter() {
+            let hashes = if is_live {
+                Arc::clone(hashes)
+            } else {
+                Arc::default()
+            };
             ctx.output(Output::Pending {
                 replica_id: peer,
                 worker: worker.clone(),
-                hashes: if is_live {
-                    Arc::clone(hashes)
-                } else {
-                    Arc::default()
-                },
+                hashes,
             });
         }
     }
 
-    /// Withdraws the registers of a peer that is no longer live. They are kept until the link is down.
-    pub(crate) fn clear_peer_load(&self, ctx: &mut Context, peer: ReplicaId) {
-        self.output_registers(ctx, peer, false);
-        if !mutant::is_active("pending-kept") {
-            self.output_pending(ctx, peer, false);
-        }
-        for (worker, _) in self.non_zero(peer) {
+    /// Sends the host all of a peer's loads, or marks them as unknown if the peer is not live.
+    fn output_loads(&self, ctx: &mut Context, peer: ReplicaId, is_live: bool) {
+        for (worker, load) in self.peer_loads(peer) {
             ctx.output(Output::Load {
                 replica_id: peer,
                 worker: worker.clone(),
-                load: None,
+                load: is_live.then_some(load),
             });
         }
     }
 
-    /// Restores the registers of a peer that is live again.
-    pub(crate) fn restore_peer_load(&self, ctx: &mut Context, peer: ReplicaId) {
-        self.output_registers(ctx, peer, true);
-        self.output_pending(ctx, peer, true);
-        for (worker, load) in self.non_zero(peer) {
-            ctx.output(Output::Load {
-                replica_id: peer,
-                worker: worker.clone(),
-                load: Some(load),
-            });
-        }
-    }
-
-    /// Discards the registers of a peer without a link.
+    /// Discards a peer's soft state after its link goes down.
     pub(crate) fn forget_peer(&mut self, peer: ReplicaId) {
         self.peers.remove(&peer);
         self.listings.forget_peer(peer);
@@ -341,33 +378,37 @@ impl Loads {
         self.named.remove(&peer);
     }
 
-    /// Returns the load of a peer at the workers at which it has any.
-    fn non_zero(&self, peer: ReplicaId) -> BTreeMap<&WorkerId, Load> {
+    /// Returns a peer's nonzero loads, sorted by worker.
+    fn peer_loads(&self, peer: ReplicaId) -> BTreeMap<&WorkerId, Load> {
         let loads = self.peers.get(&peer).into_iter().flatten();
         loads.map(|(worker, load)| (worker, *load)).collect()
     }
 
-    /// Returns whether this gateway or one of these peers lists a worker.
-    pub(crate) fn is_listed(&self, worker: &WorkerId, live: &[ReplicaId]) -> bool {
-        let lists = |peer: &ReplicaId| self.listings.of(worker, *peer).is_listed;
-        self.own.is_listed(worker) || live.iter().any(lists)
+    /// Returns whether this gateway or any of `peers` lists a worker.
+    pub(crate) fn is_listed(&self, worker: &WorkerId, peers: &[ReplicaId]) -> bool {
+        self.local.is_listed(worker)
+            || peers
+                .iter()
+                .any(|peer| self.listings.get(worker, *peer).is_listed)
     }
 
-    /// Returns whether a peer lists a worker and can read its events.
+    /// Returns whether a peer lists a worker and can read its KV events.
     pub(crate) fn can_own_feed(&self, worker: &WorkerId, peer: ReplicaId) -> bool {
-        self.listings.of(worker, peer).can_own_feed()
+        self.listings.get(worker, peer).can_own_feed()
     }
 
-    /// Returns the load per worker, summed over this gateway and these peers.
-    pub(crate) fn total(&self, live: &[ReplicaId]) -> BTreeMap<WorkerId, Load> {
-        let own = self
-            .own
+    /// Returns each worker's load, summed over this gateway and `peers`. Workers with no load are omitted.
+    pub(crate) fn total(&self, peers: &[ReplicaId]) -> BTreeMap<WorkerId, Load> {
+        let local_loads = self
+            .local
             .registers
             .iter()
-            .map(|(worker, (register, _))| (worker, register.load));
-        let own = own.filter(|(_, load)| *load != Load::default());
+            .map(|(worker, register)| (worker, register.value.load))
+            .filter(|(_, load)| *load != Load::default());
+        let peer_loads = peers.iter().flat_map(|peer| self.peer_loads(*peer));
+
         let mut total: BTreeMap<WorkerId, Load> = BTreeMap::new();
-        for (worker, load) in own.chain(live.iter().flat_map(|peer| self.non_zero(*peer))) {
+        for (worker, load) in local_loads.chain(peer_loads) {
             let sum = total.entry(worker.clone()).or_default();
             *sum = sum.plus(load);
         }
@@ -375,13 +416,18 @@ impl Loads {
     }
 }
 
-/// Stores the load of a peer at a worker, if there is room. Returns whether it changed.
-fn set_load(loads: &mut Table<WorkerId, Load>, worker: &WorkerId, load: Load) -> bool {
+/// Updates one entry in a peer's load table, unless that would exceed the worker limit. Returns whether the table
+/// changed.
+fn set_peer_load(loads: &mut Table<WorkerId, Load>, worker: &WorkerId, load: Load) -> bool {
     if load == Load::default() {
         return loads.remove(worker).is_some();
     }
-    let has_room = loads.len() < WORKERS_MAX || loads.contains_key(worker);
-    has_room && loads.insert(worker.clone(), load) != Some(load)
+    if loads.len() >= WORKERS_MAX && !loads.contains_key(worker) {
+        return false;
+    }
+
+    let previous = loads.insert(worker.clone(), load);
+    previous != Some(load)
 }
 
 #[cfg(test)]
@@ -394,7 +440,7 @@ mod tests {
 
     #[test]
     fn a_peer_that_was_blocked_receives_the_latest_value_of_each_register_once() {
-        let mut own = OwnLoads::default();
+        let mut own = LocalLoads::default();
         let load = |requests| Load {
             requests,
             queued_tokens: 0,
@@ -419,7 +465,7 @@ mod tests {
     /// gateway lists those, so they are removed.
     #[test]
     fn registers_of_replaced_workers_leave_space_for_new_ones() {
-        let mut own = OwnLoads::default();
+        let mut own = LocalLoads::default();
         let name = |nth: usize| WorkerId::new(&format!("w{nth}"), 0).expect("a name");
         for nth in 0..2 * WORKERS_MAX {
             assert!(own.set_listed(name(nth), true));
@@ -437,7 +483,7 @@ mod tests {
 
     #[test]
     fn many_registers_take_several_frames() {
-        let mut own = OwnLoads::default();
+        let mut own = LocalLoads::default();
         let count = LOADS_PER_FRAME + 3;
         (0..count).for_each(|rank| assert!(own.set_listed(worker(rank as u16), true)));
         let (first, version) = own.rows_since(0);

@@ -1,4 +1,6 @@
-//! [`LoadSample`]: turns samples of a gateway's own load into inputs of the node. The driver and the simulator both use it.
+//! [`LoadSample`]: compares successive samples of a gateway's load, and turns the differences into node inputs.
+//!
+//! Both the network driver and the simulator use this type.
 
 use std::collections::BTreeMap;
 
@@ -7,54 +9,64 @@ use covey_crdt::id::WorkerId;
 use crate::input::{Load, Local, PendingHashes, Register};
 use crate::registers::Registers;
 
-/// The last sample of the load registers and the pending prompts.
+/// The latest sample of a gateway's load, pending (in-flight) prompts and named registers.
 #[derive(Debug, Default)]
 pub struct LoadSample {
-    /// Registers that are not zero.
-    registers: BTreeMap<WorkerId, Load>,
+    /// The load on each worker. Zero loads are not stored.
+    loads: BTreeMap<WorkerId, Load>,
     pending: Vec<(WorkerId, PendingHashes)>,
     named: Registers,
 }
 
 impl LoadSample {
-    /// Records a new sample and returns its changes. Workers that `loads` does not contain have no load:
-    /// the host can forget a removed worker between the end of its last request and the next sample.
+    /// Records a new sample, and returns an input for everything that changed.
+    ///
+    /// Workers that are missing from `loads` are treated as idle, because the host may forget a removed worker between
+    /// its last request and the next sample.
     pub fn update(
         &mut self,
         loads: impl IntoIterator<Item = (WorkerId, Load)>,
         pending: Vec<(WorkerId, PendingHashes)>,
     ) -> Vec<Local> {
-        let has_load = |(_, load): &(WorkerId, Load)| *load != Load::default();
-        let mut before = std::mem::take(&mut self.registers);
-        let mut changed = Vec::new();
-        for (worker, load) in loads.into_iter().filter(has_load) {
-            if before.remove(&worker) != Some(load) {
-                let worker = worker.clone();
-                changed.push(Local::Load { worker, load });
+        let mut previous = std::mem::take(&mut self.loads);
+        let mut inputs = Vec::new();
+
+        for (worker, load) in loads {
+            if load == Load::default() {
+                continue;
             }
-            self.registers.insert(worker, load);
+            if previous.remove(&worker) != Some(load) {
+                inputs.push(Local::Load {
+                    worker: worker.clone(),
+                    load,
+                });
+            }
+            self.loads.insert(worker, load);
         }
-        changed.extend(before.into_keys().map(|worker| Local::Load {
+
+        // The workers left over from the previous sample have become idle.
+        inputs.extend(previous.into_keys().map(|worker| Local::Load {
             worker,
             load: Load::default(),
         }));
+
         if pending != self.pending {
             self.pending.clone_from(&pending);
-            changed.push(Local::Pending(pending));
+            inputs.push(Local::Pending(pending));
         }
-        changed
+        inputs
     }
 
-    /// Records the named registers that have changed, and returns them as inputs.
-    pub fn update_registers(&mut self, mut changed: Vec<Register>) -> Vec<Local> {
-        changed.retain(|register| self.named.receive(register.clone()));
-        changed.into_iter().map(Local::Register).collect()
+    /// Records updates to named registers, and returns an input for each one that changed a value.
+    pub fn update_registers(&mut self, mut updates: Vec<Register>) -> Vec<Local> {
+        updates.retain(|register| self.named.set_or_remove(register.clone()));
+        updates.into_iter().map(Local::Register).collect()
     }
 
-    /// Returns the whole sample as inputs: the registers that are not zero, and the pending prompts.
+    /// Returns the entire sample as inputs: all nonzero loads, the pending prompts and the named registers.
     #[must_use]
     pub fn inputs(&self) -> Vec<Local> {
-        let loads = self.registers.iter().map(|(worker, load)| Local::Load {
+        let loads = self.loads.iter().map(|(worker, load)| Local::Load {
             worker: worker.clone(),
             load: *load,
         });

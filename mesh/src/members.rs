@@ -1,7 +1,12 @@
-//! Peers: links, acceptance, liveness, and what each peer reported with its last exchange.
+//! The peer table: each peer's link state, what it last reported, and when to send it the next exchange.
 //!
-//! A peer is *linked* while the transport has a connection, *accepted* after its first exchange with the same cluster
-//! name, and *live* while the failure detector does not suspect it.
+//! An *exchange* is the periodic message that carries a gateway's identity, clock, phase and version vector. A peer is:
+//!
+//! - *linked* while the transport has a connection to it,
+//! - *accepted* once it has sent an exchange with the right cluster name, and
+//! - *live* while it is accepted and the failure detector does not suspect it.
+//!
+//! A *donor* is a peer that supplies state in an anti-entropy repair session.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -15,59 +20,69 @@ use crate::limits::{
 };
 use crate::phase::Phase;
 
+/// Minimum number of round trips to wait before retrying a request.
+const RETRY_ROUND_TRIPS: u64 = 2;
+/// Minimum number of round trips to wait before treating a repair session or state transfer as stalled.
+const STALL_ROUND_TRIPS: u64 = 8;
+
 /// A linked peer.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Peer {
-    /// Its name; `None` until it is accepted.
+    /// The peer's gateway name, or `None` until the peer is accepted.
     pub(crate) name: Option<GatewayName>,
-    /// Whether its push queue is full.
+    /// Whether pushes are paused because the link's send queue is full.
     pub(crate) is_blocked: bool,
-    /// Last report of the failure detector.
-    pub(crate) member: Option<bool>,
-    /// Content of its last exchange.
-    pub(crate) last: Option<LastExchange>,
+    /// The failure detector's latest verdict, if it has given one.
+    pub(crate) is_reported_up: Option<bool>,
+    pub(crate) last_exchange: Option<LastExchange>,
     pub(crate) rtt_us: Option<u64>,
-    /// Time since which it could own feeds.
-    pub(crate) fit_since: Option<MonoTime>,
-    /// Time before which it is not a donor.
-    pub(crate) avoid_until: Option<MonoTime>,
-    /// Digest of a state of the peer that a repair session has merged completely.
-    pub(crate) merged: Option<Digest>,
-    /// The own digest and the peer's while they differ, and the time since which neither has changed.
-    difference: Option<([Digest; 2], MonoTime)>,
-    exchange_at: MonoTime,
-    /// Whether the peer has accepted this gateway. Before, it ignores all requests.
-    pub(crate) has_accepted: bool,
-    /// The part of the own vector that was sent on this link.
+    /// When the peer became eligible to own KV event feeds, or `None` if it is not eligible.
+    pub(crate) eligible_since: Option<MonoTime>,
+    /// The peer should not be used as a donor before this time.
+    avoid_until: Option<MonoTime>,
+    /// The peer's digest at the last mismatch that led to a completed repair session.
+    pub(crate) merged_digest: Option<Digest>,
+    divergence: Option<Divergence>,
+    next_exchange_at: MonoTime,
+    /// Whether the peer has accepted this gateway. Until it does, it ignores our requests.
+    pub(crate) has_accepted_us: bool,
     pub(crate) sent: SentVersionVector,
 }
 
-/// Content of a peer's last exchange.
+/// A difference between the local replica and a peer's.
+#[derive(Clone, Copy, Debug)]
+struct Divergence {
+    /// The local digest and the peer's digest.
+    digests: [Digest; 2],
+    unchanged_since: MonoTime,
+}
+
+/// What a peer reported in its latest exchange.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct LastExchange {
-    pub(crate) at: MonoTime,
-    /// The peer's monotonic clock.
+    pub(crate) received_at: MonoTime,
+    /// The peer's monotonic clock, which is echoed back so that the peer can measure the round trip.
     pub(crate) mono_us: u64,
     pub(crate) phase: Phase,
     pub(crate) digest: Option<Digest>,
-    /// Hash of the peer's vector.
-    pub(crate) vector: u64,
-    /// Whether the peer can read engine events.
+    pub(crate) vector_hash: u64,
+    /// Whether the peer can read any worker's KV events.
     pub(crate) reads_events: bool,
-    /// Whether the peer shuts down.
-    pub(crate) leaves: bool,
+    /// Whether the peer is shutting down.
+    pub(crate) is_leaving: bool,
 }
 
-/// Versions of the own vector up to which entries were sent on a link.
+/// How much of the local version vector was sent on a link. Each cursor is the version of the last change sent.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct SentVersionVector {
+    /// The cursor for gateway logs.
     pub(crate) replica_ids: u64,
-    /// All feeds.
-    pub(crate) feeds: u64,
-    /// Feeds that this gateway reads.
-    pub(crate) own_feeds: u64,
-    /// Time from which entries of all feeds are sent again.
-    pub(crate) feeds_at: MonoTime,
+    /// The cursor for all feeds.
+    pub(crate) all_feeds: u64,
+    /// The cursor for the feeds that this gateway subscribes to, which are sent more often.
+    pub(crate) subscribed_feeds: u64,
+    /// When the next update for all feeds is due.
+    pub(crate) all_feeds_due_at: MonoTime,
 }
 
 impl Peer {
@@ -76,30 +91,44 @@ impl Peer {
     }
 
     pub(crate) fn is_live(&self) -> bool {
-        self.is_accepted() && self.member != Some(false)
+        self.is_accepted() && self.is_reported_up != Some(false)
     }
 
-    /// Returns whether the peer can be a donor now.
+    /// Returns whether the peer can be asked to act as a donor.
     pub(crate) fn is_available(&self, now: MonoTime) -> bool {
-        self.has_accepted && self.avoid_until.is_none_or(|until| until <= now)
+        self.has_accepted_us && self.avoid_until.is_none_or(|until| until <= now)
     }
 
     pub(crate) fn phase(&self) -> Option<Phase> {
-        self.last.map(|last| last.phase)
+        self.last_exchange.map(|exchange| exchange.phase)
     }
 
-    /// Records the digests of the two replicas if they differ. Returns whether neither has changed for [`STUCK_MS`].
-    pub(crate) fn track_difference(&mut self, digests: Option<[Digest; 2]>, now: MonoTime) -> bool {
-        if self.difference.map(|(known, _)| known) != digests {
-            self.difference = digests.map(|digests| (digests, now));
+    /// Records the local digest and the peer's digest while they differ, or `None` otherwise. Returns whether the same
+    /// pair has persisted for [`STUCK_MS`].
+    pub(crate) fn track_divergence(&mut self, digests: Option<[Digest; 2]>, now: MonoTime) -> bool {
+        if self.divergence.map(|divergence| divergence.digests) != digests {
+            self.divergence = digests.map(|digests| Divergence {
+                digests,
+                unchanged_since: now,
+            });
         }
-        self.difference
-            .is_some_and(|(_, since)| now.since_ms(since) >= STUCK_MS)
+
+        self.divergence
+            .is_some_and(|divergence| now.since_ms(divergence.unchanged_since) >= STUCK_MS)
     }
 
-    /// Returns the time to wait for a reply in milliseconds: `least`, or a number of round trips.
-    pub(crate) fn timeout_ms(&self, least: u64, round_trips: u64) -> u64 {
-        least.max(self.rtt_us.unwrap_or(0) * round_trips / 1_000)
+    /// Returns how long to wait for a reply from this peer before retrying.
+    pub(crate) fn retry_timeout_ms(&self) -> u64 {
+        RETRY_MS.max(self.round_trips_ms(RETRY_ROUND_TRIPS))
+    }
+
+    /// Returns how long a session or transfer with this peer may stall: `base_ms`, or longer on a slow link.
+    pub(crate) fn stall_timeout_ms(&self, base_ms: u64) -> u64 {
+        base_ms.max(self.round_trips_ms(STALL_ROUND_TRIPS))
+    }
+
+    fn round_trips_ms(&self, count: u64) -> u64 {
+        self.rtt_us.unwrap_or(0) * count / 1_000
     }
 }
 
@@ -107,41 +136,45 @@ impl Peer {
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Members {
     pub(crate) peers: BTreeMap<ReplicaId, Peer>,
-    /// The peers by the time of their next exchange. Every turn looks at the first.
-    exchanges: BTreeSet<(MonoTime, ReplicaId)>,
-    /// Cluster name of a peer that refused this gateway, until a peer accepts it.
-    pub(crate) refused: Option<String>,
-    /// Whether a peer was accepted under this replica ID.
-    pub(crate) has_met: bool,
-    /// The last peer that had no room for this gateway, and the time of its refusal.
-    pub(crate) full_peer: Option<(ReplicaId, MonoTime)>,
+    /// The peers, ordered by when their next exchange is due. The node checks the first entry after every input.
+    exchange_schedule: BTreeSet<(MonoTime, ReplicaId)>,
+    /// The cluster name of the last peer that refused this gateway. Cleared when a peer is accepted.
+    pub(crate) refused_by_cluster: Option<String>,
+    /// Whether any peer has been accepted under the current replica ID.
+    pub(crate) has_met_peer: bool,
+    /// The last peer that refused this gateway because the mesh was full, and when it did so.
+    pub(crate) mesh_full_refusal: Option<(ReplicaId, MonoTime)>,
 }
 
 impl Members {
-    /// Adds a peer that is not linked yet. Its first exchange is due at once.
+    /// Adds a newly linked peer, with its first exchange due immediately.
     pub(crate) fn add(&mut self, replica_id: ReplicaId, now: MonoTime) {
+        debug_assert!(!self.peers.contains_key(&replica_id));
         self.peers.insert(replica_id, Peer::default());
         self.schedule_exchange(replica_id, now);
     }
 
     pub(crate) fn remove(&mut self, replica_id: ReplicaId) {
         if let Some(peer) = self.peers.remove(&replica_id) {
-            self.exchanges.remove(&(peer.exchange_at, replica_id));
+            self.exchange_schedule
+                .remove(&(peer.next_exchange_at, replica_id));
         }
     }
 
-    /// Sets the time of the next exchange with a peer.
+    /// Reschedules the next exchange with a peer.
     pub(crate) fn schedule_exchange(&mut self, replica_id: ReplicaId, at: MonoTime) {
         if let Some(peer) = self.peers.get_mut(&replica_id) {
-            self.exchanges.remove(&(peer.exchange_at, replica_id));
-            self.exchanges.insert((at, replica_id));
-            peer.exchange_at = at;
+            self.exchange_schedule
+                .remove(&(peer.next_exchange_at, replica_id));
+            self.exchange_schedule.insert((at, replica_id));
+            peer.next_exchange_at = at;
         }
+        debug_assert_eq!(self.exchange_schedule.len(), self.peers.len());
     }
 
-    /// Returns the number of groups of peers, at least 1. Periods of traffic that grows with the square of the mesh are
-    /// multiplied by it.
-    pub(crate) fn groups(&self) -> u64 {
+    /// Returns the mesh size in units of [`GROUP_PEERS`], at least 1. Traffic that grows quadratically with the mesh
+    /// size is slowed down by this factor.
+    pub(crate) fn size_factor(&self) -> u64 {
         self.peers.len().div_ceil(GROUP_PEERS).max(1) as u64
     }
 
@@ -165,41 +198,52 @@ impl Members {
         self.select(Peer::is_live)
     }
 
-    /// Returns the peers that receive pushes.
-    pub(crate) fn open(&self) -> Vec<ReplicaId> {
+    /// Returns the peers that can currently receive pushes.
+    pub(crate) fn writable(&self) -> Vec<ReplicaId> {
         self.select(|peer| peer.is_accepted() && !peer.is_blocked)
     }
 
-    fn select(&self, fits: impl Fn(&Peer) -> bool) -> Vec<ReplicaId> {
+    fn select(&self, predicate: impl Fn(&Peer) -> bool) -> Vec<ReplicaId> {
         self.peers
             .iter()
-            .filter(|(_, peer)| fits(peer))
+            .filter(|(_, peer)| predicate(peer))
             .map(|(replica_id, _)| *replica_id)
             .collect()
     }
 
-    /// Returns the peers that can be donors: clean ones if there are any.
+    /// Returns the candidate donors: the available clean peers, or the dirty ones if none is clean.
     pub(crate) fn donors(&self, now: MonoTime) -> Vec<ReplicaId> {
-        let ready = |phase| {
-            self.select(|peer: &Peer| peer.is_available(now) && peer.phase() == Some(phase))
-        };
-        let clean = ready(Phase::Clean);
+        let clean = self.available_in_phase(Phase::Clean, now);
         if clean.is_empty() {
-            ready(Phase::Dirty)
+            self.available_in_phase(Phase::Dirty, now)
         } else {
             clean
         }
     }
 
-    /// Returns the digest of an available peer, unless a repair session has merged a state with this digest.
-    pub(crate) fn unmerged(&self, donor: ReplicaId, now: MonoTime) -> Option<Digest> {
+    fn available_in_phase(&self, phase: Phase, now: MonoTime) -> Vec<ReplicaId> {
+        self.select(|peer| peer.is_available(now) && peer.phase() == Some(phase))
+    }
+
+    /// Marks a peer as unavailable for repair sessions until the given time.
+    pub(crate) fn avoid_donor(&mut self, donor: ReplicaId, until: MonoTime) {
+        if let Some(peer) = self.peers.get_mut(&donor) {
+            peer.avoid_until = Some(until);
+        }
+    }
+
+    /// Returns the digest of `donor` if the donor is available and that state was not already merged from any peer.
+    pub(crate) fn unmerged_digest(&self, donor: ReplicaId, now: MonoTime) -> Option<Digest> {
         let donor = self.get(donor).filter(|peer| peer.is_available(now))?;
-        let digest = donor.last?.digest?;
-        let is_merged = self.peers.values().any(|peer| peer.merged == Some(digest));
+        let digest = donor.last_exchange?.digest?;
+        let is_merged = self
+            .peers
+            .values()
+            .any(|peer| peer.merged_digest == Some(digest));
         (!is_merged).then_some(digest)
     }
 
-    /// Returns the names of the live gateways without this one.
+    /// Returns the names of the live peers.
     pub(crate) fn live_names(&self) -> impl Iterator<Item = &GatewayName> {
         self.peers
             .values()
@@ -207,61 +251,70 @@ impl Members {
             .filter_map(|peer| peer.name.as_ref())
     }
 
-    /// Returns the time after which an unanswered request is repeated, in milliseconds.
-    pub(crate) fn retry_ms(&self) -> u64 {
+    /// Returns a retry timeout that is long enough for the slowest peer.
+    pub(crate) fn retry_timeout_ms(&self) -> u64 {
         self.peers
             .values()
-            .map(|peer| peer.timeout_ms(RETRY_MS, 2))
+            .map(Peer::retry_timeout_ms)
             .max()
             .unwrap_or(RETRY_MS)
     }
 
-    /// Returns the time of the next exchange.
-    pub(crate) fn next_exchange(&self) -> Option<MonoTime> {
-        self.exchanges.first().map(|(at, _)| *at)
+    /// Returns when the next exchange with any peer is due.
+    pub(crate) fn next_exchange_at(&self) -> Option<MonoTime> {
+        self.exchange_schedule.first().map(|(at, _)| *at)
     }
 
-    /// Returns whether the mesh has recently had no room for this gateway.
+    /// Returns whether this gateway was recently refused because the mesh is full.
     pub(crate) fn is_mesh_full(&self, now: MonoTime) -> bool {
-        self.full_peer
+        self.mesh_full_refusal
             .is_some_and(|(peer, at)| now.since_ms(at) < MESH_FULL_MS && !self.is_accepted(peer))
     }
 
-    /// Returns the period of exchanges while the replica changes. Both their number and their size grow with the mesh.
-    fn exchange_ms(&self) -> u64 {
-        EXCHANGE_MS
-            * (self.peers.len().div_ceil(EXCHANGE_PEERS) as u64)
-                .clamp(1, HEARTBEAT_MS / EXCHANGE_MS)
+    /// Returns the exchange period to use while the replica is changing. Larger meshes use a longer period, because
+    /// both the number and the size of exchanges grow with the mesh.
+    fn exchange_period_ms(&self) -> u64 {
+        let factor = self.peers.len().div_ceil(EXCHANGE_PEERS) as u64;
+        EXCHANGE_MS * factor.clamp(1, HEARTBEAT_MS / EXCHANGE_MS)
     }
 
-    /// Makes the exchanges with all joining peers due.
+    /// Schedules an immediate exchange with every peer that is still joining.
     pub(crate) fn exchange_with_joining(&mut self, now: MonoTime) {
         for peer in self.select(|peer| peer.phase() == Some(Phase::Joining)) {
             self.schedule_exchange(peer, now);
         }
     }
 
-    /// Spreads the exchanges that wait for a heartbeat over the next period.
+    /// Brings forward the exchanges that were waiting for an idle heartbeat, spreading them randomly over the next
+    /// period.
     pub(crate) fn resume_exchanges(&mut self, ctx: &mut Context) {
-        let period_ms = self.exchange_ms();
-        for peer in self.select(|peer| peer.exchange_at > ctx.now.plus_ms(period_ms)) {
+        let period_ms = self.exchange_period_ms();
+        for peer in self.select(|peer| peer.next_exchange_at > ctx.now.plus_ms(period_ms)) {
             let delay_ms = 1 + ctx.random() % period_ms;
             self.schedule_exchange(peer, ctx.now.plus_ms(delay_ms));
         }
     }
 
-    /// Returns the peers with a due exchange, and schedules the next exchanges: at `heartbeat`, if they can wait.
-    pub(crate) fn due_exchanges(
+    /// Returns the peers that are due for an exchange, and schedules their following exchange.
+    ///
+    /// A node whose state is not changing passes its next `heartbeat`, which is used instead of the regular period.
+    pub(crate) fn take_due_exchanges(
         &mut self,
         ctx: &mut Context,
         heartbeat: Option<MonoTime>,
     ) -> Vec<ReplicaId> {
-        let due = self.exchanges.iter().take_while(|(at, _)| *at <= ctx.now);
-        let mut due: Vec<_> = due.map(|(_, replica_id)| *replica_id).collect();
+        let mut due: Vec<_> = self
+            .exchange_schedule
+            .iter()
+            .take_while(|(at, _)| *at <= ctx.now)
+            .map(|(_, peer)| *peer)
+            .collect();
         due.sort_unstable();
-        for replica_id in &due {
-            let at = heartbeat.unwrap_or_else(|| ctx.jittered(self.exchange_ms()));
-            self.schedule_exchange(*replica_id, at);
+
+        for peer in &due {
+            let next_at =
+                heartbeat.unwrap_or_else(|| ctx.jittered_deadline(self.exchange_period_ms()));
+            self.schedule_exchange(*peer, next_at);
         }
         due
     }

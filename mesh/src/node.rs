@@ -1,11 +1,24 @@
-//! A mesh member as a value: inputs in, outputs out, time as an argument.
+//! [`Node`]: one gateway's instance of the mesh protocol, as a sans-I/O state machine.
 //!
-//! Each component owns its state and receives the parts of the others that it needs: `members` (peers and links),
-//! `clock`, `log` (replica, vector, ops), `repair` (sessions and the phase of the replica), `events` (engine feeds),
-//! `load`, `workers` (local events), `idle_placements`, `observe` (data for operators). Exchanges connect several of
-//! them.
+//! The host calls [`Node::handle`] with an input and the current time, drains [`Node::poll_output`], and waits for the
+//! next input or for [`Node::next_deadline`]. One call to `handle` is a *turn*. The node mostly dispatches to its
+//! components, each of which owns its state and borrows what it needs from the others.
+//!
+//! This file relies on the following terms. The [crate documentation](crate) explains how they fit together.
+//!
+//! - The *replica* records which worker has which prompts cached. It changes by applying *ops* from logs, and the
+//!   *version vector* records how far each log has been applied.
+//! - Each gateway writes one log under its *replica ID*. IDs are ordered by start time, and version vectors drop those
+//!   at or below a *watermark*. A node that needs a new ID is *halted* until the host supplies one.
+//! - A *feed* is the log that a *subscriber* derives from a worker's KV events.
+//! - An *exchange* is the periodic message that carries a gateway's clock, phase, digest and version vector.
+//! - *Repair* is anti-entropy: fetching missing state from a peer, the *donor*. A replica's *phase* is *joining* at
+//!   startup, *clean* while its version vector describes it exactly, and *dirty* while it has repaired state that the
+//!   vector does not count yet.
 
 mod saved;
+
+use std::array::TryFromSliceError;
 
 use bytes::Bytes;
 use covey_crdt::codec::decode_op;
@@ -26,12 +39,12 @@ use crate::events::{Events, can_hand_off};
 use crate::idle_placements::expire_idle;
 use crate::input::{Input, Link, Local, Member, MonoTime};
 use crate::limits::{
-    EPS_MS, EXPIRY_MS, FEEDS_PER_FRAME, MAINTENANCE_MS, OTHER_FEEDS_MS, REPLICA_IDS_PER_FRAME,
-    Sizes,
+    ALL_FEEDS_PERIOD_MS, EPS_MS, EXPIRY_PERIOD_MS, FEEDS_PER_FRAME, MAINTENANCE_MS,
+    REPLICA_IDS_PER_FRAME, Sizes,
 };
 use crate::load::Loads;
 use crate::log::Logs;
-use crate::members::{LastExchange, Members};
+use crate::members::{LastExchange, Members, SentVersionVector};
 pub use crate::node_config::NodeConfig;
 use crate::observe::gossip::Observer;
 use crate::observe::inspection::{Page, Query};
@@ -44,31 +57,48 @@ use crate::output::{NewReplicaId, Output};
 use crate::pace::{Advertised, Pace};
 use crate::phase::Phase;
 use crate::repair::Repair;
-use crate::version_vector::{VersionVector, decode_replica_ids, encode_replica_ids};
-use crate::wire::{Exchange, FeedRow, MeshFull, Message, OtherCluster, RefuseFrame};
+use crate::version_vector::{VersionVector, decode_positions, encode_positions};
+use crate::wire::{
+    Content, Exchange, FeedRow, MeshFull, Message, Ops, OtherCluster, RefuseFrame, Trimmed,
+};
 use crate::workers::Workers;
 
-/// A mesh member.
+/// How far the wall clock and the monotonic clock can appear to drift apart because both are rounded to milliseconds.
+const CLOCK_ROUNDING_MS: u64 = 2;
+/// How many characters of a foreign cluster's name are kept for display.
+const CLUSTER_NAME_CHARS_MAX: usize = 64;
+
+/// The protocol state of one mesh member.
 #[derive(Clone, Debug)]
 pub struct Node {
     pub(crate) config: NodeConfig,
     pub(crate) ctx: Context,
+    /// Linked peers and their exchange schedule.
     pub(crate) members: Members,
+    /// Clock skew detection.
     pub(crate) clock: Clock,
+    /// The replica, its version vector and the op logs.
     pub(crate) logs: Logs,
+    /// Repair sessions, which also determine the replica's phase.
     pub(crate) repair: Repair,
+    /// Feed ownership and publishing.
     pub(crate) events: Events,
+    /// Soft state: load, pending prompts and named registers.
     pub(crate) loads: Loads,
+    /// Converts local events about workers into ops.
     pub(crate) workers: Workers,
+    /// The summaries that gateways send each other for dashboards.
     pub(crate) observer: Observer,
+    /// Slows periodic work down to a heartbeat while the node is idle.
     pace: Pace,
-    maintenance_at: MonoTime,
-    expiry_at: MonoTime,
+    next_maintenance_at: MonoTime,
+    next_expiry_at: MonoTime,
+    /// The phase at the end of the latest turn.
     last_phase: Phase,
 }
 
 impl Node {
-    /// Creates a node. `seed` determines its jitter: equal seeds and inputs produce equal outputs.
+    /// Creates a node. `seed` drives all its random choices, so the same seed and inputs produce the same outputs.
     #[must_use]
     pub fn new(
         config: NodeConfig,
@@ -88,99 +118,106 @@ impl Node {
             workers: Workers::default(),
             observer: Observer::default(),
             pace: Pace::default(),
-            maintenance_at: now.plus_ms(MAINTENANCE_MS),
-            expiry_at: now.plus_ms(EXPIRY_MS),
+            next_maintenance_at: now.plus_ms(MAINTENANCE_MS),
+            next_expiry_at: now.plus_ms(EXPIRY_PERIOD_MS),
             last_phase: Phase::Joining,
             config,
         };
+
         node.set_sizes(Sizes::default());
         node.pace.record_activity(now);
         node.finish_turn();
         node
     }
 
-    /// Reduces sizes for simulations. Called before the first input.
+    /// Lowers the node's limits for a simulation. Must be called before the first input.
     pub fn set_sizes(&mut self, sizes: Sizes) {
-        self.ctx.sizes = sizes.bounded();
-        self.logs
-            .replica
-            .set_tombstones_max(self.ctx.sizes.tombstones);
-        self.logs
-            .replica
-            .set_unused_max(self.ctx.sizes.unused_blocks);
+        let sizes = sizes.bounded();
+        self.ctx.sizes = sizes;
+        self.logs.replica.set_tombstones_max(sizes.tombstones);
+        self.logs.replica.set_unused_max(sizes.unused_blocks);
     }
 
-    /// Handles an input. The outputs are available from [`Self::poll_output`].
+    /// Handles an input and runs any timers that are due. The outputs are available from [`Self::poll_output`].
     pub fn handle(&mut self, now: MonoTime, wall: WallMs, input: Input) {
         if self.ctx.is_halted {
-            return self.on_input_between_replica_ids(input);
+            return self.on_input_while_halted(input);
         }
+
         self.set_time(now, wall);
         self.pace.advance(&self.ctx);
-        if self.maintenance_at <= now {
-            // Ops of this turn are retained at least until the next one.
+
+        // Trim before handling the input, so that this turn's ops are retained at least until the next turn.
+        if self.next_maintenance_at <= now {
             self.logs.trim(&self.ctx);
         }
+
+        // Any step can halt the node, including `set_time` if the wall clock jumped back.
         if self.ctx.is_halted {
-            self.on_input_between_replica_ids(input);
+            self.on_input_while_halted(input);
         } else {
             self.on_input(input);
         }
-        let has_maintained = !self.ctx.is_halted && self.on_timers();
+        let ran_maintenance = !self.ctx.is_halted && self.run_timers();
+
         self.finish_turn();
-        self.update_pace(has_maintained);
-        // Exchanges and summaries follow the complete turn, so that they describe a state that the host has seen (I12).
+        self.update_pace(ran_maintenance);
+
+        // Exchanges and summaries go last, so that peers only hear about state that the host has also seen (I12).
         if !self.ctx.is_halted {
-            let heartbeat = self.pace.heartbeat(self.ctx.now);
-            for peer in self.members.due_exchanges(&mut self.ctx, heartbeat) {
-                self.send_exchange(peer);
-            }
+            self.send_due_exchanges();
         }
-        if has_maintained {
-            self.send_summary();
+        if ran_maintenance {
+            self.send_summary_if_due();
         }
     }
 
-    /// Adapts the times of exchanges and maintenance to the result of a turn.
-    fn update_pace(&mut self, has_maintained: bool) {
+    /// Reschedules exchanges and maintenance according to how active the node was in this turn.
+    fn update_pace(&mut self, ran_maintenance: bool) {
         let now = self.ctx.now;
+
         let state = Advertised {
             phase: self.last_phase,
             digest: self.logs.replica.digest(),
-            vector: self.logs.vector.hash(),
+            vector_hash: self.logs.vector.hash(),
             reads_events: self.events.can_read_any(),
         };
-        if self.pace.record_state(now, state) {
+        let quiet_period_ended = self.pace.record_state(now, state);
+        if quiet_period_ended {
             self.members.resume_exchanges(&mut self.ctx);
         }
-        if self.observer.has_changes
+
+        let has_unfinished_work = self.observer.has_changes
             || self.events.has_changes
             || self.logs.gateways.is_incomplete()
-            || self.logs.feeds.is_incomplete()
-        {
+            || self.logs.feeds.is_incomplete();
+        if has_unfinished_work {
             self.pace.record_activity(now);
         }
-        let at = self.pace.next_maintenance(now, self.repair.is_running());
-        if has_maintained || at < self.maintenance_at {
-            self.maintenance_at = at;
+
+        // A maintenance round that is still pending can be brought forward, but never postponed.
+        let deadline = self.pace.next_maintenance(now, self.repair.is_running());
+        if ran_maintenance || deadline < self.next_maintenance_at {
+            self.next_maintenance_at = deadline;
         }
     }
 
-    /// A replica ID that has ended receives and publishes nothing. Events of the host take effect in the next one.
-    fn on_input_between_replica_ids(&mut self, input: Input) {
+    /// Handles an input while waiting for a new replica ID. Network input is ignored, and local events take effect
+    /// under the new ID.
+    fn on_input_while_halted(&mut self, input: Input) {
         match input {
-            Input::Local(local) => self.on_local(local),
-            Input::Member(member) => self.on_member(member),
+            Input::Local(event) => self.on_local(event),
+            Input::Member(report) => self.on_member(report),
             Input::Received { .. } | Input::Link(_) | Input::ReplicaIdTaken | Input::Elapsed => {}
         }
     }
 
     fn on_input(&mut self, input: Input) {
         match input {
-            Input::Local(local) => self.on_local(local),
+            Input::Local(event) => self.on_local(event),
             Input::Received { from, bytes } => self.on_received(from, &bytes),
-            Input::Link(link) => self.on_link(link),
-            Input::Member(member) => self.on_member(member),
+            Input::Link(event) => self.on_link(event),
+            Input::Member(report) => self.on_member(report),
             Input::ReplicaIdTaken if mutant::is_active("cloned-replica-id-continues") => {}
             Input::ReplicaIdTaken => self.ctx.request_replica_id(NewReplicaId::Cloned, 0),
             Input::Elapsed => {}
@@ -192,72 +229,99 @@ impl Node {
         self.ctx.poll_output()
     }
 
-    /// Returns the time at which the host must call [`Self::handle`] with [`Input::Elapsed`].
+    /// Returns when the host must next call [`Self::handle`] with [`Input::Elapsed`], or `None` while the node is
+    /// halted.
     #[must_use]
     pub fn next_deadline(&self) -> Option<MonoTime> {
         if self.ctx.is_halted {
             return None;
         }
-        [
-            self.logs.push_at(),
-            self.members.next_exchange(),
-            Some(self.maintenance_at),
-        ]
-        .into_iter()
-        .flatten()
-        .min()
+
+        let deadlines = [
+            self.logs.next_push_at(),
+            self.members.next_exchange_at(),
+            Some(self.next_maintenance_at),
+        ];
+        deadlines.into_iter().flatten().min()
     }
 
-    /// Starts a new replica ID after [`Output::NewReplicaId`], when all links are closed. The node keeps its replica,
-    /// except after [`NewReplicaId::ClockStepped`].
+    /// Switches to a new replica ID in response to [`Output::NewReplicaId`]. The host must close all links first.
+    ///
+    /// The node keeps its replica unless the replica has timestamps in the future, as it does after
+    /// [`NewReplicaId::ClockStepped`].
     pub fn adopt_replica_id(&mut self, replica_id: ReplicaId, now: MonoTime, wall: WallMs) {
-        let is_discarded = self.logs.clock().ms() > wall.0.saturating_add(EPS_MS / 2);
-        for peer in self.members.peers.keys().copied().collect::<Vec<_>>() {
-            self.link_down(peer);
+        let discard_replica = self.has_future_timestamps(wall);
+
+        let peers: Vec<_> = self.members.peers.keys().copied().collect();
+        for peer in peers {
+            self.on_link_down(peer);
         }
+
         self.ctx.adopt_replica_id(replica_id, now, wall);
-        self.members.has_met = false;
-        self.logs.adopt_replica_id(&mut self.ctx, is_discarded);
+        self.members.has_met_peer = false;
+        self.logs.adopt_replica_id(&mut self.ctx, discard_replica);
         self.repair
-            .adopt_replica_id(now, is_discarded, self.config.expect_peers);
+            .adopt_replica_id(now, discard_replica, self.config.expect_peers);
         self.events.adopt_replica_id(now);
+
         self.finish_turn();
     }
 
+    /// Returns whether the node has issued or applied timestamps that are too far ahead of `wall`.
+    const fn has_future_timestamps(&self, wall: WallMs) -> bool {
+        self.logs.clock().ms() > wall.0.saturating_add(EPS_MS / 2)
+    }
+
+    /// Updates the current time, and checks whether the wall clock jumped relative to the monotonic clock.
     fn set_time(&mut self, now: MonoTime, wall: WallMs) {
-        let elapsed_ms = now.us.saturating_sub(self.ctx.now.us) / 1_000;
-        let expected_ms = self.ctx.wall.0.saturating_add(elapsed_ms);
-        (self.ctx.now, self.ctx.wall) = (self.ctx.now.max(now), wall);
-        // Both clocks are rounded to milliseconds.
-        if wall.0.abs_diff(expected_ms) <= 2 {
+        let expected_wall_ms = self.ctx.wall.0.saturating_add(now.since_ms(self.ctx.now));
+        self.ctx.now = self.ctx.now.max(now);
+        self.ctx.wall = wall;
+        if wall.0.abs_diff(expected_wall_ms) <= CLOCK_ROUNDING_MS {
             return;
         }
-        self.clock
-            .compare(&mut self.ctx, |peer| self.members.is_live(peer));
-        let has_stepped_back = wall.0 < expected_ms && !mutant::is_active("step-back-ignored");
-        if has_stepped_back && self.logs.clock().ms() > wall.0 + EPS_MS / 2 {
+
+        self.check_clock_skew();
+
+        // Timestamps never decrease, so after a large jump back all new ops would be dated in the future. Start over
+        // with a new replica ID instead (R8).
+        let jumped_back = wall.0 < expected_wall_ms && !mutant::is_active("step-back-ignored");
+        if jumped_back && self.has_future_timestamps(wall) {
             self.ctx.request_replica_id(NewReplicaId::ClockStepped, 0);
         }
     }
 
-    fn on_local(&mut self, local: Local) {
-        let (ctx, logs, own) = (&mut self.ctx, &mut self.logs, &mut self.loads.own);
-        let version = own.version();
-        match local {
-            Local::Load { worker, load } => _ = own.set_load(worker, load),
+    fn check_clock_skew(&mut self) {
+        self.clock
+            .update_state(&mut self.ctx, |peer| self.members.is_live(peer));
+    }
+
+    /// Dispatches an event from the local gateway, and schedules a push to peers if it changed any soft state.
+    fn on_local(&mut self, event: Local) {
+        let Self {
+            ctx, logs, loads, ..
+        } = self;
+        let load_version_before = loads.local.version();
+
+        match event {
+            Local::Load { worker, load } => {
+                loads.local.set_load(worker, load);
+            }
             Local::Pending(sets) => {
-                if own.set_pending(sets) {
+                if loads.local.set_pending(sets) {
                     logs.schedule_push(ctx.now);
                 }
             }
             Local::Register(register) => {
-                if own.named.set(register) {
+                if loads.local.named.set(register) {
                     logs.schedule_push(ctx.now);
                 }
             }
-            Local::Listed { worker, is_listed } => _ = own.set_listed(worker, is_listed),
+            Local::Listed { worker, is_listed } => {
+                loads.local.set_listed(worker, is_listed);
+            }
             Local::CanReadEvents { worker, can } => {
-                own.set_can_read_events(worker.clone(), can);
+                loads.local.set_can_read_events(worker.clone(), can);
                 self.events.set_readable(ctx, logs, worker, can);
             }
             Local::FeedOp(op) => {
@@ -265,121 +329,141 @@ impl Node {
                 self.events.on_op(ctx, logs, *op);
             }
             Local::FeedReport { worker, report } => self.events.on_report(ctx.now, &worker, report),
-            Local::RequestHandOff { worker } => {
-                let givers = self
-                    .observer
-                    .subscribers(&worker, |seen| can_hand_off(seen.report.health));
-                let givers: Vec<_> = givers
-                    .into_iter()
-                    .filter(|peer| self.members.is_live(*peer))
-                    .collect();
-                self.events.request_hand_off(ctx, worker, &givers);
-            }
+            Local::RequestHandOff { worker } => self.request_hand_off(worker),
             Local::HandOff { to, worker, state } => {
-                self.events
-                    .on_export(ctx, logs, &mut self.repair.donor.budget, to, worker, state);
+                let budget = &mut self.repair.donor.budget;
+                self.events.on_export(ctx, logs, budget, to, worker, state);
             }
             Local::RoutingStats(stats) => self.observer.routing = Some(*stats),
             Local::Leave => return self.leave(),
+            Local::Probed { ref worker, .. } => {
+                loads.local.set_listed(worker.clone(), true);
+                self.on_worker_event(event);
+            }
+            Local::Removed { ref worker } => {
+                loads.local.set_listed(worker.clone(), false);
+                self.on_worker_event(event);
+            }
             Local::Place { .. }
-            | Local::Probed { .. }
-            | Local::Removed { .. }
             | Local::Reset { .. }
             | Local::RaiseIncarnation { .. }
-            | Local::Labelled { .. } => {
-                if let Local::Probed { worker, .. } | Local::Removed { worker } = &local {
-                    own.set_listed(worker.clone(), matches!(local, Local::Probed { .. }));
-                }
-                self.workers.on_local(
-                    ctx,
-                    logs,
-                    local,
-                    self.repair.has_joined(),
-                    self.clock.allows_ops(),
-                );
-            }
+            | Local::Labelled { .. } => self.on_worker_event(event),
         }
-        if self.loads.own.version() != version {
+
+        if self.loads.local.version() != load_version_before {
             self.pace.record_activity(self.ctx.now);
             self.logs.schedule_push(self.ctx.now);
         }
     }
 
-    /// Announces a graceful shutdown.
+    /// Handles a local event that may add ops to this gateway's log.
+    fn on_worker_event(&mut self, event: Local) {
+        self.workers.on_local(
+            &mut self.ctx,
+            &mut self.logs,
+            event,
+            self.repair.has_joined(),
+            self.clock.allows_ops(),
+        );
+    }
+
+    /// Fetches the subscriber state for `worker` from a live peer that reports a working subscriber.
+    fn request_hand_off(&mut self, worker: WorkerId) {
+        let mut candidates = self
+            .observer
+            .subscribers(&worker, |feed| can_hand_off(feed.report.health));
+        candidates.retain(|peer| self.members.is_live(*peer));
+        self.events
+            .request_hand_off(&mut self.ctx, worker, &candidates);
+    }
+
+    /// Pushes any remaining ops, and announces a graceful shutdown in a final exchange.
     fn leave(&mut self) {
-        if !self.workers.has_left {
-            self.logs
-                .push(&mut self.ctx, &self.members.open(), &self.loads.own);
-            self.workers.has_left = true;
-            for peer in self.members.accepted() {
-                self.send_exchange(peer);
-            }
+        if self.workers.has_left {
+            return;
+        }
+
+        self.push();
+        self.workers.has_left = true;
+        for peer in self.members.accepted() {
+            self.send_exchange(peer);
         }
     }
 
-    fn on_link(&mut self, link: Link) {
-        let replica_id = link.replica_id();
+    /// Sends new ops and soft state to every peer that is not blocked.
+    fn push(&mut self) {
+        self.logs
+            .push(&mut self.ctx, &self.members.writable(), &self.loads.local);
+    }
+
+    /// Handles a link state change reported by the transport. Links to this node's own replica ID are ignored.
+    fn on_link(&mut self, event: Link) {
+        let replica_id = event.replica_id();
         if replica_id == self.ctx.replica_id {
             return;
         }
-        match link {
-            Link::Up(_) => self.link_up(replica_id),
-            Link::Down(_) => self.link_down(replica_id),
+
+        match event {
+            Link::Up(_) => self.on_link_up(replica_id),
+            Link::Down(_) => self.on_link_down(replica_id),
             Link::Probe(_) => self.members.schedule_exchange(replica_id, self.ctx.now),
             Link::Blocked(_) | Link::Writable(_) => {
                 if let Some(peer) = self.members.peers.get_mut(&replica_id) {
-                    peer.is_blocked = link == Link::Blocked(replica_id);
+                    peer.is_blocked = matches!(event, Link::Blocked(_));
                     self.logs.schedule_push(self.ctx.now);
                 }
             }
         }
     }
 
-    /// Adds a peer. A full mesh keeps its oldest replica IDs. If the order of arrival decided, two gateways that
-    /// compete for one place could each keep a part of the links forever.
-    fn link_up(&mut self, replica_id: ReplicaId) {
-        self.link_down(replica_id);
+    /// Adds a newly linked peer. If the mesh is full, the peer with the newest replica ID is disconnected.
+    ///
+    /// This way, all members make the same choice. With first come, first served, two gateways competing for the last
+    /// place could each keep some of the links forever.
+    fn on_link_up(&mut self, replica_id: ReplicaId) {
+        // Discard any state left from an earlier link to the same peer.
+        self.on_link_down(replica_id);
+
         if self.members.peers.len() >= self.ctx.sizes.peers {
-            let newest = self
-                .members
-                .peers
-                .keys()
-                .copied()
-                .fold(replica_id, Ord::max);
-            self.close_surplus(newest);
+            let linked = self.members.peers.keys().copied();
+            let newest = linked.fold(replica_id, Ord::max);
+            self.close_excess_link(newest);
             if newest == replica_id {
                 return;
             }
         }
+
         self.members.add(replica_id, self.ctx.now);
     }
 
-    /// Closes a link for which there is no room.
-    fn close_surplus(&mut self, peer: ReplicaId) {
-        // Otherwise, this gateway is the one beyond the limit, and the peer may be a member.
+    /// Closes a link that exceeds the peer limit.
+    fn close_excess_link(&mut self, peer: ReplicaId) {
+        // Only refuse a peer that is newer than this gateway. If this gateway is the newest, it is the one over the
+        // limit, and the peer may be a legitimate member.
         if peer > self.ctx.replica_id {
             let gateways_max = self.ctx.sizes.peers as u64 + 1;
-            self.ctx.send(
-                peer,
-                Class::Control,
-                &Message::MeshFull(MeshFull { gateways_max }),
-            );
-            // If it counted as unreachable, the members would route as in a partition.
+            let refusal = Message::MeshFull(MeshFull { gateways_max });
+            self.ctx.send(peer, Class::Control, &refusal);
+
+            // Mark the peer as having left. An unreachable peer would make routing assume a network partition.
             self.observer.directory.set_left(peer);
         }
-        self.link_down(peer);
+
+        self.on_link_down(peer);
         self.ctx.output(Output::Close { peer });
     }
 
-    /// A peer is lost: all state of its link is discarded.
-    fn link_down(&mut self, replica_id: ReplicaId) {
+    /// Withdraws a disconnected peer's load from the host, and discards all state associated with the link.
+    fn on_link_down(&mut self, replica_id: ReplicaId) {
         let Some(peer) = self.members.get(replica_id) else {
             return;
         };
+
         self.observer.has_changes |= peer.is_accepted();
-        if self.members.is_live(replica_id) {
-            self.loads.clear_peer_load(&mut self.ctx, replica_id);
+        if peer.is_live() {
+            self.loads.withdraw_peer(&mut self.ctx, replica_id);
         }
+
         self.loads.forget_peer(replica_id);
         self.clock.forget_peer(replica_id);
         self.repair.on_link_down(&mut self.ctx, replica_id);
@@ -389,56 +473,65 @@ impl Node {
         self.members.remove(replica_id);
     }
 
-    fn on_member(&mut self, member: Member) {
-        let (replica_id, is_up) = match member {
-            Member::Up(replica_id) => (replica_id, true),
-            Member::Down(replica_id) => (replica_id, false),
-        };
-        let was_live = self.members.is_live(replica_id);
+    /// Handles a report from the failure detector. A peer's load only counts while the peer is live.
+    fn on_member(&mut self, report: Member) {
+        let (Member::Up(replica_id) | Member::Down(replica_id)) = report;
         let Some(peer) = self.members.peers.get_mut(&replica_id) else {
             return;
         };
-        peer.member = Some(is_up);
+
+        let was_live = peer.is_live();
+        peer.is_reported_up = Some(matches!(report, Member::Up(_)));
         self.pace.record_activity(self.ctx.now);
-        match (was_live, self.members.is_live(replica_id)) {
-            (true, false) => self.loads.clear_peer_load(&mut self.ctx, replica_id),
-            (false, true) => self.loads.restore_peer_load(&mut self.ctx, replica_id),
+
+        match (was_live, peer.is_live()) {
+            (true, false) => self.loads.withdraw_peer(&mut self.ctx, replica_id),
+            (false, true) => self.loads.restore_peer(&mut self.ctx, replica_id),
             _ => {}
         }
     }
 
-    /// Pushes ops and runs maintenance, if they are due. Returns whether maintenance ran.
-    fn on_timers(&mut self) -> bool {
-        if self.logs.push_at().is_some_and(|at| at <= self.ctx.now) {
-            self.logs
-                .push(&mut self.ctx, &self.members.open(), &self.loads.own);
+    /// Pushes ops and runs maintenance if they are due. Returns whether maintenance ran.
+    fn run_timers(&mut self) -> bool {
+        let now = self.ctx.now;
+        if self.logs.next_push_at().is_some_and(|at| at <= now) {
+            self.push();
         }
-        let is_due = self.maintenance_at <= self.ctx.now;
-        if is_due {
+
+        let is_maintenance_due = self.next_maintenance_at <= now;
+        if is_maintenance_due {
             self.maintain();
         }
-        is_due
+        is_maintenance_due
     }
 
+    /// Runs each component's periodic work: retries, timeouts, feed ownership and expiry.
     fn maintain(&mut self) {
-        let (ctx, logs, members) = (&mut self.ctx, &mut self.logs, &mut self.members);
-        self.clock.compare(ctx, |peer| members.is_live(peer));
-        logs.drain_all(ctx);
-        logs.repeat_content_requests(ctx, &members.accepted());
+        self.check_clock_skew();
+        let Self {
+            ctx, logs, members, ..
+        } = self;
+
+        // Catch up on ops. A joining node does not pull, because it gets its initial state through repair.
+        logs.apply_all_held(ctx);
+        logs.retry_content_requests(ctx, &members.accepted());
         if self.repair.has_joined() {
-            logs.pull(ctx, members.retry_ms(), |worker| {
+            logs.pull(ctx, members.retry_timeout_ms(), |worker| {
                 self.events.is_fetching(worker)
             });
         }
         self.repair.maintain(ctx, logs, members);
+
         let is_ready = self.repair.has_joined() && !self.workers.has_left;
         self.events
             .maintain(ctx, logs, members, &self.loads, &self.config, is_ready);
-        let may_expire = self.repair.phase() == Phase::Clean
-            && self.clock.state() == ClockState::Good
-            && is_ready;
-        if may_expire && self.expiry_at <= ctx.now {
-            self.expiry_at = ctx.now.plus_ms(EXPIRY_MS);
+
+        // Expiry deletes state on every gateway, so it requires a clean replica and a trustworthy clock.
+        let may_expire = is_ready
+            && self.repair.phase() == Phase::Clean
+            && self.clock.state() == ClockState::Good;
+        if may_expire && self.next_expiry_at <= ctx.now {
+            self.next_expiry_at = ctx.now.plus_ms(EXPIRY_PERIOD_MS);
             expire_idle(ctx, logs, members, &self.config);
             self.workers
                 .remove_unlisted(ctx, logs, members, &self.loads, &self.config);
@@ -447,45 +540,58 @@ impl Node {
         }
     }
 
-    /// Sends the summary if it is due.
-    fn send_summary(&mut self) {
+    /// Sends peers this gateway's summary if the regular one is due or something notable changed.
+    fn send_summary_if_due(&mut self) {
+        let now = self.ctx.now;
         self.observer.has_changes |= std::mem::take(&mut self.events.has_changes);
-        if self.observer.is_due(self.ctx.now, self.members.groups()) {
-            let summary = self.summary(self.ctx.now);
-            let heartbeat = self.pace.heartbeat(self.ctx.now);
-            self.observer.send(
-                &mut self.ctx,
-                &self.logs,
-                summary,
-                &self.members.accepted(),
-                heartbeat,
-            );
+        if !self.observer.is_due(now, self.members.size_factor()) {
+            return;
         }
+
+        let summary = self.summary(now);
+        let heartbeat = self.pace.heartbeat(now);
+        let peers = self.members.accepted();
+        self.observer
+            .send(&mut self.ctx, &self.logs, summary, &peers, heartbeat);
     }
 
-    /// Ends a turn: passes changes to the host and reports changes of the phase.
+    /// Ends a turn: publishes deferred ops, passes replica changes to the host, and reports any phase change.
     fn finish_turn(&mut self) {
+        let Self { ctx, logs, .. } = self;
+
         let may_publish =
             self.repair.has_joined() && !self.workers.has_left && self.clock.allows_ops();
         if may_publish {
-            self.events.remove_cleared(&mut self.ctx, &mut self.logs);
+            self.events.publish_cache_clears(ctx, logs);
         }
-        self.logs.emit_changes(&mut self.ctx);
-        self.events.on_conflicts(&mut self.ctx, &mut self.logs);
-        self.repair.meet_targets(self.ctx.now, &self.logs);
+
+        logs.emit_changes(ctx);
+        self.events.resolve_conflicts(ctx, logs);
+
+        // The ops applied in this turn may be the last ones that a dirty replica was waiting for.
+        self.repair.clear_reached_targets(ctx.now, logs);
+
+        // Handle the local events that were queued while the node was joining or halted.
         if self.repair.has_joined() && self.workers.has_waiting() {
             self.workers
-                .handle_waiting(&mut self.ctx, &mut self.logs, self.clock.allows_ops());
-            self.logs.emit_changes(&mut self.ctx);
+                .handle_waiting(ctx, logs, self.clock.allows_ops());
+            logs.emit_changes(ctx);
         }
+
         let phase = self.repair.phase();
-        if phase == self.last_phase {
-            return;
+        if phase != self.last_phase {
+            self.on_phase_change(phase);
         }
+    }
+
+    /// Records and announces the replica's new phase.
+    fn on_phase_change(&mut self, phase: Phase) {
+        // A node that has just joined can act as a donor. Tell the joining peers right away, because donors are scarce
+        // while a large mesh starts up.
         if self.last_phase == Phase::Joining {
-            // When a large mesh starts, these wait for a free donor.
             self.members.exchange_with_joining(self.ctx.now);
         }
+
         self.last_phase = phase;
         self.observer.has_changes = true;
         match phase {
@@ -496,27 +602,28 @@ impl Node {
     }
 }
 
-/// What hosts and the simulator read from a node.
+/// Accessors for hosts and the simulator.
 impl Node {
-    /// Returns the replica ID of the node.
+    /// Returns the node's current replica ID.
     #[must_use]
     pub const fn replica_id(&self) -> ReplicaId {
         self.ctx.replica_id
     }
 
-    /// Returns the phase of the replica.
+    /// Returns the replica's phase.
     #[must_use]
     pub fn phase(&self) -> Phase {
         self.repair.phase()
     }
 
-    /// Returns whether replica, load and links have not changed for some seconds. Named registers do not count.
+    /// Returns whether the replica, load and links have been unchanged for several seconds. Changes to named registers
+    /// do not count as activity.
     #[must_use]
     pub fn is_idle(&self) -> bool {
         self.pace.is_idle(self.ctx.now)
     }
 
-    /// Returns the state of the local clock.
+    /// Returns how the local clock compares with the peers' clocks.
     #[must_use]
     pub const fn clock(&self) -> ClockState {
         self.clock.state()
@@ -534,7 +641,7 @@ impl Node {
         &self.logs.replica
     }
 
-    /// Returns the vector.
+    /// Returns the version vector.
     #[must_use]
     pub const fn vector(&self) -> &VersionVector {
         &self.logs.vector
@@ -546,19 +653,19 @@ impl Node {
         self.components().status(now)
     }
 
-    /// Returns the summary that the node sends to its peers, without workers.
+    /// Returns the summary that the node sends to its peers, without the worker rows.
     #[must_use]
     pub fn summary(&self, now: MonoTime) -> Summary {
         self.components().summary(now)
     }
 
-    /// Returns all data about the mesh. O(holders).
+    /// Returns everything that the node knows about the mesh. Visits every keyspace of every worker.
     #[must_use]
     pub fn view(&self, now: MonoTime) -> MeshView {
         self.components().view(now)
     }
 
-    /// Returns one page of the replica. The work is bounded by the size of the page and the number of replica IDs.
+    /// Returns one page of a replica dump. The cost is bounded by the page size and the number of replica IDs.
     #[must_use]
     pub fn inspect(&self, query: &Query) -> Page {
         pages::page(&self.components(), query)
@@ -578,240 +685,258 @@ impl Node {
         }
     }
 
-    /// Returns the role of the gateway for a worker's feed.
+    /// Returns this gateway's role for a worker's feed.
     #[must_use]
     pub fn feed_role(&self, worker: &WorkerId) -> Role {
         self.events.role(worker)
     }
 
-    /// Test hook for real processes: from now on, placements are counted as applied but not applied. Repair does not
-    /// correct this.
+    /// Injects a fault for end-to-end tests: from now on, placements advance the version vector without changing the
+    /// replica. Repair does not restore them.
     #[cfg(feature = "mutants")]
     pub const fn lose_placements(&mut self) {
         self.logs.loses_placements = true;
     }
 
-    /// Returns the retained ops of the node's own log from number `from` on, for the simulator's record of all ops.
+    /// Returns the retained ops that this node wrote, starting at sequence number `from`. The simulator uses this to
+    /// record every op.
     #[must_use]
     pub fn own_ops(&self, from: u64) -> Vec<(u64, Op)> {
         let replica_id = self.ctx.replica_id;
-        let ops = self.logs.gateways.retained_from(&replica_id, from);
-        ops.map(|op| {
-            (
-                op.position,
-                decode_op(&op.bytes, replica_id).expect("an own op decodes"),
-            )
-        })
-        .collect()
+        self.logs
+            .gateways
+            .retained_from(&replica_id, from)
+            .map(|retained| {
+                let op = decode_op(&retained.bytes, replica_id).expect("this node encoded the op");
+                (retained.position, op)
+            })
+            .collect()
     }
 
-    /// Returns the bytes of retained ops, for the simulator.
+    /// Returns the total size of the ops that are retained to serve pulls.
     #[must_use]
     pub const fn retained_bytes(&self) -> usize {
         self.logs.gateways.retained_bytes() + self.logs.feeds.retained_bytes()
     }
 
-    /// Returns the number of ops that were received and wait, for the simulator.
+    /// Returns the number of received ops that cannot be applied yet.
     #[must_use]
     pub const fn held_ops(&self) -> u64 {
         self.logs.gateways.held_ops() + self.logs.feeds.held_ops()
     }
 
-    /// Returns the bytes of ops that were received and wait, for the simulator.
+    /// Returns the total size of the received ops that cannot be applied yet.
     #[must_use]
     pub const fn held_bytes(&self) -> usize {
         self.logs.gateways.held_bytes() + self.logs.feeds.held_bytes()
     }
 
-    /// Returns whether an op waits until the local clock reaches its timestamp, for the simulator.
+    /// Returns whether any op is waiting for the local clock to catch up with its timestamp.
     #[must_use]
     pub fn waits_for_clock(&self) -> bool {
         self.logs.waits_for_clock(&self.ctx)
     }
 }
 
-/// Passes each received frame to the component that handles it.
+/// Decoding and dispatching received frames.
 impl Node {
+    /// Decodes and handles a frame from a linked peer.
+    ///
+    /// A peer is *accepted* once it has sent an exchange with the right cluster name. Until then, only exchanges and
+    /// refusals are processed.
     fn on_received(&mut self, from: ReplicaId, frame: &Bytes) {
         if self.members.get(from).is_none() {
             return;
         }
-        let message = match Message::decode(frame) {
-            Ok(message) => message,
+
+        match Message::decode(frame) {
+            Ok(Message::Exchange(exchange)) => {
+                self.on_exchange(from, &exchange);
+                self.observer
+                    .directory
+                    .on_exchange(self.ctx.now, &self.members, from);
+            }
+            Ok(Message::OtherCluster(refusal)) => self.on_cluster_refusal(from, &refusal),
+            Ok(Message::MeshFull(_)) => {
+                self.members.mesh_full_refusal = Some((from, self.ctx.now));
+                self.pace.record_activity(self.ctx.now);
+            }
+            Ok(message) if self.members.is_accepted(from) => self.on_message(from, message),
+            // An early frame is not an error, because other traffic classes can overtake the first exchange.
+            Ok(_) => {}
+
             Err(RefuseFrame::NewerVersion { got }) => {
-                return self
-                    .ctx
+                self.ctx
                     .record_event(MeshEvent::NewerVersion { peer: from, got });
             }
-            Err(RefuseFrame::Malformed { offset }) => return self.ctx.malformed(from, offset),
-        };
-        if let Message::Exchange(exchange) = message {
-            self.on_exchange(from, &exchange);
-            self.observer
-                .directory
-                .on_exchange(self.ctx.now, &self.members, from);
-        } else if let Message::OtherCluster(message) = message {
-            self.on_refusal(from, &message);
-        } else if let Message::MeshFull(_) = message {
-            self.members.full_peer = Some((from, self.ctx.now));
-            self.pace.record_activity(self.ctx.now);
-        } else if self.members.is_accepted(from) {
-            // Frames of another class can overtake the first exchange. They are ignored.
-            self.on_message(from, message);
+            Err(RefuseFrame::Malformed { offset }) => self.ctx.reject_frame_at(from, offset),
         }
     }
 
+    /// Dispatches a message from an accepted peer. An invalid message closes the link.
     fn on_message(&mut self, from: ReplicaId, message: Message) {
-        let (ctx, logs) = (&mut self.ctx, &mut self.logs);
+        let Self {
+            ctx,
+            logs,
+            members,
+            repair,
+            ..
+        } = self;
+
         match message {
+            // Already handled by `on_received`.
             Message::Exchange(_) | Message::OtherCluster(_) | Message::MeshFull(_) => {}
-            Message::Ops(ops) => {
-                if !ops.loads.is_empty() {
-                    self.pace.record_activity(ctx.now);
-                }
-                let is_live = self.members.is_live(from);
-                self.loads.on_rows(ctx, from, &ops.loads, is_live);
-                self.loads.on_registers(ctx, from, &ops.registers, is_live);
-                if !self.loads.on_pending(ctx, from, &ops.pending, is_live) {
-                    ctx.malformed(from, 0);
-                } else if let Err(error) = logs.on_ops(ctx, from, *ops) {
-                    ctx.malformed(from, error.offset);
-                }
-            }
+
+            Message::Ops(frame) => self.on_ops(from, *frame),
             Message::Pull(pull) => {
                 if !logs.on_pull(ctx, from, &pull) {
-                    ctx.malformed(from, 0);
+                    ctx.reject_frame(from);
                 }
             }
-            Message::Trimmed(trimmed) => match logs.on_trimmed(from, &trimmed) {
-                Some(gone) => {
-                    if !gone.replica_ids.is_empty() {
-                        self.repair
-                            .on_trimmed(ctx, logs, &self.members, from, gone.replica_ids);
-                    }
-                    gone.feeds
-                        .into_iter()
-                        .for_each(|worker| self.events.fetch_feed(ctx, worker, from));
-                }
-                None => ctx.malformed(from, 0),
-            },
+            Message::Trimmed(trimmed) => self.on_trimmed(from, &trimmed),
             Message::ContentRequest(request) => {
                 if !logs.on_content_request(ctx, from, &request) {
-                    ctx.malformed(from, 0);
+                    ctx.reject_frame(from);
                 }
             }
-            Message::Content(content) => {
-                self.repair.on_content(from, content.chunks.len());
-                match logs.on_content(ctx, from, &content) {
-                    Ok(true) => self.repair.start(ctx, logs, from, RepairReason::Unresolved),
-                    Ok(false) => {}
-                    Err(error) => ctx.malformed(from, error.offset),
-                }
-            }
+            Message::Content(content) => self.on_content(from, &content),
+
             Message::RepairRequest(request) => {
-                self.repair
-                    .on_request(ctx, logs, &self.members, from, &request)
+                repair.on_request(ctx, logs, members, from, &request);
             }
-            Message::RepairReply(reply) => {
-                self.repair
-                    .on_reply(ctx, logs, &mut self.members, from, &reply)
+            Message::RepairReply(reply) => repair.on_reply(ctx, logs, members, from, &reply),
+            Message::RepairDeferred(deferral) => {
+                repair.on_deferred(ctx, logs, members, from, &deferral);
             }
-            Message::RepairDeferred(message) => {
-                self.repair
-                    .on_deferred(ctx, logs, &mut self.members, from, &message)
-            }
-            Message::RepairEnd(end) => self.repair.on_end(&mut self.members, from, &end),
+            Message::RepairEnd(end) => repair.on_end(members, from, &end),
+
             Message::TransferRequest(request) => {
-                self.events
-                    .on_request(ctx, logs, &mut self.repair.donor.budget, from, &request);
+                let budget = &mut repair.donor.budget;
+                self.events.on_request(ctx, logs, budget, from, &request);
             }
             Message::TransferChunk(chunk) => self.events.on_chunk(ctx, logs, from, &chunk),
+
             Message::Summary(summary) => {
                 if !self.observer.on_summary(ctx.now, from, *summary) {
-                    ctx.malformed(from, 0);
+                    ctx.reject_frame(from);
                 }
             }
+        }
+    }
+
+    /// Handles a frame of pushed or pulled ops, along with any soft state that it carries.
+    fn on_ops(&mut self, from: ReplicaId, frame: Ops) {
+        let Self { ctx, loads, .. } = self;
+        if !frame.loads.is_empty() {
+            self.pace.record_activity(ctx.now);
+        }
+
+        let is_live = self.members.is_live(from);
+        loads.on_loads(ctx, from, &frame.loads, is_live);
+        loads.on_registers(ctx, from, &frame.registers, is_live);
+        if !loads.on_pending(ctx, from, &frame.pending, is_live) {
+            return ctx.reject_frame(from);
+        }
+
+        if let Err(error) = self.logs.on_ops(ctx, from, frame) {
+            ctx.reject_frame_at(from, error.offset);
+        }
+    }
+
+    /// Handles a peer's reply that it no longer retains the ops we pulled. Gateway logs fall back to a repair session,
+    /// and feeds to a full state transfer.
+    fn on_trimmed(&mut self, from: ReplicaId, trimmed: &Trimmed) {
+        let Self { ctx, logs, .. } = self;
+        let Some(missing) = logs.on_trimmed(from, trimmed) else {
+            return ctx.reject_frame(from);
+        };
+
+        if !missing.replica_ids.is_empty() {
+            self.repair
+                .on_trimmed(ctx, logs, &self.members, from, missing.replica_ids);
+        }
+        for worker in missing.feeds {
+            self.events.fetch_feed(ctx, worker, from);
+        }
+    }
+
+    /// Handles chain content, the block hashes that ops refer to. Falls back to a repair session if the peer cannot
+    /// supply hashes that an op needs.
+    fn on_content(&mut self, from: ReplicaId, content: &Content) {
+        let Self { ctx, logs, .. } = self;
+        self.repair.on_content(from, content.chunks.len());
+
+        match logs.on_content(ctx, from, content) {
+            Ok(needs_repair) => {
+                if needs_repair {
+                    self.repair.start(ctx, logs, from, RepairReason::Unresolved);
+                }
+            }
+            Err(error) => ctx.reject_frame_at(from, error.offset),
         }
     }
 }
 
-/// Exchanges: each gateway sends every peer its clock, phase, digest and the changed part of its vector. It does so
-/// four times a second while these change, and otherwise with each heartbeat.
+/// Sending and receiving exchanges.
 ///
-/// Exchanges reveal gaps (the peer counts ops that are missing here), clocks that are wrong, and replicas that differ
-/// although their vectors are equal. Entries of feeds that this gateway does not read follow only every few seconds:
-/// the gateways that read them report every change.
-///
-/// With 2,000 busy feeds and 64 gateways, the longer period for feeds reduces the traffic of
-/// exchanges by a factor of about 30. Exchanges also contain a digest of each feed that changed. If
-/// two states of a feed have the same key but different digests, this is reported, and the
-/// publisher opens a generation.
+/// A gateway sends each peer an exchange about four times a second while its state is changing, and once per heartbeat
+/// otherwise. Exchanges reveal missed ops, wrong clocks, and replicas that differ despite equal version vectors. Each
+/// feed position comes with a digest, which also reveals conflicting states at the same position.
 impl Node {
-    /// Sends an exchange.
+    fn send_due_exchanges(&mut self) {
+        let heartbeat = self.pace.heartbeat(self.ctx.now);
+        for peer in self.members.take_due_exchanges(&mut self.ctx, heartbeat) {
+            self.send_exchange(peer);
+        }
+    }
+
+    /// Sends a peer an exchange with the version vector entries that changed since the previous one.
     fn send_exchange(&mut self, to: ReplicaId) {
-        let phase = self.repair.phase();
-        let reported = if mutant::is_active("advertises-while-dirty") && phase == Phase::Dirty {
-            Phase::Clean
-        } else {
-            phase
-        };
-        let digest = self.logs.replica.digest().0.to_be_bytes();
-        let groups = self.members.groups();
+        let now = self.ctx.now;
+        let vector = &self.logs.vector;
+        let size_factor = self.members.size_factor();
         let Some(peer) = self.members.peers.get_mut(&to) else {
             return;
         };
-        let (replica_ids, replica_ids_sent) = self
-            .logs
-            .vector
-            .replica_ids_since(peer.sent.replica_ids, REPLICA_IDS_PER_FRAME);
-        // Entries of all feeds follow only every few seconds, those of feeds that this gateway reads with every
-        // exchange.
-        let own = peer.sent.feeds_at > self.ctx.now;
-        let sent = if own {
-            &mut peer.sent.own_feeds
+        let last_received = peer.last_exchange;
+
+        let (positions, positions_version) =
+            vector.replica_ids_since(peer.sent.replica_ids, REPLICA_IDS_PER_FRAME);
+        peer.sent.replica_ids = positions_version;
+        let (feeds, feeds_version) = next_feed_rows(vector, &mut peer.sent, to, now, size_factor);
+
+        // If the changes did not fit in one frame, send the rest right away.
+        if positions_version < vector.version() || feeds_version < vector.version() {
+            self.members.schedule_exchange(to, now);
+        }
+
+        // Only a clean replica advertises its digest, because only then should equal vectors mean equal digests (R14).
+        let mut phase = self.repair.phase();
+        if mutant::is_active("advertises-while-dirty") && phase == Phase::Dirty {
+            phase = Phase::Clean;
+        }
+        let digest = if phase == Phase::Clean {
+            ByteBuf::from(self.logs.replica.digest().0.to_be_bytes())
         } else {
-            &mut peer.sent.feeds
+            ByteBuf::new()
         };
-        let (feeds, feeds_sent) = self.logs.vector.feeds_since(*sent, FEEDS_PER_FRAME, own);
-        *sent = feeds_sent;
-        let version = self.logs.vector.version();
-        if !own && feeds_sent == version {
-            let is_first = peer.sent.feeds_at == MonoTime::default();
-            let periods = if is_first {
-                1 + to.0 as u64 % groups
-            } else {
-                groups
-            };
-            (peer.sent.own_feeds, peer.sent.feeds_at) =
-                (version, self.ctx.now.plus_ms(periods * OTHER_FEEDS_MS));
-        }
-        let row = |(worker, key, digest)| FeedRow::new(worker, Some(key), digest);
-        let feeds = feeds.into_iter().map(row).collect();
-        peer.sent.replica_ids = replica_ids_sent;
-        let last = peer.last;
-        if replica_ids_sent < version || feeds_sent < version {
-            // The rest of a long vector follows at once.
-            self.members.schedule_exchange(to, self.ctx.now);
-        }
+
         let exchange = Exchange {
             name: self.config.name.to_string(),
             cluster: self.config.cluster.clone(),
             block_bytes: self.config.block_bytes,
             wall_ms: self.ctx.wall.0,
-            mono_us: self.ctx.now.us.max(1),
-            echo_us: last.map_or(0, |last| last.mono_us),
-            held_us: last.map_or(0, |last| self.ctx.now.us.saturating_sub(last.at.us)),
-            phase: reported as u8,
-            digest: ByteBuf::from(if reported == Phase::Clean {
-                digest.to_vec()
-            } else {
-                Vec::new()
-            }),
-            vector: self.logs.vector.hash(),
-            watermark: self.logs.vector.watermark().into(),
-            replica_ids: ByteBuf::from(encode_replica_ids(replica_ids)),
+            // Each side echoes the other's clock to measure the round trip. Zero is reserved for "nothing to echo".
+            mono_us: now.us.max(1),
+            echo_us: last_received.map_or(0, |last| last.mono_us),
+            held_us: last_received.map_or(0, |last| now.us.saturating_sub(last.received_at.us)),
+            phase: phase as u8,
+            digest,
+            vector: vector.hash(),
+            watermark: vector.watermark().into(),
+            replica_ids: ByteBuf::from(encode_positions(positions)),
             feeds,
-            content: self.logs.content.to_confirm(to),
+            content: self.logs.content.acks_for(to),
             reads_events: self.events.can_read_any(),
             leaves: self.workers.has_left,
             #[cfg(feature = "next-wire")]
@@ -821,109 +946,127 @@ impl Node {
             .send(to, Class::Control, &Message::Exchange(Box::new(exchange)));
     }
 
-    /// Handles an exchange. The first one decides whether the peer is accepted.
+    /// Validates an exchange, and compares the peer's clock, version vector and digest with ours. The first exchange on
+    /// a link also serves as the handshake.
     fn on_exchange(&mut self, from: ReplicaId, exchange: &Exchange) {
-        let (Ok(name), Some(phase), Some(replica_ids), Some(digest)) = (
+        let (Ok(name), Some(phase), Some(positions), Ok(digest)) = (
             GatewayName::new(&exchange.name),
             Phase::ALL.get(usize::from(exchange.phase)).copied(),
-            decode_replica_ids(&exchange.replica_ids),
+            decode_positions(&exchange.replica_ids),
             decode_digest(&exchange.digest),
         ) else {
-            return self.ctx.malformed(from, 0);
+            return self.ctx.reject_frame(from);
         };
         if exchange.cluster != self.config.cluster {
-            return self.refuse(from, name, &exchange.cluster);
+            return self.refuse_other_cluster(from, name, &exchange.cluster);
         }
-        // A gateway below its watermark takes a new replica ID. A wrong watermark would end all replica IDs of the
-        // mesh.
-        if ReplicaId::from(exchange.watermark) >= from {
-            return self.ctx.malformed(from, 0);
+
+        // A correct peer is always above its own watermark. Adopting a bogus watermark could force every gateway in the
+        // mesh to take a new replica ID.
+        let watermark = ReplicaId::from(exchange.watermark);
+        if watermark >= from {
+            return self.ctx.reject_frame(from);
         }
-        if !self.accept(from, name, exchange.block_bytes) {
+
+        if !self.accept_peer(from, name, exchange.block_bytes) {
             return;
         }
-        self.read_clock(from, exchange);
-        if exchange.echo_us > 0 {
-            // The peer has received an exchange of this gateway, and accepted it.
-            self.logs.open_push(self.ctx.now, from);
+        self.record_peer_clock(from, exchange);
+        self.record_peer_state(from, exchange, phase, digest);
+
+        self.logs.raise_watermark(&mut self.ctx, watermark);
+        if !self.compare_vectors(from, &positions, &exchange.feeds) {
+            return self.ctx.reject_frame(from);
         }
-        let (at, mono_us) = (self.ctx.now, exchange.mono_us);
-        let (vector, reads_events, leaves) =
-            (exchange.vector, exchange.reads_events, exchange.leaves);
-        if let Some(peer) = self.members.peers.get_mut(&from) {
-            peer.has_accepted |= exchange.echo_us > 0;
-            // These decide whether the peer can own feeds.
-            let before = peer.last.map(|it| (it.phase, it.reads_events, it.leaves));
-            if before != Some((phase, reads_events, leaves)) {
-                self.pace.record_activity(at);
-            }
-            peer.last = Some(LastExchange {
-                at,
-                mono_us,
-                phase,
-                digest,
-                vector,
-                reads_events,
-                leaves,
-            });
-        }
-        self.logs
-            .raise_watermark(&mut self.ctx, exchange.watermark.into());
-        if !self.read_vector(from, &replica_ids, &exchange.feeds) {
-            return self.ctx.malformed(from, 0);
-        }
-        self.logs.content.confirm(from, exchange.content);
+        self.logs.content.on_acks(from, exchange.content);
         self.compare_digests(from);
     }
 
-    fn refuse(&mut self, peer: ReplicaId, name: GatewayName, theirs: &str) {
-        let theirs: String = theirs
-            .chars()
-            .filter(|c| !c.is_control())
-            .take(64)
-            .collect();
-        if self.config.expect_peers && !self.members.has_met {
-            // Both sides refuse each other at the same time, so the peer's refusal may not arrive.
-            self.members.refused = Some(theirs.clone());
+    /// Stores what a peer reported in an exchange, and starts pushing to the peer once it has accepted us.
+    fn record_peer_state(
+        &mut self,
+        from: ReplicaId,
+        exchange: &Exchange,
+        phase: Phase,
+        digest: Option<Digest>,
+    ) {
+        let now = self.ctx.now;
+        let Some(peer) = self.members.peers.get_mut(&from) else {
+            return;
+        };
+
+        // An echo of our clock proves that the peer received and accepted one of our exchanges.
+        if exchange.echo_us > 0 {
+            peer.has_accepted_us = true;
+            self.logs.start_pushing_to(now, from);
+        }
+
+        // These fields determine whether the peer can own feeds. If they change, maintenance has to reassign owners.
+        let is_eligibility_unchanged = peer.last_exchange.is_some_and(|previous| {
+            previous.phase == phase
+                && previous.reads_events == exchange.reads_events
+                && previous.is_leaving == exchange.leaves
+        });
+        if !is_eligibility_unchanged {
+            self.pace.record_activity(now);
+        }
+
+        peer.last_exchange = Some(LastExchange {
+            received_at: now,
+            mono_us: exchange.mono_us,
+            phase,
+            digest,
+            vector_hash: exchange.vector,
+            reads_events: exchange.reads_events,
+            is_leaving: exchange.leaves,
+        });
+    }
+
+    /// Tells a peer that it belongs to a different cluster, and closes the link.
+    fn refuse_other_cluster(&mut self, peer: ReplicaId, name: GatewayName, their_cluster: &str) {
+        let theirs = sanitize_cluster_name(their_cluster);
+
+        // The peer is refusing us at the same time, but its message may not arrive before the link closes. If we have
+        // found no other peer, record that refusal now.
+        if self.config.expect_peers && !self.members.has_met_peer {
+            self.members.refused_by_cluster = Some(theirs.clone());
         }
         self.ctx
             .record_event(MeshEvent::OtherCluster { peer, name, theirs });
-        let cluster = self.config.cluster.clone();
-        self.ctx.send(
-            peer,
-            Class::Control,
-            &Message::OtherCluster(OtherCluster { cluster }),
-        );
+
+        let refusal = Message::OtherCluster(OtherCluster {
+            cluster: self.config.cluster.clone(),
+        });
+        self.ctx.send(peer, Class::Control, &refusal);
         self.ctx.output(Output::Close { peer });
     }
 
-    /// Handles a refusal by a peer of another cluster.
-    fn on_refusal(&mut self, peer: ReplicaId, message: &OtherCluster) {
-        let theirs: String = message
-            .cluster
-            .chars()
-            .filter(|c| !c.is_control())
-            .take(64)
-            .collect();
-        self.members.refused = Some(theirs.clone());
+    /// Handles being refused by a peer from a different cluster.
+    fn on_cluster_refusal(&mut self, peer: ReplicaId, refusal: &OtherCluster) {
+        let theirs = sanitize_cluster_name(&refusal.cluster);
+        self.members.refused_by_cluster = Some(theirs.clone());
         self.ctx.record_event(MeshEvent::RefusedBy { peer, theirs });
         self.ctx.output(Output::Close { peer });
     }
 
-    /// Returns whether the peer takes part from now on.
-    fn accept(&mut self, from: ReplicaId, name: GatewayName, block_bytes: u32) -> bool {
+    /// Accepts a peer into the mesh, if it is not accepted already. Returns `false` if the peer is not linked.
+    fn accept_peer(&mut self, from: ReplicaId, name: GatewayName, block_bytes: u32) -> bool {
         let Some(peer) = self.members.peers.get_mut(&from) else {
             return false;
         };
         if peer.is_accepted() {
             return true;
         }
-        self.logs.content.open(from);
-        self.observer.has_changes = true;
+
+        // Setting the name marks the peer as accepted. Reply immediately, so that the peer knows it can start pushing.
         peer.name = Some(name.clone());
         self.members.schedule_exchange(from, self.ctx.now);
-        self.members.has_met = true;
-        self.members.refused = None;
+        self.members.has_met_peer = true;
+        self.members.refused_by_cluster = None;
+        self.logs.content.add_peer(from);
+        self.observer.has_changes = true;
+
+        // Report misconfigurations that do not prevent replication.
         if name == self.config.name {
             self.ctx.record_event(MeshEvent::SameName {
                 peer: from,
@@ -940,76 +1083,90 @@ impl Node {
         true
     }
 
-    fn read_clock(&mut self, from: ReplicaId, exchange: &Exchange) {
+    /// Records the round-trip time and the peer's wall clock from an exchange, and rechecks the local clock if
+    /// necessary.
+    fn record_peer_clock(&mut self, from: ReplicaId, exchange: &Exchange) {
         let now = self.ctx.now;
-        let travelled = now
-            .us
-            .checked_sub(exchange.echo_us)
-            .and_then(|us| us.checked_sub(exchange.held_us));
-        if let Some(rtt_us) = travelled.filter(|_| exchange.echo_us > 0) {
-            self.clock.read(now, from, WallMs(exchange.wall_ms), rtt_us);
+        if let Some(rtt_us) = round_trip_us(now, exchange) {
+            self.clock
+                .record_reading(now, from, WallMs(exchange.wall_ms), rtt_us);
             if let Some(peer) = self.members.peers.get_mut(&from) {
                 peer.rtt_us = Some(rtt_us);
             }
         }
-        // A median for each exchange would take time in proportion to the square of the mesh.
+
+        // The check takes a median over all peers, so running it for every exchange would be quadratic in the mesh
+        // size.
         if !self.clock.is_confirmed_by(&self.ctx, from) {
-            self.clock
-                .compare(&mut self.ctx, |peer| self.members.is_live(peer));
+            self.check_clock_skew();
         }
     }
 
-    /// Records which ops the peer has and this node does not. Returns `false` if a feed entry is invalid.
-    fn read_vector(
+    /// Compares a peer's version vector entries with ours. Wherever the peer is ahead, its position is recorded as a
+    /// *claim*, so that the missing ops can be pulled from it.
+    ///
+    /// Returns `false` if a feed entry is invalid.
+    fn compare_vectors(
         &mut self,
         from: ReplicaId,
-        replica_ids: &[(ReplicaId, u64)],
+        positions: &[(ReplicaId, u64)],
         feeds: &[FeedRow],
     ) -> bool {
-        for (replica_id, seq) in replica_ids {
-            let own = self.logs.vector.seq(*replica_id);
-            if *replica_id == self.ctx.replica_id && *seq > own {
-                self.ctx.request_replica_id(NewReplicaId::Restored, 0);
+        let Self { ctx, logs, .. } = self;
+
+        for &(writer, seq) in positions {
+            // If the peer has more of our ops than we remember writing, this process was restored from a snapshot (R3).
+            if writer == ctx.replica_id && seq > logs.vector.seq(writer) {
+                ctx.request_replica_id(NewReplicaId::Restored, 0);
                 return true;
             }
-            if *seq > own && *replica_id > self.logs.vector.watermark() {
-                self.logs
-                    .gateways
-                    .claim(self.ctx.now, from, replica_id, *seq);
+
+            if logs.vector.is_behind(writer, seq) {
+                logs.gateways.record_claim(ctx.now, from, &writer, seq);
             } else {
-                self.logs.gateways.forget_claim(from, replica_id);
+                logs.gateways.forget_claim(from, &writer);
             }
         }
+
         for row in feeds {
-            let Some((worker, Some(key))) = row.read() else {
+            let Some((worker, Some(key))) = row.parse() else {
                 return false;
             };
-            self.logs
-                .on_feed_position(&self.ctx, from, &worker, key, row.digest);
+            logs.on_feed_position(ctx, from, &worker, key, row.digest);
         }
         true
     }
 
-    /// Equal clean vectors must have equal digests (I1). Otherwise an op was lost with its writer, or there is a bug.
-    ///
-    /// A lost op can also keep the vectors different: a new incarnation removes the entry of the worker's feed, and no
-    /// peer can pull that removal. So a difference that does not change starts a session, too (I10).
+    /// Starts a repair session if a peer's replica differs from ours in a way that pulling ops will not fix.
     fn compare_digests(&mut self, from: ReplicaId) {
         let Some(peer) = self.members.peers.get_mut(&from) else {
             return;
         };
-        let Some(last) = peer.last else { return };
-        let own = self.logs.replica.digest();
-        let differs = self.repair.phase() == Phase::Clean
-            && last.phase == Phase::Clean
-            && last.digest != Some(own);
-        let digests = last.digest.filter(|_| differs).map(|theirs| [own, theirs]);
-        let is_stuck = peer.track_difference(digests, self.ctx.now);
-        let is_mismatch = differs && last.vector == self.logs.vector.hash();
+        let Some(theirs) = peer.last_exchange else {
+            return;
+        };
+
+        let our_digest = self.logs.replica.digest();
+        let both_clean = self.repair.phase() == Phase::Clean && theirs.phase == Phase::Clean;
+        let has_diverged = both_clean && theirs.digest != Some(our_digest);
+
+        // Clean replicas with equal version vectors must have equal digests (I1). A mismatch means that an op was lost
+        // when its writer failed, or that there is a bug.
+        let is_mismatch = has_diverged && theirs.vector_hash == self.logs.vector.hash();
         if is_mismatch {
             self.ctx
                 .record_event(MeshEvent::DigestMismatch { peer: from });
         }
+
+        // A lost op can also keep the vectors apart forever. For example, an engine restart removes the feed's entry,
+        // and a removal cannot be pulled. To guarantee convergence (I10), also repair any difference that stops
+        // changing.
+        let digests = match theirs.digest {
+            Some(their_digest) if has_diverged => Some([our_digest, their_digest]),
+            _ => None,
+        };
+        let is_stuck = peer.track_divergence(digests, self.ctx.now);
+
         if is_mismatch || (is_stuck && !self.waits_for_clock()) {
             self.repair
                 .on_mismatch(&mut self.ctx, &self.logs, &self.members, from);
@@ -1017,15 +1174,68 @@ impl Node {
     }
 }
 
-/// Returns `Some(None)` for an empty digest and `None` for an invalid one.
-fn decode_digest(bytes: &[u8]) -> Option<Option<Digest>> {
-    if bytes.is_empty() {
-        return Some(None);
+/// Selects the feed positions for the next exchange with `peer`, and advances the cursors in `sent`. Also returns the
+/// vector version that the rows bring the peer up to.
+///
+/// Most exchanges only cover the feeds that this gateway subscribes to, since the other feeds are announced by their
+/// subscribers. All feeds are covered once every `size_factor` periods. With 2,000 busy feeds and 64 gateways, this
+/// reduces exchange traffic about 30-fold.
+fn next_feed_rows(
+    vector: &VersionVector,
+    sent: &mut SentVersionVector,
+    peer: ReplicaId,
+    now: MonoTime,
+    size_factor: u64,
+) -> (Vec<FeedRow>, u64) {
+    if now < sent.all_feeds_due_at {
+        let (rows, version) = vector.subscribed_feeds_since(sent.subscribed_feeds, FEEDS_PER_FRAME);
+        sent.subscribed_feeds = version;
+        return (rows, version);
     }
-    bytes
-        .try_into()
-        .ok()
-        .map(|bytes| Some(Digest(u128::from_be_bytes(bytes))))
+
+    let (rows, version) = vector.feeds_since(sent.all_feeds, FEEDS_PER_FRAME);
+    sent.all_feeds = version;
+
+    let is_round_complete = version == vector.version();
+    if is_round_complete {
+        // Stagger the first interval by peer, so that later rounds do not all come due together.
+        let is_first_round = sent.all_feeds_due_at == MonoTime::default();
+        let periods = if is_first_round {
+            1 + peer.0 as u64 % size_factor
+        } else {
+            size_factor
+        };
+        sent.all_feeds_due_at = now.plus_ms(periods * ALL_FEEDS_PERIOD_MS);
+        sent.subscribed_feeds = version;
+    }
+    (rows, version)
+}
+
+/// Computes the round-trip time from the timestamp that an exchange echoes, excluding the time that the peer held it.
+/// Returns `None` if there is no plausible echo.
+fn round_trip_us(now: MonoTime, exchange: &Exchange) -> Option<u64> {
+    if exchange.echo_us == 0 {
+        return None;
+    }
+
+    let since_sent_us = now.us.checked_sub(exchange.echo_us)?;
+    since_sent_us.checked_sub(exchange.held_us)
+}
+
+/// Makes a peer's cluster name safe to display, by removing control characters and truncating it.
+fn sanitize_cluster_name(name: &str) -> String {
+    name.chars()
+        .filter(|c| !c.is_control())
+        .take(CLUSTER_NAME_CHARS_MAX)
+        .collect()
+}
+
+/// Decodes the optional digest in an exchange, which must be either empty or 16 bytes long.
+fn decode_digest(bytes: &[u8]) -> Result<Option<Digest>, TryFromSliceError> {
+    if bytes.is_empty() {
+        return Ok(None);
+    }
+    Ok(Some(Digest(u128::from_be_bytes(bytes.try_into()?))))
 }
 
 #[cfg(test)]

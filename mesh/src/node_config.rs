@@ -1,27 +1,28 @@
-//! Configuration of a node.
+//! The identity and protocol settings that a node is created with.
 
 use covey_crdt::id::GatewayName;
 use covey_crdt::keyspace::HashKeyId;
 
-/// Configuration of a node.
+/// A node's configuration.
 #[derive(Clone, Debug)]
 pub struct NodeConfig {
-    /// Name of the gateway.
+    /// The gateway's name.
     pub name: GatewayName,
-    /// Name of the cluster. Gateways of different clusters do not communicate.
+    /// The cluster name. Gateways refuse peers from other clusters.
     pub cluster: String,
-    /// Id of the hash key.
+    /// Identifies the key used to hash blocks.
     pub key_id: HashKeyId,
-    /// Bytes per block for text. If gateways differ, their coverage of text does not match.
+    /// Block size for text prompts, in bytes. Gateways with different block sizes cannot use each other's text
+    /// coverage.
     pub block_bytes: u32,
-    /// Time after which an untouched placement expires, in milliseconds.
+    /// How long a placement lasts without being reused, in milliseconds.
     pub placement_ttl_ms: u64,
-    /// Whether peers are expected. If not, the node is ready at once.
+    /// Whether the node should wait for peers at startup. If not, it is ready immediately.
     pub expect_peers: bool,
 }
 
 impl NodeConfig {
-    /// Returns the configuration of a node without peers, with blocks of 256 bytes and placements that last an hour.
+    /// Returns the configuration for a standalone node, with 256-byte blocks and a placement TTL of one hour.
     #[must_use]
     pub fn new(name: GatewayName) -> Self {
         Self {

@@ -1,4 +1,6 @@
-//! Actions that a node requests from its host.
+//! The outputs of the protocol state machine: actions that a node asks its host to perform.
+//!
+//! See the [crate documentation](crate) for terms such as replica ID, feed and subscriber.
 
 use bytes::Bytes;
 use covey_crdt::change::Change;
@@ -9,19 +11,20 @@ use crate::events::feed::Role;
 use crate::input::{Load, PendingHashes, Register};
 use crate::observe::mesh_event::MeshEvent;
 
-/// Reason for a new replica ID. The host closes all links and calls
-/// [`Node::adopt_replica_id`](crate::node::Node::adopt_replica_id) with a new id. The node keeps its replica, except
-/// after [`Self::ClockStepped`].
+/// Why a node needs a new replica ID.
+///
+/// The host must close all links and call [`Node::adopt_replica_id`](crate::node::Node::adopt_replica_id). The node
+/// keeps its replica, except after [`Self::ClockStepped`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum NewReplicaId {
-    /// The wall clock stepped back behind timestamps that were already issued or applied (rule d, R8).
+    /// The wall clock jumped back past timestamps that were already issued or applied (R8).
     ClockStepped,
-    /// A peer's vector counts more ops of this replica ID than the node wrote: the process was restored from a snapshot
-    /// (R3).
+    /// A peer has more ops from this replica ID than the node remembers writing, so the process must have been restored
+    /// from a snapshot (R3).
     Restored,
-    /// A second process runs with this replica ID: the machine was cloned (P16).
+    /// Another process is using this replica ID, because the machine was cloned (P16).
     Cloned,
-    /// This replica ID is at or below the watermark of the vectors (P14).
+    /// This replica ID is so old that version vectors no longer track it (P14).
     BelowWatermark,
 }
 
@@ -38,10 +41,10 @@ impl NewReplicaId {
     }
 }
 
-/// Command for the component that reads engine events.
+/// A command for the host's KV event subscribers.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum FeedCommand {
-    /// Sets the role of this gateway for a worker's feed.
+    /// Sets this gateway's role for a worker's feed.
     Role {
         /// The worker.
         worker: WorkerId,
@@ -64,9 +67,10 @@ pub enum FeedCommand {
         /// The state, or `None` if no peer has one.
         state: Option<Bytes>,
     },
-    /// Starts a new generation above every replicated one, with the complete block set. The ops of the current
-    /// generation cannot be published: too many are queued, a higher generation was replicated (P15), or a peer has a
-    /// different state for the same position.
+    /// Asks the subscriber to republish its complete block set, in a generation higher than any replicated one.
+    ///
+    /// Sent when the current generation cannot continue: too many ops are queued, a higher generation was replicated
+    /// (P15), or a peer has a different state at the same position.
     OpenGeneration {
         /// The worker.
         worker: WorkerId,
@@ -77,7 +81,7 @@ pub enum FeedCommand {
 #[must_use = "a dropped output is a lost message"]
 #[derive(Clone, Debug)]
 pub enum Output {
-    /// Sends a frame. The host delivers it in order or takes the link down. It never drops a frame silently.
+    /// Sends a frame. The host must either deliver it in order or take the link down, and must never drop it silently.
     Send {
         /// The peer.
         to: ReplicaId,
@@ -86,14 +90,14 @@ pub enum Output {
         /// The frame.
         bytes: Bytes,
     },
-    /// Closes the link after queued frames have been sent: the peer broke the protocol or was refused.
+    /// Closes a link after flushing its queued frames, because the peer violated the protocol or was refused.
     Close {
         /// The peer.
         peer: ReplicaId,
     },
-    /// A change of the replica, for the read index.
+    /// The replica changed. The host applies the change to its routing index.
     Changed(Change),
-    /// New value of a peer's load register.
+    /// A peer's load on a worker changed.
     Load {
         /// The peer.
         replica_id: ReplicaId,
@@ -102,32 +106,33 @@ pub enum Output {
         /// The load, or `None` if the peer is not live and its load is unknown.
         load: Option<Load>,
     },
-    /// New set of a peer's pending prompts at a worker.
+    /// A peer's pending prompts on a worker changed.
     Pending {
         /// The peer.
         replica_id: ReplicaId,
         /// The worker.
         worker: WorkerId,
-        /// The whole set, sorted and without duplicates. It is empty if the peer is not live.
+        /// The complete new set, sorted and deduplicated. Empty if the peer is no longer live.
         hashes: PendingHashes,
     },
-    /// New value of a peer's named register.
+    /// One of a peer's named registers changed.
     Register {
         /// The peer.
         replica_id: ReplicaId,
-        /// Its value is empty if the peer is not live.
+        /// The register. The value is empty if the register was removed or the peer is no longer live.
         register: Register,
     },
-    /// A command for the component that reads engine events.
+    /// A command for the host's KV event subscribers.
     Feed(FeedCommand),
-    /// An observation for metrics and logs.
+    /// An event to record in metrics and logs.
     MeshEvent(MeshEvent),
-    /// Requests a new replica ID. The node ignores all input until
+    /// Requests a new replica ID. The node stops replicating until the host calls
     /// [`Node::adopt_replica_id`](crate::node::Node::adopt_replica_id).
     NewReplicaId {
         /// The reason.
         why: NewReplicaId,
-        /// The start time of the new replica ID must be later than this, whatever the wall clock shows (P14).
+        /// The start time embedded in the new ID must be later than this, regardless of the wall clock. Version vectors
+        /// only track the newest IDs (P14).
         after_ms: u64,
     },
 }

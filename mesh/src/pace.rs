@@ -1,8 +1,9 @@
-//! [`Pace`]: the times of periodic work. They follow the activity, so that an idle mesh costs little.
+//! [`Pace`]: slows down periodic work when nothing is happening, so that an idle mesh uses little CPU.
 //!
-//! An idle node does all its work at its *heartbeat*. Heartbeats are at multiples of [`HEARTBEAT_MS`] on the wall
-//! clock, so the frames of all peers arrive together: waking a thread costs more than handling a frame. If clocks
-//! differ, only this saving is lost. Pushes never wait for a heartbeat.
+//! An idle node does all its periodic work (exchanges, summaries and maintenance) at a single *heartbeat*. Heartbeats
+//! are aligned to multiples of [`HEARTBEAT_MS`] on the wall clock, so that frames from all peers arrive together. This
+//! matters because waking a thread costs more than handling a frame. Clock skew loses this saving but does no other
+//! harm. New ops never wait for a heartbeat.
 
 use covey_crdt::digest::Digest;
 
@@ -11,68 +12,78 @@ use crate::input::MonoTime;
 use crate::limits::{HEARTBEAT_MS, MAINTENANCE_MS, STUCK_MS};
 use crate::phase::Phase;
 
-/// The content of exchanges that peers must learn soon after it has changed.
+/// The state that a node advertises in exchanges, and whose changes peers must learn about promptly.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Advertised {
     pub(crate) phase: Phase,
     pub(crate) digest: Digest,
-    pub(crate) vector: u64,
+    pub(crate) vector_hash: u64,
     pub(crate) reads_events: bool,
 }
 
-/// The recent activity of a node.
+/// Tracks a node's recent activity.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Pace {
     advertised: Advertised,
+    /// Exchanges and summaries follow their regular periods until this time.
     changing_until: MonoTime,
+    /// Maintenance runs at its full rate until this time.
     active_until: MonoTime,
     heartbeat_at: MonoTime,
 }
 
 impl Pace {
-    /// Schedules the next heartbeat if the last one has passed.
+    /// Schedules the next heartbeat if the previous one has passed.
     pub(crate) fn advance(&mut self, ctx: &Context) {
         if self.heartbeat_at <= ctx.now {
             self.heartbeat_at = ctx.now.plus_ms(HEARTBEAT_MS - ctx.wall.0 % HEARTBEAT_MS);
         }
     }
 
-    /// Records an event that can start a timeout, which maintenance must then check.
+    /// Keeps maintenance at its full rate for a while, because an event may have started a timeout.
     pub(crate) const fn record_activity(&mut self, now: MonoTime) {
-        // Longer timeouts can be a heartbeat late.
+        // Timeouts longer than this may fire up to one heartbeat late.
         self.active_until = now.plus_ms(STUCK_MS);
     }
 
-    /// Records the state after a turn. Returns whether it has changed while exchanges wait for a heartbeat.
+    /// Records the node's state after an input. Returns `true` if a quiet period just ended, in which case exchanges
+    /// should stop waiting for the heartbeat.
     pub(crate) fn record_state(&mut self, now: MonoTime, state: Advertised) -> bool {
-        // Gateways that start together must not work in step: each would find all others joining, and publish all
-        // workers itself.
+        // Only a clean replica can be quiet. If gateways that start together ran in lockstep on the heartbeat, each
+        // would see all the others still joining, and would publish every worker itself.
         if self.advertised == state && state.phase == Phase::Clean {
             return false;
         }
-        let was_unchanged = self.changing_until <= now;
-        (self.advertised, self.changing_until) = (state, now.plus_ms(HEARTBEAT_MS));
+
+        let was_quiet = self.changing_until <= now;
+        self.advertised = state;
+        self.changing_until = now.plus_ms(HEARTBEAT_MS);
         self.record_activity(now);
-        was_unchanged
+        was_quiet
     }
 
     pub(crate) fn is_idle(&self, now: MonoTime) -> bool {
         self.active_until <= now
     }
 
-    /// Returns the time of the next heartbeat, if exchanges and summaries can wait for it.
+    /// Returns the time of the next heartbeat, or `None` if the state is changing and peers should not wait for it.
     pub(crate) fn heartbeat(&self, now: MonoTime) -> Option<MonoTime> {
         (self.changing_until <= now).then_some(self.heartbeat_at)
     }
 
-    /// Returns the latest time for the next maintenance.
+    /// Returns the deadline for the next maintenance round.
     pub(crate) fn next_maintenance(&self, now: MonoTime, is_repairing: bool) -> MonoTime {
-        let soon = now.plus_ms(MAINTENANCE_MS);
-        // A session counts its overdue time in whole periods.
-        match self.heartbeat(now).filter(|_| !is_repairing) {
-            Some(at) if self.is_idle(now) => at,
-            Some(at) => at.min(soon),
-            None => soon,
+        let after_full_period = now.plus_ms(MAINTENANCE_MS);
+
+        // A repair session measures its peer's delay by counting maintenance rounds, so they must be evenly spaced.
+        if is_repairing {
+            return after_full_period;
+        }
+
+        match self.heartbeat(now) {
+            Some(heartbeat) if self.is_idle(now) => heartbeat,
+            Some(heartbeat) => heartbeat.min(after_full_period),
+            None => after_full_period,
         }
     }
 }

@@ -1,10 +1,11 @@
-//! [`PendingSets`]: the pending prompts of one gateway, as a set of block hashes for each worker.
+//! [`PendingSets`]: the prompts of a gateway's in-flight requests, as one set of block hashes per worker.
 //!
-//! A chained hash identifies its keyspace and depth, so the sets need no chain content. They have one writer and are
-//! not part of the replica. The writer keeps the sets that each peer has and sends the difference. Links are reliable
-//! and ordered, and both sides start each link with empty sets.
+//! A chained block hash identifies the entire prefix up to that block, so the hashes are meaningful by themselves. The
+//! sets have a single writer and are not part of the replica. They are delta-encoded: the writer remembers what each
+//! peer has, and sends one *row* for each worker whose set differs. This works because links are reliable and ordered,
+//! and both ends start a link with empty sets.
 //!
-//! Upholds I9: the sets are within their bounds at the writer, and at a peer after each row.
+//! The sets always stay within their size limits (I9), even on a peer that has applied only some of the rows.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -16,45 +17,48 @@ use serde_bytes::ByteBuf;
 
 use crate::input::PendingHashes;
 use crate::limits::{PENDING_HASHES_MAX, PENDING_HASHES_PER_WORKER_MAX, PENDING_ROW_BYTES};
-use crate::wire::{PendingRow, rows};
+use crate::wire::{PendingRow, split_rows};
 
-/// The pending prompts of one gateway.
+/// One gateway's pending prompts.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct PendingSets {
-    /// Each set is sorted, has no duplicates and is not empty.
+    /// Each set is sorted, deduplicated and non-empty.
     sets: BTreeMap<WorkerId, PendingHashes>,
-    /// Number of hashes in all sets.
-    hashes: usize,
+    total_hashes: usize,
 }
 
 impl PendingSets {
-    /// Creates the sets of this gateway. Hashes beyond the bounds are dropped.
+    /// Builds the sets from hashes in any order, dropping those that exceed the limits.
     pub(crate) fn bounded(sets: Vec<(WorkerId, PendingHashes)>) -> Self {
-        let mut all = Self::default();
+        let mut pending = Self::default();
         for (worker, mut hashes) in sets {
-            let room = all.room(&worker);
-            if hashes.len() > room || !hashes.is_sorted_by(|one, next| one < next) {
-                let mut sorted = to_set(hashes.to_vec());
-                sorted.truncate(room);
+            // Copy the hashes only if they need to be sorted or truncated.
+            let capacity = pending.capacity_for(&worker);
+            if hashes.len() > capacity || !hashes.is_sorted_by(|hash, next| hash < next) {
+                let mut sorted = sort_and_dedup(hashes.to_vec());
+                sorted.truncate(capacity);
                 hashes = sorted.into();
             }
-            all.set(worker, hashes);
+
+            pending.set(worker, hashes);
         }
-        all
+        pending
     }
 
     pub(crate) fn iter(&self) -> impl Iterator<Item = (&WorkerId, &PendingHashes)> {
         self.sets.iter()
     }
 
-    /// Returns whether two sets are known to be equal without comparing their hashes.
+    /// A cheap equality check that does not compare hashes, and may therefore return `false` for equal sets.
     pub(crate) fn is_same(self: &Arc<Self>, other: &Arc<Self>) -> bool {
         Arc::ptr_eq(self, other) || (self.sets.is_empty() && other.sets.is_empty())
     }
 
-    /// Returns the rows that change these sets into `target`, and the sets that a peer has after them. No row is added
-    /// once the rows have `bytes_max` bytes.
-    pub(crate) fn rows_to(
+    /// Computes the rows that turn these sets into `target`, stopping once they reach `bytes_max`.
+    ///
+    /// Also returns the sets that a peer will have after applying the rows, which differ from `target` if some rows did
+    /// not fit.
+    pub(crate) fn diff(
         self: &Arc<Self>,
         target: &Arc<Self>,
         bytes_max: usize,
@@ -62,60 +66,80 @@ impl PendingSets {
         if self.is_same(target) {
             return (Vec::new(), Arc::clone(target));
         }
-        let new = target.sets.keys().filter(|it| !self.sets.contains_key(it));
-        let mut changed: Vec<_> = (self.sets.keys().chain(new))
-            .filter(|worker| self.of(worker) != target.of(worker))
+
+        let new_workers = target
+            .sets
+            .keys()
+            .filter(|worker| !self.sets.contains_key(worker));
+        let all_workers = self.sets.keys().chain(new_workers);
+        let mut changed: Vec<_> = all_workers
+            .filter(|worker| self.get(worker) != target.get(worker))
             .collect();
-        // Sets that grow are sent last. Otherwise, the peer's total could exceed its bound between two rows.
-        changed.sort_by_key(|worker| target.of(worker).len() > self.of(worker).len());
-        let (mut rows, mut bytes) = (Vec::new(), 0);
+
+        // Send growing sets last, so that the peer's total cannot exceed the limit partway through.
+        changed.sort_by_key(|worker| target.get(worker).len() > self.get(worker).len());
+
+        let mut rows = Vec::new();
+        let mut bytes = 0;
         for worker in &changed {
             if bytes >= bytes_max {
-                let mut reached = Self::clone(self);
-                for worker in &changed[..rows.len()] {
-                    reached.set((*worker).clone(), target.of(worker).into());
-                }
-                return (rows, Arc::new(reached));
+                break;
             }
-            let row = row(worker, self.of(worker), target.of(worker));
-            let removed = row.removed.as_ref().map_or(0, |removed| removed.len());
-            bytes += PENDING_ROW_BYTES + row.worker.len() + removed + row.added.len();
+            let row = encode_change(worker, self.get(worker), target.get(worker));
+            let removed_bytes = row.removed.as_ref().map_or(0, |removed| removed.len());
+            bytes += PENDING_ROW_BYTES + row.worker.len() + removed_bytes + row.added.len();
             rows.push(row);
         }
-        (rows, Arc::clone(target))
+        if rows.len() == changed.len() {
+            return (rows, Arc::clone(target));
+        }
+
+        let mut partially_updated = Self::clone(self);
+        for &worker in &changed[..rows.len()] {
+            partially_updated.set(worker.clone(), target.get(worker).into());
+        }
+        (rows, Arc::new(partially_updated))
     }
 
-    /// Applies a row of a peer. Returns its worker and the new set. If the row is invalid or exceeds a bound, this
-    /// returns `None` and changes nothing.
+    /// Applies a row from a peer, and returns the worker with its new set. Returns `None` and changes nothing if the
+    /// row is invalid or exceeds a limit.
     pub(crate) fn apply(&mut self, row: &PendingRow) -> Option<(WorkerId, PendingHashes)> {
         let worker = WorkerId::new(&row.worker, row.rank).ok()?;
+
+        // A row without `removed` replaces the whole set.
         let mut hashes = unpack(&row.added)?;
         if let Some(removed) = &row.removed {
-            hashes.extend(without(self.of(&worker), &to_set(unpack(removed)?)));
+            let removed = sort_and_dedup(unpack(removed)?);
+            hashes.extend(difference(self.get(&worker), &removed));
         }
-        let hashes = PendingHashes::from(to_set(hashes));
-        if hashes.len() > self.room(&worker) {
+
+        let hashes = PendingHashes::from(sort_and_dedup(hashes));
+        if hashes.len() > self.capacity_for(&worker) {
             return None;
         }
+
         self.set(worker.clone(), Arc::clone(&hashes));
         Some((worker, hashes))
     }
 
-    fn of(&self, worker: &WorkerId) -> &[BlockHash] {
+    fn get(&self, worker: &WorkerId) -> &[BlockHash] {
         self.sets.get(worker).map_or(&[], |hashes| hashes)
     }
 
-    /// Returns the largest size that the set of a worker can have.
-    fn room(&self, worker: &WorkerId) -> usize {
+    /// Returns how large a worker's set may be, given both the per-worker limit and the total limit.
+    fn capacity_for(&self, worker: &WorkerId) -> usize {
         if mutant::is_active("pending-unbounded") {
             return PENDING_HASHES_PER_WORKER_MAX;
         }
-        let others = self.hashes - self.of(worker).len();
-        PENDING_HASHES_PER_WORKER_MAX.min(PENDING_HASHES_MAX - others)
+
+        let used_by_others = self.total_hashes - self.get(worker).len();
+        PENDING_HASHES_PER_WORKER_MAX.min(PENDING_HASHES_MAX - used_by_others)
     }
 
     fn set(&mut self, worker: WorkerId, hashes: PendingHashes) {
-        self.hashes = self.hashes - self.of(&worker).len() + hashes.len();
+        debug_assert!(hashes.len() <= PENDING_HASHES_PER_WORKER_MAX);
+
+        self.total_hashes = self.total_hashes - self.get(&worker).len() + hashes.len();
         if hashes.is_empty() {
             self.sets.remove(&worker);
         } else {
@@ -124,15 +148,18 @@ impl PendingSets {
     }
 }
 
-/// Returns the shorter of the two rows that change a set: the difference, or the whole new set.
-fn row(worker: &WorkerId, before: &[BlockHash], after: &[BlockHash]) -> PendingRow {
-    let removed = pack(without(before, after));
-    let added = pack(without(after, before));
-    let (removed, added) = if removed.len() + added.len() < size_of_val(after) {
+/// Encodes a change to a worker's set as either a delta or a full replacement, whichever is smaller.
+fn encode_change(worker: &WorkerId, before: &[BlockHash], after: &[BlockHash]) -> PendingRow {
+    let removed = pack(difference(before, after));
+    let added = pack(difference(after, before));
+
+    let is_delta_smaller = removed.len() + added.len() < size_of_val(after);
+    let (removed, added) = if is_delta_smaller {
         (Some(removed), added)
     } else {
         (None, pack(after.iter().copied()))
     };
+
     PendingRow {
         worker: worker.name().to_owned(),
         rank: worker.rank(),
@@ -141,15 +168,18 @@ fn row(worker: &WorkerId, before: &[BlockHash], after: &[BlockHash]) -> PendingR
     }
 }
 
-fn to_set(mut hashes: Vec<BlockHash>) -> Vec<BlockHash> {
+fn sort_and_dedup(mut hashes: Vec<BlockHash>) -> Vec<BlockHash> {
     hashes.sort_unstable();
     hashes.dedup();
     hashes
 }
 
-fn without(hashes: &[BlockHash], sorted: &[BlockHash]) -> impl Iterator<Item = BlockHash> {
-    let is_kept = |hash: &BlockHash| sorted.binary_search(hash).is_err();
-    hashes.iter().copied().filter(is_kept)
+/// Returns the hashes that are not in `excluded`, which must be sorted.
+fn difference(hashes: &[BlockHash], excluded: &[BlockHash]) -> impl Iterator<Item = BlockHash> {
+    hashes
+        .iter()
+        .copied()
+        .filter(|hash| excluded.binary_search(hash).is_err())
 }
 
 fn pack(hashes: impl Iterator<Item = BlockHash>) -> ByteBuf {
@@ -158,7 +188,7 @@ fn pack(hashes: impl Iterator<Item = BlockHash>) -> ByteBuf {
 }
 
 fn unpack(bytes: &[u8]) -> Option<Vec<BlockHash>> {
-    let words = rows(bytes, PENDING_HASHES_PER_WORKER_MAX)?;
+    let words = split_rows(bytes, PENDING_HASHES_PER_WORKER_MAX)?;
     let hashes = words.map(|word| BlockHash(u64::from_le_bytes(*word)));
     Some(hashes.collect())
 }
@@ -197,7 +227,7 @@ mod tests {
                 let target = Arc::new(target);
                 prop_assert!(target.iter().map(|(_, set)| set.len()).sum::<usize>() <= PENDING_HASHES_MAX);
                 while !assumed.is_same(&target) {
-                    let (rows, reached) = assumed.rows_to(&target, bytes_max);
+                    let (rows, reached) = assumed.diff(&target, bytes_max);
                     prop_assert!(rows.iter().all(|row| peer.apply(row).is_some()));
                     prop_assert_eq!(&peer, &*reached);
                     assumed = reached;

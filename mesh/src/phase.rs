@@ -1,29 +1,31 @@
-//! Phase of a replica: joining, clean or dirty.
+//! The phases of a replica: joining, clean and dirty.
 //!
-//! A joining gateway fetches the state of a ready peer. If all peers are joining, it is ready after
-//! 1 s; without a peer, after 3 s (R7).
+//! A new gateway joins by fetching the state of a peer that has already joined. It stops waiting after 1 s if all its
+//! peers are joining too, or after 3 s if it finds no peers (R7).
 
 use serde::{Deserialize, Serialize};
 
-/// Phase of a replica.
+/// Whether a replica has joined the mesh, and whether its version vector describes its state.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Phase {
-    /// The gateway has not merged the state of a peer yet.
+    /// The gateway has not yet merged a peer's state.
     #[default]
     Joining,
-    /// The vector describes the state exactly.
+    /// The version vector describes the state exactly.
     Clean,
-    /// The replica contains state that the vector does not count yet.
+    /// Repair added state that the version vector does not account for yet.
     Dirty,
 }
 
 impl Phase {
-    /// Every phase, in the order of their numbers in frames.
+    /// All phases, indexed by their wire encoding.
     pub(crate) const ALL: [Self; 3] = [Self::Joining, Self::Clean, Self::Dirty];
 
-    /// Returns the phase. A replica becomes dirty when a repair session merges its first reply, and clean when its
-    /// vector reaches all positions that replies have named (P4).
+    /// Derives the phase from the progress of repair.
+    ///
+    /// A replica becomes dirty when a repair session first merges state. It is clean again once the session is over and
+    /// the version vector has reached its *targets*, the log positions that the merged state reflects (P4).
     pub(crate) const fn new(has_joined: bool, session_has_merged: bool, has_targets: bool) -> Self {
         match (has_joined, session_has_merged || has_targets) {
             (false, _) => Self::Joining,

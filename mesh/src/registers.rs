@@ -1,10 +1,12 @@
-//! [`Registers`]: named values of soft state, such as the head of a queue. The mesh does not interpret them.
+//! [`Registers`]: named soft state, such as the head of a gateway's request queue. The mesh treats the values as opaque
+//! bytes.
 //!
-//! A register has one writer, and counts only while that gateway is live. Changed registers travel in the frames of
-//! the load, so a reader sees both change together. They are not part of the replica: a new link starts with all of
-//! them, so they need no repair. An empty value stands for a register that does not exist.
+//! A register has a single writer, and only counts while that gateway is live. Changes travel in the same frames as
+//! load updates, so readers see both change together. Registers are not part of the replica and need no repair, because
+//! every new link starts by sending all of them. The writer removes a register by setting an empty value, which acts as
+//! a tombstone.
 //!
-//! Upholds I9: their number and size are bounded for each gateway.
+//! The number and total size of each gateway's registers are bounded (I9).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -16,47 +18,67 @@ use crate::input::Register;
 use crate::limits::{REGISTER_BYTES_MAX, REGISTER_ROW_BYTES, REGISTERS_BYTES_MAX, REGISTERS_MAX};
 use crate::wire::RegisterRow;
 
-/// The registers of one gateway.
+/// A register's value, with the version at which it last changed.
+#[derive(Clone, Debug)]
+struct Entry {
+    version: u64,
+    value: Arc<[u8]>,
+}
+
+/// One gateway's named registers.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Registers {
-    /// Each value with the version of its last change.
-    values: BTreeMap<SmolStr, (u64, Arc<[u8]>)>,
-    /// The names by these versions, and the versions of the empty values.
-    names: BTreeMap<u64, SmolStr>,
-    empty: BTreeSet<u64>,
+    entries: BTreeMap<SmolStr, Entry>,
+    /// An index of `entries` by version, for finding the changes that a peer has not received.
+    by_version: BTreeMap<u64, SmolStr>,
+    /// The versions of the entries with empty values.
+    tombstones: BTreeSet<u64>,
+    /// Total size of all names and values.
     bytes: usize,
+    /// Incremented whenever a register is set.
     version: u64,
 }
 
 impl Registers {
-    /// Replaces a value, unless that exceeds a bound. Returns whether it has changed.
+    /// Sets a register. Returns `false` if the value is unchanged or would exceed a limit.
     pub(crate) fn set(&mut self, Register { name, value }: Register) -> bool {
-        let known = self.values.get(&name).map(|(_, value)| &**value);
-        if known.unwrap_or_default() == &*value || name.len() + value.len() > REGISTER_BYTES_MAX {
+        let old_value = self.entries.get(&name).map(|entry| &*entry.value);
+        if old_value.unwrap_or_default() == &*value {
             return false;
         }
-        let freed = known.map_or(0, |old| name.len() + old.len());
-        if self.bytes - freed + name.len() + value.len() > REGISTERS_BYTES_MAX {
+
+        let old_bytes = old_value.map_or(0, |old_value| name.len() + old_value.len());
+        let new_bytes = name.len() + value.len();
+        if new_bytes > REGISTER_BYTES_MAX
+            || self.bytes - old_bytes + new_bytes > REGISTERS_BYTES_MAX
+        {
             return false;
         }
-        if known.is_none() && self.values.len() >= REGISTERS_MAX {
-            // Empty values are kept as long as possible, because a blocked peer has yet to receive them.
-            let Some(oldest) = self.empty.first() else {
+
+        // Evict a tombstone only when the table is full, because a blocked peer may not have received it yet.
+        if old_value.is_none() && self.entries.len() >= REGISTERS_MAX {
+            let Some(oldest) = self.tombstones.first() else {
                 return false;
             };
-            self.remove(&self.names[oldest].clone());
+            self.remove(&self.by_version[oldest].clone());
         }
+
         self.remove(&name);
+        self.bytes += new_bytes;
         self.version += 1;
-        self.bytes += name.len() + value.len();
-        self.empty.extend(value.is_empty().then_some(self.version));
-        self.names.insert(self.version, name.clone());
-        self.values.insert(name, (self.version, value));
+        let version = self.version;
+        if value.is_empty() {
+            self.tombstones.insert(version);
+        }
+        self.by_version.insert(version, name.clone());
+        self.entries.insert(name, Entry { version, value });
+
+        debug_assert_eq!(self.entries.len(), self.by_version.len());
         true
     }
 
-    /// Does the same for the registers of a peer, whose removals need not be passed on.
-    pub(crate) fn receive(&mut self, register: Register) -> bool {
+    /// Like [`Self::set`], but an empty value leaves no tombstone. Used for copies that are not sent on to peers.
+    pub(crate) fn set_or_remove(&mut self, register: Register) -> bool {
         if register.value.is_empty() {
             self.remove(&register.name)
         } else {
@@ -64,13 +86,15 @@ impl Registers {
         }
     }
 
+    /// Removes an entry, and returns whether it existed.
     fn remove(&mut self, name: &str) -> bool {
-        let Some((version, value)) = self.values.remove(name) else {
+        let Some(entry) = self.entries.remove(name) else {
             return false;
         };
-        self.names.remove(&version);
-        self.empty.remove(&version);
-        self.bytes -= name.len() + value.len();
+
+        self.by_version.remove(&entry.version);
+        self.tombstones.remove(&entry.version);
+        self.bytes -= name.len() + entry.value.len();
         true
     }
 
@@ -78,27 +102,32 @@ impl Registers {
         self.version
     }
 
-    /// Returns the registers that exist.
+    /// Returns all registers, skipping tombstones.
     pub(crate) fn iter(&self) -> impl Iterator<Item = Register> {
-        let existing = self
-            .values
+        self.entries
             .iter()
-            .filter(|(_, (_, value))| !value.is_empty());
-        existing.map(|(name, (_, value))| Register {
-            name: name.clone(),
-            value: Arc::clone(value),
-        })
+            .filter(|(_, entry)| !entry.value.is_empty())
+            .map(|(name, entry)| Register {
+                name: name.clone(),
+                value: Arc::clone(&entry.value),
+            })
     }
 
-    /// Returns at most one frame of the changes after version `since`, and the version that they reach.
+    /// Returns up to one frame's worth of the registers that changed after version `since`, and the version to resume
+    /// from.
     pub(crate) fn rows_since(&self, since: u64) -> (Vec<RegisterRow>, u64) {
-        let (mut rows, mut bytes) = (Vec::new(), 0);
-        for (version, name) in self.names.range(since + 1..) {
-            let (_, value) = &self.values[name];
+        // The largest register just fits, so every frame makes progress.
+        const BYTES_PER_FRAME: usize = REGISTER_BYTES_MAX + REGISTER_ROW_BYTES;
+
+        let mut rows = Vec::new();
+        let mut bytes = 0;
+        for (version, name) in self.by_version.range(since + 1..) {
+            let value = &self.entries[name].value;
             bytes += name.len() + value.len() + REGISTER_ROW_BYTES;
-            if bytes > REGISTER_BYTES_MAX + REGISTER_ROW_BYTES {
+            if bytes > BYTES_PER_FRAME {
                 return (rows, version - 1);
             }
+
             rows.push(RegisterRow {
                 name: name.clone(),
                 value: ByteBuf::from(value.to_vec()),

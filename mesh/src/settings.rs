@@ -1,18 +1,18 @@
-//! Settings of the driver. They are plain values, so crates without I/O can hold them.
+//! Settings for the network driver. These are plain values, so crates that do no I/O can hold them.
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// Addresses and secret of a mesh member.
+/// A mesh member's addresses and secrets.
 #[derive(Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct NetConfig {
     /// UDP address to bind. Port 0 selects a free port.
     pub listen: SocketAddr,
-    /// Address that peers dial. The default is the bound address, which must not be a wildcard then. Port 0 stands for
-    /// the bound port.
+    /// The address that peers should dial. Defaults to the bound address, which in that case must not be a wildcard.
+    /// Port 0 means the bound port.
     pub advertise: Option<SocketAddr>,
     /// Peers to dial: `host:port` or `address:port`. Names are resolved again before each dial.
     pub seeds: Vec<String>,
@@ -25,7 +25,7 @@ pub struct NetConfig {
 }
 
 impl NetConfig {
-    /// Creates the settings of a member that peers reach at `listen`.
+    /// Creates settings for a member that peers can reach at `listen`.
     #[must_use]
     pub const fn new(listen: SocketAddr, seeds: Vec<String>, secret: Arc<[u8]>) -> Self {
         Self {
@@ -51,13 +51,13 @@ impl std::fmt::Debug for NetConfig {
 /// Where and how often a member saves its replica.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct StateConfig {
-    /// Directory of the file. It is created if it is missing.
+    /// The directory for the state file. Created if it does not exist.
     pub dir: PathBuf,
-    /// Time between the starts of two saves.
+    /// Time from the start of one save to the start of the next.
     pub interval: Duration,
 }
 
 impl StateConfig {
-    /// Default of [`Self::interval`].
+    /// The default [`Self::interval`].
     pub const INTERVAL: Duration = Duration::from_secs(30);
 }

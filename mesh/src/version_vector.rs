@@ -1,9 +1,15 @@
-//! The vector: for each log, the position up to which its ops are applied.
+//! [`VersionVector`]: how far a replica has applied each op log.
 //!
-//! Entries of gateway replica IDs are limited to the newest ones by a shared, grow-only watermark (P14). Every change
-//! has a version, so that an exchange contains only the entries that changed since the last one.
+//! There are two kinds of log. A gateway's log is identified by its replica ID, and its position is a sequence number.
+//! A *feed* is the log derived from a worker's KV events, and its position is a [`StoredKey`]. Positions never move
+//! backwards (I4).
 //!
-//! Upholds I4 (positions never regress) and I9.
+//! Every gateway restart creates a replica ID, and IDs are ordered by start time. To stay bounded (I9), the vector
+//! drops all IDs at or below a *watermark*. Gateways adopt each other's watermarks, so they all drop the same IDs
+//! (P14).
+//!
+//! Each change is numbered with a local *version*, so that a peer can be sent only the entries that changed since its
+//! last update. The vector's hash is the sum of its entries' hashes, and is maintained incrementally.
 
 use covey_crdt::digest::Digest;
 use covey_crdt::id::{ReplicaId, WorkerId};
@@ -13,41 +19,57 @@ use covey_crdt::stored::{FeedState, StoredKey};
 use covey_crdt::table::{SortedTable, Table};
 
 use crate::limits::{REPLICA_IDS_MAX, SEQ_MAX};
-use crate::wire::{Row, rows};
+use crate::wire::{FeedRow, RowReader, split_rows};
 
-/// Positions of all logs.
+/// The encoded size of a replica ID and a sequence number.
+const POSITION_ROW_BYTES: usize = 24;
+
+/// A replica's position in every log.
 #[derive(Clone, Debug, Default)]
 pub struct VersionVector {
-    /// Number of ops applied from the log of each replica ID.
-    replica_ids: SortedTable<ReplicaId, LogPosition<u64>>,
-    /// The key of each feed, and the low 64 bits of its digest.
-    feeds: SortedTable<WorkerId, LogPosition<(StoredKey, u64)>>,
-    /// The replica IDs and their positions by the versions of their last changes. Those that still change are at the
-    /// end, so an op moves few of them.
-    changed_replica_ids: Vec<(u64, (ReplicaId, u64))>,
-    /// The changes of feeds by version. Ops are frequent, so outdated changes are removed only when they are the
-    /// majority.
-    changed_feeds: Vec<(u64, WorkerId)>,
-    /// Feeds that this gateway reads, with the versions of their last changes.
-    own_feeds: Table<WorkerId, u64>,
-    /// Entries at or below the watermark are neither stored nor compared.
+    /// How many ops were applied from each gateway log.
+    replica_ids: SortedTable<ReplicaId, Entry<u64>>,
+    feeds: SortedTable<WorkerId, Entry<FeedPosition>>,
+    /// The latest change to each gateway log, in version order. Active logs are near the end, so moving one to the back
+    /// shifts few elements.
+    gateway_changes: Vec<GatewayChange>,
+    /// Changes to feeds, in version order. Feed ops are frequent, so superseded changes are removed lazily.
+    feed_changes: Vec<(u64, WorkerId)>,
+    /// The feeds that this gateway subscribes to, each with the version of its latest change.
+    subscribed_feeds: Table<WorkerId, u64>,
+    /// Replica IDs at or below the watermark are neither stored nor compared.
     watermark: ReplicaId,
     version: u64,
     hash: Digest,
 }
 
-/// Position of one log.
+/// The vector's entry for one log.
 #[derive(Clone, Copy, Debug)]
-struct LogPosition<P> {
+struct Entry<P> {
     position: P,
-    /// Version of the last change.
+    /// The version at which this entry last changed.
     version: u64,
-    /// Its part of the hash of the vector.
-    element: Digest,
+    /// This entry's contribution to the vector's hash.
+    hash: Digest,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct GatewayChange {
+    version: u64,
+    replica_id: ReplicaId,
+    seq: u64,
+}
+
+/// A feed's position, with a checksum of its state at that position.
+#[derive(Clone, Debug)]
+pub(crate) struct FeedPosition {
+    pub(crate) key: StoredKey,
+    /// The low 64 bits of the feed's digest.
+    pub(crate) digest: u64,
 }
 
 impl VersionVector {
-    /// Returns the number of ops applied from the log of `replica_id`.
+    /// Returns how many ops were applied from the log of `replica_id`.
     #[must_use]
     pub fn seq(&self, replica_id: ReplicaId) -> u64 {
         self.replica_ids
@@ -55,77 +77,89 @@ impl VersionVector {
             .map_or(0, |entry| entry.position)
     }
 
-    /// Returns the entries of gateway replica IDs.
+    /// Returns the position of each gateway log.
     pub fn replica_ids(&self) -> impl ExactSizeIterator<Item = (ReplicaId, u64)> + '_ {
         self.replica_ids
             .iter()
             .map(|(replica_id, entry)| (*replica_id, entry.position))
     }
 
-    /// Returns the entries of feeds.
+    /// Returns the position of each feed.
     pub fn feeds(&self) -> impl ExactSizeIterator<Item = (&WorkerId, &StoredKey)> {
         self.feeds
             .iter()
-            .map(|(worker, entry)| (worker, &entry.position.0))
+            .map(|(worker, entry)| (worker, &entry.position.key))
     }
 
-    /// Returns the key of a feed, and the low 64 bits of its digest.
-    pub(crate) fn feed(&self, worker: &WorkerId) -> Option<&(StoredKey, u64)> {
+    pub(crate) fn feed(&self, worker: &WorkerId) -> Option<&FeedPosition> {
         self.feeds.get(worker).map(|entry| &entry.position)
     }
 
-    /// Returns the watermark: replica IDs at or below it are not counted.
+    /// Returns the watermark. Replica IDs at or below it are not tracked.
     #[must_use]
     pub const fn watermark(&self) -> ReplicaId {
         self.watermark
     }
 
-    /// Returns the hash of all entries and the watermark. Equal vectors have equal hashes.
+    /// Returns a hash of all entries and the watermark. Equal vectors have equal hashes.
     #[must_use]
     pub const fn hash(&self) -> u64 {
         self.hash.0 as u64
     }
 
-    /// Returns the version of the last change.
+    /// Returns the version of the latest change.
     pub(crate) const fn version(&self) -> u64 {
         self.version
     }
 
-    /// Raises the entry of `replica_id` to `seq`.
+    /// Returns whether the log of `replica_id` is still tracked and has not reached `seq`.
+    pub(crate) fn is_behind(&self, replica_id: ReplicaId, seq: u64) -> bool {
+        seq > self.seq(replica_id) && replica_id > self.watermark
+    }
+
+    /// Advances a gateway log to `seq`. Does nothing if the log is already that far, or is no longer tracked.
     pub(crate) fn advance(&mut self, replica_id: ReplicaId, seq: u64) {
         if replica_id <= self.watermark {
             return;
         }
-        let entry = LogPosition {
+
+        let version = self.version + 1;
+        let entry = Entry {
             position: seq,
-            version: self.version + 1,
-            element: replica_id_element(replica_id, seq),
+            version,
+            hash: hash_position(replica_id, seq),
         };
-        match self.replica_ids.get_mut(&replica_id) {
-            Some(known) if known.position >= seq && !mutant::is_active("vector-jumps-back") => {
+
+        if let Some(current) = self.replica_ids.get_mut(&replica_id) {
+            if current.position >= seq && !mutant::is_active("vector-jumps-back") {
                 return;
             }
-            Some(known) => {
-                let before = std::mem::replace(known, entry);
-                self.unlist(&before);
-            }
-            None => self.replica_ids.insert(replica_id, entry),
+            let replaced = std::mem::replace(current, entry);
+            self.retire_entry(&replaced);
+        } else {
+            self.replica_ids.insert(replica_id, entry);
         }
-        self.version = entry.version;
-        self.hash.add(entry.element);
-        self.changed_replica_ids
-            .push((entry.version, (replica_id, seq)));
+
+        self.version = version;
+        self.hash.add(entry.hash);
+        self.gateway_changes.push(GatewayChange {
+            version,
+            replica_id,
+            seq,
+        });
     }
 
-    /// Raises the watermark and returns the replica IDs that were removed.
+    /// Raises the watermark, and returns the replica IDs that this removes.
     pub(crate) fn raise_watermark(&mut self, watermark: ReplicaId) -> Vec<ReplicaId> {
         if watermark <= self.watermark {
             return Vec::new();
         }
-        self.hash.remove(watermark_element(self.watermark));
-        self.hash.add(watermark_element(watermark));
+
+        self.hash.remove(hash_watermark(self.watermark));
+        self.hash.add(hash_watermark(watermark));
         self.watermark = watermark;
         self.version += 1;
+
         let removed: Vec<ReplicaId> = self
             .replica_ids
             .range(..=watermark)
@@ -137,99 +171,103 @@ impl VersionVector {
         removed
     }
 
-    /// Returns the oldest replica ID if a vector of `most` replica IDs has no space for `replica_id`, because all
-    /// others are newer.
-    pub(crate) fn exceeded_by(&self, replica_id: ReplicaId, most: usize) -> Option<ReplicaId> {
-        if self.replica_ids.keys().len() < most.min(REPLICA_IDS_MAX) {
+    /// Returns the oldest replica ID if the vector already holds `capacity` of them.
+    pub(crate) fn oldest_if_full(&self, capacity: usize) -> Option<ReplicaId> {
+        if self.replica_ids.keys().len() < capacity.min(REPLICA_IDS_MAX) {
             return None;
         }
-        self.replica_ids
-            .keys()
-            .next()
-            .copied()
-            .filter(|oldest| replica_id < *oldest)
+        self.replica_ids.keys().next().copied()
     }
 
-    /// Keeps the `most` newest replica IDs and returns the others. The watermark rises to the newest replica ID that
-    /// does not fit.
-    pub(crate) fn cut(&mut self, most: usize) -> Vec<ReplicaId> {
-        let excess = self
-            .replica_ids
-            .keys()
-            .len()
-            .saturating_sub(most.min(REPLICA_IDS_MAX));
+    /// Raises the watermark until at most `capacity` replica IDs remain, and returns the ones that were removed.
+    pub(crate) fn prune(&mut self, capacity: usize) -> Vec<ReplicaId> {
+        let len = self.replica_ids.keys().len();
+        debug_assert_eq!(len, self.gateway_changes.len());
+
+        let excess = len.saturating_sub(capacity.min(REPLICA_IDS_MAX));
         if excess == 0 {
             return Vec::new();
         }
+
+        // A deliberate bug for mutation testing: evict by local recency, on which gateways can disagree.
         if mutant::is_active("vector-cut-locally") {
-            let least = self
-                .changed_replica_ids
-                .first()
-                .map(|(_, (replica_id, _))| *replica_id);
-            least
-                .into_iter()
-                .for_each(|replica_id| self.remove(replica_id));
-            return least.into_iter().collect();
+            let least_recent = self.gateway_changes[0].replica_id;
+            self.remove(least_recent);
+            return vec![least_recent];
         }
-        let watermark = self
+
+        let newest_to_remove = self
             .replica_ids
             .keys()
             .nth(excess - 1)
             .copied()
-            .expect("there are more replica IDs than fit");
-        self.raise_watermark(watermark)
+            .expect("the excess is at most the length");
+        self.raise_watermark(newest_to_remove)
     }
 
     fn remove(&mut self, replica_id: ReplicaId) {
         if let Some(entry) = self.replica_ids.remove(&replica_id) {
-            self.unlist(&entry);
+            self.retire_entry(&entry);
         }
     }
 
-    /// Removes the entry of a replica ID from the hash and from the list of changes.
-    fn unlist(&mut self, entry: &LogPosition<u64>) {
-        self.hash.remove(entry.element);
-        let nth = self
-            .changed_replica_ids
-            .binary_search_by_key(&entry.version, |(version, _)| *version);
-        self.changed_replica_ids
-            .remove(nth.expect("each replica ID is listed"));
+    /// Takes a replaced or removed gateway entry out of the hash and the change list.
+    fn retire_entry(&mut self, entry: &Entry<u64>) {
+        self.hash.remove(entry.hash);
+
+        let index = self
+            .gateway_changes
+            .binary_search_by_key(&entry.version, |change| change.version)
+            .expect("every entry is in the change list");
+        self.gateway_changes.remove(index);
     }
 
-    /// Sets the entry of a feed to the key of its replicated state. `None` removes it: the worker has a new
-    /// incarnation.
+    /// Updates a feed's entry to match its replicated state. `None` removes the entry, as happens when the worker's
+    /// engine restarts.
     pub(crate) fn set_feed(&mut self, worker: &WorkerId, state: Option<&FeedState>) {
-        let (version, is_full) = (self.version + 1, self.feeds.keys().len() >= WORKERS_MAX);
-        let entry = state.map(|state| LogPosition {
-            position: (state.key.clone(), state.digest().0 as u64),
+        let version = self.version + 1;
+        let is_full = self.feeds.keys().len() >= WORKERS_MAX;
+        let new_entry = state.map(|state| Entry {
+            position: FeedPosition {
+                key: state.key.clone(),
+                digest: state.digest().0 as u64,
+            },
             version,
-            element: state.key_digest(),
+            hash: state.key_digest(),
         });
-        let (before, after) = match (self.feeds.get_mut(worker), entry) {
-            (Some(known), Some(entry)) if known.element != entry.element => {
-                (std::mem::replace(known, entry).element, known.element)
+
+        match (self.feeds.get_mut(worker), new_entry) {
+            (Some(current), Some(entry)) if current.hash != entry.hash => {
+                self.hash.remove(current.hash);
+                self.hash.add(entry.hash);
+                *current = entry;
             }
-            (Some(known), None) => {
-                let before = known.element;
+            (Some(current), None) => {
+                self.hash.remove(current.hash);
                 self.feeds.remove(worker);
-                (before, Digest::default())
             }
             (None, Some(entry)) if !is_full => {
-                let after = entry.element;
+                self.hash.add(entry.hash);
                 self.feeds.insert(worker.clone(), entry);
-                (Digest::default(), after)
             }
+            // Either nothing changed, or there is no space for another feed.
             _ => return,
-        };
-        self.version = version;
-        self.hash.remove(before);
-        self.hash.add(after);
-        if let Some(known) = self.own_feeds.get_mut(worker) {
-            *known = version;
         }
-        self.changed_feeds.push((version, worker.clone()));
-        if self.changed_feeds.len() > 2 * self.feeds.keys().len() {
-            self.changed_feeds.retain(|(version, worker)| {
+
+        self.version = version;
+        self.record_feed_change(worker);
+    }
+
+    /// Records that a feed changed at the current version, so that peers are sent its new position.
+    fn record_feed_change(&mut self, worker: &WorkerId) {
+        if let Some(version) = self.subscribed_feeds.get_mut(worker) {
+            *version = self.version;
+        }
+        self.feed_changes.push((self.version, worker.clone()));
+
+        // Compact the list once most of its changes are superseded.
+        if self.feed_changes.len() > 2 * self.feeds.keys().len() {
+            self.feed_changes.retain(|(version, worker)| {
                 self.feeds
                     .get(worker)
                     .is_some_and(|entry| entry.version == *version)
@@ -237,106 +275,115 @@ impl VersionVector {
         }
     }
 
-    /// Records whether this gateway reads a feed. Exchanges contain every change of such feeds.
-    pub(crate) fn set_own_feed(&mut self, worker: &WorkerId, is_own: bool) {
-        if is_own {
+    /// Records whether this gateway subscribes to a feed.
+    pub(crate) fn set_subscribed(&mut self, worker: &WorkerId, is_subscribed: bool) {
+        if is_subscribed {
             let version = self.feeds.get(worker).map_or(0, |entry| entry.version);
-            self.own_feeds.insert(worker.clone(), version);
+            self.subscribed_feeds.insert(worker.clone(), version);
         } else {
-            self.own_feeds.remove(worker);
+            self.subscribed_feeds.remove(worker);
         }
     }
 
-    /// Returns up to `most` entries of replica IDs that changed after version `since`, and the version up to which they
-    /// are complete.
+    /// Returns up to `limit` gateway log positions that changed after version `since`, and the version to resume from.
     pub(crate) fn replica_ids_since(
         &self,
         since: u64,
-        most: usize,
+        limit: usize,
     ) -> (Vec<(ReplicaId, u64)>, u64) {
-        let changed = &self.changed_replica_ids[self
-            .changed_replica_ids
-            .partition_point(|(version, _)| *version <= since)..];
-        let some = &changed[..most.min(changed.len())];
-        let last = if changed.len() <= most {
-            self.version
-        } else {
-            some.last().map_or(since, |(version, _)| *version)
-        };
-        (some.iter().map(|(_, entry)| *entry).collect(), last)
+        let start = self
+            .gateway_changes
+            .partition_point(|change| change.version <= since);
+        let mut changes = &self.gateway_changes[start..];
+
+        let mut resume_from = self.version;
+        if changes.len() > limit {
+            changes = &changes[..limit];
+            resume_from = changes.last().map_or(since, |change| change.version);
+        }
+
+        let positions = changes.iter().map(|change| (change.replica_id, change.seq));
+        (positions.collect(), resume_from)
     }
 
-    /// Returns up to `most` entries of feeds that changed after version `since` with their digests, and the version up
-    /// to which they are complete. With `own`, only feeds that this gateway reads.
-    pub(crate) fn feeds_since(
-        &self,
-        since: u64,
-        most: usize,
-        own: bool,
-    ) -> (Vec<(&WorkerId, &StoredKey, u64)>, u64) {
-        let (mut owned, mut all) = (Vec::new(), &self.changed_feeds[..0]);
-        if own {
-            let changed = self
-                .own_feeds
-                .iter()
-                .filter(|(_, version)| **version > since);
-            owned.extend(changed.map(|(worker, version)| (*version, worker)));
-            owned.sort_unstable_by_key(|(version, _)| *version);
-        } else {
-            let first = self
-                .changed_feeds
-                .partition_point(|(version, _)| *version <= since);
-            all = &self.changed_feeds[first..];
-        }
-        let all = all.iter().map(|(version, worker)| (*version, worker));
-        let mut changed = owned
-            .into_iter()
-            .chain(all)
-            .filter_map(|(version, worker)| {
-                let entry = self
-                    .feeds
-                    .get(worker)
-                    .filter(|entry| entry.version == version)?;
-                Some((version, (worker, &entry.position.0, entry.position.1)))
-            });
-        let entries = changed
-            .by_ref()
-            .take(most)
-            .map(|(_, entry)| entry)
+    /// Returns up to `limit` feed positions that changed after version `since`, and the version to resume from.
+    pub(crate) fn feeds_since(&self, since: u64, limit: usize) -> (Vec<FeedRow>, u64) {
+        let start = self
+            .feed_changes
+            .partition_point(|(version, _)| *version <= since);
+        let changes = self.feed_changes[start..]
+            .iter()
+            .map(|(version, worker)| (*version, worker));
+        self.feed_rows(changes, limit)
+    }
+
+    /// Like [`Self::feeds_since`], but only for the feeds that this gateway subscribes to.
+    pub(crate) fn subscribed_feeds_since(&self, since: u64, limit: usize) -> (Vec<FeedRow>, u64) {
+        let mut changes: Vec<_> = self
+            .subscribed_feeds
+            .iter()
+            .filter(|(_, version)| **version > since)
+            .map(|(worker, version)| (*version, worker))
             .collect();
-        let last = changed.next().map_or(self.version, |(next, _)| next - 1);
-        (entries, last)
+        changes.sort_unstable_by_key(|(version, _)| *version);
+        self.feed_rows(changes.into_iter(), limit)
+    }
+
+    /// Converts feed changes, given in version order, into at most `limit` wire rows. Also returns the version to
+    /// resume from.
+    fn feed_rows<'a>(
+        &self,
+        changes: impl Iterator<Item = (u64, &'a WorkerId)>,
+        limit: usize,
+    ) -> (Vec<FeedRow>, u64) {
+        let mut rows = Vec::new();
+        for (version, worker) in changes {
+            let position = match self.feeds.get(worker) {
+                Some(entry) if entry.version == version => &entry.position,
+                // The feed has since been removed or changed again.
+                _ => continue,
+            };
+
+            if rows.len() == limit {
+                return (rows, version - 1);
+            }
+            rows.push(FeedRow::new(worker, Some(&position.key), position.digest));
+        }
+        (rows, self.version)
     }
 }
 
-/// Packs entries of replica IDs: 24-byte rows.
-pub(crate) fn encode_replica_ids(entries: impl IntoIterator<Item = (ReplicaId, u64)>) -> Vec<u8> {
+/// Packs gateway log positions into rows of [`POSITION_ROW_BYTES`].
+pub(crate) fn encode_positions(positions: impl IntoIterator<Item = (ReplicaId, u64)>) -> Vec<u8> {
     let mut bytes = Vec::new();
-    for (replica_id, seq) in entries {
+    for (replica_id, seq) in positions {
         bytes.extend_from_slice(&replica_id.0.to_le_bytes());
         bytes.extend_from_slice(&seq.to_le_bytes());
     }
     bytes
 }
 
-/// Unpacks entries of replica IDs; `None` if the bytes are invalid.
-pub(crate) fn decode_replica_ids(bytes: &[u8]) -> Option<Vec<(ReplicaId, u64)>> {
-    let rows = rows::<24>(bytes, REPLICA_IDS_MAX)?.map(|row| {
-        let mut row = Row(row);
-        let (replica_id, seq) = (ReplicaId(row.u128()), row.u64());
-        (seq <= SEQ_MAX).then_some((replica_id, seq))
-    });
-    rows.collect()
+/// Unpacks gateway log positions. Returns `None` if the bytes are malformed or exceed a limit.
+pub(crate) fn decode_positions(bytes: &[u8]) -> Option<Vec<(ReplicaId, u64)>> {
+    split_rows::<POSITION_ROW_BYTES>(bytes, REPLICA_IDS_MAX)?
+        .map(|row| {
+            let mut reader = RowReader(row);
+            let replica_id = ReplicaId(reader.u128());
+            let seq = reader.u64();
+            (seq <= SEQ_MAX).then_some((replica_id, seq))
+        })
+        .collect()
 }
 
-fn replica_id_element(replica_id: ReplicaId, seq: u64) -> Digest {
-    let mut bytes = [0; 24];
+fn hash_position(replica_id: ReplicaId, seq: u64) -> Digest {
+    let mut bytes = [0; POSITION_ROW_BYTES];
     bytes[..16].copy_from_slice(&replica_id.0.to_be_bytes());
     bytes[16..].copy_from_slice(&seq.to_be_bytes());
     Digest::of(&bytes)
 }
 
-fn watermark_element(watermark: ReplicaId) -> Digest {
+/// Hashes a watermark. The initial watermark hashes to zero, which matches the hash of a new vector.
+fn hash_watermark(watermark: ReplicaId) -> Digest {
     if watermark == ReplicaId(0) {
         Digest::default()
     } else {
@@ -371,10 +418,10 @@ mod tests {
         vector.advance(ReplicaId(3), 2);
         assert_eq!(vector.replica_ids_since(sent, 6).0, [(ReplicaId(3), 2)]);
         assert_eq!(
-            decode_replica_ids(&encode_replica_ids([(ReplicaId(3), 2)])),
+            decode_positions(&encode_positions([(ReplicaId(3), 2)])),
             Some(vec![(ReplicaId(3), 2)])
         );
-        assert!(decode_replica_ids(&[0; 25]).is_none());
+        assert!(decode_positions(&[0; 25]).is_none());
     }
 
     /// Hazard P14: gateways that cut different entries would fetch them from each other again and again.
@@ -384,7 +431,7 @@ mod tests {
         (1..=6).for_each(|replica_id| one.advance(ReplicaId(replica_id), 1));
         (4..=9).for_each(|replica_id| other.advance(ReplicaId(replica_id), 1));
         assert_eq!(
-            (one.cut(4), other.cut(4)),
+            (one.prune(4), other.prune(4)),
             (
                 vec![ReplicaId(1), ReplicaId(2)],
                 vec![ReplicaId(4), ReplicaId(5)]
@@ -393,7 +440,7 @@ mod tests {
         for (replica_id, seq) in other.replica_ids().collect::<Vec<_>>() {
             one.advance(replica_id, seq);
         }
-        let _ = one.cut(4);
+        let _ = one.prune(4);
         let _ = one.raise_watermark(other.watermark());
         let _ = other.raise_watermark(one.watermark());
         assert_eq!((one.hash(), one.watermark()), (other.hash(), ReplicaId(5)));

@@ -1,6 +1,10 @@
-//! Frames between gateways: a version, then a small typed rmp-serde envelope with packed columns in `bin`.
+//! The wire format of the frames that gateways send each other.
 //!
-//! Golden bytes fix the layout of each version. A version can only append fields: CONTRIBUTING.md has the rules.
+//! A frame is a two-byte version number followed by a MessagePack-encoded [`Message`], the *envelope*. Bulk data is
+//! packed into fixed-size rows inside binary fields. A *position row* is 24 bytes long, and holds a replica ID and a
+//! sequence number in that replica's op log. A *feed* is the op log derived from a worker's KV events.
+//!
+//! Golden files pin the layout of each version. New versions may only append fields; see CONTRIBUTING.md.
 
 mod extensible;
 
@@ -16,16 +20,19 @@ use self::extensible::Extensible;
 use crate::limits::{FRAME_BYTES_MAX, WIRE_VERSION, WIRE_VERSION_MIN};
 use crate::observe::summary::Summary;
 
-/// Reason for rejecting a frame. Replicated state is unchanged in every case.
+/// The deepest nesting allowed in an envelope, which bounds the decoder's recursion.
+const NESTING_DEPTH_MAX: usize = 16;
+
+/// Why a frame was rejected. Replicated state is unchanged in every case.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum RefuseFrame {
-    /// The frame has a version above [`WIRE_VERSION`]. Fault: the peer, which must send the version of the link. Keep
-    /// the link and count the frame.
+    /// The frame's version is above [`WIRE_VERSION`]. The peer is at fault, because it must use the version negotiated
+    /// for the link. Count the frame and keep the link open.
     NewerVersion {
         /// The frame's version.
         got: u16,
     },
-    /// The bytes do not parse. Fault: the peer. Close the link.
+    /// The frame does not parse. The peer is at fault. Close the link.
     Malformed {
         /// Offset of the first invalid byte, or 0 if unknown.
         offset: usize,
@@ -52,72 +59,82 @@ pub(crate) enum Message {
     MeshFull(MeshFull),
 }
 
-/// Identity, clock, phase and vector of the sender. The vector contains only entries that changed since the last
-/// exchange on this link.
+/// The periodic message in which a gateway announces its identity, clock, phase and version vector.
+///
+/// Only the version vector entries that changed since the previous exchange on this link are included.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub(crate) struct Exchange {
     pub name: String,
     pub cluster: String,
     pub block_bytes: u32,
     pub wall_ms: u64,
-    /// Monotonic clock of the sender, returned by the receiver.
+    /// The sender's monotonic clock. The receiver echoes it so that the sender can measure the round trip.
     pub mono_us: u64,
-    /// Monotonic clock that the receiver sent last (0: none), and the time since then.
+    /// The last `mono_us` that the sender got from the receiver, or 0 if there was none.
     pub echo_us: u64,
+    /// How long ago the sender received `echo_us`.
     pub held_us: u64,
-    /// 0 joining, 1 clean, 2 dirty.
+    /// The sender's phase: 0 for joining, 1 for clean, 2 for dirty.
     pub phase: u8,
-    /// Digest of a clean replica: 16 bytes, big-endian. Empty otherwise.
+    /// The replica's digest as 16 big-endian bytes. Empty unless the replica is clean.
     pub digest: ByteBuf,
-    /// Hash of the whole vector.
+    /// A hash of the entire version vector.
     pub vector: u64,
-    /// Watermark of the vector (P14).
+    /// The sender no longer tracks replica IDs at or below this one (P14).
     pub watermark: Id,
-    /// Changed entries of gateway replica IDs: 24-byte rows.
+    /// The gateway log positions that changed, as position rows.
     pub replica_ids: ByteBuf,
-    /// Changed entries of feeds.
+    /// The feed positions that changed.
     pub feeds: Vec<FeedRow>,
-    /// Serial numbers of the last chain content received from the receiver, per traffic class.
+    /// Acknowledges the last [`Content::serial`] that arrived in each traffic class.
     pub content: [u64; 3],
-    /// Whether the sender can read engine events. Only such gateways own feeds.
+    /// Whether the sender can subscribe to KV events, which it must in order to own feeds.
     pub reads_events: bool,
-    /// Whether the sender shuts down gracefully.
+    /// Whether the sender is shutting down gracefully.
     pub leaves: bool,
-    /// The field that the test build of the next wire version adds.
+    /// An extra field that tests use to simulate the next wire version.
     #[cfg(feature = "next-wire")]
     #[serde(default)]
     pub added: Vec<(String, u64)>,
 }
 
-/// Refusal of a peer that belongs to another cluster.
+/// Refuses a peer because it belongs to a different cluster.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub(crate) struct OtherCluster {
-    /// Cluster name of the sender.
+    /// The sender's cluster name.
     pub cluster: String,
 }
 
-/// Refusal of a peer for which the mesh has no room.
+/// Refuses a peer because the mesh is at its maximum size.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub(crate) struct MeshFull {
     /// Number of gateways that the sender allows.
     pub gateways_max: u64,
 }
 
-/// Position of a feed (R2), with the low 64 bits of the state's digest. An empty boot ID stands for "no state".
+/// A feed's version vector entry (R2), flattened for the wire.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct FeedRow {
     pub worker: SmolStr,
+    /// The worker's data-parallel rank.
     pub rank: u16,
+    /// With `boot_id`, identifies the incarnation: one lifetime of the worker's cache.
     pub counter: u64,
+    /// Empty if the sender has no state for the feed.
     pub boot_id: SmolStr,
+    /// With `replica_id`, identifies the generation: one gapless run of positions.
     pub generation: u32,
     pub replica_id: Id,
+    /// The sequence number of the engine's next event batch.
     pub position: u64,
+    /// The index of the last applied op within its batch.
     pub part: u32,
+    /// The low 64 bits of the feed's digest.
     pub digest: u64,
 }
 
 impl FeedRow {
+    /// Creates a row for a worker's feed. `key` is the feed's position, or `None` if there is no state.
     pub(crate) fn new(worker: &WorkerId, key: Option<&StoredKey>, digest: u64) -> Self {
         Self {
             worker: worker.name().into(),
@@ -134,12 +151,14 @@ impl FeedRow {
         }
     }
 
-    /// Returns worker and position; `None` if a name is invalid.
-    pub(crate) fn read(&self) -> Option<(WorkerId, Option<StoredKey>)> {
+    /// Returns the worker and its feed position, if it has one. Returns `None` if the worker name or boot ID is
+    /// invalid.
+    pub(crate) fn parse(&self) -> Option<(WorkerId, Option<StoredKey>)> {
         let worker = WorkerId::new(&self.worker, self.rank).ok()?;
         if self.boot_id.is_empty() {
             return Some((worker, None));
         }
+
         let incarnation = Incarnation {
             counter: self.counter,
             boot_id: BootId::new(&self.boot_id).ok()?,
@@ -148,53 +167,53 @@ impl FeedRow {
             counter: self.generation,
             replica_id: ReplicaId::from(self.replica_id).0,
         };
-        Some((
-            worker,
-            Some(StoredKey {
-                incarnation,
-                generation,
-                position: self.position,
-                part: self.part,
-            }),
-        ))
+        let key = StoredKey {
+            incarnation,
+            generation,
+            position: self.position,
+            part: self.part,
+        };
+        Some((worker, Some(key)))
     }
 }
 
-/// Consecutive ops of one gateway's log, ops of feeds, changed load registers and pending prompts, with the chain
-/// content that the ops need. One frame carries everything that changed within a push delay.
+/// A push, or the reply to a pull. A push batches everything that changed during the push delay.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub(crate) struct Ops {
+    /// The gateway that wrote `ops`.
     pub replica_id: Id,
-    /// Number of the first op.
+    /// The sequence number of the first op in `ops`.
     pub first: u64,
+    /// Consecutive encoded ops from the writer's log.
     pub ops: Vec<ByteBuf>,
-    /// Ops of feeds. Each contains its position.
+    /// Encoded feed ops, each of which includes its position.
     pub feeds: Vec<ByteBuf>,
-    /// Load registers of the sender.
+    /// The sender's load registers that changed.
     pub loads: Vec<LoadRow>,
-    /// Changes of the sender's pending prompts. They are applied in order.
+    /// Changes to the sender's pending prompts, to be applied in order.
     pub pending: Vec<PendingRow>,
+    /// The block hashes that `ops` refer to and that the receiver lacks.
     pub content: Content,
-    /// Named registers of the sender that have changed.
+    /// The sender's named registers that changed.
     #[serde(default)]
     pub registers: Vec<RegisterRow>,
 }
 
-/// Chain content. Its serial number is returned in exchanges, so that the sender can see which content has arrived.
+/// Chain content: the block hashes of the prompts that ops refer to.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub(crate) struct Content {
-    /// Traffic class of the frame, as index into [`Class::ALL`](crate::class::Class::ALL).
+    /// The frame's traffic class, as an index into [`Class::ALL`](crate::class::Class::ALL).
     pub class: u8,
-    /// Grows with every frame of the sender that contains chain content; 0 if there is none.
+    /// Increases with each frame that carries content, and is acknowledged in exchanges. 0 if `chunks` is empty.
     pub serial: u64,
     pub chunks: ByteBuf,
-    /// In a reply to a request: the requested chains, as 20-byte rows.
+    /// When replying to a [`ContentRequest`], a copy of its `tips`.
     pub requested: ByteBuf,
-    /// Those of them that the sender does not have.
+    /// The requested tips whose chains the sender does not have.
     pub unknown: ByteBuf,
 }
 
-/// A load register of the sender.
+/// The sender's load on a worker.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub(crate) struct LoadRow {
     pub worker: SmolStr,
@@ -203,7 +222,7 @@ pub(crate) struct LoadRow {
     pub queued_tokens: u64,
     /// Whether the sender lists the worker.
     pub is_listed: bool,
-    /// Whether the sender has the event endpoint of the worker.
+    /// Whether the sender knows the worker's KV event endpoint.
     pub can_read_events: bool,
     #[serde(default)]
     pub context_tokens: u64,
@@ -211,118 +230,118 @@ pub(crate) struct LoadRow {
     pub pinned_tokens: u64,
     #[serde(default)]
     pub non_streaming_tokens: u64,
-    /// The field that the test build of the next wire version adds.
+    /// An extra field that tests use to simulate the next wire version.
     #[cfg(feature = "next-wire")]
     #[serde(default)]
     pub added: Vec<(String, u64)>,
 }
 
-/// A named register of the sender.
+/// One of the sender's named registers.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub(crate) struct RegisterRow {
     pub name: SmolStr,
     pub value: ByteBuf,
 }
 
-/// A change of the sender's pending prompts at a worker. Each hash has 8 bytes, little-endian.
+/// A change to the sender's pending prompts on a worker. Hashes are packed as 8 little-endian bytes each.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub(crate) struct PendingRow {
     pub worker: String,
     pub rank: u16,
-    /// Hashes that leave the set; `None`: all.
+    /// The hashes to remove, or `None` to clear the set first.
     pub removed: Option<ByteBuf>,
     pub added: ByteBuf,
 }
 
-/// Request for the ops that follow these positions.
+/// Requests the ops that follow the given positions.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub(crate) struct Pull {
-    /// 24-byte rows: replica ID, last op applied.
+    /// Position rows with the last op that the sender applied from each log.
     pub replica_ids: ByteBuf,
     pub feeds: Vec<FeedRow>,
 }
 
-/// The sender no longer retains the requested ops.
+/// Replies to a [`Pull`] for ops that the sender no longer retains.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub(crate) struct Trimmed {
-    /// 24-byte rows: replica ID, last op applied by the sender.
+    /// Position rows with the last op that the sender applied from each log.
     pub replica_ids: ByteBuf,
     pub feeds: Vec<FeedRow>,
 }
 
-/// Request for chain content: 20-byte rows of path id and depth.
+/// Requests chain content.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub(crate) struct ContentRequest {
+    /// The last block of each chain, as 28-byte rows of path ID, depth and tags.
     pub tips: ByteBuf,
-    /// Whether the recipient must send these chains from their start, because it sent parts that continue missing
-    /// content.
+    /// Asks for the chains from their roots, because an earlier reply built on content that the requester lacks.
     pub resend: bool,
 }
 
-/// Request of a repair session.
+/// A request from the receiver of a repair session to its donor.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub(crate) struct RepairRequest {
     pub session: u64,
     pub request: ByteBuf,
-    /// Whether the donor must send all chain content again, because some that it sent is missing.
+    /// Asks the donor to resend all chain content, because the receiver lacks some that was sent earlier.
     pub resend_content: bool,
 }
 
-/// Reply of a repair session.
+/// A donor's reply to a [`RepairRequest`].
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub(crate) struct RepairReply {
     pub session: u64,
     pub reply: ByteBuf,
-    /// The donor's vector with the first reply, then its changes: 24-byte rows.
+    /// The donor's version vector, as position rows. The first reply has all entries, and later replies only changes.
     pub vector: ByteBuf,
-    /// Positions that the donor itself has not reached yet (P5): 24-byte rows.
+    /// Position rows for ops that the donor's state reflects but its version vector does not count yet (P5).
     pub targets: ByteBuf,
     /// Whether another reply follows without a request.
     pub more: bool,
 }
 
-/// The donor does not reply now.
+/// Tells the receiver that the donor cannot serve its request right now.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub(crate) struct RepairDeferred {
     pub session: u64,
-    /// Milliseconds after which the receiver can repeat the request; 0: never.
+    /// How long to wait before retrying, or 0 if the donor refuses the session.
     pub retry_after_ms: u64,
-    /// Whether the session has a permit and continues with this donor.
+    /// Whether the donor has admitted the session, in which case the receiver should stay with this donor.
     pub has_permit: bool,
 }
 
-/// The receiver has ended its session.
+/// Tells the donor that the repair session is over.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub(crate) struct RepairEnd {
     pub session: u64,
 }
 
-/// Request for a chunk of a transfer.
+/// Requests one chunk of a state transfer.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub(crate) struct TransferRequest {
-    /// 0: state of a feed, 1: state of a subscriber.
+    /// 0 for a feed's state, 1 for a subscriber's state.
     pub kind: u8,
     pub worker: String,
     pub rank: u16,
-    /// Number of the transfer, chosen by the receiver.
+    /// The transfer ID, chosen by the requester.
     pub id: u64,
     pub offset: u64,
 }
 
-/// A chunk of a transfer.
+/// The reply to a [`TransferRequest`].
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub(crate) struct TransferChunk {
     pub kind: u8,
     pub worker: String,
     pub rank: u16,
     pub id: u64,
-    /// Bytes of the whole transfer; 0: the sender has nothing to transfer or is busy.
+    /// The size of the entire state in bytes, or 0 if the sender is busy or has nothing to transfer.
     pub total: u64,
     pub offset: u64,
     pub bytes: ByteBuf,
 }
 
-/// A 128-bit id as 16 big-endian bytes.
+/// A replica ID as 16 big-endian bytes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Id(#[serde(with = "serde_bytes")] pub [u8; 16]);
 
@@ -339,27 +358,30 @@ impl From<Id> for ReplicaId {
 }
 
 impl Message {
-    /// Encodes the message as a frame: version (2 bytes, little-endian), then the envelope. A link with an older peer
-    /// replaces the version with its own, so one encoding serves all peers.
+    /// Encodes the message as a frame: the little-endian wire version, then the envelope.
+    ///
+    /// One encoding serves all peers, because a link to an older peer only has to replace the version number.
     pub(crate) fn encode(&self) -> Bytes {
         let mut bytes = Vec::with_capacity(192);
         bytes.extend_from_slice(&WIRE_VERSION.to_le_bytes());
         rmp_serde::encode::write(&mut bytes, self)
             .expect("an envelope of plain fields always encodes");
+
         assert!(
             bytes.len() <= FRAME_BYTES_MAX,
-            "senders close their frames before the limit"
+            "senders must keep frames within the size limit"
         );
         Bytes::from(bytes)
     }
 
-    /// Decodes a frame.
+    /// Checks a frame's size and wire version, and decodes its message.
     pub(crate) fn decode(frame: &[u8]) -> Result<Self, RefuseFrame> {
         if frame.len() > FRAME_BYTES_MAX {
             return Err(RefuseFrame::Malformed {
                 offset: FRAME_BYTES_MAX,
             });
         }
+
         let (version, body) = frame
             .split_first_chunk::<2>()
             .ok_or(RefuseFrame::Malformed { offset: 0 })?;
@@ -370,32 +392,41 @@ impl Message {
         if version < WIRE_VERSION_MIN {
             return Err(RefuseFrame::Malformed { offset: 0 });
         }
-        envelope(body)
+
+        decode_envelope(body)
     }
 }
 
-/// Returns a value of the added fields that differs from their default.
+/// Returns a non-default value for the fields that simulate the next wire version.
 #[cfg(feature = "next-wire")]
 pub(crate) fn added() -> Vec<(String, u64)> {
     vec![("added".to_owned(), u64::MAX)]
 }
 
-/// Returns the name of the message in a frame, for traces.
+/// Returns the name of a frame's message type without decoding the frame. Used in traces.
 #[must_use]
 pub fn frame_kind(frame: &[u8]) -> Option<&str> {
-    // A version, a map with one entry, and its key as a short string.
-    let (length, rest) = frame.get(2..)?.strip_prefix(&[0x81])?.split_first()?;
-    let name = rest.get(..usize::from(length.checked_sub(0xa0)?))?;
-    std::str::from_utf8(name).ok()
+    // An enum is encoded as a single-entry MessagePack map whose key is the variant name.
+    const SINGLE_ENTRY_MAP: u8 = 0x81;
+    // The marker for a short string is this value plus the string's length.
+    const SHORT_STRING: u8 = 0xa0;
+
+    let envelope = frame.get(size_of_val(&WIRE_VERSION)..)?;
+    let (marker, rest) = envelope.strip_prefix(&[SINGLE_ENTRY_MAP])?.split_first()?;
+    let name_len = usize::from(marker.checked_sub(SHORT_STRING)?);
+    std::str::from_utf8(rest.get(..name_len)?).ok()
 }
 
-fn envelope<T: DeserializeOwned>(body: &[u8]) -> Result<T, RefuseFrame> {
+/// Decodes the part of a frame that follows the version number. Trailing bytes are an error.
+fn decode_envelope<T: DeserializeOwned>(body: &[u8]) -> Result<T, RefuseFrame> {
     let mut reader = rmp_serde::Deserializer::from_read_ref(body);
-    reader.set_max_depth(16);
-    let value = T::deserialize(Extensible(&mut reader))
-        .map_err(|_| RefuseFrame::Malformed { offset: 2 })?;
-    // This reader copies no bytes twice, but does not report its position. Only at the end of the body, it finds no
-    // further marker.
+    reader.set_max_depth(NESTING_DEPTH_MAX);
+    let value = T::deserialize(Extensible(&mut reader)).map_err(|_| RefuseFrame::Malformed {
+        offset: size_of_val(&WIRE_VERSION),
+    })?;
+
+    // The zero-copy reader does not expose its position. To detect trailing bytes, try to read another value: reading
+    // its type marker fails only at the end of the input.
     let is_at_end = matches!(
         <()>::deserialize(&mut reader),
         Err(rmp_serde::decode::Error::InvalidMarkerRead(_))
@@ -407,22 +438,22 @@ fn envelope<T: DeserializeOwned>(body: &[u8]) -> Result<T, RefuseFrame> {
     }
 }
 
-/// Splits packed rows; `None` if the bytes are not whole rows or there are too many.
-pub(crate) fn rows<const N: usize>(
+/// Splits `bytes` into rows of `N` bytes. Returns `None` if there is a partial row or more than `rows_max` rows.
+pub(crate) fn split_rows<const N: usize>(
     bytes: &[u8],
     rows_max: usize,
 ) -> Option<impl Iterator<Item = &[u8; N]>> {
-    (bytes.len().is_multiple_of(N) && bytes.len() / N <= rows_max).then(|| {
-        bytes
-            .chunks_exact(N)
-            .map(|row| row.try_into().expect("chunks have the row's length"))
-    })
+    let (rows, remainder) = bytes.as_chunks::<N>();
+    if !remainder.is_empty() || rows.len() > rows_max {
+        return None;
+    }
+    Some(rows.iter())
 }
 
-/// Reads little-endian integers from a row with a fixed layout.
-pub(crate) struct Row<'a>(pub(crate) &'a [u8]);
+/// Reads consecutive little-endian integers from a fixed-size row. Panics when reading past the end.
+pub(crate) struct RowReader<'a>(pub(crate) &'a [u8]);
 
-impl Row<'_> {
+impl RowReader<'_> {
     fn array<const N: usize>(&mut self) -> [u8; N] {
         let (head, rest) = self
             .0

@@ -1,14 +1,17 @@
-//! Events of the local gateway about workers, converted to ops: placements, probes, removals and resets.
+//! Converts the local gateway's events about workers into replicated ops: placements, probe results, removals and
+//! resets.
 //!
-//! A gateway issues no timestamps before it has joined (rule e) and none while its clock is ahead of the mesh (rule a).
-//! Such ops are dropped and counted. They never delay a request.
+//! A *placement* records that a worker cached a prompt, given as a *chain* of block hashes. Placements belong to an
+//! *incarnation*, one lifetime of the worker's cache, which is identified by a counter and the engine's boot ID.
+//! Starting a new incarnation discards everything known about the cache. A worker is removed by starting an incarnation
+//! with a special boot ID, which acts as a tombstone.
 //!
-//! Workers that no gateway lists are removed here, too.
+//! Every op needs a trustworthy timestamp. Events are therefore queued until the gateway has joined the mesh (clock
+//! rule e), and dropped while its clock is ahead (clock rule a). Neither case delays a request.
 //!
-//! The owner of a worker removes it if no live gateway has listed it for a minute. A removed worker
-//! can reappear if more than 4,096 workers were removed before an old op or replica names it.
-//! Replicas with equal vectors may then differ until the next repair session, and the owner removes
-//! the worker again.
+//! Only the newest 4,096 tombstones are kept (R5), so an old op or replica can resurrect a removed worker. Replicas
+//! with equal version vectors may then differ until the next repair session. [`Workers::remove_unlisted`] removes such
+//! workers again.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -22,86 +25,95 @@ use covey_crdt::op::{Op, Touch, WorkerUpdate};
 use covey_crdt::worker::{WorkerMeta, WorkerRecord};
 
 use crate::context::Context;
-use crate::events::is_owner;
-use crate::events::raise_watermark;
+use crate::events::{is_owner, raise_watermark};
 use crate::input::{Local, MonoTime};
-use crate::limits::{FLAP_MS, FLAPS_MAX, RESTORED_UNLISTED_MS, UNLISTED_MS, WAITING_MAX};
+use crate::limits::{FLAP_WINDOW_MS, FLAPS_MAX, RESTORED_UNLISTED_MS, UNLISTED_MS, WAITING_MAX};
 use crate::load::Loads;
 use crate::log::Logs;
 use crate::members::Members;
 use crate::node_config::NodeConfig;
 use crate::observe::mesh_event::{DropReason, MeshEvent};
 
-/// State of the conversion from local events to ops.
+/// The state needed to convert local events into ops.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Workers {
-    /// Events that wait until the gateway has joined.
+    /// Events that are waiting for the gateway to join or to get a new replica ID.
     waiting: VecDeque<Local>,
-    /// Recent boot ID changes per worker.
+    /// When each worker's boot ID recently changed, for flap detection.
     boot_id_changes: BTreeMap<WorkerId, VecDeque<MonoTime>>,
-    /// Time since which no live gateway lists a worker.
+    /// When each worker was first found missing from every live gateway's worker list.
     unlisted_since: BTreeMap<WorkerId, MonoTime>,
-    /// Incarnations from the saved replica, until the first probe of their workers.
+    /// Incarnations that were restored from disk, kept until the worker's first probe.
     restored: BTreeMap<WorkerId, Incarnation>,
-    /// Whether the gateway has shut down and no longer issues ops.
+    /// Whether the gateway has announced its shutdown and stopped publishing ops.
     pub(crate) has_left: bool,
 }
 
 impl Workers {
-    /// Handles an event about a worker, or keeps it until the gateway has joined and has a replica ID.
+    /// Handles an event about a worker, or queues it if the gateway cannot publish ops yet.
     pub(crate) fn on_local(
         &mut self,
         ctx: &mut Context,
         logs: &mut Logs,
-        local: Local,
+        event: Local,
         has_joined: bool,
-        allows_ops: bool,
+        clock_allows_ops: bool,
     ) {
-        if (has_joined && logs.can_publish(ctx)) || mutant::is_active("timestamps-before-joining") {
-            self.handle(ctx, logs, local, allows_ops);
+        let can_publish = has_joined && logs.can_publish(ctx);
+
+        if can_publish || mutant::is_active("timestamps-before-joining") {
+            self.handle(ctx, logs, event, clock_allows_ops);
         } else if self.waiting.len() < WAITING_MAX {
-            self.waiting.push_back(local);
+            self.waiting.push_back(event);
         } else {
-            drop_op(ctx, DropReason::Limit);
+            report_dropped(ctx, DropReason::Limit);
         }
     }
 
-    /// Records incarnations that an earlier process has adopted.
+    /// Remembers which incarnations were restored from a previous process's saved replica.
     pub(crate) fn record_restored<'a>(
         &mut self,
         incarnations: impl Iterator<Item = (&'a WorkerId, &'a Incarnation)>,
     ) {
-        let present = incarnations.filter(|(_, incarnation)| !incarnation.is_removed());
-        self.restored
-            .extend(present.map(|(worker, incarnation)| (worker.clone(), incarnation.clone())));
+        for (worker, incarnation) in incarnations {
+            if !incarnation.is_removed() {
+                self.restored.insert(worker.clone(), incarnation.clone());
+            }
+        }
     }
 
     pub(crate) fn has_waiting(&self) -> bool {
         !self.waiting.is_empty()
     }
 
-    /// Handles the events that waited for the gateway to join. If its replica ID ends during this, the others wait for
-    /// the next one.
-    pub(crate) fn handle_waiting(&mut self, ctx: &mut Context, logs: &mut Logs, allows_ops: bool) {
+    /// Handles the queued events. If the node needs a new replica ID partway through, the rest stay queued.
+    pub(crate) fn handle_waiting(
+        &mut self,
+        ctx: &mut Context,
+        logs: &mut Logs,
+        clock_allows_ops: bool,
+    ) {
         while logs.can_publish(ctx)
-            && let Some(local) = self.waiting.pop_front()
+            && let Some(event) = self.waiting.pop_front()
         {
-            self.handle(ctx, logs, local, allows_ops);
+            self.handle(ctx, logs, event, clock_allows_ops);
         }
     }
 
+    /// Publishes the ops for an event, unless the gateway is shutting down or its clock is ahead.
     #[expect(
         clippy::wildcard_enum_match_arm,
-        reason = "the other events do not concern the records of workers"
+        reason = "the other events do not affect worker records"
     )]
-    fn handle(&mut self, ctx: &mut Context, logs: &mut Logs, local: Local, allows_ops: bool) {
+    fn handle(&mut self, ctx: &mut Context, logs: &mut Logs, event: Local, clock_allows_ops: bool) {
         if self.has_left {
             return;
         }
-        if !allows_ops {
-            return drop_op(ctx, DropReason::Clock);
+        if !clock_allows_ops {
+            return report_dropped(ctx, DropReason::Clock);
         }
-        match local {
+
+        match event {
             Local::Place {
                 worker,
                 keyspace,
@@ -109,7 +121,7 @@ impl Workers {
                 chain,
                 prompt_blocks,
             } => {
-                place(
+                publish_placement(
                     ctx,
                     logs,
                     worker,
@@ -128,54 +140,54 @@ impl Workers {
                 self.on_probe(ctx, logs, worker, &started_at, boot_id, capacity_tokens);
             }
             Local::Removed { worker } => self.remove(ctx, logs, worker),
-            Local::Reset { worker } => reset(ctx, logs, &worker),
-            Local::RaiseIncarnation { worker } => self.raise_with_same_boot_id(ctx, logs, worker),
-            Local::Labelled { worker, labels } => {
-                let record = logs
-                    .replica
-                    .record(&worker)
-                    .filter(|record| !record.incarnation.is_removed());
-                let Some(incarnation) = record.map(|record| record.incarnation.clone()) else {
-                    return drop_op(ctx, DropReason::UnknownWorker);
-                };
-                publish_update(ctx, logs, worker, incarnation, None, Some(labels));
-            }
+            Local::Reset { worker } => reset_placements(ctx, logs, &worker),
+            Local::RaiseIncarnation { worker } => self.discard_coverage(ctx, logs, worker),
+            Local::Labelled { worker, labels } => publish_labels(ctx, logs, worker, labels),
             _ => {}
         }
     }
 
+    /// Handles a probe result. Starts a new incarnation if the worker is new or has restarted, and otherwise updates
+    /// its cache capacity.
     fn on_probe(
         &mut self,
         ctx: &mut Context,
         logs: &mut Logs,
         worker: WorkerId,
-        started_at: &Incarnation,
+        incarnation_at_start: &Incarnation,
         boot_id: BootId,
         capacity_tokens: Option<u64>,
     ) {
         let unknown = Incarnation::unknown();
         let record = logs.replica.record(&worker);
         let current = record.map_or(&unknown, |record| &record.incarnation);
-        // P12: a probe that started before the incarnation was adopted may return the boot ID of the previous engine.
-        // Each probe of this process is later than a restored incarnation. So the first one already removes the saved
-        // coverage of an engine that has restarted.
+
+        // If the incarnation changed during the probe, the result may come from the previous engine process (P12). An
+        // incarnation restored from disk predates all our probes, so even the first probe can replace it.
         let is_restored = self.restored.remove(&worker).as_ref() == Some(current);
-        if current != started_at && !is_restored && !mutant::is_active("late-probe-believed") {
-            return drop_op(ctx, DropReason::Incarnation);
+        let is_stale = current != incarnation_at_start && !is_restored;
+        if is_stale && !mutant::is_active("late-probe-believed") {
+            return report_dropped(ctx, DropReason::Incarnation);
         }
-        if current.boot_id != boot_id || current.counter == 0 {
+
+        let is_new_worker = current.counter == 0;
+        if is_new_worker || current.boot_id != boot_id {
             return self.raise_incarnation(ctx, logs, worker, boot_id, capacity_tokens, None);
         }
-        let known = record.and_then(|record| record.capacity_tokens);
-        if capacity_tokens.is_some_and(|tokens| known.is_none_or(|known| tokens < known)) {
+
+        // Within an incarnation, the capacity can only shrink.
+        let known_capacity = record.and_then(|record| record.capacity_tokens);
+        if let Some(probed) = capacity_tokens
+            && known_capacity.is_none_or(|known| probed < known)
+        {
             let incarnation = current.clone();
             publish_update(ctx, logs, worker, incarnation, capacity_tokens, None);
         }
     }
 
-    /// Removes workers that no live gateway has listed for a minute. The worker was removed before, and an old op or
-    /// replica created it again after its tombstone had been cut (R5). Only the first owner of a worker publishes the
-    /// removal.
+    /// Removes workers that have been missing from every live gateway's worker list for too long (R5).
+    ///
+    /// Only the gateway that owns a worker by rendezvous hashing publishes the removal.
     pub(crate) fn remove_unlisted(
         &mut self,
         ctx: &mut Context,
@@ -184,67 +196,55 @@ impl Workers {
         loads: &Loads,
         config: &NodeConfig,
     ) {
-        let live = members.live();
-        let records = logs.replica.records().map(|(worker, _)| worker);
-        let unlisted: Vec<WorkerId> = records
-            .filter(|worker| !loads.is_listed(worker, &live))
+        let live_peers = members.live();
+        let workers = logs.replica.records().map(|(worker, _)| worker);
+        let unlisted: Vec<WorkerId> = workers
+            .filter(|worker| !loads.is_listed(worker, &live_peers))
             .cloned()
             .collect();
+
+        // Stop the timer for workers that are listed again or gone. The replica returns its workers in sorted order.
         self.unlisted_since
             .retain(|worker, _| unlisted.binary_search(worker).is_ok());
+
         for worker in unlisted {
             let since = *self.unlisted_since.entry(worker.clone()).or_insert(ctx.now);
-            // After the restart of a whole cluster, discovery can fail for a long time.
-            let is_restored = self.restored.contains_key(&worker);
-            let wait_ms = if is_restored {
+
+            // Restored workers get more time, because service discovery can be down for a while after a full cluster
+            // restart.
+            let grace_ms = if self.restored.contains_key(&worker) {
                 RESTORED_UNLISTED_MS
             } else {
                 UNLISTED_MS
             };
-            if ctx.now.since_ms(since) >= wait_ms && is_owner(config, members, &worker) {
+
+            if ctx.now.since_ms(since) >= grace_ms && is_owner(config, members, &worker) {
                 self.remove(ctx, logs, worker.clone());
                 ctx.record_event(MeshEvent::RemovedAgain { worker });
             }
         }
     }
 
-    /// Removes a worker, unless another gateway has done so.
+    /// Removes a worker, unless it is unknown or already removed.
     fn remove(&mut self, ctx: &mut Context, logs: &mut Logs, worker: WorkerId) {
-        if logs
-            .replica
-            .record(&worker)
-            .is_some_and(|record| !record.incarnation.is_removed())
-        {
+        if active_record(logs, &worker).is_some() {
             self.raise_incarnation(ctx, logs, worker, BootId::removed(), None, None);
         }
     }
 
-    /// Discards the coverage of a worker while its engine continues to run (R11).
-    fn raise_with_same_boot_id(&mut self, ctx: &mut Context, logs: &mut Logs, worker: WorkerId) {
-        let record = logs
-            .replica
-            .record(&worker)
-            .filter(|record| !record.incarnation.is_removed());
-        let Some(WorkerRecord {
-            incarnation,
-            capacity_tokens,
-            meta,
-            ..
-        }) = record.cloned()
-        else {
-            return drop_op(ctx, DropReason::UnknownWorker);
+    /// Discards everything known about a running engine's cache, by starting a new incarnation with the same boot ID,
+    /// capacity and labels (R11).
+    fn discard_coverage(&mut self, ctx: &mut Context, logs: &mut Logs, worker: WorkerId) {
+        let Some(record) = active_record(logs, &worker).cloned() else {
+            return report_dropped(ctx, DropReason::UnknownWorker);
         };
-        let labels = meta.map(|meta| meta.labels);
-        self.raise_incarnation(
-            ctx,
-            logs,
-            worker,
-            incarnation.boot_id,
-            capacity_tokens,
-            labels,
-        );
+
+        let boot_id = record.incarnation.boot_id;
+        let labels = record.meta.map(|meta| meta.labels);
+        self.raise_incarnation(ctx, logs, worker, boot_id, record.capacity_tokens, labels);
     }
 
+    /// Publishes a worker's next incarnation, unless there are too many workers or its boot ID is flapping.
     fn raise_incarnation(
         &mut self,
         ctx: &mut Context,
@@ -258,42 +258,64 @@ impl Workers {
             .replica
             .record(&worker)
             .map(|record| record.incarnation.clone());
-        // Replicas accept twice as many workers, so that none refuses an op because of the order of arrival.
+
+        // Stop adding workers at half the hard limit. At the limit itself, replicas would reject different ops
+        // depending on arrival order.
         if current.is_none() && logs.replica.counts().workers >= WORKERS_MAX as u64 / 2 {
-            return drop_op(ctx, DropReason::Limit);
+            return report_dropped(ctx, DropReason::Limit);
         }
-        if current.is_some() && self.flaps(ctx.now, &worker) {
+        if current.is_some() && !self.try_record_boot_id_change(ctx.now, &worker) {
             return ctx.record_event(MeshEvent::BootIdFlaps { worker });
         }
+
         let incarnation = current.unwrap_or_else(Incarnation::unknown).next(boot_id);
         publish_update(ctx, logs, worker, incarnation, capacity_tokens, labels);
     }
 
-    /// Counts a boot ID change. Returns whether there were too many.
-    fn flaps(&mut self, now: MonoTime, worker: &WorkerId) -> bool {
+    /// Counts a boot ID change against a sliding-window rate limit. Returns `false` if the worker is over the limit.
+    fn try_record_boot_id_change(&mut self, now: MonoTime, worker: &WorkerId) -> bool {
         let recent = self.boot_id_changes.entry(worker.clone()).or_default();
-        recent.retain(|at| now.since_ms(*at) < FLAP_MS);
+        recent.retain(|changed_at| now.since_ms(*changed_at) < FLAP_WINDOW_MS);
         if recent.len() >= FLAPS_MAX {
-            return true;
+            return false;
         }
+
         recent.push_back(now);
-        false
+        true
     }
 
-    /// Discards boot ID changes that are no longer relevant.
+    /// Frees the flap history of workers whose boot ID has not changed recently.
     pub(crate) fn trim(&mut self, now: MonoTime) {
         self.boot_id_changes.retain(|_, changes| {
             changes
                 .back()
-                .is_some_and(|last| now.since_ms(*last) < FLAP_MS)
+                .is_some_and(|latest| now.since_ms(*latest) < FLAP_WINDOW_MS)
         });
     }
 }
 
-fn drop_op(ctx: &mut Context, why: DropReason) {
+fn report_dropped(ctx: &mut Context, why: DropReason) {
     ctx.record_event(MeshEvent::Dropped { why });
 }
 
+/// Returns a worker's record, unless the worker is unknown or removed.
+fn active_record<'a>(logs: &'a Logs, worker: &WorkerId) -> Option<&'a WorkerRecord> {
+    logs.replica
+        .record(worker)
+        .filter(|record| !record.incarnation.is_removed())
+}
+
+/// Replaces a worker's labels for its current incarnation.
+fn publish_labels(ctx: &mut Context, logs: &mut Logs, worker: WorkerId, labels: Vec<Arc<str>>) {
+    let Some(record) = active_record(logs, &worker) else {
+        return report_dropped(ctx, DropReason::UnknownWorker);
+    };
+
+    let incarnation = record.incarnation.clone();
+    publish_update(ctx, logs, worker, incarnation, None, Some(labels));
+}
+
+/// Publishes an op that sets a worker's incarnation and, optionally, its capacity and labels.
 fn publish_update(
     ctx: &mut Context,
     logs: &mut Logs,
@@ -302,21 +324,21 @@ fn publish_update(
     capacity_tokens: Option<u64>,
     labels: Option<Vec<Arc<str>>>,
 ) {
-    let timestamp = logs.timestamp(ctx);
+    let timestamp = logs.next_timestamp(ctx);
     let meta = labels.map(|labels| WorkerMeta { timestamp, labels });
-    logs.publish(
-        ctx,
-        &Op::Worker(WorkerUpdate {
-            worker,
-            incarnation,
-            capacity_tokens,
-            meta,
-            timestamp,
-        }),
-    );
+    let update = WorkerUpdate {
+        worker,
+        incarnation,
+        capacity_tokens,
+        meta,
+        timestamp,
+    };
+    logs.publish(ctx, &Op::Worker(update));
 }
 
-fn place(
+/// Publishes that `worker` has cached `chain`. The placement is dropped if it would exceed a limit, or if the worker is
+/// gone or has restarted since `incarnation`.
+fn publish_placement(
     ctx: &mut Context,
     logs: &mut Logs,
     worker: WorkerId,
@@ -328,54 +350,56 @@ fn place(
     if chain.is_empty() {
         return;
     }
-    let Some(record) = logs
-        .replica
-        .record(&worker)
-        .filter(|record| !record.incarnation.is_removed())
-    else {
-        return drop_op(ctx, DropReason::UnknownWorker);
+    let Some(record) = active_record(logs, &worker) else {
+        return report_dropped(ctx, DropReason::UnknownWorker);
     };
     if record.incarnation != incarnation {
-        return drop_op(ctx, DropReason::Incarnation);
+        return report_dropped(ctx, DropReason::Incarnation);
     }
-    // Replicas accept twice as many keyspaces, so that none refuses an op because of the order of arrival.
-    let others = logs
+
+    // Stop adding keyspaces at half the hard limit. At the limit itself, replicas would reject different ops depending
+    // on arrival order.
+    let other_keyspaces = logs
         .replica
         .holders_in(&worker)
-        .filter(|(known, _)| *known != keyspace);
-    if others.count() >= KEYSPACES_PER_WORKER_MAX / 2 {
-        return drop_op(ctx, DropReason::Limit);
+        .filter(|(existing, _)| *existing != keyspace)
+        .count();
+    if other_keyspaces >= KEYSPACES_PER_WORKER_MAX / 2 {
+        return report_dropped(ctx, DropReason::Limit);
     }
-    let Ok((end, tip)) = logs.replica.learn_chain(chain) else {
-        return drop_op(ctx, DropReason::Limit);
+
+    // The op only identifies the chain's last block, its tip. Store the hashes first, and keep them pinned until the op
+    // is applied.
+    let Ok((pinned_chain, tip)) = logs.replica.learn_chain(chain) else {
+        return report_dropped(ctx, DropReason::Limit);
     };
-    let timestamp = logs.timestamp(ctx);
-    logs.publish(
-        ctx,
-        &Op::Touch(Touch {
-            worker,
-            keyspace: Arc::clone(keyspace),
-            incarnation,
-            tip,
-            prompt_blocks: prompt_blocks.min(tip.depth),
-            timestamp,
-        }),
-    );
-    logs.replica.release(end);
+
+    let placement = Touch {
+        worker,
+        keyspace: Arc::clone(keyspace),
+        incarnation,
+        tip,
+        prompt_blocks: prompt_blocks.min(tip.depth),
+        timestamp: logs.next_timestamp(ctx),
+    };
+    logs.publish(ctx, &Op::Touch(placement));
+    logs.replica.release(pinned_chain);
 }
 
-/// Removes all placements of a worker.
-fn reset(ctx: &mut Context, logs: &mut Logs, worker: &WorkerId) {
+/// Removes all of a worker's placements, by raising the watermark (the expiry cutoff) in each keyspace to the current
+/// time.
+fn reset_placements(ctx: &mut Context, logs: &mut Logs, worker: &WorkerId) {
     if logs.replica.record(worker).is_none() {
-        return drop_op(ctx, DropReason::UnknownWorker);
+        return report_dropped(ctx, DropReason::UnknownWorker);
     }
+
     let keyspaces: Vec<_> = logs
         .replica
         .holders_in(worker)
         .map(|(keyspace, _)| Arc::clone(keyspace))
         .collect();
     for keyspace in keyspaces {
-        let through = logs.timestamp(ctx);
-        raise_watermark(ctx, logs, worker, keyspace, through);
+        let cutoff = logs.next_timestamp(ctx);
+        raise_watermark(ctx, logs, worker, keyspace, cutoff);
     }
 }

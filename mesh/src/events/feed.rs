@@ -1,27 +1,32 @@
-//! Role and progress of a gateway that reads the KV events of a worker.
+//! A gateway's role for a feed, and the health of its subscriber.
+//!
+//! A *subscriber* reads a worker's KV events and converts them into ops. The replicated sequence of these ops is the
+//! worker's *feed*.
 
 use serde::{Deserialize, Serialize};
 
-/// Role of a gateway for a worker's feed.
+/// A gateway's role for a worker's feed.
 #[derive(
     Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
 )]
 #[serde(rename_all = "lowercase")]
 pub enum Role {
-    /// Does not read the feed.
+    /// Not subscribed to the worker's KV events.
     #[default]
     Off,
-    /// Reads the feed for a few more seconds and hands its state to the successor.
+    /// No longer an owner, but still subscribed for a few seconds so that the new owner can fetch the subscriber's
+    /// state.
     Leaving,
-    /// Reads the feed and publishes ops that the publisher does not publish in time.
+    /// Subscribed, and publishes any ops that the publisher fails to publish in time.
     Standby,
-    /// Reads the feed and publishes it.
+    /// Subscribed, and publishes each op immediately.
     Publisher,
 }
 
 impl Role {
-    /// Returns whether the gateway reads the worker's events.
+    /// Returns whether a gateway in this role subscribes to the worker's KV events.
     #[must_use]
+    #[deprecated = "later:ingests->is_subscribed"]
     pub const fn ingests(self) -> bool {
         !matches!(self, Self::Off)
     }
@@ -38,20 +43,20 @@ impl Role {
     }
 }
 
-/// Accuracy of a subscriber. It is never `Exact` if the cache may differ (I12).
+/// How accurately a subscriber mirrors the worker's cache. Never `Exact` if the two might differ (I12).
 #[derive(
     Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
 )]
 #[serde(rename_all = "lowercase")]
 pub enum FeedHealth {
-    /// No events and no replies arrive from the worker.
+    /// The worker is sending neither events nor replies.
     #[default]
     Stale,
-    /// The content of the cache before the subscriber started is unknown.
+    /// The subscriber does not know what was cached before it started.
     Bootstrapping,
     /// Events are missing and have been requested.
     Gap,
-    /// The state equals the cache at the last event.
+    /// The subscriber's state matches the cache as of the last event.
     Exact,
 }
 
@@ -68,18 +73,19 @@ impl FeedHealth {
     }
 }
 
-/// Progress of a subscriber.
+/// A subscriber's progress report.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FeedReport {
-    /// Accuracy of the subscriber.
+    /// How accurately the subscriber mirrors the cache.
     #[serde(rename = "state")]
     pub health: FeedHealth,
     /// Milliseconds since `health` last changed.
     pub since_ms: u64,
     /// Milliseconds since the last message on the event stream; `None` before the first.
     pub proven_ms: Option<u64>,
-    /// Milliseconds between the creation of an event and its ingestion, by the two clocks.
+    /// Milliseconds from an event's creation to its arrival, including any clock skew between the engine and the
+    /// gateway.
     pub lag_ms: Option<u64>,
-    /// The engine's number of the next batch.
+    /// The sequence number of the engine's next event batch.
     pub position: u64,
 }

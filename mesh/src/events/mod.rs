@@ -1,23 +1,23 @@
-//! Engine events: which gateway reads the feed of which worker, publishing its ops, and handing over subscriber state.
+//! KV event feeds: deciding which gateways subscribe to each worker, and publishing the resulting ops to the mesh.
 //!
-//! The first two gateways in the rendezvous order of a worker read its events. The first one publishes. The second one
-//! publishes ops that are still missing after 300 ms, so no gateway has to detect a failure. An op is the same on every
-//! gateway (P3).
+//! A *subscriber* in the host converts a worker's KV events into ops. The replicated sequence of these ops is the
+//! worker's *feed*. A position in a feed is a *key*, and the feed's *head* is the key of the last replicated op.
 //!
-//! A gateway that loses a feed keeps its subscriber for 10 s, so that its successor can fetch the
-//! subscriber's state and needs only the missing events from the engine.
+//! Rendezvous hashing gives each feed two *owners*, which both subscribe. The *publisher* publishes each op
+//! immediately. The *standby* publishes any op that is still missing after 300 ms, so failover needs no failure
+//! detection. This is safe because every subscriber derives the same ops from the same events (P3). A gateway that
+//! loses ownership stays subscribed for 10 s, so that the new owner can [fetch its state](transfer) instead of
+//! replaying all events.
 //!
-//! If the ops of a subscriber do not follow the replicated state for 2 s, the ops in between were
-//! lost with their writer, and the subscriber opens a generation. A publisher with a complete state
-//! does this at once if another gateway opened a higher one (P15). A standby that is behind opens
-//! none: it asks for the state of the publisher until it receives it.
+//! When a feed cannot be continued op by op, the subscriber opens a new *generation*, which starts with a snapshot of
+//! its complete state. This happens in the following cases:
 //!
-//! Two engine processes with one boot ID have different ops at the same positions. A gateway whose
-//! subscriber differs from the replicated feed therefore publishes none of its ops until the
-//! subscriber opens a generation or receives the state of another one. The same applies if the subscriber has read the
-//! events from their start, and no replicated op was retained for a comparison.
-//!
-//! Whole states are transferred in [`transfer`].
+//! - The subscriber is ahead of the feed, and the ops in between do not turn up within 2 s. A publisher with a complete
+//!   state does not wait if another gateway opened a higher generation (P15). A standby that is behind asks for the
+//!   publisher's state instead.
+//! - Two gateways have different ops or states at the same key, for example because two engine processes share a boot
+//!   ID. A subscriber that has *diverged* from the feed publishes nothing until it opens a generation or receives
+//!   another subscriber's state.
 
 pub mod feed;
 mod transfer;
@@ -37,17 +37,17 @@ use covey_crdt::table::Table;
 use covey_crdt::timestamp::{Hlc, Rank, Timestamp};
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
-use self::feed::{FeedReport, Role};
+use self::feed::{FeedHealth, FeedReport, Role};
 pub(crate) use self::transfer::can_hand_off;
 use self::transfer::{Exports, Fetches};
 use crate::context::Context;
 use crate::input::MonoTime;
 use crate::limits::{
-    CONFLICT_DOUBLINGS, CONFLICT_MS, EXCHANGE_MS, FEED_STARTS, FEED_STUCK_MS, LINGER_MS, REPORT_MS,
-    SEQ_MAX, SETTLE_MS, TAKEOVER_MS, UNPUBLISHED_MAX,
+    CONFLICT_BACKOFF_MS, CONFLICT_DOUBLINGS, EXCHANGE_MS, FEED_REPORT_TTL_MS, FEED_STARTS_MAX,
+    FEED_STUCK_MS, LINGER_MS, SEQ_MAX, SETTLE_MS, TAKEOVER_MS, UNPUBLISHED_MAX,
 };
 use crate::load::Loads;
-use crate::log::Logs;
+use crate::log::{FeedConflict, Logs};
 use crate::members::Members;
 use crate::node_config::NodeConfig;
 use crate::observe::mesh_event::MeshEvent;
@@ -55,101 +55,148 @@ use crate::observe::summary::FeedSeen;
 use crate::output::{FeedCommand, Output};
 use crate::phase::Phase;
 
-/// Roles are assigned again at least this often, in milliseconds. They follow changes of the worker lists within this
-/// time.
-const ASSIGN_MS: u64 = 1_000;
+/// The longest interval between role assignments, in milliseconds. Bounds how long roles can lag behind a change to the
+/// gateways' worker lists.
+const ASSIGN_PERIOD_MS: u64 = 1_000;
 
-/// A feed that this gateway reads or has read.
+/// The local state of a feed that this gateway subscribes to, or used to.
 #[derive(Clone, Debug, Default)]
 struct Feed {
     role: Role,
     role_since: MonoTime,
+    /// The subscriber's latest progress report.
     report: FeedReport,
     reported_at: MonoTime,
-    /// Version of the last change of role or health.
+    /// The value of [`Events::version`] when the role or health last changed.
     version: u64,
-    /// Ops of the local subscriber that are not replicated yet, with the time of their creation.
-    unpublished: VecDeque<(StoredOp, MonoTime)>,
-    /// Time since which the local subscriber is ahead of the replicated state, although no ops wait.
+    /// Ops from the local subscriber that are not in the replica yet, oldest first.
+    unpublished: VecDeque<UnpublishedOp>,
+    /// When the subscriber was first seen to be ahead of the feed while having no ops to publish.
     ahead_since: Option<MonoTime>,
-    /// Number of blocks that were there before the current batch and are still there.
-    retained: usize,
-    /// Last position at which a new generation was requested, its time, and the number of requests in this incarnation.
-    conflict: Option<(StoredKey, MonoTime, u32)>,
+    /// How many of the blocks from before the current event batch are still cached.
+    surviving_blocks: usize,
+    last_conflict: Option<HandledConflict>,
     agreement: Agreement,
 }
 
-/// Whether the local subscriber has the state that the replicated ops describe.
+#[derive(Clone, Debug)]
+struct UnpublishedOp {
+    op: StoredOp,
+    created_at: MonoTime,
+}
+
+/// The last conflict that was acted on for a feed, which determines the backoff for the next one.
+#[derive(Clone, Debug)]
+struct HandledConflict {
+    key: StoredKey,
+    handled_at: MonoTime,
+    /// How many earlier conflicts were handled since the engine last restarted.
+    repeats: u32,
+}
+
+/// Whether the local subscriber's state matches the replicated feed.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 enum Agreement {
-    /// Its ops follow the replicated state.
+    /// The subscriber's ops continue the feed.
     #[default]
-    Same,
-    /// It has repeated the replicated generation, and none of these ops was retained. It may have read another engine
-    /// process.
-    Unknown,
-    /// Its ops are dropped until it starts a new generation or receives the state of another subscriber.
-    Differs,
+    Consistent,
+    /// The subscriber replayed a generation from its start, but no replicated op was retained to compare with. It may
+    /// be reading a different engine process.
+    Unverified,
+    /// The subscriber's ops are dropped until it opens a generation or receives another subscriber's state.
+    Diverged,
 }
 
 impl Feed {
-    /// Counts the blocks that a batch removes. Returns whether it removed all that were there before it: the engine has
-    /// cleared its cache.
-    fn is_cleared_by(&mut self, op: &StoredOp, blocks_before: usize) -> bool {
-        if op.key.part == 0 {
-            self.retained = blocks_before;
+    /// Tracks the blocks that an event batch removes, which may span several ops. Returns `true` if `op` ends a batch
+    /// that removed every earlier block, meaning that the engine cleared its cache.
+    fn detect_cache_clear(&mut self, op: &StoredOp, blocks_before: usize) -> bool {
+        let starts_batch = op.key.part == 0;
+        if starts_batch {
+            self.surviving_blocks = blocks_before;
         }
-        let removed = op.removed_blocks().min(self.retained);
-        self.retained -= removed;
-        op.is_last && removed > 0 && self.retained == 0
+
+        let removed = op.removed_blocks().min(self.surviving_blocks);
+        self.surviving_blocks -= removed;
+        op.is_last && removed > 0 && self.surviving_blocks == 0
     }
 
-    /// Compares an op of the local subscriber with the replicated one at its position.
-    fn compare(&mut self, ctx: &mut Context, logs: &Logs, op: &StoredOp) {
-        if self.differs() {
+    /// Compares an op from the local subscriber with the op that was already replicated at the same key, and updates
+    /// [`Self::agreement`].
+    fn verify_op(&mut self, ctx: &mut Context, logs: &Logs, op: &StoredOp) {
+        if self.has_diverged() {
             return;
         }
-        match logs.is_replicated(op, &encode_stored(op)) {
-            Some(true) => self.agreement = Agreement::Same,
+
+        match logs.matches_retained(op, &encode_stored(op)) {
+            Some(true) => self.agreement = Agreement::Consistent,
             Some(false) => {
-                self.drop_ops();
+                self.mark_diverged();
                 ctx.record_event(MeshEvent::FeedConflict {
                     worker: op.worker.clone(),
                     peer: ctx.replica_id,
                 });
             }
-            None if op.begins => self.agreement = Agreement::Unknown,
+            // The replicated op is no longer retained. This only matters if the subscriber is starting over.
+            None if op.begins => self.agreement = Agreement::Unverified,
             None => {}
         }
     }
 
-    fn differs(&self) -> bool {
-        self.agreement == Agreement::Differs
+    /// Verifies and discards the queued ops up to `head`, which another gateway has already published.
+    fn discard_replicated(&mut self, ctx: &mut Context, logs: &Logs, head: &StoredKey) {
+        while let Some(queued) = self.unpublished.pop_front() {
+            if queued.op.key > *head {
+                self.unpublished.push_front(queued);
+                break;
+            }
+            self.verify_op(ctx, logs, &queued.op);
+        }
     }
 
-    /// Drops the ops of the local subscriber, because they do not follow the replicated state.
-    fn drop_ops(&mut self) {
-        self.agreement = Agreement::Differs;
+    fn has_diverged(&self) -> bool {
+        self.agreement == Agreement::Diverged
+    }
+
+    fn mark_diverged(&mut self) {
+        self.agreement = Agreement::Diverged;
         self.unpublished.clear();
+    }
+
+    /// Returns the subscriber's latest report, with its durations brought up to `now`. A subscriber that stopped
+    /// reporting is shown as stale (I12).
+    fn current_report(&self, now: MonoTime) -> FeedReport {
+        let age_ms = now.since_ms(self.reported_at);
+        let mut report = self.report;
+        report.since_ms = report.since_ms.saturating_add(age_ms);
+        report.proven_ms = report.proven_ms.map(|ms| ms.saturating_add(age_ms));
+        if age_ms > FEED_REPORT_TTL_MS {
+            report.health = FeedHealth::Stale;
+        }
+
+        // An engine can use any sequence numbers, but peers reject summaries with numbers above `SEQ_MAX`.
+        report.position = report.position.min(SEQ_MAX);
+        report
     }
 }
 
-/// Feeds of all workers with events that this gateway can read.
+/// This gateway's part in all feeds.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Events {
     feeds: Table<WorkerId, Feed>,
+    /// The workers whose KV events this gateway is able to subscribe to.
     readable: BTreeSet<WorkerId>,
-    /// Time since which this gateway could own feeds.
-    fit_since: Option<MonoTime>,
-    /// Time of the next assignment of roles.
-    assign_at: MonoTime,
-    /// Gateways that could own feeds at the last assignment.
-    fit: Vec<(covey_crdt::id::GatewayName, ReplicaId)>,
+    /// When this gateway became eligible to own feeds, or `None` if it is not eligible.
+    eligible_since: Option<MonoTime>,
+    next_assignment_at: MonoTime,
+    /// The gateways that were considered in the last role assignment.
+    last_candidates: Vec<(GatewayName, ReplicaId)>,
+    /// Incremented whenever a feed's role or health changes, so that summaries can list the latest changes first.
     version: u64,
-    /// Whether a role or the health of a feed changed since the last summary.
+    /// Whether any feed's role or health changed since the last summary.
     pub(crate) has_changes: bool,
-    /// Time at which the engine of a worker cleared its cache, until its placements are removed.
-    cleared: BTreeMap<WorkerId, MonoTime>,
+    /// The workers whose engines cleared their caches, and when. Kept until their placements are removed.
+    cache_clears: BTreeMap<WorkerId, MonoTime>,
     fetches: Fetches,
     exports: Exports,
 }
@@ -163,276 +210,328 @@ impl Events {
         self.feeds.get(worker).map_or(Role::Off, |feed| feed.role)
     }
 
-    /// Records the progress of the local subscriber.
+    /// Stores a progress report from the local subscriber.
     pub(crate) fn on_report(&mut self, now: MonoTime, worker: &WorkerId, report: FeedReport) {
         let Some(feed) = self.feeds.get_mut(worker) else {
             return;
         };
+
         if feed.report.health != report.health {
             self.version += 1;
             feed.version = self.version;
             self.has_changes = true;
         }
-        (feed.report, feed.reported_at) = (report, now);
+        feed.report = report;
+        feed.reported_at = now;
     }
 
-    /// Handles an op of the local subscriber.
+    /// Handles an op from the local subscriber. The publisher publishes it immediately, and other subscribers queue it
+    /// in case they have to take over.
     pub(crate) fn on_op(&mut self, ctx: &mut Context, logs: &mut Logs, op: StoredOp) {
         let worker = op.worker.clone();
-        let Some(feed) = self
-            .feeds
-            .get_mut(&worker)
-            .filter(|feed| feed.role.ingests())
-        else {
-            return ctx.record_event(MeshEvent::FeedOpDropped);
+        let feed = match self.feeds.get_mut(&worker) {
+            Some(feed) if feed.role.ingests() => feed,
+            _ => return ctx.record_event(MeshEvent::FeedOpDropped),
         };
+
+        // The first op of a generation replaces the whole state, so any earlier divergence no longer matters.
         if op.begins {
-            feed.agreement = Agreement::Same;
+            feed.agreement = Agreement::Consistent;
         }
-        if logs
-            .replica
-            .feed(&worker)
-            .is_some_and(|state| op.key <= state.key)
-        {
-            return feed.compare(ctx, logs, &op);
+
+        // If another gateway already published this position, just check that we agree with it.
+        if logs.has_reached(&op) {
+            return feed.verify_op(ctx, logs, &op);
         }
-        if feed.differs() {
+        if feed.has_diverged() {
             return ctx.record_event(MeshEvent::FeedOpDropped);
         }
+
+        // Dropping any op leaves a gap, so replace a full queue with a snapshot.
         if feed.unpublished.len() >= UNPUBLISHED_MAX {
             feed.unpublished.clear();
-            ctx.output(Output::Feed(FeedCommand::OpenGeneration { worker }));
+            request_generation(ctx, worker);
             return ctx.record_event(MeshEvent::FeedOpDropped);
         }
-        feed.unpublished
-            .push_back((mutant_impurity(op, ctx.replica_id), ctx.now));
+
+        feed.unpublished.push_back(UnpublishedOp {
+            op: apply_impure_op_mutant(op, ctx.replica_id),
+            created_at: ctx.now,
+        });
         if feed.role == Role::Publisher {
-            self.publish(ctx, logs, &worker);
+            self.publish_queued(ctx, logs, &worker);
         }
     }
 
-    /// Publishes the local subscriber's ops that follow the replicated state. Returns whether there were any.
-    fn publish(&mut self, ctx: &mut Context, logs: &mut Logs, worker: &WorkerId) -> bool {
+    /// Publishes a feed's queued ops in order, stopping at a gap. Returns whether any of them was new to the replica.
+    fn publish_queued(&mut self, ctx: &mut Context, logs: &mut Logs, worker: &WorkerId) -> bool {
         let Some(feed) = self.feeds.get_mut(worker) else {
             return false;
         };
-        if feed.agreement == Agreement::Unknown && !feed.unpublished.is_empty() {
-            feed.drop_ops();
+
+        // Never extend a feed with ops that may come from a different engine process.
+        if feed.agreement == Agreement::Unverified && !feed.unpublished.is_empty() {
+            feed.mark_diverged();
         }
-        let (mut has_published, mut is_cleared) = (false, false);
-        while let Some((op, at)) = feed.unpublished.pop_front() {
+
+        let mut published_any = false;
+        let mut cache_was_cleared = false;
+        while let Some(queued) = feed.unpublished.pop_front() {
             let blocks_before = logs.replica.feed(worker).map_or(0, FeedState::blocks);
-            match logs.publish_feed_op(ctx, &op) {
-                Ok(merged) => has_published |= merged == Merged::Changed,
+            match logs.publish_feed_op(ctx, &queued.op) {
+                Ok(merged) => published_any |= merged == Merged::Changed,
                 Err(FeedGap) => {
-                    feed.unpublished.push_front((op, at));
+                    feed.unpublished.push_front(queued);
                     break;
                 }
             }
-            is_cleared |= feed.is_cleared_by(&op, blocks_before);
+            cache_was_cleared |= feed.detect_cache_clear(&queued.op, blocks_before);
         }
-        if is_cleared {
-            self.cleared.insert(worker.clone(), ctx.now);
-            if self.cleared.len() > WORKERS_MAX {
-                self.cleared.pop_first();
+
+        if cache_was_cleared {
+            self.cache_clears.insert(worker.clone(), ctx.now);
+            if self.cache_clears.len() > WORKERS_MAX {
+                self.cache_clears.pop_first();
             }
         }
-        has_published
+        published_any
     }
 
-    /// Publishes ops that the publisher should have published. If ops before them were lost with their gateways, the
-    /// subscriber starts a new generation.
-    fn take_over(&mut self, ctx: &mut Context, logs: &mut Logs) {
-        let (mut late, mut differing) = (Vec::new(), Vec::new());
-        let waiting = self
+    /// Compares each feed's queued ops with the replica. Handles diverged subscribers, and takes over ops that the
+    /// publisher has not published in time.
+    fn check_unpublished(&mut self, ctx: &mut Context, logs: &mut Logs) {
+        // Sort by worker, so that the outputs do not depend on the hash table's order.
+        let feeds_to_check: BTreeMap<_, _> = self
             .feeds
             .iter_mut()
-            .filter(|(_, feed)| !feed.unpublished.is_empty() || feed.differs());
-        for (worker, feed) in waiting.collect::<BTreeMap<_, _>>() {
-            let replicated = logs.replica.feed(worker).map(|state| &state.key);
-            while let Some((op, at)) = feed.unpublished.pop_front() {
-                if replicated.is_none_or(|key| op.key > *key) {
-                    feed.unpublished.push_front((op, at));
-                    break;
+            .filter(|(_, feed)| !feed.unpublished.is_empty() || feed.has_diverged())
+            .collect();
+
+        let mut diverged = Vec::new();
+        let mut overdue = Vec::new();
+        for (worker, feed) in feeds_to_check {
+            if let Some(head) = logs.feed_head(worker) {
+                feed.discard_replicated(ctx, logs, head);
+                if feed.has_diverged() {
+                    diverged.push((worker.clone(), head.clone()));
                 }
-                feed.compare(ctx, logs, &op);
             }
-            differing.extend(
-                replicated
-                    .filter(|_| feed.differs())
-                    .map(|key| (worker.clone(), key.clone())),
-            );
-            let since = feed
-                .unpublished
-                .front()
-                .map(|(_, at)| ctx.now.since_ms(*at));
-            if feed.role.ingests() && since.is_some_and(|ms| ms >= TAKEOVER_MS) {
-                late.push((worker.clone(), since >= Some(FEED_STUCK_MS)));
+
+            if let Some(oldest) = feed.unpublished.front() {
+                let waited_ms = ctx.now.since_ms(oldest.created_at);
+                if feed.role.ingests() && waited_ms >= TAKEOVER_MS {
+                    overdue.push((worker.clone(), waited_ms));
+                }
             }
         }
-        for (worker, key) in differing {
-            self.open_generation(ctx, &worker, key);
+
+        for (worker, head) in diverged {
+            self.handle_conflict(ctx, &worker, head);
         }
-        for (worker, is_stuck) in late {
-            if self.publish(ctx, logs, &worker) {
-                ctx.record_event(MeshEvent::TakenOver { worker });
-            } else if is_stuck && let Some(feed) = self.feeds.get_mut(&worker) {
-                feed.unpublished.clear();
-                ctx.output(Output::Feed(FeedCommand::OpenGeneration { worker }));
-            }
+        for (worker, waited_ms) in overdue {
+            self.take_over(ctx, logs, worker, waited_ms);
         }
     }
 
-    /// Opens a generation for each published feed that stays behind its subscriber. The ops in between were lost with a
-    /// replica. The next op would show the gap, but an idle engine causes none (I10).
-    fn republish_lost(&mut self, ctx: &mut Context, logs: &Logs) {
-        let published = self
+    /// Publishes a feed's overdue ops. If a gap has blocked them for [`FEED_STUCK_MS`], assumes that the missing ops
+    /// are lost and requests a new generation.
+    fn take_over(&mut self, ctx: &mut Context, logs: &mut Logs, worker: WorkerId, waited_ms: u64) {
+        if self.publish_queued(ctx, logs, &worker) {
+            ctx.record_event(MeshEvent::TakenOver { worker });
+        } else if waited_ms >= FEED_STUCK_MS
+            && let Some(feed) = self.feeds.get_mut(&worker)
+        {
+            feed.unpublished.clear();
+            request_generation(ctx, worker);
+        }
+    }
+
+    /// Requests a new generation for each feed that we publish and that stays behind the local subscriber, although no
+    /// ops are queued.
+    ///
+    /// This happens when the only replica with the latest ops is lost. The next op would reveal the gap, but an idle
+    /// engine produces none, so the feed would never catch up (I10).
+    fn recover_lost_ops(&mut self, ctx: &mut Context, logs: &Logs) {
+        let published_feeds = self
             .feeds
             .iter_mut()
             .filter(|(_, feed)| feed.role == Role::Publisher);
+
         let mut stuck = BTreeSet::new();
-        for (worker, feed) in published {
-            let report = aged(feed, ctx.now);
-            let replicated = logs
-                .replica
-                .feed(worker)
-                .map_or(0, |state| state.key.position);
-            let is_ahead = report.health != feed::FeedHealth::Stale
-                && report.position > replicated
+        for (worker, feed) in published_feeds {
+            let report = feed.current_report(ctx.now);
+            let replicated_position = logs.feed_head(worker).map_or(0, |head| head.position);
+            let is_ahead = report.health != FeedHealth::Stale
+                && report.position > replicated_position
                 && feed.unpublished.is_empty()
-                && !self.fetches.has_feed(worker);
-            feed.ahead_since = is_ahead.then(|| feed.ahead_since.unwrap_or(ctx.now));
-            if feed
-                .ahead_since
-                .take_if(|since| ctx.now.since_ms(*since) >= FEED_STUCK_MS)
-                .is_some()
+                && !self.fetches.contains_feed(worker);
+
+            track_since(&mut feed.ahead_since, is_ahead, ctx.now);
+            if let Some(since) = feed.ahead_since
+                && ctx.now.since_ms(since) >= FEED_STUCK_MS
             {
+                feed.ahead_since = None;
                 stuck.insert(worker.clone());
             }
         }
+
         for worker in stuck {
-            ctx.output(Output::Feed(FeedCommand::OpenGeneration { worker }));
+            request_generation(ctx, worker);
         }
     }
 
-    /// Handles feeds with a state that differs from a peer's at the same position: a subscriber or a replica is faulty.
-    pub(crate) fn on_conflicts(&mut self, ctx: &mut Context, logs: &mut Logs) {
-        while let Some((worker, key, peer)) = logs.conflicts.pop_front() {
-            if self.open_generation(ctx, &worker, key) {
+    /// Handles the feeds for which a peer has a different state at the same key, which indicates a faulty subscriber or
+    /// replica.
+    pub(crate) fn resolve_conflicts(&mut self, ctx: &mut Context, logs: &mut Logs) {
+        while let Some(FeedConflict { worker, key, peer }) = logs.conflicts.pop_front() {
+            if self.handle_conflict(ctx, &worker, key) {
                 ctx.record_event(MeshEvent::FeedConflict { worker, peer });
             }
         }
     }
 
-    /// Requests a new generation from the local subscriber if this gateway publishes the feed or the subscriber
-    /// differs. A generation can contain a million blocks, so the delay between two requests doubles. Returns whether
-    /// this is a new conflict.
-    fn open_generation(&mut self, ctx: &mut Context, worker: &WorkerId, key: StoredKey) -> bool {
+    /// Records a conflict at `key`, and requests a new generation if this gateway is the publisher or its subscriber
+    /// has diverged. Returns `false` if the conflict was ignored.
+    ///
+    /// A snapshot can contain a million blocks, so repeated conflicts are subject to exponential backoff.
+    fn handle_conflict(&mut self, ctx: &mut Context, worker: &WorkerId, key: StoredKey) -> bool {
         let Some(feed) = self.feeds.get_mut(worker) else {
             return false;
         };
-        let mut times = 0;
-        if let Some((known, at, before)) = &feed.conflict
-            && known.incarnation >= key.incarnation
+
+        // The backoff starts over with each incarnation, that is, whenever the engine restarts.
+        let mut repeats = 0;
+        if let Some(last) = &feed.last_conflict
+            && last.key.incarnation >= key.incarnation
         {
-            let wait_ms = CONFLICT_MS << (*before).min(CONFLICT_DOUBLINGS);
-            let is_known =
-                known.incarnation > key.incarnation || known.generation >= key.generation;
-            if (is_known && !feed.differs()) || ctx.now.since_ms(*at) < wait_ms {
+            // Handle each generation only once, unless the local subscriber still needs to recover.
+            let is_already_handled =
+                last.key.incarnation > key.incarnation || last.key.generation >= key.generation;
+            if is_already_handled && !feed.has_diverged() {
                 return false;
             }
-            times = before + 1;
+
+            let backoff_ms = CONFLICT_BACKOFF_MS << last.repeats.min(CONFLICT_DOUBLINGS);
+            if ctx.now.since_ms(last.handled_at) < backoff_ms {
+                return false;
+            }
+            repeats = last.repeats + 1;
         }
-        feed.conflict = Some((key, ctx.now, times));
-        if feed.role == Role::Publisher || feed.differs() {
-            ctx.output(Output::Feed(FeedCommand::OpenGeneration {
-                worker: worker.clone(),
-            }));
+
+        feed.last_conflict = Some(HandledConflict {
+            key,
+            handled_at: ctx.now,
+            repeats,
+        });
+        if feed.role == Role::Publisher || feed.has_diverged() {
+            request_generation(ctx, worker.clone());
         }
         true
     }
 
-    /// Returns the feeds that this gateway reads, most recent change first.
-    pub(crate) fn seen(&self, now: MonoTime) -> Vec<FeedSeen> {
-        let mut read: Vec<_> = self
+    /// Returns a status row for each feed that this gateway subscribes to, most recently changed first.
+    pub(crate) fn summaries(&self, now: MonoTime) -> Vec<FeedSeen> {
+        let mut subscribed: Vec<_> = self
             .feeds
             .iter()
             .filter(|(_, feed)| feed.role.ingests())
             .collect();
-        read.sort_by_key(|(worker, feed)| (std::cmp::Reverse(feed.version), *worker));
-        let seen = |(worker, feed): (&WorkerId, &Feed)| FeedSeen {
-            worker: worker.name().into(),
-            rank: worker.rank(),
-            role: feed.role,
-            report: aged(feed, now),
-        };
-        read.into_iter().map(seen).collect()
+        subscribed.sort_by_key(|(worker, feed)| (std::cmp::Reverse(feed.version), *worker));
+
+        subscribed
+            .into_iter()
+            .map(|(worker, feed)| FeedSeen {
+                worker: worker.name().into(),
+                rank: worker.rank(),
+                role: feed.role,
+                report: feed.current_report(now),
+            })
+            .collect()
     }
 }
 
-/// Cleared caches: the only KV event that removes placements.
+/// Removing placements when an engine clears its cache.
 ///
-/// The gateway that publishes the event raises the watermark of the worker's placements in every keyspace, because text
-/// and tokens describe the same cache. These watermarks are ops in the log of the gateway, not of the feed (P3).
+/// A *placement* is a gateway's record that it routed a prompt to a worker. Placements are separate from feeds, and are
+/// removed by raising a *watermark* timestamp. The gateway that publishes a cache clear does this in every KV cache
+/// keyspace, because text and token keyspaces describe the same cache. The watermark ops go into the gateway's log,
+/// since feed ops must not depend on their publisher (P3).
 ///
-/// Evictions remove no placements. The gateway's tokens can differ from the engine's, and then only placements find a
-/// conversation (I13).
+/// Ordinary evictions do not remove placements. If the gateway tokenizes differently from the engine, placements are
+/// the only way to find a conversation, and KV events must never make routing worse (I13).
 impl Events {
-    /// Removes the placements that workers had when their engines cleared their caches. It is called only while the
-    /// gateway may publish ops, which can be much later.
-    pub(crate) fn remove_cleared(&mut self, ctx: &mut Context, logs: &mut Logs) {
-        while !self.cleared.is_empty()
+    /// Removes the placements that predate each recorded cache clear. Must only be called while the gateway may publish
+    /// ops, which can be long after the clear.
+    pub(crate) fn publish_cache_clears(&mut self, ctx: &mut Context, logs: &mut Logs) {
+        // `can_publish` may request a new replica ID, so only call it if there is something to publish.
+        while !self.cache_clears.is_empty()
             && logs.can_publish(ctx)
-            && let Some((worker, at)) = self.cleared.pop_first()
+            && let Some((worker, cleared_at)) = self.cache_clears.pop_first()
         {
-            let through = match ctx.now.since_ms(at) {
-                0 => logs.timestamp(ctx),
-                // Later placements are valid. The wall clock may have been wrong then, so the time is derived from the
-                // age.
-                age_ms => Timestamp {
+            let age_ms = ctx.now.since_ms(cleared_at);
+            let cutoff = if age_ms == 0 {
+                logs.next_timestamp(ctx)
+            } else {
+                // Keep the placements made since the clear. The wall clock may have been wrong back then, so count back
+                // from the current time to the millisecond after the clear.
+                Timestamp {
                     hlc: Hlc::new(ctx.wall.0.saturating_sub(age_ms - 1), 0),
                     replica_id: ReplicaId(0),
-                },
+                }
             };
-            remove_placements(ctx, logs, &worker, through);
+
+            remove_placements(ctx, logs, &worker, cutoff);
         }
     }
 }
 
-/// A gateway that can own feeds: the hash of its name, its name and its replica ID.
-type Fit<'a> = (u64, &'a GatewayName, ReplicaId);
+/// A gateway that takes part in rendezvous hashing.
+struct Candidate<'a> {
+    name: &'a GatewayName,
+    name_hash: u64,
+    replica_id: ReplicaId,
+}
 
-/// Assigning roles: which feeds this gateway publishes, which it reads as standby, and when it stops reading.
+impl Candidate<'_> {
+    /// Returns the gateway's priority for a worker. The highest priority wins, and the name and replica ID break ties.
+    fn priority(&self, worker_hash: u64) -> (u64, &GatewayName, ReplicaId) {
+        let score = rendezvous_score(worker_hash, self.name_hash);
+        (score, self.name, self.replica_id)
+    }
+}
+
+/// Assigning this gateway's role for each feed.
 ///
-/// A gateway can own feeds after it has been reachable and ready for a while, so an unstable gateway owns none. During
-/// a partition, each side assigns all workers to its own gateways.
+/// A gateway is *eligible* while it is live, has joined the mesh and can read KV events. It becomes a *candidate* after
+/// being eligible for a while, which keeps flapping gateways from owning feeds. A feed's owners are the two
+/// highest-priority candidates that have the worker in their worker list and can read its events.
 ///
-/// The owners of a feed are the first two gateways in rendezvous order that list its worker and can
-/// read its events, as their load registers show. The first one publishes the feed, the second is
-/// the standby.
-///
-/// The first of all live gateways expires the idle placements of a worker. If gateways disagree
-/// about an owner, no harm is done: both publish watermark raises and feed ops that do not depend on
-/// the publisher.
+/// Each gateway computes its roles independently, so during a partition both sides cover all workers. Disagreement is
+/// harmless, because feed ops do not depend on who publishes them.
 impl Events {
-    /// Records whether this gateway can read a worker's events.
+    /// Records whether this gateway can read a worker's KV events. Gaining access triggers a role assignment, and
+    /// losing it ends the subscription.
     pub(crate) fn set_readable(
         &mut self,
         ctx: &mut Context,
         logs: &mut Logs,
         worker: WorkerId,
-        can: bool,
+        is_readable: bool,
     ) {
-        if can && self.readable.len() < WORKERS_MAX {
-            self.readable.insert(worker);
-            self.assign_at = ctx.now;
-        } else if !can && self.readable.remove(&worker) {
+        if is_readable {
+            if self.readable.len() < WORKERS_MAX {
+                self.readable.insert(worker);
+                self.next_assignment_at = ctx.now;
+            }
+        } else if self.readable.remove(&worker) {
             self.set_role(ctx, logs, &worker, Role::Off);
             self.feeds.remove(&worker);
         }
     }
 
-    /// Runs maintenance of all feeds.
+    /// Runs the periodic work for all feeds: role assignment, failover, recovery and transfer timeouts.
+    ///
+    /// `is_ready` is whether this gateway has joined the mesh and is not shutting down.
     pub(crate) fn maintain(
         &mut self,
         ctx: &mut Context,
@@ -445,50 +544,59 @@ impl Events {
         if self.readable.is_empty() && members.peers.is_empty() {
             return;
         }
-        self.update_fitness(ctx.now, members, is_ready);
-        self.assign(ctx, logs, members, loads, config);
-        self.take_over(ctx, logs);
-        self.republish_lost(ctx, logs);
-        self.maintain_transfers(ctx, logs, members);
+
+        self.update_eligibility(ctx.now, members, is_ready);
+        self.assign_roles(ctx, logs, members, loads, config);
+        self.check_unpublished(ctx, logs);
+        self.recover_lost_ops(ctx, logs);
+        self.expire_transfers(ctx, logs, members);
     }
 
-    fn update_fitness(&mut self, now: MonoTime, members: &mut Members, is_ready: bool) {
+    /// Tracks how long this gateway and each peer have been eligible to own feeds.
+    fn update_eligibility(&mut self, now: MonoTime, members: &mut Members, is_ready: bool) {
         for peer in members.peers.values_mut() {
-            let reads = peer.last.is_some_and(|last| {
-                last.reads_events && !last.leaves && last.phase != Phase::Joining
+            let can_subscribe = peer.last_exchange.is_some_and(|exchange| {
+                exchange.reads_events && !exchange.is_leaving && exchange.phase != Phase::Joining
             });
-            peer.fit_since = (peer.is_live() && reads).then(|| peer.fit_since.unwrap_or(now));
+            let is_eligible = peer.is_live() && can_subscribe;
+            track_since(&mut peer.eligible_since, is_eligible, now);
         }
-        let is_fit = is_ready && !self.readable.is_empty();
-        self.fit_since = is_fit.then(|| self.fit_since.unwrap_or(now));
+
+        let is_eligible = is_ready && self.can_read_any();
+        track_since(&mut self.eligible_since, is_eligible, now);
     }
 
-    /// Returns the gateways that can own feeds, this one first.
-    fn fit_gateways(
+    /// Returns the gateways that have been eligible for [`SETTLE_MS`], starting with this one if it qualifies. A
+    /// gateway that expects no peers skips the wait.
+    fn candidates(
         &self,
         ctx: &Context,
         members: &Members,
         config: &NodeConfig,
     ) -> Vec<(GatewayName, ReplicaId)> {
-        // This gateway waits a little longer than its peers do, so that it does not own every feed for a moment.
-        let own = self
-            .fit_since
-            .map(|since| (&config.name, ctx.replica_id, since.plus_ms(2 * EXCHANGE_MS)));
-        let peers = members.peers.iter().filter_map(|(replica_id, peer)| {
-            Some((peer.name.as_ref()?, *replica_id, peer.fit_since?))
-        });
-        let is_settled =
-            |since: MonoTime| ctx.now.since_ms(since) >= SETTLE_MS || !config.expect_peers;
-        let settled = own
-            .into_iter()
-            .chain(peers)
-            .filter(|(_, _, since)| is_settled(*since));
-        settled
-            .map(|(name, replica_id, _)| (name.clone(), replica_id))
-            .collect()
+        let has_settled = |since| ctx.now.since_ms(since) >= SETTLE_MS || !config.expect_peers;
+        let mut candidates = Vec::new();
+
+        // Wait slightly longer for ourselves than for peers. Otherwise, we would briefly be the only candidate and
+        // claim every feed.
+        if let Some(since) = self.eligible_since
+            && has_settled(since.plus_ms(2 * EXCHANGE_MS))
+        {
+            candidates.push((config.name.clone(), ctx.replica_id));
+        }
+
+        for (replica_id, peer) in &members.peers {
+            if let Some(name) = &peer.name
+                && peer.eligible_since.is_some_and(has_settled)
+            {
+                candidates.push((name.clone(), *replica_id));
+            }
+        }
+        candidates
     }
 
-    fn assign(
+    /// Recomputes this gateway's role for every readable feed, if the candidates changed or an assignment is due.
+    fn assign_roles(
         &mut self,
         ctx: &mut Context,
         logs: &mut Logs,
@@ -499,125 +607,145 @@ impl Events {
         if self.readable.is_empty() {
             return;
         }
-        let fit = self.fit_gateways(ctx, members, config);
-        if fit == self.fit && ctx.now < self.assign_at {
+
+        let gateways = self.candidates(ctx, members, config);
+        if gateways == self.last_candidates && ctx.now < self.next_assignment_at {
             return;
         }
-        self.assign_at = ctx.now.plus_ms(ASSIGN_MS);
-        // A subscriber without a state requests a replay from its engine, so only a few start at a time.
-        let mut starts = self.fetches.subscriber_states();
-        let mut roles = Vec::new();
-        let ranked: Vec<_> = fit
+        self.next_assignment_at = ctx.now.plus_ms(ASSIGN_PERIOD_MS);
+
+        // Hash each name once, instead of once per worker.
+        let candidates: Vec<_> = gateways
             .iter()
-            .map(|(name, id)| (name_hash(name), name, *id))
+            .map(|(name, replica_id)| Candidate {
+                name,
+                name_hash: name_hash(name),
+                replica_id: *replica_id,
+            })
             .collect();
+
+        let mut starting_subscribers = self.fetches.pending_hand_offs();
+        let mut changes = Vec::new();
         for worker in &self.readable {
-            let next = self.next_role(ctx, logs, loads, worker, &ranked);
-            if next == self.role(worker) {
+            let current = self.role(worker);
+            let next = self.next_role(ctx, logs, loads, worker, &candidates);
+            if next == current {
                 continue;
             }
-            if self.role(worker) == Role::Off {
-                starts += 1;
-                if starts > FEED_STARTS {
-                    self.assign_at = ctx.now;
+
+            // A new subscriber may need a full replay from its engine, so start only a few at a time. The rest wait for
+            // the next maintenance round.
+            if current == Role::Off {
+                starting_subscribers += 1;
+                if starting_subscribers > FEED_STARTS_MAX {
+                    self.next_assignment_at = ctx.now;
                     continue;
                 }
             }
-            roles.push((worker.clone(), next));
+            changes.push((worker.clone(), next));
         }
-        self.fit = fit;
-        for (worker, role) in roles {
+
+        self.last_candidates = gateways;
+        for (worker, role) in changes {
             self.set_role(ctx, logs, &worker, role);
         }
     }
 
+    /// Returns the role that this gateway should now have for a feed. This follows rendezvous hashing, except that a
+    /// former owner stays subscribed for [`LINGER_MS`].
     fn next_role(
         &self,
         ctx: &Context,
         logs: &Logs,
         loads: &Loads,
         worker: &WorkerId,
-        fit: &[Fit<'_>],
+        candidates: &[Candidate<'_>],
     ) -> Role {
-        let can_own = |gateway| {
-            if gateway == ctx.replica_id {
-                loads.own.can_own_feed(worker)
-            } else {
-                loads.can_own_feed(worker, gateway)
-            }
+        let assigned = rendezvous_role(worker, ctx.replica_id, candidates, loads);
+        let (current, role_since) = match self.feeds.get(worker) {
+            Some(feed) => (feed.role, feed.role_since),
+            None => (Role::Off, ctx.now),
         };
-        let wanted = wanted_role(worker, ctx.replica_id, fit, can_own);
-        let (role, since) = self
-            .feeds
-            .get(worker)
-            .map_or((Role::Off, ctx.now), |feed| (feed.role, feed.role_since));
-        if (role, wanted) == (Role::Off, Role::Off) {
+        if current == Role::Off && assigned == Role::Off {
             return Role::Off;
         }
-        let is_removed = logs
+
+        let is_worker_removed = logs
             .replica
             .record(worker)
             .is_some_and(|record| record.incarnation.is_removed());
-        match (role, wanted) {
-            _ if is_removed || self.fit_since.is_none() => Role::Off,
+        if is_worker_removed || self.eligible_since.is_none() {
+            return Role::Off;
+        }
+
+        match (current, assigned) {
             (Role::Standby | Role::Publisher, Role::Off) => Role::Leaving,
-            (Role::Leaving, Role::Off) if ctx.now.since_ms(since) < LINGER_MS => Role::Leaving,
-            _ => wanted,
+            (Role::Leaving, Role::Off) if ctx.now.since_ms(role_since) < LINGER_MS => Role::Leaving,
+            _ => assigned,
         }
     }
 
+    /// Changes this gateway's role for a feed, and notifies the host so that it can start or stop the subscriber.
     fn set_role(&mut self, ctx: &mut Context, logs: &mut Logs, worker: &WorkerId, role: Role) {
-        if !self.feeds.contains_key(worker)
-            && (role == Role::Off || self.feeds.len() >= WORKERS_MAX)
-        {
+        let is_new_feed = !self.feeds.contains_key(worker);
+        if is_new_feed && (role == Role::Off || self.feeds.len() >= WORKERS_MAX) {
             return;
         }
         let feed = self.feeds.entry(worker.clone()).or_default();
         if feed.role == role {
             return;
         }
+
         self.version += 1;
-        (feed.role, feed.role_since, feed.version) = (role, ctx.now, self.version);
+        self.has_changes = true;
+        feed.version = self.version;
+        feed.role = role;
+        feed.role_since = ctx.now;
         if role == Role::Off {
             feed.unpublished.clear();
             feed.report = FeedReport::default();
         }
-        self.has_changes = true;
-        logs.vector.set_own_feed(worker, role.ingests());
+
+        logs.vector.set_subscribed(worker, role.ingests());
         ctx.output(Output::Feed(FeedCommand::Role {
             worker: worker.clone(),
             role,
         }));
+
+        // A promoted standby may have ops that the previous publisher never published.
         if role == Role::Publisher {
-            let _has_ops = self.publish(ctx, logs, worker);
+            self.publish_queued(ctx, logs, worker);
         }
     }
 
-    /// Keeps roles and subscribers in a new replica ID. They are assigned again once the gateway is reachable.
+    /// Cancels all transfers when the node switches to a new replica ID. Subscribers keep their roles until the next
+    /// assignment, and the gateway has to qualify as a candidate again.
     pub(crate) fn adopt_replica_id(&mut self, now: MonoTime) {
         self.fetches = Fetches::default();
         self.exports = Exports::default();
-        (self.fit_since, self.assign_at) = (None, now);
+        self.eligible_since = None;
+        self.next_assignment_at = now;
         self.feeds.retain(|_, feed: &mut Feed| feed.role.ingests());
     }
 }
 
-/// Returns the last report with its age added. A subscriber without reports is stale (I12).
-fn aged(feed: &Feed, now: MonoTime) -> FeedReport {
-    let age_ms = now.since_ms(feed.reported_at);
-    let mut report = feed.report;
-    report.since_ms = report.since_ms.saturating_add(age_ms);
-    report.proven_ms = report.proven_ms.map(|ms| ms.saturating_add(age_ms));
-    // Engines choose their numbers freely; numbers in summaries are bounded.
-    report.position = report.position.min(SEQ_MAX);
-    if age_ms > REPORT_MS {
-        report.health = feed::FeedHealth::Stale;
+/// Keeps `since` set to the time at which `condition` last became true, or to `None` while it is false.
+fn track_since(since: &mut Option<MonoTime>, condition: bool, now: MonoTime) {
+    if condition {
+        since.get_or_insert(now);
+    } else {
+        *since = None;
     }
-    report
 }
 
-/// The mutant `feed-op-impure`: the op depends on the gateway that created it.
-fn mutant_impurity(mut op: StoredOp, replica_id: ReplicaId) -> StoredOp {
+/// Asks the local subscriber to open a new generation.
+fn request_generation(ctx: &mut Context, worker: WorkerId) {
+    ctx.output(Output::Feed(FeedCommand::OpenGeneration { worker }));
+}
+
+/// A deliberate bug for mutation testing, which makes an op depend on the gateway that created it. Does nothing unless
+/// the mutant is active.
+fn apply_impure_op_mutant(mut op: StoredOp, replica_id: ReplicaId) -> StoredOp {
     if mutant::is_active("feed-op-impure") {
         let extra = covey_crdt::hash::BlockHash((replica_id.0 >> 64) as u64);
         if let Some(lane) = op.lanes.first_mut() {
@@ -627,46 +755,48 @@ fn mutant_impurity(mut op: StoredOp, replica_id: ReplicaId) -> StoredOp {
     op
 }
 
-/// Removes the placements in a worker's cache that are older than `through`.
-fn remove_placements(ctx: &mut Context, logs: &mut Logs, worker: &WorkerId, through: Timestamp) {
-    // A holder without such placements is raised too: they can be in transit.
-    let keyspaces = logs
+/// Removes a worker's KV cache placements up to `cutoff`.
+fn remove_placements(ctx: &mut Context, logs: &mut Logs, worker: &WorkerId, cutoff: Timestamp) {
+    // Include keyspaces that have no such placements here, because some may still be in transit.
+    let keyspaces: Vec<_> = logs
         .replica
         .holders_in(worker)
-        .map(|(keyspace, _)| keyspace);
-    let keyspaces: Vec<_> = keyspaces.filter(|it| it.is_kv_cache()).cloned().collect();
+        .map(|(keyspace, _)| keyspace)
+        .filter(|keyspace| keyspace.is_kv_cache())
+        .cloned()
+        .collect();
+
     for keyspace in keyspaces {
-        raise_watermark(ctx, logs, worker, keyspace, through);
+        raise_watermark(ctx, logs, worker, keyspace, cutoff);
     }
 }
 
-/// Publishes a watermark raise that removes placements up to `through`.
+/// Publishes an op that removes a worker's placements in one keyspace, up to and including `cutoff`. Does nothing if
+/// the worker is unknown.
 pub(crate) fn raise_watermark(
     ctx: &mut Context,
     logs: &mut Logs,
     worker: &WorkerId,
     keyspace: Arc<Keyspace>,
-    through: Timestamp,
+    cutoff: Timestamp,
 ) {
-    let Some(incarnation) = logs
-        .replica
-        .record(worker)
-        .map(|record| record.incarnation.clone())
-    else {
+    let Some(record) = logs.replica.record(worker) else {
         return;
     };
-    let timestamp = logs.timestamp(ctx);
-    let watermark = Rank::whole(through.min(timestamp));
-    logs.publish(
-        ctx,
-        &Op::Watermark(WatermarkRaise {
-            worker: worker.clone(),
-            keyspace,
-            incarnation,
-            watermark,
-            timestamp,
-        }),
-    );
+    let incarnation = record.incarnation.clone();
+
+    // Cap the watermark at the op's timestamp, so that it cannot remove placements made after the op.
+    let timestamp = logs.next_timestamp(ctx);
+    let watermark = Rank::whole(cutoff.min(timestamp));
+
+    let raise = WatermarkRaise {
+        worker: worker.clone(),
+        keyspace,
+        incarnation,
+        watermark,
+        timestamp,
+    };
+    logs.publish(ctx, &Op::Watermark(raise));
 }
 
 fn worker_hash(worker: &WorkerId) -> u64 {
@@ -677,54 +807,67 @@ fn name_hash(name: &GatewayName) -> u64 {
     xxh3_64(name.as_str().as_bytes())
 }
 
-/// Returns the rank of a gateway for a worker. The highest rank is the first owner.
-fn rank(worker_hash: u64, name_hash: u64) -> u64 {
+/// Returns a gateway's rendezvous hashing (highest random weight) score for a worker.
+fn rendezvous_score(worker_hash: u64, name_hash: u64) -> u64 {
     xxh3_64_with_seed(&name_hash.to_le_bytes(), worker_hash)
 }
 
-/// Returns the first owner of a worker.
+/// Returns the gateway with the highest score for a worker.
 fn owner<'a>(
     worker: &WorkerId,
     names: impl Iterator<Item = &'a GatewayName>,
 ) -> Option<&'a GatewayName> {
-    let seed = worker_hash(worker);
-    names.max_by_key(|name| (rank(seed, name_hash(name)), *name))
+    let worker_hash = worker_hash(worker);
+    names.max_by_key(|name| (rendezvous_score(worker_hash, name_hash(name)), *name))
 }
 
-/// Returns whether this gateway is the first owner of a worker.
+/// Returns whether this gateway is responsible for a worker's housekeeping, such as expiring idle placements. Unlike
+/// feed ownership, this considers all live gateways.
 pub(crate) fn is_owner(config: &NodeConfig, members: &Members, worker: &WorkerId) -> bool {
     owner(worker, members.live_names().chain([&config.name])) == Some(&config.name)
 }
 
-/// Returns the role of the gateway `own` for a worker's feed, by its rank among the gateways that can own it. `fit`
-/// starts with `own` if it contains it. Of two replica IDs with one name, the newer one counts.
-fn wanted_role(
+/// Returns the local gateway's role for a feed by rendezvous hashing: publisher if it has the highest priority, standby
+/// if it has the second highest, and otherwise off.
+///
+/// If the local gateway is in `candidates`, it must come first. Candidates with the same name count as one gateway,
+/// represented by the newest replica ID.
+fn rendezvous_role(
     worker: &WorkerId,
-    own: ReplicaId,
-    fit: &[Fit<'_>],
-    can_own: impl Fn(ReplicaId) -> bool,
+    local_id: ReplicaId,
+    candidates: &[Candidate<'_>],
+    loads: &Loads,
 ) -> Role {
-    let Some((&(own_hash, own_name, _), peers)) =
-        fit.split_first().filter(|(first, _)| first.2 == own)
-    else {
-        return Role::Off;
+    let (local, peers) = match candidates {
+        [first, rest @ ..] if first.replica_id == local_id => (first, rest),
+        _ => return Role::Off,
     };
-    let seed = worker_hash(worker);
-    let (own_rank, mut above) = ((rank(seed, own_hash), own_name, own), None);
-    // The search ends at the second name with a higher rank, so it visits about 8 of 64 gateways.
-    for &(hash, name, peer) in peers {
-        if (rank(seed, hash), name, peer) < own_rank || !can_own(peer) {
+    let worker_hash = worker_hash(worker);
+    let local_priority = local.priority(worker_hash);
+
+    // Stop as soon as two gateways beat us. On average, this visits only about 8 of 64 candidates.
+    let mut higher_gateway = None;
+    for peer in peers {
+        let beats_us = peer.priority(worker_hash) >= local_priority
+            && loads.can_own_feed(worker, peer.replica_id);
+        if !beats_us {
             continue;
         }
-        if name == own_name || above.is_some_and(|above| above != name) {
+
+        let replaces_us = peer.name == local.name;
+        let is_second_higher = higher_gateway.is_some_and(|name| name != peer.name);
+        if replaces_us || is_second_higher {
             return Role::Off;
         }
-        above = Some(name);
+        higher_gateway = Some(peer.name);
     }
-    match above {
-        _ if !can_own(own) => Role::Off,
-        None => Role::Publisher,
-        Some(_) => Role::Standby,
+
+    if !loads.local.can_own_feed(worker) {
+        Role::Off
+    } else if higher_gateway.is_some() {
+        Role::Standby
+    } else {
+        Role::Publisher
     }
 }
 

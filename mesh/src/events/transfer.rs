@@ -1,9 +1,14 @@
-//! Transfers of whole states between two gateways, chunk by chunk: the state of a feed without retained ops, and the
-//! state of a subscriber for its successor.
+//! Chunked transfers of complete state between two gateways.
 //!
-//! The sender freezes the state, so that all chunks belong together. The receiver requests each chunk.
+//! A *subscriber* converts a worker's KV events into ops, and the replicated log of these ops is the worker's *feed*.
+//! Two kinds of state are transferred:
 //!
-//! Upholds I9: few transfers at a time, limited in size and time.
+//! - A feed's state, when the ops that a gateway missed are no longer retained.
+//! - A subscriber's state, so that a feed's new owner can continue where the old one left off. This is a *hand-off*.
+//!
+//! The sending side of a transfer is an *export*, and the receiving side a *fetch*. The sender takes a snapshot, so
+//! that all chunks are consistent, and the receiver requests one chunk at a time. Transfers are limited in number and
+//! size, and time out when they stall (I9).
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -19,7 +24,7 @@ use super::{Agreement, Events};
 use crate::class::Class;
 use crate::context::Context;
 use crate::input::MonoTime;
-use crate::limits::{TRANSFER_BYTES_MAX, TRANSFER_CHUNK_BYTES, TRANSFER_MS, TRANSFERS_MAX};
+use crate::limits::{TRANSFER_BYTES_MAX, TRANSFER_CHUNK_BYTES, TRANSFER_TIMEOUT_MS, TRANSFERS_MAX};
 use crate::log::Logs;
 use crate::members::Members;
 use crate::observe::mesh_event::MeshEvent;
@@ -27,116 +32,213 @@ use crate::output::{FeedCommand, Output};
 use crate::repair::ByteBudget;
 use crate::wire::{Message, TransferChunk, TransferRequest};
 
-/// Content of a transfer.
+/// Each kind of transfer gets half of the concurrency limit.
+const FETCHES_PER_KIND_MAX: usize = TRANSFERS_MAX / 2;
+/// How long an export is kept without a request, in milliseconds.
+const EXPORT_TTL_MS: u64 = 2 * TRANSFER_TIMEOUT_MS;
+
+/// The kind of state that a transfer carries. The discriminant is the wire encoding.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 enum TransferKind {
-    /// Replicated state of a feed.
-    Feed,
-    /// State of a subscriber.
-    Subscriber,
+    Feed = 0,
+    Subscriber = 1,
 }
 
-impl TransferKind {
-    const fn from_byte(byte: u8) -> Option<Self> {
-        match byte {
-            0 => Some(Self::Feed),
-            1 => Some(Self::Subscriber),
-            _ => None,
+/// Identifies the state that a transfer carries.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub(super) struct StateKey {
+    kind: TransferKind,
+    worker: WorkerId,
+}
+
+impl StateKey {
+    const fn new(kind: TransferKind, worker: WorkerId) -> Self {
+        Self { kind, worker }
+    }
+
+    /// Parses a key from the fields of a message. Returns `None` if they are invalid.
+    fn parse(kind: u8, worker_name: &str, rank: u16) -> Option<Self> {
+        let kind = match kind {
+            0 => TransferKind::Feed,
+            1 => TransferKind::Subscriber,
+            _ => return None,
+        };
+        let worker = WorkerId::new(worker_name, rank).ok()?;
+        Some(Self { kind, worker })
+    }
+
+    /// Builds the request for the chunk at `offset` in transfer `id`.
+    fn chunk_request(&self, id: u64, offset: usize) -> TransferRequest {
+        TransferRequest {
+            kind: self.kind as u8,
+            worker: self.worker.name().to_owned(),
+            rank: self.worker.rank(),
+            id,
+            offset: offset as u64,
         }
     }
 }
 
-type Key = (TransferKind, WorkerId);
-
-/// A state that is sent to a peer. `bytes` is `None` while the host exports it.
+/// An outgoing transfer.
 #[derive(Clone, Debug)]
-struct Export {
+pub(super) struct Export {
     id: u64,
-    bytes: Option<Bytes>,
-    used_at: MonoTime,
+    /// The encoded state, or `None` while waiting for the host to export it.
+    snapshot: Option<Bytes>,
+    last_request_at: MonoTime,
 }
 
-/// States that are sent to peers.
-#[derive(Clone, Debug, Default)]
-pub(super) struct Exports(BTreeMap<(ReplicaId, Key), Export>);
+/// All outgoing transfers, by receiver and state.
+pub(super) type Exports = BTreeMap<(ReplicaId, StateKey), Export>;
 
-/// A state that is received from a peer.
+/// An incoming transfer.
 #[derive(Clone, Debug)]
 struct Fetch {
     from: ReplicaId,
     id: u64,
-    bytes: Vec<u8>,
+    received: Vec<u8>,
     progress_at: MonoTime,
 }
 
-/// States that are received from peers, and those that wait for a free transfer.
+impl Fetch {
+    fn request_next_chunk(&self, ctx: &mut Context, key: &StateKey) {
+        let request = key.chunk_request(self.id, self.received.len());
+        ctx.send(
+            self.from,
+            Class::Control,
+            &Message::TransferRequest(request),
+        );
+    }
+
+    /// Returns whether the sender is gone or has stopped sending chunks.
+    fn has_stalled(&self, now: MonoTime, members: &Members) -> bool {
+        let Some(sender) = members.get(self.from) else {
+            return true;
+        };
+        now.since_ms(self.progress_at) >= sender.stall_timeout_ms(TRANSFER_TIMEOUT_MS)
+    }
+}
+
+/// All incoming transfers, including those that are queued behind the concurrency limit.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Fetches {
-    open: BTreeMap<Key, Fetch>,
-    waiting: VecDeque<(Key, ReplicaId)>,
-    /// The keys in `waiting`. A gateway that joins waits for thousands of feeds.
-    waiting_keys: Set<Key>,
+    active: BTreeMap<StateKey, Fetch>,
+    /// The states that have yet to be fetched, each with the peer to fetch it from.
+    queue: VecDeque<(StateKey, ReplicaId)>,
+    /// An index of `queue`, which can hold thousands of feeds when a gateway joins.
+    queued_keys: Set<StateKey>,
 }
 
 impl Fetches {
-    /// Returns the number of subscriber states that are being fetched or wait.
-    pub(super) fn subscriber_states(&self) -> usize {
-        let keys = self
-            .open
+    /// Returns the number of hand-offs that are active or queued.
+    pub(super) fn pending_hand_offs(&self) -> usize {
+        let queued = self.queue.iter().map(|(key, _)| key);
+        self.active
             .keys()
-            .chain(self.waiting.iter().map(|(key, _)| key));
-        keys.filter(|(kind, _)| *kind == TransferKind::Subscriber)
+            .chain(queued)
+            .filter(|key| key.kind == TransferKind::Subscriber)
             .count()
     }
 
-    pub(super) fn has_feed(&self, worker: &WorkerId) -> bool {
-        self.contains(&(TransferKind::Feed, worker.clone()))
+    /// Returns whether a fetch of the worker's feed is active or queued.
+    pub(super) fn contains_feed(&self, worker: &WorkerId) -> bool {
+        self.contains(&StateKey::new(TransferKind::Feed, worker.clone()))
     }
 
-    fn contains(&self, key: &Key) -> bool {
-        self.open.contains_key(key) || self.waiting_keys.contains(key)
+    fn contains(&self, key: &StateKey) -> bool {
+        self.active.contains_key(key) || self.queued_keys.contains(key)
     }
 
-    fn has_room(&self, kind: TransferKind) -> bool {
-        self.open.keys().filter(|(open, _)| *open == kind).count() < TRANSFERS_MAX / 2
+    /// Starts or queues a fetch, unless there already is one for the same state.
+    fn add(&mut self, ctx: &mut Context, key: StateKey, from: ReplicaId) {
+        if self.contains(&key) {
+            return;
+        }
+
+        self.queued_keys.insert(key.clone());
+        self.queue.push_back((key, from));
+        self.start_queued(ctx);
     }
 
-    /// Removes and returns the first waiting fetch that can start.
-    fn take_next(&mut self) -> Option<(Key, ReplicaId)> {
-        let has_room =
-            [TransferKind::Feed, TransferKind::Subscriber].map(|kind| self.has_room(kind));
-        let nth = self
-            .waiting
-            .iter()
-            .position(|((kind, _), _)| has_room[*kind as usize])?;
-        let (key, from) = self.waiting.remove(nth)?;
-        self.waiting_keys.remove(&key);
+    /// Starts as many queued fetches as the concurrency limit allows.
+    fn start_queued(&mut self, ctx: &mut Context) {
+        while let Some((key, from)) = self.dequeue() {
+            let fetch = Fetch {
+                from,
+                id: ctx.random(),
+                received: Vec::new(),
+                progress_at: ctx.now,
+            };
+            fetch.request_next_chunk(ctx, &key);
+            self.active.insert(key, fetch);
+        }
+
+        debug_assert!(self.active.len() <= TRANSFERS_MAX);
+    }
+
+    /// Removes and returns the oldest queued fetch whose kind is below its concurrency limit.
+    fn dequeue(&mut self) -> Option<(StateKey, ReplicaId)> {
+        let can_start_feed = self.is_below_limit(TransferKind::Feed);
+        let can_start_hand_off = self.is_below_limit(TransferKind::Subscriber);
+        let index = self.queue.iter().position(|(key, _)| match key.kind {
+            TransferKind::Feed => can_start_feed,
+            TransferKind::Subscriber => can_start_hand_off,
+        })?;
+
+        let (key, from) = self.queue.remove(index)?;
+        self.queued_keys.remove(&key);
         Some((key, from))
+    }
+
+    fn is_below_limit(&self, kind: TransferKind) -> bool {
+        self.active.keys().filter(|key| key.kind == kind).count() < FETCHES_PER_KIND_MAX
+    }
+
+    /// Returns the keys of the active fetches that match `predicate`.
+    fn select_active(&self, predicate: impl Fn(&Fetch) -> bool) -> Vec<StateKey> {
+        self.active
+            .iter()
+            .filter(|(_, fetch)| predicate(fetch))
+            .map(|(key, _)| key.clone())
+            .collect()
+    }
+
+    /// Removes the queued fetches from `peer`, and returns their keys.
+    fn remove_queued_from(&mut self, peer: ReplicaId) -> Vec<StateKey> {
+        let (removed, kept): (VecDeque<_>, VecDeque<_>) =
+            self.queue.drain(..).partition(|(_, from)| *from == peer);
+
+        self.queued_keys = kept.iter().map(|(key, _)| key.clone()).collect();
+        self.queue = kept;
+        removed.into_iter().map(|(key, _)| key).collect()
     }
 }
 
 impl Events {
-    /// Returns whether the state of a feed is being fetched or will be.
+    /// Returns whether a fetch of the worker's feed is active or queued.
     pub(crate) fn is_fetching(&self, worker: &WorkerId) -> bool {
-        self.fetches.has_feed(worker)
+        self.fetches.contains_feed(worker)
     }
 
-    /// Fetches the state of a feed from a peer.
+    /// Fetches a feed's complete state from a peer.
     pub(crate) fn fetch_feed(&mut self, ctx: &mut Context, worker: WorkerId, from: ReplicaId) {
-        self.fetch(ctx, (TransferKind::Feed, worker), from);
+        let key = StateKey::new(TransferKind::Feed, worker);
+        self.fetches.add(ctx, key, from);
     }
 
-    /// Fetches the state of another gateway's subscriber for the local one.
+    /// Fetches a worker's subscriber state from a random peer in `candidates`, replacing any active attempt. If there
+    /// are no candidates, tells the host that no state is available.
     pub(crate) fn request_hand_off(
         &mut self,
         ctx: &mut Context,
         worker: WorkerId,
-        givers: &[ReplicaId],
+        candidates: &[ReplicaId],
     ) {
-        let key = (TransferKind::Subscriber, worker.clone());
-        self.fetches.open.remove(&key);
-        match ctx.pick(givers) {
-            Some(giver) => self.fetch(ctx, key, giver),
+        let key = StateKey::new(TransferKind::Subscriber, worker.clone());
+        self.fetches.active.remove(&key);
+
+        match ctx.pick_random(candidates) {
+            Some(peer) => self.fetches.add(ctx, key, peer),
             None => ctx.output(Output::Feed(FeedCommand::HandedOff {
                 worker,
                 state: None,
@@ -144,93 +246,49 @@ impl Events {
         }
     }
 
-    fn fetch(&mut self, ctx: &mut Context, key: Key, from: ReplicaId) {
-        if !self.fetches.contains(&key) {
-            self.fetches.waiting_keys.insert(key.clone());
-            self.fetches.waiting.push_back((key, from));
-            self.start_fetches(ctx);
-        }
-    }
-
-    fn start_fetches(&mut self, ctx: &mut Context) {
-        while let Some((key, from)) = self.fetches.take_next() {
-            let id = ctx.random();
-            request(ctx, &key, from, id, 0);
-            self.fetches.open.insert(
-                key,
-                Fetch {
-                    from,
-                    id,
-                    bytes: Vec::new(),
-                    progress_at: ctx.now,
-                },
-            );
-        }
-    }
-
-    /// Sends a chunk, or starts the export of a subscriber's state.
+    /// Serves a peer's request for a chunk, starting a new export if necessary.
     pub(crate) fn on_request(
         &mut self,
         ctx: &mut Context,
         logs: &Logs,
         budget: &mut ByteBudget,
         from: ReplicaId,
-        message: &TransferRequest,
+        request: &TransferRequest,
     ) {
-        let (Some(kind), Ok(worker)) = (
-            TransferKind::from_byte(message.kind),
-            WorkerId::new(&message.worker, message.rank),
-        ) else {
-            return ctx.malformed(from, 0);
+        let Some(key) = StateKey::parse(request.kind, &request.worker, request.rank) else {
+            return ctx.reject_frame(from);
         };
-        let key = (from, (kind, worker.clone()));
-        let exports = &mut self.exports.0;
-        if exports
-            .get(&key)
-            .is_none_or(|export| export.id != message.id)
-        {
-            exports.remove(&key);
-            let is_readable = kind == TransferKind::Feed
-                || self
-                    .feeds
-                    .get(&worker)
-                    .is_some_and(|feed| feed.role.ingests());
-            if message.offset > 0 || exports.len() >= TRANSFERS_MAX || !is_readable {
-                return send_chunk(ctx, from, message, &Bytes::new(), budget);
+
+        // Take the export out of the table, and put it back below if it has chunks left.
+        let mut export = match self.exports.remove(&(from, key.clone())) {
+            Some(export) if export.id == request.id => export,
+            _ if request.offset == 0 && self.can_export(&key) => {
+                start_export(ctx, logs, from, &key, request.id)
             }
-            let bytes = match kind {
-                TransferKind::Feed => {
-                    let state = logs.replica.whole_feed(&worker);
-                    Some(state.map_or_else(Bytes::new, |state| Bytes::from(encode_stored(&state))))
-                }
-                TransferKind::Subscriber => {
-                    ctx.output(Output::Feed(FeedCommand::Export { to: from, worker }));
-                    None
-                }
-            };
-            exports.insert(
-                key.clone(),
-                Export {
-                    id: message.id,
-                    bytes,
-                    used_at: ctx.now,
-                },
-            );
-        }
-        let Some(export) = exports.get_mut(&key) else {
-            return;
+            // An empty chunk declines the transfer.
+            _ => return send_chunk(ctx, from, request, &Bytes::new(), budget),
         };
-        export.used_at = ctx.now;
-        if let Some(bytes) = export.bytes.clone() {
-            send_chunk(ctx, from, message, &bytes, budget);
-            if message.offset as usize + TRANSFER_CHUNK_BYTES >= bytes.len() {
-                exports.remove(&key);
+
+        if let Some(snapshot) = &export.snapshot {
+            send_chunk(ctx, from, request, snapshot, budget);
+
+            let is_last_chunk = request.offset as usize + TRANSFER_CHUNK_BYTES >= snapshot.len();
+            if is_last_chunk {
+                return;
             }
         }
+
+        export.last_request_at = ctx.now;
+        self.exports.insert((from, key), export);
     }
 
-    /// Sends the first chunk of a subscriber state that the host exported. Its ops are published first: the successor
-    /// publishes only later ones.
+    /// Returns whether a new export can start. A hand-off also requires a running subscriber.
+    fn can_export(&self, key: &StateKey) -> bool {
+        let has_source = key.kind == TransferKind::Feed || self.role(&key.worker).ingests();
+        has_source && self.exports.len() < TRANSFERS_MAX
+    }
+
+    /// Takes the subscriber state that the host exported for peer `to`, and sends its first chunk.
     pub(crate) fn on_export(
         &mut self,
         ctx: &mut Context,
@@ -240,193 +298,200 @@ impl Events {
         worker: WorkerId,
         state: Option<Bytes>,
     ) {
-        let _has_ops = self.publish(ctx, logs, &worker);
-        let key = (to, (TransferKind::Subscriber, worker));
-        let Some(export) = self
-            .exports
-            .0
-            .get_mut(&key)
-            .filter(|export| export.bytes.is_none())
-        else {
-            return;
+        // The new owner only produces the ops that follow this state, so publish the earlier ones now.
+        self.publish_queued(ctx, logs, &worker);
+
+        let key = StateKey::new(TransferKind::Subscriber, worker);
+        let export = match self.exports.get_mut(&(to, key.clone())) {
+            Some(export) if export.snapshot.is_none() => export,
+            // The export was cancelled, or already has its snapshot.
+            _ => return,
         };
-        let bytes = state
-            .filter(|state| state.len() <= TRANSFER_BYTES_MAX)
-            .unwrap_or_default();
-        let (_, (_, worker)) = &key;
-        let (name, rank) = (worker.name().to_owned(), worker.rank());
-        let request = TransferRequest {
-            kind: TransferKind::Subscriber as u8,
-            worker: name,
-            rank,
-            id: export.id,
-            offset: 0,
+
+        // A missing or oversized state is sent as an empty chunk, which declines the transfer.
+        let snapshot = match state {
+            Some(state) if state.len() <= TRANSFER_BYTES_MAX => state,
+            _ => Bytes::new(),
         };
-        send_chunk(ctx, to, &request, &bytes, budget);
-        if bytes.len() <= TRANSFER_CHUNK_BYTES {
-            self.exports.0.remove(&key);
+        let first_request = key.chunk_request(export.id, 0);
+        send_chunk(ctx, to, &first_request, &snapshot, budget);
+
+        if snapshot.len() <= TRANSFER_CHUNK_BYTES {
+            self.exports.remove(&(to, key));
         } else {
-            export.bytes = Some(bytes);
+            export.snapshot = Some(snapshot);
         }
     }
 
-    /// Handles a chunk: requests the next one, or completes the transfer.
+    /// Appends a received chunk to its fetch, and then either requests the next chunk or completes the fetch.
     pub(crate) fn on_chunk(
         &mut self,
         ctx: &mut Context,
         logs: &mut Logs,
         from: ReplicaId,
-        message: &TransferChunk,
+        chunk: &TransferChunk,
     ) {
-        let (Some(kind), Ok(worker)) = (
-            TransferKind::from_byte(message.kind),
-            WorkerId::new(&message.worker, message.rank),
-        ) else {
-            return ctx.malformed(from, 0);
+        let Some(key) = StateKey::parse(chunk.kind, &chunk.worker, chunk.rank) else {
+            return ctx.reject_frame(from);
         };
-        let key = (kind, worker);
-        let Some(fetch) = self.fetches.open.get_mut(&key) else {
-            return;
+        let fetch = match self.fetches.active.get_mut(&key) {
+            Some(fetch) if fetch.from == from && fetch.id == chunk.id => fetch,
+            // The chunk belongs to a fetch that has already ended.
+            _ => return,
         };
-        if fetch.from != from || fetch.id != message.id {
-            return;
+
+        let total_len = usize::try_from(chunk.total).unwrap_or(usize::MAX);
+        let is_declined = chunk.bytes.is_empty();
+        let is_out_of_order = chunk.offset != fetch.received.len() as u64;
+        let is_too_large =
+            total_len > TRANSFER_BYTES_MAX || fetch.received.len() + chunk.bytes.len() > total_len;
+        if is_declined || is_out_of_order || is_too_large {
+            return self.fail_fetch(ctx, logs, key);
         }
-        let total = usize::try_from(message.total).unwrap_or(usize::MAX);
-        let is_next = message.offset == fetch.bytes.len() as u64 && !message.bytes.is_empty();
-        if !is_next || total > TRANSFER_BYTES_MAX || fetch.bytes.len() + message.bytes.len() > total
-        {
-            return self.end_fetch(ctx, logs, key, None);
-        }
-        fetch.bytes.extend_from_slice(&message.bytes);
+
+        fetch.received.extend_from_slice(&chunk.bytes);
         fetch.progress_at = ctx.now;
-        if fetch.bytes.len() < total {
-            request(ctx, &key, from, fetch.id, fetch.bytes.len());
+
+        if fetch.received.len() < total_len {
+            fetch.request_next_chunk(ctx, &key);
         } else {
-            let bytes = std::mem::take(&mut fetch.bytes);
-            self.end_fetch(ctx, logs, key, Some(bytes));
+            self.complete_fetch(ctx, logs, key);
         }
     }
 
-    fn end_fetch(&mut self, ctx: &mut Context, logs: &mut Logs, key: Key, bytes: Option<Vec<u8>>) {
-        let from = self.fetches.open.remove(&key).map(|fetch| fetch.from);
-        let (kind, worker) = key;
-        match (kind, bytes) {
-            (TransferKind::Subscriber, state) => {
-                if let Some(feed) = self.feeds.get_mut(&worker).filter(|_| state.is_some()) {
-                    feed.agreement = Agreement::Same;
+    /// Delivers a fully received state to the host's subscriber or to the replica, and starts the next queued fetch.
+    fn complete_fetch(&mut self, ctx: &mut Context, logs: &mut Logs, key: StateKey) {
+        let Some(fetch) = self.fetches.active.remove(&key) else {
+            return;
+        };
+
+        let worker = key.worker;
+        match key.kind {
+            TransferKind::Subscriber => {
+                // The received state replaces the local subscriber's, which ends any divergence from the feed.
+                if let Some(feed) = self.feeds.get_mut(&worker) {
+                    feed.agreement = Agreement::Consistent;
                 }
-                ctx.output(Output::Feed(FeedCommand::HandedOff {
-                    worker,
-                    state: state.map(Bytes::from),
-                }));
+                let state = Some(Bytes::from(fetch.received));
+                ctx.output(Output::Feed(FeedCommand::HandedOff { worker, state }));
             }
-            (TransferKind::Feed, Some(bytes)) => match decode_feed(&bytes) {
+            TransferKind::Feed => match decode_feed(&fetch.received) {
                 Ok(state) if state.worker == worker => {
                     if logs.install_feed(ctx, &state) == Merged::Changed {
-                        ctx.record_event(MeshEvent::FeedFetched {
-                            worker,
-                            bytes: bytes.len() as u64,
-                        });
+                        let bytes = fetch.received.len() as u64;
+                        ctx.record_event(MeshEvent::FeedFetched { worker, bytes });
                     }
                 }
-                _ => from.into_iter().for_each(|from| ctx.malformed(from, 0)),
+                _ => ctx.reject_frame(fetch.from),
             },
-            // The peer has no state: its claim was wrong or is obsolete.
-            (TransferKind::Feed, None) => from
-                .into_iter()
-                .for_each(|from| logs.feeds.forget_claim(from, &worker)),
         }
-        self.start_fetches(ctx);
+
+        self.fetches.start_queued(ctx);
     }
 
-    /// Aborts transfers without progress.
-    pub(super) fn maintain_transfers(
+    /// Ends a fetch without a result, and starts the next queued one.
+    fn fail_fetch(&mut self, ctx: &mut Context, logs: &mut Logs, key: StateKey) {
+        let fetch = self.fetches.active.remove(&key);
+
+        match key.kind {
+            // Tell the waiting subscriber that no state is coming.
+            TransferKind::Subscriber => ctx.output(Output::Feed(FeedCommand::HandedOff {
+                worker: key.worker,
+                state: None,
+            })),
+            // The peer claimed to be ahead in this feed but did not deliver, so stop treating it as a source.
+            TransferKind::Feed => {
+                if let Some(fetch) = fetch {
+                    logs.feeds.forget_claim(fetch.from, &key.worker);
+                }
+            }
+        }
+
+        self.fetches.start_queued(ctx);
+    }
+
+    /// Aborts the transfers that have stalled, in both directions.
+    pub(super) fn expire_transfers(
         &mut self,
         ctx: &mut Context,
         logs: &mut Logs,
         members: &Members,
     ) {
         self.exports
-            .0
-            .retain(|_, export| ctx.now.since_ms(export.used_at) < 2 * TRANSFER_MS);
-        let has_failed = |fetch: &Fetch| {
-            let timeout_ms = members
-                .get(fetch.from)
-                .map_or(0, |peer| peer.timeout_ms(TRANSFER_MS, 8));
-            ctx.now.since_ms(fetch.progress_at) >= timeout_ms
-        };
-        let over: Vec<Key> = self
+            .retain(|_, export| ctx.now.since_ms(export.last_request_at) < EXPORT_TTL_MS);
+
+        let stalled = self
             .fetches
-            .open
-            .iter()
-            .filter(|(_, fetch)| has_failed(fetch))
-            .map(|(key, _)| key.clone())
-            .collect();
-        for key in over {
-            self.end_fetch(ctx, logs, key, None);
+            .select_active(|fetch| fetch.has_stalled(ctx.now, members));
+        for key in stalled {
+            self.fail_fetch(ctx, logs, key);
         }
     }
 
-    /// Ends transfers with a peer after its link went down.
+    /// Aborts all transfers to and from a disconnected peer.
     pub(crate) fn on_link_down(&mut self, ctx: &mut Context, logs: &mut Logs, peer: ReplicaId) {
-        self.exports.0.retain(|(to, _), _| *to != peer);
-        let waiting = std::mem::take(&mut self.fetches.waiting);
-        let (lost, kept): (VecDeque<_>, VecDeque<_>) =
-            waiting.into_iter().partition(|(_, from)| *from == peer);
-        self.fetches.waiting_keys = kept.iter().map(|(key, _)| key.clone()).collect();
-        self.fetches.waiting = kept;
-        let open = self
-            .fetches
-            .open
-            .iter()
-            .filter(|(_, fetch)| fetch.from == peer)
-            .map(|(key, _)| key.clone());
-        for key in open
-            .chain(lost.into_iter().map(|(key, _)| key))
-            .collect::<Vec<_>>()
-        {
-            self.end_fetch(ctx, logs, key, None);
+        self.exports.retain(|(to, _), _| *to != peer);
+
+        // Remove the peer's queued fetches first, because failing an active fetch would start them.
+        let queued = self.fetches.remove_queued_from(peer);
+        let active = self.fetches.select_active(|fetch| fetch.from == peer);
+        for key in active.into_iter().chain(queued) {
+            self.fail_fetch(ctx, logs, key);
         }
     }
 }
 
-/// Returns whether a gateway with this health can hand over the state of its subscriber.
+/// Returns whether a subscriber with this health has state that is worth handing off.
 pub(crate) fn can_hand_off(health: FeedHealth) -> bool {
     health != FeedHealth::Stale
 }
 
-fn request(ctx: &mut Context, (kind, worker): &Key, from: ReplicaId, id: u64, offset: usize) {
-    let (name, rank) = (worker.name().to_owned(), worker.rank());
-    let message = TransferRequest {
-        kind: *kind as u8,
-        worker: name,
-        rank,
-        id,
-        offset: offset as u64,
+/// Creates an export for peer `to`.
+///
+/// A feed's snapshot is taken immediately, and is empty if there is no such feed. A subscriber's state lives in the
+/// host, which delivers it later through [`Events::on_export`].
+fn start_export(ctx: &mut Context, logs: &Logs, to: ReplicaId, key: &StateKey, id: u64) -> Export {
+    let snapshot = match key.kind {
+        TransferKind::Feed => match logs.replica.whole_feed(&key.worker) {
+            Some(state) => Some(Bytes::from(encode_stored(&state))),
+            None => Some(Bytes::new()),
+        },
+        TransferKind::Subscriber => {
+            let worker = key.worker.clone();
+            ctx.output(Output::Feed(FeedCommand::Export { to, worker }));
+            None
+        }
     };
-    ctx.send(from, Class::Control, &Message::TransferRequest(message));
+
+    Export {
+        id,
+        snapshot,
+        last_request_at: ctx.now,
+    }
 }
 
+/// Sends the requested chunk of `snapshot`, and charges it to the repair rate limit. An offset beyond the end produces
+/// an empty chunk.
 fn send_chunk(
     ctx: &mut Context,
     to: ReplicaId,
     request: &TransferRequest,
-    state: &Bytes,
+    snapshot: &Bytes,
     budget: &mut ByteBudget,
 ) {
-    let offset = usize::try_from(request.offset)
-        .unwrap_or(usize::MAX)
-        .min(state.len());
-    let end = (offset + TRANSFER_CHUNK_BYTES).min(state.len());
-    budget.spend(end - offset);
+    let offset = usize::try_from(request.offset).unwrap_or(usize::MAX);
+    let start = offset.min(snapshot.len());
+    let end = (start + TRANSFER_CHUNK_BYTES).min(snapshot.len());
+    budget.spend(end - start);
+
     let chunk = TransferChunk {
         kind: request.kind,
         worker: request.worker.clone(),
         rank: request.rank,
         id: request.id,
-        total: state.len() as u64,
+        total: snapshot.len() as u64,
         offset: request.offset,
-        bytes: ByteBuf::from(state.slice(offset..end).to_vec()),
+        bytes: ByteBuf::from(snapshot[start..end].to_vec()),
     };
     ctx.send(to, Class::Repair, &Message::TransferChunk(chunk));
 }

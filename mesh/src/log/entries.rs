@@ -1,12 +1,14 @@
-//! Logs: numbered sequences of ops, each by one writer at a time. Gateways' ops and engines' feeds share this code.
+//! [`LogSet`]: the bookkeeping for a collection of op logs. Gateway logs and KV event feeds both use it.
 //!
-//! For each log, a [`LogSet`] retains applied ops for peers that missed them, holds received ops that follow a gap, and
-//! records which peers have more. Ops are applied strictly in order by the caller.
+//! A log is a numbered sequence of ops with one writer at a time. The caller applies ops strictly in order, and the
+//! *head* is the position of the last applied op. For each log, the set tracks:
 //!
-//! Retained ops keep no chains. If a pulled op needs a chain that was evicted and freed, a repair
-//! session follows.
+//! - *Retained* ops, which were applied and are kept for a while so that peers can pull them.
+//! - *Held* ops, which were received but cannot be applied yet, for example because they follow a gap.
+//! - *Claims*, which are peers' reports that they are ahead of this node. Claims say where to pull from.
 //!
-//! Upholds I9: retained ops are bounded in bytes and age, held ops in bytes.
+//! Retained ops are limited by size and age, and held ops by size (I9). A retained op does not keep the block hashes
+//! that it refers to. A peer that needs hashes which were already freed falls back to a repair session.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::hash::Hash;
@@ -19,333 +21,370 @@ use covey_crdt::table::{SortedTable, Table};
 use crate::input::MonoTime;
 use crate::limits::{HELD_AGE_MS, LOGS_MAX, PULL_GRACE_MS};
 
-/// An applied op.
+/// An applied op that is kept to serve pulls.
 #[derive(Clone, Debug)]
 pub(crate) struct Retained<P> {
-    /// Position of the log after the op.
+    /// The log's position after this op.
     pub(crate) position: P,
     /// The encoded op.
     pub(crate) bytes: Bytes,
-    /// Whether the op is complete without the ops before it.
-    pub(crate) starts: bool,
-    pub(crate) at: MonoTime,
+    /// Whether the op resets the log's state, and can therefore be applied without the ops before it.
+    pub(crate) resets_state: bool,
+    pub(crate) applied_at: MonoTime,
 }
 
-/// One log.
+#[derive(Clone, Debug)]
+struct Held<T> {
+    op: T,
+    encoded_len: usize,
+}
+
 #[derive(Clone, Debug)]
 struct Log<P, T> {
-    /// Applied ops without a gap, and the position before the first of them.
+    /// Consecutive applied ops, each with its serial number in [`LogSet::eviction_order`].
     retained: VecDeque<(u64, Retained<P>)>,
+    /// The position just before the first retained op.
     base: Option<P>,
-    /// Received ops that cannot be applied yet, and their encoded sizes.
-    held: BTreeMap<P, (T, usize)>,
-    /// Peers that have more of the log than this node.
-    ahead: BTreeMap<ReplicaId, P>,
-    /// Time since which some peer has more.
-    missing_since: Option<MonoTime>,
-    /// Time of the last pull without progress since.
+    held: BTreeMap<P, Held<T>>,
+    /// The position of each peer that is ahead of this node.
+    claims: BTreeMap<ReplicaId, P>,
+    /// When this node fell behind. Set if and only if there are claims.
+    behind_since: Option<MonoTime>,
+    /// When the log was last pulled. Cleared when the head advances.
     pulled_at: Option<MonoTime>,
-    /// Time of the last progress, or of the first op that was held.
+    /// When the head last advanced or `held` last became non-empty.
     progress_at: MonoTime,
 }
 
 impl<P: Ord, T> Log<P, T> {
     fn is_empty(&self) -> bool {
-        self.retained.is_empty() && self.held.is_empty() && self.ahead.is_empty()
+        self.retained.is_empty() && self.held.is_empty() && self.claims.is_empty()
     }
 
-    /// Records progress up to `head`. Returns whether this has removed the last claim of a peer.
+    /// Drops the claims that `head` has reached. Returns whether the log has just caught up with all peers.
     fn advance(&mut self, head: Option<&P>, now: MonoTime) -> bool {
-        (self.pulled_at, self.progress_at) = (None, now);
-        if self.ahead.is_empty() {
+        debug_assert_eq!(self.claims.is_empty(), self.behind_since.is_none());
+
+        self.pulled_at = None;
+        self.progress_at = now;
+        if self.claims.is_empty() {
             return false;
         }
-        self.ahead
-            .retain(|_, claim| head.is_none_or(|head| *claim > *head));
-        self.missing_since
-            .take_if(|_| self.ahead.is_empty())
-            .is_some()
+
+        if let Some(head) = head {
+            self.claims.retain(|_, claimed| *claimed > *head);
+        }
+
+        let has_caught_up = self.claims.is_empty();
+        if has_caught_up {
+            self.behind_since = None;
+        }
+        has_caught_up
+    }
+
+    fn retained_index(&self, position: &P) -> Option<usize> {
+        self.retained
+            .binary_search_by(|(_, op)| op.position.cmp(position))
+            .ok()
+    }
+
+    /// Returns the index of the first retained op to send to a peer at `peer_head`, or `None` if the retained ops
+    /// cannot bring the peer up to date.
+    fn resume_index(&self, peer_head: Option<&P>) -> Option<usize> {
+        if let Some(index) = peer_head.and_then(|head| self.retained_index(head)) {
+            return Some(index + 1);
+        }
+        if !self.retained.is_empty() && self.base.as_ref() == peer_head {
+            return Some(0);
+        }
+
+        // The peer's next op is gone, but the peer can skip ahead to a later op that resets the state.
+        self.retained.iter().rposition(|(_, op)| {
+            op.resets_state && peer_head.is_none_or(|head| op.position > *head)
+        })
+    }
+
+    /// Returns whether it is time to pull the ops that this log is missing.
+    fn is_pull_due(&self, now: MonoTime, retry_ms: u64) -> bool {
+        let push_may_still_arrive = self
+            .behind_since
+            .is_some_and(|since| now.since_ms(since) < PULL_GRACE_MS);
+        let is_awaiting_reply = self.pulled_at.is_some_and(|at| now.since_ms(at) < retry_ms);
+        !push_may_still_arrive && !is_awaiting_reply
     }
 }
 
-/// All logs of one kind. `Id` identifies a log, `P` is its position, `T` its op.
+/// All logs of one kind. `Id` identifies a log, `P` is a position in it, and `T` is a held op.
 #[derive(Clone, Debug)]
 pub(crate) struct LogSet<Id, P, T> {
     logs: Table<Id, Log<P, T>>,
-    /// Retained ops of all logs, oldest first, by serial number.
-    order: VecDeque<(u64, Id)>,
-    serial: u64,
+    /// The serial number and log of every retained op, oldest first. Entries for discarded ops are removed lazily.
+    eviction_order: VecDeque<(u64, Id)>,
+    last_serial: u64,
     retained_bytes: usize,
     held_bytes: usize,
     held_ops: u64,
-    /// Logs of which some peer has more.
+    /// The logs that have claims.
     behind: SortedTable<Id, ()>,
-    /// Whether a log can have become empty since the last trim, which then visits all logs.
-    may_have_empty: bool,
+    /// Whether a log may have become empty, in which case the next trim scans all logs to remove it.
+    may_have_empty_logs: bool,
 }
 
 impl<Id, P, T> Default for LogSet<Id, P, T> {
     fn default() -> Self {
         Self {
             logs: Table::default(),
-            order: VecDeque::new(),
-            serial: 0,
+            eviction_order: VecDeque::new(),
+            last_serial: 0,
             retained_bytes: 0,
             held_bytes: 0,
             held_ops: 0,
             behind: SortedTable::default(),
-            may_have_empty: false,
+            may_have_empty_logs: false,
         }
     }
 }
 
 impl<Id: Clone + Hash + Ord, P: Ord + Clone, T> LogSet<Id, P, T> {
-    fn log(&mut self, id: &Id, now: MonoTime) -> &mut Log<P, T> {
+    fn get_or_create(&mut self, id: &Id, now: MonoTime) -> &mut Log<P, T> {
         self.logs.entry(id.clone()).or_insert_with(|| Log {
             retained: VecDeque::new(),
             base: None,
             held: BTreeMap::new(),
-            ahead: BTreeMap::new(),
-            missing_since: None,
+            claims: BTreeMap::new(),
+            behind_since: None,
             pulled_at: None,
             progress_at: now,
         })
     }
 
-    /// Retains an op that was just applied. `before` is the position before it.
-    pub(crate) fn retain(&mut self, id: &Id, before: Option<P>, op: Retained<P>) {
-        self.serial += 1;
-        let serial = self.serial;
+    /// Retains an op that was just applied, and drops the claims that it satisfies.
+    pub(crate) fn retain(&mut self, id: &Id, previous_head: Option<P>, op: Retained<P>) {
+        self.last_serial += 1;
+        let serial = self.last_serial;
         self.retained_bytes += op.bytes.len();
-        self.order.push_back((serial, id.clone()));
-        let log = self.log(id, op.at);
-        let has_caught_up = log.advance(Some(&op.position), op.at);
+        self.eviction_order.push_back((serial, id.clone()));
+
+        let log = self.get_or_create(id, op.applied_at);
+        let has_caught_up = log.advance(Some(&op.position), op.applied_at);
         if log.retained.is_empty() {
-            log.base = before;
+            log.base = previous_head;
         }
         log.retained.push_back((serial, op));
+
         if has_caught_up {
             self.behind.remove(id);
         }
     }
 
-    /// Removes claims that the log has reached.
-    pub(crate) fn advanced(&mut self, id: &Id, head: Option<&P>, now: MonoTime) {
-        if self
-            .logs
-            .get_mut(id)
-            .is_some_and(|log| log.advance(head, now))
-        {
+    /// Records that a log skipped ahead to `head`, and drops the claims that this satisfies.
+    pub(crate) fn advance(&mut self, id: &Id, head: Option<&P>, now: MonoTime) {
+        let Some(log) = self.logs.get_mut(id) else {
+            return;
+        };
+
+        let has_caught_up = log.advance(head, now);
+        if has_caught_up {
             self.behind.remove(id);
-            self.may_have_empty = true;
+            self.may_have_empty_logs = true;
         }
     }
 
-    /// Returns the retained ops that follow `after`, or the last start of the log if it is later. `None` if they are no
-    /// longer retained.
-    pub(crate) fn after(
+    /// Returns the ops that bring a peer at `peer_head` up to date, or `None` if they are no longer retained.
+    pub(crate) fn retained_after(
         &self,
         id: &Id,
-        after: Option<&P>,
+        peer_head: Option<&P>,
     ) -> Option<impl Iterator<Item = &Retained<P>> + use<'_, Id, P, T>> {
         let log = self.logs.get(id)?;
-        let ops = &log.retained;
-        let known = after.and_then(|after| {
-            ops.binary_search_by(|(_, op)| op.position.cmp(after))
-                .ok()
-                .map(|nth| nth + 1)
-        });
-        let start = || {
-            ops.iter()
-                .rposition(|(_, op)| op.starts && after.is_none_or(|after| op.position > *after))
-        };
-        let first = || (!ops.is_empty() && log.base.as_ref() == after).then_some(0);
-        let from = known.or_else(first).or_else(start)?;
-        Some(ops.iter().skip(from).map(|(_, op)| op))
+        let start = log.resume_index(peer_head)?;
+        Some(log.retained.iter().skip(start).map(|(_, op)| op))
     }
 
-    /// Returns the logs up to `last`.
-    pub(crate) fn through(&self, last: &Id) -> Vec<Id> {
+    /// Returns the IDs of all logs up to and including `last`.
+    pub(crate) fn ids_up_to(&self, last: &Id) -> Vec<Id> {
         self.select(|id, _| id <= last)
     }
 
-    /// Returns the logs for which `is_selected` holds, in ascending order.
-    fn select(&self, is_selected: impl Fn(&Id, &Log<P, T>) -> bool) -> Vec<Id> {
+    /// Returns the IDs of the logs that match `predicate`, in ascending order.
+    fn select(&self, predicate: impl Fn(&Id, &Log<P, T>) -> bool) -> Vec<Id> {
         let mut ids: Vec<Id> = self
             .logs
             .iter()
-            .filter(|(id, log)| is_selected(id, log))
+            .filter(|(id, log)| predicate(id, log))
             .map(|(id, _)| id.clone())
             .collect();
         ids.sort_unstable();
         ids
     }
 
-    /// Returns whether there is no room for a log that only peers have named.
-    fn is_full_for(&self, id: &Id) -> bool {
+    /// Returns whether `id` is a new log and the set is already full.
+    fn exceeds_log_limit(&self, id: &Id) -> bool {
         self.logs.len() >= LOGS_MAX && !self.logs.contains_key(id)
     }
 
-    /// Returns the retained ops of a log from `position` on.
+    /// Returns a log's retained ops at or after `position`.
     pub(crate) fn retained_from(
         &self,
         id: &Id,
         position: P,
     ) -> impl Iterator<Item = &Retained<P>> + use<'_, Id, P, T> {
         self.logs.get(id).into_iter().flat_map(move |log| {
-            let from = log
+            let start = log
                 .retained
                 .partition_point(|(_, op)| op.position < position);
-            log.retained.range(from..).map(|(_, op)| op)
+            log.retained.range(start..).map(|(_, op)| op)
         })
     }
 
-    /// Returns the retained op at `position`.
-    pub(crate) fn at(&self, id: &Id, position: &P) -> Option<&Retained<P>> {
-        let ops = &self.logs.get(id)?.retained;
-        ops.binary_search_by(|(_, op)| op.position.cmp(position))
-            .ok()
-            .map(|nth| &ops[nth].1)
+    pub(crate) fn retained_at(&self, id: &Id, position: &P) -> Option<&Retained<P>> {
+        let log = self.logs.get(id)?;
+        let (_, op) = &log.retained[log.retained_index(position)?];
+        Some(op)
     }
 
-    /// Discards the retained ops: the log has jumped and they no longer lead to its position.
-    pub(crate) fn jump(&mut self, id: &Id) {
+    /// Discards a log's retained ops. Required when the log skips ahead, because retained ops must be consecutive.
+    pub(crate) fn clear_retained(&mut self, id: &Id) {
         let Some(log) = self.logs.get_mut(id) else {
             return;
         };
+
         let ops = std::mem::take(&mut log.retained);
         log.base = None;
-        self.may_have_empty |= log.is_empty();
+        self.may_have_empty_logs |= log.is_empty();
         self.retained_bytes -= ops.iter().map(|(_, op)| op.bytes.len()).sum::<usize>();
     }
 
-    /// Removes a log.
+    /// Removes a log with all its ops and claims.
     pub(crate) fn remove(&mut self, id: &Id) {
-        self.jump(id);
-        self.release_held(id, |_| true);
+        self.clear_retained(id);
+        self.remove_held_while(id, |_| true);
         self.behind.remove(id);
         self.logs.remove(id);
     }
 
-    /// Holds a received op until the ops before it are applied. If there is no room, the ops with the highest positions
-    /// are dropped. Returns the number of dropped ops.
+    /// Holds a received op until it can be applied. Returns how many ops had to be dropped to stay within the limits,
+    /// possibly including this one.
     pub(crate) fn hold(
         &mut self,
         now: MonoTime,
         id: &Id,
         position: P,
         op: T,
-        bytes: usize,
-        bytes_max: usize,
+        encoded_len: usize,
+        held_bytes_max: usize,
     ) -> u32 {
-        if self.is_full_for(id) {
+        if self.exceeds_log_limit(id) {
             return 1;
         }
-        let log = self.log(id, now);
+
+        let log = self.get_or_create(id, now);
         if log.held.is_empty() {
             log.progress_at = now;
         }
-        let before = log
-            .held
-            .insert(position, (op, bytes))
-            .map(|(_, bytes)| bytes);
-        self.held_ops += u64::from(before.is_none());
-        self.held_bytes = self.held_bytes + bytes - before.unwrap_or(0);
+        match log.held.insert(position, Held { op, encoded_len }) {
+            Some(replaced) => self.held_bytes -= replaced.encoded_len,
+            None => self.held_ops += 1,
+        }
+        self.held_bytes += encoded_len;
+
+        // If the buffer overflowed, drop this log's newest ops, which are the furthest from being applied.
         let mut dropped = 0;
-        while self.held_bytes > bytes_max && !mutant::is_active("held-ops-unbounded") {
-            // The next op of a log is applied at once, so the log that grows is the one with a gap.
-            let Some((_, (_, bytes))) = self.logs.get_mut(id).and_then(|log| log.held.pop_last())
+        while self.held_bytes > held_bytes_max && !mutant::is_active("held-ops-unbounded") {
+            let Some((_, newest)) = self.logs.get_mut(id).and_then(|log| log.held.pop_last())
             else {
                 break;
             };
-            self.held_bytes -= bytes;
+            self.held_bytes -= newest.encoded_len;
             self.held_ops -= 1;
-            self.may_have_empty = true;
+            self.may_have_empty_logs = true;
             dropped += 1;
         }
         dropped
     }
 
-    /// Returns a held op.
-    pub(crate) fn held(&self, id: &Id, position: &P) -> Option<&T> {
-        self.logs.get(id)?.held.get(position).map(|(op, _)| op)
+    pub(crate) fn held_at(&self, id: &Id, position: &P) -> Option<&T> {
+        self.logs.get(id)?.held.get(position).map(|held| &held.op)
     }
 
-    /// Returns whether an op is held.
-    pub(crate) fn holds(&self, id: &Id, position: &P) -> bool {
-        self.held(id, position).is_some()
+    pub(crate) fn is_held(&self, id: &Id, position: &P) -> bool {
+        self.held_at(id, position).is_some()
     }
 
-    /// Returns the first held op after `head`. Discards the ops up to `head`.
+    /// Discards any held ops up to and including `head`, and returns a copy of the first one that remains.
     pub(crate) fn next_held(&mut self, id: &Id, head: Option<&P>) -> Option<(P, T)>
     where
         T: Clone,
     {
-        if self.logs.get(id).is_none_or(|log| log.held.is_empty()) {
+        if self.logs.get(id)?.held.is_empty() {
             return None;
         }
+
         if let Some(head) = head {
-            self.release_held(id, |position| position <= head);
+            self.remove_held_while(id, |position| position <= head);
         }
-        let (position, (op, _)) = self.logs.get(id)?.held.first_key_value()?;
-        Some((position.clone(), op.clone()))
+
+        let (position, held) = self.logs.get(id)?.held.first_key_value()?;
+        Some((position.clone(), held.op.clone()))
     }
 
-    /// Removes a held op.
-    pub(crate) fn release(&mut self, id: &Id, position: &P) {
-        if let Some((_, bytes)) = self
-            .logs
-            .get_mut(id)
-            .and_then(|log| log.held.remove(position))
+    pub(crate) fn remove_held(&mut self, id: &Id, position: &P) {
+        if let Some(log) = self.logs.get_mut(id)
+            && let Some(held) = log.held.remove(position)
         {
-            self.held_bytes -= bytes;
+            self.held_bytes -= held.encoded_len;
             self.held_ops -= 1;
-            self.may_have_empty = true;
+            self.may_have_empty_logs = true;
         }
     }
 
-    fn release_held(&mut self, id: &Id, is_released: impl Fn(&P) -> bool) {
+    /// Removes a log's held ops in order, for as long as their position matches `predicate`.
+    fn remove_held_while(&mut self, id: &Id, predicate: impl Fn(&P) -> bool) {
         let Some(log) = self.logs.get_mut(id) else {
             return;
         };
-        while let Some(entry) = log
-            .held
-            .first_entry()
-            .filter(|entry| is_released(entry.key()))
+
+        while let Some(entry) = log.held.first_entry()
+            && predicate(entry.key())
         {
-            self.held_bytes -= entry.remove().1;
+            self.held_bytes -= entry.remove().encoded_len;
             self.held_ops -= 1;
         }
-        self.may_have_empty |= log.is_empty();
+        self.may_have_empty_logs |= log.is_empty();
     }
 
-    /// Records that a peer has a log up to `position`, which is more than this node has.
-    pub(crate) fn claim(&mut self, now: MonoTime, peer: ReplicaId, id: &Id, position: P) {
-        if self.is_full_for(id) {
+    /// Records that `peer` has a log up to `position`, which is ahead of this node. An existing claim is never lowered.
+    pub(crate) fn record_claim(&mut self, now: MonoTime, peer: ReplicaId, id: &Id, position: P) {
+        if self.exceeds_log_limit(id) {
             return;
         }
-        let log = self.log(id, now);
-        let is_first = log.ahead.is_empty();
-        log.missing_since.get_or_insert(now);
-        let claim = log.ahead.entry(peer).or_insert_with(|| position.clone());
-        *claim = position.max(claim.clone());
-        if is_first {
+
+        let log = self.get_or_create(id, now);
+        let is_first_claim = log.claims.is_empty();
+        log.behind_since.get_or_insert(now);
+
+        let claimed = log.claims.entry(peer).or_insert_with(|| position.clone());
+        if position > *claimed {
+            *claimed = position;
+        }
+
+        if is_first_claim {
             self.behind.insert(id.clone(), ());
         }
     }
 
-    /// Returns the position that a peer has reported, if this node has less.
-    pub(crate) fn claimed(&self, peer: ReplicaId, id: &Id) -> Option<&P> {
-        self.logs.get(id)?.ahead.get(&peer)
+    /// Returns a peer's position in a log, if the peer is ahead of this node.
+    pub(crate) fn claimed_position(&self, peer: ReplicaId, id: &Id) -> Option<&P> {
+        self.logs.get(id)?.claims.get(&peer)
     }
 
-    /// Returns the peers that have more of a log than this node, with the positions that they have reported.
+    /// Returns the peers that are ahead of this node in a log, with their positions.
     pub(crate) fn claims(&self, id: &Id) -> impl Iterator<Item = (ReplicaId, &P)> {
-        let claims = self.logs.get(id).into_iter().flat_map(|log| &log.ahead);
+        let claims = self.logs.get(id).into_iter().flat_map(|log| &log.claims);
         claims.map(|(peer, position)| (*peer, position))
     }
 
-    /// Discards the positions that a peer has reported: its link is down, or it cannot send the ops.
+    /// Discards all of a peer's claims.
     pub(crate) fn forget_peer(&mut self, peer: ReplicaId) {
         let behind: Vec<Id> = self.behind.keys().cloned().collect();
         for id in behind {
@@ -353,7 +392,7 @@ impl<Id: Clone + Hash + Ord, P: Ord + Clone, T> LogSet<Id, P, T> {
         }
     }
 
-    /// Discards the position that a peer has reported for one log.
+    /// Discards a peer's claim for one log.
     pub(crate) fn forget_claim(&mut self, peer: ReplicaId, id: &Id) {
         // Only logs that are behind have claims.
         if self.behind.get(id).is_none() {
@@ -362,50 +401,64 @@ impl<Id: Clone + Hash + Ord, P: Ord + Clone, T> LogSet<Id, P, T> {
         let Some(log) = self.logs.get_mut(id) else {
             return;
         };
-        log.ahead.remove(&peer);
-        if log.ahead.is_empty() {
-            log.missing_since = None;
-            self.may_have_empty |= log.is_empty();
+
+        log.claims.remove(&peer);
+        if log.claims.is_empty() {
+            log.behind_since = None;
+            self.may_have_empty_logs |= log.is_empty();
             self.behind.remove(id);
         }
     }
 
-    /// Returns the logs to pull now. An unanswered pull is repeated after `retry_ms`.
-    pub(crate) fn due(&self, now: MonoTime, retry_ms: u64) -> Vec<Id> {
+    /// Returns the logs to pull now. A pull that brought no progress is retried after `retry_ms`.
+    pub(crate) fn due_for_pull(&self, now: MonoTime, retry_ms: u64) -> Vec<Id> {
         let mut due = Vec::new();
         for id in self.behind.keys() {
-            let Some(log) = self.logs.get(id) else {
-                continue;
-            };
-            let is_new = log
-                .missing_since
-                .is_some_and(|since| now.since_ms(since) < PULL_GRACE_MS);
-            if is_new || log.pulled_at.is_some_and(|at| now.since_ms(at) < retry_ms) {
-                continue;
+            if let Some(log) = self.logs.get(id)
+                && log.is_pull_due(now, retry_ms)
+            {
+                due.push(id.clone());
             }
-            due.push(id.clone());
         }
         due
     }
 
-    /// Records a pull.
-    pub(crate) fn pulled(&mut self, now: MonoTime, id: &Id) {
+    /// Starts the retry timer for a log that was just pulled.
+    pub(crate) fn record_pull(&mut self, now: MonoTime, id: &Id) {
         if let Some(log) = self.logs.get_mut(id) {
             log.pulled_at = Some(now);
         }
     }
 
-    /// Discards retained ops that are too old or do not fit, and held ops without progress.
-    pub(crate) fn trim(&mut self, now: MonoTime, bytes_max: usize, age_ms: u64) {
-        while let Some((serial, id)) = self.order.front() {
-            let log = self.logs.get_mut(id);
-            if let Some(log) = log
-                && let Some((first, op)) = log.retained.front()
-                && first == serial
+    /// Frees retained ops that exceed the size or age limit, held ops in stalled logs, and empty logs.
+    pub(crate) fn trim(&mut self, now: MonoTime, bytes_max: usize, age_ms_max: u64) {
+        self.evict_retained(now, bytes_max, age_ms_max);
+
+        // Give back the memory that a burst of ops allocated.
+        if self.eviction_order.capacity() > 4 * self.eviction_order.len() {
+            self.eviction_order.shrink_to(2 * self.eviction_order.len());
+        }
+
+        if self.held_bytes > 0 {
+            self.drop_stalled_held_ops(now);
+        }
+        if std::mem::take(&mut self.may_have_empty_logs) {
+            self.logs.retain(|_, log| !log.is_empty());
+        }
+    }
+
+    /// Evicts the oldest retained ops across all logs, until the rest are within the size and age limits.
+    fn evict_retained(&mut self, now: MonoTime, bytes_max: usize, age_ms_max: u64) {
+        while let Some((serial, id)) = self.eviction_order.front() {
+            // An entry that does not match its log's oldest op refers to an op that was already discarded.
+            if let Some(log) = self.logs.get_mut(id)
+                && let Some((oldest_serial, op)) = log.retained.front()
+                && oldest_serial == serial
             {
-                if self.retained_bytes <= bytes_max && now.since_ms(op.at) < age_ms {
+                if self.retained_bytes <= bytes_max && now.since_ms(op.applied_at) < age_ms_max {
                     break;
                 }
+
                 self.retained_bytes -= op.bytes.len();
                 log.base = Some(op.position.clone());
                 log.retained.pop_front();
@@ -413,58 +466,50 @@ impl<Id: Clone + Hash + Ord, P: Ord + Clone, T> LogSet<Id, P, T> {
                     self.logs.remove(id);
                 }
             }
-            self.order.pop_front();
-        }
-        // A burst of ops does not keep its memory.
-        if self.order.capacity() > 4 * self.order.len() {
-            self.order.shrink_to(2 * self.order.len());
-        }
-        if self.held_bytes > 0 {
-            self.drop_stale_held(now);
-        }
-        if std::mem::take(&mut self.may_have_empty) {
-            self.logs.retain(|_, log| !log.is_empty());
+
+            self.eviction_order.pop_front();
         }
     }
 
-    fn drop_stale_held(&mut self, now: MonoTime) {
-        let stale =
-            |log: &Log<P, T>| !log.held.is_empty() && now.since_ms(log.progress_at) >= HELD_AGE_MS;
-        for id in self.select(|_, log| stale(log)) {
-            self.release_held(&id, |_| true);
+    /// Drops the held ops of logs that have made no progress for [`HELD_AGE_MS`]. The ops can be pulled again later.
+    fn drop_stalled_held_ops(&mut self, now: MonoTime) {
+        let stalled = self
+            .select(|_, log| !log.held.is_empty() && now.since_ms(log.progress_at) >= HELD_AGE_MS);
+        for id in stalled {
+            self.remove_held_while(&id, |_| true);
         }
     }
 
-    /// Returns the logs with held ops.
-    pub(crate) fn with_held(&self) -> Vec<Id> {
+    pub(crate) fn ids_with_held_ops(&self) -> Vec<Id> {
         if self.held_ops == 0 {
             return Vec::new();
         }
         self.select(|_, log| !log.held.is_empty())
     }
 
-    /// Returns the number of held ops of one log, and the milliseconds for which ops have been missing.
-    pub(crate) fn gap(&self, now: MonoTime, id: &Id) -> (u64, Option<u64>) {
-        let log = self.logs.get(id);
-        let missing_ms = log
-            .and_then(|log| log.missing_since)
-            .map(|since| now.since_ms(since));
-        (log.map_or(0, |log| log.held.len() as u64), missing_ms)
+    /// Returns how many ops are held for one log.
+    pub(crate) fn held_ops_in(&self, id: &Id) -> u64 {
+        self.logs.get(id).map_or(0, |log| log.held.len() as u64)
     }
 
-    /// Returns the logs of which a peer has more, with its position and the milliseconds since its first report.
-    pub(crate) fn missing_from(
+    /// Returns how long a log has been behind some peer, or `None` if it is up to date.
+    pub(crate) fn behind_ms(&self, now: MonoTime, id: &Id) -> Option<u64> {
+        let since = self.logs.get(id)?.behind_since?;
+        Some(now.since_ms(since))
+    }
+
+    /// Returns each log in which `peer` is ahead, with the peer's position and the milliseconds since this node fell
+    /// behind.
+    pub(crate) fn claims_by(
         &self,
         now: MonoTime,
         peer: ReplicaId,
     ) -> impl Iterator<Item = (&Id, &P, u64)> {
         self.behind.keys().filter_map(move |id| {
             let log = self.logs.get(id)?;
-            Some((
-                id,
-                log.ahead.get(&peer)?,
-                log.missing_since.map_or(0, |since| now.since_ms(since)),
-            ))
+            let position = log.claims.get(&peer)?;
+            let behind_ms = log.behind_since.map_or(0, |since| now.since_ms(since));
+            Some((id, position, behind_ms))
         })
     }
 
@@ -480,7 +525,7 @@ impl<Id: Clone + Hash + Ord, P: Ord + Clone, T> LogSet<Id, P, T> {
         self.held_ops
     }
 
-    /// Returns whether ops are missing or wait.
+    /// Returns whether any log has held ops or is behind a peer.
     pub(crate) fn is_incomplete(&self) -> bool {
         self.held_ops > 0 || self.behind.keys().len() > 0
     }

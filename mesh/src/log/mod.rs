@@ -1,10 +1,21 @@
-//! The replica, the vector that describes it, and the logs of ops that lead to it.
+//! [`Logs`]: op-based replication. Owns the replica, its version vector, and the logs of ops that change it.
 //!
-//! Ops are applied strictly in the order of their log. An op waits while its timestamp is ahead of the local clock or
-//! its chain content is missing. The vector counts applied ops only (rule b).
+//! There are two kinds of log. A *gateway log* holds the ops from one *writer*, identified by its replica ID, and
+//! numbers them from 1. A *feed* holds the ops derived from a worker's KV events, and its positions are called *keys*.
+//! A log's *head* is the position of the last applied op.
 //!
-//! Submodules have the log type ([`entries`]), the queue of new ops ([`push`]), and the record of the chain content
-//! that each peer has ([`content`]). Upholds I1, I4, I9.
+//! Ops are applied strictly in log order. An op is *held* while it follows a gap, has a timestamp in the future (clock
+//! rule b), or lacks chain content. The version vector counts only applied ops, so equal vectors imply equal state
+//! (I1), and it never moves backwards (I4). Applied ops are *retained* for a while. A peer's report that it is further
+//! along is a *claim*, and the missing ops are *pulled* from such a peer. All these buffers are bounded (I9), as is the
+//! vector, which drops replica IDs at or below its *watermark* (P14).
+//!
+//! A prompt is a *chain* of block hashes. An op only identifies the chain's last block, its *tip*. The hashes
+//! themselves are the *chain content*, which is sent in *chunks* to the peers that lack it. The replica keeps them in a
+//! reference-counted prefix tree, the *chain store*, whose nodes are *runs* of consecutive blocks.
+//!
+//! [`entries`] does the bookkeeping for each log, [`push`] sends new ops, and [`content`] tracks which content each
+//! peer has.
 
 mod content;
 mod entries;
@@ -20,7 +31,7 @@ use covey_crdt::change::BlockRef;
 use covey_crdt::codec::{
     DecodeError, decode_chunks, decode_op, decode_stored, encode_chunks, encode_op, encode_stored,
 };
-use covey_crdt::hash::PathId;
+use covey_crdt::hash::{BlockHash, PathId};
 use covey_crdt::id::{ReplicaId, WorkerId};
 use covey_crdt::lattice::Merged;
 use covey_crdt::mutant;
@@ -38,42 +49,59 @@ use crate::class::Class;
 use crate::context::Context;
 use crate::input::MonoTime;
 use crate::limits::{
-    CONTENT_REQUEST_MAX, PULL_BYTES_MAX, PULL_LOGS_MAX, RETRY_MS, SEQ_MAX, STAGED_MAX, STAGED_MS,
+    CONTENT_REQUEST_MAX, FEED_LOG_BYTES_MAX, PULL_BYTES_MAX, PULL_LOGS_MAX, RETRY_MS, SEQ_MAX,
+    STAGED_MAX, STAGED_TTL_MS,
 };
 use crate::observe::mesh_event::MeshEvent;
 use crate::output::{NewReplicaId, Output};
-use crate::version_vector::{VersionVector, decode_replica_ids, encode_replica_ids};
-use crate::wire::{Content, ContentRequest, FeedRow, Message, Ops, Pull, Row, Trimmed, rows};
+use crate::version_vector::{VersionVector, decode_positions, encode_positions};
+use crate::wire::{
+    Content, ContentRequest, FeedRow, Message, Ops, Pull, RowReader, Trimmed, split_rows,
+};
 
-/// A received op that waits, and its encoded form.
-type Held<T> = Arc<(T, Bytes)>;
+/// A received op that cannot be applied yet.
+#[derive(Debug)]
+pub(crate) struct HeldOp<T> {
+    op: T,
+    /// The encoded op, which is retained once the op has been applied.
+    bytes: Bytes,
+}
 
-/// Replica, vector and logs.
+/// A feed position at which a peer has a different op or state than this node.
+#[derive(Clone, Debug)]
+pub(crate) struct FeedConflict {
+    pub(crate) worker: WorkerId,
+    pub(crate) key: StoredKey,
+    pub(crate) peer: ReplicaId,
+}
+
+/// The replica, its version vector and the op logs.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Logs {
     pub(crate) replica: Replica,
     pub(crate) vector: VersionVector,
-    /// Logs of gateway replica IDs.
-    pub(crate) gateways: LogSet<ReplicaId, u64, Held<Op>>,
-    /// Logs of worker feeds.
-    pub(crate) feeds: LogSet<WorkerId, StoredKey, Held<StoredOp>>,
+    pub(crate) gateways: LogSet<ReplicaId, u64, Arc<HeldOp<Op>>>,
+    pub(crate) feeds: LogSet<WorkerId, StoredKey, Arc<HeldOp<StoredOp>>>,
+    /// The chain content that each peer is believed to have.
     pub(crate) content: ContentRecord,
-    push: PushQueue,
-    /// Chain content that arrived before its op, kept in the chain store for a while.
+    push_queue: PushQueue,
+    /// Received chunks with their arrival times. Each stays pinned in the chain store for a while, so that the op that
+    /// uses it can follow.
     staged: VecDeque<(MonoTime, BlockRef)>,
-    /// Logs with a next op that waits for chain content.
-    unresolved: BTreeMap<ReplicaId, AwaitedContent>,
-    /// States of feeds that differ from a peer's at the same position.
-    pub(crate) conflicts: VecDeque<(WorkerId, StoredKey, ReplicaId)>,
+    /// The gateway logs whose next op is waiting for chain content.
+    awaited_content: BTreeMap<ReplicaId, AwaitedContent>,
+    /// Detected conflicts, which the node handles once it has finished with the current input.
+    pub(crate) conflicts: VecDeque<FeedConflict>,
+    /// The hybrid logical clock.
     clock: Hlc,
     pub(crate) ops_applied: u64,
-    /// Test hook: placements are counted but not applied.
+    /// Fault injection for tests: placement ops advance the version vector without changing the replica.
     pub(crate) loses_placements: bool,
 }
 
 impl Logs {
-    /// Issues a timestamp: later than every timestamp that was applied or issued before.
-    pub(crate) fn timestamp(&mut self, ctx: &Context) -> Timestamp {
+    /// Issues a timestamp that is later than any this node has issued or applied.
+    pub(crate) fn next_timestamp(&mut self, ctx: &Context) -> Timestamp {
         self.clock = self.clock.tick(ctx.wall);
         Timestamp {
             hlc: self.clock,
@@ -81,87 +109,112 @@ impl Logs {
         }
     }
 
-    /// Returns the reading of the logical clock.
+    /// Returns the current value of the hybrid logical clock.
     pub(crate) const fn clock(&self) -> Hlc {
         self.clock
     }
 
-    /// Advances the logical clock to a timestamp that was received.
+    /// Advances the hybrid logical clock to a received timestamp.
     pub(crate) fn observe_timestamp(&mut self, timestamp: Timestamp) {
         self.clock = self.clock.max(timestamp.hlc);
     }
 
-    /// Returns whether the node can publish ops now. If all replica IDs in a full vector are newer, the node requests a
-    /// new replica ID: the vector would not count the ops of this one (P14).
+    /// Returns whether the node can publish ops under its current replica ID.
+    ///
+    /// If the version vector is full of newer IDs, it could not count this node's ops (P14). In that case, this method
+    /// halts the node and requests a new ID.
     pub(crate) fn can_publish(&self, ctx: &mut Context) -> bool {
-        if let Some(oldest) = self
-            .vector
-            .exceeded_by(ctx.replica_id, ctx.sizes.replica_ids)
+        if let Some(oldest) = self.vector.oldest_if_full(ctx.sizes.replica_ids)
+            && ctx.replica_id < oldest
         {
             ctx.request_replica_id(NewReplicaId::BelowWatermark, oldest.started_ms());
         }
         !ctx.is_halted
     }
 
-    /// Appends an op to the node's own log, applies it and schedules its push.
+    /// Appends an op to this gateway's log, applies it, and queues it to be pushed. The op's chain must already be in
+    /// the chain store.
     pub(crate) fn publish(&mut self, ctx: &mut Context, op: &Op) {
         if !self.can_publish(ctx) {
             return;
         }
+
         let seq = self.vector.seq(ctx.replica_id) + 1;
         let bytes = Bytes::from(encode_op(op));
-        let queued = op.tip().and_then(|tip| self.replica.retain(tip));
-        assert!(self.apply(op).is_ok(), "the chain of an own op is stored");
-        self.push.add(ctx.now, Some(seq), bytes.clone(), queued);
-        self.record(ctx, ctx.replica_id, seq, bytes);
+        let pinned_chain = op.tip().and_then(|tip| self.replica.retain(tip));
+
+        let result = self.apply(op);
+        assert!(result.is_ok(), "a local op's chain must be stored");
+
+        self.push_queue
+            .add_gateway_op(ctx.now, seq, bytes.clone(), pinned_chain);
+        self.record_applied(ctx, ctx.replica_id, seq, bytes);
     }
 
+    /// Applies a gateway op to the replica, without advancing its log.
     fn apply(&mut self, op: &Op) -> Result<Merged, ApplyError> {
-        let is_lost = mutant::COMPILED_IN && self.loses_placements && matches!(op, Op::Touch(_));
-        let merged = if is_lost {
+        let inject_loss =
+            mutant::COMPILED_IN && self.loses_placements && matches!(op, Op::Touch(_));
+        let result = if inject_loss {
             Ok(Merged::Unchanged)
         } else {
             self.replica.apply(op)
         };
-        self.sync_feeds();
-        merged
+
+        // An op that records an engine restart also removes that worker's feed.
+        self.sync_feed_positions();
+        result
     }
 
-    /// Counts and retains an op that was applied.
-    fn record(&mut self, ctx: &mut Context, replica_id: ReplicaId, seq: u64, bytes: Bytes) {
-        self.vector.advance(replica_id, seq);
+    /// Advances the version vector past an op that was just applied, and retains the op for pulls.
+    fn record_applied(&mut self, ctx: &mut Context, writer: ReplicaId, seq: u64, bytes: Bytes) {
+        debug_assert!(seq > 0, "sequence numbers start at 1");
+
+        self.vector.advance(writer, seq);
         self.ops_applied += 1;
+
         let op = Retained {
             position: seq,
             bytes,
-            starts: false,
-            at: ctx.now,
+            resets_state: false,
+            applied_at: ctx.now,
         };
-        self.gateways.retain(&replica_id, Some(seq - 1), op);
+        self.gateways.retain(&writer, Some(seq - 1), op);
+
+        // A writer's first op adds an entry to the vector, which may now be too large.
         if seq == 1 {
-            let cut = self.vector.cut(ctx.sizes.replica_ids);
-            self.remove_replica_ids(ctx, &cut);
+            self.prune_vector(ctx);
         }
     }
 
-    /// Raises the watermark of the vector to a peer's (P14).
+    /// Drops the oldest replica IDs and their logs if the version vector exceeds its limit.
+    fn prune_vector(&mut self, ctx: &mut Context) {
+        let pruned = self.vector.prune(ctx.sizes.replica_ids);
+        self.remove_pruned_logs(ctx, &pruned);
+    }
+
+    /// Adopts a peer's watermark if it is higher, so that all gateways track the same replica IDs (P14).
     pub(crate) fn raise_watermark(&mut self, ctx: &mut Context, watermark: ReplicaId) {
         if watermark > self.vector.watermark() {
-            let cut = self.vector.raise_watermark(watermark);
-            self.remove_replica_ids(ctx, &cut);
+            let pruned = self.vector.raise_watermark(watermark);
+            self.remove_pruned_logs(ctx, &pruned);
         }
     }
 
-    /// Removes the logs of replica IDs that were cut, and those at or below the watermark of which only peers have ops.
-    fn remove_replica_ids(&mut self, ctx: &mut Context, cut: &[ReplicaId]) {
+    /// Removes the logs that the version vector no longer tracks. Requests a new replica ID if this node's log is one
+    /// of them.
+    fn remove_pruned_logs(&mut self, ctx: &mut Context, pruned: &[ReplicaId]) {
+        // A log from which nothing was applied has no vector entry, so `pruned` does not cover it.
         let watermark = self.vector.watermark();
-        for replica_id in cut.iter().copied().chain(self.gateways.through(&watermark)) {
-            self.gateways.remove(&replica_id);
-            self.unresolved.remove(&replica_id);
+        let below_watermark = self.gateways.ids_up_to(&watermark);
+        for writer in pruned.iter().chain(&below_watermark) {
+            self.gateways.remove(writer);
+            self.awaited_content.remove(writer);
         }
-        if !cut.is_empty() {
+
+        if !pruned.is_empty() {
             ctx.record_event(MeshEvent::VectorCut {
-                replica_ids: u32::try_from(cut.len()).unwrap_or(u32::MAX),
+                replica_ids: saturating_u32(pruned.len()),
             });
         }
         if ctx.replica_id <= watermark {
@@ -169,110 +222,129 @@ impl Logs {
         }
     }
 
-    fn release_all(&mut self, chains: Vec<BlockRef>) {
-        chains.into_iter().for_each(|end| self.replica.release(end));
+    /// Unpins chains, which allows the chain store to free them.
+    fn release_chains(&mut self, chains: Vec<BlockRef>) {
+        for chain in chains {
+            self.replica.release(chain);
+        }
     }
 
-    /// Applies the ops of a frame, or holds them if ops before them are missing.
+    /// Handles the chain content, gateway ops and feed ops in a pushed or pulled frame. Returns an error if the frame
+    /// is malformed.
     pub(crate) fn on_ops(
         &mut self,
         ctx: &mut Context,
         from: ReplicaId,
         frame: Ops,
     ) -> Result<(), DecodeError> {
-        self.learn(ctx, from, &frame.content)?;
-        let (replica_id, first) = (ReplicaId::from(frame.replica_id), frame.first);
-        let last = first
-            .saturating_add(frame.ops.len() as u64)
-            .saturating_sub(1);
-        if !frame.ops.is_empty() && (first == 0 || last > SEQ_MAX) {
+        self.stage_content(ctx, from, &frame.content)?;
+
+        let writer = ReplicaId::from(frame.replica_id);
+        let op_count = frame.ops.len() as u64;
+        let last_seq = frame.first.saturating_add(op_count).saturating_sub(1);
+        if op_count > 0 && (frame.first == 0 || last_seq > SEQ_MAX) {
             return Err(DecodeError { offset: 0 });
         }
-        if replica_id == ctx.replica_id && last > self.vector.seq(replica_id) {
+
+        // If the peer has more of our ops than we remember writing, this process was restored from a snapshot (R3).
+        if writer == ctx.replica_id && last_seq > self.vector.seq(writer) {
             ctx.request_replica_id(NewReplicaId::Restored, 0);
             return Ok(());
         }
+
         let mut duplicates = 0;
-        for (seq, bytes) in (first..).zip(frame.ops) {
-            if seq <= self.vector.seq(replica_id)
-                || replica_id <= self.vector.watermark()
-                || self.gateways.holds(&replica_id, &seq)
-            {
-                duplicates += 1;
-                continue;
-            }
-            let (op, bytes) = (
-                decode_op(&bytes, replica_id)?,
-                Bytes::from(bytes.into_vec()),
-            );
-            if seq == self.vector.seq(replica_id) + 1
-                && self.apply_next(ctx, replica_id, &op, Some(from))
-            {
-                self.record(ctx, replica_id, seq, bytes);
+        for (seq, bytes) in (frame.first..).zip(frame.ops) {
+            let is_new =
+                self.vector.is_behind(writer, seq) && !self.gateways.is_held(&writer, &seq);
+            if is_new {
+                self.apply_or_hold(ctx, from, writer, seq, bytes)?;
             } else {
-                self.hold(ctx, replica_id, seq, Arc::new((op, bytes)));
+                duplicates += 1;
             }
         }
         if duplicates > 0 {
             ctx.record_event(MeshEvent::Duplicate { ops: duplicates });
         }
-        self.drain(ctx, replica_id, Some(from));
-        if last > self.vector.seq(replica_id) && replica_id > self.vector.watermark() {
-            self.gateways.claim(ctx.now, from, &replica_id, last);
+
+        // The new ops may have closed a gap. If we are still behind, the rest can be pulled from the sender.
+        self.apply_held(ctx, writer, Some(from));
+        if self.vector.is_behind(writer, last_seq) {
+            self.gateways.record_claim(ctx.now, from, &writer, last_seq);
         }
+
         for bytes in frame.feeds {
             self.on_feed_op(ctx, from, Bytes::from(bytes.into_vec()))?;
         }
         Ok(())
     }
 
-    fn hold(&mut self, ctx: &mut Context, replica_id: ReplicaId, seq: u64, op: Held<Op>) {
-        let bytes = op.1.len();
-        let dropped =
-            self.gateways
-                .hold(ctx.now, &replica_id, seq, op, bytes, ctx.sizes.held_bytes);
+    /// Decodes a new op from the log of `writer`, and applies it if possible. Otherwise, holds it for later.
+    fn apply_or_hold(
+        &mut self,
+        ctx: &mut Context,
+        from: ReplicaId,
+        writer: ReplicaId,
+        seq: u64,
+        bytes: ByteBuf,
+    ) -> Result<(), DecodeError> {
+        let op = decode_op(&bytes, writer)?;
+        let bytes = Bytes::from(bytes.into_vec());
+
+        let is_next = seq == self.vector.seq(writer) + 1;
+        if is_next && self.try_apply(ctx, writer, &op, Some(from)) {
+            self.record_applied(ctx, writer, seq, bytes);
+            return Ok(());
+        }
+
+        let len = bytes.len();
+        let held = Arc::new(HeldOp { op, bytes });
+        let dropped = self
+            .gateways
+            .hold(ctx.now, &writer, seq, held, len, ctx.sizes.held_bytes);
         if dropped > 0 {
             ctx.record_event(MeshEvent::HeldOpsDropped { ops: dropped });
         }
+        Ok(())
     }
 
-    /// Applies held ops that follow the applied ones.
-    pub(crate) fn drain(
-        &mut self,
-        ctx: &mut Context,
-        replica_id: ReplicaId,
-        sender: Option<ReplicaId>,
-    ) {
+    /// Applies a gateway log's held ops in order, until reaching a gap or an op that must keep waiting. Missing chain
+    /// content is requested from `sender`, if given.
+    fn apply_held(&mut self, ctx: &mut Context, writer: ReplicaId, sender: Option<ReplicaId>) {
         loop {
-            let head = self.vector.seq(replica_id);
-            let Some((seq, op)) = self.gateways.next_held(&replica_id, Some(&head)) else {
+            let head = self.vector.seq(writer);
+            let Some((seq, held)) = self.gateways.next_held(&writer, Some(&head)) else {
                 return;
             };
-            if seq != head + 1 || !self.apply_next(ctx, replica_id, &op.0, sender) {
+            if seq != head + 1 || !self.try_apply(ctx, writer, &held.op, sender) {
                 return;
             }
-            self.record(ctx, replica_id, seq, op.1.clone());
-            self.gateways.release(&replica_id, &seq);
+
+            self.record_applied(ctx, writer, seq, held.bytes.clone());
+            self.gateways.remove_held(&writer, &seq);
         }
     }
 
-    /// Applies the next op of a log, which the caller then records. Returns `false` if it has to wait for the clock or
-    /// for chain content.
-    fn apply_next(
+    /// Tries to apply the next op in the log of `writer`. On success, the caller must call [`Self::record_applied`].
+    ///
+    /// Returns `false` if the op has to wait for the local clock to catch up, or for chain content. Missing content is
+    /// requested from `sender`, if given.
+    fn try_apply(
         &mut self,
         ctx: &mut Context,
-        replica_id: ReplicaId,
+        writer: ReplicaId,
         op: &Op,
         sender: Option<ReplicaId>,
     ) -> bool {
         if ctx.is_future(op.timestamp()) && !mutant::is_active("held-counted") {
             return false;
         }
+
         if let Err(ApplyError::Unresolved(tip)) = self.apply(op) {
-            self.request_content(ctx, replica_id, tip, sender);
+            self.request_content(ctx, writer, tip, sender);
             return false;
         }
-        self.unresolved.remove(&replica_id);
+
+        self.awaited_content.remove(&writer);
         self.observe_timestamp(op.timestamp());
         ctx.record_event(MeshEvent::Applied {
             delay_ms: ctx.wall.0.saturating_sub(op.timestamp().hlc.ms()),
@@ -280,106 +352,120 @@ impl Logs {
         true
     }
 
-    /// Returns whether the next op of some log waits for the local clock.
+    /// Returns whether any log is blocked by an op with a timestamp in the future.
     pub(crate) fn waits_for_clock(&self, ctx: &Context) -> bool {
-        let mut next = self
-            .gateways
-            .with_held()
-            .into_iter()
-            .map(|replica_id| (replica_id, self.vector.seq(replica_id) + 1));
-        next.any(|(replica_id, seq)| {
-            self.gateways
-                .held(&replica_id, &seq)
-                .is_some_and(|op| ctx.is_future(op.0.timestamp()))
+        self.gateways.ids_with_held_ops().into_iter().any(|writer| {
+            let next_seq = self.vector.seq(writer) + 1;
+            let next = self.gateways.held_at(&writer, &next_seq);
+            next.is_some_and(|held| ctx.is_future(held.op.timestamp()))
         })
     }
 
-    /// Applies held ops that the clock or new chain content has released.
-    pub(crate) fn drain_all(&mut self, ctx: &mut Context) {
-        for replica_id in self.gateways.with_held() {
-            self.drain(ctx, replica_id, None);
+    /// Retries the held ops in all gateway logs, in case time, new content or repair has unblocked them.
+    pub(crate) fn apply_all_held(&mut self, ctx: &mut Context) {
+        for writer in self.gateways.ids_with_held_ops() {
+            self.apply_held(ctx, writer, None);
         }
     }
 
-    /// Moves a log to the position of merged state (the end of a repair session).
-    pub(crate) fn jump(&mut self, ctx: &mut Context, replica_id: ReplicaId, seq: u64) {
-        let is_ahead = seq > self.vector.seq(replica_id) || mutant::is_active("vector-jumps-back");
-        if replica_id == ctx.replica_id || replica_id <= self.vector.watermark() || !is_ahead {
+    /// Advances another gateway's log to `seq` without applying ops, because repair has already merged their effects.
+    pub(crate) fn fast_forward(&mut self, ctx: &mut Context, writer: ReplicaId, seq: u64) {
+        let is_ahead = seq > self.vector.seq(writer) || mutant::is_active("vector-jumps-back");
+        if writer == ctx.replica_id || writer <= self.vector.watermark() || !is_ahead {
             return;
         }
-        self.gateways.jump(&replica_id);
-        self.vector.advance(replica_id, seq);
-        self.gateways.advanced(&replica_id, Some(&seq), ctx.now);
-        self.unresolved.remove(&replica_id);
-        let cut = self.vector.cut(ctx.sizes.replica_ids);
-        self.remove_replica_ids(ctx, &cut);
+
+        self.gateways.clear_retained(&writer);
+        self.vector.advance(writer, seq);
+        self.gateways.advance(&writer, Some(&seq), ctx.now);
+        self.awaited_content.remove(&writer);
+        self.prune_vector(ctx);
     }
 
-    /// Discards what is too old or does not fit.
+    /// Enforces the size and age limits on buffered ops and staged content.
     pub(crate) fn trim(&mut self, ctx: &Context) {
-        let (bytes, age_ms) = (ctx.sizes.log_bytes, ctx.sizes.log_age_ms);
-        self.gateways.trim(ctx.now, bytes, age_ms);
-        self.feeds.trim(
-            ctx.now,
-            bytes.min(crate::limits::FEED_LOG_BYTES_MAX),
-            age_ms,
-        );
+        let sizes = &ctx.sizes;
+        let feed_log_bytes = sizes.log_bytes.min(FEED_LOG_BYTES_MAX);
+
+        self.gateways
+            .trim(ctx.now, sizes.log_bytes, sizes.log_age_ms);
+        self.feeds.trim(ctx.now, feed_log_bytes, sizes.log_age_ms);
         self.trim_staged(ctx.now);
     }
 
-    /// Passes changes of the replica to the host. This compacts the chain store, so the content record follows.
+    /// Passes the replica's pending changes to the host.
+    ///
+    /// This also compacts the chain store and updates [`Self::content`] to match. Call it before using that record,
+    /// which may otherwise refer to runs that no longer exist.
     pub(crate) fn emit_changes(&mut self, ctx: &mut Context) {
-        self.sync_feeds();
+        self.sync_feed_positions();
         for change in self.replica.take_changes() {
-            self.content.follow(&change);
+            self.content.on_replica_change(&change);
             ctx.output(Output::Changed(change));
         }
     }
 
-    /// Discards all state of a link.
+    /// Discards all state associated with a peer's link.
     pub(crate) fn forget_peer(&mut self, peer: ReplicaId) {
-        self.close_push(peer);
-        self.content.close(peer);
+        self.stop_pushing_to(peer);
+        self.content.remove_peer(peer);
         self.gateways.forget_peer(peer);
         self.feeds.forget_peer(peer);
     }
 
-    /// Starts a new own log. The replica and the logs of others stay, unless `is_discarded`.
-    pub(crate) fn adopt_replica_id(&mut self, ctx: &mut Context, is_discarded: bool) {
-        let queued = self.push.clear();
-        self.release_all(queued);
+    /// Resets the per-link state when the node switches to a new replica ID. With `discard_replica`, also resets the
+    /// replica, the version vector and all logs.
+    pub(crate) fn adopt_replica_id(&mut self, ctx: &mut Context, discard_replica: bool) {
+        let chains = self.push_queue.clear();
+        self.release_chains(chains);
         self.content = ContentRecord::default();
-        if is_discarded {
-            // References to chains that are not released would keep them in the store and in the read index.
-            self.staged
-                .drain(..)
-                .for_each(|(_, end)| self.replica.release(end));
-            self.replica.clear();
-            self.emit_changes(ctx);
-            let replica = std::mem::take(&mut self.replica);
-            *self = Self {
-                replica,
-                loses_placements: self.loses_placements,
-                ..Self::default()
-            };
+        if !discard_replica {
+            return;
         }
+
+        // Unpin the staged content, or it would stay in the chain store and the host's index forever.
+        for (_, chunk_end) in self.staged.drain(..) {
+            self.replica.release(chunk_end);
+        }
+
+        // Clear the replica instead of replacing it, so that the host is told about every removal.
+        self.replica.clear();
+        self.emit_changes(ctx);
+
+        *self = Self {
+            replica: std::mem::take(&mut self.replica),
+            loses_placements: self.loses_placements,
+            ..Self::default()
+        };
     }
 }
 
-/// Ops of worker feeds: applying, holding and retaining them.
+/// Applying, holding and retaining feed ops.
 ///
 /// A feed op is a pure function of the engine's events (P3), so it does not matter which gateway publishes or forwards
-/// it. Feeds never make a replica dirty: a state is reached op by op or adopted as a whole, and its vector entry is its
-/// own key.
+/// it. A feed's state is either built op by op or installed as a whole, and always includes its key. The version vector
+/// therefore describes feeds exactly at all times.
 impl Logs {
-    /// Updates the vector entries of feeds that changed. Called after every change of the replica.
-    pub(crate) fn sync_feeds(&mut self) {
+    /// Copies changed feed positions from the replica to the version vector. Must be called after every change to the
+    /// replica.
+    pub(crate) fn sync_feed_positions(&mut self) {
         while let Some((worker, state)) = self.replica.next_changed_feed() {
             self.vector.set_feed(&worker, state);
         }
     }
 
-    /// Applies an op that the local subscriber created, and schedules its push.
+    /// Returns the key of the last op applied to a worker's feed.
+    pub(crate) fn feed_head(&self, worker: &WorkerId) -> Option<&StoredKey> {
+        self.replica.feed(worker).map(|state| &state.key)
+    }
+
+    /// Returns whether the op's feed is already at or beyond the op's position.
+    pub(crate) fn has_reached(&self, op: &StoredOp) -> bool {
+        self.feed_head(&op.worker)
+            .is_some_and(|head| op.key <= *head)
+    }
+
+    /// Applies an op from the local KV event subscriber, and queues it to be pushed if it was new.
     pub(crate) fn publish_feed_op(
         &mut self,
         ctx: &mut Context,
@@ -388,42 +474,49 @@ impl Logs {
         let bytes = Bytes::from(encode_stored(op));
         let merged = self.apply_feed_op(ctx, op, bytes.clone())?;
         if merged == Merged::Changed {
-            self.push.add(ctx.now, None, bytes, None);
+            self.push_queue.add_feed_op(ctx.now, bytes);
         }
         Ok(merged)
     }
 
+    /// Applies a feed op, and retains its encoded `bytes` if it was new. Fails if earlier ops are missing.
     fn apply_feed_op(
         &mut self,
         ctx: &mut Context,
         op: &StoredOp,
         bytes: Bytes,
     ) -> Result<Merged, FeedGap> {
-        let before = self.replica.feed(&op.worker).map(|state| state.key.clone());
+        let previous_head = self.feed_head(&op.worker).cloned();
         let merged = self.replica.apply_feed(op)?;
-        self.sync_feeds();
-        if merged == Merged::Changed {
-            if op.begins {
-                self.feeds.jump(&op.worker);
-                if op.key.generation != Generation::default() {
-                    ctx.record_event(MeshEvent::Generation {
-                        worker: op.worker.clone(),
-                    });
-                }
-            }
-            self.ops_applied += 1;
-            let op_at = Retained {
-                position: op.key.clone(),
-                bytes,
-                starts: op.begins,
-                at: ctx.now,
-            };
-            self.feeds.retain(&op.worker, before, op_at);
+        self.sync_feed_positions();
+        if merged == Merged::Unchanged {
+            return Ok(merged);
         }
+
+        // An op that begins a new generation replaces the feed's state, which makes all earlier ops obsolete.
+        if op.begins {
+            self.feeds.clear_retained(&op.worker);
+
+            let is_first_generation = op.key.generation == Generation::default();
+            if !is_first_generation {
+                ctx.record_event(MeshEvent::Generation {
+                    worker: op.worker.clone(),
+                });
+            }
+        }
+
+        self.ops_applied += 1;
+        let retained = Retained {
+            position: op.key.clone(),
+            bytes,
+            resets_state: op.begins,
+            applied_at: ctx.now,
+        };
+        self.feeds.retain(&op.worker, previous_head, retained);
         Ok(merged)
     }
 
-    /// Handles a feed op from a peer.
+    /// Decodes a feed op from a peer, and applies it, holds it, or ignores it as a duplicate.
     fn on_feed_op(
         &mut self,
         ctx: &mut Context,
@@ -431,74 +524,80 @@ impl Logs {
         bytes: Bytes,
     ) -> Result<(), DecodeError> {
         let op = decode_stored(&bytes)?;
-        if self
-            .replica
-            .feed(&op.worker)
-            .is_some_and(|state| op.key <= state.key)
-        {
-            if self.is_replicated(&op, &bytes) == Some(false) {
-                self.conflicts
-                    .push_back((op.worker.clone(), op.key.clone(), from));
+
+        if self.has_reached(&op) {
+            // A duplicate should be identical to the op that was applied at the same position.
+            if self.matches_retained(&op, &bytes) == Some(false) {
+                self.conflicts.push_back(FeedConflict {
+                    worker: op.worker,
+                    key: op.key,
+                    peer: from,
+                });
             }
             ctx.record_event(MeshEvent::Duplicate { ops: 1 });
             return Ok(());
         }
-        if let Err(FeedGap) = self.receive_feed_op(ctx, &op, bytes.clone()) {
-            self.feeds.claim(ctx.now, from, &op.worker, op.key.clone());
-            let (worker, key) = (op.worker.clone(), op.key.clone());
-            let (held, size) = (Arc::new((op, bytes.clone())), bytes.len());
-            let dropped = self
-                .feeds
-                .hold(ctx.now, &worker, key, held, size, ctx.sizes.held_bytes);
-            if dropped > 0 {
-                ctx.record_event(MeshEvent::HeldOpsDropped { ops: dropped });
+
+        match self.apply_feed_op(ctx, &op, bytes.clone()) {
+            Ok(Merged::Changed) => {
+                ctx.record_event(MeshEvent::FeedApplied {
+                    hashes: saturating_u32(op.blocks()),
+                });
+                self.apply_held_feed_ops(ctx, &op.worker);
             }
+            Ok(Merged::Unchanged) => {}
+            Err(FeedGap) => self.hold_feed_op(ctx, from, op, bytes),
         }
         Ok(())
     }
 
-    fn receive_feed_op(
-        &mut self,
-        ctx: &mut Context,
-        op: &StoredOp,
-        bytes: Bytes,
-    ) -> Result<(), FeedGap> {
-        if self.apply_feed_op(ctx, op, bytes)? == Merged::Changed {
-            ctx.record_event(MeshEvent::FeedApplied {
-                hashes: u32::try_from(op.blocks()).unwrap_or(u32::MAX),
-            });
-            self.drain_feed(ctx, &op.worker);
+    /// Holds a feed op that follows a gap, and records that the missing ops can be pulled from its sender.
+    fn hold_feed_op(&mut self, ctx: &mut Context, from: ReplicaId, op: StoredOp, bytes: Bytes) {
+        let worker = op.worker.clone();
+        let key = op.key.clone();
+        self.feeds.record_claim(ctx.now, from, &worker, key.clone());
+
+        let len = bytes.len();
+        let held = Arc::new(HeldOp { op, bytes });
+        let dropped = self
+            .feeds
+            .hold(ctx.now, &worker, key, held, len, ctx.sizes.held_bytes);
+        if dropped > 0 {
+            ctx.record_event(MeshEvent::HeldOpsDropped { ops: dropped });
         }
-        Ok(())
     }
 
-    /// Applies held ops that follow the state.
-    fn drain_feed(&mut self, ctx: &mut Context, worker: &WorkerId) {
+    /// Applies a feed's held ops in order, until reaching a gap.
+    fn apply_held_feed_ops(&mut self, ctx: &mut Context, worker: &WorkerId) {
         loop {
-            let head = self.replica.feed(worker).map(|state| state.key.clone());
-            let Some((key, op)) = self.feeds.next_held(worker, head.as_ref()) else {
+            let head = self.feed_head(worker).cloned();
+            let Some((key, held)) = self.feeds.next_held(worker, head.as_ref()) else {
                 return;
             };
-            let Ok(merged) = self.apply_feed_op(ctx, &op.0, op.1.clone()) else {
+            let Ok(merged) = self.apply_feed_op(ctx, &held.op, held.bytes.clone()) else {
                 return;
             };
-            self.feeds.release(worker, &key);
+
+            self.feeds.remove_held(worker, &key);
             if merged == Merged::Changed {
                 ctx.record_event(MeshEvent::FeedApplied {
-                    hashes: u32::try_from(op.0.blocks()).unwrap_or(u32::MAX),
+                    hashes: saturating_u32(held.op.blocks()),
                 });
             }
         }
     }
 
-    /// Returns whether `op` is the replicated op at its position; `None` if that one is not retained.
-    pub(crate) fn is_replicated(&self, op: &StoredOp, bytes: &[u8]) -> Option<bool> {
-        self.feeds
-            .at(&op.worker, &op.key)
-            .map(|known| known.bytes == bytes)
+    /// Returns whether `op`, encoded as `bytes`, is identical to the op that was applied at the same position. Returns
+    /// `None` if that op is not retained.
+    pub(crate) fn matches_retained(&self, op: &StoredOp, bytes: &[u8]) -> Option<bool> {
+        let retained = self.feeds.retained_at(&op.worker, &op.key)?;
+        Some(retained.bytes == bytes)
     }
 
-    /// Handles the position that a peer reports for a feed, with the low 64 bits of its digest.
+    /// Compares a peer's feed position with ours. Records a claim if the peer is ahead, or a conflict if it has a
+    /// different state at the same position.
+    ///
+    /// `digest` is the low 64 bits of the peer's digest for the feed.
     pub(crate) fn on_feed_position(
         &mut self,
         ctx: &Context,
@@ -507,334 +606,401 @@ impl Logs {
         key: StoredKey,
         digest: u64,
     ) {
-        // After a restart, each peer reports all feeds. Nearly all are known, which the vector shows with fewer cache
-        // misses.
-        let is_known = |(own, own_digest): &(StoredKey, u64)| {
-            key < *own || (key == *own && digest == *own_digest)
-        };
-        if self.vector.feed(worker).is_some_and(is_known) {
-            return self.feeds.forget_claim(from, worker);
-        }
-        if is_newer_feed(&self.replica, worker)(&key) {
-            return self.feeds.claim(ctx.now, from, worker, key);
-        }
-        self.feeds.forget_claim(from, worker);
-        if self.feed_digest(worker) != digest
-            && self
-                .replica
-                .feed(worker)
-                .is_some_and(|state| state.key == key)
+        // Fast path: after a restart, every peer reports every feed, and almost all are already known. Checking the
+        // version vector causes fewer CPU cache misses than checking the replica.
+        if let Some(ours) = self.vector.feed(worker)
+            && (key < ours.key || (key == ours.key && digest == ours.digest))
         {
-            self.conflicts.push_back((worker.clone(), key, from));
+            self.feeds.forget_claim(from, worker);
+            return;
+        }
+
+        let is_ahead = ahead_of_replica(&self.replica, worker);
+        if is_ahead(&key) {
+            self.feeds.record_claim(ctx.now, from, worker, key);
+            return;
+        }
+
+        self.feeds.forget_claim(from, worker);
+        if let Some(state) = self.replica.feed(worker)
+            && state.key == key
+            && state.digest().0 as u64 != digest
+        {
+            self.conflicts.push_back(FeedConflict {
+                worker: worker.clone(),
+                key,
+                peer: from,
+            });
         }
     }
 
-    /// Returns the low 64 bits of the digest of a feed, and 0 if there is none.
-    pub(crate) fn feed_digest(&self, worker: &WorkerId) -> u64 {
-        self.replica
-            .feed(worker)
-            .map_or(0, |state| state.digest().0 as u64)
-    }
+    /// Installs a complete feed state from a peer if it is newer than ours, then applies any held ops that follow it.
+    pub(crate) fn install_feed(&mut self, ctx: &mut Context, snapshot: &StoredOp) -> Merged {
+        let worker = &snapshot.worker;
+        let merged = self.replica.install_feed(snapshot);
+        self.sync_feed_positions();
 
-    /// Adopts the complete state of a feed, which `op` begins.
-    pub(crate) fn install_feed(&mut self, ctx: &mut Context, op: &StoredOp) -> Merged {
-        let worker = &op.worker;
-        let merged = self.replica.install_feed(op);
-        self.sync_feeds();
         if merged == Merged::Changed {
-            self.feeds.jump(worker);
-            let key = self.replica.feed(worker).map(|state| state.key.clone());
-            self.feeds.advanced(worker, key.as_ref(), ctx.now);
-            self.drain_feed(ctx, worker);
+            self.feeds.clear_retained(worker);
+            let head = self.feed_head(worker).cloned();
+            self.feeds.advance(worker, head.as_ref(), ctx.now);
+            self.apply_held_feed_ops(ctx, worker);
         }
         merged
     }
 }
 
-/// Logs that a peer does not retain as far back as requested.
+/// The logs that could not be pulled, because the peer no longer retains the missing ops.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct NotRetained {
     pub(crate) replica_ids: Vec<ReplicaId>,
     pub(crate) feeds: Vec<WorkerId>,
 }
 
-/// Logs to request from one peer: replica IDs with their last applied op, and feeds.
-type Requested = (Vec<(ReplicaId, u64)>, Vec<FeedRow>);
+/// The logs to pull from one peer, each with its local head.
+#[derive(Default)]
+struct PlannedPull {
+    gateways: Vec<(ReplicaId, u64)>,
+    feeds: Vec<FeedRow>,
+}
 
-/// Filling gaps: requesting ops that peers have and this node does not, and replying to such requests.
+/// Pulling missed ops from peers, and serving their pulls.
 ///
-/// Gaps result from links that went down, from blocked peers, and from gateways that cannot reach each other directly.
-///
-/// Claims of peers are verified by use: if a peer does not deliver the ops that it counts, the next
-/// peer is asked. If no peer retains them, a repair session (ops of gateways) or a transfer (ops of
-/// feeds) follows.
+/// A node misses pushes when a link goes down, when backpressure lasts too long, or when it cannot reach the writer
+/// directly. A pull that brings no progress is retried, possibly with a different peer. If the ops are no longer
+/// retained, the node falls back to a repair session for gateway logs, or a full state transfer for feeds.
 impl Logs {
-    /// Requests missing ops. `is_fetched` returns whether the complete state of a feed is being fetched.
+    /// Requests missing ops, with at most one message per peer. Feeds for which `is_fetching` returns `true` are
+    /// skipped, because their full state is already being transferred.
     pub(crate) fn pull(
         &mut self,
         ctx: &mut Context,
         retry_ms: u64,
-        is_fetched: impl Fn(&WorkerId) -> bool,
+        is_fetching: impl Fn(&WorkerId) -> bool,
     ) {
-        let mut pulls: BTreeMap<ReplicaId, Requested> = BTreeMap::new();
-        for replica_id in self.gateways.due(ctx.now, retry_ms) {
-            let head = self.vector.seq(replica_id);
-            // An op that waits for the clock or for content is here already.
-            if self.gateways.holds(&replica_id, &(head + 1)) {
+        let mut pulls = BTreeMap::new();
+        self.plan_gateway_pulls(ctx, retry_ms, &mut pulls);
+        self.plan_feed_pulls(ctx, retry_ms, is_fetching, &mut pulls);
+
+        for (peer, PlannedPull { gateways, feeds }) in pulls {
+            let log_count = gateways.len() + feeds.len();
+            if log_count == 0 {
                 continue;
             }
-            let having: Vec<_> = self
+
+            ctx.record_event(MeshEvent::Pulled {
+                logs: saturating_u32(log_count),
+            });
+            let pull = Pull {
+                replica_ids: ByteBuf::from(encode_positions(gateways)),
+                feeds,
+            };
+            ctx.send(peer, Class::Control, &Message::Pull(pull));
+        }
+    }
+
+    /// Assigns each gateway log that is due for a pull to a peer that is ahead: the log's writer if possible, and
+    /// otherwise a random one.
+    fn plan_gateway_pulls(
+        &mut self,
+        ctx: &mut Context,
+        retry_ms: u64,
+        pulls: &mut BTreeMap<ReplicaId, PlannedPull>,
+    ) {
+        for writer in self.gateways.due_for_pull(ctx.now, retry_ms) {
+            // Pulling does not help if the next op is already here, waiting for the clock or for chain content.
+            let head = self.vector.seq(writer);
+            if self.gateways.is_held(&writer, &(head + 1)) {
+                continue;
+            }
+
+            let peers_ahead: Vec<_> = self
                 .gateways
-                .claims(&replica_id)
+                .claims(&writer)
                 .map(|(peer, _)| peer)
                 .collect();
-            let peer = if having.contains(&replica_id) {
-                Some(replica_id)
+            let source = if peers_ahead.contains(&writer) {
+                Some(writer)
             } else {
-                ctx.pick(&having)
+                ctx.pick_random(&peers_ahead)
             };
-            let rows = peer.map(|peer| &mut pulls.entry(peer).or_default().0);
-            if let Some(rows) = rows.filter(|rows| rows.len() < PULL_LOGS_MAX) {
-                rows.push((replica_id, head));
-                self.gateways.pulled(ctx.now, &replica_id);
-            }
-        }
-        for worker in self.feeds.due(ctx.now, retry_ms) {
-            let having = self.valid_claims(&worker);
-            let rows = ctx
-                .pick(&having)
-                .map(|peer| &mut pulls.entry(peer).or_default().1);
-            if let Some(rows) =
-                rows.filter(|rows| rows.len() < PULL_LOGS_MAX && !is_fetched(&worker))
-            {
-                let key = self.replica.feed(&worker).map(|state| &state.key);
-                rows.push(FeedRow::new(&worker, key, 0));
-                self.feeds.pulled(ctx.now, &worker);
-            }
-        }
-        for (peer, (replica_ids, feeds)) in pulls {
-            if !replica_ids.is_empty() || !feeds.is_empty() {
-                ctx.record_event(MeshEvent::Pulled {
-                    logs: u32::try_from(replica_ids.len() + feeds.len()).unwrap_or(u32::MAX),
-                });
-                let replica_ids = ByteBuf::from(encode_replica_ids(replica_ids));
-                ctx.send(
-                    peer,
-                    Class::Control,
-                    &Message::Pull(Pull { replica_ids, feeds }),
-                );
+            let Some(source) = source else {
+                continue;
+            };
+
+            let pull = pulls.entry(source).or_default();
+            if pull.gateways.len() < PULL_LOGS_MAX {
+                pull.gateways.push((writer, head));
+                self.gateways.record_pull(ctx.now, &writer);
             }
         }
     }
 
-    /// Discards claims that are obsolete because the worker has a new incarnation. Returns the peers of the others.
-    fn valid_claims(&mut self, worker: &WorkerId) -> Vec<ReplicaId> {
-        let (mut valid, mut obsolete) = (Vec::new(), Vec::new());
-        let is_newer = is_newer_feed(&self.replica, worker);
-        for (peer, key) in self.feeds.claims(worker) {
-            if is_newer(key) {
-                &mut valid
-            } else {
-                &mut obsolete
+    /// Assigns each feed that is due for a pull to a random peer that is ahead.
+    fn plan_feed_pulls(
+        &mut self,
+        ctx: &mut Context,
+        retry_ms: u64,
+        is_fetching: impl Fn(&WorkerId) -> bool,
+        pulls: &mut BTreeMap<ReplicaId, PlannedPull>,
+    ) {
+        for worker in self.feeds.due_for_pull(ctx.now, retry_ms) {
+            let peers_ahead = self.prune_feed_claims(&worker);
+            let Some(source) = ctx.pick_random(&peers_ahead) else {
+                continue;
+            };
+
+            let pull = pulls.entry(source).or_default();
+            if pull.feeds.len() < PULL_LOGS_MAX && !is_fetching(&worker) {
+                pull.feeds.push(self.feed_head_row(&worker));
+                self.feeds.record_pull(ctx.now, &worker);
             }
-            .push(peer);
         }
+    }
+
+    /// Encodes a feed's head for a `Pull` or `Trimmed` message, neither of which uses the digest field.
+    fn feed_head_row(&self, worker: &WorkerId) -> FeedRow {
+        FeedRow::new(worker, self.feed_head(worker), 0)
+    }
+
+    /// Discards a feed's obsolete claims, such as those from before an engine restart. Returns the peers that are still
+    /// ahead.
+    fn prune_feed_claims(&mut self, worker: &WorkerId) -> Vec<ReplicaId> {
+        let is_ahead = ahead_of_replica(&self.replica, worker);
+        let mut peers_ahead = Vec::new();
+        let mut obsolete = Vec::new();
+        for (peer, key) in self.feeds.claims(worker) {
+            if is_ahead(key) {
+                peers_ahead.push(peer);
+            } else {
+                obsolete.push(peer);
+            }
+        }
+
         for peer in obsolete {
             self.feeds.forget_claim(peer, worker);
         }
-        valid
+        peers_ahead
     }
 
-    /// Replies to a pull with the ops that follow, up to a limit. Returns `false` if the request is invalid.
+    /// Serves a pull with up to about [`PULL_BYTES_MAX`] of ops, and tells the peer which logs are no longer retained
+    /// far enough back. Returns `false` if the request is invalid.
     pub(crate) fn on_pull(&mut self, ctx: &mut Context, from: ReplicaId, pull: &Pull) -> bool {
-        let feeds: Option<Vec<_>> = pull.feeds.iter().map(FeedRow::read).collect();
-        let (Some(replica_ids), Some(feeds)) = (decode_replica_ids(&pull.replica_ids), feeds)
-        else {
+        let Some(gateway_heads) = decode_positions(&pull.replica_ids) else {
             return false;
         };
-        let mut trimmed = Trimmed::default();
-        let (mut left, mut gone) = (PULL_BYTES_MAX, Vec::new());
-        for (replica_id, head) in replica_ids {
-            let seq = self.vector.seq(replica_id);
-            if seq <= head {
-                continue;
-            }
-            match self
-                .gateways
-                .after(&replica_id, Some(&head))
-                .map(|ops| batch(ops, left))
-            {
-                Some(ops) => {
-                    left = left.saturating_sub(self.send_pulled(
-                        ctx,
-                        from,
-                        replica_id,
-                        head + 1,
-                        ops,
-                        left,
-                    ))
-                }
-                None if mutant::is_active("trimmed-unsaid") => {}
-                None => gone.push((replica_id, seq)),
-            }
-        }
-        for (worker, after) in feeds {
-            let Some(key) = self.replica.feed(&worker).map(|state| state.key.clone()) else {
-                // The feed was removed with its worker. Exchanges do not report this, so the peer would ask without
-                // end.
-                trimmed.feeds.push(FeedRow::new(&worker, None, 0));
-                continue;
+        let Some(feed_heads) = parse_feed_rows(&pull.feeds) else {
+            return false;
+        };
+
+        let mut bytes_left = PULL_BYTES_MAX;
+        let trimmed_gateways = self.serve_gateway_pulls(ctx, from, gateway_heads, &mut bytes_left);
+        let trimmed_feeds = self.serve_feed_pulls(ctx, from, feed_heads, &mut bytes_left);
+
+        if !trimmed_gateways.is_empty() || !trimmed_feeds.is_empty() {
+            let trimmed = Trimmed {
+                replica_ids: ByteBuf::from(encode_positions(trimmed_gateways)),
+                feeds: trimmed_feeds,
             };
-            if after.as_ref().is_some_and(|after| *after >= key) {
-                continue;
-            }
-            match self
-                .feeds
-                .after(&worker, after.as_ref())
-                .map(|ops| batch(ops, left))
-            {
-                Some(ops) => left = left.saturating_sub(self.send_pulled_feed(ctx, from, ops)),
-                None => trimmed.feeds.push(FeedRow::new(&worker, Some(&key), 0)),
-            }
-        }
-        if !gone.is_empty() || !trimmed.feeds.is_empty() {
-            trimmed.replica_ids = ByteBuf::from(encode_replica_ids(gone));
             ctx.send(from, Class::Control, &Message::Trimmed(trimmed));
         }
         true
     }
 
-    /// Sends ops of one log with the chain content that the peer needs, up to about `bytes_max`. Returns the number of
-    /// bytes.
-    fn send_pulled(
+    /// Sends the gateway ops that follow `peer_heads`, and deducts their size from `bytes_left`. Returns our head for
+    /// each log whose requested ops are no longer retained.
+    fn serve_gateway_pulls(
         &mut self,
         ctx: &mut Context,
         to: ReplicaId,
-        replica_id: ReplicaId,
-        first: u64,
+        peer_heads: Vec<(ReplicaId, u64)>,
+        bytes_left: &mut usize,
+    ) -> Vec<(ReplicaId, u64)> {
+        let mut trimmed = Vec::new();
+        for (writer, peer_head) in peer_heads {
+            let our_head = self.vector.seq(writer);
+            if our_head <= peer_head {
+                continue;
+            }
+
+            let Some(retained) = self.gateways.retained_after(&writer, Some(&peer_head)) else {
+                if !mutant::is_active("trimmed-unsaid") {
+                    trimmed.push((writer, our_head));
+                }
+                continue;
+            };
+
+            let ops = copy_ops(retained, *bytes_left);
+            let sent_bytes = self.send_pulled_ops(ctx, to, writer, peer_head + 1, ops, *bytes_left);
+            *bytes_left = bytes_left.saturating_sub(sent_bytes);
+        }
+        trimmed
+    }
+
+    /// Sends the feed ops that follow `peer_heads`, and deducts their size from `bytes_left`. Returns our head for each
+    /// feed whose requested ops are no longer retained.
+    fn serve_feed_pulls(
+        &self,
+        ctx: &mut Context,
+        to: ReplicaId,
+        peer_heads: Vec<(WorkerId, Option<StoredKey>)>,
+        bytes_left: &mut usize,
+    ) -> Vec<FeedRow> {
+        let mut trimmed = Vec::new();
+        for (worker, peer_head) in peer_heads {
+            let Some(our_head) = self.feed_head(&worker) else {
+                // The feed was removed along with its worker. Version vector updates do not announce removals, so
+                // without a reply the peer would keep asking forever.
+                trimmed.push(self.feed_head_row(&worker));
+                continue;
+            };
+            if peer_head.as_ref().is_some_and(|head| head >= our_head) {
+                continue;
+            }
+
+            let Some(retained) = self.feeds.retained_after(&worker, peer_head.as_ref()) else {
+                trimmed.push(self.feed_head_row(&worker));
+                continue;
+            };
+
+            let sent_bytes = send_pulled_feed_ops(ctx, to, copy_ops(retained, *bytes_left));
+            *bytes_left = bytes_left.saturating_sub(sent_bytes);
+        }
+        trimmed
+    }
+
+    /// Sends consecutive ops from the log of `writer`, along with the chain content that the peer lacks. Stops after
+    /// about `bytes_max`, and returns the number of bytes sent.
+    fn send_pulled_ops(
+        &mut self,
+        ctx: &mut Context,
+        to: ReplicaId,
+        writer: ReplicaId,
+        first_seq: u64,
         ops: Vec<ByteBuf>,
         bytes_max: usize,
     ) -> usize {
         self.emit_changes(ctx);
-        let peer = self.content.set_of(&[to]);
-        let (mut next, mut spent) = (first, 0);
-        let mut rest = ops.into_iter().peekable();
-        while spent < bytes_max && rest.peek().is_some() {
-            let (mut frame, mut ends, mut bytes) = (
-                Ops {
-                    replica_id: replica_id.into(),
-                    first: next,
-                    ..Ops::default()
-                },
-                Vec::new(),
-                0,
-            );
-            while bytes < ctx.sizes.frame_bytes
-                && let Some(op) = rest.next()
-            {
-                bytes += op.len();
-                if let Some(end) = self.chain_of(replica_id, &op) {
-                    // Content counts, too. Otherwise a frame could need more of it than a pull delivers, and no op
-                    // would ever follow.
-                    let known = |run| self.content.depth(run, Class::Control, peer);
-                    bytes += 8
-                        * (end.depth - self.replica.chains().last_known(end, &known).depth)
-                            as usize;
-                    ends.push(end);
-                }
-                frame.ops.push(op);
-            }
-            next += frame.ops.len() as u64;
-            // Content of a long chain takes several frames.
-            loop {
-                let (reached, encoded) = self.send_ops(ctx, peer, Class::Control, &frame, &ends);
-                spent += encoded;
-                if reached == peer || encoded == 0 {
+        let peer = self.content.peer_set(&[to]);
+
+        let mut ops = ops.into_iter().peekable();
+        let mut next_seq = first_seq;
+        let mut sent_bytes = 0;
+        while sent_bytes < bytes_max && ops.peek().is_some() {
+            let (frame, chains) = self.build_pulled_frame(ctx, peer, writer, next_seq, &mut ops);
+            next_seq += frame.ops.len() as u64;
+
+            // A long chain takes several frames of content. The ops go out with the last one.
+            while sent_bytes < bytes_max {
+                let sent = self.send_ops(ctx, peer, Class::Control, &frame, &chains);
+                sent_bytes += sent.encoded_bytes;
+                if sent.ops_sent_to == peer || sent.encoded_bytes == 0 {
                     break;
                 }
-                if spent >= bytes_max {
-                    return spent;
-                }
             }
         }
-        spent
+        sent_bytes
     }
 
-    /// Returns the chain of a retained op. If it was evicted, the op is sent without it. A peer that needs the chain
-    /// then starts a repair session.
-    fn chain_of(&self, replica_id: ReplicaId, op: &[u8]) -> Option<BlockRef> {
-        self.replica
-            .chains()
-            .resolve(decode_op(op, replica_id).ok()?.tip()?)
-    }
+    /// Takes one frame's worth of `ops` for `peer`. Returns the frame and the chains that its ops refer to.
+    fn build_pulled_frame(
+        &self,
+        ctx: &Context,
+        peer: PeerSet,
+        writer: ReplicaId,
+        first_seq: u64,
+        ops: &mut impl Iterator<Item = ByteBuf>,
+    ) -> (Ops, Vec<BlockRef>) {
+        let known_depth = |run| self.content.common_depth(run, Class::Control, peer);
+        let mut frame = Ops {
+            replica_id: writer.into(),
+            first: first_seq,
+            ..Ops::default()
+        };
+        let mut chains = Vec::new();
+        let mut bytes = 0;
 
-    fn send_pulled_feed(&mut self, ctx: &mut Context, to: ReplicaId, ops: Vec<ByteBuf>) -> usize {
-        let mut spent = 0;
-        let mut rest = ops.into_iter().peekable();
-        while rest.peek().is_some() {
-            let (mut frame, mut bytes) = (
-                Ops {
-                    replica_id: ctx.replica_id.into(),
-                    ..Ops::default()
-                },
-                0,
-            );
-            while bytes < ctx.sizes.frame_bytes
-                && let Some(op) = rest.next()
-            {
-                bytes += op.len();
-                frame.feeds.push(op);
+        while bytes < ctx.sizes.frame_bytes
+            && let Some(op) = ops.next()
+        {
+            bytes += op.len();
+
+            // Count the missing content too. Otherwise, one frame could need more content than a pull may deliver, and
+            // its ops would never be sent.
+            if let Some(chain) = self.resolve_chain(writer, &op) {
+                let last_known = self.replica.chains().last_known(chain, &known_depth);
+                let missing_blocks = (chain.depth - last_known.depth) as usize;
+                bytes += missing_blocks * size_of::<BlockHash>();
+                chains.push(chain);
             }
-            spent += bytes;
-            ctx.send(to, Class::Control, &Message::Ops(Box::new(frame)));
+
+            frame.ops.push(op);
         }
-        spent
+        (frame, chains)
     }
 
-    /// Handles the reply that ops are no longer retained. Returns the logs that need another way of repair, or `None`
-    /// if the message is invalid.
+    /// Looks up the chain that an encoded op refers to. If the chain has been freed, the op is sent without it, and a
+    /// peer that needs it falls back to a repair session.
+    fn resolve_chain(&self, writer: ReplicaId, op: &[u8]) -> Option<BlockRef> {
+        let tip = decode_op(op, writer).ok()?.tip()?;
+        self.replica.chains().resolve(tip)
+    }
+
+    /// Handles a peer's reply that it no longer retains the ops we pulled. Returns the logs in which we are still
+    /// behind that peer, or `None` if the message is invalid.
     pub(crate) fn on_trimmed(&mut self, from: ReplicaId, trimmed: &Trimmed) -> Option<NotRetained> {
-        let replica_ids = decode_replica_ids(&trimmed.replica_ids)?;
-        let feeds: Vec<(WorkerId, Option<StoredKey>)> = trimmed
-            .feeds
-            .iter()
-            .map(FeedRow::read)
-            .collect::<Option<_>>()?;
-        for (worker, _) in feeds.iter().filter(|(_, key)| key.is_none()) {
-            self.feeds.forget_claim(from, worker);
+        let gateway_heads = decode_positions(&trimmed.replica_ids)?;
+        let feed_heads = parse_feed_rows(&trimmed.feeds)?;
+
+        // A missing head means that the peer no longer has the feed at all.
+        for (worker, peer_head) in &feed_heads {
+            if peer_head.is_none() {
+                self.feeds.forget_claim(from, worker);
+            }
         }
-        let replica_ids = replica_ids
+
+        let replica_ids = gateway_heads
             .into_iter()
-            .filter(|(replica_id, seq)| *seq > self.vector.seq(*replica_id))
-            .map(|(replica_id, _)| replica_id);
-        let feeds = feeds
+            .filter(|(writer, peer_head)| *peer_head > self.vector.seq(*writer))
+            .map(|(writer, _)| writer)
+            .collect();
+        let feeds = feed_heads
             .into_iter()
-            .filter(|(worker, _)| self.feeds.claimed(from, worker).is_some());
-        Some(NotRetained {
-            replica_ids: replica_ids.collect(),
-            feeds: feeds.map(|(worker, _)| worker).collect(),
-        })
+            .map(|(worker, _)| worker)
+            .filter(|worker| self.feeds.claimed_position(from, worker).is_some())
+            .collect();
+        Some(NotRetained { replica_ids, feeds })
     }
 }
 
-/// Chain content that the next op of a log needs.
+/// The chain content that a log's next op is waiting for.
 #[derive(Clone, Copy, Debug)]
 struct AwaitedContent {
     tip: Tip,
-    /// Whether a request is open. Each reply leads to a new request until the chain is complete.
+    /// Whether a request is in flight. Each reply triggers another request until the chain is complete.
     is_requested: bool,
     requested_at: MonoTime,
-    /// Whether a reply continued content that is missing here, so the peer's record of sent content is wrong.
-    has_gap: bool,
+    /// Whether the last reply built on content that this node lacks, so the peer must resend the chain from its root.
+    needs_resend: bool,
 }
 
-/// Chain content: receiving it, requesting what is missing, and adding it to frames.
+/// The result of [`Logs::send_ops`].
+#[derive(Default)]
+struct SendOutcome {
+    /// The peers that were sent the ops. The others were only sent chain content.
+    ops_sent_to: PeerSet,
+    encoded_bytes: usize,
+}
+
+/// Receiving, requesting and sending chain content.
 ///
-/// Content is added to a frame only for peers that do not have it, in bounded amounts: a long chain takes several
-/// frames, and the op follows with the last one.
+/// Content is only sent to peers that lack it, and only a limited amount per frame. A long chain takes several frames,
+/// and its op goes out with the last one.
 impl Logs {
-    /// Stores the content of a frame until its ops arrive. Returns whether it continues content that is missing here.
-    fn learn(
+    /// Adds a frame's content to the chain store, and pins it there so that its ops can follow.
+    ///
+    /// Returns whether there was a gap: a chunk that could not be stored because this node lacks the blocks before it.
+    fn stage_content(
         &mut self,
         ctx: &mut Context,
         from: ReplicaId,
@@ -843,23 +1009,31 @@ impl Logs {
         if content.chunks.is_empty() {
             return Ok(false);
         }
-        let mut has_gap = false;
+
         let chunks = decode_chunks(&content.chunks)?;
         self.emit_changes(ctx);
-        self.content
-            .received_frame(from, content.class, content.serial);
-        let peer = self.content.set_of(&[from]);
+        self.content.queue_ack(from, content.class, content.serial);
+
+        let sender = self.content.peer_set(&[from]);
+        let mut has_gap = false;
         for chunk in &chunks {
-            let learned = self.replica.learn(chunk);
-            has_gap |= learned == Ok(None);
-            let Ok(Some(end)) = learned else { continue };
-            let runs = self
-                .replica
-                .chains()
-                .ascend(end)
-                .take_while(|at| at.depth > chunk.base.depth);
-            runs.for_each(|at| self.content.received(at, peer));
-            self.staged.push_back((ctx.now, end));
+            let chunk_end = match self.replica.learn(chunk) {
+                Ok(Some(chunk_end)) => chunk_end,
+                Ok(None) => {
+                    has_gap = true;
+                    continue;
+                }
+                // The chain would exceed the maximum length.
+                Err(_) => continue,
+            };
+
+            // The sender already has these blocks, so there is no need to send them back.
+            let run_ends = self.replica.chains().ascend(chunk_end);
+            for run_end in run_ends.take_while(|run_end| run_end.depth > chunk.base.depth) {
+                self.content.record_received(run_end, sender);
+            }
+
+            self.staged.push_back((ctx.now, chunk_end));
             if self.staged.len() > STAGED_MAX
                 && let Some((_, oldest)) = self.staged.pop_front()
             {
@@ -869,102 +1043,112 @@ impl Logs {
         Ok(has_gap)
     }
 
-    /// Releases content if its op did not follow. While a chain is requested, its first parts stay until the last one
-    /// arrives.
+    /// Unpins staged content that is older than [`STAGED_TTL_MS`].
     fn trim_staged(&mut self, now: MonoTime) {
-        if !self.unresolved.is_empty() {
+        // While a chain is being fetched, its first chunks must survive until the last one arrives.
+        if !self.awaited_content.is_empty() {
             return;
         }
-        while self
-            .staged
-            .front()
-            .is_some_and(|(at, _)| now.since_ms(*at) >= STAGED_MS)
+
+        while let Some(&(staged_at, chunk_end)) = self.staged.front()
+            && now.since_ms(staged_at) >= STAGED_TTL_MS
         {
-            if let Some((_, end)) = self.staged.pop_front() {
-                self.replica.release(end);
-            }
+            self.staged.pop_front();
+            self.replica.release(chunk_end);
         }
     }
 
-    /// Handles a frame that contains only chain content. Returns whether the sender does not have a requested chain.
+    /// Handles a frame that contains only chain content, and retries the ops that were waiting for content.
+    ///
+    /// Returns whether a repair session is needed, because the sender lacks a chain that this node is still waiting
+    /// for.
     pub(crate) fn on_content(
         &mut self,
         ctx: &mut Context,
         from: ReplicaId,
         content: &Content,
     ) -> Result<bool, DecodeError> {
-        let has_gap = self.learn(ctx, from, content)?;
-        let tips = |bytes: &[u8]| read_tips(bytes).ok_or(DecodeError { offset: 0 });
-        let (requested, unknown) = (tips(&content.requested)?, tips(&content.unknown)?);
-        // The rest of a chain is requested at once. Without progress, maintenance sends the request to another peer.
+        let has_gap = self.stage_content(ctx, from, content)?;
+        let requested = read_tips(&content.requested).ok_or(DecodeError { offset: 0 })?;
+        let unknown = read_tips(&content.unknown).ok_or(DecodeError { offset: 0 })?;
+
+        // Mark the requests as complete, so that retrying their ops immediately requests any remaining content. After
+        // an empty reply, let them time out instead, so that a random peer is asked next.
         if !content.chunks.is_empty() {
-            let answered = self
-                .unresolved
-                .values_mut()
-                .filter(|missing| requested.contains(&missing.tip));
-            answered.for_each(|missing| (missing.is_requested, missing.has_gap) = (false, has_gap));
+            for awaited in self.awaited_content.values_mut() {
+                if requested.contains(&awaited.tip) {
+                    awaited.is_requested = false;
+                    awaited.needs_resend = has_gap;
+                }
+            }
         }
-        for replica_id in self.unresolved.keys().copied().collect::<Vec<_>>() {
-            self.drain(ctx, replica_id, Some(from));
+
+        let blocked_writers: Vec<_> = self.awaited_content.keys().copied().collect();
+        for writer in blocked_writers {
+            self.apply_held(ctx, writer, Some(from));
         }
-        Ok(self
-            .unresolved
-            .values()
-            .any(|missing| unknown.contains(&missing.tip)))
+
+        let mut still_awaited = self.awaited_content.values();
+        Ok(still_awaited.any(|awaited| unknown.contains(&awaited.tip)))
     }
 
-    /// Requests the chain of the next op of `replica_id` from the peer that sent the op.
+    /// Records that the log of `writer` is waiting for the chain that ends at `tip`, and requests that chain from the
+    /// op's `sender`.
+    ///
+    /// If the sender is unknown, [`Self::retry_content_requests`] asks a random peer instead.
     fn request_content(
         &mut self,
         ctx: &mut Context,
-        replica_id: ReplicaId,
+        writer: ReplicaId,
         tip: Tip,
-        from: Option<ReplicaId>,
+        sender: Option<ReplicaId>,
     ) {
-        let open = self
-            .unresolved
-            .get(&replica_id)
-            .filter(|missing| missing.tip == tip);
-        if open.is_some_and(|missing| missing.is_requested) {
+        let previous = self
+            .awaited_content
+            .get(&writer)
+            .filter(|awaited| awaited.tip == tip);
+        if previous.is_some_and(|awaited| awaited.is_requested) {
             return;
         }
-        let has_gap = open.is_some_and(|missing| missing.has_gap);
-        // Logs that wait for the same chain share a request. Otherwise each reply would lead to several requests.
-        let is_open = self
-            .unresolved
-            .values()
-            .any(|missing| missing.tip == tip && missing.is_requested);
-        // Without a sender, maintenance selects a peer.
-        let requested_at = if from.is_some() {
-            ctx.now
-        } else {
-            MonoTime::default()
-        };
-        let missing = AwaitedContent {
+
+        let mut awaited = AwaitedContent {
             tip,
-            is_requested: from.is_some(),
-            requested_at,
-            has_gap,
+            is_requested: false,
+            requested_at: MonoTime::default(),
+            needs_resend: previous.is_some_and(|awaited| awaited.needs_resend),
         };
-        self.unresolved.insert(replica_id, missing);
-        if let Some(from) = from.filter(|_| !is_open) {
-            send_request(ctx, from, tip, has_gap);
+
+        if let Some(sender) = sender {
+            // Logs that wait for the same chain share one request. Otherwise, each reply would trigger several more.
+            let is_in_flight = self
+                .awaited_content
+                .values()
+                .any(|other| other.tip == tip && other.is_requested);
+            if !is_in_flight {
+                send_content_request(ctx, sender, &awaited);
+            }
+            awaited.is_requested = true;
+            awaited.requested_at = ctx.now;
         }
+
+        self.awaited_content.insert(writer, awaited);
     }
 
-    /// Repeats requests without a reply, each to a random peer.
-    pub(crate) fn repeat_content_requests(&mut self, ctx: &mut Context, peers: &[ReplicaId]) {
-        for missing in self.unresolved.values_mut() {
-            if ctx.now.since_ms(missing.requested_at) >= RETRY_MS
-                && let Some(peer) = ctx.pick(peers)
+    /// Sends each content request that has timed out to a random peer.
+    pub(crate) fn retry_content_requests(&mut self, ctx: &mut Context, peers: &[ReplicaId]) {
+        for awaited in self.awaited_content.values_mut() {
+            if ctx.now.since_ms(awaited.requested_at) >= RETRY_MS
+                && let Some(peer) = ctx.pick_random(peers)
             {
-                (missing.is_requested, missing.requested_at) = (true, ctx.now);
-                send_request(ctx, peer, missing.tip, missing.has_gap);
+                awaited.is_requested = true;
+                awaited.requested_at = ctx.now;
+                send_content_request(ctx, peer, awaited);
             }
         }
     }
 
-    /// Replies to a request for chain content.
+    /// Replies to a content request with up to one frame of content, and lists the requested chains that this node
+    /// lacks. Returns `false` if the request is invalid.
     pub(crate) fn on_content_request(
         &mut self,
         ctx: &mut Context,
@@ -975,126 +1159,142 @@ impl Logs {
             return false;
         };
         self.emit_changes(ctx);
-        let peer = self.content.set_of(&[from]);
-        let (mut ends, mut unknown) = (Vec::new(), Vec::new());
+        let peer = self.content.peer_set(&[from]);
+
+        let mut chains = Vec::new();
+        let mut unknown = Vec::new();
         for tip in tips {
-            match self.replica.chains().resolve(tip) {
-                Some(end) => {
-                    // The record is wrong about this chain if the peer has all of it by the record, or reports a gap.
-                    if request.resend
-                        || self.content.depth(end.run, Class::Control, peer) >= end.depth
-                    {
-                        self.replica
-                            .chains()
-                            .ascend(end)
-                            .for_each(|at| self.content.retract(from, at.run));
-                    }
-                    ends.push(end);
+            let Some(chain) = self.replica.chains().resolve(tip) else {
+                write_tip(&mut unknown, tip);
+                continue;
+            };
+
+            // If the peer reports a gap, or asks for a chain that we believe it has, our record is wrong. Start over
+            // from the root.
+            let known_depth = self.content.common_depth(chain.run, Class::Control, peer);
+            if request.resend || known_depth >= chain.depth {
+                for run_end in self.replica.chains().ascend(chain) {
+                    self.content.invalidate(from, run_end.run);
                 }
-                None => write_tip(&mut unknown, tip),
             }
+            chains.push(chain);
         }
-        let (mut content, _) = self.gather(peer, Class::Control, &ends, ctx.sizes.frame_bytes);
-        (content.requested, content.unknown) = (request.tips.clone(), ByteBuf::from(unknown));
+
+        let (mut content, _) =
+            self.collect_content(peer, Class::Control, &chains, ctx.sizes.frame_bytes);
+        content.requested = request.tips.clone();
+        content.unknown = ByteBuf::from(unknown);
         ctx.send(from, Class::Control, &Message::Content(content));
         true
     }
 
-    /// Splits a set of peers so that within a group, all need the same content.
-    fn partition(&self, peers: PeerSet, class: Class, ends: &[BlockRef]) -> Vec<PeerSet> {
+    /// Groups `peers` by how much of each chain they already have, so that each group can share one encoded frame.
+    ///
+    /// This is partition refinement: it starts with one group, and splits the groups at every depth that only some of
+    /// the peers have reached.
+    fn group_by_missing_content(
+        &self,
+        peers: PeerSet,
+        class: Class,
+        chains: &[BlockRef],
+    ) -> Vec<PeerSet> {
         let mut groups = vec![peers];
-        let mut split = |set: PeerSet| {
-            if groups
-                .iter()
-                .any(|&group| !(group & set).is_empty() && !(group - set).is_empty())
-            {
-                groups = groups
-                    .iter()
-                    .flat_map(|&group| [group & set, group - set])
-                    .filter(|group| !group.is_empty())
-                    .collect();
-            }
-        };
-        for end in ends {
-            // `rest`: the peers that do not have the chain up to the depth `last`.
-            let (mut rest, mut last) = (peers, end.depth);
-            for at in self.replica.chains().ascend(*end) {
-                for (depth, having) in self.content.parts(at.run, class) {
-                    if depth.min(at.depth) < last {
-                        split(rest);
+
+        for &chain in chains {
+            // Walk from the tip towards the root. `lacking` holds the peers that have less than `current_depth`.
+            let mut lacking = peers;
+            let mut current_depth = chain.depth;
+
+            for run_end in self.replica.chains().ascend(chain) {
+                for (known_depth, peers_at_depth) in self.content.known_depths(run_end.run, class) {
+                    // The run may continue beyond the point where this chain leaves it.
+                    let depth = known_depth.min(run_end.depth);
+                    if depth < current_depth {
+                        split_groups(&mut groups, lacking);
                     }
-                    (rest, last) = (rest - having, depth.min(at.depth));
+                    lacking -= peers_at_depth;
+                    current_depth = depth;
                 }
-                if rest.is_empty() {
+                if lacking.is_empty() {
                     break;
                 }
             }
-            split(rest);
+
+            // The remaining peers have none of the chain.
+            split_groups(&mut groups, lacking);
         }
         groups
     }
 
-    /// Collects content of these chains that the peers need, up to about `bytes_max` (at least one chunk). Returns
-    /// whether the peers can resolve all chains afterwards.
-    fn gather(
+    /// Collects the content of `chains` that `peers` lack, and records it as sent. Stops after about `bytes_max`, but
+    /// includes at least one chunk if any is missing.
+    ///
+    /// Also returns whether this content completes all the chains.
+    fn collect_content(
         &mut self,
         peers: PeerSet,
         class: Class,
-        ends: &[BlockRef],
+        chains: &[BlockRef],
         bytes_max: usize,
     ) -> (Content, bool) {
-        let (mut chunks, mut bytes, mut is_complete, mut serial) = (Vec::new(), 0, true, None);
-        for end in ends {
-            let known = |run| self.content.depth(run, class, peers);
-            if bytes >= bytes_max && known(end.run) < end.depth {
+        let mut chunks = Vec::new();
+        let mut bytes = 0;
+        let mut is_complete = true;
+        // The serial number is allocated with the first chunk, because a frame without content needs no
+        // acknowledgement.
+        let mut serial = None;
+
+        for &chain in chains {
+            let known_depth = |run| self.content.common_depth(run, class, peers);
+            if bytes >= bytes_max && known_depth(chain.run) < chain.depth {
                 is_complete = false;
                 break;
             }
-            let missing =
-                self.replica
-                    .chains()
-                    .missing(*end, &known, bytes_max.saturating_sub(bytes));
-            for (at, chunk) in missing.chunks {
+
+            let bytes_left = bytes_max.saturating_sub(bytes);
+            let missing = self
+                .replica
+                .chains()
+                .missing(chain, &known_depth, bytes_left);
+            for (chunk_end, chunk) in missing.chunks {
                 let serial = *serial.get_or_insert_with(|| self.content.next_serial());
-                self.content.sent(at, class, serial, peers);
+                self.content.record_sent(chunk_end, class, serial, peers);
                 bytes += chunk.bytes();
                 chunks.push(chunk);
             }
+
             if !missing.is_complete {
                 is_complete = false;
                 break;
             }
         }
-        let Some(serial) = serial else {
-            return (Content::default(), is_complete);
+
+        let content = match serial {
+            Some(serial) => encode_content(class, serial, &chunks),
+            None => Content::default(),
         };
-        let chunks = ByteBuf::from(encode_chunks(&chunks));
-        (
-            Content {
-                class: class as u8,
-                serial,
-                chunks,
-                ..Content::default()
-            },
-            is_complete,
-        )
+        (content, is_complete)
     }
 
-    /// Sends ops with the chain content that each peer needs. If the content does not fit, only content is sent.
-    /// Returns the peers that received the ops, and the bytes that were encoded.
+    /// Sends `frame` to a set of peers, attaching whatever content of `chains` each of them lacks.
+    ///
+    /// A peer that lacks more content than fits in one frame is sent only content. The caller must then try again for
+    /// that peer.
     fn send_ops(
         &mut self,
         ctx: &mut Context,
         to: PeerSet,
         class: Class,
         frame: &Ops,
-        ends: &[BlockRef],
-    ) -> (PeerSet, usize) {
-        let (mut reached, mut encoded) = (PeerSet::default(), 0);
-        for part in self.partition(to, class, ends) {
-            let (content, is_complete) = self.gather(part, class, ends, ctx.sizes.frame_bytes);
+        chains: &[BlockRef],
+    ) -> SendOutcome {
+        let mut outcome = SendOutcome::default();
+
+        for group in self.group_by_missing_content(to, class, chains) {
+            let (content, is_complete) =
+                self.collect_content(group, class, chains, ctx.sizes.frame_bytes);
             let message = if is_complete {
-                reached |= part;
+                outcome.ops_sent_to |= group;
                 Message::Ops(Box::new(Ops {
                     content,
                     ..frame.clone()
@@ -1102,103 +1302,166 @@ impl Logs {
             } else {
                 Message::Content(content)
             };
+
             let bytes = message.encode();
-            encoded += bytes.len();
-            for peer in self.content.peers(part).collect::<Vec<_>>() {
+            outcome.encoded_bytes += bytes.len();
+            for peer in self.content.peers(group) {
                 ctx.send_frame(peer, class, bytes.clone());
             }
         }
-        (reached, encoded)
+        outcome
     }
 
-    /// Sends chain content that a repair reply needs. Returns its size.
-    pub(crate) fn send_chunks(
+    /// Sends the chain content for a repair reply, in as many frames as needed. Returns the content's size in bytes.
+    pub(crate) fn send_repair_content(
         &mut self,
         ctx: &mut Context,
         to: ReplicaId,
         chunks: Vec<(BlockRef, ChainChunk)>,
     ) -> usize {
-        let peer = self.content.set_of(&[to]);
-        let (mut all, mut rest) = (0, chunks.into_iter().peekable());
-        while rest.peek().is_some() {
+        let peer = self.content.peer_set(&[to]);
+        let mut chunks = chunks.into_iter().peekable();
+        let mut total_bytes = 0;
+
+        while chunks.peek().is_some() {
             let serial = self.content.next_serial();
-            let (mut frame, mut bytes) = (Vec::new(), 0);
-            while bytes < ctx.sizes.frame_bytes
-                && let Some((at, chunk)) = rest.next()
+            let mut frame_chunks = Vec::new();
+            let mut frame_bytes = 0;
+            while frame_bytes < ctx.sizes.frame_bytes
+                && let Some((chunk_end, chunk)) = chunks.next()
             {
-                self.content.sent(at, Class::Repair, serial, peer);
-                bytes += chunk.bytes();
-                frame.push(chunk);
+                self.content
+                    .record_sent(chunk_end, Class::Repair, serial, peer);
+                frame_bytes += chunk.bytes();
+                frame_chunks.push(chunk);
             }
-            all += bytes;
-            let chunks = ByteBuf::from(encode_chunks(&frame));
-            let content = Content {
-                class: Class::Repair as u8,
-                serial,
-                chunks,
-                ..Content::default()
-            };
+
+            total_bytes += frame_bytes;
+            let content = encode_content(Class::Repair, serial, &frame_chunks);
             ctx.send(to, Class::Repair, &Message::Content(content));
         }
-        all
+        total_bytes
     }
 }
 
-/// Returns a test of whether a state of a worker's feed is newer than the replicated one.
-fn is_newer_feed(replica: &Replica, worker: &WorkerId) -> impl Fn(&StoredKey) -> bool {
-    let (state, record) = (replica.feed(worker), replica.record(worker));
+/// Returns a predicate for whether a position in a worker's feed is ahead of the replica. A position from an earlier
+/// incarnation (before an engine restart) is never ahead.
+fn ahead_of_replica(replica: &Replica, worker: &WorkerId) -> impl Fn(&StoredKey) -> bool {
+    let state = replica.feed(worker);
+    let record = replica.record(worker);
     move |key| {
         state.is_none_or(|state| state.key < *key)
             && record.is_none_or(|record| record.incarnation <= key.incarnation)
     }
 }
 
-/// Copies ops up to a number of bytes, at least one.
-fn batch<'a, P: 'a>(ops: impl Iterator<Item = &'a Retained<P>>, bytes_max: usize) -> Vec<ByteBuf> {
-    let mut spent = 0;
-    let fits = |op: &&Retained<P>| {
-        spent += op.bytes.len();
-        spent - op.bytes.len() < bytes_max
-    };
-    ops.take_while(fits)
-        .map(|op| ByteBuf::from(op.bytes.to_vec()))
-        .collect()
+/// Parses feed positions from a message. Returns `None` if any row is invalid.
+fn parse_feed_rows(rows: &[FeedRow]) -> Option<Vec<(WorkerId, Option<StoredKey>)>> {
+    rows.iter().map(FeedRow::parse).collect()
 }
 
-fn send_request(ctx: &mut Context, to: ReplicaId, tip: Tip, resend: bool) {
+/// Copies encoded ops until their total size reaches `bytes_max`. The last op may overshoot the limit.
+fn copy_ops<'a, P: 'a>(
+    ops: impl Iterator<Item = &'a Retained<P>>,
+    bytes_max: usize,
+) -> Vec<ByteBuf> {
+    let mut copies = Vec::new();
+    let mut bytes = 0;
+    for op in ops {
+        if bytes >= bytes_max {
+            break;
+        }
+        bytes += op.bytes.len();
+        copies.push(ByteBuf::from(op.bytes.to_vec()));
+    }
+    copies
+}
+
+/// Sends encoded feed ops in as many frames as needed. Returns the total size of the ops.
+fn send_pulled_feed_ops(ctx: &mut Context, to: ReplicaId, ops: Vec<ByteBuf>) -> usize {
+    let mut ops = ops.into_iter().peekable();
+    let mut total_bytes = 0;
+
+    while ops.peek().is_some() {
+        let mut frame = Ops {
+            replica_id: ctx.replica_id.into(),
+            ..Ops::default()
+        };
+        let mut frame_bytes = 0;
+        while frame_bytes < ctx.sizes.frame_bytes
+            && let Some(op) = ops.next()
+        {
+            frame_bytes += op.len();
+            frame.feeds.push(op);
+        }
+
+        total_bytes += frame_bytes;
+        ctx.send(to, Class::Control, &Message::Ops(Box::new(frame)));
+    }
+    total_bytes
+}
+
+/// Splits each group into the peers that are in `set` and those that are not. Allocates only if some group is actually
+/// split.
+fn split_groups(groups: &mut Vec<PeerSet>, set: PeerSet) {
+    let splits_any = groups
+        .iter()
+        .any(|&group| !(group & set).is_empty() && !(group - set).is_empty());
+
+    if splits_any {
+        *groups = groups
+            .iter()
+            .flat_map(|&group| [group & set, group - set])
+            .filter(|group| !group.is_empty())
+            .collect();
+    }
+}
+
+fn encode_content(class: Class, serial: u64, chunks: &[ChainChunk]) -> Content {
+    Content {
+        class: class as u8,
+        serial,
+        chunks: ByteBuf::from(encode_chunks(chunks)),
+        ..Content::default()
+    }
+}
+
+fn send_content_request(ctx: &mut Context, to: ReplicaId, awaited: &AwaitedContent) {
     let mut tips = Vec::new();
-    write_tip(&mut tips, tip);
+    write_tip(&mut tips, awaited.tip);
+    let request = ContentRequest {
+        tips: ByteBuf::from(tips),
+        resend: awaited.needs_resend,
+    };
+
     ctx.record_event(MeshEvent::ContentRequested);
-    ctx.send(
-        to,
-        Class::Control,
-        &Message::ContentRequest(ContentRequest {
-            tips: ByteBuf::from(tips),
-            resend,
-        }),
-    );
+    ctx.send(to, Class::Control, &Message::ContentRequest(request));
 }
 
+/// Appends a tip as a little-endian row of [`Tip::BYTES`] bytes.
 fn write_tip(bytes: &mut Vec<u8>, tip: Tip) {
     bytes.extend_from_slice(&tip.path.0.to_le_bytes());
-    bytes.extend(
-        [tip.depth, tip.tags.block, tip.tags.anchor]
-            .into_iter()
-            .flat_map(u32::to_le_bytes),
-    );
+    bytes.extend_from_slice(&tip.depth.to_le_bytes());
+    bytes.extend_from_slice(&tip.tags.block.to_le_bytes());
+    bytes.extend_from_slice(&tip.tags.anchor.to_le_bytes());
 }
 
+/// Reads the rows written by [`write_tip`]. Returns `None` if there is a partial row or too many rows.
 fn read_tips(bytes: &[u8]) -> Option<Vec<Tip>> {
-    let tips = rows::<{ Tip::BYTES }>(bytes, CONTENT_REQUEST_MAX)?.map(|row| {
-        let mut row = Row(row);
+    let tips = split_rows::<{ Tip::BYTES }>(bytes, CONTENT_REQUEST_MAX)?.map(|row| {
+        let mut reader = RowReader(row);
         Tip {
-            path: PathId(row.u128()),
-            depth: row.u32(),
+            path: PathId(reader.u128()),
+            depth: reader.u32(),
             tags: Tags {
-                block: row.u32(),
-                anchor: row.u32(),
+                block: reader.u32(),
+                anchor: reader.u32(),
             },
         }
     });
     Some(tips.collect())
+}
+
+fn saturating_u32(count: usize) -> u32 {
+    u32::try_from(count).unwrap_or(u32::MAX)
 }

@@ -1,10 +1,10 @@
-//! [`PeerSet`]: a set of links with a fixed size, so that pushes allocate nothing for it.
+//! [`PeerSet`]: a fixed-size bitset of peers, so that set operations on the push path do not allocate.
 
 use std::ops::{BitAnd, BitOr, BitOrAssign, Sub, SubAssign};
 
 use crate::limits::PEERS_MAX;
 
-/// A set of peers: one bit for each link.
+/// A set of peers, with one bit per link. [`ContentRecord`](super::content::ContentRecord) assigns the bits.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct PeerSet([u64; PEERS_MAX.div_ceil(64)]);
 
@@ -17,8 +17,11 @@ impl PeerSet {
         self.0[bit / 64] >> (bit % 64) & 1 == 1
     }
 
-    fn combine(self, other: Self, with: impl Fn(u64, u64) -> u64) -> Self {
-        Self(std::array::from_fn(|nth| with(self.0[nth], other.0[nth])))
+    /// Applies a bitwise operation to two sets, word by word.
+    fn combine(self, other: Self, operation: impl Fn(u64, u64) -> u64) -> Self {
+        Self(std::array::from_fn(|word| {
+            operation(self.0[word], other.0[word])
+        }))
     }
 }
 
@@ -52,7 +55,7 @@ impl Sub for PeerSet {
     type Output = Self;
 
     fn sub(self, other: Self) -> Self {
-        self.combine(other, |own, other| own.bitand(!other))
+        self.combine(other, |left, right| left.bitand(!right))
     }
 }
 

@@ -1,13 +1,15 @@
-//! Pushing new ops, load registers and pending prompts to all peers, a few milliseconds after they were published.
+//! Pushes new ops and soft state (load, pending prompts and named registers) to all peers, after a short batching
+//! delay.
 //!
-//! Each peer has a cursor into the queue of published ops. Peers with equal cursors receive the same frame, which is
-//! encoded once. A blocked peer continues later from its cursor. If the queue no longer reaches back that far, it pulls
-//! the rest.
+//! Each peer has a cursor into the queue of published ops. Peers with the same cursor get the same frame, which is
+//! encoded only once. A peer that is blocked by backpressure later resumes from its cursor, and pulls any ops that have
+//! dropped out of the queue in the meantime. Both the queue length and the bytes encoded per node input are bounded
+//! (I9).
 //!
-//! Load registers, pending prompts and ops of feeds share the frame with the ops of gateways. A placement also
-//! changes the load, so this saves every second frame.
+//! Ops and soft state travel in the same frames. Routing a request changes both, so this halves the number of frames.
 //!
-//! Upholds I9: the queue and the bytes encoded per turn are bounded.
+//! An op may refer to a *chain*, the block hashes of a prompt. The queue pins these chains in the replica's chain
+//! store, so that they can be sent to peers that lack them.
 
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, VecDeque};
@@ -23,157 +25,186 @@ use crate::class::Class;
 use crate::context::Context;
 use crate::input::MonoTime;
 use crate::limits::{PENDING_BYTES_PER_FRAME, PUSH_BYTES_PER_TURN, PUSH_DELAY_MS, PUSH_QUEUE_MAX};
-use crate::load::OwnLoads;
+use crate::load::LocalLoads;
 use crate::pending::PendingSets;
 use crate::wire::Ops;
 
-/// A published op.
+/// A published op that is waiting to be pushed.
 #[derive(Clone, Debug)]
-struct Published {
-    /// Its number in the node's own log; `None` for an op of a feed.
+struct QueuedOp {
+    /// The op's sequence number in this gateway's log, or `None` if the op belongs to a KV event feed.
     seq: Option<u64>,
     bytes: Bytes,
-    /// End of its chain. The queue keeps it in the chain store.
-    content: Option<BlockRef>,
+    /// The pinned chain that the op refers to, if any.
+    chain: Option<BlockRef>,
 }
 
-/// Position of a peer: the next op, and the versions of the registers and the pending prompts that it has.
+/// What has been pushed to a peer so far.
 #[derive(Clone, Debug)]
 struct Cursor {
-    next: u64,
-    loads: u64,
-    named: u64,
+    /// The queue index of the next op to send.
+    next_op: u64,
+    loads_version: u64,
+    registers_version: u64,
+    /// The pending prompts that the peer has.
     pending: Arc<PendingSets>,
 }
 
 impl Cursor {
     fn is_same(&self, other: &Self) -> bool {
-        (self.next, self.loads, self.named) == (other.next, other.loads, other.named)
+        self.next_op == other.next_op
+            && self.loads_version == other.loads_version
+            && self.registers_version == other.registers_version
             && self.pending.is_same(&other.pending)
     }
 }
 
-/// Published ops that some peer has not received yet.
+/// Peers that have the same cursor, and can therefore share a frame.
+struct PeerGroup {
+    cursor: Cursor,
+    peers: Vec<ReplicaId>,
+}
+
+/// The published ops that have not been sent to every peer yet.
 #[derive(Clone, Debug, Default)]
 pub(super) struct PushQueue {
-    queue: VecDeque<Published>,
-    /// Number of the first op in the queue.
-    first: u64,
+    queue: VecDeque<QueuedOp>,
+    /// The index of the op at the front. Indices count every op ever queued, so trimming does not change them.
+    start: u64,
     cursors: BTreeMap<ReplicaId, Cursor>,
-    at: Option<MonoTime>,
+    next_push_at: Option<MonoTime>,
 }
 
 impl PushQueue {
-    /// Adds an op and schedules its push.
-    pub(super) fn add(
+    /// Queues an op from this gateway's log, and takes over the pin on its chain.
+    pub(super) fn add_gateway_op(
         &mut self,
         now: MonoTime,
-        seq: Option<u64>,
+        seq: u64,
         bytes: Bytes,
-        content: Option<BlockRef>,
+        chain: Option<BlockRef>,
     ) {
-        self.queue.push_back(Published {
-            seq,
+        self.queue.push_back(QueuedOp {
+            seq: Some(seq),
             bytes,
-            content,
+            chain,
         });
         self.schedule(now.plus_ms(PUSH_DELAY_MS));
     }
 
-    fn schedule(&mut self, at: MonoTime) {
-        self.at = Some(self.at.map_or(at, |earlier| earlier.min(at)));
+    /// Queues an op from a feed that this gateway publishes.
+    pub(super) fn add_feed_op(&mut self, now: MonoTime, bytes: Bytes) {
+        self.queue.push_back(QueuedOp {
+            seq: None,
+            bytes,
+            chain: None,
+        });
+        self.schedule(now.plus_ms(PUSH_DELAY_MS));
     }
 
+    /// Ensures that a push happens no later than `deadline`.
+    fn schedule(&mut self, deadline: MonoTime) {
+        if self.next_push_at.is_none_or(|at| deadline < at) {
+            self.next_push_at = Some(deadline);
+        }
+    }
+
+    /// Returns the index that the next queued op will get.
     fn end(&self) -> u64 {
-        self.first + self.queue.len() as u64
+        self.start + self.queue.len() as u64
     }
 
-    /// Removes ops that every peer has received, and the oldest ones if there are too many. Returns the chains that
-    /// they kept.
+    /// Removes the ops that were sent to every peer, and the oldest ops if the queue is still too long. Returns their
+    /// chains, which the caller must release.
     fn trim(&mut self) -> Vec<BlockRef> {
         let end = self.end();
-        let needed = self
-            .cursors
-            .values()
-            .map(|cursor| cursor.next)
-            .min()
-            .unwrap_or(end);
-        let keep = end
-            .saturating_sub(needed.max(self.first))
-            .min(PUSH_QUEUE_MAX as u64);
-        let excess = self.queue.len()
-            - usize::try_from(keep)
-                .unwrap_or(usize::MAX)
-                .min(self.queue.len());
-        self.first += excess as u64;
-        self.queue
-            .drain(..excess)
-            .filter_map(|op| op.content)
-            .collect()
+        let cursors = self.cursors.values().map(|cursor| cursor.next_op);
+        let oldest_needed = cursors.min().unwrap_or(end);
+        let oldest_allowed = end.saturating_sub(PUSH_QUEUE_MAX as u64);
+
+        let new_start = oldest_needed.max(oldest_allowed).clamp(self.start, end);
+        let removed = self.queue.drain(..(new_start - self.start) as usize);
+        self.start = new_start;
+        removed.filter_map(|op| op.chain).collect()
     }
 
-    /// Removes everything. Returns the chains that the queue kept.
+    /// Removes all ops and cursors. Returns the pinned chains, which the caller must release.
     pub(super) fn clear(&mut self) -> Vec<BlockRef> {
         std::mem::take(self)
             .queue
             .into_iter()
-            .filter_map(|op| op.content)
+            .filter_map(|op| op.chain)
             .collect()
     }
 
-    /// Peers that have not received everything, by cursor.
-    fn behind(&self, open: &[ReplicaId], loads: &OwnLoads) -> Vec<(Cursor, Vec<ReplicaId>)> {
-        let end = Cursor {
-            next: self.end(),
-            loads: loads.version(),
-            named: loads.named.version(),
+    /// Finds the peers that are not up to date, and groups them by cursor. The group that is furthest behind comes
+    /// first.
+    fn lagging_groups(&self, peers: &[ReplicaId], loads: &LocalLoads) -> Vec<PeerGroup> {
+        let up_to_date = Cursor {
+            next_op: self.end(),
+            loads_version: loads.version(),
+            registers_version: loads.named.version(),
             pending: Arc::clone(loads.pending()),
         };
-        let mut groups: Vec<(Cursor, Vec<ReplicaId>)> = Vec::new();
-        for peer in open {
-            let Some(cursor) = self.cursors.get(peer).filter(|it| !it.is_same(&end)) else {
+
+        let mut groups: Vec<PeerGroup> = Vec::new();
+        for &peer in peers {
+            let Some(cursor) = self.cursors.get(&peer) else {
                 continue;
             };
-            let cursor = Cursor {
-                next: cursor.next.max(self.first),
-                ..cursor.clone()
-            };
-            match groups.iter_mut().find(|(known, _)| known.is_same(&cursor)) {
-                Some((_, peers)) => peers.push(*peer),
-                None => groups.push((cursor, vec![*peer])),
+            if cursor.is_same(&up_to_date) {
+                continue;
+            }
+
+            // Skip the ops that have dropped out of the queue. The peer will pull them.
+            let mut cursor = cursor.clone();
+            cursor.next_op = cursor.next_op.max(self.start);
+
+            let existing = groups
+                .iter_mut()
+                .find(|group| group.cursor.is_same(&cursor));
+            match existing {
+                Some(group) => group.peers.push(peer),
+                None => groups.push(PeerGroup {
+                    cursor,
+                    peers: vec![peer],
+                }),
             }
         }
-        groups.sort_by_key(|(cursor, _)| (cursor.next, cursor.loads));
+
+        groups.sort_by_key(|group| (group.cursor.next_op, group.cursor.loads_version));
         groups
     }
 
-    /// Returns a frame with the ops from number `next` on, the ends of their chains, and the number after them.
-    fn frame(
+    /// Builds a frame with up to about `bytes_max` bytes of ops, starting at index `first_op`. Also returns the chains
+    /// that those ops refer to.
+    fn build_frame(
         &self,
-        replica_id: ReplicaId,
-        next: u64,
+        writer: ReplicaId,
+        first_op: u64,
         bytes_max: usize,
-    ) -> (Ops, Vec<BlockRef>, u64) {
-        let (mut frame, mut ends, mut bytes) = (
-            Ops {
-                replica_id: replica_id.into(),
-                ..Ops::default()
-            },
-            Vec::new(),
-            0,
-        );
-        let skip = usize::try_from(next - self.first).unwrap_or(usize::MAX);
-        let mut last = next;
-        for op in self.queue.iter().skip(skip) {
+    ) -> (Ops, Vec<BlockRef>) {
+        debug_assert!(first_op >= self.start);
+
+        let mut frame = Ops {
+            replica_id: writer.into(),
+            ..Ops::default()
+        };
+        let mut chains = Vec::new();
+        let mut bytes = 0;
+
+        let already_sent = usize::try_from(first_op - self.start).unwrap_or(usize::MAX);
+        for op in self.queue.iter().skip(already_sent) {
             if bytes >= bytes_max {
                 break;
             }
             bytes += op.bytes.len();
-            last += 1;
-            ends.extend(op.content);
+            chains.extend(op.chain);
+
             let encoded = ByteBuf::from(op.bytes.to_vec());
             match op.seq {
                 Some(seq) => {
+                    // Gateway ops are consecutive, so the frame only needs the first sequence number.
                     if frame.ops.is_empty() {
                         frame.first = seq;
                     }
@@ -182,92 +213,95 @@ impl PushQueue {
                 None => frame.feeds.push(encoded),
             }
         }
-        (frame, ends, last)
+        (frame, chains)
     }
 }
 
 impl Logs {
-    /// Starts pushing to a peer, unless this was done before. Earlier ops are pulled by the peer.
-    pub(crate) fn open_push(&mut self, now: MonoTime, peer: ReplicaId) {
-        let next = self.push.end();
-        if let Entry::Vacant(cursor) = self.push.cursors.entry(peer) {
-            cursor.insert(Cursor {
-                next,
-                loads: 0,
-                named: 0,
+    /// Starts pushing to a peer, if not already doing so. The peer gets all soft state, but has to pull earlier ops.
+    pub(crate) fn start_pushing_to(&mut self, now: MonoTime, peer: ReplicaId) {
+        let next_op = self.push_queue.end();
+        if let Entry::Vacant(entry) = self.push_queue.cursors.entry(peer) {
+            entry.insert(Cursor {
+                next_op,
+                loads_version: 0,
+                registers_version: 0,
                 pending: Arc::default(),
             });
             self.schedule_push(now);
         }
     }
 
-    /// Stops pushing to a peer.
-    pub(super) fn close_push(&mut self, peer: ReplicaId) {
-        self.push.cursors.remove(&peer);
+    pub(super) fn stop_pushing_to(&mut self, peer: ReplicaId) {
+        self.push_queue.cursors.remove(&peer);
     }
 
-    /// Schedules a push for changed load registers or pending prompts, or for a peer that is writable again.
+    /// Schedules a push after the batching delay. Needed when soft state changes or a peer becomes writable.
     pub(crate) fn schedule_push(&mut self, now: MonoTime) {
-        self.push.schedule(now.plus_ms(PUSH_DELAY_MS));
+        self.push_queue.schedule(now.plus_ms(PUSH_DELAY_MS));
     }
 
-    /// Returns the time of the next push.
-    pub(crate) const fn push_at(&self) -> Option<MonoTime> {
-        self.push.at
+    pub(crate) const fn next_push_at(&self) -> Option<MonoTime> {
+        self.push_queue.next_push_at
     }
 
-    /// Pushes new ops, load registers and pending prompts to the open peers, up to the limit of one turn.
-    pub(crate) fn push(&mut self, ctx: &mut Context, open: &[ReplicaId], loads: &OwnLoads) {
-        self.push.at = None;
+    /// Sends frames until all of `peers` are up to date. After [`PUSH_BYTES_PER_TURN`], yields to other inputs and
+    /// schedules another push for the rest.
+    pub(crate) fn push(&mut self, ctx: &mut Context, peers: &[ReplicaId], loads: &LocalLoads) {
+        self.push_queue.next_push_at = None;
+
+        // Flushing the replica's changes also updates the record of which chains each peer has.
         self.emit_changes(ctx);
-        let mut encoded = 0;
+
+        let mut encoded_bytes = 0;
         loop {
-            let groups = self.push.behind(open, loads);
+            let groups = self.push_queue.lagging_groups(peers, loads);
             if groups.is_empty() {
                 break;
             }
-            for (cursor, peers) in groups {
-                if encoded >= PUSH_BYTES_PER_TURN {
-                    return self.push.schedule(ctx.now);
+
+            for group in groups {
+                if encoded_bytes >= PUSH_BYTES_PER_TURN {
+                    self.push_queue.schedule(ctx.now);
+                    return;
                 }
-                encoded += self.push_frame(ctx, &cursor, &peers, loads);
+                encoded_bytes += self.push_frame(ctx, &group, loads);
             }
         }
-        let sent = self.push.trim();
-        self.release_all(sent);
+
+        let chains = self.push_queue.trim();
+        self.release_chains(chains);
     }
 
-    /// Sends the next frame to peers with the same cursor. Returns the bytes that were encoded.
-    fn push_frame(
-        &mut self,
-        ctx: &mut Context,
-        cursor: &Cursor,
-        peers: &[ReplicaId],
-        loads: &OwnLoads,
-    ) -> usize {
-        let (mut frame, ends, next) =
-            self.push
-                .frame(ctx.replica_id, cursor.next, ctx.sizes.frame_bytes);
-        let (rows, version) = loads.rows_since(cursor.loads);
-        frame.loads = rows;
-        let (rows, named) = loads.named.rows_since(cursor.named);
-        frame.registers = rows;
-        let bytes_max = PENDING_BYTES_PER_FRAME.min(ctx.sizes.frame_bytes);
-        let (rows, pending) = cursor.pending.rows_to(loads.pending(), bytes_max);
-        frame.pending = rows;
-        let (reached, encoded) =
-            self.send_ops(ctx, self.content.set_of(peers), Class::Push, &frame, &ends);
-        for peer in self.content.peers(reached) {
-            self.push.cursors.insert(
-                peer,
-                Cursor {
-                    next,
-                    loads: version,
-                    named,
-                    pending: Arc::clone(&pending),
-                },
-            );
+    /// Sends a group its next frame and advances the peers' cursors. Returns the number of bytes encoded.
+    fn push_frame(&mut self, ctx: &mut Context, group: &PeerGroup, loads: &LocalLoads) -> usize {
+        let cursor = &group.cursor;
+        let (mut frame, chains) =
+            self.push_queue
+                .build_frame(ctx.replica_id, cursor.next_op, ctx.sizes.frame_bytes);
+        let next_op = cursor.next_op + (frame.ops.len() + frame.feeds.len()) as u64;
+
+        let pending_bytes_max = PENDING_BYTES_PER_FRAME.min(ctx.sizes.frame_bytes);
+        let (load_rows, loads_version) = loads.rows_since(cursor.loads_version);
+        let (register_rows, registers_version) = loads.named.rows_since(cursor.registers_version);
+        let (pending_rows, pending) = cursor.pending.diff(loads.pending(), pending_bytes_max);
+        frame.loads = load_rows;
+        frame.registers = register_rows;
+        frame.pending = pending_rows;
+
+        let peers = self.content.peer_set(&group.peers);
+        let sent = self.send_ops(ctx, peers, Class::Push, &frame, &chains);
+
+        // A peer that lacks more block hashes than fit in one frame was sent only hashes, so its cursor stays put.
+        let advanced = Cursor {
+            next_op,
+            loads_version,
+            registers_version,
+            pending,
+        };
+        for peer in self.content.peers(sent.ops_sent_to) {
+            self.push_queue.cursors.insert(peer, advanced.clone());
         }
-        encoded
+        sent.encoded_bytes
     }
 }

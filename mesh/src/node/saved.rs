@@ -1,12 +1,16 @@
-//! Warm restart: a saved replica is a repair session whose donor is the gateway's previous process.
+//! Warm restarts: saving the replica so that the gateway's next process can restore it.
 //!
-//! A node saves its replica in sections, and continues to apply ops between them. Each section contains the changes of
-//! the vector. The next process is dirty from the first section that it merges (P4), and adopts the first vector after
-//! the last one. Its vector therefore describes its state, and gateways that saved at different times find their
-//! differences as they do after a partition.
+//! Restoring works like an anti-entropy repair session in which the previous process supplies the state. The node saves
+//! its replica in *sections* of a few workers each, and keeps applying ops in between, so later sections can reflect
+//! more ops than earlier ones.
 //!
-//! Feeds are not saved: they may be far behind after a restart, and subscribers read them from the engines again.
-//! Upholds I1.
+//! Only the first section's version vector is certain to be covered by every section, so the new process adopts that
+//! one. Later positions become *targets*: the replica is *dirty* until its vector reaches them (P4). A clean replica's
+//! vector therefore still describes its state exactly (I1), and gateways that saved at different times reconcile as
+//! they would after a partition.
+//!
+//! KV event feeds are not saved. They may be far out of date after a restart, so subscribers read them from the engines
+//! again.
 
 use std::collections::BTreeMap;
 
@@ -21,92 +25,107 @@ use serde_bytes::ByteBuf;
 use crate::input::MonoTime;
 use crate::limits::REPLICA_IDS_MAX;
 use crate::node::Node;
-use crate::version_vector::{decode_replica_ids, encode_replica_ids};
+use crate::version_vector::{decode_positions, encode_positions};
 
-/// An encoded section with the vector of its time. Golden bytes fix the layout.
+/// The on-disk form of a section. A golden file pins the layout.
 #[derive(Serialize, Deserialize)]
 struct SavedSection {
+    /// The block hashes that `reply` refers to.
     chunks: ByteBuf,
+    /// The workers' state, encoded as a repair reply.
     reply: ByteBuf,
-    /// The whole vector in the first section, and its changes in the others.
+    /// The whole version vector in the first section, and only its changes in later ones.
     vector: ByteBuf,
-    /// Positions that the replica was waiting for (P5).
+    /// The targets that the saving replica had not reached itself (P5).
     targets: ByteBuf,
     is_last: bool,
 }
 
-/// Progress of saving a replica.
+/// Tracks a save in progress.
 #[derive(Clone, Debug)]
 pub struct Save {
     replica_id: ReplicaId,
-    after: Option<WorkerId>,
-    vector_sent: u64,
+    /// The last worker in the previous section.
+    last_worker: Option<WorkerId>,
+    /// The last change to the version vector that was saved.
+    vector_version: u64,
     is_complete: bool,
 }
 
 impl Save {
-    /// Returns whether the last section was returned.
+    /// Returns whether the last section has been produced.
     #[must_use]
     pub const fn is_complete(&self) -> bool {
         self.is_complete
     }
 }
 
-/// Progress of merging a saved replica.
+/// Tracks a restore in progress.
 #[derive(Clone, Debug, Default)]
 pub struct Restore {
-    /// The vector of the first section.
-    start: Option<BTreeMap<ReplicaId, u64>>,
+    /// The first section's version vector.
+    first_vector: Option<BTreeMap<ReplicaId, u64>>,
 }
 
-/// Reason why a section was not merged. Earlier sections stay in the replica. Stop merging.
+/// Why a section could not be restored. The caller should stop restoring. Earlier sections stay in the replica.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RestoreError {
-    /// The bytes are no section. Fault: the file.
+    /// The bytes are not a valid section, so the file is damaged.
     Malformed,
-    /// It has timestamps that are ahead of the local clock (rule c). Fault: the clock, now or when it was saved.
+    /// The section has timestamps in the future (clock rule c). The clock is wrong now, or was wrong during the save.
     FutureTimestamp,
 }
 
 impl Node {
-    /// Starts to save the replica. Returns `None` while the node is joining, because an earlier file may be more
+    /// Starts saving the replica. Returns `None` while the node is joining, because an existing file may be more
     /// complete.
     #[must_use]
     pub fn start_save(&self) -> Option<Save> {
         self.repair.has_joined().then_some(Save {
             replica_id: self.ctx.replica_id,
-            after: None,
-            vector_sent: 0,
+            last_worker: None,
+            vector_version: 0,
             is_complete: false,
         })
     }
 
-    /// Returns the next section. It has the size of a repair reply, plus that of its last worker. Returns `None` if the
-    /// node has taken a new replica ID: it may have discarded its replica, so the earlier sections must not be used.
+    /// Encodes the next section, which exceeds the size of a repair reply by at most one worker.
+    ///
+    /// Returns `None` if the replica ID changed during the save. The node may have discarded its replica, so the caller
+    /// must discard the earlier sections too.
     pub fn save_section(&self, save: &mut Save) -> Option<Vec<u8>> {
         if save.replica_id != self.ctx.replica_id {
             return None;
         }
-        let (section, last) =
-            (self.logs.replica).section(save.after.as_ref(), self.ctx.sizes.reply_bytes);
-        let (vector, version) =
-            (self.logs.vector).replica_ids_since(save.vector_sent, REPLICA_IDS_MAX);
-        (save.is_complete, save.after, save.vector_sent) = (last.is_none(), last, version);
+
+        let logs = &self.logs;
+        let (section, resume_after) = logs
+            .replica
+            .section(save.last_worker.as_ref(), self.ctx.sizes.reply_bytes);
+        let (vector_changes, vector_version) = logs
+            .vector
+            .replica_ids_since(save.vector_version, REPLICA_IDS_MAX);
+
+        save.is_complete = resume_after.is_none();
+        save.last_worker = resume_after;
+        save.vector_version = vector_version;
+
         let saved = SavedSection {
             chunks: ByteBuf::from(encode_chunks(&section.chunks)),
             reply: ByteBuf::from(encode_reply(&section.reply)),
-            vector: ByteBuf::from(encode_replica_ids(vector)),
-            targets: ByteBuf::from(encode_replica_ids(self.repair.own_targets())),
+            vector: ByteBuf::from(encode_positions(vector_changes)),
+            targets: ByteBuf::from(encode_positions(self.repair.unmet_targets())),
             is_last: save.is_complete,
         };
-        Some(rmp_serde::to_vec(&saved).expect("bytes can be encoded"))
+        Some(rmp_serde::to_vec(&saved).expect("byte buffers always encode"))
     }
 
-    /// Merges the next section of a saved replica. Called before the first input. The changes are available from
-    /// [`Self::poll_output`].
+    /// Merges the next section of a saved replica. All sections must be restored before the node's first input. The
+    /// resulting changes are available from [`Self::poll_output`].
     ///
     /// # Errors
-    /// [`RestoreError`].
+    ///
+    /// Returns a [`RestoreError`] if the section is malformed or has timestamps in the future.
     pub fn restore_section(
         &mut self,
         now: MonoTime,
@@ -116,44 +135,56 @@ impl Node {
     ) -> Result<(), RestoreError> {
         let saved: SavedSection =
             rmp_serde::from_slice(bytes).map_err(|_| RestoreError::Malformed)?;
-        let (Ok(chunks), Ok(reply), Some(vector), Some(targets)) = (
-            decode_chunks(&saved.chunks),
-            decode_reply(&saved.reply),
-            decode_replica_ids(&saved.vector),
-            decode_replica_ids(&saved.targets),
-        ) else {
-            return Err(RestoreError::Malformed);
+        let section = Section {
+            chunks: decode_chunks(&saved.chunks).map_err(|_| RestoreError::Malformed)?,
+            reply: decode_reply(&saved.reply).map_err(|_| RestoreError::Malformed)?,
         };
-        let (ctx, logs) = (&mut self.ctx, &mut self.logs);
-        (ctx.now, ctx.wall) = (now, wall);
-        // The time for finding peers starts when the network is opened, which is after the last section (R7).
+        let vector = decode_positions(&saved.vector).ok_or(RestoreError::Malformed)?;
+        let targets = decode_positions(&saved.targets).ok_or(RestoreError::Malformed)?;
+
+        self.ctx.now = now;
+        self.ctx.wall = wall;
+        // The network only opens after the last section, so restoring must not use up the time allowed for finding
+        // peers (R7).
         self.repair.started_at = now;
-        let newest = reply.newest();
-        if newest.is_some_and(|timestamp| ctx.is_future(timestamp)) {
-            return Err(RestoreError::FutureTimestamp);
-        }
-        let section = Section { chunks, reply };
-        let merged = logs.replica.merge_section(&section);
-        logs.emit_changes(ctx);
-        merged.map_err(|_| RestoreError::Malformed)?;
-        newest
-            .into_iter()
-            .for_each(|timestamp| logs.observe_timestamp(timestamp));
-        self.workers.record_restored(section.reply.incarnations());
-        let start = restore
-            .start
+
+        self.merge_section(&section)?;
+
+        // Every saved position becomes a target, but only the first section's vector is safe to adopt.
+        let first_vector = restore
+            .first_vector
             .get_or_insert_with(|| vector.iter().copied().collect());
         if mutant::is_active("restores-last-vector") {
-            start.extend(vector.iter().copied());
+            first_vector.extend(vector.iter().copied());
         }
         self.repair
-            .raise_targets(now, logs, vector.into_iter().chain(targets));
+            .raise_targets(now, &self.logs, vector.into_iter().chain(targets));
+
         if saved.is_last {
-            for (replica_id, seq) in std::mem::take(start) {
-                logs.jump(ctx, replica_id, seq);
+            for (replica_id, seq) in std::mem::take(first_vector) {
+                self.logs.fast_forward(&mut self.ctx, replica_id, seq);
             }
         }
-        self.repair.meet_targets(now, logs);
+        self.repair.clear_reached_targets(now, &self.logs);
+        Ok(())
+    }
+
+    /// Merges a section's state into the replica, and advances the hybrid logical clock to its newest timestamp.
+    fn merge_section(&mut self, section: &Section) -> Result<(), RestoreError> {
+        let newest = section.reply.newest();
+        if newest.is_some_and(|timestamp| self.ctx.is_future(timestamp)) {
+            return Err(RestoreError::FutureTimestamp);
+        }
+
+        // Even a failed merge may have changed the replica, so notify the host before checking the result.
+        let result = self.logs.replica.merge_section(section);
+        self.logs.emit_changes(&mut self.ctx);
+        result.map_err(|_| RestoreError::Malformed)?;
+
+        if let Some(timestamp) = newest {
+            self.logs.observe_timestamp(timestamp);
+        }
+        self.workers.record_restored(section.reply.incarnations());
         Ok(())
     }
 }

@@ -1,7 +1,7 @@
-//! Tests of the node by hazard: two or three nodes in virtual time.
+//! The harness for node tests, which run a few nodes in virtual time. Each submodule covers one group of hazards.
 //!
-//! Here: the harness. Links are reliable and ordered per traffic class, and frames take a millisecond. A test can
-//! inspect frames, delay them, or cut links.
+//! Links are reliable and ordered within each traffic class, and deliver a frame in one millisecond. Tests can inspect
+//! frames, delay them, or cut links. Nodes are identified by their index in `Net::nodes`.
 
 mod budgets;
 mod cleared;
@@ -47,32 +47,37 @@ use crate::output::{FeedCommand, NewReplicaId, Output};
 use crate::phase::Phase;
 use crate::wire::Message;
 
+/// The wall clock at the start of each test, as Unix time in milliseconds.
 const EPOCH_MS: u64 = 1_764_000_000_000;
 
-/// Nodes, their links, and frames in transit.
+/// A simulated network of nodes, with a record of everything that they output.
 pub(super) struct Net {
     now_ms: u64,
     pub(super) nodes: Vec<Node>,
+    /// How far each node's wall clock is ahead of the true time.
     pub(super) offsets_ms: Vec<i64>,
+    /// The pairs of linked nodes, lower index first.
     links: Vec<(usize, usize)>,
-    /// Frames in transit by time of arrival and number: sender, receiver, bytes.
+    /// Frames in transit as `(sender, receiver, bytes)`, keyed by arrival time and send order.
     frames: BTreeMap<(u64, u64), (usize, usize, Bytes)>,
     frames_sent: u64,
     paused: Option<usize>,
-    /// Additional delay of a traffic class from one node to another, in milliseconds.
+    /// Extra latency in milliseconds, by sender, receiver and traffic class.
     pub(super) slow_ms: BTreeMap<(usize, usize, Class), u64>,
     pub(super) mesh_events: Vec<Vec<MeshEvent>>,
+    /// Every message sent so far, as `(sender, receiver, message)`.
     pub(super) sent: Vec<(usize, usize, Message)>,
     pub(super) new_replica_ids: Vec<Vec<NewReplicaId>>,
     pub(super) commands: Vec<Vec<FeedCommand>>,
-    /// Changes for the read index of each node.
+    /// The replica changes that each node output.
     pub(super) changes: Vec<Vec<Change>>,
-    /// Pending prompts by the node whose host received them, their writer and their worker.
+    /// The latest pending prompts, keyed by receiving node, writer and worker.
     pending: BTreeMap<(usize, ReplicaId, WorkerId), PendingHashes>,
-    /// The changes of named registers that any host has received.
+    /// The named register updates that any node output.
     registers: Vec<crate::input::Register>,
+    /// The links that nodes asked to close, which are cut on the next tick.
     closed: Vec<(usize, ReplicaId)>,
-    /// Most bytes that one turn of a node encoded, per traffic class. A frame for several peers counts once.
+    /// The most bytes that any node encoded in one turn, per traffic class. A frame sent to several peers counts once.
     pub(super) turn_bytes: BTreeMap<Class, usize>,
 }
 
@@ -98,7 +103,7 @@ pub(super) fn keyspace() -> Arc<Keyspace> {
 }
 
 impl Net {
-    /// Creates nodes without links. Their replica IDs grow in order.
+    /// Creates unlinked nodes with ascending replica IDs.
     pub(super) fn new(names: &[&str]) -> Self {
         let mut net = Self {
             now_ms: 0,
@@ -130,16 +135,19 @@ impl Net {
         Self::mesh_of(names, Sizes::default())
     }
 
+    /// Like [`Self::mesh`], with custom limits.
     pub(super) fn mesh_of(names: &[&str], sizes: Sizes) -> Self {
         let mut net = Self::new(&[]);
         for name in names {
             net.add(config(name), sizes);
         }
+
         for other in 1..names.len() {
             for one in 0..other {
                 net.link(one, other);
             }
         }
+
         net.run(3_000);
         assert!(
             net.nodes.iter().all(|node| node.phase() == Phase::Clean),
@@ -153,24 +161,19 @@ impl Net {
         self.add(config(name), Sizes::default())
     }
 
+    /// Adds an unlinked node with a custom configuration, and returns its index.
     pub(super) fn add(&mut self, config: NodeConfig, sizes: Sizes) -> usize {
         let nth = self.nodes.len();
-        let (now, wall) = (
-            MonoTime::from_ms(self.now_ms),
-            WallMs(EPOCH_MS + self.now_ms),
-        );
-        let mut node = Node::new(
-            config,
-            ReplicaId::new(wall.0 + nth as u64, 7),
-            nth as u64,
-            now,
-            wall,
-        );
+        let wall = WallMs(EPOCH_MS + self.now_ms);
+        let replica_id = ReplicaId::new(wall.0 + nth as u64, 7);
+        let seed = nth as u64;
+
+        let mut node = Node::new(config, replica_id, seed, self.now(), wall);
         node.set_sizes(sizes);
         self.push(node)
     }
 
-    /// Adds a copy of a running node, without links: a cloned machine.
+    /// Simulates a cloned machine by adding an unlinked copy of a running node.
     pub(super) fn copy(&mut self, nth: usize) -> usize {
         self.push(self.nodes[nth].clone())
     }
@@ -195,22 +198,27 @@ impl Net {
         WallMs((EPOCH_MS + self.now_ms).saturating_add_signed(self.offsets_ms[nth]))
     }
 
+    /// Passes an input to a node and processes the resulting outputs.
     pub(super) fn input(&mut self, nth: usize, input: Input) {
-        let (now, wall) = (MonoTime::from_ms(self.now_ms), self.wall(nth));
+        let now = self.now();
+        let wall = self.wall(nth);
         self.nodes[nth].handle(now, wall, input);
         self.collect(nth);
     }
 
+    /// Drains a node's outputs, and carries out or records each one.
     fn collect(&mut self, nth: usize) {
-        let (mut encoded, mut last) = (BTreeMap::<Class, usize>::new(), Bytes::new());
+        let mut encoded = BTreeMap::<Class, usize>::new();
+        let mut previous_frame = Bytes::new();
+
         while let Some(output) = self.nodes[nth].poll_output() {
             match output {
                 Output::Send { to, class, bytes } => {
-                    if bytes.as_ptr() != last.as_ptr() {
+                    if bytes.as_ptr() != previous_frame.as_ptr() {
                         *encoded.entry(class).or_default() += bytes.len();
                     }
                     self.carry(nth, to, class, &bytes);
-                    last = bytes;
+                    previous_frame = bytes;
                 }
                 Output::Close { peer } => self.closed.push((nth, peer)),
                 Output::MeshEvent(event) => self.mesh_events[nth].push(event),
@@ -226,22 +234,27 @@ impl Net {
                 } => _ = self.pending.insert((nth, replica_id, worker), hashes),
             }
         }
+
         for (class, bytes) in encoded {
-            let most = self.turn_bytes.entry(class).or_default();
-            *most = bytes.max(*most);
+            let peak = self.turn_bytes.entry(class).or_default();
+            *peak = bytes.max(*peak);
         }
     }
 
+    /// Gives a node a new replica ID and reconnects its links, as the real driver would.
     fn adopt_replica_id(&mut self, nth: usize, why: NewReplicaId, after_ms: u64) {
         self.new_replica_ids[nth].push(why);
         let others: Vec<usize> = (0..self.nodes.len())
             .filter(|other| self.is_linked(nth, *other))
             .collect();
         others.iter().for_each(|other| self.cut(nth, *other));
-        let (now, wall) = (MonoTime::from_ms(self.now_ms), self.wall(nth));
+
+        let now = self.now();
+        let wall = self.wall(nth);
         let replica_id = ReplicaId::new(wall.0.max(after_ms + 1), 8);
         self.nodes[nth].adopt_replica_id(replica_id, now, wall);
         self.collect(nth);
+
         others.iter().for_each(|other| self.link(nth, *other));
     }
 
@@ -255,6 +268,7 @@ impl Net {
         self.links.contains(&(one.min(other), one.max(other)))
     }
 
+    /// Schedules a frame for delivery, or drops it if the two nodes are not linked.
     fn carry(&mut self, from: usize, to: ReplicaId, class: Class, bytes: &Bytes) {
         let message = Message::decode(bytes).expect("nodes write what they can read");
         if let Some(to) = self.nth(to).filter(|to| self.is_linked(from, *to)) {
@@ -268,7 +282,7 @@ impl Net {
         }
     }
 
-    /// Delivers a frame that the sender did not create itself.
+    /// Delivers a handcrafted message as if node `from` had sent it.
     pub(super) fn deliver(&mut self, from: usize, to: usize, message: &Message) {
         let from = self.replica_id(from);
         self.input(
@@ -297,7 +311,7 @@ impl Net {
         self.input(other, Input::Link(Link::Down(self.replica_id(one))));
     }
 
-    /// Stops a node. Its peers detect this when the test cuts the links.
+    /// Silently drops all traffic to and from a node. No node is notified until the test cuts the links.
     pub(super) fn freeze(&mut self, nth: usize) {
         self.links
             .retain(|(one, other)| *one != nth && *other != nth);
@@ -305,20 +319,20 @@ impl Net {
             .retain(|_, (from, to, _)| *from != nth && *to != nth);
     }
 
-    /// Runs while a node is suspended. It receives the waiting frames afterwards.
+    /// Advances time while one node is suspended. Frames for that node are delivered after it resumes.
     pub(super) fn pause(&mut self, nth: usize, ms: u64) {
         self.paused = Some(nth);
         self.run(ms);
         self.paused = None;
     }
 
-    /// Runs until a condition holds.
-    pub(super) fn run_until(&mut self, most_ms: u64, is_reached: impl Fn(&Self) -> bool) -> u64 {
+    /// Advances time until a condition holds, and returns the elapsed milliseconds. Panics on timeout.
+    pub(super) fn run_until(&mut self, timeout_ms: u64, is_reached: impl Fn(&Self) -> bool) -> u64 {
         let start_ms = self.now_ms;
         while !is_reached(self) {
             assert!(
-                self.now_ms < start_ms + most_ms,
-                "not reached within {most_ms} ms"
+                self.now_ms < start_ms + timeout_ms,
+                "not reached within {timeout_ms} ms"
             );
             self.run(1);
         }
@@ -331,10 +345,12 @@ impl Net {
         self.frames.remove(&key)
     }
 
+    /// Advances time in one-millisecond ticks, delivering frames and firing timers.
     pub(super) fn run(&mut self, ms: u64) {
         for _ in 0..ms {
             self.now_ms += 1;
-            // A closing side still sends the frames that it queued before.
+
+            // Links close at the end of the tick, so that frames queued before the close still arrive.
             let closed = std::mem::take(&mut self.closed);
             while let Some((from, to, bytes)) = self.take_due_frame() {
                 self.input(
@@ -345,6 +361,7 @@ impl Net {
                     },
                 );
             }
+
             for nth in 0..self.nodes.len() {
                 while self.paused != Some(nth)
                     && self.nodes[nth]
@@ -354,6 +371,7 @@ impl Net {
                     self.input(nth, Input::Elapsed);
                 }
             }
+
             for (nth, peer) in closed {
                 if let Some(other) = self.nth(peer).filter(|other| self.is_linked(nth, *other)) {
                     self.cut(nth, other);
@@ -362,7 +380,7 @@ impl Net {
         }
     }
 
-    /// The test's worker answers a probe of a node.
+    /// Tells a node that the test worker responded to a probe with the boot ID `text`.
     pub(super) fn probe(&mut self, nth: usize, text: &str) {
         let started_at = self.incarnation(nth);
         let probed = Local::Probed {
@@ -374,7 +392,7 @@ impl Net {
         self.input(nth, Input::Local(probed));
     }
 
-    /// Adds a worker with an event endpoint to the configuration of a node, or removes it.
+    /// Adds a worker with a KV event endpoint to a node's worker list, or removes it.
     pub(super) fn list_with_events(&mut self, nth: usize, worker: WorkerId, is_listed: bool) {
         self.input(
             nth,
@@ -397,6 +415,7 @@ impl Net {
         record.map_or_else(Incarnation::unknown, |record| record.incarnation.clone())
     }
 
+    /// Makes a node publish a placement of `chain` on the test worker.
     pub(super) fn place(&mut self, nth: usize, chain: impl IntoIterator<Item = u64>) {
         let incarnation = self.incarnation(nth);
         let chain: Vec<BlockHash> = chain.into_iter().map(BlockHash).collect();
@@ -410,14 +429,15 @@ impl Net {
         self.input(nth, Input::Local(place));
     }
 
-    /// Returns the ops that a node has applied from the log of another one.
-    pub(super) fn seq(&self, nth: usize, of: usize) -> u64 {
-        self.nodes[nth].vector().seq(self.replica_id(of))
+    /// Returns how many ops node `nth` has applied from the log of node `writer`.
+    pub(super) fn seq(&self, nth: usize, writer: usize) -> u64 {
+        self.nodes[nth].vector().seq(self.replica_id(writer))
     }
 
     /// Returns whether two nodes are clean with equal vectors and states.
     pub(super) fn is_equal(&self, one: usize, other: usize) -> bool {
-        let (one, other) = (&self.nodes[one], &self.nodes[other]);
+        let one = &self.nodes[one];
+        let other = &self.nodes[other];
         one.phase() == Phase::Clean
             && other.phase() == Phase::Clean
             && one.vector().hash() == other.vector().hash()
@@ -432,6 +452,7 @@ impl Net {
         self.nodes[nth].replica().counts().blocks
     }
 
+    /// Returns how many of a node's mesh events match a predicate.
     pub(super) fn count(&self, nth: usize, is_counted: impl Fn(&MeshEvent) -> bool) -> usize {
         self.mesh_events[nth]
             .iter()

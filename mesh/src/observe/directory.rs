@@ -1,7 +1,9 @@
-//! Gateways that this node or its peers have received reports about, by name, so that an unreachable gateway stays
-//! visible.
+//! [`Directory`]: every gateway that this node has heard of, so that unreachable gateways stay visible in status
+//! displays.
 //!
-//! Upholds I9: a gateway is removed after some time without reports.
+//! The node hears of a gateway either directly, through its periodic *exchange* messages, or second-hand, through other
+//! gateways' summaries. Entries are keyed by name, because a gateway gets a new replica ID whenever it restarts. They
+//! expire after a while and are limited in number (I9).
 
 use std::collections::BTreeMap;
 
@@ -12,26 +14,28 @@ use crate::limits::{GATEWAYS_MAX, GONE_MAX, GONE_MS};
 use crate::members::Members;
 use crate::observe::summary::PeerSeen;
 
-/// Reports with a smaller difference between their times describe the same exchange, in milliseconds. Each report adds
-/// the delay of its link, and reports circulate, so a gateway that is gone would otherwise never grow old.
-const SAME_MS: i64 = 500;
+/// Two sightings less than this many milliseconds apart are assumed to be the same one.
+///
+/// Each time a sighting is relayed, network latency makes it look slightly more recent. Without this margin, sightings
+/// circulating between gateways would keep a dead gateway's entry from ageing.
+const SAME_SIGHTING_MS: i64 = 500;
 
-/// A gateway.
+/// A directory entry.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct KnownGateway {
-    /// Its current replica ID; `None` if only other gateways reported it.
+    /// The gateway's current replica ID, or `None` if it is only known second-hand.
     pub(crate) replica_id: Option<ReplicaId>,
-    /// Monotonic time of its last exchange, received directly or by another gateway, in milliseconds. It is negative if
-    /// that was before this process started.
-    seen_ms: i64,
-    /// Whether it shut down gracefully.
-    pub(crate) left: bool,
+    /// When any gateway last heard from this one, on the local monotonic clock. Negative if that was before this
+    /// process started.
+    seen_at_ms: i64,
+    /// Whether the gateway shut down gracefully.
+    pub(crate) has_left: bool,
 }
 
 impl KnownGateway {
-    /// Returns the milliseconds since its last exchange.
+    /// Returns how long ago the gateway was last seen.
     pub(crate) fn age_ms(&self, now: MonoTime) -> u64 {
-        u64::try_from(signed_ms(now) - self.seen_ms).unwrap_or(0)
+        u64::try_from(signed_ms(now) - self.seen_at_ms).unwrap_or(0)
     }
 }
 
@@ -39,79 +43,90 @@ const fn signed_ms(time: MonoTime) -> i64 {
     (time.us / 1_000).cast_signed()
 }
 
-/// All gateways without this one.
+/// The known gateways, by name.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Directory {
     entries: BTreeMap<GatewayName, KnownGateway>,
 }
 
 impl Directory {
-    /// Records an exchange that `members` has seen. A name stands for its newest replica ID that stays in the mesh.
-    /// That can be an earlier one: two gateways shared the name, or the gateway restarted with an earlier clock.
+    /// Records a direct sighting of a peer, after its exchange was stored in `members`.
     pub(crate) fn on_exchange(&mut self, now: MonoTime, members: &Members, from: ReplicaId) {
         let Some(name) = members.get(from).and_then(|peer| peer.name.as_ref()) else {
             return;
         };
-        let stays = |replica_id| {
-            let last = members.get(replica_id).and_then(|peer| peer.last);
-            last.is_some_and(|last| !last.leaves)
-        };
-        let known = self.entries.get(name).and_then(|entry| entry.replica_id);
-        if known.is_none_or(|known| (stays(from), from) >= (stays(known), known)) {
-            let entry = KnownGateway {
-                replica_id: Some(from),
-                seen_ms: signed_ms(now),
-                left: !stays(from),
-            };
-            self.insert(name.clone(), entry);
+        let is_sender_active = is_active(members, from);
+
+        // If several replica IDs have this name, prefer an active one, and then the newest. The active one can be the
+        // older one if two gateways shared the name, or if the gateway restarted with an earlier clock.
+        if let Some(current) = self.entries.get(name).and_then(|entry| entry.replica_id)
+            && (is_active(members, current), current) > (is_sender_active, from)
+        {
+            return;
         }
+
+        let entry = KnownGateway {
+            replica_id: Some(from),
+            seen_at_ms: signed_ms(now),
+            has_left: !is_sender_active,
+        };
+        self.insert(name.clone(), entry);
     }
 
-    /// Records what a peer reports about another gateway.
-    pub(crate) fn on_report(&mut self, now: MonoTime, seen: &PeerSeen) {
-        let Some(age_ms) = seen.last_seen_ms.filter(|ms| *ms < GONE_MS) else {
+    /// Records a second-hand sighting from a peer's summary.
+    pub(crate) fn on_report(&mut self, now: MonoTime, report: &PeerSeen) {
+        let Some(age_ms) = report.last_seen_ms else {
             return;
         };
-        let seen_ms = signed_ms(now) - age_ms.cast_signed();
-        match self.entries.get_mut(seen.name.as_str()) {
-            Some(entry) if seen_ms > entry.seen_ms + SAME_MS => {
-                (entry.seen_ms, entry.left) = (seen_ms, seen.left)
-            }
-            Some(entry) => entry.left |= seen.left && seen_ms + SAME_MS > entry.seen_ms,
-            None => {
-                let name =
-                    GatewayName::new(&seen.name).expect("a valid summary contains valid names");
-                self.insert(
-                    name,
-                    KnownGateway {
-                        replica_id: None,
-                        seen_ms,
-                        left: seen.left,
-                    },
-                );
-            }
+        if age_ms >= GONE_MS {
+            return;
+        }
+        let seen_at_ms = signed_ms(now) - age_ms.cast_signed();
+
+        let Some(entry) = self.entries.get_mut(report.name.as_str()) else {
+            let name = GatewayName::new(&report.name).expect("summaries are validated first");
+            let entry = KnownGateway {
+                replica_id: None,
+                seen_at_ms,
+                has_left: report.left,
+            };
+            return self.insert(name, entry);
+        };
+
+        let newer_by_ms = seen_at_ms - entry.seen_at_ms;
+        if newer_by_ms > SAME_SIGHTING_MS {
+            entry.seen_at_ms = seen_at_ms;
+            entry.has_left = report.left;
+        } else if newer_by_ms > -SAME_SIGHTING_MS {
+            // We already know this sighting, but the peer may have seen a shutdown announcement that we missed.
+            entry.has_left |= report.left;
         }
     }
 
-    /// Records that a replica ID is no longer a member.
+    /// Marks the gateway with this replica ID as having left the mesh.
     pub(crate) fn set_left(&mut self, replica_id: ReplicaId) {
         for entry in self.entries.values_mut() {
-            entry.left |= entry.replica_id == Some(replica_id);
+            if entry.replica_id == Some(replica_id) {
+                entry.has_left = true;
+            }
         }
     }
 
+    /// Adds or replaces an entry, and evicts the least recently seen one if the directory is full.
     fn insert(&mut self, name: GatewayName, entry: KnownGateway) {
         self.entries.insert(name, entry);
-        // Each rolling update of a Deployment brings new names. The old ones must not keep them out.
-        if self.entries.len() > GATEWAYS_MAX + GONE_MAX
-            && let Some((oldest, _)) = self.entries.iter().min_by_key(|(_, it)| it.seen_ms)
-        {
-            let oldest = oldest.clone();
-            self.entries.remove(&oldest);
+        if self.entries.len() <= GATEWAYS_MAX + GONE_MAX {
+            return;
+        }
+
+        // Every rolling update of a Kubernetes Deployment creates new names, which old entries must not crowd out.
+        let oldest = self.iter().min_by_key(|(_, entry)| entry.seen_at_ms);
+        if let Some((name, _)) = oldest {
+            self.entries.remove(&name.clone());
         }
     }
 
-    /// Removes gateways after some time without reports.
+    /// Removes the gateways that have not been seen for [`GONE_MS`].
     pub(crate) fn trim(&mut self, now: MonoTime) {
         self.entries.retain(|_, entry| entry.age_ms(now) < GONE_MS);
     }
@@ -120,15 +135,22 @@ impl Directory {
         self.entries.iter()
     }
 
-    /// Returns the name and entry of a replica ID.
-    pub(crate) fn of_replica_id(
-        &self,
-        replica_id: ReplicaId,
-    ) -> Option<(&GatewayName, &KnownGateway)> {
-        self.entries
-            .iter()
+    /// Returns the current replica ID of each gateway that was seen directly.
+    pub(crate) fn replica_ids(&self) -> impl Iterator<Item = ReplicaId> {
+        self.entries.values().filter_map(|entry| entry.replica_id)
+    }
+
+    /// Finds the gateway that currently has `replica_id`.
+    pub(crate) fn find(&self, replica_id: ReplicaId) -> Option<(&GatewayName, &KnownGateway)> {
+        self.iter()
             .find(|(_, entry)| entry.replica_id == Some(replica_id))
     }
+}
+
+/// Returns whether a replica ID belongs to a connected peer that is not shutting down.
+fn is_active(members: &Members, replica_id: ReplicaId) -> bool {
+    let last_exchange = members.get(replica_id).and_then(|peer| peer.last_exchange);
+    last_exchange.is_some_and(|exchange| !exchange.is_leaving)
 }
 
 #[cfg(test)]

@@ -1,10 +1,11 @@
-//! Exchange of summaries: sending the own one to all peers once a second, and storing those of the peers.
+//! [`Observer`]: sends this gateway's summary to all peers, and stores the summaries that they send.
 //!
-//! A summary is also sent shortly after links or the phase have changed. It describes 32 workers,
-//! in round robin. Workers and routing statistics are omitted while they do not change, so that the summary of an
-//! idle gateway shares one datagram with its exchange. A full one takes about 2 kB.
+//! A *summary* holds a gateway's statistics for dashboards. It is sent once a second, and soon after a link, the
+//! replica's phase or a KV event feed changes state. A lost or wrong summary never affects the replicated state.
 //!
-//! A lost or wrong summary changes what operators see and nothing else.
+//! Each summary has rows for up to 32 workers, chosen round robin. A *round* is the time it takes to cover them all.
+//! Worker rows and routing statistics are omitted while they are unchanged, so that an idle gateway's heartbeat fits in
+//! one datagram. A full summary is about 2 kB.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -16,7 +17,7 @@ use crate::class::Class;
 use crate::context::Context;
 use crate::input::{MonoTime, RoutingStats};
 use crate::limits::{
-    FEED_SEEN_MS, MAINTENANCE_MS, STORED_BATCHES_MAX, SUMMARY_BATCHES_MAX, SUMMARY_FEEDS,
+    FEED_ROW_TTL_MS, MAINTENANCE_MS, STORED_BATCHES_MAX, SUMMARY_BATCHES_MAX, SUMMARY_FEEDS,
     SUMMARY_MS, SUMMARY_WORKERS,
 };
 use crate::log::Logs;
@@ -25,7 +26,13 @@ use crate::observe::rows::Rows;
 use crate::observe::summary::{FeedSeen, Summary, WorkerSeen};
 use crate::wire::Message;
 
-/// The last summary of a peer, and the workers and feeds of earlier ones.
+/// A worker row expires after this many rounds without an update, because the peer must have removed the worker.
+const ROW_TTL_ROUNDS: u64 = 2;
+/// Worker rows are sent for this many rounds after a change. By then, peers have every current row and have expired the
+/// others.
+const RESEND_ROUNDS: u64 = ROW_TTL_ROUNDS + 1;
+
+/// A peer's latest summary, with the worker and feed rows accumulated from its recent summaries.
 #[derive(Clone, Debug)]
 pub(crate) struct Received {
     pub(crate) at: MonoTime,
@@ -34,209 +41,254 @@ pub(crate) struct Received {
     pub(crate) feeds: Rows<FeedSeen>,
 }
 
-/// Summaries of a node and its peers.
+impl Received {
+    fn new(now: MonoTime) -> Self {
+        Self {
+            at: now,
+            summary: Arc::default(),
+            workers: Rows::default(),
+            feeds: Rows::default(),
+        }
+    }
+
+    /// Returns the state after the peer's next summary, filling in whatever that summary omits.
+    fn updated(mut self, now: MonoTime, mut summary: Summary) -> Self {
+        self.take_worker_rows(now, &mut summary);
+        self.take_feed_rows(now, &mut summary);
+
+        if std::mem::take(&mut summary.has_same_routing) {
+            summary.routing = Arc::unwrap_or_clone(self.summary).routing;
+        } else if let Some(new) = &mut summary.routing
+            && let Some(old) = &self.summary.routing
+        {
+            // Each result batch is sent only once, so carry over the most recent ones.
+            new.batches.splice(..0, old.batches.iter().cloned());
+            keep_last(&mut new.batches, STORED_BATCHES_MAX);
+        }
+
+        self.at = now;
+        self.summary = Arc::new(summary);
+        self
+    }
+
+    /// Moves the worker rows out of a new summary, and expires old ones.
+    fn take_worker_rows(&mut self, now: MonoTime, summary: &mut Summary) {
+        // A peer omits its workers while they are unchanged, so the stored rows have not aged.
+        if summary.workers.is_empty() && summary.replica.workers > 0 {
+            self.workers.postpone(now.since_ms(self.at));
+        }
+
+        // Measure age as of the previous summary, so that rows do not all expire the moment an unreachable peer
+        // returns.
+        self.workers
+            .expire(self.at, ROW_TTL_ROUNDS * round_ms(summary));
+
+        // One round of rows supersedes all older ones.
+        let rows_per_round = (summary.replica.workers as usize).min(WORKERS_MAX) + SUMMARY_WORKERS;
+        let rows = std::mem::take(&mut summary.workers);
+        self.workers.push(now, rows, rows_per_round);
+    }
+
+    /// Moves the feed rows out of a new summary, and expires old ones.
+    fn take_feed_rows(&mut self, now: MonoTime, summary: &mut Summary) {
+        let rows = std::mem::take(&mut summary.feeds);
+
+        let is_complete_list = rows.len() < SUMMARY_FEEDS;
+        if is_complete_list {
+            self.feeds.clear();
+        } else {
+            self.feeds.expire(now, FEED_ROW_TTL_MS);
+        }
+        self.feeds.push(now, rows, WORKERS_MAX + SUMMARY_FEEDS);
+    }
+}
+
+/// The state for sending and receiving summaries.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Observer {
     pub(crate) directory: Directory,
     pub(crate) received: BTreeMap<ReplicaId, Received>,
-    /// Last routing statistics of the host.
+    /// The host's latest routing statistics.
     pub(crate) routing: Option<RoutingStats>,
-    /// Time of the next summary without changes.
-    summary_at: MonoTime,
-    /// Whether links, the phase or feeds changed since the last summary, so that the next one is sent earlier.
+    /// When the next regular summary is due.
+    next_summary_at: MonoTime,
+    /// Whether a link, the phase or a feed changed since the last summary. If so, the next one is sent early and in
+    /// full.
     pub(crate) has_changes: bool,
-    last_at: MonoTime,
-    /// The last worker of the previous summary.
+    last_sent_at: MonoTime,
+    /// The last worker in the previous summary, after which the round robin continues.
     last_worker: Option<WorkerId>,
-    /// Time of the last summaries that covered all feeds.
-    all_feeds_at: MonoTime,
-    /// Routing statistics of the last summary.
+    /// When all pages of feed rows were last sent.
+    all_feeds_sent_at: MonoTime,
+    /// The routing statistics that peers already have.
     sent_routing: Option<RoutingStats>,
-    /// Digest of the last summary.
+    /// The replica digest in the previous summary.
     sent_digest: Option<String>,
-    /// Time of the last summary with another digest or other recipients.
-    changed_at: MonoTime,
+    /// When the worker rows may last have changed or gained a new recipient.
+    workers_changed_at: MonoTime,
 }
 
 impl Observer {
-    /// Returns whether a summary is due. Changes in a mesh and their recipients both grow with its size, so large
-    /// meshes send more of them together.
-    pub(crate) fn is_due(&self, now: MonoTime, groups: u64) -> bool {
-        self.summary_at <= now
-            || (self.has_changes && now >= self.last_at.plus_ms(MAINTENANCE_MS * groups * groups))
+    /// Returns whether a summary is due. `size_factor` is proportional to the number of peers.
+    pub(crate) fn is_due(&self, now: MonoTime, size_factor: u64) -> bool {
+        // A larger mesh has both more changes and more recipients, so the batching delay grows quadratically.
+        let batching_ms = MAINTENANCE_MS * size_factor * size_factor;
+        self.next_summary_at <= now
+            || (self.has_changes && now >= self.last_sent_at.plus_ms(batching_ms))
     }
 
-    /// Sends the summary, in several frames if there are many feeds.
+    /// Sends a summary to `peers`, in several frames if there are many feeds, and schedules the next one.
+    ///
+    /// A node whose state is not changing passes its next `heartbeat`, which is used instead of the regular period.
     pub(crate) fn send(
         &mut self,
         ctx: &mut Context,
         logs: &Logs,
         mut summary: Summary,
-        to: &[ReplicaId],
+        peers: &[ReplicaId],
         heartbeat: Option<MonoTime>,
     ) {
-        self.summary_at = heartbeat.unwrap_or_else(|| ctx.jittered(SUMMARY_MS));
-        self.omit_unchanged(ctx.now, &mut summary);
-        (self.last_at, self.has_changes) = (ctx.now, false);
-        if to.is_empty() {
+        self.next_summary_at = heartbeat.unwrap_or_else(|| ctx.jittered_deadline(SUMMARY_MS));
+        self.detect_worker_changes(ctx.now, &summary);
+        self.omit_sent_routing(&mut summary);
+        self.last_sent_at = ctx.now;
+        self.has_changes = false;
+        if peers.is_empty() {
             return;
         }
-        // After this time, peers have all rows, and those of removed workers have expired.
-        if ctx.now.since_ms(self.changed_at) <= 3 * round_ms(&summary) {
-            summary.workers = self.next_workers(logs);
+
+        if ctx.now.since_ms(self.workers_changed_at) <= RESEND_ROUNDS * round_ms(&summary) {
+            summary.workers = self.next_worker_rows(logs);
         }
-        for feeds in self.pages(ctx.now, std::mem::take(&mut summary.feeds)) {
-            summary.feeds = feeds;
-            let bytes = Message::Summary(Box::new(summary.clone())).encode();
-            to.iter()
-                .for_each(|peer| ctx.send_frame(*peer, Class::Control, bytes.clone()));
+
+        let feeds = std::mem::take(&mut summary.feeds);
+        for page in self.paginate_feeds(ctx.now, feeds) {
+            summary.feeds = page;
+            let frame = Message::Summary(Box::new(summary.clone())).encode();
+            for peer in peers {
+                ctx.send_frame(*peer, Class::Control, frame.clone());
+            }
+
+            // Only the first frame carries the worker rows and routing statistics.
             summary.workers.clear();
-            summary.has_same_routing |= summary.routing.take().is_some();
+            if summary.routing.take().is_some() {
+                summary.has_same_routing = true;
+            }
         }
     }
 
-    /// Compares a summary with the previous one. A new peer sets `has_changes`, and so receives everything.
-    fn omit_unchanged(&mut self, now: MonoTime, summary: &mut Summary) {
+    /// Records whether peers may need new worker rows. Without a digest to compare, assumes that they do.
+    fn detect_worker_changes(&mut self, now: MonoTime, summary: &Summary) {
         if self.has_changes || summary.digest.is_none() || summary.digest != self.sent_digest {
             self.sent_digest.clone_from(&summary.digest);
-            self.changed_at = now;
-        }
-        if self.has_changes || summary.routing != self.sent_routing {
-            let sent = std::mem::replace(&mut self.sent_routing, summary.routing.clone());
-            let sent_seq = sent.and_then(|it| Some(it.batches.last()?.seq));
-            if let Some(RoutingStats { batches, .. }) = &mut summary.routing {
-                batches.retain(|it| Some(it.seq) > sent_seq);
-                keep_last(batches, SUMMARY_BATCHES_MAX);
-            }
-        } else {
-            (summary.routing, summary.has_same_routing) = (None, true);
+            self.workers_changed_at = now;
         }
     }
 
-    /// Splits feeds into pages. All pages are sent once a second; summaries in between contain the latest changes. A
-    /// page that is not full shows that there are no other feeds.
-    fn pages(&mut self, now: MonoTime, feeds: Vec<FeedSeen>) -> Vec<Vec<FeedSeen>> {
+    /// Removes the routing statistics that peers already have from an outgoing summary.
+    fn omit_sent_routing(&mut self, summary: &mut Summary) {
+        // A new peer sets `has_changes`, so it always receives the statistics.
+        if !self.has_changes && summary.routing == self.sent_routing {
+            summary.routing = None;
+            summary.has_same_routing = true;
+            return;
+        }
+
+        // Send each result batch only once.
+        let previous = std::mem::replace(&mut self.sent_routing, summary.routing.clone());
+        let last_sent_seq = previous.and_then(|stats| Some(stats.batches.last()?.seq));
+        if let Some(RoutingStats { batches, .. }) = &mut summary.routing {
+            batches.retain(|batch| last_sent_seq.is_none_or(|sent| batch.seq > sent));
+            keep_last(batches, SUMMARY_BATCHES_MAX);
+        }
+    }
+
+    /// Splits feed rows, given with the most recently changed first, into the pages to send now.
+    ///
+    /// Regular summaries include all pages. A summary that follows soon after another includes only the first page.
+    fn paginate_feeds(&mut self, now: MonoTime, feeds: Vec<FeedSeen>) -> Vec<Vec<FeedSeen>> {
         if feeds.len() < SUMMARY_FEEDS {
             return vec![feeds];
         }
-        let sends_all = now.since_ms(self.all_feeds_at) >= SUMMARY_MS / 2;
-        let pages = if sends_all {
-            feeds.len().div_ceil(SUMMARY_FEEDS)
-        } else {
-            1
-        };
-        if sends_all {
-            self.all_feeds_at = now;
-        }
-        let page = |nth: usize| {
-            feeds
-                .iter()
-                .cycle()
-                .skip(nth * SUMMARY_FEEDS)
-                .take(SUMMARY_FEEDS)
-                .cloned()
-                .collect()
-        };
-        (0..pages).map(page).collect()
-    }
 
-    /// Returns the next workers in turn.
-    fn next_workers(&mut self, logs: &Logs) -> Vec<WorkerSeen> {
-        let after = self.last_worker.take();
-        let ids = |after| logs.replica.workers_after(after).map(|(id, ..)| id);
-        let mut next: Vec<WorkerId> = ids(after.as_ref()).take(SUMMARY_WORKERS).cloned().collect();
-        if let Some(after) = &after {
-            let missing = SUMMARY_WORKERS - next.len();
-            next.extend(
-                ids(None)
-                    .take_while(|id| *id <= after)
-                    .take(missing)
-                    .cloned(),
-            );
+        let mut page_count = 1;
+        if now.since_ms(self.all_feeds_sent_at) >= SUMMARY_MS / 2 {
+            page_count = feeds.len().div_ceil(SUMMARY_FEEDS);
+            self.all_feeds_sent_at = now;
         }
-        self.last_worker = next.last().cloned();
-        next.iter()
-            .filter_map(|worker| worker_seen(logs, worker))
+
+        // Receivers take a partial page to be the complete list, so fill the last page by wrapping around.
+        let mut rows = feeds.iter().cycle();
+        (0..page_count)
+            .map(|_| rows.by_ref().take(SUMMARY_FEEDS).cloned().collect())
             .collect()
     }
 
-    /// Stores the summary of a peer. Returns `false` if it is invalid.
-    pub(crate) fn on_summary(
-        &mut self,
-        now: MonoTime,
-        from: ReplicaId,
-        mut summary: Summary,
-    ) -> bool {
+    /// Returns rows for the next [`SUMMARY_WORKERS`] workers in round-robin order.
+    fn next_worker_rows(&mut self, logs: &Logs) -> Vec<WorkerSeen> {
+        let cursor = self.last_worker.take();
+        let workers_after = |after| logs.replica.workers_after(after).map(|(worker, ..)| worker);
+        let mut workers: Vec<WorkerId> = workers_after(cursor.as_ref())
+            .take(SUMMARY_WORKERS)
+            .cloned()
+            .collect();
+
+        // Wrap around to the start, without repeating a worker.
+        if let Some(cursor) = &cursor {
+            let wrapped = workers_after(None).take_while(|worker| *worker <= cursor);
+            workers.extend(wrapped.take(SUMMARY_WORKERS - workers.len()).cloned());
+        }
+
+        self.last_worker = workers.last().cloned();
+        workers
+            .iter()
+            .filter_map(|worker| summarize_worker(logs, worker))
+            .collect()
+    }
+
+    /// Stores a peer's summary, and adds the gateways that it mentions to the directory. Returns `false` if the summary
+    /// is invalid.
+    pub(crate) fn on_summary(&mut self, now: MonoTime, from: ReplicaId, summary: Summary) -> bool {
         if !summary.is_valid() {
             return false;
         }
-        summary
-            .peers
-            .iter()
-            .for_each(|seen| self.directory.on_report(now, seen));
-        let before = self.received.remove(&from);
-        let last_at = before.as_ref().map_or(now, |before| before.at);
-        let (previous, mut workers, mut feeds) = before
-            .map(|before| (before.summary, before.workers, before.feeds))
-            .unwrap_or_default();
-        if summary.workers.is_empty() && summary.replica.workers > 0 {
-            // The rows have not changed since the previous summary, so they have not become older.
-            workers.postpone(now.since_ms(last_at));
+
+        for report in &summary.peers {
+            self.directory.on_report(now, report);
         }
-        if std::mem::take(&mut summary.has_same_routing) {
-            summary.routing = Arc::unwrap_or_clone(previous).routing;
-        } else if let Some((new, old)) = summary.routing.as_mut().zip(previous.routing.as_ref()) {
-            new.batches.splice(..0, old.batches.iter().cloned());
-            keep_last(&mut new.batches, STORED_BATCHES_MAX);
-        }
-        // Summaries cover all workers in turn. The peer no longer has a worker that two rounds do not mention.
-        workers.expire(last_at, 2 * round_ms(&summary));
-        if summary.feeds.len() < SUMMARY_FEEDS {
-            feeds.clear();
-        } else {
-            feeds.expire(now, FEED_SEEN_MS);
-        }
-        let page = std::mem::take(&mut summary.feeds);
-        feeds.push(now, page, WORKERS_MAX + SUMMARY_FEEDS);
-        // The rows of one round replace all earlier ones.
-        let round = (summary.replica.workers as usize).min(WORKERS_MAX) + SUMMARY_WORKERS;
-        workers.push(now, std::mem::take(&mut summary.workers), round);
-        self.received.insert(
-            from,
-            Received {
-                at: now,
-                summary: Arc::new(summary),
-                workers,
-                feeds,
-            },
-        );
+
+        let previous = self
+            .received
+            .remove(&from)
+            .unwrap_or_else(|| Received::new(now));
+        self.received.insert(from, previous.updated(now, summary));
         true
     }
 
-    /// Discards gateways that are gone, and the summaries of earlier replica IDs. Those of `accepted` peers stay, because
-    /// their next summaries omit what has not changed.
-    pub(crate) fn trim(&mut self, now: MonoTime, accepted: Vec<ReplicaId>) {
+    /// Discards the summaries of gateways that are long gone or have restarted.
+    ///
+    /// Summaries from `connected_peers` are always kept, because their next summaries omit whatever is unchanged.
+    pub(crate) fn trim(&mut self, now: MonoTime, connected_peers: Vec<ReplicaId>) {
         self.directory.trim(now);
+
         let current: BTreeSet<_> = self
             .directory
-            .iter()
-            .filter_map(|(_, it)| it.replica_id)
-            .chain(accepted)
+            .replica_ids()
+            .chain(connected_peers)
             .collect();
         self.received
             .retain(|replica_id, _| current.contains(replica_id));
     }
 
-    /// Returns the peers with a suitable subscriber of a worker.
+    /// Returns the peers that subscribe to a worker's KV events and whose latest row for that feed matches `predicate`.
     pub(crate) fn subscribers(
         &self,
         worker: &WorkerId,
-        fits: impl Fn(&FeedSeen) -> bool,
+        predicate: impl Fn(&FeedSeen) -> bool,
     ) -> Vec<ReplicaId> {
-        let reads = |received: &Received| received.feeds.last_of(worker).is_some_and(&fits);
         self.received
             .iter()
-            .filter(|(_, received)| reads(received))
+            .filter(|(_, received)| received.feeds.newest(worker).is_some_and(&predicate))
             .map(|(replica_id, _)| *replica_id)
             .collect()
     }
@@ -246,23 +298,26 @@ fn keep_last<T>(items: &mut Vec<T>, count: usize) {
     items.drain(..items.len().saturating_sub(count));
 }
 
-/// Returns the time in which the summaries of a gateway cover all its workers.
+/// Returns how long a gateway's summaries take to cover all its workers, rounded up with a small margin.
 const fn round_ms(summary: &Summary) -> u64 {
     SUMMARY_MS * (summary.replica.workers / SUMMARY_WORKERS as u64 + 2)
 }
 
-/// Returns the coverage of a worker in this replica.
-pub(crate) fn worker_seen(logs: &Logs, worker: &WorkerId) -> Option<WorkerSeen> {
-    let (record, totals) = (logs.replica.record(worker)?, logs.replica.totals(worker)?);
+/// Builds a worker's summary row from the local replica. Returns `None` if the worker is unknown.
+pub(crate) fn summarize_worker(logs: &Logs, worker: &WorkerId) -> Option<WorkerSeen> {
+    let record = logs.replica.record(worker)?;
+    let totals = logs.replica.totals(worker)?;
     let feed = logs.replica.feed(worker);
+
     Some(WorkerSeen {
         worker: worker.name().into(),
         rank: worker.rank(),
         incarnation: record.incarnation.counter,
         blocks: totals.blocks,
-        stored: feed.map(|_| totals.stored),
+        // Only a worker with a KV event feed reports which blocks it has stored.
+        stored: feed.is_some().then_some(totals.stored),
         is_complete: feed.is_some_and(|state| state.is_complete),
-        digest: (totals.digest.0 & u128::from(u64::MAX)) as u64,
+        digest: totals.digest.0 as u64,
         watermark_ms: totals.watermark.map(|timestamp| timestamp.hlc.ms()),
         newest_ms: totals.newest.map(|timestamp| timestamp.hlc.ms()),
     })
@@ -294,7 +349,7 @@ mod tests {
             assert!(observer.on_summary(MonoTime::from_ms(second * 1_000), ReplicaId(1), summary));
             observer.received[&ReplicaId(1)]
                 .workers
-                .share(MonoTime::default())
+                .snapshot(MonoTime::default())
                 .values()
                 .len()
         };

@@ -1,9 +1,12 @@
-//! Queries for the state of a replica and their replies, in pages, as plain data for the admin port and `covey diff`.
+//! The query and response types for paginated dumps of a replica, used by the admin API and `covey diff`.
 //!
-//! A page shows one moment. Each page carries the vector of that moment, so that a reader of several pages can
-//! determine which ops they contain. Pages contain names and keyed hashes only; prompts cannot be derived from them.
+//! Each page is a consistent snapshot, but the replica can change between pages. Every page therefore includes the
+//! version vector, which tells the reader what ops it reflects. Pages are bounded in size (I9), and contain only names
+//! and keyed hashes, never prompt text.
 //!
-//! Upholds I9 (pages are bounded).
+//! *Placed coverage* is what gateways infer about a worker's cache from the requests that they route. *Stored coverage*
+//! is what the engine reports in KV events. Both are recorded per *holder*, a combination of worker, keyspace and cache
+//! lane.
 
 use covey_crdt::id::{ReplicaId, WorkerId};
 use covey_crdt::timestamp::{Hlc, Rank, Timestamp};
@@ -11,24 +14,25 @@ use serde::{Deserialize, Serialize};
 
 use crate::phase::Phase;
 
-/// Workers in one page.
+/// Maximum number of workers per page.
 pub const PAGE_WORKERS: usize = 256;
-/// Holders in one page, not counting the last worker's.
+/// No more workers are added to a page once it has this many holders.
 pub const PAGE_HOLDERS: usize = 1_024;
-/// Blocks of stored coverage in one page: 16 hex digits each, about 80 kB of JSON.
+/// Maximum number of stored blocks per page. At 16 hex digits each, a full page is about 80 kB of JSON.
 pub const PAGE_STORED: usize = 4_096;
 
-/// Explanation of a difference between two replicas.
+/// Why two replicas differ.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Difference {
     /// One replica has not applied ops that the other has.
     Lag,
-    /// As `Lag`, and the ops have arrived: they follow a gap, miss chain content, or are ahead of the clock.
+    /// One replica received the ops but cannot apply them yet: they follow a gap, lack chain content, or have future
+    /// timestamps.
     Held,
     /// One replica is dirty or joining, so its vector does not describe its state.
     Dirty,
-    /// One replica has cut the coverage. Its watermark explains the difference.
+    /// One replica removed the coverage by raising its watermark.
     Cut,
     /// No explanation: both replicas are clean and have applied the same ops.
     Lost,
@@ -48,6 +52,7 @@ impl Difference {
     }
 }
 
+/// Defines an integer newtype that is displayed and serialized as a fixed number of hex digits.
 macro_rules! hex {
     ($(#[$doc:meta])* $name:ident($number:ty, $width:literal)) => {
         $(#[$doc])*
@@ -62,8 +67,8 @@ macro_rules! hex {
         }
 
         impl From<$name> for String {
-            fn from(of: $name) -> Self {
-                of.to_string()
+            fn from(value: $name) -> Self {
+                value.to_string()
             }
         }
 
@@ -72,8 +77,10 @@ macro_rules! hex {
 
             fn from_str(text: &str) -> Result<Self, String> {
                 let is_hex = text.len() == $width && text.bytes().all(|byte| byte.is_ascii_hexdigit());
-                let number = <$number>::from_str_radix(text, 16).ok().filter(|_| is_hex);
-                number.map(Self).ok_or_else(|| format!(concat!("{:?} is not ", $width, " hex digits"), text))
+                match <$number>::from_str_radix(text, 16) {
+                    Ok(number) if is_hex => Ok(Self(number)),
+                    _ => Err(format!(concat!("{:?} is not ", $width, " hex digits"), text)),
+                }
             }
         }
 
@@ -92,14 +99,14 @@ hex! {
     Hex128(u128, 32)
 }
 hex! {
-    /// A holder id or block hash: 16 hex digits.
+    /// A holder ID or block hash: 16 hex digits.
     Hex64(u64, 16)
 }
 
-/// A timestamp.
+/// A hybrid logical clock timestamp.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct TimestampRow {
-    /// Milliseconds since 1970.
+    /// Unix time in milliseconds.
     pub ms: u64,
     /// Number of earlier timestamps in the same millisecond.
     pub counter: u16,
@@ -144,12 +151,12 @@ impl From<WatermarkRow> for Rank {
     }
 }
 
-/// State of one gateway replica ID's log in a replica.
+/// A replica's progress through one gateway's op log.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LogRow {
-    /// The replica ID.
+    /// The replica ID that writes the log.
     pub replica_id: Hex128,
-    /// Name of the gateway; `None` if unknown.
+    /// The gateway's name, if known.
     pub name: Option<String>,
     /// Whether the gateway shut down gracefully.
     pub left: bool,
@@ -157,48 +164,49 @@ pub struct LogRow {
     pub seq: u64,
     /// Ops received but not applied.
     pub held: u64,
-    /// Milliseconds for which ops have been missing; `None` if none are.
+    /// How long ops have been missing, in milliseconds, or `None` if none are.
     pub gap_ms: Option<u64>,
 }
 
-/// The node that created a page, at that moment.
+/// The state of a node at the moment when it created a page.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[deprecated = "later:Moment->PageHeader"]
 pub struct Moment {
-    /// Name of the gateway.
+    /// The gateway's name.
     pub name: String,
-    /// Replica ID of the gateway.
+    /// The gateway's replica ID.
     pub replica_id: Hex128,
-    /// Phase of the replica.
+    /// The replica's phase.
     pub phase: Phase,
-    /// Digest of the replica, also if it is not clean.
+    /// The replica's digest, even if the replica is not clean.
     pub digest: Hex128,
-    /// Wall clock, milliseconds since 1970.
+    /// The gateway's wall clock, as Unix time in milliseconds.
     pub wall_ms: u64,
     /// All gateway logs.
     pub logs: Vec<LogRow>,
 }
 
-/// An incarnation of a worker's cache.
+/// An incarnation: one lifetime of a worker's cache.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct IncarnationRow {
-    /// Its counter.
+    /// Increases with each new incarnation.
     pub counter: u64,
     /// The engine's boot ID.
     pub boot_id: String,
 }
 
-/// Record and holders of a worker.
+/// A worker's record and holders.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct WorkerRow {
-    /// Id or canonical URL.
+    /// The worker's ID or canonical URL.
     pub name: String,
     /// Data-parallel rank.
     pub rank: u16,
-    /// Incarnation of its cache.
+    /// The worker's current incarnation.
     pub incarnation: IncarnationRow,
     /// Capacity in tokens; `None` if unknown.
     pub capacity_tokens: Option<u64>,
-    /// Timestamp of rules, lanes and labels, if they were set.
+    /// When the worker's labels were last set, if ever.
     pub meta: Option<TimestampRow>,
     /// Digest of the record.
     pub record: Hex128,
@@ -206,29 +214,29 @@ pub struct WorkerRow {
     pub holders: Vec<HolderRow>,
 }
 
-/// Size and digest of a holder.
+/// A holder's size and digest.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HolderRow {
-    /// Id of the holder within the worker.
+    /// The holder's ID, unique within the worker.
     pub id: Hex64,
-    /// Model of the keyspace.
+    /// The keyspace's model.
     pub model: String,
-    /// Units per block of the keyspace.
+    /// The keyspace's block size, in tokens or bytes.
     pub block_units: u32,
     /// Lane; 0 is the plain lane.
     pub lane: u8,
-    /// Digest of watermark and blocks.
+    /// A digest of the watermark and the blocks.
     pub digest: Hex128,
     /// Number of blocks.
     pub blocks: u64,
-    /// Watermark; `None` before the first cut.
+    /// The holder's watermark, or `None` if it was never raised.
     pub watermark: Option<WatermarkRow>,
 }
 
-/// A page of the workers of a replica.
+/// One page of a replica's workers.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct StatePage {
-    /// The node at that moment.
+    /// The node's state when the page was created.
     #[serde(flatten)]
     pub at: Moment,
     /// Workers in canonical order.
@@ -242,13 +250,14 @@ pub struct StatePage {
 pub struct FeedRow {
     /// Incarnation of the worker's cache.
     pub incarnation: IncarnationRow,
-    /// Counter of the generation.
+    /// The generation counter.
     pub generation: u32,
     /// Replica ID that started the generation; zero for the first.
     pub generation_replica_id: Hex128,
-    /// The engine's number of the next batch.
+    /// The sequence number of the engine's next event batch.
     pub position: u64,
-    /// Whether the state is one that the engine's cache was in. It is not while ops of a batch are missing.
+    /// Whether the latest event batch is fully applied. Only then does the state match one that the engine's cache was
+    /// actually in.
     pub is_last: bool,
     /// Whether the state contains the whole cache.
     pub is_complete: bool,
@@ -258,14 +267,14 @@ pub struct FeedRow {
     pub contents: Hex128,
 }
 
-/// A set of stored coverage, or a part of it.
+/// A holder's set of stored blocks, or the part of it that falls in this page.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SetRow {
-    /// Id of the set within the worker.
+    /// The set's ID, unique within the worker.
     pub id: Hex64,
-    /// Model of the keyspace.
+    /// The keyspace's model.
     pub model: String,
-    /// Units per block of the keyspace.
+    /// The keyspace's block size, in tokens or bytes.
     pub block_units: u32,
     /// Lane, including the memory tier.
     pub lane: u8,
@@ -277,26 +286,27 @@ pub struct SetRow {
     pub hashes: Vec<Hex64>,
 }
 
-/// The last block of a page of stored coverage.
+/// A pagination cursor for stored coverage, which points at the last block of a page.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[deprecated = "later:AfterStored->StoredCursor"]
 pub struct AfterStored {
-    /// Id of its set.
+    /// The ID of the set that contains the block.
     pub id: Hex64,
     /// Block hash.
     pub block: Hex64,
 }
 
-/// A page of the stored coverage of a worker. Two pages show the same state if their `feed` values are equal.
+/// One page of a worker's stored coverage. Two pages show the same state if their `feed` values are equal.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct StoredPage {
-    /// The node at that moment.
+    /// The node's state when the page was created.
     #[serde(flatten)]
     pub at: Moment,
-    /// State of the feed; `None` without engine events in this incarnation.
+    /// The feed's state, or `None` if this incarnation has produced no KV events.
     pub feed: Option<FeedRow>,
     /// Sets in canonical order.
     pub sets: Vec<SetRow>,
-    /// Position of the next page; `None` at the end.
+    /// The cursor for the next page, or `None` on the last page.
     pub next: Option<AfterStored>,
 }
 

@@ -1,17 +1,20 @@
-//! Observations of a node as typed values. The host converts them to metrics and log lines; tests assert on the values.
+//! Typed events that a node emits instead of logging. The host converts them to metrics and log lines, and tests assert
+//! on them directly.
+//!
+//! See the [crate documentation](crate) for terms such as op, feed and donor.
 
 use covey_crdt::id::{GatewayName, ReplicaId, WorkerId};
 use serde::{Deserialize, Serialize};
 
 use crate::class::Class;
 
-/// Reason for dropping a local op.
+/// Why a local op was dropped.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, strum::VariantNames)]
 #[strum(serialize_all = "snake_case")]
 pub enum DropReason {
     /// This gateway's clock is ahead of the mesh (P11).
     Clock,
-    /// The incarnation of the op is not the current one.
+    /// The op belongs to an outdated incarnation of the worker.
     Incarnation,
     /// A limit was reached: workers, keyspaces, blocks, or ops that wait while the gateway joins.
     Limit,
@@ -19,15 +22,15 @@ pub enum DropReason {
     UnknownWorker,
 }
 
-/// An observation.
+/// Something that happened in a node and is worth counting or logging.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum MeshEvent {
-    /// An op of a peer was applied.
+    /// An op from a peer was applied.
     Applied {
-        /// Milliseconds between its timestamp and the local wall clock; 0 if the timestamp is ahead.
+        /// The op's age by the local wall clock, in milliseconds, or 0 if its timestamp is in the future.
         delay_ms: u64,
     },
-    /// Received ops that were already applied.
+    /// A peer sent ops that this node already has.
     Duplicate {
         /// Number of ops.
         ops: u32,
@@ -60,7 +63,7 @@ pub enum MeshEvent {
         /// The name.
         name: GatewayName,
     },
-    /// A peer uses another block size for text. Coverage of text does not match between the two gateways.
+    /// A peer uses a different block size for text, so the two gateways cannot use each other's text coverage.
     OtherBlockSize {
         /// The peer.
         peer: ReplicaId,
@@ -102,21 +105,21 @@ pub enum MeshEvent {
         /// The reason.
         why: RepairReason,
     },
-    /// A repair session is complete.
+    /// A repair session completed.
     RepairDone {
         /// The donor.
         donor: ReplicaId,
-        /// Its traffic.
+        /// The traffic that the session caused.
         cost: RepairCost,
     },
-    /// A donor is busy or has used its budget.
+    /// A donor deferred a repair request because it is busy or has reached its rate limit.
     RepairDeferred {
         /// The donor.
         donor: ReplicaId,
-        /// Milliseconds after which it accepts a request.
+        /// How long to wait before retrying, in milliseconds.
         retry_after_ms: u64,
     },
-    /// A repair session was aborted. State that was merged is kept.
+    /// A repair session was aborted. Any state that it already merged is kept.
     RepairAborted {
         /// The donor.
         donor: ReplicaId,
@@ -128,30 +131,30 @@ pub enum MeshEvent {
         /// The peer.
         peer: ReplicaId,
     },
-    /// The replica stopped waiting for ops that were lost with their writers (P6).
+    /// The replica gave up waiting for ops that were lost when their writers failed (P6).
     TargetsDropped {
         /// Number of writers.
         replica_ids: u32,
     },
-    /// Old replica IDs were cut from the vector (P14).
+    /// Old replica IDs were pruned from the version vector (P14).
     VectorCut {
         /// Number of replica IDs.
         replica_ids: u32,
     },
-    /// The gateway has joined: it merged the state of a peer, or there is none to merge.
+    /// The gateway finished joining, either by merging a peer's state or because there was none to merge.
     Joined,
-    /// The vector describes the replica exactly from now on.
+    /// The replica became clean: its version vector describes its state exactly.
     Clean,
-    /// The replica contains state that the vector does not count yet.
+    /// The replica became dirty: it contains state that its version vector does not account for yet.
     Dirty,
-    /// The state of the local clock changed (P11).
+    /// The local clock moved into or out of tolerance (P11).
     Clock {
         /// The new state.
         state: ClockState,
         /// Milliseconds ahead of the median; negative if behind.
         ahead_ms: i64,
     },
-    /// A worker's boot ID changes too often: two engines share an address. Changes are ignored for now.
+    /// A worker's boot ID is flapping, which suggests that two engines share an address. The change was ignored.
     BootIdFlaps {
         /// The worker.
         worker: WorkerId,
@@ -161,19 +164,21 @@ pub enum MeshEvent {
         /// The worker.
         worker: WorkerId,
     },
-    /// An op of a feed was applied.
+    /// A feed op from a peer was applied.
     FeedApplied {
-        /// Number of block hashes in it.
+        /// Number of block hashes in the op.
         hashes: u32,
     },
-    /// An op of a feed was dropped: this gateway no longer reads the feed, or too many ops are queued.
+    /// An op from the local subscriber was dropped: the gateway is no longer subscribed, the subscriber diverged from
+    /// the feed, or too many ops are queued.
     FeedOpDropped,
     /// A feed started a new generation.
     Generation {
         /// The worker.
         worker: WorkerId,
     },
-    /// A peer has a different state for the same position of a feed. The publisher starts a new generation.
+    /// A peer has a different state at the same feed position. The publisher resolves this by starting a new
+    /// generation.
     FeedConflict {
         /// The worker.
         worker: WorkerId,
@@ -185,7 +190,7 @@ pub enum MeshEvent {
         /// The worker.
         worker: WorkerId,
     },
-    /// The complete state of a feed was fetched from a peer.
+    /// A feed's complete state was fetched from a peer.
     FeedFetched {
         /// The worker.
         worker: WorkerId,
@@ -194,25 +199,25 @@ pub enum MeshEvent {
     },
     /// A frame was sent.
     Sent {
-        /// Its traffic class.
+        /// The frame's traffic class.
         class: Class,
-        /// Its size.
+        /// The frame's size in bytes.
         bytes: u32,
     },
 }
 
-/// Traffic of a repair session, counted by the receiver.
+/// The traffic that a repair session caused, as counted by the receiver.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct RepairCost {
     /// Requests sent.
     pub requests: u32,
     /// Replies merged.
     pub replies: u32,
-    /// Bytes of requests.
+    /// Total size of the requests.
     pub request_bytes: u64,
-    /// Bytes of replies, including vectors.
+    /// Total size of the replies, including version vectors.
     pub reply_bytes: u64,
-    /// Bytes of chain content.
+    /// Total size of the chain content.
     pub content_bytes: u64,
     /// Segments received.
     pub segments: u64,
@@ -220,19 +225,19 @@ pub struct RepairCost {
     pub segments_new: u64,
 }
 
-/// Reason for a repair session.
+/// Why a repair session started.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, strum::VariantNames)]
 #[strum(serialize_all = "snake_case")]
 pub enum RepairReason {
-    /// The gateway joins.
+    /// The gateway is joining the mesh.
     Bootstrap,
-    /// No peer retains the missing ops.
+    /// A peer no longer retains ops that this node tried to pull.
     Trimmed,
-    /// Digests differ at equal vectors, or stay different without a change.
+    /// Two replicas have different digests, although their version vectors are equal or neither is changing.
     Mismatch,
     /// Chain content is missing and the peer cannot send it.
     Unresolved,
-    /// The periodic session (P13).
+    /// Routine anti-entropy with a random peer (P13).
     Periodic,
 }
 
@@ -244,7 +249,7 @@ impl RepairReason {
     }
 }
 
-/// Reason for aborting a repair session.
+/// Why a repair session was aborted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, strum::VariantNames)]
 #[strum(serialize_all = "snake_case")]
 pub enum AbortReason {
@@ -254,7 +259,7 @@ pub enum AbortReason {
     LinkDown,
     /// The donor refused because it is joining.
     Refused,
-    /// A reply contained timestamps beyond the clock tolerance (rule c).
+    /// A reply contained timestamps too far ahead of the local clock (clock rule c).
     FutureTimestamp,
     /// A reply did not parse or did not match the request.
     Malformed,
@@ -268,7 +273,7 @@ impl AbortReason {
     }
 }
 
-/// State of the local clock compared with the median of the live gateways (P11).
+/// How the local clock compares with the median clock of all live gateways (P11).
 #[derive(
     Clone,
     Copy,
@@ -286,12 +291,12 @@ impl AbortReason {
 #[serde(rename_all = "lowercase")]
 #[strum(serialize_all = "snake_case")]
 pub enum ClockState {
-    /// Within tolerance, or there is no other clock.
+    /// The clock is within tolerance, or there is no peer to compare it with.
     #[default]
     Good,
-    /// Ahead. The gateway publishes no ops.
+    /// The clock is too far ahead. The gateway stops publishing timestamped ops.
     Ahead,
-    /// Behind. This state is only reported.
+    /// The clock is too far behind. The gateway reports this but keeps publishing placements.
     Behind,
 }
 

@@ -1,5 +1,7 @@
-//! Data for operators: mesh events, status, summaries of all gateways, and pages of the replica. The protocol makes no
-//! decision from it.
+//! Observability: mesh events, node status, gossiped summaries, and paginated dumps of the replica.
+//!
+//! Replication does not depend on any of this data. Its only use in the protocol is to find a peer whose subscriber can
+//! hand off its state.
 
 pub(crate) mod directory;
 pub(crate) mod gossip;

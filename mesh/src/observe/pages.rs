@@ -1,8 +1,9 @@
-//! Creating pages of a replica for queries, with bounded work per page.
+//! Builds the pages of a replica dump. Each page takes a bounded amount of work, and leaves the node unchanged.
 //!
-//! Nothing here changes the node.
+//! A *state page* lists workers with their *holders*, each of which summarizes the prompts placed on the worker in one
+//! keyspace. A *stored page* lists the blocks in a worker's *feed*, the state derived from its KV events.
 
-use std::collections::BTreeMap;
+use std::collections::BTreeSet;
 
 use covey_crdt::hash::BlockHash;
 use covey_crdt::id::{Incarnation, ReplicaId, WorkerId};
@@ -18,6 +19,7 @@ use crate::observe::inspection::{
 };
 use crate::observe::report::Components;
 
+/// Returns the page that `query` asks for.
 pub(crate) fn page(node: &Components<'_>, query: &Query) -> Page {
     match query {
         Query::State { after } => Page::State(state_page(node, after.as_ref())),
@@ -25,7 +27,8 @@ pub(crate) fn page(node: &Components<'_>, query: &Query) -> Page {
     }
 }
 
-fn moment(node: &Components<'_>) -> Moment {
+/// Captures the node's identity and replication progress, which every page includes.
+fn page_header(node: &Components<'_>) -> Moment {
     Moment {
         name: node.config.name.to_string(),
         replica_id: Hex128(node.ctx.replica_id.0),
@@ -36,77 +39,93 @@ fn moment(node: &Components<'_>) -> Moment {
     }
 }
 
+/// Returns the replica's progress through each known gateway's op log, sorted by replica ID.
 fn log_rows(node: &Components<'_>) -> Vec<LogRow> {
-    let mut rows: BTreeMap<ReplicaId, LogRow> = BTreeMap::new();
-    let replica_ids = node.logs.vector.replica_ids().chain(
-        node.observer
-            .directory
-            .iter()
-            .filter_map(|(_, entry)| Some((entry.replica_id?, 0))),
-    );
-    for (replica_id, seq) in replica_ids {
-        let known = node.observer.directory.of_replica_id(replica_id);
-        let own = (replica_id == node.ctx.replica_id).then(|| node.config.name.to_string());
-        let (held, gap_ms) = node.logs.gateways.gap(node.ctx.now, &replica_id);
-        let row = LogRow {
-            replica_id: Hex128(replica_id.0),
-            name: own.or_else(|| known.map(|(name, _)| name.to_string())),
-            left: known.is_some_and(|(_, entry)| entry.left),
-            seq,
-            held,
-            gap_ms,
-        };
-        rows.entry(replica_id).or_insert(row);
-    }
-    rows.into_values().collect()
+    // The directory adds the gateways from which no op has been applied yet.
+    let in_vector = node.logs.vector.replica_ids().map(|(writer, _)| writer);
+    let in_directory = node.observer.directory.replica_ids();
+    let writers: BTreeSet<_> = in_vector.chain(in_directory).collect();
+
+    writers
+        .into_iter()
+        .map(|writer| log_row(node, writer))
+        .collect()
 }
 
+/// Returns the replica's progress through the log of `writer`, with the gateway's name if it is known.
+fn log_row(node: &Components<'_>, writer: ReplicaId) -> LogRow {
+    let gateway = node.observer.directory.find(writer);
+    let name = if writer == node.ctx.replica_id {
+        Some(&node.config.name)
+    } else {
+        gateway.map(|(name, _)| name)
+    };
+
+    LogRow {
+        replica_id: Hex128(writer.0),
+        name: name.map(ToString::to_string),
+        left: gateway.is_some_and(|(_, entry)| entry.has_left),
+        seq: node.logs.vector.seq(writer),
+        held: node.logs.gateways.held_ops_in(&writer),
+        gap_ms: node.logs.gateways.behind_ms(node.ctx.now, &writer),
+    }
+}
+
+/// Returns the workers that follow `after`, until the page reaches its limit on workers or holders.
 fn state_page(node: &Components<'_>, after: Option<&WorkerId>) -> StatePage {
     let mut page = StatePage {
-        at: moment(node),
+        at: page_header(node),
         workers: Vec::new(),
         more: false,
     };
-    let mut holders = 0;
-    for (id, record, views) in node.logs.replica.workers_after(after) {
-        if page.workers.len() >= PAGE_WORKERS || holders >= PAGE_HOLDERS {
+
+    let mut holder_count = 0;
+    for (worker, record, holders) in node.logs.replica.workers_after(after) {
+        if page.workers.len() >= PAGE_WORKERS || holder_count >= PAGE_HOLDERS {
             page.more = true;
             break;
         }
-        holders += views.len();
-        page.workers.push(worker_row(id, record, &views));
+
+        holder_count += holders.len();
+        page.workers.push(worker_row(worker, record, &holders));
     }
     page
 }
 
+/// Returns up to [`PAGE_STORED`] blocks from a worker's feed, starting after the cursor `after`. The page is empty if
+/// the worker has no feed.
 fn stored_page(node: &Components<'_>, worker: &WorkerId, after: Option<AfterStored>) -> StoredPage {
+    let replica = &node.logs.replica;
     let mut page = StoredPage {
-        at: moment(node),
+        at: page_header(node),
         feed: None,
         sets: Vec::new(),
         next: None,
     };
-    let Some(feed) = node.logs.replica.feed(worker) else {
+    let Some(feed) = replica.feed(worker) else {
         return page;
     };
+
+    let after = after.map(|cursor| (cursor.id.0, BlockHash(cursor.block.0)));
+    let sets = replica.stored_parts(worker, feed, after, PAGE_STORED);
+
+    // A full page may be followed by more blocks, so return a cursor that points at its last one.
+    let block_count: usize = sets.iter().map(|set| set.blocks.len()).sum();
+    if block_count >= PAGE_STORED {
+        page.next = sets.iter().rev().find_map(last_block_cursor);
+    }
+
     page.feed = Some(feed_row(feed));
-    let after = after.map(|last| (last.id.0, BlockHash(last.block.0)));
-    let sets = node
-        .logs
-        .replica
-        .stored_parts(worker, feed, after, PAGE_STORED);
-    let count: usize = sets.iter().map(|set| set.blocks.len()).sum();
-    let last = sets
-        .iter()
-        .rev()
-        .find_map(|set| set.blocks.last().map(|block| (set.id, *block)));
-    let next = last.filter(|_| count >= PAGE_STORED);
-    page.next = next.map(|(id, block)| AfterStored {
-        id: Hex64(id),
-        block: Hex64(block.0),
-    });
     page.sets = sets.into_iter().map(set_row).collect();
     page
+}
+
+fn last_block_cursor(set: &StoredPart<'_>) -> Option<AfterStored> {
+    let last_block = set.blocks.last()?;
+    Some(AfterStored {
+        id: Hex64(set.id),
+        block: Hex64(last_block.0),
+    })
 }
 
 fn feed_row(feed: &FeedState) -> FeedRow {
@@ -135,7 +154,8 @@ fn set_row(set: StoredPart<'_>) -> SetRow {
     }
 }
 
-fn worker_row(id: &WorkerId, record: &WorkerRecord, views: &[HolderView<'_>]) -> WorkerRow {
+/// Converts a worker's record and holders to their serializable form.
+fn worker_row(id: &WorkerId, record: &WorkerRecord, holders: &[HolderView<'_>]) -> WorkerRow {
     WorkerRow {
         name: id.name().to_owned(),
         rank: id.rank(),
@@ -146,7 +166,7 @@ fn worker_row(id: &WorkerId, record: &WorkerRecord, views: &[HolderView<'_>]) ->
             .as_ref()
             .map(|meta| TimestampRow::from(meta.timestamp)),
         record: Hex128(record.digest(id).0),
-        holders: views.iter().map(holder_row).collect(),
+        holders: holders.iter().map(holder_row).collect(),
     }
 }
 
@@ -157,18 +177,19 @@ fn incarnation_row(incarnation: &Incarnation) -> IncarnationRow {
     }
 }
 
-fn holder_row(view: &HolderView<'_>) -> HolderRow {
+fn holder_row(holder: &HolderView<'_>) -> HolderRow {
     HolderRow {
-        id: Hex64(view.id),
-        model: view.keyspace.model.to_string(),
-        block_units: view.keyspace.block_units,
-        lane: view.lane.0,
-        digest: Hex128(view.placed.digest().0),
-        blocks: u64::from(view.placed.blocks()),
-        watermark: watermark_row(view.placed.watermark()),
+        id: Hex64(holder.id),
+        model: holder.keyspace.model.to_string(),
+        block_units: holder.keyspace.block_units,
+        lane: holder.lane.0,
+        digest: Hex128(holder.placed.digest().0),
+        blocks: u64::from(holder.placed.blocks()),
+        watermark: watermark_row(holder.placed.watermark()),
     }
 }
 
+/// Converts a holder's watermark, or returns `None` if it was never raised.
 fn watermark_row(watermark: Watermark) -> Option<WatermarkRow> {
     (watermark > Watermark::LOWEST).then(|| WatermarkRow {
         timestamp: watermark.timestamp.into(),

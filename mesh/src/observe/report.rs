@@ -1,4 +1,11 @@
-//! Creating status, summary and view from the components of a node. Nothing is created without a request.
+//! Builds a node's reports on demand from the state of its components.
+//!
+//! - The *status* describes this node and its links.
+//! - The *summary* is the compact report that is sent to peers once a second.
+//! - The *view* combines the latest summaries of all gateways.
+//!
+//! Peers are listed from the *directory*, which also remembers gateways that are currently unreachable. Details about a
+//! connected peer come from its last *exchange*, the periodic message with its clock, phase and version vector.
 
 use std::sync::Arc;
 
@@ -14,7 +21,7 @@ use crate::log::Logs;
 use crate::members::{Members, Peer};
 use crate::node_config::NodeConfig;
 use crate::observe::directory::KnownGateway;
-use crate::observe::gossip::{Observer, Received, worker_seen};
+use crate::observe::gossip::{Observer, summarize_worker};
 use crate::observe::reported::Reported;
 use crate::observe::status::{PeerStatus, Status};
 use crate::observe::summary::{
@@ -23,7 +30,10 @@ use crate::observe::summary::{
 use crate::phase::Phase;
 use crate::repair::Repair;
 
-/// The components of a node that its reports read.
+/// How long summaries keep announcing that a gateway shut down, in milliseconds.
+const ANNOUNCE_LEFT_MS: u64 = 3 * SUMMARY_MS;
+
+/// A read-only borrow of the node components that reports are built from.
 pub(crate) struct Components<'a> {
     pub(crate) config: &'a NodeConfig,
     pub(crate) ctx: &'a Context,
@@ -37,34 +47,43 @@ pub(crate) struct Components<'a> {
 }
 
 impl Components<'_> {
+    /// Returns the status of this node and of every gateway in its directory.
     pub(crate) fn status(&self, now: MonoTime) -> Status {
-        let (phase, counts) = (self.repair.phase(), self.logs.replica.counts());
+        let counts = self.replica_counts();
         let shares_name = self
             .members
             .live_names()
             .any(|name| *name == self.config.name);
+
         Status {
             name: self.config.name.to_string(),
             replica_id: self.ctx.replica_id.to_string(),
-            phase,
-            digest: (phase == Phase::Clean).then(|| self.logs.replica.digest().to_string()),
+            phase: self.repair.phase(),
+            digest: self.digest_if_clean(),
             vector: format!("{:016x}", self.logs.vector.hash()),
             clock: self.clock.state().name().to_owned(),
             clock_ahead_ms: self.clock_ahead_ms(),
             workers: counts.workers,
             holders: counts.holders,
             blocks: counts.blocks,
-            ops_applied: self.logs.ops_applied,
-            ops_held: self.ops_held(),
-            log_bytes: self.log_bytes(),
-            replica_ids: self.logs.vector.replica_ids().len() as u64,
-            repairing: self.repair.is_running(),
-            refused: self.members.refused.clone(),
-            has_met_no_peer: self.config.expect_peers && !self.members.has_met,
+            ops_applied: counts.ops_applied,
+            ops_held: counts.ops_held,
+            log_bytes: counts.log_bytes,
+            replica_ids: counts.replica_ids,
+            repairing: counts.repairing,
+            refused: self.members.refused_by_cluster.clone(),
+            has_met_no_peer: self.config.expect_peers && !self.members.has_met_peer,
             is_mesh_full: self.members.is_mesh_full(now),
             shares_name,
-            peers: self.peers(now),
+            peers: self.peer_statuses(now),
         }
+    }
+
+    /// Returns the replica's digest if the replica is clean. In any other phase, the digest is not comparable between
+    /// gateways (R14).
+    fn digest_if_clean(&self) -> Option<String> {
+        let is_clean = self.repair.phase() == Phase::Clean;
+        is_clean.then(|| self.logs.replica.digest().to_string())
     }
 
     fn clock_ahead_ms(&self) -> Option<i64> {
@@ -73,150 +92,173 @@ impl Components<'_> {
         })
     }
 
-    fn ops_held(&self) -> u64 {
-        self.logs.gateways.held_ops() + self.logs.feeds.held_ops()
+    /// Returns size statistics for the replica and its op logs.
+    fn replica_counts(&self) -> ReplicaCounts {
+        let logs = self.logs;
+        let counts = logs.replica.counts();
+
+        ReplicaCounts {
+            ops_applied: logs.ops_applied,
+            ops_held: logs.gateways.held_ops() + logs.feeds.held_ops(),
+            replica_ids: logs.vector.replica_ids().len() as u64,
+            workers: counts.workers,
+            holders: counts.holders,
+            blocks: counts.blocks,
+            log_bytes: (logs.gateways.retained_bytes() + logs.feeds.retained_bytes()) as u64,
+            repairing: self.repair.is_running(),
+        }
     }
 
-    fn log_bytes(&self) -> u64 {
-        (self.logs.gateways.retained_bytes() + self.logs.feeds.retained_bytes()) as u64
-    }
-
-    /// Returns one entry per name.
-    fn peers(&self, now: MonoTime) -> Vec<PeerStatus> {
-        let others = self
-            .observer
+    /// Returns the directory entries for all gateways except this one.
+    fn other_gateways(&self) -> impl Iterator<Item = (&GatewayName, &KnownGateway)> {
+        self.observer
             .directory
             .iter()
-            .filter(|(name, _)| **name != self.config.name);
-        others
-            .map(|(name, entry)| self.peer(now, name, entry))
+            .filter(|(name, _)| **name != self.config.name)
+    }
+
+    fn peer_statuses(&self, now: MonoTime) -> Vec<PeerStatus> {
+        self.other_gateways()
+            .map(|(name, entry)| self.peer_status(now, name, entry))
             .collect()
     }
 
-    fn peer(&self, now: MonoTime, name: &GatewayName, entry: &KnownGateway) -> PeerStatus {
+    /// Returns the status of a gateway in the directory. Most fields are only known if the gateway is connected.
+    fn peer_status(&self, now: MonoTime, name: &GatewayName, entry: &KnownGateway) -> PeerStatus {
         let mut status = PeerStatus {
             name: name.to_string(),
-            replica_id: entry
-                .replica_id
-                .map_or_else(String::new, |replica_id| replica_id.to_string()),
-            left: entry.left,
+            left: entry.has_left,
             last_seen_ms: Some(entry.age_ms(now)),
             ..PeerStatus::default()
         };
-        let linked = entry
-            .replica_id
-            .and_then(|replica_id| Some((replica_id, self.members.get(replica_id)?)));
-        if let Some((replica_id, peer)) = linked.filter(|(_, peer)| peer.is_accepted()) {
-            self.add_link(now, replica_id, peer, &mut status);
+
+        // The replica ID is unknown if we have only heard of the gateway from others.
+        let Some(replica_id) = entry.replica_id else {
+            return status;
+        };
+        status.replica_id = replica_id.to_string();
+
+        if let Some(peer) = self.members.get(replica_id)
+            && peer.is_accepted()
+        {
+            self.add_link_status(now, replica_id, peer, &mut status);
         }
         status
     }
 
-    fn add_link(&self, now: MonoTime, replica_id: ReplicaId, peer: &Peer, status: &mut PeerStatus) {
-        (status.linked, status.member, status.rtt_us) = (true, peer.member, peer.rtt_us);
-        let Some(last) = peer.last else { return };
-        status.last_seen_ms = Some(now.since_ms(last.at));
-        status.phase = Some(last.phase);
-        status.digest = last.digest.map(|digest| digest.to_string());
-        status.vector = Some(format!("{:016x}", last.vector));
-        let ops = self.logs.gateways.missing_from(now, replica_id);
-        let (lag_ops, lag_ms) = ops.fold((0, 0), |(ops, most_ms), (of, seq, ms)| {
-            (
-                ops + seq.saturating_sub(self.logs.vector.seq(*of)),
-                ms.max(most_ms),
-            )
-        });
-        let (lag_feeds, feed_ms) = self
-            .logs
-            .feeds
-            .missing_from(now, replica_id)
-            .fold((0, 0), |(feeds, most_ms), (.., ms)| {
-                (feeds + 1, ms.max(most_ms))
-            });
-        (status.lag_ops, status.lag_feeds) = (Some(lag_ops), Some(lag_feeds));
-        status.lag_ms = Some(lag_ms.max(feed_ms));
-        let theirs = self
-            .observer
-            .received
-            .get(&replica_id)
-            .and_then(|received| self.seen_by(received));
-        status.their_lag_ops = theirs.as_ref().and_then(|seen| seen.lag_ops);
-        status.their_lag_ms = theirs.and_then(|seen| seen.lag_ms);
-        // The local clock was read with the last input.
+    /// Fills in the status fields that require a connection to the peer.
+    fn add_link_status(
+        &self,
+        now: MonoTime,
+        replica_id: ReplicaId,
+        peer: &Peer,
+        status: &mut PeerStatus,
+    ) {
+        status.linked = true;
+        status.member = peer.is_reported_up;
+        status.rtt_us = peer.rtt_us;
+
+        let Some(exchange) = peer.last_exchange else {
+            return;
+        };
+        status.last_seen_ms = Some(now.since_ms(exchange.received_at));
+        status.phase = Some(exchange.phase);
+        status.digest = exchange.digest.map(|digest| digest.to_string());
+        status.vector = Some(format!("{:016x}", exchange.vector_hash));
+
+        self.add_replication_lag(now, replica_id, status);
+
+        // The wall clock was last read with the latest input, so extrapolate it to `now`.
         let wall_ms = i128::from(self.ctx.wall.0) + i128::from(now.since_ms(self.ctx.now));
         status.offset_ms = self.clock.offset_ms(now, wall_ms, replica_id);
     }
 
-    /// Returns what a peer reported about this gateway.
-    fn seen_by(&self, received: &Received) -> Option<PeerSeen> {
-        received
-            .summary
-            .peers
-            .iter()
-            .find(|seen| seen.name == self.config.name.as_str())
-            .cloned()
-            .or_else(|| received.summary.omitted.map(OmittedPeers::row))
+    /// Fills in how far this node is behind `peer`, and how far the peer says it is behind this node.
+    fn add_replication_lag(&self, now: MonoTime, peer: ReplicaId, status: &mut PeerStatus) {
+        let mut lag_ops = 0;
+        let mut lag_feeds = 0;
+        let mut lag_ms = 0;
+
+        // The peer has a claim for each gateway log and KV event feed in which it reported being ahead of us.
+        for (writer, peer_seq, behind_ms) in self.logs.gateways.claims_by(now, peer) {
+            lag_ops += peer_seq.saturating_sub(self.logs.vector.seq(*writer));
+            lag_ms = behind_ms.max(lag_ms);
+        }
+        for (_, _, behind_ms) in self.logs.feeds.claims_by(now, peer) {
+            lag_feeds += 1;
+            lag_ms = behind_ms.max(lag_ms);
+        }
+
+        status.lag_ops = Some(lag_ops);
+        status.lag_feeds = Some(lag_feeds);
+        status.lag_ms = Some(lag_ms);
+
+        if let Some(row) = self.row_about_us(peer) {
+            status.their_lag_ops = row.lag_ops;
+            status.their_lag_ms = row.lag_ms;
+        }
     }
 
+    /// Returns what a peer's latest summary says about this gateway, either by name or as one of the omitted healthy
+    /// peers.
+    fn row_about_us(&self, peer: ReplicaId) -> Option<PeerSeen> {
+        let summary = &self.observer.received.get(&peer)?.summary;
+        let our_name = self.config.name.as_str();
+
+        match summary.peers.iter().find(|row| row.name == our_name) {
+            Some(row) => Some(row.clone()),
+            None => summary.omitted.map(OmittedPeers::row),
+        }
+    }
+
+    /// Returns this gateway's summary. The worker rows are left empty for the sender to fill in.
     pub(crate) fn summary(&self, now: MonoTime) -> Summary {
-        let (phase, counts) = (self.repair.phase(), self.logs.replica.counts());
-        // Each gateway starts elsewhere, so that the samples of one second cover the mesh.
-        let round = self.ctx.wall.0 / SUMMARY_MS + u64::from(self.ctx.replica_id.0 as u16);
-        let (peers, omitted) = select_peers(self.peers(now), round);
+        // The peer sample rotates once a second. Each gateway starts at a different offset, so that together their
+        // samples cover the mesh.
+        let offset = u64::from(self.ctx.replica_id.0 as u16);
+        let rotation = self.ctx.wall.0 / SUMMARY_MS + offset;
+        let (peers, omitted) = select_peers(self.peer_statuses(now), rotation);
+
         Summary {
             wall_ms: self.ctx.wall.0,
-            phase,
-            digest: (phase == Phase::Clean).then(|| self.logs.replica.digest().to_string()),
+            phase: self.repair.phase(),
+            digest: self.digest_if_clean(),
             vector: self.logs.vector.hash(),
             clock: self.clock.state(),
             clock_ahead_ms: self.clock_ahead_ms(),
-            replica: ReplicaCounts {
-                ops_applied: self.logs.ops_applied,
-                ops_held: self.ops_held(),
-                replica_ids: self.logs.vector.replica_ids().len() as u64,
-                workers: counts.workers,
-                holders: counts.holders,
-                blocks: counts.blocks,
-                log_bytes: self.log_bytes(),
-                repairing: self.repair.is_running(),
-            },
+            replica: self.replica_counts(),
             counters: self.ctx.counters.clone(),
             routing: self.observer.routing.clone(),
             peers,
             workers: Vec::new(),
-            feeds: self.events.seen(now),
+            feeds: self.events.summaries(now),
             omitted,
             has_same_routing: false,
         }
     }
 
+    /// Returns a report for this gateway and for each one that has sent a summary, along with every worker's total load
+    /// and cache capacity.
     pub(crate) fn view(&self, now: MonoTime) -> MeshView {
-        let mut gateways = vec![self.own_report(now)];
-        for (name, entry) in self
-            .observer
-            .directory
-            .iter()
-            .filter(|(name, _)| **name != self.config.name)
-        {
-            let Some((replica_id, received)) = entry.replica_id.and_then(|replica_id| {
-                Some((replica_id, self.observer.received.get(&replica_id)?))
-            }) else {
-                continue;
-            };
-            gateways.push(GatewayReport {
-                replica_id,
-                name: name.clone(),
-                summary: Arc::clone(&received.summary),
-                age_ms: now.since_ms(received.at),
-                workers: received.workers.share(now),
-                feeds: received.feeds.share(now),
-            });
+        let mut gateways = vec![self.local_report(now)];
+        for (name, entry) in self.other_gateways() {
+            if let Some(replica_id) = entry.replica_id
+                && let Some(received) = self.observer.received.get(&replica_id)
+            {
+                gateways.push(GatewayReport {
+                    replica_id,
+                    name: name.clone(),
+                    summary: Arc::clone(&received.summary),
+                    age_ms: now.since_ms(received.at),
+                    workers: received.workers.snapshot(now),
+                    feeds: received.feeds.snapshot(now),
+                });
+            }
         }
-        let capacities = self
-            .logs
-            .replica
-            .records()
-            .map(|(worker, record)| (worker.clone(), record.capacity_tokens));
+
+        let records = self.logs.replica.records();
+        let capacities = records.map(|(worker, record)| (worker.clone(), record.capacity_tokens));
+
         MeshView {
             gateways,
             loads: self.loads.total(&self.members.live()),
@@ -224,63 +266,91 @@ impl Components<'_> {
         }
     }
 
-    fn own_report(&self, now: MonoTime) -> GatewayReport {
+    /// Returns this gateway's entry in the view. The entry does not have to fit in a frame, so it lists every peer and
+    /// worker.
+    fn local_report(&self, now: MonoTime) -> GatewayReport {
         let mut summary = self.summary(now);
-        // This report is not sent, so it can list all peers.
-        summary.peers = self.peers(now).into_iter().map(PeerSeen::from).collect();
+        summary.peers = self
+            .peer_statuses(now)
+            .into_iter()
+            .map(PeerSeen::from)
+            .collect();
         summary.omitted = None;
-        let ids = self.logs.replica.records().map(|(id, _)| id);
-        let workers = ids.filter_map(|id| worker_seen(self.logs, id));
+
+        let records = self.logs.replica.records();
+        let workers = records.filter_map(|(worker, _)| summarize_worker(self.logs, worker));
+        let feeds = std::mem::take(&mut summary.feeds);
+
+        let age_ms = 0;
         GatewayReport {
             replica_id: self.ctx.replica_id,
             name: self.config.name.clone(),
-            age_ms: 0,
-            workers: Reported::new(workers.collect(), 0),
-            feeds: Reported::new(std::mem::take(&mut summary.feeds), 0),
+            age_ms,
+            workers: Reported::new(workers.collect(), age_ms),
+            feeds: Reported::new(feeds, age_ms),
             summary: Arc::new(summary),
         }
     }
 }
 
-/// Selects the rows of a summary: all notable peers, and the sample of the others for this round.
-fn select_peers(peers: Vec<PeerStatus>, round: u64) -> (Vec<PeerSeen>, Option<OmittedPeers>) {
+/// Selects the peer rows for a summary: every notable peer, plus a sample of the others that depends on `rotation`.
+/// Also returns an aggregate of the healthy peers that were left out.
+fn select_peers(peers: Vec<PeerStatus>, rotation: u64) -> (Vec<PeerSeen>, Option<OmittedPeers>) {
     let (mut rows, others): (Vec<_>, Vec<_>) = peers.into_iter().partition(is_notable);
-    let (mut left, mut others): (Vec<_>, Vec<_>) = others.into_iter().partition(|peer| peer.left);
-    // If rows are cut, readers cannot tell their peers from the omitted ones. So none is omitted then.
-    let is_cut = rows.len() + SUMMARY_PEERS_SAMPLED > SUMMARY_PEERS_MAX;
-    let mut room = if is_cut {
+    let (mut departed, mut healthy): (Vec<_>, Vec<_>) =
+        others.into_iter().partition(|peer| peer.left);
+
+    // Sample the healthy peers first, and use any remaining space for those that shut down a while ago.
+    let may_overflow = rows.len() + SUMMARY_PEERS_SAMPLED > SUMMARY_PEERS_MAX;
+    let mut space_left = if may_overflow {
         SUMMARY_PEERS_MAX
     } else {
         SUMMARY_PEERS_SAMPLED
     };
-    for peers in [&mut others, &mut left] {
-        let sampled = peers.len().min(room);
-        let first = (round * sampled as u64).checked_rem(peers.len() as u64);
-        peers.rotate_left(first.unwrap_or(0) as usize);
-        rows.extend(peers.drain(..sampled));
-        room -= sampled;
+    for group in [&mut healthy, &mut departed] {
+        if group.is_empty() {
+            continue;
+        }
+        let sample_size = group.len().min(space_left);
+        let start = rotation * sample_size as u64 % group.len() as u64;
+        group.rotate_left(start as usize);
+        rows.extend(group.drain(..sample_size));
+        space_left -= sample_size;
     }
-    let oldest_ms = others.iter().filter_map(|peer| peer.last_seen_ms).max();
-    let omitted = oldest_ms.filter(|_| !is_cut).map(|ms| OmittedPeers {
-        count: others.len() as u16,
-        last_seen_ms: ms as u16,
-    });
-    if is_cut {
+
+    let omitted = if may_overflow {
+        // Keep connected peers first and departed ones last. Send no aggregate, because readers would assume that every
+        // truncated peer is healthy.
         rows.sort_by_key(|peer| (peer.left, !peer.linked));
-    }
-    rows.truncate(SUMMARY_PEERS_MAX);
+        rows.truncate(SUMMARY_PEERS_MAX);
+        None
+    } else {
+        aggregate_omitted(&healthy)
+    };
+
+    debug_assert!(rows.len() <= SUMMARY_PEERS_MAX);
     (rows.into_iter().map(PeerSeen::from).collect(), omitted)
 }
 
-/// Returns whether a peer has a problem or has just left.
+/// Aggregates the healthy peers that a summary leaves out. Returns `None` if there are none.
+fn aggregate_omitted(peers: &[PeerStatus]) -> Option<OmittedPeers> {
+    let last_seen_ms = peers.iter().filter_map(|peer| peer.last_seen_ms).max()?;
+    Some(OmittedPeers {
+        count: peers.len() as u16,
+        last_seen_ms: last_seen_ms as u16,
+    })
+}
+
+/// Returns whether a peer must be in every summary, because it has a problem or has just shut down.
 fn is_notable(peer: &PeerStatus) -> bool {
+    // Announce a shutdown, or gateways that had no link to the peer would mistake it for a crash.
     if peer.left {
-        // Gateways without a link to it would otherwise take the shutdown for a crash.
-        return peer.last_seen_ms < Some(3 * SUMMARY_MS);
+        return peer.last_seen_ms.is_none_or(|ms| ms < ANNOUNCE_LEFT_MS);
     }
-    !peer.is_reachable()
-        || (peer.lag_ops, peer.lag_ms) != (Some(0), Some(0))
-        || peer
-            .offset_ms
-            .is_some_and(|ms| ms.unsigned_abs() > EPS_MS / 2)
+
+    let is_in_sync = peer.lag_ops == Some(0) && peer.lag_ms == Some(0);
+    let has_clock_skew = peer
+        .offset_ms
+        .is_some_and(|ms| ms.unsigned_abs() > EPS_MS / 2);
+    !peer.is_reachable() || !is_in_sync || has_clock_skew
 }

@@ -1,7 +1,8 @@
-//! [`Reported`]: the rows of one gateway about workers or feeds in a view of the mesh.
+//! [`Reported`]: a snapshot of the rows that a gateway reported about its workers or feeds.
 //!
-//! A view shares the pages in which the rows arrived. With 64 gateways and 2,000 workers, the mesh thread would
-//! otherwise copy 128,000 rows for each view. Upholds I12: each row has its age.
+//! Rows arrive in pages, one per summary. Snapshots share these pages by reference counting. Otherwise, with 64
+//! gateways and 2,000 workers, the mesh thread would copy 128,000 rows for every mesh view. Each row carries its age,
+//! so that readers can recognize stale data (I12).
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -13,17 +14,17 @@ use covey_crdt::id::WorkerId;
 pub struct Aged<T> {
     /// The value.
     pub value: T,
-    /// Milliseconds since it was received; 0 for values of the node itself.
+    /// Milliseconds since the value was received, or 0 for a local value.
     pub age_ms: u64,
 }
 
 /// A row about one worker.
 pub trait Row: Clone {
-    /// Returns the name and the rank of its worker.
+    /// Returns the worker's name and data-parallel rank.
     fn worker(&self) -> (&str, u16);
 }
 
-/// Rows in the order of their workers.
+/// Rows that arrived together, sorted by worker.
 pub(super) type Page<T> = Arc<Vec<T>>;
 
 /// Sorts rows into a page.
@@ -32,7 +33,7 @@ pub(super) fn page<T: Row>(mut rows: Vec<T>) -> Page<T> {
     Arc::new(rows)
 }
 
-/// Rows that a gateway has reported. A later row of a worker replaces the earlier ones.
+/// The rows that a gateway reported. A newer row supersedes older rows for the same worker.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Reported<T> {
     /// Pages, oldest first.
@@ -48,24 +49,25 @@ impl<T: Row> Reported<T> {
         reported
     }
 
-    /// Adds later rows.
+    /// Adds rows that are newer than all existing ones.
     pub fn push(&mut self, rows: Vec<T>, age_ms: u64) {
         let value = page(rows);
         self.pages.push(Aged { value, age_ms });
     }
 
-    /// Returns the last row of a worker. Costs one binary search for each page.
+    /// Returns the newest row for a worker. Costs one binary search per page.
     #[must_use]
     pub fn get(&self, worker: &WorkerId) -> Option<Aged<&T>> {
         let worker = (worker.name(), worker.rank());
         self.pages.iter().rev().find_map(|page| {
             let end = page.value.partition_point(|row| row.worker() <= worker);
-            let (value, age_ms) = (page.value[..end].last()?, page.age_ms);
+            let value = page.value[..end].last()?;
+            let age_ms = page.age_ms;
             (value.worker() == worker).then_some(Aged { value, age_ms })
         })
     }
 
-    /// Returns all rows, oldest first, including those that later ones replace.
+    /// Returns all rows, oldest first, including superseded ones.
     pub fn rows(&self) -> impl Iterator<Item = Aged<&T>> {
         self.pages.iter().flat_map(|page| {
             let age_ms = page.age_ms;
@@ -73,13 +75,13 @@ impl<T: Row> Reported<T> {
         })
     }
 
-    /// Returns all rows for changing them. Their workers must not be changed.
+    /// Returns mutable references to all rows. Callers must not change a row's worker, which is the sort key.
     pub fn rows_mut(&mut self) -> impl Iterator<Item = &mut T> {
         let pages = self.pages.iter_mut();
         pages.flat_map(|page| Arc::make_mut(&mut page.value).iter_mut())
     }
 
-    /// Returns the last row of each worker, in the order of the workers.
+    /// Returns the newest row for each worker, sorted by worker.
     pub fn values(&self) -> impl ExactSizeIterator<Item = Aged<&T>> {
         let rows = self.rows().map(|row| (row.value.worker(), row));
         rows.collect::<BTreeMap<_, _>>().into_values()

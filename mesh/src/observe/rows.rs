@@ -1,7 +1,8 @@
-//! [`Rows`]: what the recent summaries of one peer have reported about workers or feeds.
+//! [`Rows`]: the worker or feed rows from a peer's recent summaries.
 //!
-//! Summaries arrive from every peer each second, and are read far less often. So rows stay in the pages in which they
-//! arrive, and the reader finds the last one of each worker. Upholds I9 and I12: rows are bounded, and have their ages.
+//! Summaries arrive from every peer once a second, but are read far less often. Rows therefore stay in the pages in
+//! which they arrived, and readers do the work of finding the newest row for each worker. The number of rows is bounded
+//! (I9), and each row's age is known (I12).
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -12,7 +13,7 @@ use crate::input::MonoTime;
 use crate::observe::reported::{self, Page, Reported, Row};
 use crate::observe::summary::Aged;
 
-/// Pages of rows with the times of their arrival, oldest first.
+/// Pages of rows with their arrival times, oldest first.
 #[derive(Clone, Debug)]
 pub(crate) struct Rows<T> {
     pages: VecDeque<(MonoTime, Page<T>)>,
@@ -30,23 +31,25 @@ impl<T> Default for Rows<T> {
 }
 
 impl<T: Row> Rows<T> {
-    /// Adds a page. Removes the pages that have none of the newest `most` rows.
-    pub(super) fn push(&mut self, now: MonoTime, page: Vec<T>, most: usize) {
+    /// Adds a page, and evicts any page that contains none of the newest `rows_max` rows.
+    pub(super) fn push(&mut self, now: MonoTime, page: Vec<T>, rows_max: usize) {
         if !page.is_empty() {
             self.len += page.len();
             self.pages.push_back((now, reported::page(page)));
         }
-        self.remove_while(|_, later_rows| later_rows >= most);
+        self.remove_while(|_, later_rows| later_rows >= rows_max);
     }
 
-    /// Removes the rows that were older than `age_ms` at the time `at`.
+    /// Removes the rows that were more than `age_ms` old at time `at`.
     pub(super) fn expire(&mut self, at: MonoTime, age_ms: u64) {
         self.remove_while(|arrived, _| at.since_ms(arrived) > age_ms);
     }
 
-    fn remove_while(&mut self, is_removed: impl Fn(MonoTime, usize) -> bool) {
+    /// Removes the oldest pages while `should_remove` holds. The predicate gets the page's arrival time and the number
+    /// of rows in newer pages.
+    fn remove_while(&mut self, should_remove: impl Fn(MonoTime, usize) -> bool) {
         while let Some((arrived, page)) = self.pages.front()
-            && is_removed(*arrived, self.len - page.len())
+            && should_remove(*arrived, self.len - page.len())
         {
             self.len -= page.len();
             self.pages.pop_front();
@@ -64,14 +67,14 @@ impl<T: Row> Rows<T> {
         self.remove_while(|_, _| true);
     }
 
-    /// Returns the last row of a worker. Costs O(rows).
-    pub(super) fn last_of(&self, worker: &WorkerId) -> Option<&T> {
+    /// Returns the newest row for a worker. Costs O(rows).
+    pub(super) fn newest(&self, worker: &WorkerId) -> Option<&T> {
         let mut rows = self.pages.iter().flat_map(|(_, page)| page.iter());
         rows.rfind(|row| row.worker() == (worker.name(), worker.rank()))
     }
 
-    /// Returns the rows with their ages. Costs O(pages).
-    pub(super) fn share(&self, now: MonoTime) -> Reported<T> {
+    /// Returns a snapshot of the rows with their ages, without copying them. Costs O(pages).
+    pub(super) fn snapshot(&self, now: MonoTime) -> Reported<T> {
         let pages = self.pages.iter().map(|(at, page)| Aged {
             value: Arc::clone(page),
             age_ms: now.since_ms(*at),

@@ -1,29 +1,31 @@
-//! Status of a node and its peers as plain data, for `/mesh`, `covey status`, metrics and tests.
+//! The status of a node and its peers as plain data, for `/mesh`, `covey status`, metrics and tests.
 //!
-//! Upholds I12: unknown values are `None`, never a default.
+//! An unknown value is always `None`, never a default that could be mistaken for a measurement (I12). An *exchange* is
+//! the periodic message in which a gateway sends its clock, phase and version vector.
 
 use serde::{Deserialize, Serialize};
 
 pub use crate::phase::Phase;
 
-/// Status of a node.
+/// A node's status.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct Status {
-    /// Name of the gateway.
+    /// The gateway's name.
     pub name: String,
     /// Replica ID, 32 hex digits.
     pub replica_id: String,
-    /// Phase of the replica.
+    /// The replica's phase.
     pub phase: Phase,
-    /// Digest of the replica, 32 hex digits; `None` unless the phase is clean.
+    /// The replica's digest as 32 hex digits, or `None` unless the replica is clean.
     pub digest: Option<String>,
-    /// Hash of the vector, 16 hex digits. Equal vectors have equal hashes.
+    /// The version vector's hash, as 16 hex digits.
     pub vector: String,
     /// Clock state: `good`, `ahead` or `behind`.
     pub clock: String,
-    /// Milliseconds ahead of the median of the live gateways; `None` without another clock.
+    /// How far the local clock is ahead of the mesh median, in milliseconds, or `None` if there is no peer to compare
+    /// it with.
     pub clock_ahead_ms: Option<i64>,
-    /// Workers with a record, without removed ones.
+    /// Number of workers, excluding removed ones.
     pub workers: u64,
     /// Holders with placed coverage.
     pub holders: u64,
@@ -31,7 +33,8 @@ pub struct Status {
     pub blocks: u64,
     /// Ops applied under this replica ID, over all logs.
     pub ops_applied: u64,
-    /// Ops received but not applied: they follow a gap, miss chain content, or are ahead of the clock.
+    /// Ops that were received but cannot be applied yet: they follow a gap, lack chain content, or have future
+    /// timestamps.
     pub ops_held: u64,
     /// Bytes of retained ops.
     pub log_bytes: u64,
@@ -39,13 +42,13 @@ pub struct Status {
     pub replica_ids: u64,
     /// Whether a repair session is in progress.
     pub repairing: bool,
-    /// Cluster name of a peer that refused this gateway, until a peer accepts it.
+    /// The cluster name of the last peer that refused this gateway. Cleared when a peer from the same cluster connects.
     #[serde(default)]
     pub refused: Option<String>,
     /// Whether peers are expected and none has been linked under this replica ID.
     #[serde(default)]
     pub has_met_no_peer: bool,
-    /// Whether peers refuse this gateway because the mesh has no room for it.
+    /// Whether peers are refusing this gateway because the mesh is at its maximum size.
     #[serde(default)]
     pub is_mesh_full: bool,
     /// Whether another live gateway has the same name (R9).
@@ -55,51 +58,51 @@ pub struct Status {
     pub peers: Vec<PeerStatus>,
 }
 
-/// Status of a peer, as measured by this node.
+/// A peer's status, as observed by this node.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct PeerStatus {
-    /// Name of the gateway.
+    /// The peer's gateway name.
     pub name: String,
     /// Replica ID, 32 hex digits.
     pub replica_id: String,
     /// Whether the link is up and the peer was accepted.
     pub linked: bool,
-    /// Last report of the failure detector; `None` if there was none.
+    /// Whether the failure detector considers the peer up, or `None` if it has not reported yet.
     pub member: Option<bool>,
     /// Whether the gateway shut down gracefully.
     pub left: bool,
-    /// Milliseconds since its last exchange; `None` before the first.
+    /// Milliseconds since the peer's last exchange, or `None` before the first.
     pub last_seen_ms: Option<u64>,
-    /// Its phase at the last exchange.
+    /// The phase in the peer's last exchange.
     pub phase: Option<Phase>,
-    /// Its digest at the last exchange, if it was clean.
+    /// The digest in the peer's last exchange, if its replica was clean.
     pub digest: Option<String>,
-    /// The hash of its vector at the last exchange.
+    /// The version vector hash in the peer's last exchange.
     pub vector: Option<String>,
-    /// Ops that the peer has reported and this node has not applied.
+    /// How many ops this node is behind the peer.
     pub lag_ops: Option<u64>,
-    /// Feeds of which the peer has reported a later state.
+    /// Number of feeds in which this node is behind the peer.
     #[serde(default)]
     pub lag_feeds: Option<u64>,
-    /// Milliseconds for which such ops or states have been missing; 0 if none are.
+    /// How long this node has been behind the peer, in milliseconds, or 0 if it is not behind.
     pub lag_ms: Option<u64>,
-    /// The same as `lag_ops` in the other direction, as the peer last reported it.
+    /// How many ops the peer is behind this node, according to its last summary.
     pub their_lag_ops: Option<u64>,
-    /// The same as `lag_ms` in the other direction, as the peer last reported it.
+    /// How long the peer has been behind this node, in milliseconds, according to its last summary.
     pub their_lag_ms: Option<u64>,
-    /// Round trip of the last exchange in microseconds, without the time that the peer held it.
+    /// The latest round-trip time in microseconds, excluding the peer's delay in responding.
     pub rtt_us: Option<u64>,
-    /// Milliseconds by which its clock is ahead of this node's.
+    /// How far the peer's clock is ahead of this node's, in milliseconds.
     pub offset_ms: Option<i64>,
 }
 
-/// Time after which a linked peer counts as unreachable, in milliseconds. Exchanges take place at least every
-/// 800 ms, and some of them are late on a busy machine.
+/// A linked peer is considered unreachable after this many milliseconds without an exchange. Exchanges are sent at
+/// least every 800 ms, but can be late on a busy machine.
 pub const LAST_SEEN_MS_MAX: u64 = 1_200;
 const _: () = assert!(LAST_SEEN_MS_MAX >= crate::limits::HEARTBEAT_MS * 3 / 2);
 
 impl PeerStatus {
-    /// Returns whether the peer is connected and not unreachable.
+    /// Returns whether the peer is linked, is not suspected of having failed, and was seen recently.
     #[must_use]
     pub fn is_reachable(&self) -> bool {
         self.linked

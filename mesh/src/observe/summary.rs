@@ -1,7 +1,8 @@
-//! Summaries: plain numbers that each gateway sends to its peers once a second, so that any gateway can report the
-//! state of the whole mesh. The protocol makes no decision from them.
+//! Summaries: the statistics that each gateway sends to its peers once a second, so that any gateway can report on the
+//! whole mesh.
 //!
-//! Upholds I12: unknown values are `None`.
+//! Replication does not depend on summaries. An unknown value is always `None`, never a default (I12). See the [crate
+//! documentation](crate) for terms such as op, feed and exchange.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -19,59 +20,80 @@ use crate::phase::Phase;
 
 pub use crate::observe::reported::{Aged, Reported, Row};
 
-/// Upper bounds of the histogram buckets for the age of applied ops, in milliseconds. One more bucket counts the rest.
+/// Inclusive upper bounds of the replication delay histogram, in milliseconds. A final bucket counts longer delays.
 pub const DELAY_BOUNDS_MS: [u64; 20] = [
     0, 1, 2, 3, 4, 5, 6, 8, 10, 15, 20, 30, 50, 75, 100, 200, 500, 1_000, 2_000, 5_000,
 ];
 
-/// Summary of a gateway, created by that gateway.
+/// A gateway's report about itself.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct Summary {
-    /// Wall clock of the gateway when it created the summary, milliseconds since 1970.
+    /// When the summary was created, as Unix time in milliseconds on the gateway's clock.
     pub wall_ms: u64,
-    /// Phase of its replica.
+    /// The replica's phase.
     pub phase: Phase,
-    /// Digest of a clean replica, 32 hex digits.
+    /// The replica's digest as 32 hex digits, or `None` unless the replica is clean.
     pub digest: Option<String>,
-    /// Hash of its vector.
+    /// The version vector's hash.
     pub vector: u64,
-    /// State of its clock.
+    /// Whether the gateway's clock is within tolerance.
     pub clock: ClockState,
-    /// Milliseconds by which its clock is ahead of the median.
+    /// How far the gateway's clock is ahead of the mesh median, in milliseconds.
     pub clock_ahead_ms: Option<i64>,
-    /// Size of its replica.
+    /// The replica's size.
     pub replica: ReplicaCounts,
-    /// Counters since the replica ID began.
+    /// Replication counters.
     pub counters: Counters,
     /// Routing statistics; `None` if the host does not route.
     pub routing: Option<RoutingStats>,
-    /// The other gateways, one entry per name, at most [`SUMMARY_PEERS_MAX`]. A large mesh lists those with a
-    /// problem, and a sample of the others.
+    /// Up to [`SUMMARY_PEERS_MAX`] peers, one per name. In a large mesh, these are the peers with a problem plus a
+    /// sample of the rest.
     pub peers: Vec<PeerSeen>,
-    /// A part of its workers. Successive summaries cover all of them, [`SUMMARY_WORKERS`] at a time.
+    /// Up to [`SUMMARY_WORKERS`] workers. Successive summaries cycle through all of them.
     pub workers: Vec<WorkerSeen>,
-    /// Feeds that it reads, most recent change of health first. A frame carries at most [`SUMMARY_FEEDS`]; successive
-    /// summaries cover all of them.
+    /// The feeds that the gateway subscribes to, most recently changed first. More than [`SUMMARY_FEEDS`] are split
+    /// over several frames.
     pub feeds: Vec<FeedSeen>,
     /// The gateways that `peers` omits; `None` if there are none, or if some of them have a problem.
     #[serde(default)]
     pub omitted: Option<OmittedPeers>,
-    /// Whether the frame omits `routing`, because it equals that of the previous summary.
+    /// Whether `routing` was omitted because it is unchanged since the previous summary.
     #[serde(default)]
     pub has_same_routing: bool,
 }
 
-/// Gateways that are linked and reachable, and of which no ops are missing.
+impl Summary {
+    /// Validates a summary from a peer: lists must be within their limits, names well formed, and numbers small enough
+    /// that readers can sum them without overflow.
+    pub(crate) fn is_valid(&self) -> bool {
+        let clock_skew_ms = self.clock_ahead_ms.map_or(0, i64::unsigned_abs);
+
+        are_in_range([self.wall_ms, clock_skew_ms])
+            && self.replica.is_valid()
+            && self.counters.is_valid()
+            && self.digest.as_deref().is_none_or(is_hex_digest)
+            && self.peers.len() <= SUMMARY_PEERS_MAX
+            && self.peers.iter().all(PeerSeen::is_valid)
+            && self.workers.len() <= SUMMARY_WORKERS
+            && self.workers.iter().all(WorkerSeen::is_valid)
+            && self.feeds.len() <= SUMMARY_FEEDS
+            && self.feeds.iter().all(FeedSeen::is_valid)
+            && self.routing.as_ref().is_none_or(RoutingStats::is_valid)
+    }
+}
+
+/// An aggregate of the healthy peers that a summary leaves out. All of them are reachable, and the sender has all their
+/// ops.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct OmittedPeers {
-    /// Their number, without gateways that have left.
+    /// Number of omitted peers, excluding gateways that have shut down.
     pub count: u16,
-    /// Longest time since the last exchange of one of them, in milliseconds.
+    /// The longest time since any omitted peer's last exchange, in milliseconds.
     pub last_seen_ms: u16,
 }
 
 impl OmittedPeers {
-    /// Returns a row without a name that is true for each of them.
+    /// Returns an unnamed row that can stand in for any omitted peer.
     #[must_use]
     pub fn row(self) -> PeerSeen {
         PeerSeen {
@@ -84,20 +106,34 @@ impl OmittedPeers {
     }
 }
 
-/// A feed that a gateway reads.
+/// The status of a feed that a gateway subscribes to.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[deprecated = "later:FeedSeen->FeedSummary"]
 pub struct FeedSeen {
-    /// Name of the worker.
+    /// The worker's name.
     pub worker: SmolStr,
-    /// Data-parallel rank of the worker.
+    /// The worker's data-parallel rank.
     pub rank: u16,
-    /// Role of the gateway.
+    /// The gateway's role for the feed.
     pub role: Role,
-    /// Progress of its subscriber.
+    /// The subscriber's progress.
     pub report: FeedReport,
 }
 
-/// Size of a replica.
+impl FeedSeen {
+    fn is_valid(&self) -> bool {
+        let report = &self.report;
+        let numbers = [
+            report.since_ms,
+            report.proven_ms.unwrap_or(0),
+            report.lag_ms.unwrap_or(0),
+            report.position,
+        ];
+        are_in_range(numbers) && is_name(&self.worker)
+    }
+}
+
+/// Size statistics for a replica and its logs.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ReplicaCounts {
     /// Ops applied under this replica ID.
@@ -106,7 +142,7 @@ pub struct ReplicaCounts {
     pub ops_held: u64,
     /// Replica IDs in the vector.
     pub replica_ids: u64,
-    /// Workers with a record, without removed ones.
+    /// Number of workers, excluding removed ones.
     pub workers: u64,
     /// Holders with placed coverage.
     pub holders: u64,
@@ -118,10 +154,37 @@ pub struct ReplicaCounts {
     pub repairing: bool,
 }
 
-/// Counters of a node since its replica ID began.
+impl ReplicaCounts {
+    /// Returns whether all counts are small enough to sum without overflow.
+    fn is_valid(&self) -> bool {
+        // Destructuring makes the compiler point out any new field that is not checked here.
+        let Self {
+            ops_applied,
+            ops_held,
+            replica_ids,
+            workers,
+            holders,
+            blocks,
+            log_bytes,
+            repairing: _,
+        } = *self;
+
+        are_in_range([
+            ops_applied,
+            ops_held,
+            replica_ids,
+            workers,
+            holders,
+            blocks,
+            log_bytes,
+        ])
+    }
+}
+
+/// A node's replication counters, which reset when it takes a new replica ID.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Counters {
-    /// Applied ops of peers by age, one count per bucket of [`DELAY_BOUNDS_MS`] and one for the rest.
+    /// A histogram of how old peers' ops were when they were applied. See [`DELAY_BOUNDS_MS`] for the buckets.
     pub delays: [u64; DELAY_BOUNDS_MS.len() + 1],
     /// Ops received that were already applied.
     pub duplicate_ops: u64,
@@ -148,12 +211,33 @@ pub struct Counters {
 }
 
 impl Counters {
-    /// Returns the number of applied ops of peers.
+    /// Returns how many ops from peers were applied.
     #[must_use]
     pub fn applied(&self) -> u64 {
         self.delays.iter().sum()
     }
 
+    /// Returns whether all counters are small enough to sum without overflow.
+    fn is_valid(&self) -> bool {
+        let totals = [
+            self.duplicate_ops,
+            self.pulled_logs,
+            self.repairs_started,
+            self.repairs_done,
+            self.repairs_aborted,
+            self.repairs_deferred,
+            self.segments,
+            self.segments_new,
+            self.mismatches,
+        ];
+
+        are_in_range(totals)
+            && are_in_range(self.delays)
+            && are_in_range(self.frames)
+            && are_in_range(self.bytes)
+    }
+
+    /// Updates the counters that `event` affects.
     #[expect(
         clippy::wildcard_enum_match_arm,
         reason = "the other mesh events are not counted"
@@ -161,7 +245,8 @@ impl Counters {
     pub(crate) fn count(&mut self, event: &MeshEvent) {
         match event {
             MeshEvent::Applied { delay_ms } => {
-                self.delays[DELAY_BOUNDS_MS.partition_point(|bound| bound < delay_ms)] += 1;
+                let bucket = DELAY_BOUNDS_MS.partition_point(|bound| bound < delay_ms);
+                self.delays[bucket] += 1;
             }
             MeshEvent::Duplicate { ops } => self.duplicate_ops += u64::from(*ops),
             MeshEvent::Pulled { logs } => self.pulled_logs += u64::from(*logs),
@@ -183,25 +268,39 @@ impl Counters {
     }
 }
 
-/// Status of a peer in a summary.
+/// The subset of a [`PeerStatus`] that is sent in summaries.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[deprecated = "later:PeerSeen->PeerSummary"]
 pub struct PeerSeen {
-    /// Name of the peer.
+    /// The peer's name.
     pub name: SmolStr,
     /// Whether the link is up and the peer was accepted.
     pub linked: bool,
     /// Whether the peer shut down gracefully.
     pub left: bool,
-    /// Milliseconds since its last exchange.
+    /// Milliseconds since the peer's last exchange.
     pub last_seen_ms: Option<u64>,
-    /// Ops that the peer has reported and this gateway has not applied.
+    /// How many ops the reporting gateway is behind the peer.
     pub lag_ops: Option<u64>,
-    /// Milliseconds for which ops or states of the peer have been missing.
+    /// How long the reporting gateway has been behind the peer, in milliseconds.
     pub lag_ms: Option<u64>,
-    /// Round trip of the last exchange in microseconds.
+    /// The latest round-trip time in microseconds.
     pub rtt_us: Option<u64>,
-    /// Milliseconds by which its clock is ahead of this gateway's.
+    /// How far the peer's clock is ahead of the reporting gateway's, in milliseconds.
     pub offset_ms: Option<i64>,
+}
+
+impl PeerSeen {
+    fn is_valid(&self) -> bool {
+        let numbers = [
+            self.last_seen_ms,
+            self.lag_ops,
+            self.lag_ms,
+            self.rtt_us,
+            self.offset_ms.map(i64::unsigned_abs),
+        ];
+        are_in_range(numbers.into_iter().flatten()) && is_name(&self.name)
+    }
 }
 
 impl From<PeerStatus> for PeerSeen {
@@ -219,27 +318,41 @@ impl From<PeerStatus> for PeerSeen {
     }
 }
 
-/// Coverage of a worker in a replica.
+/// What a replica knows about a worker's cache, in aggregate.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[deprecated = "later:WorkerSeen->WorkerSummary"]
 pub struct WorkerSeen {
-    /// Name of the worker.
+    /// The worker's name.
     pub worker: SmolStr,
-    /// Data-parallel rank of the worker.
+    /// The worker's data-parallel rank.
     pub rank: u16,
-    /// Counter of its incarnation.
+    /// The worker's incarnation counter.
     pub incarnation: u64,
-    /// Blocks of placed coverage, over its holders.
+    /// Number of cached blocks inferred from placements.
     pub blocks: u64,
-    /// Blocks of stored coverage; `None` without engine events in this incarnation.
+    /// Number of cached blocks reported by KV events, or `None` if this incarnation has produced no events.
     pub stored: Option<u64>,
-    /// Whether the stored coverage contains the whole cache.
+    /// Whether the KV events account for the entire cache.
     pub is_complete: bool,
-    /// Low 64 bits of the digest over its record and holders.
+    /// The low 64 bits of the digest of the worker's record and coverage.
     pub digest: u64,
-    /// Highest watermark of its holders, milliseconds since 1970.
+    /// The worker's highest placement watermark, as Unix time in milliseconds.
     pub watermark_ms: Option<u64>,
-    /// Latest touch, milliseconds since 1970.
+    /// When the worker's newest placement was made, as Unix time in milliseconds.
     pub newest_ms: Option<u64>,
+}
+
+impl WorkerSeen {
+    fn is_valid(&self) -> bool {
+        let numbers = [
+            self.incarnation,
+            self.blocks,
+            self.stored.unwrap_or(0),
+            self.watermark_ms.unwrap_or(0),
+            self.newest_ms.unwrap_or(0),
+        ];
+        are_in_range(numbers) && is_name(&self.worker)
+    }
 }
 
 impl Row for WorkerSeen {
@@ -254,128 +367,24 @@ impl Row for FeedSeen {
     }
 }
 
-impl Summary {
-    /// Returns whether a summary received from a peer is valid: within limits, with valid names.
-    pub(crate) fn is_valid(&self) -> bool {
-        let hex =
-            |text: &String| text.len() == 32 && text.bytes().all(|byte| byte.is_ascii_hexdigit());
-        self.numbers().all(|number| number <= SEQ_MAX)
-            && self.digest.iter().all(hex)
-            && self.peers.len() <= SUMMARY_PEERS_MAX
-            && self.peers.iter().all(|peer| is_name(&peer.name))
-            && self.workers.len() <= SUMMARY_WORKERS
-            && self.workers.iter().all(|seen| is_name(&seen.worker))
-            && self.feeds.len() <= SUMMARY_FEEDS
-            && self.feeds.iter().all(|seen| is_name(&seen.worker))
-            && self.routing.iter().all(RoutingStats::is_valid)
-    }
-
-    /// Returns all numbers except hashes and those of the host. Each is bounded, so that readers can add them up
-    /// without overflow.
-    fn numbers(&self) -> impl Iterator<Item = u64> + '_ {
-        let ReplicaCounts {
-            ops_applied,
-            ops_held,
-            replica_ids,
-            workers,
-            holders,
-            blocks,
-            log_bytes,
-            repairing: _,
-        } = self.replica;
-        let counters = &self.counters;
-        let counts = [
-            [
-                self.wall_ms,
-                ops_applied,
-                ops_held,
-                replica_ids,
-                workers,
-                holders,
-                blocks,
-                log_bytes,
-            ],
-            [
-                self.clock_ahead_ms.map_or(0, i64::unsigned_abs),
-                counters.duplicate_ops,
-                counters.pulled_logs,
-                counters.repairs_started,
-                counters.repairs_done,
-                counters.repairs_aborted,
-                counters.repairs_deferred,
-                counters.mismatches,
-            ],
-        ];
-        let segments = [counters.segments, counters.segments_new];
-        let sums = counters
-            .delays
-            .iter()
-            .chain(&counters.frames)
-            .chain(&counters.bytes)
-            .copied();
-        let peers = self.peers.iter().flat_map(|peer| {
-            let offset = peer.offset_ms.map(i64::unsigned_abs);
-            [
-                peer.last_seen_ms,
-                peer.lag_ops,
-                peer.lag_ms,
-                peer.rtt_us,
-                offset,
-            ]
-            .into_iter()
-            .flatten()
-        });
-        let workers = self.workers.iter().flat_map(|seen| {
-            [
-                Some(seen.incarnation),
-                Some(seen.blocks),
-                seen.stored,
-                seen.watermark_ms,
-                seen.newest_ms,
-            ]
-            .into_iter()
-            .flatten()
-        });
-        let feeds = self.feeds.iter().flat_map(|seen| {
-            let report = &seen.report;
-            [
-                Some(report.since_ms),
-                report.proven_ms,
-                report.lag_ms,
-                Some(report.position),
-            ]
-            .into_iter()
-            .flatten()
-        });
-        counts
-            .into_iter()
-            .flatten()
-            .chain(segments)
-            .chain(sums)
-            .chain(peers)
-            .chain(workers)
-            .chain(feeds)
-    }
-}
-
-/// The last summary of one gateway, and reports from earlier ones.
+/// A gateway's latest summary, with the worker and feed rows accumulated from its recent summaries.
 #[derive(Clone, Debug, PartialEq)]
 pub struct GatewayReport {
-    /// Its replica ID.
+    /// The gateway's replica ID.
     pub replica_id: ReplicaId,
-    /// Its name.
+    /// The gateway's name.
     pub name: GatewayName,
-    /// Its last summary, without workers and feeds.
+    /// The latest summary, with `workers` and `feeds` left empty.
     pub summary: Arc<Summary>,
     /// Milliseconds since the summary was received; 0 for the node itself.
     pub age_ms: u64,
-    /// All workers that it reported under this replica ID.
+    /// The workers that the gateway reported under this replica ID.
     pub workers: Reported<WorkerSeen>,
-    /// All feeds that it reads.
+    /// The feeds that the gateway subscribes to.
     pub feeds: Reported<FeedSeen>,
 }
 
-/// All data that a node has about the mesh, for display.
+/// Everything that a node knows about the mesh, for display.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct MeshView {
     /// The node itself, then its peers by name, one entry per name.
@@ -384,4 +393,14 @@ pub struct MeshView {
     pub loads: BTreeMap<WorkerId, Load>,
     /// Replicated capacity per worker in tokens.
     pub capacities: BTreeMap<WorkerId, Option<u64>>,
+}
+
+/// Returns whether all numbers are small enough to sum without overflow.
+fn are_in_range(numbers: impl IntoIterator<Item = u64>) -> bool {
+    numbers.into_iter().all(|number| number <= SEQ_MAX)
+}
+
+/// Returns whether `text` is a 128-bit digest in hexadecimal.
+fn is_hex_digest(text: &str) -> bool {
+    text.len() == 32 && text.bytes().all(|byte| byte.is_ascii_hexdigit())
 }

@@ -1,9 +1,12 @@
-//! The donor's side of repair sessions: replies from its own state, to few receivers at the same time and within a byte
-//! budget.
+//! The serving side of anti-entropy repair.
 //!
-//! A donor stores only a permit per receiver. Requests contain everything else.
+//! In a repair session, a *receiver* describes its replica in requests, and the *donor* replies with the state that
+//! differs. Requests are self-contained, so the donor only stores a *permit* for each session. To bound the work (I9),
+//! a donor grants few permits at a time, and limits its bandwidth with a token bucket.
 //!
-//! Upholds P5 and I9.
+//! Each reply tells the receiver which ops the state reflects. These are the ops in the donor's version vector, plus
+//! its *targets*: log positions whose effects the donor itself got through repair, and which its vector does not count
+//! yet (P5).
 
 use std::collections::BTreeMap;
 
@@ -20,19 +23,19 @@ use crate::input::MonoTime;
 use crate::limits::{PERMIT_IDLE_MS, PERMIT_RETRY_MS, REPLICA_IDS_MAX, REPLIES_PER_REQUEST};
 use crate::log::Logs;
 use crate::members::{Members, SentVersionVector};
-use crate::version_vector::encode_replica_ids;
+use crate::version_vector::encode_positions;
 use crate::wire::{Message, RepairDeferred, RepairEnd, RepairReply, RepairRequest};
 
-/// Permission of a receiver to send requests.
+/// An admitted repair session.
 #[derive(Clone, Copy, Debug)]
 struct Permit {
     session: u64,
-    until: MonoTime,
-    /// Version of the own vector that the receiver has.
-    vector_sent: u64,
+    expires_at: MonoTime,
+    /// The last change to our version vector that was sent in this session.
+    vector_version: u64,
 }
 
-/// Permits and byte budget.
+/// A donor's concurrency limit and rate limit.
 #[derive(Clone, Debug)]
 pub(crate) struct Donor {
     permits: BTreeMap<ReplicaId, Permit>,
@@ -51,56 +54,67 @@ impl Donor {
         self.permits.remove(&peer);
     }
 
-    /// Returns the permit if the session has or gets one.
-    fn permit(
+    /// Grants or renews a session's permit for `ttl_ms`. Returns `false` if other receivers hold all the permits.
+    fn try_admit(
         &mut self,
         now: MonoTime,
         receiver: ReplicaId,
         session: u64,
-        most: usize,
-        idle_ms: u64,
-    ) -> Option<&mut Permit> {
-        self.permits.retain(|_, permit| permit.until > now);
-        let until = now.plus_ms(idle_ms);
-        let is_known = self
-            .permits
-            .get(&receiver)
-            .is_some_and(|permit| permit.session == session);
-        if !is_known {
-            // A receiver has one session at a time: a new one replaces its old permit.
-            if !self.permits.contains_key(&receiver) && self.permits.len() >= most {
-                return None;
-            }
-            self.permits.insert(
-                receiver,
-                Permit {
-                    session,
-                    until,
-                    vector_sent: 0,
-                },
-            );
+        permits_max: usize,
+        ttl_ms: u64,
+    ) -> bool {
+        self.permits.retain(|_, permit| permit.expires_at > now);
+        if !self.permits.contains_key(&receiver) && self.permits.len() >= permits_max {
+            return false;
         }
-        let permit = self.permits.get_mut(&receiver)?;
-        permit.until = until;
-        Some(permit)
+
+        let expires_at = now.plus_ms(ttl_ms);
+        if let Some(permit) = self.permits.get_mut(&receiver)
+            && permit.session == session
+        {
+            permit.expires_at = expires_at;
+        } else {
+            // A receiver runs one session at a time, so this replaces any permit from its previous session.
+            let permit = Permit {
+                session,
+                expires_at,
+                vector_version: 0,
+            };
+            self.permits.insert(receiver, permit);
+        }
+        true
     }
 
-    fn end(&mut self, receiver: ReplicaId, session: u64) {
-        if self
-            .permits
-            .get(&receiver)
-            .is_some_and(|permit| permit.session == session)
+    fn release_permit(&mut self, receiver: ReplicaId, session: u64) {
+        if let Some(permit) = self.permits.get(&receiver)
+            && permit.session == session
         {
             self.permits.remove(&receiver);
         }
     }
+
+    /// Returns the version vector entries for a receiver's next reply: all of them at first, and then only the changes
+    /// (R13).
+    fn take_vector_changes(&mut self, logs: &Logs, receiver: ReplicaId) -> Vec<(ReplicaId, u64)> {
+        let Some(permit) = self.permits.get_mut(&receiver) else {
+            return Vec::new();
+        };
+
+        let (changes, version) = logs
+            .vector
+            .replica_ids_since(permit.vector_version, REPLICA_IDS_MAX);
+        permit.vector_version = version;
+        changes
+    }
 }
 
 impl Repair {
-    /// Handles the end of a receiver's session. Exchanges then repeat the positions of all feeds: the receiver ignored
-    /// those of workers that it considered removed, and the session can have added such workers again.
+    /// Releases a receiver's permit at the end of its session.
     pub(crate) fn on_end(&mut self, members: &mut Members, from: ReplicaId, end: &RepairEnd) {
-        self.donor.end(from, end.session);
+        self.donor.release_permit(from, end.session);
+
+        // Announce all KV event feed positions again. The receiver ignored those of workers that it considered removed,
+        // and the session may have brought such workers back.
         if let Some(peer) = members.peers.get_mut(&from) {
             peer.sent = SentVersionVector {
                 replica_ids: peer.sent.replica_ids,
@@ -109,7 +123,7 @@ impl Repair {
         }
     }
 
-    /// Replies to a request, or defers it.
+    /// Serves a repair request, or tells the receiver that it cannot be served now.
     pub(crate) fn on_request(
         &mut self,
         ctx: &mut Context,
@@ -119,143 +133,168 @@ impl Repair {
         message: &RepairRequest,
     ) {
         let Ok(request) = decode_request(&message.request) else {
-            return ctx.malformed(from, 0);
+            return ctx.reject_frame(from);
         };
-        let defer = |ctx: &mut Context, retry_after_ms, has_permit| {
-            let deferred = RepairDeferred {
-                session: message.session,
-                retry_after_ms,
-                has_permit,
-            };
-            ctx.send(from, Class::Control, &Message::RepairDeferred(deferred));
-        };
-        if !self.has_joined {
-            return defer(ctx, 0, false);
+        if let Err(deferral) = self.admit_request(ctx, members, from, message.session) {
+            return ctx.send(from, Class::Control, &Message::RepairDeferred(deferral));
         }
-        let idle_ms = members
-            .get(from)
-            .map_or(PERMIT_IDLE_MS, |peer| peer.timeout_ms(PERMIT_IDLE_MS, 8));
-        if self
-            .donor
-            .permit(ctx.now, from, message.session, ctx.sizes.permits, idle_ms)
-            .is_none()
-        {
-            return defer(ctx, PERMIT_RETRY_MS, false);
-        }
-        let wait_ms = self
-            .donor
-            .budget
-            .wait_ms(ctx.now, ctx.sizes.repair_bytes_per_s);
-        if wait_ms > 0 {
-            return defer(ctx, wait_ms, true);
-        }
+
+        // If the receiver lacks block hashes that we believed it had, forget what we have sent it.
         if message.resend_content {
-            logs.content.retract_all(from);
+            logs.content.invalidate_all(from);
         }
-        self.reply(ctx, logs, from, message.session, request);
+        self.send_replies(ctx, logs, from, message.session, request);
     }
 
-    fn reply(
+    /// Checks a request against the concurrency limit and the rate limit. Returns the deferral to send if the request
+    /// cannot be served now.
+    fn admit_request(
+        &mut self,
+        ctx: &Context,
+        members: &Members,
+        receiver: ReplicaId,
+        session: u64,
+    ) -> Result<(), RepairDeferred> {
+        // A node that is still joining the mesh cannot be a donor. A zero delay tells the receiver not to retry.
+        if !self.has_joined {
+            return Err(RepairDeferred {
+                session,
+                retry_after_ms: 0,
+                has_permit: false,
+            });
+        }
+
+        let donor = &mut self.donor;
+        let ttl_ms = members
+            .get(receiver)
+            .map_or(PERMIT_IDLE_MS, |peer| peer.stall_timeout_ms(PERMIT_IDLE_MS));
+        if !donor.try_admit(ctx.now, receiver, session, ctx.sizes.permits, ttl_ms) {
+            return Err(RepairDeferred {
+                session,
+                retry_after_ms: PERMIT_RETRY_MS,
+                has_permit: false,
+            });
+        }
+
+        let wait_ms = donor.budget.wait_ms(ctx.now, ctx.sizes.repair_bytes_per_s);
+        if wait_ms > 0 {
+            return Err(RepairDeferred {
+                session,
+                retry_after_ms: wait_ms,
+                has_permit: true,
+            });
+        }
+        Ok(())
+    }
+
+    /// Sends up to [`REPLIES_PER_REQUEST`] replies to a request, and charges them to the rate limit. The receiver has
+    /// to ask again for anything that does not fit.
+    fn send_replies(
         &mut self,
         ctx: &mut Context,
         logs: &mut Logs,
         to: ReplicaId,
         session: u64,
-        request: DiffRequest,
+        mut request: DiffRequest,
     ) {
-        let mut next = Some(request);
-        for nth in 1..=REPLIES_PER_REQUEST {
-            let Some(request) = next.take() else { return };
+        let sizes = ReplySizes {
+            bucket_segments: ctx.sizes.bucket_segments,
+            buckets: ctx.sizes.buckets,
+            bytes: ctx.sizes.reply_bytes,
+        };
+
+        for reply_number in 1..=REPLIES_PER_REQUEST {
+            // `logs.content` tracks which block hashes the receiver already has. Flushing the replica's changes brings
+            // it up to date.
             logs.emit_changes(ctx);
-            let sizes = ReplySizes {
-                bucket_segments: ctx.sizes.bucket_segments,
-                buckets: ctx.sizes.buckets,
-                bytes: ctx.sizes.reply_bytes,
-            };
-            let peer = logs.content.set_of(&[to]);
-            let answer = logs.replica.reply(&request, sizes, &|run| {
-                logs.content.depth(run, Class::Repair, peer)
-            });
-            next = answer.rest.filter(|_| nth < REPLIES_PER_REQUEST);
-            let content_bytes = logs.send_chunks(ctx, to, answer.chunks);
-            let reply = ByteBuf::from(encode_reply(&answer.reply));
-            self.donor.budget.spend(content_bytes + reply.len());
-            let vector = ByteBuf::from(encode_replica_ids(self.vector_for(logs, to)));
-            let targets = ByteBuf::from(encode_replica_ids(self.own_targets()));
+            let receiver = logs.content.peer_set(&[to]);
+            let known_depth = |run| logs.content.common_depth(run, Class::Repair, receiver);
+            let diff = logs.replica.reply(&request, sizes, &known_depth);
+
+            // Send the missing block hashes first, so that they arrive before the reply that refers to them.
+            let content_bytes = logs.send_repair_content(ctx, to, diff.chunks);
+            let encoded = ByteBuf::from(encode_reply(&diff.reply));
+            self.donor.budget.spend(content_bytes + encoded.len());
+
             let reply = RepairReply {
                 session,
-                reply,
-                vector,
-                targets,
-                more: next.is_some(),
+                reply: encoded,
+                vector: ByteBuf::from(encode_positions(self.donor.take_vector_changes(logs, to))),
+                targets: ByteBuf::from(encode_positions(self.unmet_targets())),
+                more: diff.rest.is_some() && reply_number < REPLIES_PER_REQUEST,
             };
             ctx.send(to, Class::Repair, &Message::RepairReply(Box::new(reply)));
+
+            match diff.rest {
+                Some(rest) => request = rest,
+                None => break,
+            }
         }
     }
 
-    /// Returns the own vector with the first reply, then its changes (R13).
-    fn vector_for(&mut self, logs: &Logs, receiver: ReplicaId) -> Vec<(ReplicaId, u64)> {
-        let Some(permit) = self.donor.permits.get_mut(&receiver) else {
-            return Vec::new();
-        };
-        let (changed, version) = logs
-            .vector
-            .replica_ids_since(permit.vector_sent, REPLICA_IDS_MAX);
-        permit.vector_sent = version;
-        changed
-    }
-
-    /// Returns the positions that this replica waits for itself (P5).
-    pub(crate) fn own_targets(&self) -> Vec<(ReplicaId, u64)> {
+    /// Returns the targets that this replica's version vector has yet to reach. Anyone who merges its state must wait
+    /// for them too (P5).
+    pub(crate) fn unmet_targets(&self) -> Vec<(ReplicaId, u64)> {
         if mutant::is_active("piece-without-target") {
             return Vec::new();
         }
+
         self.targets
             .iter()
-            .map(|(replica_id, seq)| (*replica_id, *seq))
+            .map(|(writer, seq)| (*writer, *seq))
             .take(REPLICA_IDS_MAX)
             .collect()
     }
 }
 
-/// A budget of bytes per second. One reply can exceed it; the next one waits until the excess is compensated.
+/// A token bucket that holds up to one second's worth of bytes.
+///
+/// A reply may overdraw the bucket. The next request then has to wait until the debt is paid off.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct ByteBudget {
-    /// Available bytes; negative after an excess.
-    left: i64,
-    at: MonoTime,
+    /// The available bytes. Negative while the bucket is overdrawn.
+    balance: i64,
+    refilled_at: MonoTime,
 }
 
 impl ByteBudget {
+    /// Creates a full bucket. The first refill caps the balance at the bucket's capacity.
     const fn new(now: MonoTime) -> Self {
         Self {
-            left: i64::MAX,
-            at: now,
+            balance: i64::MAX,
+            refilled_at: now,
         }
     }
 
-    /// Returns the milliseconds until bytes are available; 0 if some are.
+    /// Refills the bucket, and returns how long it will take for the balance to become positive, or 0 if it already is.
     pub(crate) fn wait_ms(&mut self, now: MonoTime, bytes_per_s: u64) -> u64 {
-        let rate = i64::try_from(bytes_per_s.max(1)).unwrap_or(i64::MAX);
-        let since_us = i64::try_from(now.us.saturating_sub(self.at.us)).unwrap_or(i64::MAX);
-        let earned = rate.saturating_mul(since_us) / 1_000_000;
-        self.left = self.left.saturating_add(earned).min(rate);
-        // The remainder of the division counts next time.
-        self.at.us += (earned.saturating_mul(1_000_000) / rate).unsigned_abs();
-        if self.left > 0 {
-            0
-        } else {
-            (1 - self.left)
-                .unsigned_abs()
-                .saturating_mul(1_000)
-                .div_ceil(rate.unsigned_abs())
+        let bytes_per_s = i64::try_from(bytes_per_s.max(1)).unwrap_or(i64::MAX);
+        self.refill(now, bytes_per_s);
+        if self.balance > 0 {
+            return 0;
         }
+
+        let bytes_needed = (1 - self.balance).unsigned_abs();
+        bytes_needed
+            .saturating_mul(1_000)
+            .div_ceil(bytes_per_s.unsigned_abs())
+    }
+
+    fn refill(&mut self, now: MonoTime, bytes_per_s: i64) {
+        const US_PER_S: i64 = 1_000_000;
+
+        let elapsed_us = now.us.saturating_sub(self.refilled_at.us);
+        let elapsed_us = i64::try_from(elapsed_us).unwrap_or(i64::MAX);
+        let earned = bytes_per_s.saturating_mul(elapsed_us) / US_PER_S;
+        self.balance = self.balance.saturating_add(earned).min(bytes_per_s);
+
+        // Only consume the time that earned whole bytes, so that fractions carry over to the next refill.
+        self.refilled_at.us += (earned.saturating_mul(US_PER_S) / bytes_per_s).unsigned_abs();
     }
 
     pub(crate) fn spend(&mut self, bytes: usize) {
-        self.left = self
-            .left
-            .saturating_sub(i64::try_from(bytes).unwrap_or(i64::MAX));
+        let bytes = i64::try_from(bytes).unwrap_or(i64::MAX);
+        self.balance = self.balance.saturating_sub(bytes);
     }
 }
 
@@ -295,9 +334,7 @@ mod tests {
     fn a_new_session_replaces_the_permit_of_the_old_one_and_others_wait() {
         let mut donor = Donor::new(MonoTime::default());
         let mut admit = |ms, receiver, session| {
-            donor
-                .permit(MonoTime::from_ms(ms), ReplicaId(receiver), session, 2, 100)
-                .is_some()
+            donor.try_admit(MonoTime::from_ms(ms), ReplicaId(receiver), session, 2, 100)
         };
         assert!(admit(0, 1, 1) && admit(0, 2, 1) && !admit(0, 3, 1));
         assert!(admit(0, 1, 2) && !admit(0, 3, 1), "in place of its first");

@@ -1,70 +1,76 @@
-//! Repair sessions and the phase of the replica: joining, clean, dirty (P4-P6, P13, R7).
+//! Anti-entropy repair: fetching missing state from a peer when replaying ops is not enough.
 //!
-//! A session transfers the state that one donor has and this replica does not. The replica is dirty from the first
-//! merged reply, adopts the donor's first vector after the last one, and is clean again when its own vector reaches
-//! every position that a merged reply named. If an op was lost with its writer, the replica stops waiting after a while
-//! (P6).
+//! In a *session*, this node (the *receiver*) compares its replica with that of one peer (the *donor*), and merges
+//! whatever differs. A node runs one session at a time. It starts one:
 //!
-//! Adopting the first vector is exact: state that was equal when it was compared contained at least the ops of that
-//! vector, state that differed was sent, and both only grow.
+//! - to *join* the mesh at startup (R7),
+//! - when ops that it missed were *trimmed* from a peer's log, or the block hashes that they refer to are gone,
+//! - when its digest differs from a peer's and pulling ops will not fix that, and
+//! - once a minute, with a random peer (P13).
 //!
-//! A session starts if ops are no longer retained, if digests differ at equal vectors or unchanged for 5 s (once for
-//! each digest), if chain content cannot be fetched, and once a minute with a random
-//! peer (anti-entropy, P13). After a session, the donor's next exchange repeats the positions of
-//! all feeds, because the receiver ignored those of workers that it considered removed.
+//! The donor keeps applying ops during a session, so every reply includes its current version vector. At the end, the
+//! receiver adopts the vector from the *first* reply. This is safe because each part of the state was either found
+//! equal or transferred at some later point, and state only grows.
+//!
+//! Later replies can reflect further ops. Their log positions become *targets*, and the replica is *dirty* from the
+//! first merge until its version vector reaches them all (P4, P5). Otherwise it is *clean*. If an op was lost along
+//! with the gateway that wrote it, the replica eventually gives up on that target (P6).
+//!
+//! [`donor`] implements the other side of a session.
 
 mod donor;
 mod session;
 
 use std::collections::BTreeMap;
 
-use covey_crdt::codec::{decode_reply, encode_request};
+use covey_crdt::codec::decode_reply;
 use covey_crdt::id::ReplicaId;
 use covey_crdt::mutant;
 use covey_crdt::repair::MergeError;
-use serde_bytes::ByteBuf;
 
 pub(crate) use self::donor::ByteBudget;
 use self::donor::Donor;
 use self::session::Session;
-use crate::class::Class;
 use crate::context::Context;
 use crate::input::MonoTime;
 use crate::limits::{ALL_JOINING_MS, ALONE_MS, RETRY_AFTER_MS_MAX, SESSION_MS, STUCK_MS};
 use crate::log::Logs;
-use crate::members::Members;
+use crate::members::{Members, Peer};
 use crate::observe::mesh_event::{AbortReason, MeshEvent, RepairReason};
 use crate::phase::Phase;
-use crate::version_vector::decode_replica_ids;
-use crate::wire::{Message, RepairDeferred, RepairEnd, RepairReply, RepairRequest};
+use crate::version_vector::decode_positions;
+use crate::wire::{RepairDeferred, RepairReply};
 
-/// Time for which a donor that failed is avoided, in milliseconds.
-const AVOID_MS: u64 = 1_000;
-/// The same if another donor would have been faster, in milliseconds.
+/// How long to avoid a donor after a failed session, in milliseconds.
+const AVOID_FAILED_MS: u64 = 1_000;
+/// How long to avoid a donor that was much slower than the alternatives, in milliseconds.
 const AVOID_SLOW_MS: u64 = 10_000;
-/// The same if its timestamps are ahead of the local clock, in milliseconds.
+/// How long to avoid a donor whose state has timestamps in the future, in milliseconds.
 const AVOID_FUTURE_MS: u64 = 5_000;
-/// A joining gateway gives up a donor this many times sooner if it has sent nothing.
-const UNANSWERED_DIVISOR: u64 = 16;
+/// Divides the overdue limit while a joining gateway has received nothing from its donor.
+const SILENT_DONOR_DIVISOR: u64 = 16;
 
-/// Repair sessions of a node, as receiver and as donor.
+/// A node's repair state, both as a receiver and as a donor.
 #[derive(Clone, Debug)]
 pub(crate) struct Repair {
     has_joined: bool,
+    /// When the node started looking for peers.
     pub(crate) started_at: MonoTime,
+    /// When the node first saw that all its peers were joining too.
     all_joining_since: Option<MonoTime>,
     session: Option<Session>,
-    /// Overdue time after which a slow donor is given up, in milliseconds.
+    /// A donor is abandoned once its replies have been this much later, in total, than another donor's would have been.
     overdue_ms_max: u64,
-    /// Positions that the vector must reach before the replica is clean.
+    /// The log positions that the version vector must reach before the replica is clean.
     targets: BTreeMap<ReplicaId, u64>,
-    progress_at: MonoTime,
-    periodic_at: Option<MonoTime>,
+    /// When a target was last raised or reached.
+    targets_changed_at: MonoTime,
+    next_periodic_at: Option<MonoTime>,
     pub(crate) donor: Donor,
 }
 
 impl Repair {
-    /// A gateway that expects no peers has joined from the start.
+    /// Creates the initial state. A gateway that expects no peers skips the joining phase.
     pub(crate) fn new(now: MonoTime, expects_peers: bool) -> Self {
         Self {
             has_joined: !expects_peers,
@@ -73,8 +79,8 @@ impl Repair {
             session: None,
             overdue_ms_max: SESSION_MS,
             targets: BTreeMap::new(),
-            progress_at: now,
-            periodic_at: None,
+            targets_changed_at: now,
+            next_periodic_at: None,
             donor: Donor::new(now),
         }
     }
@@ -95,7 +101,7 @@ impl Repair {
         self.session.is_some()
     }
 
-    /// Starts a session, unless one is in progress.
+    /// Starts a session with `donor`, unless one is already running.
     pub(crate) fn start(
         &mut self,
         ctx: &mut Context,
@@ -103,15 +109,19 @@ impl Repair {
         donor: ReplicaId,
         why: RepairReason,
     ) {
-        if self.session.is_none() {
-            self.session = Some(Session::new(ctx, donor));
-            ctx.record_event(MeshEvent::RepairStarted { donor, why });
-            self.request(ctx, logs, false);
+        if self.is_running() {
+            return;
         }
+
+        let session = self.session.insert(Session::new(ctx, donor));
+        ctx.record_event(MeshEvent::RepairStarted { donor, why });
+        session.send_request(ctx, logs);
     }
 
-    /// Starts a session with a peer that has another digest. A state that was merged is not fetched again, from any
-    /// peer: that peer is the one that misses something, and it may be unable to fetch it for a while.
+    /// Starts a session with a peer whose digest differs from ours.
+    ///
+    /// Does nothing if a state with that digest was already merged. In that case it is the peer that lacks something,
+    /// and another session would not help.
     pub(crate) fn on_mismatch(
         &mut self,
         ctx: &mut Context,
@@ -119,32 +129,20 @@ impl Repair {
         members: &Members,
         donor: ReplicaId,
     ) {
-        if let Some(digest) = members
-            .unmerged(donor, ctx.now)
-            .filter(|_| !self.is_running())
-        {
-            self.start(ctx, logs, donor, RepairReason::Mismatch);
-            self.session
-                .iter_mut()
-                .for_each(|session| session.cause = Some(digest));
+        if self.is_running() {
+            return;
+        }
+        let Some(digest) = members.unmerged_digest(donor, ctx.now) else {
+            return;
+        };
+
+        self.start(ctx, logs, donor, RepairReason::Mismatch);
+        if let Some(session) = &mut self.session {
+            session.mismatched_digest = Some(digest);
         }
     }
 
-    fn request(&mut self, ctx: &mut Context, logs: &Logs, resend_content: bool) {
-        let Some(session) = &mut self.session else {
-            return;
-        };
-        let request = ByteBuf::from(encode_request(&session.walk.request(&logs.replica)));
-        session.requested(ctx.now, request.len());
-        let message = Message::RepairRequest(RepairRequest {
-            session: session.id,
-            request,
-            resend_content,
-        });
-        ctx.send(session.donor, Class::Control, &message);
-    }
-
-    /// Merges a reply of the donor.
+    /// Validates and merges a reply from the donor. Replies to earlier sessions or superseded requests are ignored.
     pub(crate) fn on_reply(
         &mut self,
         ctx: &mut Context,
@@ -156,177 +154,190 @@ impl Repair {
         let Some(session) = &mut self.session else {
             return;
         };
-        if session.donor != from
-            || session.id != message.session
-            || session.skips_reply(message.more)
-        {
+        if !session.matches(from, message.session) || session.skip_if_stale(message) {
             return;
         }
+
         #[cfg_attr(
             not(feature = "mutants"),
-            expect(unused_mut, reason = "only a mutant changes the reply")
+            expect(unused_mut, reason = "only fault injection changes the reply")
         )]
-        let (Ok(mut reply), Some(vector), Some(targets)) = (
+        let (Ok(mut reply), Some(vector_changes), Some(donor_targets)) = (
             decode_reply(&message.reply),
-            decode_replica_ids(&message.vector),
-            decode_replica_ids(&message.targets),
+            decode_positions(&message.vector),
+            decode_positions(&message.targets),
         ) else {
-            self.abort(ctx, Some(members), AbortReason::Malformed);
-            return ctx.malformed(from, 0);
+            return self.reject_reply(ctx, members, from);
         };
-        // Rule c: timestamps ahead of the local clock are not merged.
-        if reply
-            .newest()
-            .is_some_and(|timestamp| ctx.is_future(timestamp))
-            && !mutant::is_active("future-slice-accepted")
-        {
-            return self.abort(ctx, Some(members), AbortReason::FutureTimestamp);
+
+        // Merging a timestamp from the future would drag our hybrid logical clock along with it (clock rule c).
+        let is_from_future = reply.newest().is_some_and(|newest| ctx.is_future(newest));
+        if is_from_future && !mutant::is_active("future-slice-accepted") {
+            // This repeats until our clock catches up, so free the donor for other receivers in the meantime.
+            session.send_end(ctx);
+            members.avoid_donor(from, ctx.now.plus_ms(AVOID_FUTURE_MS));
+            return self.abort(ctx, AbortReason::FutureTimestamp);
         }
+
         #[cfg(feature = "mutants")]
         if logs.loses_placements {
             reply.drop_coverage();
         }
-        session.donor_vector.extend(vector);
-        let (newest, has_state) = (reply.newest(), !reply.is_empty());
-        match session.walk.merge(&mut logs.replica, reply) {
-            Ok(merged) => {
-                session.merged(ctx.now, message, merged);
-                if let Some(peer) = members
-                    .peers
-                    .get_mut(&from)
-                    .filter(|_| session.walk.is_done())
-                {
-                    peer.merged = session.cause.or(peer.merged);
-                }
-                newest
-                    .into_iter()
-                    .for_each(|timestamp| logs.observe_timestamp(timestamp));
-                logs.sync_feeds();
+
+        let has_state = !reply.is_empty();
+        session.donor_vector.extend(vector_changes);
+        match session.merge(ctx.now, logs, message, reply) {
+            Ok(()) => {
                 if has_state {
-                    self.add_targets(ctx.now, logs, targets, message.more);
+                    self.mark_dirty(ctx.now, logs, donor_targets, message.more);
                 }
-                self.proceed(ctx, logs, message.more);
+                self.continue_session(ctx, logs, members, message.more);
             }
-            Err(MergeError::Unresolved(_)) => {
-                session.skip_replies(message.more);
-                self.request(ctx, logs, true);
-            }
-            Err(MergeError::Mismatched) => {
-                self.abort(ctx, Some(members), AbortReason::Malformed);
-                ctx.malformed(from, 0);
-            }
+            // The reply refers to block hashes that we do not have.
+            Err(MergeError::Unresolved(_)) => session.retry_with_all_content(ctx, logs, message),
+            Err(MergeError::Mismatched) => self.reject_reply(ctx, members, from),
         }
     }
 
-    /// The replica is dirty until its vector reaches the donor's vector and the donor's own targets (P4, P5).
-    fn add_targets(
+    /// Aborts the session and closes the link after an invalid reply.
+    fn reject_reply(&mut self, ctx: &mut Context, members: &mut Members, donor: ReplicaId) {
+        members.avoid_donor(donor, ctx.now.plus_ms(AVOID_FAILED_MS));
+        self.abort(ctx, AbortReason::Malformed);
+        ctx.reject_frame(donor);
+    }
+
+    /// Marks the replica as dirty after a merge, until it reaches both the donor's version vector (P4) and the donor's
+    /// targets (P5).
+    fn mark_dirty(
         &mut self,
         now: MonoTime,
         logs: &Logs,
-        targets: Vec<(ReplicaId, u64)>,
-        more: bool,
+        donor_targets: Vec<(ReplicaId, u64)>,
+        more_replies_follow: bool,
     ) {
         let Some(session) = &mut self.session else {
             return;
         };
-        if mutant::is_active("dirty-at-session-end") && (more || !session.walk.is_done()) {
+        if mutant::is_active("dirty-at-session-end") && (more_replies_follow || !session.is_done())
+        {
             return;
         }
+
         session.has_merged = true;
-        let vector = session.donor_vector.iter().map(|(id, seq)| (*id, *seq));
-        let positions: Vec<_> = vector.chain(targets).collect();
+
+        let donor_vector = session.donor_vector.iter().map(|(id, seq)| (*id, *seq));
+        let positions: Vec<_> = donor_vector.chain(donor_targets).collect();
         self.raise_targets(now, logs, positions.into_iter());
     }
 
+    /// Adds a target for each of `positions` that the version vector has not reached.
     pub(crate) fn raise_targets(
         &mut self,
         now: MonoTime,
         logs: &Logs,
         positions: impl Iterator<Item = (ReplicaId, u64)>,
     ) {
-        for (replica_id, seq) in positions {
-            if seq > logs.vector.seq(replica_id) && replica_id > logs.vector.watermark() {
-                let target = self.targets.entry(replica_id).or_default();
-                if seq > *target {
-                    // A session that only repeats earlier targets is no progress (P6).
-                    (*target, self.progress_at) = (seq, now);
-                }
+        for (writer, seq) in positions {
+            if !logs.vector.is_behind(writer, seq) {
+                continue;
+            }
+
+            // Repeating a known target must not restart the timeout for lost ops (P6).
+            let target = self.targets.entry(writer).or_default();
+            if seq > *target {
+                *target = seq;
+                self.targets_changed_at = now;
             }
         }
     }
 
-    fn proceed(&mut self, ctx: &mut Context, logs: &mut Logs, more: bool) {
-        let Some(session) = &self.session else { return };
-        if session.walk.is_done() {
-            self.finish(ctx, logs);
-        } else if !more {
-            self.request(ctx, logs, false);
+    /// Takes the next step after a merged reply: finishes the session, sends the next request, or waits for further
+    /// replies.
+    fn continue_session(
+        &mut self,
+        ctx: &mut Context,
+        logs: &mut Logs,
+        members: &mut Members,
+        more_replies_follow: bool,
+    ) {
+        let Some(session) = &mut self.session else {
+            return;
+        };
+
+        if session.is_done() {
+            self.finish(ctx, logs, members);
+        } else if !more_replies_follow {
+            session.send_request(ctx, logs);
         }
     }
 
-    fn finish(&mut self, ctx: &mut Context, logs: &mut Logs) {
+    /// Completes a successful session by adopting the donor's first version vector.
+    fn finish(&mut self, ctx: &mut Context, logs: &mut Logs, members: &mut Members) {
         let Some(session) = self.session.take() else {
             return;
         };
+        debug_assert!(session.is_done());
         self.overdue_ms_max = SESSION_MS;
+
+        // Remember the digest that was merged, so that the same mismatch does not start another session.
+        if let Some(digest) = session.mismatched_digest
+            && let Some(donor) = members.peers.get_mut(&session.donor)
+        {
+            donor.merged_digest = Some(digest);
+        }
+
         let adopted = if mutant::is_active("adopts-v-end") {
             &session.donor_vector
         } else {
-            &session.start
+            &session.first_vector
         };
-        for (replica_id, seq) in adopted {
-            logs.jump(ctx, *replica_id, *seq);
+        for (writer, seq) in adopted {
+            logs.fast_forward(ctx, *writer, *seq);
         }
-        ctx.send(
-            session.donor,
-            Class::Control,
-            &Message::RepairEnd(RepairEnd {
-                session: session.id,
-            }),
-        );
+
+        session.send_end(ctx);
         ctx.record_event(MeshEvent::RepairDone {
             donor: session.donor,
             cost: session.cost,
         });
-        logs.drain_all(ctx);
-        self.meet_targets(ctx.now, logs);
-        self.join(ctx);
+
+        // Ops that arrived during the session may have been waiting for the gap that was just closed.
+        logs.apply_all_held(ctx);
+        self.clear_reached_targets(ctx.now, logs);
+        self.mark_joined(ctx);
     }
 
-    fn join(&mut self, ctx: &mut Context) {
+    fn mark_joined(&mut self, ctx: &mut Context) {
         if !self.has_joined {
             self.has_joined = true;
             ctx.record_event(MeshEvent::Joined);
         }
     }
 
-    /// Removes the targets that the vector has reached. Called after ops were applied.
-    pub(crate) fn meet_targets(&mut self, now: MonoTime, logs: &Logs) {
-        let before = self.targets.len();
-        if before == 0 {
+    /// Removes the targets that the version vector has reached. Must be called after applying ops.
+    pub(crate) fn clear_reached_targets(&mut self, now: MonoTime, logs: &Logs) {
+        if self.targets.is_empty() {
             return;
         }
-        let vector = &logs.vector;
-        self.targets.retain(|replica_id, seq| {
-            *replica_id > vector.watermark() && vector.seq(*replica_id) < *seq
-        });
-        if self.targets.len() < before {
-            self.progress_at = now;
+
+        let count_before = self.targets.len();
+        self.targets
+            .retain(|writer, seq| logs.vector.is_behind(*writer, *seq));
+        if self.targets.len() < count_before {
+            self.targets_changed_at = now;
         }
     }
 
-    /// Counts chain content that the donor sent.
+    /// Adds received block hashes to the session's traffic statistics, if they came from the donor.
     pub(crate) fn on_content(&mut self, from: ReplicaId, bytes: usize) {
-        if let Some(session) = self
-            .session
-            .as_mut()
-            .filter(|session| session.donor == from)
+        if let Some(session) = &mut self.session
+            && session.donor == from
         {
             session.cost.content_bytes += bytes as u64;
         }
     }
 
-    /// Runs maintenance: timeouts, joining, lost ops and the periodic session.
+    /// Runs the periodic work: checks timeouts, and starts a session if one is due.
     pub(crate) fn maintain(&mut self, ctx: &mut Context, logs: &Logs, members: &mut Members) {
         self.check_session(ctx, logs, members);
         self.try_to_join(ctx, logs, members);
@@ -334,40 +345,44 @@ impl Repair {
         self.start_periodic(ctx, logs, members);
     }
 
-    /// A joining gateway fetches the state of a ready peer. Without one, it is ready after a while (R7).
+    /// Starts a joining gateway's bootstrap session. If no peer has any state to offer, the gateway joins without a
+    /// session after a timeout (R7).
     fn try_to_join(&mut self, ctx: &mut Context, logs: &Logs, members: &Members) {
-        if self.has_joined || self.session.is_some() {
+        if self.has_joined || self.is_running() {
             return;
         }
+
         let donors = members.donors(ctx.now);
-        if let Some(donor) = ctx.pick(&donors) {
+        if let Some(donor) = ctx.pick_random(&donors) {
             return self.start(ctx, logs, donor, RepairReason::Bootstrap);
         }
-        let mut phases = members
-            .peers
-            .values()
-            .filter_map(|peer| peer.phase())
-            .peekable();
-        if phases.peek().is_none() {
+
+        let mut peer_phases = members.peers.values().filter_map(Peer::phase).peekable();
+        if peer_phases.peek().is_none() {
+            // We have not heard from any peer, so this may be the only gateway.
             self.all_joining_since = None;
             if ctx.now.since_ms(self.started_at) >= ALONE_MS {
-                self.join(ctx);
+                self.mark_joined(ctx);
             }
-        } else if phases.all(|phase| phase == Phase::Joining) {
+        } else if peer_phases.all(|phase| phase == Phase::Joining) {
+            // The whole mesh is starting up, and some gateway has to go first.
             let since = *self.all_joining_since.get_or_insert(ctx.now);
             if ctx.now.since_ms(since) >= ALL_JOINING_MS {
-                self.join(ctx);
+                self.mark_joined(ctx);
             }
         } else {
+            // A peer has joined, but is not available as a donor right now. Keep waiting for it.
             self.all_joining_since = None;
         }
     }
 
-    /// P6: ops that were lost with their writers never arrive. Their effects stay in the replica.
+    /// Gives up on the targets if they have not changed for [`STUCK_MS`] (P6). The missing ops were presumably lost
+    /// when their writers failed. Their effects stay in the replica.
     fn drop_lost_targets(&mut self, ctx: &mut Context) {
         let is_stuck = !self.targets.is_empty()
-            && self.session.is_none()
-            && ctx.now.since_ms(self.progress_at) >= STUCK_MS;
+            && !self.is_running()
+            && ctx.now.since_ms(self.targets_changed_at) >= STUCK_MS;
+
         if is_stuck && !mutant::is_active("targets-kept") {
             ctx.record_event(MeshEvent::TargetsDropped {
                 replica_ids: u32::try_from(self.targets.len()).unwrap_or(u32::MAX),
@@ -376,44 +391,45 @@ impl Repair {
         }
     }
 
-    /// P13: in a busy mesh, vectors are rarely equal, so lost ops are not detected by comparing digests.
+    /// Starts a routine session with a random donor when one is due (P13).
+    ///
+    /// Comparing digests is not enough to detect lost ops, because version vectors are rarely equal in a busy mesh.
     fn start_periodic(&mut self, ctx: &mut Context, logs: &Logs, members: &Members) {
-        let due = *self
-            .periodic_at
-            .get_or_insert_with(|| ctx.jittered(ctx.sizes.periodic_repair_ms));
-        if due > ctx.now || !self.has_joined || mutant::is_active("no-periodic-repair") {
+        let period_ms = ctx.sizes.periodic_repair_ms;
+        let due_at = *self
+            .next_periodic_at
+            .get_or_insert_with(|| ctx.jittered_deadline(period_ms));
+        if due_at > ctx.now || !self.has_joined || mutant::is_active("no-periodic-repair") {
             return;
         }
-        self.periodic_at = Some(ctx.jittered(ctx.sizes.periodic_repair_ms));
+
+        self.next_periodic_at = Some(ctx.jittered_deadline(period_ms));
         let donors = members.donors(ctx.now);
-        if let Some(donor) = ctx.pick(&donors) {
+        if let Some(donor) = ctx.pick_random(&donors) {
             self.start(ctx, logs, donor, RepairReason::Periodic);
         }
     }
 
-    /// Starts a new replica ID. A gateway that keeps its replica stays ready.
+    /// Resets the repair state when the node switches to a new replica ID. A node that has joined and keeps its replica
+    /// stays joined, and keeps its targets.
     pub(crate) fn adopt_replica_id(
         &mut self,
         now: MonoTime,
-        is_discarded: bool,
+        discard_replica: bool,
         expects_peers: bool,
     ) {
-        let keeps = self.has_joined && !is_discarded;
-        let targets = if keeps {
-            std::mem::take(&mut self.targets)
-        } else {
-            BTreeMap::new()
-        };
-        *self = Self {
-            targets,
-            ..Self::new(now, expects_peers && !keeps)
-        };
+        let previous = std::mem::replace(self, Self::new(now, expects_peers));
+
+        if previous.has_joined && !discard_replica {
+            self.has_joined = true;
+            self.targets = previous.targets;
+        }
     }
 }
 
-/// Repair sessions that pause or end early: the donor defers, is slow, or loses its link. Upholds I10.
+/// Handling donors that are busy, slow or gone, so that no single peer can prevent convergence (I10).
 impl Repair {
-    /// Handles a donor that does not reply now. Another donor can take over until state was merged.
+    /// Handles a donor's notice that it cannot serve our request now, by either waiting for it or dropping the session.
     pub(crate) fn on_deferred(
         &mut self,
         ctx: &mut Context,
@@ -425,193 +441,183 @@ impl Repair {
         let Some(session) = &mut self.session else {
             return;
         };
-        if session.donor != from || session.id != message.session {
+        if !session.matches(from, message.session) {
             return;
         }
-        if message.retry_after_ms == 0 {
-            return self.abort(ctx, Some(members), AbortReason::Refused);
+
+        let is_refusal = message.retry_after_ms == 0;
+        if is_refusal {
+            members.avoid_donor(from, ctx.now.plus_ms(AVOID_FAILED_MS));
+            return self.abort(ctx, AbortReason::Refused);
         }
+
         let retry_after_ms = message.retry_after_ms.min(RETRY_AFTER_MS_MAX);
-        let until = ctx.now.plus_ms(retry_after_ms);
+        let retry_at = ctx.now.plus_ms(retry_after_ms);
         ctx.record_event(MeshEvent::RepairDeferred {
             donor: from,
             retry_after_ms,
         });
+
+        // Stay with a donor that has already sent state, or that admitted the session and is only rate limiting it.
         if session.has_merged || message.has_permit {
-            return session.deferred(until);
+            return session.defer_until(retry_at);
         }
-        let trimmed = std::mem::take(&mut session.trimmed);
+
+        // Otherwise, switching donors loses nothing. If the session was for trimmed ops, try another peer right away.
+        let trimmed_logs = std::mem::take(&mut session.trimmed_logs);
         self.session = None;
-        if let Some(peer) = members.peers.get_mut(&from) {
-            peer.avoid_until = Some(until);
+        members.avoid_donor(from, retry_at);
+        if let Some(donor) = most_advanced_donor(ctx, logs, members, &trimmed_logs) {
+            self.start_for_trimmed(ctx, logs, donor, trimmed_logs);
         }
-        self.retry_trimmed(ctx, logs, members, trimmed);
     }
 
-    /// Ends the session, and avoids its donor for a while if `members` is given.
-    fn abort(&mut self, ctx: &mut Context, members: Option<&mut Members>, why: AbortReason) {
-        let Some(session) = self.session.take() else {
-            return;
-        };
-        let avoid_ms = if why == AbortReason::FutureTimestamp {
-            // The receiver tries again until its clock has caught up. If it kept its permit, others would wait as long
-            // (I10).
-            let end = RepairEnd {
-                session: session.id,
-            };
-            ctx.send(session.donor, Class::Control, &Message::RepairEnd(end));
-            AVOID_FUTURE_MS
-        } else {
-            AVOID_MS
-        };
-        if let Some(peer) = members.and_then(|members| members.peers.get_mut(&session.donor)) {
-            peer.avoid_until = Some(ctx.now.plus_ms(avoid_ms));
+    /// Ends the session early. Any state that it already merged stays in the replica.
+    fn abort(&mut self, ctx: &mut Context, why: AbortReason) {
+        if let Some(session) = self.session.take() {
+            ctx.record_event(MeshEvent::RepairAborted {
+                donor: session.donor,
+                why,
+            });
         }
-        ctx.record_event(MeshEvent::RepairAborted {
-            donor: session.donor,
-            why,
-        });
     }
 
-    /// Repeats a deferred request, or gives up a donor that is gone, silent or slow.
+    /// Retries a deferred request when it is due, or aborts the session if the donor is gone, unresponsive or too slow.
     fn check_session(&mut self, ctx: &mut Context, logs: &Logs, members: &mut Members) {
         let Some(session) = &mut self.session else {
             return;
         };
-        let Some(peer) = members.get(session.donor).filter(|peer| peer.is_accepted()) else {
-            return self.abort(ctx, None, AbortReason::LinkDown);
+        let Some(donor) = members.get(session.donor).filter(|peer| peer.is_accepted()) else {
+            return self.abort(ctx, AbortReason::LinkDown);
         };
-        match session.retry_at() {
-            Some(at) if at <= ctx.now => self.request(ctx, logs, false),
-            Some(_) => {}
-            None if ctx.now.since_ms(session.progress_at()) >= peer.timeout_ms(SESSION_MS, 8) => {
-                self.abort(ctx, Some(members), AbortReason::Timeout);
+
+        if let Some(retry_at) = session.retry_at() {
+            if retry_at <= ctx.now {
+                session.send_request(ctx, logs);
             }
-            None => {
-                session.count_overdue(ctx.now, logs, members);
-                // In a rolling update, a new gateway often selects a donor that has just stopped. Before the first
-                // reply, a change of the donor loses nothing.
-                let is_unanswered = !self.has_joined
-                    && session.cost.replies == 0
-                    && session.cost.content_bytes == 0;
-                let divisor = if is_unanswered { UNANSWERED_DIVISOR } else { 1 };
-                if session.overdue_ms >= self.overdue_ms_max / divisor {
-                    // The limit doubles, so that a session also ends if all donors are slow, or only this one has the
-                    // state.
-                    self.overdue_ms_max = self.overdue_ms_max.saturating_mul(2);
-                    // Ops are pulled from their writer, so the next session would return to this donor.
-                    if let Some(donor) = members.peers.get_mut(&session.donor) {
-                        donor.avoid_until = Some(ctx.now.plus_ms(AVOID_SLOW_MS));
-                    }
-                    self.abort(ctx, None, AbortReason::Timeout);
-                }
-            }
+            return;
+        }
+
+        if session.waited_ms(ctx.now) >= donor.stall_timeout_ms(SESSION_MS) {
+            members.avoid_donor(session.donor, ctx.now.plus_ms(AVOID_FAILED_MS));
+            return self.abort(ctx, AbortReason::Timeout);
+        }
+
+        // During a rolling update, a new gateway often picks a donor that has just stopped. Give up sooner if nothing
+        // has arrived yet, since switching then loses nothing.
+        let mut overdue_ms_max = self.overdue_ms_max;
+        if !self.has_joined && session.has_received_nothing() {
+            overdue_ms_max /= SILENT_DONOR_DIVISOR;
+        }
+
+        session.update_overdue(ctx.now, logs, members);
+        if session.overdue_ms >= overdue_ms_max {
+            // Double the limit, so that a session eventually completes even if every donor is slow or only this one has
+            // the state.
+            self.overdue_ms_max = self.overdue_ms_max.saturating_mul(2);
+
+            // Missing ops are requested from their writer first, which could lead straight back to this donor.
+            members.avoid_donor(session.donor, ctx.now.plus_ms(AVOID_SLOW_MS));
+            self.abort(ctx, AbortReason::Timeout);
         }
     }
 
-    /// Ends the session with a peer after its link went down.
+    /// Ends any session with a disconnected peer, in either direction.
     pub(crate) fn on_link_down(&mut self, ctx: &mut Context, peer: ReplicaId) {
         self.donor.forget_peer(peer);
-        if self
-            .session
-            .as_ref()
-            .is_some_and(|session| session.donor == peer)
+        if let Some(session) = &self.session
+            && session.donor == peer
         {
-            self.abort(ctx, None, AbortReason::LinkDown);
+            self.abort(ctx, AbortReason::LinkDown);
         }
     }
 }
 
-/// Selects the donor of a repair session for ops that are no longer retained.
+/// Choosing a donor for ops that were trimmed.
 ///
-/// All gateways pull a log from its writer, so all of them ask the writer first. If they waited for
-/// it, they would be served one after the other, although each finished session creates another
-/// donor. A deferred receiver therefore asks another peer at once. Upholds I10.
+/// Gateways pull a log from its writer, so they all try the writer as a donor first. Waiting for the writer would
+/// serialize their sessions, even though every finished session creates another possible donor. A deferred receiver
+/// therefore switches to another peer immediately, which keeps the convergence time bounded (I10).
 impl Repair {
-    /// Starts a session for ops that a peer no longer retains. If this peer is unavailable, the
-    /// donor is another peer with such ops.
+    /// Starts a session because `from` no longer retains the ops that we need from `trimmed_logs`.
+    ///
+    /// The donor is `from`, unless it is unavailable and another peer is also ahead of us in those logs.
     pub(crate) fn on_trimmed(
         &mut self,
         ctx: &mut Context,
         logs: &Logs,
         members: &Members,
         from: ReplicaId,
-        trimmed: Vec<ReplicaId>,
+        trimmed_logs: Vec<ReplicaId>,
     ) {
-        if self.session.is_some() {
+        if self.is_running() {
             return;
         }
+
         let is_available = members
             .get(from)
             .is_some_and(|peer| peer.is_available(ctx.now));
-        let other = if is_available {
-            None
+        let donor = if is_available {
+            from
         } else {
-            donor_of(ctx, logs, members, &trimmed)
+            most_advanced_donor(ctx, logs, members, &trimmed_logs).unwrap_or(from)
         };
-        self.start_for_trimmed(ctx, logs, other.unwrap_or(from), trimmed);
+        self.start_for_trimmed(ctx, logs, donor, trimmed_logs);
     }
 
-    /// Asks another donor after a deferral, if one has ops of these logs.
-    fn retry_trimmed(
-        &mut self,
-        ctx: &mut Context,
-        logs: &Logs,
-        members: &Members,
-        trimmed: Vec<ReplicaId>,
-    ) {
-        if let Some(donor) = donor_of(ctx, logs, members, &trimmed) {
-            self.start_for_trimmed(ctx, logs, donor, trimmed);
-        }
-    }
-
+    /// Starts a session, and remembers which logs it is for in case the donor has to be replaced.
     fn start_for_trimmed(
         &mut self,
         ctx: &mut Context,
         logs: &Logs,
         donor: ReplicaId,
-        trimmed: Vec<ReplicaId>,
+        trimmed_logs: Vec<ReplicaId>,
     ) {
+        debug_assert!(!self.is_running());
+
         self.start(ctx, logs, donor, RepairReason::Trimmed);
         if let Some(session) = &mut self.session {
-            session.trimmed = trimmed;
+            session.trimmed_logs = trimmed_logs;
         }
     }
 }
 
-/// Returns the number of ops of these logs that a peer has and this replica does not.
-fn missing_ops(logs: &Logs, peer: ReplicaId, writers: &[ReplicaId]) -> u64 {
-    let lead = |writer: &ReplicaId| {
-        let claimed = logs.gateways.claimed(peer, writer)?;
-        Some(claimed.saturating_sub(logs.vector.seq(*writer)))
-    };
-    writers.iter().filter_map(lead).fold(0, u64::saturating_add)
+/// Returns how many ops `peer` is ahead of this node, summed over the logs of `writers`.
+fn ops_ahead(logs: &Logs, peer: ReplicaId, writers: &[ReplicaId]) -> u64 {
+    let mut total: u64 = 0;
+    for writer in writers {
+        if let Some(peer_seq) = logs.gateways.claimed_position(peer, writer) {
+            let lead = peer_seq.saturating_sub(logs.vector.seq(*writer));
+            total = total.saturating_add(lead);
+        }
+    }
+    total
 }
 
-/// Returns a random one of the available peers that have the most missing ops of these logs, or
-/// `None` if none has any.
-fn donor_of(
+/// Returns the available peer that is furthest ahead in the logs of `writers`, breaking ties at random. Returns `None`
+/// if no available peer is ahead.
+fn most_advanced_donor(
     ctx: &mut Context,
     logs: &Logs,
     members: &Members,
     writers: &[ReplicaId],
 ) -> Option<ReplicaId> {
-    let available = members
+    let leads: Vec<(ReplicaId, u64)> = members
         .peers
         .iter()
-        .filter(|(_, peer)| peer.is_available(ctx.now) && peer.phase() != Some(Phase::Joining));
-    let offers: Vec<_> = available
-        .map(|(peer, _)| (*peer, missing_ops(logs, *peer, writers)))
+        .filter(|(_, peer)| peer.is_available(ctx.now) && peer.phase() != Some(Phase::Joining))
+        .map(|(id, _)| (*id, ops_ahead(logs, *id, writers)))
         .collect();
-    let most = offers
-        .iter()
-        .map(|(_, ops)| *ops)
-        .max()
-        .filter(|ops| *ops > 0)?;
-    let best: Vec<_> = offers
+
+    let largest_lead = leads.iter().map(|(_, lead)| *lead).max()?;
+    if largest_lead == 0 {
+        return None;
+    }
+
+    let best: Vec<_> = leads
         .into_iter()
-        .filter(|(_, ops)| *ops == most)
-        .map(|(peer, _)| peer)
+        .filter(|(_, lead)| *lead == largest_lead)
+        .map(|(id, _)| id)
         .collect();
-    ctx.pick(&best)
+    ctx.pick_random(&best)
 }

@@ -1,130 +1,219 @@
-//! State of one repair session at its receiver.
+//! [`Session`]: the receiving side of one anti-entropy repair session.
+//!
+//! The receiver describes its replica to a peer, the *donor*, in a series of requests. For each request, the donor
+//! sends one or more replies with the state that differs. Replies refer to block hashes (*content*), which the donor
+//! sends separately if it believes that the receiver lacks them.
 
 use std::collections::BTreeMap;
 
+use covey_crdt::codec::encode_request;
 use covey_crdt::digest::Digest;
 use covey_crdt::id::ReplicaId;
-use covey_crdt::repair::{MergedReply, Walk, WalkSizes};
+use covey_crdt::repair::{DiffReply, MergeError, Walk, WalkSizes};
+use serde_bytes::ByteBuf;
 
-use super::missing_ops;
+use super::ops_ahead;
+use crate::class::Class;
 use crate::context::Context;
 use crate::input::MonoTime;
-use crate::limits::{MAINTENANCE_MS, REPLIES_PER_REQUEST, REQUEST_BYTES_MIN, RETRY_MS};
+use crate::limits::{MAINTENANCE_MS, REPLIES_PER_REQUEST, REQUEST_BYTES_MIN};
 use crate::log::Logs;
 use crate::members::Members;
 use crate::observe::mesh_event::RepairCost;
-use crate::wire::RepairReply;
+use crate::wire::{Message, RepairEnd, RepairReply, RepairRequest};
 
-/// A session in progress.
+/// A repair session in progress.
 #[derive(Clone, Debug)]
 pub(super) struct Session {
     pub(super) donor: ReplicaId,
-    pub(super) id: u64,
-    pub(super) walk: Walk,
-    /// The donor's digest that caused the session, if a mismatch did.
-    pub(super) cause: Option<Digest>,
-    /// The logs whose trimmed ops caused the session, if any did.
-    pub(super) trimmed: Vec<ReplicaId>,
-    /// The donor's vector with the first reply. It is adopted at the end.
-    pub(super) start: BTreeMap<ReplicaId, u64>,
-    /// The donor's vector with the last reply.
+    id: u64,
+    /// Tracks which parts of the two replicas still have to be compared.
+    walk: Walk,
+    /// The donor's digest, if a digest mismatch started the session.
+    pub(super) mismatched_digest: Option<Digest>,
+    /// The logs whose ops could no longer be pulled, if that started the session.
+    pub(super) trimmed_logs: Vec<ReplicaId>,
+    /// The donor's version vector as of the first merged reply. The receiver adopts it when the session completes.
+    pub(super) first_vector: BTreeMap<ReplicaId, u64>,
+    /// The donor's version vector as of the latest reply.
     pub(super) donor_vector: BTreeMap<ReplicaId, u64>,
-    /// Whether state was merged. The replica is dirty from then on (P4).
+    /// Whether any state was merged, after which the local version vector no longer describes the replica (P4).
     pub(super) has_merged: bool,
     pub(super) cost: RepairCost,
-    /// Time spent waiting for replies that another donor would have sent already, in milliseconds.
+    /// Total time spent waiting for replies that another donor would already have sent.
     pub(super) overdue_ms: u64,
-    progress_at: MonoTime,
-    /// Time at which the donor accepts the next request.
+    /// When the wait for the next reply started.
+    waiting_since: MonoTime,
+    /// When to retry a request that the donor deferred.
     retry_at: Option<MonoTime>,
-    /// Whether replies to an earlier request are still in transit. They are ignored.
-    skips: bool,
+    /// Whether replies to a superseded request are still in transit.
+    expects_stale_replies: bool,
 }
 
 impl Session {
+    /// Creates a session with a random ID. Nothing is sent until [`Self::send_request`].
     pub(super) fn new(ctx: &mut Context, donor: ReplicaId) -> Self {
         let id = ctx.random();
         let request_bytes = ctx.sizes.reply_bytes.max(REQUEST_BYTES_MIN);
-        let reply_bytes = REPLIES_PER_REQUEST as usize * request_bytes;
         let sizes = WalkSizes {
             window_workers: ctx.sizes.window_workers,
             request_bytes,
-            reply_bytes,
+            reply_bytes: REPLIES_PER_REQUEST as usize * request_bytes,
         };
+
         Self {
             donor,
             id,
             walk: Walk::new(id, sizes),
-            cause: None,
-            trimmed: Vec::new(),
-            start: BTreeMap::new(),
+            mismatched_digest: None,
+            trimmed_logs: Vec::new(),
+            first_vector: BTreeMap::new(),
             donor_vector: BTreeMap::new(),
             has_merged: false,
             cost: RepairCost::default(),
             overdue_ms: 0,
-            progress_at: ctx.now,
+            waiting_since: ctx.now,
             retry_at: None,
-            skips: false,
+            expects_stale_replies: false,
         }
     }
 
-    /// Counts a request.
-    pub(super) fn requested(&mut self, now: MonoTime, bytes: usize) {
+    /// Returns whether a message with this sender and session ID belongs to this session.
+    pub(super) fn matches(&self, from: ReplicaId, id: u64) -> bool {
+        self.donor == from && self.id == id
+    }
+
+    /// Returns whether the entire replica has been compared and merged.
+    pub(super) fn is_done(&self) -> bool {
+        self.walk.is_done()
+    }
+
+    pub(super) const fn has_received_nothing(&self) -> bool {
+        self.cost.replies == 0 && self.cost.content_bytes == 0
+    }
+
+    /// Asks the donor for the next part of its state.
+    pub(super) fn send_request(&mut self, ctx: &mut Context, logs: &Logs) {
+        let request = self.start_request(ctx.now, logs);
+        ctx.send(self.donor, Class::Control, &Message::RepairRequest(request));
+    }
+
+    /// Repeats a request whose reply needed content that this node lacks, and asks the donor to resend all content. Any
+    /// remaining replies to the original request are skipped.
+    pub(super) fn retry_with_all_content(
+        &mut self,
+        ctx: &mut Context,
+        logs: &Logs,
+        failed: &RepairReply,
+    ) {
+        self.expects_stale_replies = failed.more;
+
+        let mut request = self.start_request(ctx.now, logs);
+        request.resend_content = true;
+        ctx.send(self.donor, Class::Control, &Message::RepairRequest(request));
+    }
+
+    /// Builds the next request, counts it, and starts the timer for its reply.
+    fn start_request(&mut self, now: MonoTime, logs: &Logs) -> RepairRequest {
+        let request = ByteBuf::from(encode_request(&self.walk.request(&logs.replica)));
+
         self.cost.requests += 1;
-        self.cost.request_bytes += bytes as u64;
-        (self.progress_at, self.retry_at) = (now, None);
+        self.cost.request_bytes += request.len() as u64;
+        self.waiting_since = now;
+        self.retry_at = None;
+
+        RepairRequest {
+            session: self.id,
+            request,
+            resend_content: false,
+        }
     }
 
-    /// Counts a reply that was merged. The first one contains the vector to adopt.
-    pub(super) fn merged(&mut self, now: MonoTime, message: &RepairReply, merged: MergedReply) {
-        if self.cost.replies == 0 {
-            self.start.clone_from(&self.donor_vector);
+    /// Tells the donor that the session is over, so that it can serve another receiver.
+    pub(super) fn send_end(&self, ctx: &mut Context) {
+        let end = RepairEnd { session: self.id };
+        ctx.send(self.donor, Class::Control, &Message::RepairEnd(end));
+    }
+
+    /// Returns whether `reply` belongs to a superseded request and must be skipped. Call this once for every reply.
+    pub(super) const fn skip_if_stale(&mut self, reply: &RepairReply) -> bool {
+        let is_stale = self.expects_stale_replies;
+
+        // Replies arrive in order, so everything after the old request's last reply is current.
+        if !reply.more {
+            self.expects_stale_replies = false;
         }
+        is_stale
+    }
+
+    /// Merges `reply`, the decoded body of `message`, into the replica and records the progress.
+    pub(super) fn merge(
+        &mut self,
+        now: MonoTime,
+        logs: &mut Logs,
+        message: &RepairReply,
+        reply: DiffReply,
+    ) -> Result<(), MergeError> {
+        let newest_timestamp = reply.newest();
+        let merged = self.walk.merge(&mut logs.replica, reply)?;
+
+        // Keep the hybrid logical clock and the version vector's feed entries consistent with the new state.
+        if let Some(timestamp) = newest_timestamp {
+            logs.observe_timestamp(timestamp);
+        }
+        logs.sync_feed_positions();
+
+        if self.cost.replies == 0 {
+            self.first_vector.clone_from(&self.donor_vector);
+        }
+        self.waiting_since = now;
+
+        let reply_bytes = message.reply.len() + message.vector.len() + message.targets.len();
         self.cost.replies += 1;
-        self.cost.reply_bytes +=
-            (message.reply.len() + message.vector.len() + message.targets.len()) as u64;
+        self.cost.reply_bytes += reply_bytes as u64;
         self.cost.segments += u64::from(merged.segments);
         self.cost.segments_new += u64::from(merged.new_segments);
-        self.progress_at = now;
+        Ok(())
     }
 
-    /// Adds one maintenance period to the overdue time if another donor would have replied by now. A donor that stalls
-    /// most of the time can answer each request within the timeout, and still delay the session by minutes (I10).
-    pub(super) fn count_overdue(&mut self, now: MonoTime, logs: &Logs, members: &Members) {
-        let waited_ms = now.since_ms(self.progress_at);
-        let donors = members.donors(now).into_iter();
-        let mut others = donors
-            .filter(|donor| *donor != self.donor)
-            // If no other peer has the trimmed ops, a new session would only start again with this donor.
-            .filter(|donor| self.trimmed.is_empty() || missing_ops(logs, *donor, &self.trimmed) > 0)
-            .filter_map(|donor| members.get(donor));
-        if others.any(|peer| waited_ms >= peer.timeout_ms(RETRY_MS, 2)) {
+    /// Adds one maintenance period to the overdue time if another donor would have replied by now. Called once per
+    /// maintenance round.
+    ///
+    /// A timeout alone would not bound the convergence time (I10): a donor that stalls repeatedly can meet every
+    /// timeout and still drag the session out for minutes.
+    pub(super) fn update_overdue(&mut self, now: MonoTime, logs: &Logs, members: &Members) {
+        let waited_ms = self.waited_ms(now);
+        let is_overdue = members
+            .donors(now)
+            .into_iter()
+            .filter(|peer| self.is_alternative_donor(logs, *peer))
+            .filter_map(|peer| members.get(peer))
+            .any(|peer| waited_ms >= peer.retry_timeout_ms());
+
+        if is_overdue {
             self.overdue_ms += MAINTENANCE_MS;
         }
     }
 
-    /// Waits until the donor accepts the next request.
-    pub(super) const fn deferred(&mut self, until: MonoTime) {
-        (self.retry_at, self.progress_at) = (Some(until), until);
+    /// Returns whether `peer` could replace the donor. If the session is for trimmed logs, the peer must be ahead of us
+    /// in them.
+    fn is_alternative_donor(&self, logs: &Logs, peer: ReplicaId) -> bool {
+        peer != self.donor
+            && (self.trimmed_logs.is_empty() || ops_ahead(logs, peer, &self.trimmed_logs) > 0)
+    }
+
+    /// Pauses the session until the donor is ready for another request.
+    pub(super) const fn defer_until(&mut self, retry_at: MonoTime) {
+        self.retry_at = Some(retry_at);
+        self.waiting_since = retry_at;
     }
 
     pub(super) const fn retry_at(&self) -> Option<MonoTime> {
         self.retry_at
     }
 
-    pub(super) const fn progress_at(&self) -> MonoTime {
-        self.progress_at
-    }
-
-    /// Ignores the rest of the current replies: the request is repeated.
-    pub(super) const fn skip_replies(&mut self, more: bool) {
-        self.skips = more;
-    }
-
-    /// Returns whether a reply belongs to a request that was repeated. Replies arrive in order.
-    pub(super) const fn skips_reply(&mut self, more: bool) -> bool {
-        let skips = self.skips;
-        self.skips &= more;
-        skips
+    /// Returns how long the session has been waiting for the next reply.
+    pub(super) const fn waited_ms(&self, now: MonoTime) -> u64 {
+        now.since_ms(self.waiting_since)
     }
 }

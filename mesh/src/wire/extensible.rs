@@ -1,8 +1,8 @@
-//! [`Extensible`]: a deserializer that skips the fields that a later wire version has appended to a struct, at any depth.
+//! [`Extensible`]: a deserializer that skips struct fields appended by a newer wire version, at any nesting depth.
 //!
-//! rmp-serde writes a struct as an array and rejects an array that its reader does not consume. Field names would allow
-//! unknown fields, but would triple the size of small frames. The opposite case, a missing last field, is
-//! `#[serde(default)]`.
+//! rmp-serde encodes a struct as an array, and fails if the reader leaves elements unconsumed. Encoding field names
+//! would solve this, but would triple the size of small frames. The opposite case, where an older peer omits a trailing
+//! field, is handled by `#[serde(default)]`.
 
 use std::fmt;
 
@@ -10,10 +10,11 @@ use serde::de::{
     DeserializeSeed, Deserializer, EnumAccess, IgnoredAny, SeqAccess, VariantAccess, Visitor,
 };
 
-/// Wraps a deserializer, and each part of serde's API through which it reaches nested values. Frames contain no maps.
+/// Wraps a deserializer, along with every serde type through which nested values are reached. Maps are not wrapped,
+/// because frames contain none.
 pub(super) struct Extensible<T>(pub(super) T);
 
-/// Forwards methods for values that contain no other values.
+/// Forwards methods unchanged, for values that need no wrapping.
 macro_rules! leaves {
     ($($method:ident)*) => {$(
         fn $method<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Self::Error> {
@@ -22,7 +23,7 @@ macro_rules! leaves {
     )*};
 }
 
-/// Forwards methods for values that contain other values.
+/// Forwards methods with a wrapped visitor, for values that may contain structs.
 macro_rules! containers {
     ($($method:ident($($name:ident: $type:ty),*))*) => {$(
         fn $method<V: Visitor<'de>>(self, $($name: $type,)* visitor: V) -> Result<V::Value, Self::Error> {
@@ -69,6 +70,8 @@ impl<'de, V: Visitor<'de>> Visitor<'de> for Extensible<V> {
     fn visit_seq<A: SeqAccess<'de>>(self, seq: A) -> Result<V::Value, A::Error> {
         let mut seq = Extensible(seq);
         let value = self.0.visit_seq(&mut seq)?;
+
+        // Skip the trailing fields that this version does not know.
         while seq.0.next_element::<IgnoredAny>()?.is_some() {}
         Ok(value)
     }

@@ -131,7 +131,7 @@ fn logs_that_only_a_peer_names_are_bounded_and_forgotten_with_it_i9() {
     for round in 0..10_u128 {
         let replica_ids =
             (0..1_000).map(|nth| (ReplicaId::new(EPOCH_MS, 1 + round * 1_000 + nth), 5));
-        let replica_ids = ByteBuf::from(crate::version_vector::encode_replica_ids(replica_ids));
+        let replica_ids = ByteBuf::from(crate::version_vector::encode_positions(replica_ids));
         let exchange = crate::wire::Exchange {
             name: "b".to_owned(),
             cluster: "test".to_owned(),
@@ -145,7 +145,7 @@ fn logs_that_only_a_peer_names_are_bounded_and_forgotten_with_it_i9() {
         net.nodes[0]
             .logs
             .gateways
-            .missing_from(net.now(), net.replica_id(1))
+            .claims_by(net.now(), net.replica_id(1))
             .count()
     };
     assert!((1_000..=LOGS_MAX).contains(&named(&net)), "{}", named(&net));

@@ -297,7 +297,7 @@ fn an_evicted_chain_is_sent_again_although_a_blocked_peer_keeps_it_stored() {
     net.place(0, 0..100);
     net.run(300);
     net.input(0, Input::Local(Local::Reset { worker: worker() }));
-    net.run(crate::limits::STAGED_MS + 300);
+    net.run(crate::limits::STAGED_TTL_MS + 300);
     assert_eq!(
         [0, 1].map(|nth| net.nodes[nth].replica().chains().blocks()),
         [100, 0]

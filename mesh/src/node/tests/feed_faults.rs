@@ -82,7 +82,7 @@ fn feeds_that_only_a_peer_names_are_forgotten_with_it_i9() {
         net.nodes[0]
             .logs
             .feeds
-            .missing_from(net.now(), net.replica_id(1))
+            .claims_by(net.now(), net.replica_id(1))
             .count()
     };
     assert_eq!(named_by(&net), 500);

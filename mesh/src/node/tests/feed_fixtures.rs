@@ -1,4 +1,4 @@
-//! Fixtures for tests of feeds: the ops of an engine, and a mesh whose gateways read them.
+//! Fixtures for feed tests: the ops that a simulated engine produces, and a mesh whose gateways subscribe to them.
 
 use covey_crdt::lane::LaneId;
 use covey_crdt::stored::{Added, Generation, Removed, StoredKey, StoredLane, StoredOp};
@@ -7,7 +7,7 @@ use super::*;
 use crate::events::feed::{FeedHealth, FeedReport, Role};
 use crate::limits::SETTLE_MS;
 
-/// The addition of a prompt.
+/// Returns the additions that store a prompt with the given block hashes.
 pub(super) fn prompt(blocks: impl IntoIterator<Item = u64>) -> Vec<Added> {
     let chain: Vec<_> = blocks.into_iter().map(BlockHash).collect();
     if chain.is_empty() {
@@ -17,12 +17,13 @@ pub(super) fn prompt(blocks: impl IntoIterator<Item = u64>) -> Vec<Added> {
     }
 }
 
-/// The removal of a prompt of one block.
+/// Returns the removal of a single-block prompt.
 pub(super) fn removal(block: u64) -> Removed {
     Removed::of(&[BlockHash(block)], 0)
 }
 
-/// The op of an engine's batch `position`: it stores one block and removes the third last one.
+/// Returns the op for the engine's batch number `position`, which stores one block and evicts the one stored three
+/// batches earlier.
 pub(super) fn op(net: &Net, position: u64) -> StoredOp {
     let added = prompt([1_000 + position]);
     let removed = if position >= 3 {
@@ -53,7 +54,7 @@ pub(super) fn op(net: &Net, position: u64) -> StoredOp {
     }
 }
 
-/// The first op of a generation. The state consists of these blocks.
+/// Returns the first op of a generation, which resets the feed's state to `blocks`.
 pub(super) fn begun(
     net: &Net,
     worker: WorkerId,
@@ -84,7 +85,7 @@ pub(super) fn begun(
     }
 }
 
-/// A mesh in which all gateways can read the worker's events, after roles were assigned.
+/// Creates a mesh in which every gateway can read the worker's KV events, and waits until roles are assigned.
 pub(super) fn mesh(names: &[&str]) -> Net {
     let mut net = Net::mesh(names);
     net.probe(0, "boot");
@@ -93,6 +94,7 @@ pub(super) fn mesh(names: &[&str]) -> Net {
     net
 }
 
+/// Gives `nodes` access to the worker's KV events, and waits until roles are assigned.
 fn read_events(net: &mut Net, nodes: &[usize]) {
     for nth in nodes {
         net.list_with_events(*nth, worker(), true);
@@ -100,17 +102,19 @@ fn read_events(net: &mut Net, nodes: &[usize]) {
     net.run(SETTLE_MS + 1_000);
 }
 
+/// Returns the indices of the nodes that have `role` for the worker's feed.
 pub(super) fn with(net: &Net, role: Role) -> Vec<usize> {
     (0..net.nodes.len())
         .filter(|nth| net.nodes[*nth].feed_role(&worker()) == role)
         .collect()
 }
 
+/// Passes an op to a node as if its subscriber had produced it.
 pub(super) fn ingest(net: &mut Net, nth: usize, op: StoredOp) {
     net.input(nth, Input::Local(Local::FeedOp(Box::new(op))));
 }
 
-/// All gateways with a role read the batch.
+/// Passes batch number `position` to every subscribed node.
 pub(super) fn read(net: &mut Net, position: u64) {
     for nth in 0..net.nodes.len() {
         if net.nodes[nth].feed_role(&worker()).ingests() {
@@ -120,6 +124,7 @@ pub(super) fn read(net: &mut Net, position: u64) {
     }
 }
 
+/// Returns the position of the worker's feed in a node's replica.
 pub(super) fn position(net: &Net, nth: usize) -> Option<u64> {
     net.nodes[nth]
         .replica()
@@ -127,6 +132,7 @@ pub(super) fn position(net: &Net, nth: usize) -> Option<u64> {
         .map(|state| state.key.position)
 }
 
+/// Reports the health of a node's subscriber.
 pub(super) fn report(net: &mut Net, nth: usize, health: FeedHealth) {
     let report = FeedReport {
         health,
@@ -141,6 +147,7 @@ pub(super) fn report(net: &mut Net, nth: usize, health: FeedHealth) {
     );
 }
 
+/// Returns how often a node asked its subscriber to open a new generation.
 pub(super) fn restarts(net: &Net, nth: usize) -> usize {
     net.commands[nth]
         .iter()
@@ -148,7 +155,7 @@ pub(super) fn restarts(net: &Net, nth: usize) -> usize {
         .count()
 }
 
-/// Sends all kinds of frames that concern feeds: ops, pulls, states, subscriber states.
+/// Makes the nodes send every kind of feed-related frame: ops, pulls, feed states and subscriber states.
 pub(super) fn play(net: &mut Net) {
     let all: Vec<usize> = (0..net.nodes.len()).collect();
     read_events(net, &all);
@@ -156,12 +163,16 @@ pub(super) fn play(net: &mut Net) {
         .for_each(|nth| report(net, *nth, FeedHealth::Exact));
     (0..3).for_each(|position| read(net, position));
     net.run(1_500);
+
+    // Break a link for a few batches, so that the missed ops have to be pulled.
     net.cut(0, 1);
     (3..6).for_each(|position| read(net, position));
     net.run(50);
     net.link(0, 1);
     read(net, 6);
     net.run(1_000);
+
+    // Hand off a subscriber state to each node.
     for nth in &all {
         net.input(
             *nth,
@@ -169,7 +180,8 @@ pub(super) fn play(net: &mut Net) {
         );
         net.run(5);
         for giver in &all {
-            let (to, state) = (net.replica_id(*nth), Some(Bytes::from_static(b"a state")));
+            let to = net.replica_id(*nth);
+            let state = Some(Bytes::from_static(b"a state"));
             net.input(
                 *giver,
                 Input::Local(Local::HandOff {

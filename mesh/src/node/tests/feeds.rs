@@ -9,7 +9,7 @@ use super::feed_fixtures::{
 };
 use super::*;
 use crate::events::feed::{FeedHealth, Role};
-use crate::limits::{LINGER_MS, REPORT_MS, SETTLE_MS};
+use crate::limits::{FEED_REPORT_TTL_MS, LINGER_MS, SETTLE_MS};
 
 #[test]
 fn two_gateways_read_the_events_of_a_worker_and_each_op_is_applied_once() {
@@ -322,6 +322,6 @@ fn a_subscriber_without_reports_is_stale_i12() {
             .health
     };
     assert_eq!(health(&net), FeedHealth::Exact);
-    net.run(REPORT_MS + 200);
+    net.run(FEED_REPORT_TTL_MS + 200);
     assert_eq!(health(&net), FeedHealth::Stale);
 }

@@ -4,7 +4,7 @@ use serde_bytes::ByteBuf;
 
 use super::*;
 use crate::limits::{SEQ_MAX, WIRE_VERSION};
-use crate::version_vector::encode_replica_ids;
+use crate::version_vector::encode_positions;
 use crate::wire::{Exchange, Ops, Pull};
 
 fn pull(replica_ids: Vec<u8>) -> Message {
@@ -80,7 +80,7 @@ fn a_malformed_frame_closes_its_link_and_changes_nothing() {
 
 #[test]
 fn a_number_that_no_log_reaches_is_malformed() {
-    let beyond = ByteBuf::from(encode_replica_ids([(ReplicaId(9), SEQ_MAX + 1)]));
+    let beyond = ByteBuf::from(encode_positions([(ReplicaId(9), SEQ_MAX + 1)]));
     let op = ByteBuf::from(vec![0]);
     for message in [
         Message::Exchange(Box::new(Exchange {

@@ -4,7 +4,7 @@ use covey_crdt::timestamp::{Hlc, Timestamp};
 
 use super::*;
 use crate::observe::mesh_event::RepairReason;
-use crate::version_vector::decode_replica_ids;
+use crate::version_vector::decode_positions;
 
 const SMALL_REPLIES: usize = 1;
 
@@ -87,7 +87,7 @@ fn a_dirty_donor_passes_its_targets_on_p5() {
         let Message::RepairReply(reply) = message else {
             return false;
         };
-        let targets = decode_replica_ids(&reply.targets).expect("rows");
+        let targets = decode_positions(&reply.targets).expect("rows");
         (*from, *to) == (1, c) && targets.contains(&(net.replica_id(0), 9))
     });
     assert!(named);

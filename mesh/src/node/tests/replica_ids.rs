@@ -6,7 +6,7 @@ use serde_bytes::ByteBuf;
 
 use super::*;
 use crate::input::Load;
-use crate::version_vector::encode_replica_ids;
+use crate::version_vector::encode_positions;
 use crate::wire::Exchange;
 
 /// A mesh in which `a` has published placements, and a copy of `a` before the last three of them.
@@ -69,7 +69,7 @@ fn a_replica_id_that_has_ended_sends_no_more_ops_r3() {
     net.place(0, [1]);
     // The push is due with the next input, in which a peer counts more ops than the replica ID has.
     net.now_ms += 5;
-    let replica_ids = ByteBuf::from(encode_replica_ids([(old, 9)]));
+    let replica_ids = ByteBuf::from(encode_positions([(old, 9)]));
     let (name, cluster) = ("b".to_owned(), "test".to_owned());
     let exchange = Exchange {
         name,

@@ -3,7 +3,7 @@
 use covey_crdt::op::Op;
 
 use super::*;
-use crate::limits::{EXPIRY_MS, UNLISTED_MS};
+use crate::limits::{EXPIRY_PERIOD_MS, UNLISTED_MS};
 use crate::observe::mesh_event::DropReason;
 
 #[test]
@@ -174,7 +174,7 @@ fn a_worker_that_returns_after_its_tombstone_was_cut_is_removed_again_r5() {
         2,
         "no tombstone is left that could prevent it"
     );
-    net.run(UNLISTED_MS + 2 * EXPIRY_MS);
+    net.run(UNLISTED_MS + 2 * EXPIRY_PERIOD_MS);
     assert!((0..3).all(|nth| {
         net.nodes[nth]
             .replica()
@@ -210,7 +210,7 @@ fn an_idle_placement_is_expired_once_by_the_owner_of_its_worker() {
     net.place(1, [1, 2]);
     net.run(1_500);
     assert!((0..3).all(|nth| net.blocks(nth) == 2), "not idle yet");
-    net.run(EXPIRY_MS + 2_000);
+    net.run(EXPIRY_PERIOD_MS + 2_000);
     assert!((0..3).all(|nth| net.blocks(nth) == 0));
     let watermarks = |nth: usize| {
         net.nodes[nth]
@@ -245,12 +245,12 @@ fn coverage_stays_until_no_gateway_has_listed_the_worker_for_a_minute() {
     // At least one of these two gateways does not own the worker.
     for nth in 0..2 {
         list(&mut net, Some(nth));
-        net.run(UNLISTED_MS + 2 * EXPIRY_MS);
+        net.run(UNLISTED_MS + 2 * EXPIRY_PERIOD_MS);
         assert_eq!(blocks(&net), [2; 3], "gateway {nth} lists it");
     }
     list(&mut net, None);
     net.run(59_000);
     assert_eq!(blocks(&net), [2; 3]);
-    net.run(1_000 + 2 * EXPIRY_MS);
+    net.run(1_000 + 2 * EXPIRY_PERIOD_MS);
     assert_eq!(blocks(&net), [0; 3]);
 }

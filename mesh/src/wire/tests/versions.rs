@@ -107,7 +107,7 @@ fn a_later_version_reads_a_missing_last_field_as_its_default() {
         #[serde(default)]
         reason: Option<String>,
     }
-    let read = |frame: &str| envelope::<Later>(&unhex(frame)[2..]);
+    let read = |frame: &str| decode_envelope::<Later>(&unhex(frame)[2..]);
     let later = |reason| Ok(Later::RepairEnd(LaterEnd { session: 1, reason }));
     let (old, new) = (
         "060081a9526570616972456e649101",
