@@ -9,6 +9,8 @@
 //! A gateway stops publishing timestamped ops when its clock is certain to be more than 250 ms ahead of the median. The
 //! median includes the local clock, and is the lower middle value if the count is even. When two gateways disagree, it
 //! is therefore the one with the later clock that stops.
+//!
+//! Calls to `mutant::is_active` enable deliberate bugs for mutation testing. They are always false in production.
 
 use std::collections::BTreeMap;
 

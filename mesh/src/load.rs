@@ -8,6 +8,8 @@
 //! A peer's soft state only counts while the peer is *live*, meaning that the failure detector does not suspect it. The
 //! state is withdrawn from the host when the peer is suspected, and restored if the peer recovers. This also applies to
 //! [pending prompts](crate::pending) and [named registers](crate::registers).
+//!
+//! Calls to `mutant::is_active` enable deliberate bugs for mutation testing. They are always false in production.
 
 use std::collections::BTreeMap;
 use std::ops::Bound::{Excluded, Unbounded};

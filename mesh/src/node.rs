@@ -15,6 +15,8 @@
 //! - *Repair* is anti-entropy: fetching missing state from a peer, the *donor*. A replica's *phase* is *joining* at
 //!   startup, *clean* while its version vector describes it exactly, and *dirty* while it has repaired state that the
 //!   vector does not count yet.
+//!
+//! Calls to `mutant::is_active` enable deliberate bugs for mutation testing. They are always false in production.
 
 mod saved;
 

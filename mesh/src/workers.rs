@@ -12,6 +12,8 @@
 //! Only the newest 4,096 tombstones are kept (R5), so an old op or replica can resurrect a removed worker. Replicas
 //! with equal version vectors may then differ until the next repair session. [`Workers::remove_unlisted`] removes such
 //! workers again.
+//!
+//! Calls to `mutant::is_active` enable deliberate bugs for mutation testing. They are always false in production.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;

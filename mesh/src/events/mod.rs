@@ -18,6 +18,8 @@
 //! - Two gateways have different ops or states at the same key, for example because two engine processes share a boot
 //!   ID. A subscriber that has *diverged* from the feed publishes nothing until it opens a generation or receives
 //!   another subscriber's state.
+//!
+//! Calls to `mutant::is_active` enable deliberate bugs for mutation testing. They are always false in production.
 
 pub mod feed;
 mod transfer;

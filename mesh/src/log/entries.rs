@@ -9,6 +9,8 @@
 //!
 //! Retained ops are limited by size and age, and held ops by size (I9). A retained op does not keep the block hashes
 //! that it refers to. A peer that needs hashes which were already freed falls back to a repair session.
+//!
+//! Calls to `mutant::is_active` enable deliberate bugs for mutation testing. They are always false in production.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::hash::Hash;

@@ -16,6 +16,8 @@
 //!
 //! [`entries`] does the bookkeeping for each log, [`push`] sends new ops, and [`content`] tracks which content each
 //! peer has.
+//!
+//! Calls to `mutant::is_active` enable deliberate bugs for mutation testing. They are always false in production.
 
 mod content;
 mod entries;

@@ -11,6 +11,8 @@
 //!
 //! KV event feeds are not saved. They may be far out of date after a restart, so subscribers read them from the engines
 //! again.
+//!
+//! Calls to `mutant::is_active` enable deliberate bugs for mutation testing. They are always false in production.
 
 use std::collections::BTreeMap;
 

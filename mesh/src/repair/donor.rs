@@ -7,6 +7,8 @@
 //! Each reply tells the receiver which ops the state reflects. These are the ops in the donor's version vector, plus
 //! its *targets*: log positions whose effects the donor itself got through repair, and which its vector does not count
 //! yet (P5).
+//!
+//! Calls to `mutant::is_active` enable deliberate bugs for mutation testing. They are always false in production.
 
 use std::collections::BTreeMap;
 

@@ -17,6 +17,8 @@
 //! with the gateway that wrote it, the replica eventually gives up on that target (P6).
 //!
 //! [`donor`] implements the other side of a session.
+//!
+//! Calls to `mutant::is_active` enable deliberate bugs for mutation testing. They are always false in production.
 
 mod donor;
 mod session;
