@@ -115,12 +115,14 @@ impl<'a> Scan<'a> {
 
             let length = self.u16()?;
             let block = self.take(length)?;
-            self.expanded += match kind {
+            let expanded_bytes = match kind {
                 COMPRESSED_BLOCK => zstd_content_bytes(block).ok_or(RejectMessage::TooLarge)?,
                 UNCOMPRESSED_BLOCK => block.len() as u64,
                 _ => return Err(RejectMessage::Malformed),
             };
 
+            // The peer declares this size, so it can be as large as `u64::MAX`.
+            self.expanded = self.expanded.saturating_add(expanded_bytes);
             self.blocks += 1;
             if self.blocks > BLOCKS_MAX || self.expanded > EXPANDED_BYTES_MAX {
                 return Err(RejectMessage::TooLarge);
@@ -237,6 +239,16 @@ mod tests {
         );
         let many = [block(2, b"x").repeat(BLOCKS_MAX + 1), vec![0]].concat();
         assert_eq!(scan(&message(2, &many)), Err(RejectMessage::TooLarge));
+    }
+
+    #[test]
+    fn a_huge_declared_size_cannot_wrap_the_total() {
+        let declared_size = u64::MAX.to_le_bytes();
+        let huge = [&ZSTD_MAGIC[..], &[0xe0], &declared_size, &[3, 0, 0], &[0]].concat();
+        assert_eq!(zstd_content_bytes(&huge), Some(u64::MAX));
+
+        let body = [block(2, b"plain"), block(1, &huge), vec![0]].concat();
+        assert_eq!(scan(&message(2, &body)), Err(RejectMessage::TooLarge));
     }
 
     #[test]
