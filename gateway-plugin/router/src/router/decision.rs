@@ -65,8 +65,8 @@ pub enum Wait {
     Worker,
     /// A slot of an engine.
     Slot,
-    /// Room in a cache.
-    Room,
+    /// KV cache headroom.
+    Headroom,
 }
 
 /// A compared worker.
@@ -161,17 +161,17 @@ pub enum Reason {
     /// A worker with a useful part of the prompt had the best score.
     CacheHit,
     /// A sampled worker had a better score than the holders.
-    Lighter,
+    LessLoaded,
     /// No worker has a useful part of the prompt, so load decided.
     Load,
     /// It was the worker's turn.
-    Turn,
+    RoundRobin,
     /// The session decided. With `cache-aware`, only between equally good workers.
     Session,
     /// A gateway is unreachable, and it would select this worker for the prompt, too.
     Fallback,
     /// The workers with better scores had no room in their caches.
-    Room,
+    Headroom,
     /// Some workers are reserved for API keys with little work.
     Reserve,
 }

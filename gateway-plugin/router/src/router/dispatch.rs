@@ -568,7 +568,7 @@ impl Dispatch {
         {
             return Err(Rejection::QueueTimeout);
         }
-        self.waited_for = Some(if tokens > 0 { Wait::Room } else { Wait::Slot });
+        self.waited_for = Some(if tokens > 0 { Wait::Headroom } else { Wait::Slot });
         self.join(&pool.state.queue, applicant)
     }
 

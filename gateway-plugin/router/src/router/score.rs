@@ -160,7 +160,7 @@ pub(super) fn rank(
         (Policy::CacheAware, _) | (Policy::Sticky, None) => scorer.deepest_or_lighter(&mut rng),
         (Policy::LeastLoad, _) => scorer.least_loaded(&mut rng),
         (Policy::RoundRobin, _) => {
-            scorer.alone(scorer.eligible_where(query.turn, |_| true)?, Reason::Turn)
+            scorer.alone(scorer.eligible_where(query.turn, |_| true)?, Reason::RoundRobin)
         }
         (Policy::Sticky, Some(session)) => {
             scorer.alone(scorer.highest(session, usize::MAX)?, Reason::Session)
@@ -340,7 +340,7 @@ impl<'a, F: Workers> Scorer<'a, F> {
             _ if at >= holders && self.is_chosen_as_fallback(&compared[at]) => Reason::Fallback,
             0 => Reason::Load,
             _ if at < holders => Reason::CacheHit,
-            _ => Reason::Lighter,
+            _ => Reason::LessLoaded,
         };
         let chosen = compared.swap_remove(at);
         if compared.len() > RUNNERS_UP_MAX {

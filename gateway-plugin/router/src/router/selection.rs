@@ -419,7 +419,7 @@ impl<'a> Selection<'a> {
                     .at(workers.worker(it.worker))
                     .is_none_or(|cache| footprint.fits(cache, pool, waiters))
         };
-        ranking.prefer(fits, Reason::Room)
+        ranking.prefer(fits, Reason::Headroom)
     }
 
     /// Returns where the prompt was computed before.

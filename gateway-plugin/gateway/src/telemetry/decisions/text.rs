@@ -106,7 +106,7 @@ fn optional_rows(decision: &DecisionView) -> Vec<(&'static str, String)> {
     if decision.queue_ms > 0 {
         let ms = number(decision.queue_ms);
         let cause = match decision.waited_for.as_deref() {
-            Some("room") => "live conversations filled the caches or the engines",
+            Some("headroom") => "live conversations filled the caches or the engines",
             Some("worker") => "no worker could serve it yet",
             Some(_) | None => "all engines had waiting requests",
         };
@@ -224,18 +224,18 @@ fn role_text(role: &str) -> &'static str {
 fn reason_text(decision: &DecisionView) -> &'static str {
     match decision.reason.as_str() {
         "cache_hit" => "it has a useful part of the prompt cached, and the lowest score",
-        "lighter" => {
+        "less_loaded" => {
             "other workers have more of the prompt cached, but their load costs more than the cache saves"
         }
         "load" => {
             "no compared worker has a useful part of the prompt cached; it has the lowest score"
         }
-        "turn" => "it was next in round-robin order",
+        "round_robin" => "it was next in round-robin order",
         "chance" => "random selection",
         "session" if decision.policy == "sticky" => "the session ID maps to it",
         "session" => "the session has affinity to it, and no other worker was better",
         "prefix" => "the prompt's prefix hashes to it",
-        "room" => "the workers with better scores had no KV cache headroom",
+        "headroom" => "the workers with better scores had no KV cache headroom",
         "reserve" => "one tenant is flooding the pool, so some workers are reserved for the others",
         "fallback" => {
             "the mesh is partitioned or not used, and without coverage all gateways send this prompt there"

@@ -137,7 +137,7 @@ pub struct DecisionView {
     /// Time in the gateway's queue, in milliseconds.
     #[serde(default)]
     pub queue_ms: u64,
-    /// What the request was queued for: an engine `slot`, KV cache headroom (`room`) or a healthy `worker`.
+    /// What the request was queued for: an engine `slot`, KV cache headroom (`headroom`) or a healthy `worker`.
     #[serde(default)]
     pub waited_for: Option<String>,
     /// The selected worker.

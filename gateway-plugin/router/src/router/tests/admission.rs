@@ -88,7 +88,7 @@ fn a_new_conversation_waits_until_live_ones_end_although_its_prefix_is_cached() 
     );
     (0..3).for_each(|_| agents.converse(6));
     let lease = poll(&mut new).expect("room").expect("a worker");
-    assert_eq!(lease.decision().waited_for, Some(Wait::Room));
+    assert_eq!(lease.decision().waited_for, Some(Wait::Headroom));
 }
 
 #[test]

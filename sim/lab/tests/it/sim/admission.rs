@@ -37,7 +37,7 @@ async fn gateways_keep_the_cache_from_thrashing_and_show_who_waits() {
                 .as_array()
                 .unwrap()
                 .iter()
-                .any(|it| it["waited_for"] == "room")
+                .any(|it| it["waited_for"] == "headroom")
         };
         until_read(
             "a request has waited",
